@@ -39,6 +39,9 @@ one may be lying."""
 STANDS_ROUNDS: Final = 2.0
 """Round trips after which the other side would have said that it had what was sent again."""
 
+CROWDED_S: Final = 2.0
+"""For so long after one connection has met a queue, it explains what others lose: timers repeat that late."""
+
 LOSSY_S: Final = 600.0
 """How long a lossy path is taken to be one."""
 
@@ -129,8 +132,9 @@ class Uplink:
         self.strayed = strayed
         self.clock = clock
         self.is_quiet = True
-        """Whether no chunk was asked for yet, here or by others: no link is full then, and even weak signs count."""
+        """Whether no chunk was asked for yet, here or by others: links are seldom full, and weak signs count."""
         self._lossy_until_s = -math.inf
+        self._crowded_until_s = -math.inf
         self._paths: dict[str, Path] = {}
         self._witnesses: dict[bytes, tuple[float, Path]] = {}  # node to when, and where, it was seen last
 
@@ -138,6 +142,15 @@ class Uplink:
     def is_lossy(self) -> bool:
         """Whether some path from here loses packets that no queue explains, as far as was seen or heard of late."""
         return self.clock() < self._lossy_until_s
+
+    @property
+    def is_crowded(self) -> bool:
+        """Whether padding has filled a link of late: a connection that says little loses packets there unawares."""
+        return self.is_quiet and self.clock() < self._crowded_until_s
+
+    def met_queue(self) -> None:
+        """Note that a connection to another place has just met a queue that is not short."""
+        self._crowded_until_s = self.clock() + CROWDED_S
 
     def path_to(self, site: str, node: bytes) -> Congestion:
         """What is known of the path to a node at a site; where the site has no name, nothing yet."""
@@ -219,12 +232,18 @@ class Congestion:
         for control in (CAREFUL, STUBBORN):
             _control(connection, control)
 
-    def look(self, before: Reading, now: Reading) -> None:
-        """Take two readings of one connection, a fraction of a second apart."""
+    def look(self, before: Reading, now: Reading) -> Reading:
+        """Take two readings of one connection. Returns the one to hold the next against, a fraction of a second later.
+
+        What is sent again is judged when an answer has come: until then the round trips are those from before the loss.
+        """
         path = self._path
         if len(path.nodes) < WITNESSES:
             path.nodes.add(self._node)
         resent = now.resent - before.resent
+        is_answered = now.acked_bytes > before.acked_bytes
+        if is_answered and not now.is_near and not now.queue_is_short:
+            self.uplink.met_queue()
         if resent < 0:  # it was not lost, but late
             path.stray = max(path.stray + resent, 0)
             path.losses = max(path.losses + resent, path.stray)
@@ -234,13 +253,16 @@ class Congestion:
             self._stands_at_s = math.inf
             self.uplink.strayed(self._node)
         if resent <= 0 or now.is_near:
-            return
+            return now
+        if now.packets and not is_answered:
+            return before
         # Round trips of a new connection are thought to differ by half of the first one, which is no sign of a queue.
         was_short = before.queue_is_short if self.uplink.is_quiet else before.queue_was_short
-        is_stray = was_short and now.queue_was_short and resent <= MOST_STRAY
+        is_stray = was_short and now.queue_was_short and resent <= MOST_STRAY and not self.uplink.is_crowded
         if is_stray and not self.uplink.has_told(path):
             self._stands_at_s = self.uplink.clock() + STANDS_ROUNDS * now.rtt_s
         self._lost(is_stray=is_stray)
+        return now
 
     def _lost(self, *, is_stray: bool) -> None:
         path = self._path

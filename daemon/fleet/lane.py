@@ -85,6 +85,7 @@ class Lane(asyncio.BufferedProtocol):
         self._gathered = 1
         self._transport: asyncio.Transport | None = None
         self._reading: Reading | None = None
+        self._judged: Reading | None = None  # up to which losses were judged
         self._read_at_s = 0.0
         self._sent_at_s = 0.0
         self._queued_at_s = -math.inf  # when a queue was seen last on the path
@@ -314,7 +315,7 @@ class Lane(asyncio.BufferedProtocol):
         before, since_s = self._reading, self._read_at_s
         self._reading, self._read_at_s = read(self._out), time.monotonic()
         if before is not None and self._reading is not None:
-            self._congestion.look(before, self._reading)
+            self._judged = self._congestion.look(self._judged or before, self._reading)
             if not self._reading.is_near and not self._carries_padding:
                 passed_s = max(self._read_at_s - since_s, 1e-3)
                 hold_little(self._out, (self._reading.acked_bytes - before.acked_bytes) / passed_s)

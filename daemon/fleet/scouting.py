@@ -29,9 +29,9 @@ async def scout(read: Callable[[], Reading | None], congestion: Congestion, foun
     while before is not None and uplink.is_quiet and not before.is_near and before.sent_packets < FIRST_PACKETS:
         await asyncio.sleep(SCOUT_S)
         now = read()
-        if now is not None and uplink.is_quiet:
-            was_lossy = uplink.is_lossy
-            congestion.look(before, now)
-            if uplink.is_lossy and not was_lossy:
-                found()
-        before = now
+        if now is None or not uplink.is_quiet:
+            return
+        was_lossy = uplink.is_lossy
+        before = congestion.look(before, now)
+        if uplink.is_lossy and not was_lossy:
+            found()

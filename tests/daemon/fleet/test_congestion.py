@@ -1,6 +1,6 @@
 """Which congestion control a path calls for: loss without a queue tells."""
 
-import itertools
+import functools
 import socket
 from pathlib import Path
 
@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from patchswarm.daemon.fleet.congestion import LEAST_STRAY, LOSSY_S, STANDS_ROUNDS, Reading, Uplink, read
+from patchswarm.daemon.fleet.congestion import CROWDED_S, LEAST_STRAY, LOSSY_S, STANDS_ROUNDS, Reading, Uplink, read
 
 LEAST_S = 0.1
 
@@ -16,8 +16,12 @@ LEAST_S = 0.1
 def seen(congestion, *looks, least_s=LEAST_S, deviation_s=0.0):
     """Readings of one connection: pairs of the queue in seconds and how many packets were sent again."""
     readings = [Reading(least_s + queue_s, least_s, resent, deviation_s=deviation_s) for queue_s, resent in looks]
-    for before, now in itertools.pairwise(readings):
-        congestion.look(before, now)
+    return judged(congestion, *readings)
+
+
+def judged(congestion, *readings):
+    if readings:
+        functools.reduce(congestion.look, readings)
     return congestion.uplink.is_lossy
 
 
@@ -80,6 +84,43 @@ def test_what_a_new_connection_loses_counts_although_its_round_trips_are_thought
 def test_once_chunks_are_asked_for_round_trips_that_differed_tell_of_a_queue(congestion):
     congestion.uplink.is_quiet = False
     assert not full_for_a_moment(congestion)
+
+
+def meets_queue(congestion, *, acked_bytes=9000, least_s=LEAST_S):
+    judged(congestion, Reading(least_s, least_s, 0), Reading(least_s + 0.06, least_s, 0, acked_bytes))
+
+
+def test_a_queue_that_padding_meets_explains_for_a_while_what_other_connections_lose(here):
+    meets_queue(here.to("far", b"padded"))
+    assert not loses(here.to("elsewhere"))
+    here.now_s = CROWDED_S
+    assert loses(here.to("elsewhere"))
+
+
+@pytest.mark.parametrize("how", [{"acked_bytes": 0}, {"least_s": 0.001}], ids=["long ago", "within the site"])
+def test_other_queues_explain_nothing(here, how):
+    meets_queue(here.to("far", b"padded"), **how)
+    assert loses(here.to("elsewhere"))
+
+
+def test_chunks_that_fill_one_path_do_not_hide_that_another_loses_packets(here):
+    here.uplink.is_quiet = False
+    meets_queue(here.to("far", b"busy"))
+    assert loses(here.to("elsewhere"))
+
+
+def test_repeats_that_nothing_answers_are_one_loss(congestion):
+    """A lane in the lab's T3, the end of whose padding a full queue had dropped."""
+    silent = [Reading(0.223, 0.201, resent, deviation_s=0.013, packets=5) for resent in range(3)]
+    assert not judged(congestion, *silent, Reading(0.221, 0.201, 4, 9000, deviation_s=0.013, packets=4))
+
+
+@pytest.mark.parametrize(("queue_s", "is_lossy"), [(0.001, True), (0.05, False)])
+def test_a_loss_is_judged_by_the_answer_that_follows_it(congestion, queue_s, is_lossy):
+    unanswered = [Reading(LEAST_S, LEAST_S, resent, packets=3) for resent in (0, 1, 1)]
+    for _ in range(LEAST_STRAY):
+        judged(congestion, *unanswered, Reading(LEAST_S + queue_s, LEAST_S, 1, 9000, packets=1))
+    assert congestion.uplink.is_lossy == is_lossy
 
 
 def test_what_was_sent_again_in_vain_was_not_lost(congestion):
