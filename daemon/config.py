@@ -259,11 +259,24 @@ class Gateway(Section, frozen=True):
 
 
 class Limits(Section, frozen=True):
-    """What this node may use of its links."""
+    """What this node may use of its links and its cores."""
 
     upload: Annotated[Rate, _doc("Most that is sent to other nodes, for example '2Gbit/s'; '' for no limit.")] = Rate(0)
     download: Annotated[Rate, _doc("Most that is fetched from other nodes; '' for no limit.")] = Rate(0)
-    lanes: Annotated[int, msgspec.Meta(ge=1, le=64), _doc("Most data connections to one node.")] = 8
+    lanes: Annotated[int, msgspec.Meta(ge=1, le=64), _doc("Most data connections to one node.")] = 16
+    threads: Annotated[
+        Count | Literal["auto"],
+        _doc(
+            "Threads that encode, rebuild or verify one version. "
+            "'auto': on the head one for each core; elsewhere a quarter of the cores, two at least."
+        ),
+    ] = "auto"
+
+    def threads_of(self, cores: int, *, is_head: bool) -> int:
+        """`threads` as a number, for a daemon that may run on so many cores. The others are left to the engine."""
+        if self.threads != "auto":
+            return min(self.threads, cores)
+        return cores if is_head else min(max(cores // 4, 2), cores)
 
 
 class Mirror(Section, frozen=True):

@@ -29,6 +29,7 @@ from .fleet.fleet import Fleet
 from .local.errors import LoadInFullError, UnavailableError, UnknownVersionError
 from .local.service import OpenDelta
 from .replica import Replica
+from .threads import Reserved
 from .transition import chunk_readers, read_layout
 
 _log: Final = structlog.get_logger(__name__)
@@ -84,6 +85,7 @@ class Deltas:
 
     def __init__(self, fleet: Fleet) -> None:
         self._fleet = fleet
+        self._threads = Reserved("deltas")
         self._kept: dict[str, _Kept] = {}
         self._turns: dict[str, asyncio.Lock] = {}
 
@@ -163,7 +165,7 @@ class Deltas:
     async def _make(self, replica: Replica, begin: Slot, end: _End) -> _Kept:
         stop = threading.Event()
         voided = [(name, replica.readers.watch(name)) for name in (begin.manifest, end.manifest)]
-        making = asyncio.ensure_future(asyncio.to_thread(_write, replica, begin, end, stop))
+        making = self._threads.do(_write, replica, begin, end, stop)
         try:
             file = await asyncio.shield(making)
             if any(event.is_set() for _, event in voided):

@@ -127,8 +127,8 @@ class Node:
         self.config = config
         self._store = store
         self._catalog = catalog
-        self._threads = len(os.sched_getaffinity(0))
         self._is_head = identity.publisher_key is not None
+        self._threads = config.limits.threads_of(len(os.sched_getaffinity(0)), is_head=self._is_head)
         self._slot_dir = slot_dir
         space = self._space = Space()
         self._chunks = chunks

@@ -53,6 +53,7 @@ from .metrics import Metrics
 from .patches import Patches
 from .publisher import Publisher
 from .replica import Replica
+from .threads import Reserved
 from .upkeep import Upkeep
 from .watch import Watch
 
@@ -87,6 +88,7 @@ class NodeService:
         self._patches = patches
         self._slot_dir = slot_dir
         self._deltas = Deltas(fleet)
+        self._threads = Reserved("leases")
         self._appeared = asyncio.Event()
         self._watch = Watch(fleet, publisher)
 
@@ -248,13 +250,13 @@ class NodeService:
     async def renew(self, stream: str, lease: str, ttl_s: float) -> LeaseInfo:
         """Hold it `ttl_s` from now."""
         replica = self._replica(stream)
-        renewed = await asyncio.to_thread(replica.slots.renew, lease, ttl_s, time.time())
+        renewed = await self._threads.do(replica.slots.renew, lease, ttl_s, time.time())
         return lease_info(replica, renewed)
 
     async def release(self, stream: str, lease: str) -> None:
         """Let go."""
         replica = self._replica(stream)
-        await asyncio.to_thread(replica.slots.release, lease)
+        await self._threads.do(replica.slots.release, lease)
         replica.slot_freed()
 
     async def verify(self, stream: str, *, repair: bool) -> list[SlotCheck]:
@@ -286,7 +288,7 @@ class NodeService:
     async def _let_go(self, replica: Replica, lease: Lease) -> None:
         """End a reader's lease; it may be over already, by its time or with a withdrawn version."""
         with contextlib.suppress(UnknownLeaseError, LeaseGoneError):
-            await asyncio.to_thread(replica.slots.release, lease.id)
+            await self._threads.do(replica.slots.release, lease.id)
         replica.slot_freed()
 
     async def _take_lease(self, replica: Replica, version: int | None, ttl_s: float, *, durable: bool) -> Lease:
@@ -297,9 +299,7 @@ class NodeService:
             raise UnknownVersionError(str(error)) from None
         if at_once is not None:
             return at_once
-        taking = asyncio.ensure_future(
-            asyncio.to_thread(replica.slots.lease, version, ttl_s, time.time(), durable=durable)
-        )
+        taking = self._threads.do(replica.slots.lease, version, ttl_s, time.time(), durable=durable)
         try:
             return await asyncio.shield(taking)
         except SlotGoneError as error:

@@ -7,11 +7,13 @@ import atexit
 import contextlib
 import threading
 from collections.abc import Awaitable, Callable
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from queue import SimpleQueue
-from typing import Any, Final, TypeVar
+from typing import Any, Final, ParamSpec, TypeVar
 from weakref import WeakSet
 
+P = ParamSpec("P")
 T = TypeVar("T")
 
 
@@ -66,6 +68,20 @@ class Workers:
             else:
                 hand_over(done.get_loop(), partial(_succeed, done), result)
         return True
+
+
+class Reserved:
+    """Threads for what an engine waits for, made when needed; they end with this object.
+
+    The event loop's own are few, and rebuilding and checking a large model keep one each for minutes.
+    """
+
+    def __init__(self, name: str) -> None:
+        self._pool = ThreadPoolExecutor(thread_name_prefix=name)
+
+    def do(self, work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> asyncio.Future[T]:
+        """Call `work` in one of them."""
+        return asyncio.wrap_future(self._pool.submit(work, *args, **kwargs))
 
 
 _RUNNING: Final[WeakSet[Workers]] = WeakSet()

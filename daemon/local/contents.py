@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import os
 import stat
@@ -14,6 +13,7 @@ import msgspec
 from aiohttp import web
 
 from ...protocol.layout import Layout, Role
+from ..threads import Reserved
 from .conditions import strong_etag
 from .endpoint import Call, Endpoint, Nothing
 from .errors import (
@@ -80,6 +80,7 @@ class ContentEndpoints:
     def __init__(self, service: LocalService, sender: FileSender) -> None:
         self._service = service
         self._sender = sender
+        self._threads = Reserved("indexes")
         self._indexes: dict[str, Index] = {}
 
     def table(self) -> tuple[Endpoint[Any, Any], ...]:
@@ -178,7 +179,7 @@ class ContentEndpoints:
         """The version's index, made once; a few are kept."""
         manifest = opened.info.manifest
         if manifest not in self._indexes:
-            index = await asyncio.to_thread(Index.of, opened.layout)
+            index = await self._threads.do(Index.of, opened.layout)
             while len(self._indexes) >= _KEPT_INDEXES:
                 del self._indexes[next(iter(self._indexes))]
             self._indexes[manifest] = index

@@ -1,14 +1,18 @@
-"""Rates that an operator sets, as whole daemons keep them, and what becomes of versions that come faster than that."""
+"""Rates and threads that an operator sets, as whole daemons keep them, and versions that come faster than that."""
 
 import asyncio
+import os
+import threading
 import time
 
 import numpy as np
 import pytest
 from daemon.single import head_of, member_of, short_path, until
-from support.checkpoints import files_of, model, write
+from support.checkpoints import files_of, model, stepped, write
 
 from patchswarm.daemon.config import Limits
+from patchswarm.daemon.local.client import Client
+from patchswarm.daemon.threads import Reserved
 
 STREAM = "qwen"
 MB = 1_000_000
@@ -55,3 +59,34 @@ async def test_a_member_keeps_committing_while_versions_are_published_faster_tha
         slot = await member.committed(STREAM, 13)
         assert files_of(slot.path) == files_of(tmp_path / "13")
         await until(lambda: member.node.replicas[STREAM].failure is None)
+
+
+@pytest.mark.parametrize(("asked", "cores", "threads"), [("auto", 1, 1), ("auto", 4, 2), (3, 64, 3), (8, 2, 2)])
+def test_threads_are_as_many_as_were_asked_for_and_no_more_than_cores(asked, cores, threads):
+    assert Limits(threads=asked).threads_of(cores, is_head=False) == threads
+
+
+async def test_a_rollout_host_leaves_most_cores_to_its_engine(root, monkeypatch):
+    monkeypatch.setattr(os, "sched_getaffinity", lambda _: set(range(64)))
+    async with head_of(root) as head, member_of(head, root) as member:
+        assert [each.node.replica(STREAM).threads for each in (head, member)] == [64, 16]
+
+
+async def test_an_engine_is_answered_while_long_work_has_all_threads_of_the_event_loop(root, tmp_path):
+    async with head_of(root) as head:
+        first, client = model(), Client(head.config.local.socket)
+        await head.publish(STREAM, write(tmp_path / "1", first))
+        service, engine, over = head.node.service, Reserved("engine"), threading.Event()
+        held = await service.lease(STREAM, None, 60.0)
+        await head.publish(STREAM, write(tmp_path / "2", stepped(first, np.random.default_rng(1))))
+        long_work = [asyncio.get_running_loop().run_in_executor(None, over.wait) for _ in range(64)]
+        try:
+            async with asyncio.timeout(20):
+                await service.renew(STREAM, held.lease, 60.0)
+                assert len((await engine.do(client.tensor_list, STREAM, 2)).tensors) == len(first)
+                async with service.open_delta(STREAM, 1, 2) as delta:
+                    assert delta.size_bytes
+                await service.release(STREAM, held.lease)
+        finally:
+            over.set()
+            await asyncio.gather(*long_work)
