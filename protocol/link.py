@@ -88,6 +88,7 @@ class Link:
     awaited_bytes: int = 0
     by_name: dict[bytes, int] = field(default_factory=dict)
     inflight_bytes: int = 0
+    lanes: int = 1
     next_request: int = 0
     damaged: set[bytes] = field(default_factory=set)  # names that a lane brought damaged: asked again over TLS
     conduct: Conduct = field(default_factory=Conduct)  # shared by all connections of the node
@@ -106,10 +107,13 @@ class Link:
     def has_room(self) -> bool:
         """Whether one more chunk may be asked for: what is still to come fills no window.
 
-        One that has carried nothing yet, or would be through soon, has two chunks to send.
+        One that has carried nothing yet, or would be through soon, has two chunks to send. Over a long path each lane
+        has one: a new lane takes many round trips for its first, and would keep the window from those that are fast.
         """
         left = self.left_bytes()
         if left < MIN_WINDOW_BYTES or left < self.path.window_bytes():
+            return True
+        if len(self.flights) < self.lanes and not self.path.is_near:
             return True
         soon_s = LOOK_S if self.path.is_near else BUSY_S
         return len(self.flights) < MIN_FLIGHTS and (not self.path.goodput or left < self.path.goodput * soon_s)

@@ -284,13 +284,15 @@ class Swarm:
         flight = None if link is None else link.flight(request)
         return None if flight is None else (flight.name, flight.size)
 
-    def progressed(self, number: int, total_bytes: int, now_s: float) -> None:
+    def progressed(self, number: int, total_bytes: int, now_s: float, *, lanes: int = 1) -> None:
         """Report how many bytes of chunks have come over a link since it is up, parts of chunks included.
 
         Call it every tenth of a second or so while they come: by this a peer that sends is told from one that does not.
+        `lanes` is how many the link has by now.
         """
         link = self.links.get(number)
         if link is not None:
+            link.lanes = lanes
             link.progressed(total_bytes, now_s)
 
     def not_reading(self, now_s: float) -> None:

@@ -61,10 +61,10 @@ UNLIMITED: Final = 2**64 - 1
 _SO_MAX_PACING_RATE: Final = 47  # include/uapi/asm-generic/socket.h; Python has no name for it
 
 _INFO_BYTES: Final = 220
-_FIELDS: Final = struct.Struct("=16xI4xI40xII4xI16xI16xQ16xII4xI56xI")
+_FIELDS: Final = struct.Struct("=16xI4xI40xII4xI16xI16xQ16xII4xI16xQQ24xI")
 """tcpi_snd_mss, tcpi_unacked, tcpi_rtt, tcpi_rttvar, tcpi_snd_cwnd, tcpi_total_retrans, tcpi_bytes_acked,
-tcpi_notsent_bytes, tcpi_min_rtt, tcpi_data_segs_out and tcpi_dsack_dups of struct tcp_info (linux/tcp.h). Linux has had
-the last since 4.19, the others since 4.6."""
+tcpi_notsent_bytes, tcpi_min_rtt, tcpi_data_segs_out, tcpi_rwnd_limited, tcpi_sndbuf_limited and tcpi_dsack_dups of
+struct tcp_info (linux/tcp.h). Linux has had the last since 4.19, the others since 4.10."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,6 +87,8 @@ class Reading:
     """That have left, and of which the other side has not said that it has them and all before."""
     sent_packets: int = 0
     """With data, that have left so far."""
+    limited_s: float = 0.0
+    """For how long so far a full socket buffer, here or there, kept it from sending."""
 
     @property
     def queue_s(self) -> float:
@@ -284,9 +286,10 @@ def read(connection: socket.socket) -> Reading | None:
     """Ask the kernel; None where it does not say."""
     try:
         info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _INFO_BYTES).ljust(_INFO_BYTES, b"\0")
-        segment, unacked, rtt_us, var_us, window, resent, acked, unsent, least_us, sent, in_vain = _FIELDS.unpack(info)
+        *fields, there_us, here_us, in_vain = _FIELDS.unpack(info)
     except (OSError, ValueError, AttributeError, struct.error):  # uvloop says ValueError of what is closed
         return None
+    segment, unacked, rtt_us, var_us, window, resent, acked, unsent, least_us, sent = fields
     return Reading(
         rtt_us / 1e6,
         least_us / 1e6,
@@ -297,6 +300,7 @@ def read(connection: socket.socket) -> Reading | None:
         is_under_way=unacked > 0 and not unsent,
         packets=unacked,
         sent_packets=sent,
+        limited_s=(there_us + here_us) / 1e6,
     )
 
 

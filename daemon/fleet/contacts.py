@@ -134,7 +134,7 @@ class Contacts:
     def report_progress(self, now_s: float) -> None:
         """Tell the core how much has come: who sends is not silent."""
         for peer in self.peers.values():
-            self._swarm.progressed(peer.number, peer.came_bytes, now_s)
+            self._swarm.progressed(peer.number, peer.came_bytes, now_s, lanes=len(peer.lanes))
         if self.traffic.is_holding_back:
             self._swarm.not_reading(now_s)
 

@@ -27,7 +27,7 @@ from .congestion import UNLIMITED, Congestion, Reading, hold_little, limit_rate,
 _log: Final = structlog.get_logger(__name__)
 
 QUEUED_S: Final = 1.0
-"""How long a queue that was seen on a path counts."""
+"""How long a queue that was seen on a path counts, or a buffer that was too small."""
 
 PAUSE_S: Final = 1.0
 """After so long without a chunk all that was sent has arrived, and the path is empty."""
@@ -89,6 +89,7 @@ class Lane(asyncio.BufferedProtocol):
         self._read_at_s = 0.0
         self._sent_at_s = 0.0
         self._queued_at_s = -math.inf  # when a queue was seen last on the path
+        self._capped_at_s = -math.inf
         self._bears_loss = False
         self._padding_left = MAX_PADDING_BYTES  # that the peer may still send
         self._carries_padding = False
@@ -196,6 +197,11 @@ class Lane(asyncio.BufferedProtocol):
     def path_is_full(self) -> bool:
         """Whether there was a queue on the path of late: another lane would only take from those that are there."""
         return time.monotonic() - self._queued_at_s < QUEUED_S
+
+    @property
+    def is_capped(self) -> bool:
+        """Whether the path would have taken more of late than the buffers of this connection hold."""
+        return time.monotonic() - self._capped_at_s < QUEUED_S
 
     @property
     def has_more(self) -> bool:
@@ -321,6 +327,9 @@ class Lane(asyncio.BufferedProtocol):
                 hold_little(self._out, (self._reading.acked_bytes - before.acked_bytes) / passed_s)
                 if not self._reading.queue_is_short:
                     self._queued_at_s = self._read_at_s
+                # Behind a smaller window the kernel is still widening the buffers.
+                if self._reading.limited_s > before.limited_s and self._reading.window_bytes > FIRST_BUFFER_BYTES:
+                    self._capped_at_s = self._read_at_s
                 if self._reading.is_under_way:
                     self._probe()
         return True

@@ -32,6 +32,7 @@ from .lane import Lane
 from .meter import Meter
 from .nudging import Nudging
 from .sending import Sending, Source
+from .widening import Widening
 
 _log: Final = structlog.get_logger(__name__)
 
@@ -41,10 +42,8 @@ LANE_RETRY_S: Final = 5.0
 MAX_QUEUED_BYTES: Final = 4 * 1024 * 1024
 """Control bytes that may wait for a peer: one that reads nothing is dropped, not fed."""
 
-GROWTH_S: Final = 1.0
+GROWTH_S: Final = 0.2
 """How often it is looked whether more lanes would carry more."""
-
-GROWTH_GAIN: Final = 1.1
 
 SECOND_LANE_S: Final = 1.0
 """How long the side that has dialled waits for the other to offer a second lane on a path that loses packets."""
@@ -107,7 +106,6 @@ class Peer:
         self._tasks = asyncio.TaskGroup()
         self.sending = Sending(owner, self)
         self._pieces: dict[int, bytearray] = {}
-        self._best_rate = 0.0
         self._allowance = Allowance(time.monotonic())
         self._came_bytes = 0  # over TLS, and over lanes that are gone
         self._closed = asyncio.Event()
@@ -280,11 +278,11 @@ class Peer:
     # -- lanes ----------------------------------------------------------------------------------------------
 
     async def _widen(self) -> None:
-        """Ask for more lanes while chunks queue behind full ones and not on the path, as long as each carries more.
+        """Ask for more lanes while those there are hold chunks up.
 
         Where the last lane has broken, the side that offers them offers another now and then.
         """
-        without_s = 0.0
+        widening, without_s = Widening(), 0.0
         while True:
             await self.sending.something_to_do()
             await asyncio.sleep(GROWTH_S)
@@ -292,14 +290,10 @@ class Peer:
             if without_s >= LANE_RETRY_S and self.address is None:
                 without_s = 0.0
                 self._owner.offer_lane(self)
-            rate = self.upload.rate(time.monotonic())
-            backlog = self.sending.has_backlog and self.lanes and all(lane.is_full for lane in self.lanes)
-            if not backlog or any(lane.path_is_full for lane in self.lanes):
-                continue
-            if rate > self._best_rate * GROWTH_GAIN:
-                self._best_rate = rate
-                for _ in range(len(self.lanes)):
-                    self._more_lanes()
+            now_s = time.monotonic()
+            more = widening.more(self.lanes, self.upload.rate(now_s), now_s, has_backlog=self.sending.has_backlog)
+            for _ in range(more):
+                self._more_lanes()
 
     def add_second_lane(self) -> None:
         """Have one more if there is but one: a packet that gets lost holds up all that comes behind it on its lane.

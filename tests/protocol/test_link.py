@@ -296,3 +296,13 @@ def test_a_peer_that_never_has_time_is_not_waited_for_until_it_sends_something(l
     link.progressed(link.path.moved_bytes + 1000, 24.0)
     link.refused(22.0 + REFUSING_S)
     assert not link.is_doubtful, "a part of a chunk has come meanwhile"
+
+
+@pytest.mark.parametrize(("rtt_s", "chunks"), [(0.25, 8), (0.001, 2)], ids=["far", "near"])
+def test_over_a_long_path_every_lane_has_a_chunk_to_carry(link, rtt_s, chunks):
+    link.path.measured_rtt(rtt_s)
+    link.lanes = 8
+    for _ in range(chunks):
+        assert link.has_room()
+        ask(link, 1, size=16 * MIN_WINDOW_BYTES)
+    assert not link.has_room()

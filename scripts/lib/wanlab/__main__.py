@@ -18,7 +18,7 @@ from patchswarm.daemon.local.client import LocalError
 
 from . import baselines, report
 from .baselines import LIBTORRENT, BaselineError
-from .cases import Case, case
+from .cases import NAMES, Case, case
 from .experiment import run
 from .lab import running
 from .machine import mount_memory
@@ -31,7 +31,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="scripts/wan_lab", description=__doc__)
     commands = parser.add_subparsers(dest="command", required=True)
     runner = commands.add_parser("run", help="start the lab, run one case in it, print its table, clean up")
-    runner.add_argument("case", choices=("T1", "T2", "T3", "T4"))
+    runner.add_argument("case", choices=NAMES)
     runner.add_argument("--json", type=Path, metavar="FILE", help="also write the figures to FILE")
     runner.add_argument("--seed", type=int, default=1, metavar="N", help="of lost packets and contents (default: 1)")
     runner.add_argument(

@@ -1,12 +1,13 @@
-"""Cases: what T1 to T4 are, and the figures that each is held against."""
+"""Cases: what T1 to T5 are, and the figures that each is held against."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
-from .plan import MBIT, Plan, three_sites
+from .plan import HEAD, MBIT, Host, Plan, Site, three_sites
 
 MIB = 2**20
+NAMES = ("T1", "T2", "T3", "T4", "T5")
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,7 +54,7 @@ class Case:
 
 
 def case(name: str, seed: int) -> Case:
-    """T1, T2, T3 or T4."""
+    """The case of one of NAMES. Raises ValueError."""
     t1 = three_sites(wan=100 * MBIT, access=400 * MBIT, delays_s=(0.040, 0.075, 0.100), seed=seed)
     where = (
         "3 sites (head + 2, 3, 3 hosts), WAN 100 Mbit/s each way per site, access 400 Mbit/s, one-way 40, 75, 100 ms"
@@ -77,4 +78,9 @@ def case(name: str, seed: int) -> Case:
             )
             what = "site c parted from 2 s to 12 s, host b2 killed at 2.5 s, host b4 joins at 3 s"
             return Case(name, plan, 64 * MIB, f"{where}, 64 MiB; {what}", faults=faults)
+        case "T5":
+            wan, access = 1000 * MBIT, 4000 * MBIT
+            hosts = Host(HEAD, "a", access, access), Host("b1", "b", access, access)
+            plan = Plan((Site("a", wan, wan), Site("b", wan, wan)), hosts, {("a", "b"): 0.125}, seed=seed)
+            return Case(name, plan, 512 * MIB, "the head and one host, WAN 1 Gbit/s, RTT 250 ms, 512 MiB")
     raise ValueError(f"no case {name}")

@@ -267,6 +267,15 @@ def test_the_kernel_says_how_a_connection_fares():
     assert 0 < said.sent_packets < 100_000
 
 
+def test_the_kernel_says_how_long_a_full_buffer_held_a_connection_up():
+    with socket.create_server(("127.0.0.1", 0)) as server, socket.create_connection(server.getsockname()) as connection:
+        assert read(connection).limited_s == 0.0
+        connection.settimeout(0.5)
+        with pytest.raises(TimeoutError):
+            connection.sendall(bytes(256 * 2**20))  # which nobody reads
+        assert 0.1 < read(connection).limited_s < 10.0
+
+
 def test_of_a_connection_that_is_gone_nothing_is_said():
     connection = socket.socket()
     connection.close()

@@ -303,6 +303,23 @@ async def test_the_kernel_holds_little_of_what_goes_far(head, member, monkeypatc
     assert (held == LEAST_UNSENT_BYTES) == holds_little
 
 
+@pytest.mark.parametrize(
+    ("window_bytes", "limited_s", "is_capped"),
+    [(6_000_000, 0.05, True), (6_000_000, 0.0, False), (90_000, 0.05, False)],
+    ids=["a full buffer", "room in it", "a new connection"],
+)
+async def test_a_lane_knows_when_its_buffers_hold_it_back(
+    head, member, monkeypatch, window_bytes, limited_s, is_capped
+):
+    readings = (Reading(0.25, 0.25, 0, 0, window_bytes, limited_s=limited_s * look) for look in itertools.count())
+    monkeypatch.setattr(lane_module, "read", lambda _: next(readings))
+    lane = lanes_of(head)[0]
+    lane._sent_at_s = time.monotonic()
+    for _ in range(2):
+        lane.watch()
+    assert lane.is_capped == is_capped
+
+
 async def test_lanes_are_watched_as_long_as_anything_leaves_and_not_for_ever(monkeypatch):
     monkeypatch.setattr(lanes_module, "LOOK_S", 0.001)
     looks = []

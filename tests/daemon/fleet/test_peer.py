@@ -158,6 +158,7 @@ class MadeLane:
         self.gone = asyncio.Event()
         self.sent = asyncio.Queue()
         self.is_full = False
+        self.is_capped = False
         self.path_is_full = False
         self.works = True
         self.came_bytes = 0
@@ -396,6 +397,7 @@ async def test_a_link_whose_lanes_broke_is_offered_another(monkeypatch):
 
 async def test_the_side_that_dialled_asks_for_lanes_where_the_other_offers_them(monkeypatch):
     monkeypatch.setattr(module, "GROWTH_S", 0.01)
+    monkeypatch.setattr("patchswarm.daemon.fleet.widening.TRIAL_S", 0.03)
     wire = await Wire("host:1").open()
     lane = MadeLane(wire.peer)
     lane.is_full = lane.path_is_full = True
