@@ -30,6 +30,10 @@ def test_the_star_sends_a_copy_to_every_host(tmp_path):
     assert found["seed_copies_out"] == pytest.approx(2.0, rel=0.01)
 
 
+def test_a_patch_that_is_cut_into_the_largest_chunks_arrives():
+    assert main(["--sites", "2", "--nodes", "2", "--patch", "300MB"]) == 0
+
+
 def test_the_labs_first_case_comes_near_the_links(tmp_path):
     assert main(["--lab", "T1", "--json", str(tmp_path / "found.json")]) == 0
     found = json.loads((tmp_path / "found.json").read_text())
@@ -46,7 +50,14 @@ def test_the_labs_case_with_loss_begins_with_cubic(tmp_path):
 
 @pytest.mark.parametrize(
     "words",
-    [["--churn", "20"], ["--patch", "huge"], ["--sites", "5", "--nodes", "4"], ["--sites", "0"], ["--lab", "T9"]],
+    [
+        ["--churn", "20"],
+        ["--patch", "huge"],
+        ["--sites", "5", "--nodes", "4"],
+        ["--sites", "0"],
+        ["--lab", "T9"],
+        ["--chunks", "3"],
+    ],
 )
 def test_bad_words_are_refused_in_one_line(words, capsys):
     with pytest.raises(SystemExit) as refused:

@@ -84,10 +84,20 @@ def test_slow_start_doubles_the_window_each_round_trip():
 
 
 def test_a_flow_is_bounded_by_its_largest_window():
-    line = Line(Tcp(first_window=1 * MB, max_window=1 * MB))
+    line = Line(Tcp(first_window=1 * MB, max_window=1 * MB, lanes=1))
     line.lane((line.network.add_link(1000 * MB, 0.0),), delay_s=0.05).send("a", 20 * MB)
     line.run()
     assert line.arrived["a"] == pytest.approx(2.05, rel=0.02)
+
+
+def test_more_lanes_carry_as_many_windows_once_they_have_grown():
+    line = Line(Tcp(first_window=1 * MB, max_window=1 * MB, lanes=4))
+    lane = line.lane((line.network.add_link(1000 * MB, 0.0),), delay_s=0.05)
+    for item in "ab":
+        lane.send(item, 40 * MB)
+    line.run()
+    assert line.arrived["a"] > 1.25
+    assert line.arrived["b"] - line.arrived["a"] == pytest.approx(1.0, rel=0.02)
 
 
 def test_loss_holds_cubic_to_the_formula_and_bbr_not():

@@ -13,8 +13,10 @@ from dataclasses import replace
 from pathlib import Path
 
 from targets import Target, exit_code, summary
+from wanlab.cases import NAMES
 
 from patchswarm.daemon.units import Rate, Size
+from patchswarm.protocol.ids import MAX_CHUNK_BYTES
 
 from .baselines import POLICIES, Baseline
 from .compiled import WORTH_CHUNKS, restart
@@ -45,7 +47,7 @@ def parser() -> argparse.ArgumentParser:
     found.add_argument(
         "--targets", nargs="*", metavar="WORD", help="judge the scenarios (whose names have a WORD in them)"
     )
-    found.add_argument("--lab", choices=("T1", "T2", "T3", "T4"), help="a case of scripts/wan_lab instead")
+    found.add_argument("--lab", choices=NAMES, help="a case of scripts/wan_lab instead")
     found.add_argument("--encode", type=Rate.parse, default=Rate.parse("1GB/s"), help="patch that the head makes")
     found.add_argument("--compiled", action="store_true", help="compile the core first, as is done for large fleets")
     found.add_argument("--json", type=Path, help="write the report to this file")
@@ -72,6 +74,9 @@ def parse(arguments: list[str]) -> argparse.Namespace:
     asked = options_of.parse_args(arguments)
     if not 1 <= asked.sites <= asked.nodes or asked.nodes < 2:
         options_of.error("--nodes takes at least 2, and at least one for each of --sites")
+    fewest = math.ceil(asked.patch / MAX_CHUNK_BYTES)
+    if asked.chunks is not None and asked.chunks < fewest:
+        options_of.error(f"--chunks takes at least {fewest} for this --patch: a chunk holds 4 MiB")
     return asked
 
 

@@ -32,7 +32,7 @@ def lab_map(plan: Plan) -> Map:
 
 
 def lab_case(name: str, seed: int, encode_rate: float) -> tuple[Map, Patch]:
-    """Where T1, T2, T3 or T4 happens, and the full transition that travels. Raises ValueError for another name."""
+    """Where a case of the lab happens, and the full transition that travels. Raises ValueError for another name."""
     found = case(name, seed)
     size = found.size_bytes
     map_ = lab_map(found.plan)

@@ -300,7 +300,7 @@ class Network:
         load[0] = 0.0
         self.carried += load
         crowd = per_link(links, lanes[_LEFT] + lanes[_BEHIND], size)
-        lanes[_WINDOW] = np.minimum(lanes[_WINDOW] + moved * lanes[_GROWTH], self.tcp.max_window)
+        lanes[_WINDOW] = np.minimum(lanes[_WINDOW] + moved * lanes[_GROWTH], self.tcp.lanes * self.tcp.max_window)
         self._fill(load / step_s, crowd, step_s)
 
     def _fit_windows(self, lanes: Floats, rate: Floats, demand: Floats, limit: Floats, rtt: Floats) -> None:
@@ -310,7 +310,8 @@ class Network:
         np.copyto(lanes[_WINDOW], np.minimum(lanes[_WINDOW], ceiling), where=held_back)
         lanes[_GROWTH] = 0.0
         full = (rate >= _LIMITED * limit) & ~held_back
-        lanes[_GROWTH][full] = np.where(lanes[_PACED][full] > 0.0, self.tcp.growth_paced, 1.0)
+        paced = (lanes[_PACED] > 0.0) | (lanes[_WINDOW] >= self.tcp.max_window)
+        lanes[_GROWTH][full] = np.where(paced[full], self.tcp.growth_paced, 1.0)
         lanes[_PACED][held_back] = 1.0
 
     def _fill(self, used: Floats, crowd: Floats, step_s: float) -> None:

@@ -14,7 +14,7 @@ from typing import Final
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from patchswarm.daemon.pages import FIRST_DELAY_S, LAST_DELAY_S
-from patchswarm.protocol.ids import digest
+from patchswarm.protocol.ids import MAX_CHUNK_BYTES, digest
 from patchswarm.protocol.manifest import (
     PAGE_ENTRIES,
     BlobRef,
@@ -144,7 +144,8 @@ class Release:
 
     def _draw_chunks(self) -> list[tuple[bytes, int]]:
         mean = self.patch.size / self.patch.chunks
-        sizes = [max(64, round(mean * self._rng.uniform(0.95, 1.05))) for _ in range(self.patch.chunks)]
+        spread = min(0.05, MAX_CHUNK_BYTES / mean - 1)
+        sizes = [max(64, round(mean * self._rng.uniform(1 - spread, 1 + spread))) for _ in range(self.patch.chunks)]
         return [(self._rng.randbytes(32), size) for size in sizes]
 
     def _blob(self, size: int, root: bytes | None = None) -> BlobRef:

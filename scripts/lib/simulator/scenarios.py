@@ -19,6 +19,7 @@ HEAD_KNOWN_S: Final = 1.0
 
 _MB: Final = 1_000_000
 _PATCH: Final = 500 * _MB
+_FAST_CORES: Final = 8e9  # bytes per second
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,6 +88,13 @@ def _with_hosts(make: Callable[[int], Map], change: Callable[[int, Host], Host])
     return build
 
 
+def _fat(seed: int) -> Map:
+    """Links of 10 Gbit/s, and hosts whose cores keep up with them."""
+    plain = map_of_sites([8] * 8, wan=10 * GBIT, access=40 * GBIT, seed=seed)
+    hosts = (replace(host, verify_rate=_FAST_CORES, apply_rate=_FAST_CORES) for host in plain.hosts)
+    return replace(plain, hosts=tuple(hosts))
+
+
 def _slow_member(at: int, host: Host) -> Host:
     return replace(host, up=host.up / 40, down=host.down / 40) if at == 20 else host
 
@@ -123,6 +131,8 @@ SCENARIOS: Final = (
     Scenario("one slow member", _with_hosts(_even(6, 8), _slow_member), _patch()),
     Scenario("thin seed", _with_hosts(_even(8, 8), _thin_head), _patch()),
     Scenario("single-node sites", _even(12, 1), _patch()),
+    Scenario("two hosts", _even(2, 1), _patch()),
+    Scenario("10 Gbit/s 8x8", _fat, lambda map_: replace(_patch(8 * _PATCH)(map_), encode_rate=_FAST_CORES)),
     Scenario("one site", _sizes(48), _patch()),
     Scenario("no labels", _even(6, 6, labels=False), _patch(), options=_WARM),
     Scenario("half behind NAT", _with_hosts(_even(6, 8), _behind_nat), _patch()),

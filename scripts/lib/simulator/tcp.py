@@ -6,9 +6,11 @@ import math
 from dataclasses import dataclass
 from typing import Final
 
+from patchswarm.daemon.config import Limits
 from patchswarm.daemon.fleet.warming import WARM_BYTES
 
 SEGMENT_BYTES: Final = 1448
+_LANES: Final = Limits().lanes
 _BBR_CLIFF: Final = 0.15
 
 
@@ -19,6 +21,9 @@ class Tcp:
     bbr: bool = False
     max_window: float = 4.2e6
     """What common sysctls allow: 21 MB/s per flow at 200 ms."""
+    lanes: int = _LANES
+    """Flows between two hosts at most. They are simulated as one, whose window goes on beyond `max_window` by
+    `growth_paced`: eight times as wide in ten round trips, as with daemon/fleet/widening.py."""
     first_window: float = 10 * SEGMENT_BYTES
     growth_paced: float = 0.25
     """Window growth per byte delivered once the flow has met its share: between cubic's probing and slow start."""
