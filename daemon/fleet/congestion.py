@@ -39,6 +39,9 @@ one may be lying."""
 STANDS_ROUNDS: Final = 2.0
 """Round trips after which the other side would have said that it had what was sent again."""
 
+IDLE_BYTES: Final = 1000
+"""A lane over which no more has arrived carries probes alone, too few to show the queue that others' chunks make."""
+
 CROWDED_S: Final = 2.0
 """For so long after one connection has met a queue, it explains what others lose: timers repeat that late."""
 
@@ -147,8 +150,8 @@ class Uplink:
 
     @property
     def is_crowded(self) -> bool:
-        """Whether padding has filled a link of late: a connection that says little loses packets there unawares."""
-        return self.is_quiet and self.clock() < self._crowded_until_s
+        """Whether a link was full of late: a connection that says little loses packets there unawares."""
+        return self.clock() < self._crowded_until_s
 
     def met_queue(self) -> None:
         """Note that a connection to another place has just met a queue that is not short."""
@@ -258,9 +261,12 @@ class Congestion:
             return now
         if now.packets and not is_answered:
             return before
-        # Round trips of a new connection are thought to differ by half of the first one, which is no sign of a queue.
-        was_short = before.queue_is_short if self.uplink.is_quiet else before.queue_was_short
-        is_stray = was_short and now.queue_was_short and resent <= MOST_STRAY and not self.uplink.is_crowded
+        if self.uplink.is_quiet:
+            # Round trips of a new connection are thought to differ by half of the first one: no sign of a queue.
+            was_short = before.queue_is_short and not self.uplink.is_crowded
+        else:
+            was_short = before.queue_was_short and now.acked_bytes - before.acked_bytes > IDLE_BYTES
+        is_stray = was_short and now.queue_was_short and resent <= MOST_STRAY
         if is_stray and not self.uplink.has_told(path):
             self._stands_at_s = self.uplink.clock() + STANDS_ROUNDS * now.rtt_s
         self._lost(is_stray=is_stray)

@@ -73,7 +73,7 @@ def full_for_a_moment(congestion):
     """What a connection of a tenth of a second loses while a queue comes and goes; a new one is read alike."""
     for number in range(LEAST_STRAY):
         before = Reading(LEAST_S + 0.013, LEAST_S, number, deviation_s=0.045)
-        congestion.look(before, Reading(LEAST_S + 0.01, LEAST_S, number + 1, deviation_s=0.008))
+        congestion.look(before, Reading(LEAST_S + 0.01, LEAST_S, number + 1, 20_000, deviation_s=0.008))
     return congestion.uplink.is_lossy
 
 
@@ -103,10 +103,12 @@ def test_other_queues_explain_nothing(here, how):
     assert loses(here.to("elsewhere"))
 
 
-def test_chunks_that_fill_one_path_do_not_hide_that_another_loses_packets(here):
+@pytest.mark.parametrize(("arrives_bytes", "is_lossy"), [(20_000, True), (244, False)], ids=["chunks", "probes"])
+def test_beside_chunks_that_fill_one_path_a_lane_counts_that_carries_some_itself(here, arrives_bytes, is_lossy):
     here.uplink.is_quiet = False
     meets_queue(here.to("far", b"busy"))
-    assert loses(here.to("elsewhere"))
+    readings = (Reading(LEAST_S, LEAST_S, look, look * arrives_bytes) for look in range(LEAST_STRAY + 1))
+    assert judged(here.to("elsewhere"), *readings) == is_lossy
 
 
 def test_repeats_that_nothing_answers_are_one_loss(congestion):
