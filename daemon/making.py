@@ -278,9 +278,7 @@ class Making:
         much again as a chunk of a full transition for the limit, sizes lie around that one's.
         """
         share = self._patch_share()
-        whole = self._size / chunks_for(
-            (len(site.borders) for site in opening.roster), loses_packets=self._desk.fleet.contacts.uplink.is_lossy
-        )
+        whole = self._size / chunks_for(len(site.borders) for site in opening.roster)
         chunk = min(max(share * whole, MIN_CHUNK_BYTES), MAX_CHUNK_BYTES)
         memory = max(self._desk.memory_limit // (4 * self._desk.threads), MIN_JOB_BYTES)
         job = min(max(chunk / share, MIN_JOB_BYTES), MAX_JOB_BYTES, memory)

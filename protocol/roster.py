@@ -39,9 +39,8 @@ MAX_ENTRIES: Final = 1000
 """Borders in one roster: keeps the opening inside a control frame."""
 
 FULL_WEIGHT: Final = 16
-CHUNKS_PER_BORDER: Final = 16
-LOSSY_CHUNKS_PER_BORDER: Final = 28
-"""Where packets get lost on the way: each that does holds up a whole chunk by a round trip."""
+CHUNKS_PER_BORDER: Final = 28
+"""A chunk is passed on only when it is whole, and each packet that is lost or dropped holds one up by a round trip."""
 
 GOOD_SHARE: Final = 12
 """Of a patch of which borders would have fewer chunks each, fewer of them bring some in: else all leave the seed at
@@ -135,7 +134,7 @@ def build_roster(
     return tuple(roster)
 
 
-def chunks_for(borders: Iterable[int], *, loses_packets: bool = False) -> int:
+def chunks_for(borders: Iterable[int]) -> int:
     """Chunks that a patch should have, given how many borders each site of its roster has.
 
     Those beside the seed that are more than elsewhere count for nothing: they have few each, which is less than ideal,
@@ -143,8 +142,7 @@ def chunks_for(borders: Iterable[int], *, loses_packets: bool = False) -> int:
     """
     counted = sum(min(count, MANY_BORDERS) for count in borders)
     most = max(MANY_CHUNKS, LEAST_SHARE * counted)
-    share = LOSSY_CHUNKS_PER_BORDER if loses_packets else CHUNKS_PER_BORDER
-    return max(MIN_CHUNKS, min(share * counted, most))
+    return max(MIN_CHUNKS, min(CHUNKS_PER_BORDER * counted, most))
 
 
 def smooth_round_robin(weights: Iterable[int]) -> list[int]:

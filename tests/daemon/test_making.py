@@ -10,7 +10,6 @@ from daemon.nodes import make_head
 from daemon.single import Single, head_of, member_of, until
 from support.streams import model, read_tree, write_tree
 
-from patchswarm.daemon import making
 from patchswarm.daemon.errors import NotRisingError, RefusedError
 from patchswarm.protocol.errors import MessageError
 from patchswarm.protocol.manifest import Route
@@ -80,15 +79,6 @@ async def test_a_step_that_changes_everything_is_cut_as_finely_as_a_full_transit
     ]
     assert made[0].chunks >= MIN_CHUNKS
     assert all(step.chunks >= made[0].chunks / 2 for step in made[1:])
-
-
-async def test_a_version_is_cut_by_whether_packets_get_lost_on_the_way(head, root, monkeypatch):
-    asked = []
-    monkeypatch.setattr(making, "chunks_for", lambda _, *, loses_packets: asked.append(loses_packets) or MIN_CHUNKS)
-    await publish(head, root, 0)
-    head.fleet.contacts.uplink.bear_loss()
-    await publish(head, root, 1)
-    assert asked == [False, True]
 
 
 async def test_a_version_that_does_not_rise_is_refused_and_named(head, root):

@@ -166,18 +166,11 @@ def test_of_few_chunks_few_borders_of_each_other_site_bring_some_in_if_there_are
 
 @pytest.mark.parametrize(
     ("borders", "chunks"),
-    [([1], 64), ([2, 3], 80), ([7] + [8] * 7, 1008), ([8] * 16, 1280), ([49] + [8] * 19, 1344), ([16] * 20, 2560)],
+    [([1], 64), ([2, 3], 140), ([7] + [8] * 7, 1280), ([8] * 16, 1280), ([49] + [8] * 19, 1344), ([16] * 20, 2560)],
     ids=str,
 )
 def test_borders_have_many_chunks_each_as_long_as_that_makes_not_too_many_in_all(borders, chunks):
     assert chunks_for(borders) == chunks
-
-
-@pytest.mark.parametrize(
-    ("borders", "chunks"), [([1], 64), ([2, 3], 140), ([7] + [8] * 7, 1280), ([49] + [8] * 19, 1344)], ids=str
-)
-def test_where_packets_get_lost_chunks_are_smaller(borders, chunks):
-    assert chunks_for(borders, loses_packets=True) == chunks
 
 
 def test_a_seed_that_nobody_knows_yet_has_no_site_of_its_own():

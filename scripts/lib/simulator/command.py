@@ -35,7 +35,7 @@ def parser() -> argparse.ArgumentParser:
     found.add_argument("--sites", type=int, default=8)
     found.add_argument("--nodes", type=int, default=64, help="hosts in all, the head included")
     found.add_argument("--patch", type=Size.parse, default=Size.parse("500MB"))
-    found.add_argument("--chunks", type=int, help="default: 16 for each border, 28 with --loss, of 32 KiB to 4 MiB")
+    found.add_argument("--chunks", type=int, help="default: 28 for each border, of 32 KiB to 4 MiB")
     found.add_argument("--wan", type=Rate.parse, default=Rate.parse("1Gbit/s"), help="each site's link, each way")
     found.add_argument("--access", type=Rate.parse, help="each host's link, each way; default: 4 times --wan")
     found.add_argument("--loss", type=float, default=0.0, help="share of packets lost between sites")

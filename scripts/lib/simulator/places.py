@@ -133,5 +133,5 @@ def chunk_count(size: int, map_: Map) -> int:
         border_count(count, most_borders(len(members), count, home=site == home), home=site == home)
         for site, count in members.items()
     )
-    chunk = min(max(size / chunks_for(borders, loses_packets=map_.loss > 0), 32 * 1024), 4 * 1024 * 1024)
+    chunk = min(max(size / chunks_for(borders), 32 * 1024), 4 * 1024 * 1024)
     return max(1, math.ceil(size / chunk))
