@@ -31,6 +31,10 @@ from .watch import Watch
 AGAIN_S: Final = 0.02
 """After a mate had no time for a chunk it is asked for again, if nobody has said meanwhile that it is there, too."""
 
+DETOUR_ROUNDS: Final = 8
+"""Round trips for which one at the seed's site that refuses a detour is passed over, so that each there is asked: the
+one that has sent the chunk across is the first to send it again."""
+
 TURN_S: Final = 0.1
 """While something is missing: how often it is looked whether this node should step in for another."""
 
@@ -262,7 +266,7 @@ class Fetch:
         plans = self.plans.get(flight.attempt)
         at_seed = plans is not None and flight.ordinal < META_ORDINAL and plans[0].is_exit(link.node)
         if at_seed and reject.reason is Reason.BUSY and self._stepping.take_detour(flight, reject.holders):
-            link.offers.defer(flight.attempt, flight.ordinal)
+            self._defer(link, flight, now_s)
             self.request(now_s)
             return
         if in_advance or at_seed:
@@ -275,7 +279,7 @@ class Fetch:
             link.went_back_on(flight.attempt, flight.ordinal, now_s)
         else:
             link.offers.trust(flight.attempt, flight.ordinal)  # it may have been late, and taken for a false offer
-            link.offers.defer(flight.attempt, flight.ordinal)
+            self._defer(link, flight, now_s)
             if not at_seed:  # which has to turn away whoever is not first
                 link.refused(now_s)
             self._stepping.give_back(flight)
@@ -284,6 +288,13 @@ class Fetch:
             self._again_due_s = min(self._again_due_s, now_s + AGAIN_S)
         else:
             self.request(now_s)
+
+    def _defer(self, link: Link, flight: Flight, now_s: float) -> None:
+        """Do not ask a peer at once again for what it had no time for."""
+        plans = self.plans.get(flight.attempt)
+        is_detour = plans is not None and plans[0].is_source(link) and bool(plans[0].detour >> flight.ordinal & 1)
+        rounds = DETOUR_ROUNDS if is_detour else 0
+        link.offers.defer(flight.attempt, flight.ordinal, now_s + rounds * link.path.rtt_s)
 
     def _brought_by(self, link: Link, flight: Flight, holders: tuple[bytes, ...]) -> None:
         """Note who takes a chunk from the seed, when it is not the one that was asked to pass it on, or this node."""
@@ -328,7 +339,7 @@ class Fetch:
 
     def _turn(self, now_s: float) -> None:
         for link in self._links.values():
-            link.offers.undefer()
+            link.offers.undefer(now_s)
         self._watch.look(now_s)
         wanted = self.routing.wanted()
         alive = self.plans.alive()

@@ -23,6 +23,7 @@ class Offers:
         self._said: dict[bytes, ChunkSet] = {}  # oldest first
         self._said_bytes = 0
         self._deferred: dict[bytes, ChunkSet] = {}  # rejected as busy: not asked before the next turn
+        self._deferred_until_s: dict[tuple[bytes, int], float] = {}  # (attempt, ordinal): nor before then
         self._doubted: dict[bytes, ChunkSet] = {}  # offered and not brought: not asked for a while
         self._doubted_at_s = 0.0
 
@@ -53,7 +54,7 @@ class Offers:
         return ChunkSet(said.data & ~doubted.data, said.meta & ~doubted.meta)
 
     def deferred(self, attempt: bytes) -> ChunkSet | None:
-        """What of a series it had no time for since the last `undefer`."""
+        """What of a series it had no time for of late."""
         return self._deferred.get(attempt)
 
     def doubt(self, attempt: bytes, ordinal: int, now_s: float) -> None:
@@ -83,10 +84,16 @@ class Offers:
         if self._doubted and now_s - self._doubted_at_s > DOUBT_S:
             self._doubted.clear()
 
-    def defer(self, attempt: bytes, ordinal: int) -> None:
-        """Do not ask for this chunk here before `undefer`."""
+    def defer(self, attempt: bytes, ordinal: int, until_s: float = 0.0) -> None:
+        """Do not ask for this chunk here before `undefer`, nor before `until_s`."""
         self._deferred.setdefault(attempt, ChunkSet()).add(ordinal)
+        self._deferred_until_s[attempt, ordinal] = until_s
 
-    def undefer(self) -> None:
+    def undefer(self, now_s: float) -> None:
         """Ask again for what it had no time for."""
-        self._deferred.clear()
+        if not self._deferred:
+            return
+        before, self._deferred, self._deferred_until_s = self._deferred_until_s, {}, {}
+        for (attempt, ordinal), until_s in before.items():
+            if now_s < until_s:
+                self.defer(attempt, ordinal, until_s)

@@ -62,10 +62,20 @@ def test_what_a_peer_has_no_time_for_and_what_it_has_not_are_told_apart(offers):
     offers.defer(ATTEMPT, 1)
     assert offers.deferred(ATTEMPT) == ChunkSet(0b10)
     assert offers.of(ATTEMPT).data == 0b1111, "it has it still"
-    offers.undefer()
+    offers.undefer(0.0)
     assert offers.deferred(ATTEMPT) is None
     assert offers.take_back(ATTEMPT, 2, 0.0)
     assert not offers.take_back(ATTEMPT, 2, 0.0), "it offers that no more"
     assert offers.said(ATTEMPT).data == 0b1011
     offers.forgive(DOUBT_S + 1)
     assert offers.of(ATTEMPT).data == 0b1011
+
+
+def test_what_is_deferred_for_a_time_outlasts_turns():
+    offers = Offers()
+    offers.defer(ATTEMPT, 0)
+    offers.defer(ATTEMPT, 1, until_s=2.0)
+    offers.undefer(1.0)
+    assert offers.deferred(ATTEMPT) == ChunkSet(0b10)
+    offers.undefer(2.0)
+    assert offers.deferred(ATTEMPT) is None
