@@ -75,11 +75,11 @@ def steal(plan: Plan, free: int, chance: Chance, now_s: float, held: Mapping[byt
         return ordinal, False
     if not dealing.is_border or free.bit_count() * LAST_PART > plan.dealt.bit_count():
         return None, False
-    others = free & plan.dealt & ~plan.mine & ~plan.claimed_now(now_s)
+    others = free & plan.dealt & ~plan.mine & ~plan.unclaimable(now_s)
     ordinal = _late_one_of_slowest(plan, others, chance, now_s, held)
     if ordinal is not None:
         plan.owned |= 1 << ordinal
-        plan.take_over(1 << ordinal)
+        plan.take_over(1 << ordinal, now_s)
     return ordinal, ordinal is not None
 
 
@@ -122,12 +122,12 @@ def relieve(plan: Plan, free: int, offered: int, home: int, now_s: float) -> lis
     dealing = plan.active
     if dealing is None or not dealing.is_border or free & plan.mine or _was_relieved(plan, dealing):
         return []
-    free &= plan.dealt & (offered | home) & ~plan.claimed_now(now_s)
+    free &= plan.dealt & (offered | home) & ~plan.unclaimable(now_s)
     border, slow = _slowest(plan, dealing, free & home, now_s)
     # What a seed here has is all there to be taken, and need not be waited for.
     home_part = _in_turn(plan, dealing, iterate(slow), border, now_s)
     taken = home_part if slow else _part_of_slow(plan, dealing, free, now_s)
-    plan.take_over(bits_of(taken))
+    plan.take_over(bits_of(taken), now_s)
     return taken
 
 

@@ -62,7 +62,7 @@ class Plan:
     brought: dict[bytes, int] = field(default_factory=dict)  # border -> ordinals that it takes from the seed, all sites
     columns: list[int] = field(default_factory=list)  # ordinals by the border of this site that they are dealt to
     alive: frozenset[bytes] = frozenset()
-    unseen: frozenset[bytes] = frozenset()  # borders of this site that it cannot be linked to, taken to be alive
+    unseen: frozenset[bytes] = frozenset()  # borders of this site that it cannot reach (yet), taken to be alive
     handed: int = 0  # ordinals that come another way than dealt: the seed sent them to a thief, or a mate refused
     fetched: int = 0  # ordinals that came here from another site
     detour: int = 0  # ordinals that the seed has just sent to one that brings nothing: they may come from its site
@@ -72,6 +72,7 @@ class Plan:
     refused: dict[int, float] = field(default_factory=dict)  # ordinal -> until when the seed, asked for it, says no
     moved_s: dict[int, float] = field(default_factory=dict)  # ordinal -> when it was last asked for elsewhere instead
     taken: int = 0  # ordinals that this node took over from other borders of its site, and claimed
+    taken_s: dict[int, float] = field(default_factory=dict)  # ordinal -> when it did
     claimed: dict[int, float] = field(default_factory=dict)  # ordinal -> until when another border fetches it
     claimed_by: dict[int, bytes] = field(default_factory=dict)
     failed: set[bytes] = field(default_factory=set)  # who claimed what did not come, or has brought nothing at all
@@ -228,13 +229,14 @@ class Plan:
     def claim(self, ordinals: int, until_s: float, by: bytes) -> None:
         """Leave chunks to the one who claimed them until then; 0 gives back what that one had to whom it was dealt.
 
-        Of two who claim the same at the same time, the one with the lesser id has it.
+        Of two whose claims on the same stand at the same time, the one with the lesser id has it.
         """
         dealing = self.active
         if dealing is None:
             return
         for ordinal in iterate(ordinals & self.dealt):
-            if until_s and (self.claims[ordinal] >= MAX_CLAIMS or (self.taken >> ordinal & 1 and dealing.me < by)):
+            keeps = dealing.me < by and self._own_claim_stands(ordinal, until_s - CLAIM_S)
+            if until_s and (self.claims[ordinal] >= MAX_CLAIMS or keeps):
                 continue
             if not until_s and self.claimed_by.get(ordinal) != by:
                 continue
@@ -248,6 +250,9 @@ class Plan:
                 self.claimed.pop(ordinal, None)
                 if dealing.rank(ordinal, self.alive) == 0:
                     self.mine |= 1 << ordinal
+
+    def _own_claim_stands(self, ordinal: int, now_s: float) -> bool:
+        return bool(self.taken >> ordinal & 1) and now_s < self.taken_s[ordinal] + CLAIM_S
 
     def release(self, ordinal: int) -> bool:
         """Hand back a chunk that was taken over from another border. Returns whether it was."""
@@ -290,7 +295,7 @@ class Plan:
                 if not late_borders[dealing.column(ordinal)]:
                     continue
                 self._note_failure(dealing, ordinal, trusted)
-                self.take_over(bit)
+                self.take_over(bit, now_s)
                 yield ordinal
             if not self.owned & bit and not offered & bit and late_owners[ordinal % dealing.period]:
                 self.owned |= bit
@@ -318,7 +323,7 @@ class Plan:
 
     def _note_failure(self, dealing: Dealing, ordinal: int, trusted: frozenset[bytes]) -> None:
         """Remember whose chunk this node takes over: who claimed it, or the border that has brought nothing so far."""
-        claimer = self.claimed_by.pop(ordinal, None)
+        claimer = self.claimed_by.get(ordinal)
         border = dealing.border(ordinal, trusted)
         if claimer is not None:
             self.failed.add(claimer)
@@ -339,14 +344,19 @@ class Plan:
         """How long a border, or an owner site, has brought nothing."""
         return now_s - self.progress_s.get(who, self.began_s)
 
-    def take_over(self, ordinals: int) -> None:
+    def take_over(self, ordinals: int, now_s: float) -> None:
         """Bring these in, which were dealt to other borders of this site: claim them."""
         self.mine |= ordinals
         self.taken |= ordinals
+        for ordinal in iterate(ordinals):
+            self.taken_s[ordinal] = now_s
+            self.claimed_by.pop(ordinal, None)  # who had it before gives it back now, and that changes nothing
 
-    def claimed_now(self, now_s: float) -> int:
-        """Ordinals that other borders of this site have claimed just now."""
-        return bits_of(ordinal for ordinal, until_s in self.claimed.items() if until_s > now_s)
+    def unclaimable(self, now_s: float) -> int:
+        """Ordinals that other borders of this site have claimed just now, or so often that nobody heeds one more."""
+        return bits_of(
+            ordinal for ordinal, count in self.claims.items() if count >= MAX_CLAIMS or self.is_to_come(ordinal, now_s)
+        )
 
     def dealt_to(self, node: bytes) -> int:
         """Ordinals that a node of this site brings in."""

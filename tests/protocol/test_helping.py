@@ -17,7 +17,7 @@ from patchswarm.protocol.helping import (
     steal,
 )
 from patchswarm.protocol.ids import digest
-from patchswarm.protocol.picker import CLAIM_S, REFUSED_S, Plan
+from patchswarm.protocol.picker import CLAIM_S, MAX_CLAIMS, REFUSED_S, Plan
 from patchswarm.protocol.ranges import bits_of, iterate
 
 
@@ -146,6 +146,16 @@ def test_nobody_relieves_another_with_work_of_its_own_or_of_what_is_claimed(plan
     assert relieve(plan, others, others, 0, 20.0), "who claimed them has not brought them"
 
 
+def test_nobody_helps_with_a_chunk_on_which_no_more_claims_are_heeded(plans):
+    """Each mate would think that it is the only one, and all would bring it in."""
+    plan = plans[BORDERS["a"][0]]
+    others = ALL & ~plan.mine
+    for _ in range(MAX_CLAIMS):
+        plan.claim(others, CLAIM_S, OTHER)
+        plan.claim(others, 0.0, OTHER)
+    assert relieve(plan, others, others, 0, 20.0) == []
+
+
 def test_what_a_slow_border_would_take_long_for_its_mates_share_without_a_word(plans):
     slow, *mates = BORDERS["a"]
     left = bits_of(list(iterate(plans[slow].mine))[1:])
@@ -186,7 +196,7 @@ def test_of_two_who_claim_the_same_chunk_one_has_it(plans):
     one, two = plans[first], plans[second]
     both = bits_of(list(iterate(ALL & ~one.mine & ~two.mine))[:3])
     for plan, other in ((one, second), (two, first)):
-        plan.take_over(both)
+        plan.take_over(both, 10.0 - CLAIM_S)
         plan.claim(both, 10.0, other)
     assert one.mine & both == both
     assert not two.mine & both

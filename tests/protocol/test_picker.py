@@ -178,9 +178,26 @@ def test_only_the_one_who_claimed_a_chunk_gives_it_back(plans):
     plan.claim(mine, 10.0 + CLAIM_S, OTHER)
     plan.claim(mine, 0.0, second)
     assert plan.mine == 0
-    plan.take_over(theirs)
+    plan.take_over(theirs, 10.0)
     plan.claim(theirs, 0.0, second)
     assert plan.taken == theirs, "what this node claims is not another's to give back"
+
+
+def test_who_had_a_chunk_before_this_node_took_it_over_does_not_give_it_back_for_both(plans):
+    first, second, *_ = BORDERS["a"]
+    plan, theirs = plans[first], plans[second].mine
+    plan.claim(theirs, CLAIM_S, OTHER)
+    plan.take_over(theirs, 2 * CLAIM_S)
+    plan.claim(theirs, 0.0, OTHER)
+    assert plan.mine & theirs == plan.taken == theirs
+
+
+def test_a_claim_that_has_run_out_yields_to_a_new_one_whatever_the_ids(plans):
+    lesser, greater, third, _ = sorted(BORDERS["a"])
+    plan, theirs = plans[lesser], plans[third].mine
+    plan.take_over(theirs, 0.0)
+    plan.claim(theirs, 3 * CLAIM_S, greater)
+    assert not plan.mine & theirs
 
 
 def test_who_claims_and_claims_delays_a_chunk_and_cannot_keep_it_out(plans):

@@ -97,7 +97,7 @@ def test_who_leaves_a_chunk_to_one_that_claims_it_too_gives_back_its_own_claim(b
     mate = border.of_site("a")
     mate.node = min(mate.node, bytes(32))  # the lesser id has it
     theirs = 1 << next(iterate(ALL & ~border.plan.mine))
-    border.plan.take_over(theirs)
+    border.plan.take_over(theirs, 0.0)
     border.hear(mate, theirs)
     [(number, claim)] = border.said(Claim)
     assert (number, claim.rank, bits_of(first for first, _ in claim.ranges)) == (mate.number, RELEASED, theirs)
