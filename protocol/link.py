@@ -245,7 +245,7 @@ class Link:
 
         If it has not said meanwhile that it has the chunk, a round trip without a byte is enough.
         """
-        if not flight.hoped or flight.whole or now_s - flight.sent_at_s <= HOPE_S + self.path.rtt_s:
+        if not flight.hoped or not flight.is_coming or now_s - flight.sent_at_s <= HOPE_S + self.path.rtt_s:
             return False
         said = self.offers.said(flight.attempt)
         has_it = said is not None and flight.ordinal in said

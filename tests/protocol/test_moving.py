@@ -184,6 +184,16 @@ def test_what_a_border_was_to_get_from_its_mates_and_has_not_got_is_asked_of_ano
     ]
 
 
+def test_a_request_that_was_taken_back_of_a_silent_border_does_not_move_once_more(desk, others, hoped):
+    _, quick = others
+    desk.moving.move(desk.series, 2.0)
+    [number] = quick.flights
+    quick.land(number, 2.1, arrived=True)
+    desk.sent.clear()
+    desk.moving.move(desk.series, 2.0 + 2 * AGAIN_S)
+    assert desk.sent == []
+
+
 @pytest.mark.parametrize(("says", "wait_s"), [(False, 0.0), (True, HOPE_S)], ids=["silent", "has it"])
 def test_a_border_is_waited_for_as_long_as_something_comes_and_longer_if_it_says_that_it_has_the_chunk(
     desk, others, hoped, says, wait_s
