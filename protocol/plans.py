@@ -14,6 +14,9 @@ from .series import Series
 ROSTER_S: Final = 2.0
 """How long chunks are not asked across sites while the roster that deals them is on its way."""
 
+MEETING_S: Final = 2.0
+"""How long a node that has just found the fleet takes to meet the borders of its site."""
+
 EXIT_S: Final = 1.0
 """How long a border beside the seed may lack what its seed has, and say nothing, before another is asked."""
 
@@ -60,7 +63,7 @@ class Plans:
             if data.exits:
                 self._choose_exit(series, data, now_s)
             borders = data.dealing.borders if data.dealing else ()
-            data.unseen = meta.unseen = self._unseen(borders, alive)
+            data.unseen = meta.unseen = self._unseen(borders, alive) | self._unmet(borders, alive, now_s)
             living = (alive & data.seeds.union(borders)) | data.unseen
         data.deal(series.named, living, now_s)
         meta.deal(series.named_meta, living, now_s)
@@ -93,6 +96,12 @@ class Plans:
         if not any(link.site == site and link.node in alive for link in self._links.values()):
             return frozenset()
         return frozenset(border for border in borders if border != self._node and not self._is_dialable(border))
+
+    def _unmet(self, borders: tuple[bytes, ...], alive: frozenset[bytes], now_s: float) -> frozenset[bytes]:
+        """Borders that a newcomer is about to meet: it would fetch across sites what its own has already."""
+        if self._node in borders or any(now_s - link.since_s >= MEETING_S for link in self._links.values()):
+            return frozenset()
+        return frozenset(borders) - alive
 
     def _is_dialable(self, node: bytes) -> bool:
         record = self._gossip.nodes.get(node)

@@ -7,7 +7,7 @@ import pytest
 from patchswarm.protocol.ids import digest
 from patchswarm.protocol.link import Link
 from patchswarm.protocol.manifest import NodeRecord
-from patchswarm.protocol.plans import EXIT_S, Plans
+from patchswarm.protocol.plans import EXIT_S, MEETING_S, Plans
 from patchswarm.protocol.roster import build_roster
 
 SEED, DIALABLE, *BEHIND_NAT = (digest(b"%d" % number) for number in range(4))
@@ -24,7 +24,7 @@ NODES = {SEED: record("home", SEED)} | {node: record("a", node) for node in (DIA
 ROSTER = build_roster(NODES | {digest(b"4"): record("a", digest(b"4"))}, SEED)
 
 
-def plan_of(me, *linked):
+def plan_of(me, *linked, now_s=0.0):
     """The plan of one node of site a that is linked to these."""
     nodes = enumerate((SEED, *linked))
     links = {number: Link(number, bytes(32), node, True, 0.0, 0.0, NODES[node]) for number, node in nodes}
@@ -33,7 +33,7 @@ def plan_of(me, *linked):
     opening = SimpleNamespace(parts=(SimpleNamespace(node=SEED),), roster=ROSTER)
     series = SimpleNamespace(attempt=bytes(16), opening=opening, transition=None, named=0xFFFF, named_meta=0)
     plans = Plans(SimpleNamespace(nodes=NODES, sites_of=lambda _: HOMES), links, me, lambda: "a")
-    return plans.of(series, plans.alive(), 0.0)[0]
+    return plans.of(series, plans.alive(), now_s)[0]
 
 
 def test_a_border_that_nobody_behind_nat_can_see_from_there_is_taken_to_be_alive():
@@ -50,6 +50,12 @@ def test_one_that_could_be_dialled_is_not():
 
 def test_without_a_mate_who_sees_both_nothing_of_it_would_come_here():
     assert plan_of(ME).unseen == frozenset()
+
+
+def test_a_newcomer_brings_nothing_in_until_it_has_had_time_to_meet_its_site():
+    newcomer = digest(b"newcomer")
+    assert plan_of(newcomer).mine == 0
+    assert plan_of(newcomer, now_s=MEETING_S).mine == 0xFFFF
 
 
 @pytest.mark.parametrize("seen", [True, False])
