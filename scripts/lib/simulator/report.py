@@ -178,7 +178,11 @@ def measure(world: Run, wall_s: float, cpu_s: float) -> Report:
     chunk_bytes = sum(node.tally.chunk_bytes for node in world.nodes)
     control = [node.tally.control_sent - node.tally.control_before for node in world.nodes if node.alive]
     closed_s = world.closed_s or start_s
-    known = [node.tally.head_known_s - closed_s for node in receivers if node.tally.head_known_s is not None]
+    known = [
+        node.tally.head_known_s - closed_s
+        for node in receivers
+        if node.tally.head_known_s is not None and node.joined_s <= start_s
+    ]
     spread = Spread.of(times)
     return Report(
         policy=world.policy,

@@ -36,7 +36,6 @@ class Scenario:
     ratio: float | None = None
     options: Options = field(default_factory=Options)
     duplicates: float = 0.02
-    judged_copies: bool = True
     wall_s: float | None = None
 
     def world(self, seed: int) -> tuple[Map, Patch]:
@@ -52,17 +51,14 @@ class Scenario:
             ("last over median", report.in_class, 1.3),
             ("duplicate share", report.duplicate_share, self.duplicates),
             ("control share", report.control_share, 0.01),
+            ("copies in", report.copies_in.max, 1.05),
+            ("copies out of the seed", report.seed_copies_out, 1.1),
+            ("seconds until all know the head", report.head_known_s.max, HEAD_KNOWN_S),
         ]
         if self.ratio is not None:
             asked.append(("largest ratio", report.ratio.max, self.ratio))
         if self.wall_s is not None:
             asked.append(("seconds to simulate", report.wall_s, self.wall_s))
-        if self.judged_copies:
-            asked += [
-                ("copies in", report.copies_in.max, 1.05),
-                ("copies out of the seed", report.seed_copies_out, 1.1),
-                ("seconds until all know the head", report.head_known_s.max, HEAD_KNOWN_S),
-            ]
         return [Target(f"{self.name}: {name}", value, limit) for name, value, limit in asked if not math.isnan(value)]
 
 
@@ -122,7 +118,6 @@ SCENARIOS: Final = (
         2.0,
         Options(tcp=Tcp(bbr=True), churn_per_s=0.2 / 60),
         duplicates=0.06,
-        judged_copies=False,
     ),
     Scenario("3 chunks", _even(8, 8), _patch(12 * _MB, 3)),
     Scenario("3000 chunks", _even(8, 8), _patch(chunks=3000)),
