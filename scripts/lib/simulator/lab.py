@@ -4,17 +4,12 @@ from __future__ import annotations
 
 from dataclasses import replace
 from functools import partial
-from typing import Final
 
 from wanlab.cases import case
 from wanlab.plan import LAN_DELAY_S, Plan
 
 from .places import Host, Map, Patch, Site, chunk_count
 from .world import Options, World
-
-FINDS_LOSS_S: Final = 1.8
-"""The hosts of T2 change from cubic to BBR before the publish. This stands for what BBR then loses to full queues, and
-to lost packets that hold up whole chunks, which is not modelled: with BBR from the start T2 is a tenth too short."""
 
 
 def lab_map(plan: Plan) -> Map:
@@ -46,8 +41,8 @@ def lab_world(name: str, options: Options, encode_rate: float) -> World:
     sites = [site.name for site in found.plan.sites]
     map_, patch = lab_case(name, options.seed, encode_rate)
     absent = frozenset(hosts.index(host) for host in found.absent)
-    finds_loss_s = FINDS_LOSS_S if found.plan.loss else None
-    options = replace(options, absent=absent, give_up_s=found.timeout_s, finds_loss_s=finds_loss_s)
+    tcp = replace(options.tcp, bbr=True) if found.plan.loss else options.tcp  # daemons find loss before the publish
+    options = replace(options, absent=absent, give_up_s=found.timeout_s, tcp=tcp)
     world = World(map_, patch, options)
     for fault in found.faults:
         match fault.what:

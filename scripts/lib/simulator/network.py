@@ -205,12 +205,6 @@ class Network:
     def _cap(self, lane: Lane) -> float:
         return min(self.tcp.loss_limit(lane.path.rtt_s, lane.path.loss), lane.cap)
 
-    def change(self, tcp: Tcp) -> None:
-        """From now on senders behave like this."""
-        self.tcp = tcp
-        for slot, lane in enumerate(self._busy):
-            self._lanes[_CAP, slot] = self._cap(lane)
-
     def more(self, slot: int, size: float) -> None:
         """A busy lane has more to send."""
         self._lanes[_BEHIND, slot] += size

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass, field, replace
-from functools import partial
+from dataclasses import dataclass, field
 from typing import Final
 
 from patchswarm.protocol.messages import ObjectKind
@@ -35,8 +34,6 @@ class Options:
 
     seed: int = 1
     tcp: Tcp = field(default_factory=Tcp)
-    finds_loss_s: float | None = None
-    """So long after the publish senders have seen that paths lose packets, and change to BBR, as daemons do."""
     warm_up_s: float = 6.0
     """Before the publish: nodes find each other."""
     give_up_s: float = 600.0
@@ -263,8 +260,6 @@ class World:
         options = self.options
         self.clock.at(options.warm_up_s, self._publish, self.releases[0])
         self.clock.at(options.warm_up_s, self._plan_churn)
-        if options.finds_loss_s is not None:
-            self.at(options.finds_loss_s, partial(self.network.change, replace(options.tcp, bbr=True)))
         self.clock.run(options.warm_up_s + options.give_up_s, self._unfinished)
 
     def unfinished(self) -> list[Node]:
