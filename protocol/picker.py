@@ -9,7 +9,6 @@ does is in `helping`.
 from __future__ import annotations
 
 import math
-from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Final
@@ -30,6 +29,9 @@ CLAIM_S: Final = 5.0
 
 MAX_CLAIMS: Final = 3
 """Claims on one chunk that are heeded: who claims and brings nothing delays it, and cannot keep it out."""
+
+LEAST_CLAIM: Final = 0.1
+"""What one counts for that is given back at once, as thieves do whom the seed turns away."""
 
 SLOWER: Final = 2.0
 """So many times as long as any chunk took that came here, others are waited for at least."""
@@ -76,7 +78,7 @@ class Plan:
     claimed: dict[int, float] = field(default_factory=dict)  # ordinal -> until when another border fetches it
     claimed_by: dict[int, bytes] = field(default_factory=dict)
     failed: set[bytes] = field(default_factory=set)  # who claimed what did not come, or has brought nothing at all
-    claims: Counter[int] = field(default_factory=Counter)  # ordinal -> how often it was claimed
+    claims: dict[int, float] = field(default_factory=dict)  # ordinal -> how often it was claimed
     progress_s: dict[object, float] = field(default_factory=dict)  # border id, or owner site -> last new chunk
     began_s: float = 0.0
     took_s: float = 0.0  # mean time from asking another site until the chunk came
@@ -227,7 +229,7 @@ class Plan:
         self.most_took_s = max(self.most_took_s, took_s)
 
     def claim(self, ordinals: int, until_s: float, by: bytes) -> None:
-        """Leave chunks to the one who claimed them until then; 0 gives back what that one had to whom it was dealt.
+        """Leave chunks to the one who claimed them until then.
 
         Of two whose claims on the same stand at the same time, the one with the lesser id has it.
         """
@@ -235,21 +237,30 @@ class Plan:
         if dealing is None:
             return
         for ordinal in iterate(ordinals & self.dealt):
-            keeps = dealing.me < by and self._own_claim_stands(ordinal, until_s - CLAIM_S)
-            if until_s and (self.claims[ordinal] >= MAX_CLAIMS or keeps):
-                continue
-            if not until_s and self.claimed_by.get(ordinal) != by:
+            if self._is_spent(ordinal) or (dealing.me < by and self._own_claim_stands(ordinal, until_s - CLAIM_S)):
                 continue
             self.taken &= ~(1 << ordinal)
             self.mine &= ~(1 << ordinal)
-            if until_s:
-                self.claims[ordinal] += 1
-                self.claimed[ordinal] = until_s
-                self.claimed_by[ordinal] = by
-            else:
-                self.claimed.pop(ordinal, None)
-                if dealing.rank(ordinal, self.alive) == 0:
-                    self.mine |= 1 << ordinal
+            self.claims[ordinal] = self.claims.get(ordinal, 0.0) + 1
+            self.claimed[ordinal] = until_s
+            self.claimed_by[ordinal] = by
+
+    def given_back(self, ordinals: int, by: bytes, now_s: float) -> None:
+        """Return what a mate had claimed to whom it was dealt. The claim counts only for the time that it stood."""
+        dealing = self.active
+        if dealing is None:
+            return
+        for ordinal in iterate(ordinals & self.dealt):
+            if self.claimed_by.get(ordinal) != by:
+                continue
+            unused_s = max(self.claimed.pop(ordinal, now_s) - now_s, 0.0)
+            self.claims[ordinal] -= min(unused_s / CLAIM_S, 1 - LEAST_CLAIM)
+            if dealing.rank(ordinal, self.alive) == 0:
+                self.mine |= 1 << ordinal
+
+    def _is_spent(self, ordinal: int) -> bool:
+        """Whether one more claim on a chunk would be too many."""
+        return self.claims.get(ordinal, 0.0) + 1 > MAX_CLAIMS
 
     def _own_claim_stands(self, ordinal: int, now_s: float) -> bool:
         return bool(self.taken >> ordinal & 1) and now_s < self.taken_s[ordinal] + CLAIM_S
@@ -354,9 +365,7 @@ class Plan:
 
     def unclaimable(self, now_s: float) -> int:
         """Ordinals that other borders of this site have claimed just now, or so often that nobody heeds one more."""
-        return bits_of(
-            ordinal for ordinal, count in self.claims.items() if count >= MAX_CLAIMS or self.is_to_come(ordinal, now_s)
-        )
+        return bits_of(ordinal for ordinal in self.claims if self._is_spent(ordinal) or self.is_to_come(ordinal, now_s))
 
     def dealt_to(self, node: bytes) -> int:
         """Ordinals that a node of this site brings in."""

@@ -89,7 +89,10 @@ class Stepping:
         if link.site != self._site():
             return not released and self._stolen(link, series, plan, bits)
         taken = plan.taken
-        plan.claim(bits, 0.0 if released else now_s + CLAIM_S, link.node)
+        if released:
+            plan.given_back(bits, link.node, now_s)
+        else:
+            plan.claim(bits, now_s + CLAIM_S, link.node)
         if yielded := taken & ~plan.taken:
             self._claim(series, yielded, RELEASED)  # who does not hear the other one counts on this node
         return self._moving.yield_queued(series, bits & ~plan.mine) or bool(released and bits & plan.mine)

@@ -152,7 +152,6 @@ def test_nobody_helps_with_a_chunk_on_which_no_more_claims_are_heeded(plans):
     others = ALL & ~plan.mine
     for _ in range(MAX_CLAIMS):
         plan.claim(others, CLAIM_S, OTHER)
-        plan.claim(others, 0.0, OTHER)
     assert relieve(plan, others, others, 0, 20.0) == []
 
 

@@ -167,7 +167,7 @@ def test_a_claim_that_is_given_back_is_back_at_once(plans):
     plan = plans[BORDERS["a"][0]]
     mine = plan.mine
     plan.claim(mine, 10.0 + CLAIM_S, OTHER)
-    plan.claim(mine, 0.0, OTHER)
+    plan.given_back(mine, OTHER, 10.0)
     assert plan.mine == mine
 
 
@@ -176,10 +176,10 @@ def test_only_the_one_who_claimed_a_chunk_gives_it_back(plans):
     plan = plans[first]
     mine, theirs = plan.mine, plans[second].mine
     plan.claim(mine, 10.0 + CLAIM_S, OTHER)
-    plan.claim(mine, 0.0, second)
+    plan.given_back(mine, second, 10.0)
     assert plan.mine == 0
     plan.take_over(theirs, 10.0)
-    plan.claim(theirs, 0.0, second)
+    plan.given_back(theirs, second, 10.0)
     assert plan.taken == theirs, "what this node claims is not another's to give back"
 
 
@@ -188,7 +188,7 @@ def test_who_had_a_chunk_before_this_node_took_it_over_does_not_give_it_back_for
     plan, theirs = plans[first], plans[second].mine
     plan.claim(theirs, CLAIM_S, OTHER)
     plan.take_over(theirs, 2 * CLAIM_S)
-    plan.claim(theirs, 0.0, OTHER)
+    plan.given_back(theirs, OTHER, 10.0)
     assert plan.mine & theirs == plan.taken == theirs
 
 
@@ -198,6 +198,16 @@ def test_a_claim_that_has_run_out_yields_to_a_new_one_whatever_the_ids(plans):
     plan.take_over(theirs, 0.0)
     plan.claim(theirs, 3 * CLAIM_S, greater)
     assert not plan.mine & theirs
+
+
+@pytest.mark.parametrize(("times", "is_heeded"), [(2 * MAX_CLAIMS, True), (100, False)])
+def test_claims_that_are_given_back_at_once_count_for_little_but_not_for_nothing(plans, times, is_heeded):
+    plan = plans[BORDERS["a"][0]]
+    for _ in range(times):
+        plan.claim(ALL, CLAIM_S, OTHER)
+        plan.given_back(ALL, OTHER, 0.0)
+    plan.claim(ALL, CLAIM_S, OTHER)
+    assert (plan.mine == 0) == is_heeded
 
 
 def test_who_claims_and_claims_delays_a_chunk_and_cannot_keep_it_out(plans):
