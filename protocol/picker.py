@@ -236,9 +236,11 @@ class Plan:
         dealing = self.active
         if dealing is None:
             return
+        now_s = until_s - CLAIM_S
         for ordinal in iterate(ordinals & self.dealt):
-            if self._is_spent(ordinal) or (dealing.me < by and self._own_claim_stands(ordinal, until_s - CLAIM_S)):
+            if self._is_spent(ordinal) or (dealing.me < by and self._own_claim_stands(ordinal, now_s)):
                 continue
+            self._end_claim(ordinal, now_s)
             self.taken &= ~(1 << ordinal)
             self.mine &= ~(1 << ordinal)
             self.claims[ordinal] = self.claims.get(ordinal, 0.0) + 1
@@ -246,17 +248,22 @@ class Plan:
             self.claimed_by[ordinal] = by
 
     def given_back(self, ordinals: int, by: bytes, now_s: float) -> None:
-        """Return what a mate had claimed to whom it was dealt. The claim counts only for the time that it stood."""
+        """Return what a mate had claimed to whom it was dealt."""
         dealing = self.active
         if dealing is None:
             return
         for ordinal in iterate(ordinals & self.dealt):
             if self.claimed_by.get(ordinal) != by:
                 continue
-            unused_s = max(self.claimed.pop(ordinal, now_s) - now_s, 0.0)
-            self.claims[ordinal] -= min(unused_s / CLAIM_S, 1 - LEAST_CLAIM)
+            self._end_claim(ordinal, now_s)
             if dealing.rank(ordinal, self.alive) == 0:
                 self.mine |= 1 << ordinal
+
+    def _end_claim(self, ordinal: int, now_s: float) -> None:
+        """End a mate's claim, if there is one: it counts only for the time that it stood."""
+        unused_s = self.claimed.pop(ordinal, now_s) - now_s
+        if unused_s > 0:
+            self.claims[ordinal] -= min(unused_s / CLAIM_S, 1 - LEAST_CLAIM)
 
     def _is_spent(self, ordinal: int) -> bool:
         """Whether one more claim on a chunk would be too many."""

@@ -150,8 +150,8 @@ def test_nobody_helps_with_a_chunk_on_which_no_more_claims_are_heeded(plans):
     """Each mate would think that it is the only one, and all would bring it in."""
     plan = plans[BORDERS["a"][0]]
     others = ALL & ~plan.mine
-    for _ in range(MAX_CLAIMS):
-        plan.claim(others, CLAIM_S, OTHER)
+    for count in range(1, MAX_CLAIMS + 1):
+        plan.claim(others, count * CLAIM_S, OTHER)
     assert relieve(plan, others, others, 0, 20.0) == []
 
 
