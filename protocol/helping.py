@@ -41,7 +41,8 @@ even, unless one of them is a thief who keeps what it takes."""
 
 HOME_SPARED_S: Final = 0.4
 """What a border of the seed's own site will have so soon, at the rate that it has had, is left to it: in a large site a
-chunk takes a tenth of a second when all is well, and one that is taken over comes last."""
+chunk takes a tenth of a second when all is well, and one that is taken over comes last. In a small site a border
+that takes SLOW times as long as its helper keeps only what it will have within HELP_S."""
 
 SLOW_SPARED_S: Final = 0.3
 """The same at other sites, or as long as a chunk takes; the rest is shared out among its mates, and all of it if they
@@ -132,11 +133,12 @@ def relieve(plan: Plan, free: int, offered: int, home: int, now_s: float) -> lis
 
 
 def _slowest(plan: Plan, dealing: Dealing, free: int, now_s: float) -> tuple[bytes, int]:
-    """The border that would take longest for what it has left, at the rate it had, and that: if over HOME_SPARED_S."""
-    slowest, most_s = (b"", 0), HOME_SPARED_S
+    """The border that would take longest for what it has left, at the rate it had, and that: unless it is spared."""
+    slowest, most_s = (b"", 0), 0.0
     for border, left, done in _work_of_mates(plan, dealing, free):
         left_s = left.bit_count() / max(done, 1) * (now_s - plan.began_s)
-        if left_s > most_s:
+        is_slow = not dealing.one_by_one and SLOW * max(done, LEFT_TO_OWNER) < plan.mine.bit_count()
+        if left_s > max(most_s, HELP_S if is_slow else HOME_SPARED_S):
             slowest, most_s = (border, left), left_s
     return slowest
 

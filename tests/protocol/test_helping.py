@@ -128,6 +128,14 @@ def test_beside_the_seed_an_idle_border_takes_over_what_a_slow_one_would_take_lo
     assert relieve(plan, left & ~bits_of(taken), left, 0, 1.0) == [], "it is busy with them"
 
 
+@pytest.mark.parametrize(("done", "is_relieved"), [(4, True), (10, False)], ids=["slow", "a little behind"])
+def test_beside_the_seed_a_slow_border_is_spared_less(plans, done, is_relieved):
+    helper, other, *_ = BORDERS["a"]
+    left = bits_of(list(iterate(plans[other].mine))[done:])
+    now_s = HOME_SPARED_S / 2 * done / left.bit_count()  # at its rate it needs half of what is spared
+    assert bool(relieve(plans[helper], left, 0, left, now_s)) == is_relieved
+
+
 def test_what_others_have_taken_over_is_no_sign_of_how_fast_a_border_is(plans):
     plan = plans[BORDERS["a"][0]]
     slow = plans[BORDERS["a"][1]].mine
