@@ -102,6 +102,7 @@ class Plan:
         if not self.dealt:
             self.began_s = now_s
         if alive != self.alive:
+            self._end_claims_of(self.alive - alive, now_s)
             self.alive, self.dealt, self.mine, self.owned = alive, 0, 0, 0
             self.brought.clear()
         if not self.dealt:
@@ -264,6 +265,11 @@ class Plan:
         unused_s = self.claimed.pop(ordinal, now_s) - now_s
         if unused_s > 0:
             self.claims[ordinal] -= min(unused_s / CLAIM_S, 1 - LEAST_CLAIM)
+
+    def _end_claims_of(self, gone: frozenset[bytes], now_s: float) -> None:
+        for ordinal, by in self.claimed_by.items():
+            if by in gone:
+                self._end_claim(ordinal, now_s)
 
     def _is_spent(self, ordinal: int) -> bool:
         """Whether one more claim on a chunk would be too many."""

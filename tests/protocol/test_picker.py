@@ -192,6 +192,15 @@ def test_who_had_a_chunk_before_this_node_took_it_over_does_not_give_it_back_for
     assert plan.mine & theirs == plan.taken == theirs
 
 
+def test_the_claims_of_a_border_end_with_it(plans):
+    me, dies, lives, _ = BORDERS["a"]
+    plan = plans[me]
+    plan.claim(0b01, CLAIM_S, dies)
+    plan.claim(0b10, CLAIM_S, lives)
+    plan.deal(ALL, plan.alive - {dies}, 1.0)
+    assert plan.unclaimable(1.0) == 0b10
+
+
 def test_a_claim_that_has_run_out_yields_to_a_new_one_whatever_the_ids(plans):
     lesser, greater, third, _ = sorted(BORDERS["a"])
     plan, theirs = plans[lesser], plans[third].mine
