@@ -43,10 +43,15 @@ class Node:
         self.log = root / f"{name}.log"
         self.address = address or f"127.0.0.1:{free_port()}"
         self.enter = tuple(enter)
+        self.program: tuple[str, ...] = (str(COMMAND),)
         self.daemon: tuple[str, ...] = (str(COMMAND), "daemon")
         """The command that runs the daemon, without its home."""
         self._process: subprocess.Popen[str] | None = None
         self._reader: threading.Thread | None = None
+
+    def use(self, program: Sequence[str]) -> None:
+        """Run later commands and daemons with another build of `patchswarm`."""
+        self.program, self.daemon = tuple(program), (*program, "daemon")
 
     @property
     def client(self) -> Client:
@@ -63,7 +68,7 @@ class Node:
         self, *arguments: str | Path, expect: int = 0, timeout_s: float = 120
     ) -> subprocess.CompletedProcess[str]:
         """Run `patchswarm ARGUMENTS --home HOME`. Raises CommandError unless it ends with `expect`."""
-        line = [*self.enter, str(COMMAND), *map(str, arguments), "--home", str(self.home)]
+        line = [*self.enter, *self.program, *map(str, arguments), "--home", str(self.home)]
         done = subprocess.run(
             line, capture_output=True, text=True, env=clean_environment(), timeout=timeout_s, check=False
         )
