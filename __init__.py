@@ -1,1 +1,42 @@
-"""Marks the repository root as the package that `.tooling/patchswarm` names; never shipped."""
+"""Deliver a trainer's weights to every rollout host, bit for bit.
+
+The names below load on first use, so importing the package imports neither numba nor torch.
+"""
+
+from importlib import import_module
+from typing import TYPE_CHECKING
+
+from patchswarm import _aliases
+
+__all__ = ["AsyncClient", "Client", "Lease", "LocalError", "Publisher", "apply_delta", "share"]
+
+_EXPORTS = {
+    "AsyncClient": "aio_client",
+    "Client": "client",
+    "Lease": "lease",
+    "LocalError": "errors",
+    "Publisher": "trainer.publisher",
+    "apply_delta": "applying",
+    "share": "trainer.publisher",
+}
+
+if TYPE_CHECKING:
+    from .daemon.local.aio_client import AsyncClient
+    from .daemon.local.applying import apply_delta
+    from .daemon.local.client import Client
+    from .daemon.local.errors import LocalError
+    from .daemon.local.lease import Lease
+    from .daemon.local.trainer.publisher import Publisher, share
+else:  # hidden from type checkers, so that they still report a misspelled name
+
+    def __getattr__(name: str) -> object:
+        if name not in _EXPORTS:
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        return getattr(import_module(f".daemon.local.{_EXPORTS[name]}", __name__), name)
+
+
+def __dir__() -> list[str]:
+    return sorted({*globals(), *__all__})
+
+
+_aliases.install()

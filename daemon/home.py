@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Final
 
 from .errors import HomeError, InUseError, reason
-from .locking import alone
+from .runtime.file_lock import alone
 
 FORMAT: Final = 1
 _FORMAT_LINE: Final = "patchswarm home "

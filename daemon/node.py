@@ -14,51 +14,50 @@ from typing import Final
 import structlog
 
 from ..protocol.codec.chunk import CodecOptions, warm_up
-from ..protocol.effects import Dropped, HeadMoved, IndexHere, RouteReady, StreamKnown
 from ..protocol.ids import short
-from ..protocol.layout import Layout
-from ..protocol.manifest import Header, IndexPage, Manifest, Opening, StreamRecord, Transition
-from ..protocol.packing import expect
-from ..storage.catalog import Catalog
-from ..storage.chunks import ChunkStore
-from ..storage.cut_files import outlive_cut_files
+from ..protocol.swarm.effects import Dropped, HeadMoved, IndexHere, RouteReady, StreamKnown
+from ..protocol.wire.layout import Layout
+from ..protocol.wire.manifest import Header, IndexPage, Manifest, Opening, StreamRecord, Transition
+from ..protocol.wire.serialization import expect
+from ..storage.catalog.database import Catalog
+from ..storage.catalog.recovery import open_catalog
+from ..storage.checkpoint.sigbus import outlive_cut_files
+from ..storage.chunk_store import ChunkStore
 from ..storage.errors import StorageError
-from ..storage.recovery import open_catalog
-from ..storage.slot_dir import Found, SlotDirectory, open_slot_dir
-from ..storage.slots import StreamSlots
+from ..storage.slots.manager import StreamSlots
+from ..storage.slots.root import Found, SlotDirectory, open_slot_dir
 from ..storage.space import Space
-from . import memory
-from .anchors import Anchors
-from .attending import attend
-from .beacons import Beacons
-from .blocks import BlockReader
-from .chores import Chores, going_on
-from .config import Config, Local, Stream
-from .desk import Desk
+from .api.auth import Right
+from .api.server import LocalConfig, serve_local
+from .config.schema import Config, Local, Stream
+from .config.units import parse_address
 from .errors import HomeError
-from .fleet.enrol import Issuer
-from .fleet.fleet import Fleet, LocalEffect
-from .fleet.identity import Identity
-from .fleet.intake import ChunkStored
-from .fleet.listener import bind
+from .gateway.main import configured, keep_gateway
 from .home import Home, read_token
-from .joining import Joining
-from .lives import Lives
-from .local.api import LocalConfig, serve_local
-from .local.gateway.run import configured, keep_gateway
-from .local.rights import Right
-from .manager import ServiceManager
-from .metrics import Metrics
-from .mirroring import Mirroring
-from .patches import Patches
-from .publisher import Publisher
-from .replica import Replica
-from .retention import Retention
-from .room import Room
-from .service import NodeService
-from .units import parse_address
-from .upkeep import Upkeep
-from .witness import Witness
+from .maintenance import Maintenance, going_on
+from .mirror.service import MirrorService
+from .net.driver import LocalEffect, SwarmDriver
+from .net.listener import bind
+from .net.receiver import ChunkStored
+from .pki.enrollment import Issuer
+from .pki.identity import Identity
+from .publish.context import PublishContext
+from .publish.heartbeat import Heartbeat
+from .publish.publisher import Publisher
+from .publish.snapshots import Snapshots
+from .replica.block_reader import BlockReader
+from .replica.bootstrap import Bootstrap
+from .replica.replica import Replica
+from .replica.reservations import Reservations
+from .replica.retention import Retention
+from .replica.scrubber import Scrubber
+from .runtime import allocator
+from .service.node_service import NodeService
+from .service.patch_info import PatchInspector
+from .systemd import ServiceManager, attend
+from .telemetry.metrics import Metrics
+from .telemetry.recorder import TimelineRecorder
+from .telemetry.timeline import Timelines
 
 _log: Final = structlog.get_logger(__name__)
 
@@ -70,11 +69,11 @@ async def serve(root: Path, config: Config, identity: Identity, manager: Service
     with contextlib.ExitStack() as stack:
         if listening is not None:
             stack.callback(listening.close)
-        memory.keep_freed()
+        allocator.keep_freed()
         await asyncio.to_thread(warm_up, _tell_of_compiling)
         expect(StreamRecord, Header, Opening, IndexPage, Layout, Manifest, Transition)
         outlive_cut_files()
-        memory.keep_loaded()
+        allocator.keep_loaded()
         try:
             catalog, rebuilt = open_catalog(home.catalog, config.storage.slot_dir)
             stack.callback(catalog.close)
@@ -136,22 +135,22 @@ class Node:
         shared = slot_dir.path.stat().st_dev == chunks.stat().st_dev
         self._slot_space = space if shared else Space(margin_bytes=0)
         self.replicas: dict[str, Replica] = {}
-        self.upkeeps: dict[str, Upkeep] = {}
+        self.upkeeps: dict[str, Scrubber] = {}
         self._unusable: set[str] = set()
-        self.fleet = Fleet(identity, config, issuer, store, catalog, self._take)
-        desk = Desk(self.fleet, store, catalog, CodecOptions(), config.storage.memory_limit, self._threads)
+        self.fleet = SwarmDriver(identity, config, issuer, store, catalog, self._take)
+        desk = PublishContext(self.fleet, store, catalog, CodecOptions(), config.storage.memory_limit, self._threads)
         self._desk = desk
         self._key = identity.publisher_key
-        self._anchors: dict[str, Anchors] = {}
+        self._anchors: dict[str, Snapshots] = {}
         self.publisher = Publisher(identity, desk, self.replica, self._make_way)
         self.fleet.contacts.blocks.read = BlockReader(self.replicas).read
-        room = Room(space, chunks, self._slots_of)
+        room = Reservations(space, chunks, self._slots_of)
         self.fleet.swarm.fetch.routing.room = room.ask
         retention = Retention(self.fleet, store, config.storage, publisher=self._is_head)
-        self._chores = Chores(self.fleet, self.replicas, store, room, retention, config.storage)
+        self._chores = Maintenance(self.fleet, self.replicas, store, room, retention, config.storage)
         self._mirroring = None
         if config.mirror.url:
-            self._mirroring = Mirroring(
+            self._mirroring = MirrorService(
                 config.mirror,
                 desk,
                 self._key,
@@ -160,8 +159,8 @@ class Node:
                 report=self._report,
             )
         metrics = Metrics(self.fleet, self.replicas)
-        lives = Lives(metrics.observe)
-        self._witness = Witness(self.fleet, lives)
+        lives = Timelines(metrics.observe)
+        self._witness = TimelineRecorder(self.fleet, lives)
         self.service = NodeService(
             self.fleet,
             self.replicas,
@@ -170,7 +169,7 @@ class Node:
             config.streams.follows,
             lives,
             metrics,
-            Patches(self.fleet, store),
+            PatchInspector(self.fleet, store),
             config.storage.slot_dir,
             self._mirroring.problems if self._mirroring is not None else list,
         )
@@ -190,7 +189,7 @@ class Node:
             self._tasks.create_task(self._chores.retaining())
             self._tasks.create_task(self._chores.scrubbing())
             if self._key is not None:
-                self._tasks.create_task(Beacons(self.publisher, self.fleet, self._key).run())
+                self._tasks.create_task(Heartbeat(self.publisher, self.fleet, self._key).run())
             if self._mirroring is not None:
                 self._tasks.create_task(self._mirroring.run())
             if self.config.gateway.listen:
@@ -237,7 +236,7 @@ class Node:
             threads=self._threads,
         )
         self.replicas[stream] = made
-        upkeep = Upkeep(
+        upkeep = Scrubber(
             made, self.fleet.contacts.blocks.fetch, every_s=storage.verify_every_s, share=storage.upkeep_share
         )
         self.upkeeps[stream] = upkeep
@@ -246,9 +245,9 @@ class Node:
         self._tasks.create_task(upkeep.run())
         self._tasks.create_task(self._chores.tending(made))
         self._tasks.create_task(self._witness.follow(made))
-        self._tasks.create_task(Joining(made, self.fleet).run())
+        self._tasks.create_task(Bootstrap(made, self.fleet).run())
         if self._key is not None:
-            anchors = Anchors(
+            anchors = Snapshots(
                 made,
                 self._desk,
                 self._key,

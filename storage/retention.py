@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass
 
-from .chunks import ChunkStore
+from .chunk_store import ChunkStore
 from .errors import StorageError
 
 

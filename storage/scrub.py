@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from .chunks import ChunkStore
+from .chunk_store import ChunkStore
 from .errors import ChunkMissingError, SlotGoneError, SlotsBusyError, VerifyStoppedError
-from .slots import Slot, StreamSlots
+from .slots.manager import Slot, StreamSlots
 
 
 @dataclass(slots=True)

@@ -13,10 +13,10 @@ import numpy as np
 from blake3 import blake3
 
 from ..protocol.ids import digest
-from ..protocol.layout import Layout
+from ..protocol.wire.layout import Layout
+from .checkpoint.mapped_files import Bytes
 from .errors import StorageError
-from .mapped import Bytes
-from .rebuild import ByteSource
+from .slots.relayout import ByteSource
 
 DIGEST_BYTES: Final = 32
 RUN_BLOCKS: Final = 16  # for one thread in one go

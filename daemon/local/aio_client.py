@@ -4,21 +4,32 @@ async with AsyncClient() as client:
     async for version in client.follow("qwen"):
         async with client.lease("qwen") as lease:
             await load(lease.path)
+
+HTTP exchanges with the daemon from an event loop, over its unix socket or loopback TCP, on aiohttp.
+
+A lease as its holder in an event loop sees it: entered and left with `async with`, renewed by a task in between.
 """
 
 from __future__ import annotations
 
+import asyncio
+import time
 from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import asynccontextmanager
 from pathlib import Path
 from types import TracebackType
-from typing import TYPE_CHECKING, Self
+from typing import TYPE_CHECKING, Any, Self, TypeVar
 
-from . import asks
-from .aio_connection import AsyncConnection
-from .aio_lease import AsyncLease
-from .connection import default_socket
-from .errors import NotReadyError, VersionNotReadyError
-from .model import (
+import aiohttp
+import msgspec
+import yarl
+
+from . import calls
+from .calls import ApiCall
+from .connection import DaemonAddress, decode, default_socket, error_of
+from .errors import ConnectionLostError, LocalError, NotReadyError, VersionNotReadyError
+from .lease import RENEWALS_PER_TTL, Hold
+from .schemas import (
     NodeStatus,
     PeerStatus,
     PublishProgress,
@@ -31,7 +42,105 @@ from .model import (
 )
 
 if TYPE_CHECKING:
-    from .delta_file import Delta
+    from .delta import Delta
+
+T = TypeVar("T")
+
+
+class AsyncConnection:
+    """Connections to one daemon, kept open between requests."""
+
+    def __init__(self, address: Path | str, token: str, timeout_s: float) -> None:
+        self._address = DaemonAddress(address, token)
+        self._timeout_s = timeout_s
+        self._session: aiohttp.ClientSession | None = None
+
+    async def open(self) -> None:
+        """Get ready; connects with the first request."""
+        path = self._address.path
+        connector = aiohttp.TCPConnector() if path is None else aiohttp.UnixConnector(str(path))
+        self._session = aiohttp.ClientSession(connector=connector, headers=self._address.headers)
+
+    async def close(self) -> None:
+        """Close the connections."""
+        if self._session is not None:
+            await self._session.close()
+
+    async def ask(self, ask: ApiCall[T]) -> T:
+        """One exchange, its answer read as what it should be. Raises what `exchange` raises."""
+        async with self.exchange(ask) as response:
+            return decode(await response.read() or b"{}", ask.answer)
+
+    @asynccontextmanager
+    async def exchange(self, ask: ApiCall[Any]) -> AsyncIterator[aiohttp.ClientResponse]:
+        """Send one request; the context gives its answer, the body unread. As `DaemonAddress.exchange`."""
+        assert self._session is not None, "enter the client's context first"
+        given = {name: str(value) for name, value in ask.query.items() if value is not None}
+        url = yarl.URL(self._address.origin + ask.path, encoded=True)
+        data = None if ask.body is None else msgspec.json.encode(ask.body)
+        timeout_s = ask.timeout_s(self._timeout_s)
+        try:
+            async with self._session.request(
+                ask.method,
+                url.with_query(given) if given else url,
+                data=data,
+                headers={} if data is None else {"Content-Type": "application/json"},
+                timeout=aiohttp.ClientTimeout(total=None, sock_read=timeout_s),
+            ) as response:
+                if not 200 <= response.status < 300:
+                    raise error_of(response.status, await response.read())
+                yield response
+        except aiohttp.ClientConnectorError as error:
+            raise self._address.refused(error.os_error) from None
+        except TimeoutError:
+            raise ConnectionLostError(f"{self._address}: the daemon did not answer for {timeout_s} s") from None
+        except (aiohttp.ClientError, ConnectionError) as error:
+            raise ConnectionLostError(
+                f"{self._address}: the daemon went away in the middle of an answer ({error!r})"
+            ) from None
+
+
+class AsyncLease(Hold):
+    """A hold on one version's directory, from entering the context to leaving it; leaving raises as `Lease` does."""
+
+    def __init__(
+        self, connection: AsyncConnection, stream: str, version: int | None, ttl_s: float, group: Sequence[str] = ()
+    ) -> None:
+        super().__init__()
+        self._connection = connection
+        self._wanted = calls.lease(stream, version, ttl_s, group)
+        self._ttl_s = ttl_s
+        self._renewer: asyncio.Task[None] | None = None
+
+    async def __aenter__(self) -> Self:
+        asked_s = time.monotonic()
+        self._took(await self._connection.ask(self._wanted), asked_s, self._ttl_s)
+        # Owned by this context: __aexit__ cancels and awaits it. A TaskGroup would wrap the body's exceptions.
+        self._renewer = asyncio.create_task(self._renew())
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        assert self._renewer is not None
+        self._renewer.cancel()
+        await asyncio.wait([self._renewer])
+        try:
+            self.check()
+            await self._connection.ask(calls.release(self.info))
+        except LocalError:
+            if error is None:
+                raise
+
+    async def _renew(self) -> None:
+        while True:
+            await asyncio.sleep(self._ttl_s / RENEWALS_PER_TTL)
+            asked_s = time.monotonic()
+            try:
+                self._took(await self._connection.ask(calls.renew(self.info, self._ttl_s)), asked_s, self._ttl_s)
+            except LocalError as error:
+                if self._is_lost(error):
+                    return
 
 
 class AsyncClient:
@@ -51,33 +160,33 @@ class AsyncClient:
 
     async def streams(self) -> list[StreamStatus]:
         """The streams that the node follows."""
-        return (await self._connection.ask(asks.streams())).streams
+        return (await self._connection.ask(calls.streams())).streams
 
     async def status(self, stream: str) -> StreamStatus:
         """State, current version, head, lag and progress of a stream."""
-        return await self._connection.ask(asks.status(stream))
+        return await self._connection.ask(calls.status(stream))
 
     async def version(self, stream: str) -> VersionInfo:
         """The current version. Raises VersionNotReadyError when there is none yet."""
-        return await self._connection.ask(asks.version(stream))
+        return await self._connection.ask(calls.version(stream))
 
     async def versions(self, stream: str) -> list[VersionInfo]:
         """Committed versions that the node knows, newest first."""
-        return (await self._connection.ask(asks.versions(stream))).versions
+        return (await self._connection.ask(calls.versions(stream))).versions
 
     async def lives(self, stream: str) -> list[VersionLife]:
         """What happened to each version on this node, and when; newest first."""
-        return (await self._connection.ask(asks.lives(stream))).lives
+        return (await self._connection.ask(calls.lives(stream))).lives
 
     async def wait(
         self, stream: str, at_least: int = 0, timeout_s: float | None = None, *, epoch: int | None = None
     ) -> VersionInfo | None:
         """The current version as soon as it is `at_least` that, or None after `timeout_s` (None: never give up)."""
-        return await self._wait(asks.Waiting(stream, at_least, timeout_s, epoch))
+        return await self._wait(calls.WaitCall(stream, at_least, timeout_s, epoch))
 
     async def find(self, stream: str, label: str, timeout_s: float = 0.0) -> VersionInfo | None:
         """The newest version with a label that was committed here, or None when there is none after `timeout_s`."""
-        return await self._wait(asks.Waiting(stream, 0, timeout_s, label=label))
+        return await self._wait(calls.WaitCall(stream, 0, timeout_s, label=label))
 
     async def follow(self, stream: str) -> AsyncIterator[VersionInfo]:
         """The current version, then each newer one as it is committed, without end; some may be skipped."""
@@ -104,7 +213,7 @@ class AsyncClient:
         progress: Callable[[PublishProgress], None] | None = None,
     ) -> PublishResult:
         """Publish a checkpoint directory; being cancelled abandons it. Raises what `Client.publish` raises."""
-        publishing = asks.Publishing(directory, stream, version, label, progress, base=base, streamed=streamed)
+        publishing = calls.PublishCall(directory, stream, version, label, progress, base=base, streamed=streamed)
         async with self._connection.exchange(publishing.ask) as response:
             async for line in response.content:
                 if publishing.read(line):
@@ -113,9 +222,9 @@ class AsyncClient:
 
     async def delta(self, stream: str, start: int, end: int | None = None) -> Delta:
         """What changes from one version to another, as `Client.delta`."""
-        from .delta_file import buffer_for, whole  # brings numpy
+        from .delta import buffer_for, whole  # brings numpy
 
-        async with self._connection.exchange(asks.delta(stream, start, end)) as response:
+        async with self._connection.exchange(calls.delta(stream, start, end)) as response:
             buffer = buffer_for(response.content_length)
             rest = buffer.data
             async for chunk in response.content.iter_any():
@@ -125,24 +234,24 @@ class AsyncClient:
 
     async def verify(self, stream: str, *, repair: bool = False) -> list[SlotCheck]:
         """Have every slot of a stream held against its digest table, and wrong blocks mended with `repair`."""
-        return (await self._connection.ask(asks.verify(stream, repair=repair))).slots
+        return (await self._connection.ask(calls.verify(stream, repair=repair))).slots
 
     async def peers(self) -> list[PeerStatus]:
         """The other nodes, as this one sees them."""
-        return (await self._connection.ask(asks.peers())).peers
+        return (await self._connection.ask(calls.peers())).peers
 
     async def node(self) -> NodeStatus:
         """The node itself, and what is wrong with it."""
-        return await self._connection.ask(asks.node())
+        return await self._connection.ask(calls.node())
 
     async def ready(self) -> Readiness:
         """Whether the node serves current weights, and if not, why."""
         try:
-            return await self._connection.ask(asks.ready())
+            return await self._connection.ask(calls.ready())
         except NotReadyError as error:
-            return asks.unready(error)
+            return calls.unready(error)
 
-    async def _wait(self, waiting: asks.Waiting) -> VersionInfo | None:
+    async def _wait(self, waiting: calls.WaitCall) -> VersionInfo | None:
         while True:
             try:
                 return await self._connection.ask(waiting.turn())

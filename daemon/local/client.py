@@ -18,12 +18,12 @@ from http.client import HTTPResponse
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from . import asks
-from .asks import Ask
+from . import calls
+from .calls import ApiCall
 from .connection import DaemonAddress, default_socket, read_json
 from .errors import LocalError, NotReadyError, VersionNotReadyError
 from .lease import Lease
-from .model import (
+from .schemas import (
     NodeStatus,
     PeerStatus,
     PublishProgress,
@@ -37,7 +37,7 @@ from .model import (
 )
 
 if TYPE_CHECKING:
-    from .delta_file import Delta
+    from .delta import Delta
     from .tensors import Tensors
 
 __all__ = ["Client", "Lease", "LocalError"]
@@ -59,23 +59,23 @@ class Client:
 
     def streams(self) -> list[StreamStatus]:
         """The streams that the node follows."""
-        return self._ask(asks.streams()).streams
+        return self._ask(calls.streams()).streams
 
     def status(self, stream: str) -> StreamStatus:
         """State, current version, head, lag and progress of a stream."""
-        return self._ask(asks.status(stream))
+        return self._ask(calls.status(stream))
 
     def version(self, stream: str) -> VersionInfo:
         """The current version. Raises VersionNotReadyError when there is none yet."""
-        return self._ask(asks.version(stream))
+        return self._ask(calls.version(stream))
 
     def versions(self, stream: str) -> list[VersionInfo]:
         """Committed versions that the node knows, newest first."""
-        return self._ask(asks.versions(stream)).versions
+        return self._ask(calls.versions(stream)).versions
 
     def lives(self, stream: str) -> list[VersionLife]:
         """What happened to each version on this node, and when; newest first."""
-        return self._ask(asks.lives(stream)).lives
+        return self._ask(calls.lives(stream)).lives
 
     def wait(
         self, stream: str, at_least: int = 0, timeout_s: float | None = None, *, epoch: int | None = None
@@ -84,14 +84,14 @@ class Client:
 
         With an epoch, (epoch, version) is compared.
         """
-        return self._wait(asks.Waiting(stream, at_least, timeout_s, epoch))
+        return self._wait(calls.WaitCall(stream, at_least, timeout_s, epoch))
 
     def find(self, stream: str, label: str, timeout_s: float = 0.0) -> VersionInfo | None:
         """The newest version with a label that was committed here, or None when there is none after `timeout_s`.
 
         Its `path` is None when its bytes have made way for a newer version's.
         """
-        return self._wait(asks.Waiting(stream, 0, timeout_s, label=label))
+        return self._wait(calls.WaitCall(stream, 0, timeout_s, label=label))
 
     def follow(self, stream: str) -> Iterator[VersionInfo]:
         """The current version, then each newer one as it is committed, without end; some may be skipped."""
@@ -117,7 +117,7 @@ class Client:
         from .tensors import Tensors  # brings numpy
 
         with self.lease(stream, version, ttl_s) as lease:
-            listing = self._ask(asks.tensors(stream, lease.version))
+            listing = self._ask(calls.tensors(stream, lease.version))
             if listing.version.manifest != lease.info.manifest:
                 raise LocalError(
                     f"version {lease.version} of {stream!r} changed while it was opened", remedy="try again"
@@ -134,9 +134,9 @@ class Client:
         Lease `start` for as long as deltas from it are wanted. Making it takes as long as reading the version does;
         it is held in memory. Raises UnknownVersionError, or LoadInFullError when no delta leads there.
         """
-        from .delta_file import buffer_for, whole  # brings numpy
+        from .delta import buffer_for, whole  # brings numpy
 
-        with self._exchange(asks.delta(stream, start, end)) as response:
+        with self._exchange(calls.delta(stream, start, end)) as response:
             buffer = buffer_for(response.length)
             rest = buffer.data
             while rest and (size := response.readinto(rest)):
@@ -145,7 +145,7 @@ class Client:
 
     def tensor_list(self, stream: str, version: int | None = None) -> TensorList:
         """Names, dtypes, shapes and places of a version's tensors, of the current one without a number."""
-        return self._ask(asks.tensors(stream, version))
+        return self._ask(calls.tensors(stream, version))
 
     def pull(
         self,
@@ -188,7 +188,7 @@ class Client:
         Unless it is `streamed` nothing is sent before all of it is encoded, which is slower. Being interrupted abandons
         the publish. Raises NotPublisherError, BadSourceError, VersionNotRisingError or PublishBusyError.
         """
-        publishing = asks.Publishing(directory, stream, version, label, progress, base=base, streamed=streamed)
+        publishing = calls.PublishCall(directory, stream, version, label, progress, base=base, streamed=streamed)
         with self._exchange(publishing.ask) as response:
             for line in response:
                 if publishing.read(line):
@@ -200,24 +200,24 @@ class Client:
 
         Takes as long as reading the slots does.
         """
-        return self._ask(asks.verify(stream, repair=repair)).slots
+        return self._ask(calls.verify(stream, repair=repair)).slots
 
     def peers(self) -> list[PeerStatus]:
         """The other nodes, as this one sees them."""
-        return self._ask(asks.peers()).peers
+        return self._ask(calls.peers()).peers
 
     def node(self) -> NodeStatus:
         """The node itself, and what is wrong with it."""
-        return self._ask(asks.node())
+        return self._ask(calls.node())
 
     def ready(self) -> Readiness:
         """Whether the node serves current weights, and if not, why."""
         try:
-            return self._ask(asks.ready())
+            return self._ask(calls.ready())
         except NotReadyError as error:
-            return asks.unready(error)
+            return calls.unready(error)
 
-    def _wait(self, waiting: asks.Waiting) -> VersionInfo | None:
+    def _wait(self, waiting: calls.WaitCall) -> VersionInfo | None:
         while True:
             try:
                 return self._ask(waiting.turn())
@@ -225,10 +225,10 @@ class Client:
                 if waiting.over:
                     return None
 
-    def _ask(self, ask: Ask[T]) -> T:
+    def _ask(self, ask: ApiCall[T]) -> T:
         with self._exchange(ask) as response:
             return read_json(response, ask.answer)
 
-    def _exchange(self, ask: Ask[Any]) -> AbstractContextManager[HTTPResponse]:
+    def _exchange(self, ask: ApiCall[Any]) -> AbstractContextManager[HTTPResponse]:
         timeout_s = ask.timeout_s(self._timeout_s)
         return self._address.exchange(ask.method, ask.path, query=ask.query, body=ask.body, timeout_s=timeout_s)

@@ -15,7 +15,7 @@ import msgspec
 
 from ..errors import BadInputError
 from .errors import ConnectionLostError, LocalError, NotRunningError, UnauthorizedError
-from .model import Problem
+from .schemas import Problem
 
 SOCKET_NAME: Final = "patchswarm.sock"
 _CONNECT_S: Final = 5.0

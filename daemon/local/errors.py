@@ -8,9 +8,8 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from ..errors import DaemonError
-from ..exits import Exit
-from .model import PROBLEM_PREFIX, Problem
+from ..errors import DaemonError, Exit
+from .schemas import PROBLEM_PREFIX, Problem
 
 
 class LocalError(DaemonError):

@@ -9,11 +9,11 @@ from pathlib import Path
 from types import TracebackType
 from typing import Final, Self, TypeVar
 
-from . import asks
-from .asks import Ask
+from . import calls
+from .calls import ApiCall
 from .connection import DaemonAddress, decode
 from .errors import LeaseGoneError, LocalError, UnknownLeaseError
-from .model import LeaseInfo
+from .schemas import LeaseInfo
 
 RENEWALS_PER_TTL: Final = 3
 """A lease is renewed so often within its life that two lost renewals do no harm."""
@@ -86,7 +86,7 @@ class Lease(Hold):
     ) -> None:
         super().__init__()
         self._address = address
-        self._wanted = asks.lease(stream, version, ttl_s, group)
+        self._wanted = calls.lease(stream, version, ttl_s, group)
         self._ttl_s = ttl_s
         self._timeout_s = timeout_s
         self._leave = threading.Event()
@@ -105,7 +105,7 @@ class Lease(Hold):
         self._renewer.join()
         try:
             self.check()
-            self._ask(asks.release(self.info))
+            self._ask(calls.release(self.info))
         except LocalError:
             if error is None:
                 raise
@@ -114,12 +114,12 @@ class Lease(Hold):
         while not self._leave.wait(self._ttl_s / RENEWALS_PER_TTL):
             asked_s = time.monotonic()
             try:
-                self._took(self._ask(asks.renew(self.info, self._ttl_s)), asked_s, self._ttl_s)
+                self._took(self._ask(calls.renew(self.info, self._ttl_s)), asked_s, self._ttl_s)
             except LocalError as error:
                 if self._is_lost(error):
                     return
 
-    def _ask(self, ask: Ask[T]) -> T:
+    def _ask(self, ask: ApiCall[T]) -> T:
         with self._address.exchange(
             ask.method, ask.path, query=ask.query, body=ask.body, timeout_s=ask.timeout_s(self._timeout_s)
         ) as response:

@@ -9,11 +9,11 @@ from pathlib import Path
 from typing import Final
 
 from ...protocol.errors import LayoutError
-from ...protocol.layout import check_path
+from ...protocol.wire.layout import check_path
 from ..errors import BadInputError, reason
 from .connection import DaemonAddress, read_json, stream_path
 from .errors import ConnectionLostError, LocalError
-from .model import FileInfo, FileList, LeaseInfo, VersionInfo
+from .schemas import FileInfo, FileList, LeaseInfo, VersionInfo
 
 _BUFFER_BYTES: Final = 1024 * 1024
 

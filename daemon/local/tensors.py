@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 import numpy as np
 
 from .errors import AmbiguousTensorError, UnknownTensorError
-from .model import TensorInfo, VersionInfo
+from .schemas import TensorInfo, VersionInfo
 
 if TYPE_CHECKING:
     import torch

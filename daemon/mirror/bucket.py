@@ -17,8 +17,7 @@ from urllib.parse import unquote, urlsplit
 import obstore
 from obstore.store import ObjectStore, from_url
 
-from ..errors import DaemonError
-from ..exits import Exit
+from ..errors import DaemonError, Exit
 from .url import WEB
 
 CONNECT_TIMEOUT_S: Final = 10

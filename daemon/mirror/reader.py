@@ -16,13 +16,13 @@ import structlog
 
 from ...protocol.errors import ProtocolError
 from ...protocol.ids import short
-from ...protocol.manifest import MirrorRecord, Transition
-from ...protocol.messages import ObjectKind
-from ...protocol.mirror import MAX_LIST_BYTES, chunk_path, list_path, open_list
-from ...protocol.mirrored import Order
-from ...protocol.signed import object_digest
-from ..fleet.fleet import Fleet
-from ..fleet.traffic import Kept
+from ...protocol.swarm.mirror_fallback import Order
+from ...protocol.wire.manifest import MirrorRecord, Transition
+from ...protocol.wire.messages import ObjectKind
+from ...protocol.wire.mirror_index import MAX_LIST_BYTES, chunk_path, list_path, open_list
+from ...protocol.wire.signatures import object_digest
+from ..net.chunk_io import Kept
+from ..net.driver import SwarmDriver
 from .bucket import Bucket, BucketError, NotThereError, TooLongError
 
 _log: Final = structlog.get_logger(__name__)
@@ -44,7 +44,7 @@ class Reader:
     def __init__(
         self,
         bucket: Bucket,
-        fleet: Fleet,
+        fleet: SwarmDriver,
         follows: Callable[[str], bool],
         report: Callable[[str, str], None],
         *,

@@ -16,20 +16,13 @@ from typing import Final
 import structlog
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from ...protocol.chain import plan_route
+from ...protocol.chain.shortest_path import plan_route
 from ...protocol.errors import ProtocolError, SealError
-from ...protocol.manifest import MirrorRecord, Route, Transition
-from ...protocol.messages import ObjectKind
-from ...protocol.mirror import (
-    NONCE_BYTES,
-    LaterKeyError,
-    chunk_path,
-    chunks_path,
-    list_path,
-    seal_list,
-)
+from ...protocol.wire.manifest import MirrorRecord, Route, Transition
+from ...protocol.wire.messages import ObjectKind
+from ...protocol.wire.mirror_index import NONCE_BYTES, LaterKeyError, chunk_path, chunks_path, list_path, seal_list
 from ...storage.errors import StorageError
-from ..desk import Desk, signed
+from ..publish.context import PublishContext, signed
 from .bucket import Bucket, BucketError
 
 _log: Final = structlog.get_logger(__name__)
@@ -62,7 +55,7 @@ class Writer:
     def __init__(
         self,
         bucket: Bucket,
-        desk: Desk,
+        desk: PublishContext,
         key: Ed25519PrivateKey,
         owns: Callable[[str], bool],
         look: Callable[[str, MirrorRecord], Awaitable[None]],

@@ -13,7 +13,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from .bits import helper, kernel
-from .order import LEVELS
+from .ulp import LEVELS
 
 SAMPLE_WINDOW: Final = 1024  # elements looked at in a row
 MOST_TABLES: Final = 3  # per element kind and call

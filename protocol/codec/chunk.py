@@ -9,8 +9,8 @@ from __future__ import annotations
 from .compose import RegionEvents, chunk_events, compose
 from .decode import AppliedChunk, Resolve, apply_chunk, covered_ranges
 from .encode import encode_spans
+from .precompile import warm_up
 from .spans import CodecOptions, EncodedChunk, Span
-from .warm import warm_up
 
 __all__ = [
     "AppliedChunk",

@@ -9,12 +9,12 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from ..elements import BITS, Kind
+from ..dtypes import BITS, Kind
 from ..errors import BaseMismatchError
 from .decode import BandTable, dense_values, locate, ready_table
-from .order import order_of
 from .pieces import Resolve, slot_pieces
 from .record import SPARSE, Reader, Segment
+from .ulp import order_of
 
 
 @dataclass(frozen=True, slots=True)

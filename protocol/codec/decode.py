@@ -9,15 +9,15 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from ..elements import BITS
+from ..dtypes import BITS
 from ..errors import BaseMismatchError, CodecError
+from .bitstream import read_events
 from .dense import decode_dense
+from .huffman import build_decoder
 from .locate import locate_bands, locate_plain, put_values
-from .order import Order, order_of
 from .pieces import Resolve, SlotPiece, put_elements, slot_pieces
 from .record import SPARSE, STEPS, Reader, Record, Table, check_of
-from .stream import read_events
-from .tables import build_decoder
+from .ulp import Order, order_of
 
 __all__ = ["AppliedChunk", "Resolve", "apply_chunk", "covered_ranges"]
 

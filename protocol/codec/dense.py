@@ -15,10 +15,9 @@ import numpy as np
 import zstandard
 from numpy.typing import NDArray
 
-from ..elements import Kind, width_bytes
+from ..dtypes import Kind, width_bytes
 from ..errors import CodecError
 from .bits import LANES, kernel, plane64
-from .order import Order, frozen, order_of, pack_nibbles, unpack_nibbles
 from .pieces import SpanPiece
 from .planes import expand_huffman, huffman_parts, plan_lengths
 from .record import (
@@ -38,6 +37,7 @@ from .record import (
 )
 from .scan import ordered, step_between
 from .spans import CodecOptions
+from .ulp import Order, frozen, order_of, pack_nibbles, unpack_nibbles
 
 _PROBE: Final = 16384  # bytes of a plane tried before the whole plane is
 _WORTH: Final = 0.97

@@ -1,4 +1,7 @@
-"""Spans to chunks: plan the bands from a sample, find the events, build the tables, pack records into chunks."""
+"""Spans to chunks: plan the bands from a sample, find the events, build the tables, pack records into chunks.
+
+Spans gathered into drafts of records, and drafts cut in two where a record came out too large.
+"""
 
 from __future__ import annotations
 
@@ -9,16 +12,16 @@ from typing import Any, Final
 import numpy as np
 from numpy.typing import NDArray
 
-from ..elements import BITS, Kind, width_bytes
+from ..dtypes import BITS, Kind, width_bytes
 from .bands import SAMPLE_WINDOW, alike, plan_cuts, sample_levels
+from .bitstream import write_events
 from .dense import choose_dense, encode_dense, total_size
-from .drafts import Draft, drafts_of, halves
-from .order import LEVELS, Order, order_of
+from .huffman import ESCAPE, GAP_BUCKETS, STEP_CLASSES, BandWeights, build_encoder, quantise
+from .pieces import SMALL, SpanPiece, elements_of
 from .record import SPARSE, Segment, Table, check_of, varint, write_header, write_segments, write_table
 from .scan import arrange, scan_bands, scan_plain
 from .spans import CodecOptions, EncodedChunk, Span
-from .stream import write_events
-from .tables import ESCAPE, GAP_BUCKETS, STEP_CLASSES, BandWeights, build_encoder, quantise
+from .ulp import LEVELS, Order, order_of
 
 RECORD_BYTES: Final = 4 << 20  # input of one record
 _SAMPLE_SHARE: Final = 256  # one element in so many is looked at to place the bands
@@ -26,6 +29,112 @@ _SAMPLE_LEAST: Final = 1 << 16  # but so many at least
 _ALWAYS_SPARSE: Final = 0.04  # share of changed elements up to which no other way is considered
 _NEVER_SPARSE: Final = 0.25
 _OVERHEAD: Final = 64  # bytes a record may be larger than what it covers
+
+
+@dataclass(slots=True)
+class Draft:
+    """A record in the making: pieces of one kind, all with or all without a parent."""
+
+    pieces: list[SpanPiece]
+    size: int  # bytes
+    density: float = 0.0  # share of changed elements, estimated
+
+
+def drafts_of(spans: Sequence[Span], kind: Kind, limit: int) -> list[Draft]:
+    """Spans of one kind, all with or all without a parent, as drafts of at most `limit` bytes.
+
+    Small unchanged spans are left out.
+    """
+    drafts: list[Draft] = []
+    pieces: list[SpanPiece] = []
+    small: list[Span] = []
+    size = 0
+    order = order_of(kind)
+    limit -= limit % width_bytes(kind)
+
+    def gather() -> None:
+        if small:
+            pieces.append(_piece(small, order))
+            small.clear()
+
+    def close() -> None:
+        nonlocal size, pieces
+        gather()
+        if pieces:
+            drafts.append(Draft(pieces, size))
+        pieces, size = [], 0
+
+    for whole in spans:
+        for span in _parts(whole, limit):
+            if span.new.size < SMALL and span.old is not None and np.array_equal(span.old, span.new):
+                continue
+            if size + span.new.size > limit:
+                close()
+            size += span.new.size
+            if span.new.size < SMALL:
+                small.append(span)
+            else:
+                gather()
+                pieces.append(_piece([span], order))
+    close()
+    return drafts
+
+
+def _piece(spans: Sequence[Span], order: Order) -> SpanPiece:
+    segments = tuple(Segment(span.region, span.offset, span.new.size) for span in spans)
+    olds = [span.old for span in spans if span.old is not None]
+    old = np.concatenate(olds) if len(olds) > 1 else olds[0] if olds else None
+    new = np.concatenate([span.new for span in spans]) if len(spans) > 1 else spans[0].new
+    return SpanPiece(segments, None if old is None else elements_of(old, order), elements_of(new, order))
+
+
+def halves(draft: Draft, kind: Kind) -> list[Draft]:
+    """The draft in two of about equal size, or alone when it is a single element."""
+    half = draft.size // 2
+    half -= half % width_bytes(kind)
+    if half == 0:
+        return [draft]
+    sides: tuple[list[SpanPiece], list[SpanPiece]] = ([], [])
+    at = 0
+    for piece in draft.pieces:
+        for part in _split_piece(piece, half - at, kind):
+            size = sum(segment.size for segment in part.segments)
+            sides[at >= half].append(part)
+            at += size
+    return [Draft(side, sum(s.size for piece in side for s in piece.segments), draft.density) for side in sides if side]
+
+
+def _parts(span: Span, limit: int) -> Iterable[Span]:
+    """The span in parts of at most `limit` bytes."""
+    if span.new.size <= limit:
+        yield span
+        return
+    for at in range(0, span.new.size, limit):
+        old = None if span.old is None else span.old[at : at + limit]
+        yield Span(span.region, span.kind, span.offset + at, old, span.new[at : at + limit])
+
+
+def _split_piece(piece: SpanPiece, size: int, kind: Kind) -> list[SpanPiece]:
+    """The piece cut after `size` bytes, if that lies inside it."""
+    total = sum(segment.size for segment in piece.segments)
+    if not 0 < size < total:
+        return [piece]
+    left: list[Segment] = []
+    right: list[Segment] = []
+    at = 0
+    for segment in piece.segments:
+        inside = min(max(size - at, 0), segment.size)
+        if inside:
+            left.append(Segment(segment.region, segment.offset, inside))
+        if inside < segment.size:
+            right.append(Segment(segment.region, segment.offset + inside, segment.size - inside))
+        at += segment.size
+    cut = size * 8 // BITS[kind]
+    old = piece.old
+    return [
+        SpanPiece(tuple(left), None if old is None else old[:cut], piece.new[:cut]),
+        SpanPiece(tuple(right), None if old is None else old[cut:], piece.new[cut:]),
+    ]
 
 
 @dataclass(frozen=True, slots=True)

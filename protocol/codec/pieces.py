@@ -15,8 +15,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ..errors import CodecError
-from .order import Order, frozen, pack_nibbles, unpack_nibbles
 from .record import Segment
+from .ulp import Order, frozen, pack_nibbles, unpack_nibbles
 
 SMALL: Final = 32 << 10  # bytes below which spans are gathered
 

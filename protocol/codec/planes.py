@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 
 from ..errors import CodecError
 from .bits import helper, kernel, load_word, store_word
-from .order import frozen
+from .ulp import frozen
 
 STREAMS: Final = 4
 LONGEST: Final = 11  # bits of a code: five fit the 57 that one load is sure to bring

@@ -27,9 +27,9 @@ import numpy as np
 import xxhash
 from numpy.typing import NDArray
 
-from ..elements import Kind, width_bytes
+from ..dtypes import Kind, width_bytes
 from ..errors import CodecError
-from .tables import GAP_BUCKETS, STEP_CLASSES, BandWeights, pack_weights, unpack_weights
+from .huffman import GAP_BUCKETS, STEP_CLASSES, BandWeights, pack_weights, unpack_weights
 
 MAGIC: Final = b"PSC"
 VERSION: Final = 1

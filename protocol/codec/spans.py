@@ -7,7 +7,7 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import NDArray
 
-from ..elements import Kind
+from ..dtypes import Kind
 
 
 @dataclass(frozen=True, slots=True)

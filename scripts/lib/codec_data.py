@@ -16,7 +16,7 @@ from typing import Any
 import minilm
 import numpy as np
 
-from patchswarm.protocol.elements import Kind
+from patchswarm.protocol.dtypes import Kind
 
 HEADS = 12
 LAYERS = 6

@@ -24,7 +24,7 @@ from typing import Any
 import aiohttp
 import openai
 import torch
-from bench_gateway import first_line, running
+from benchmarks.gateway import first_line, running
 from local_fleet import COMMAND, LocalFleet, Node, free_port
 from rich.console import Console
 from rich.table import Table

@@ -17,9 +17,9 @@ from dataclasses import dataclass
 import codec_data
 import numpy as np
 
+from patchswarm.protocol.change_stats import bound_bytes
 from patchswarm.protocol.codec.chunk import CodecOptions, Span, encode_spans
-from patchswarm.protocol.elements import Kind
-from patchswarm.protocol.stillness import bound_bytes
+from patchswarm.protocol.dtypes import Kind
 
 FORMS = ("BF16", "F8_E4M3", "INT4")
 CHUNK_BYTES = 4 << 20

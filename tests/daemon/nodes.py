@@ -13,10 +13,12 @@ from pathlib import Path
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from patchswarm.daemon.config import Config
-from patchswarm.daemon.fleet import authority, identity, tls
-from patchswarm.daemon.fleet.identity import Identity
+from patchswarm.daemon.config.schema import Config
 from patchswarm.daemon.home import Home
+from patchswarm.daemon.net import tls
+from patchswarm.daemon.pki import ca as authority
+from patchswarm.daemon.pki import identity
+from patchswarm.daemon.pki.identity import Identity
 
 UTC_NOW = dt.datetime.now(dt.UTC)
 

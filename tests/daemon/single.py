@@ -12,15 +12,15 @@ from pathlib import Path
 
 import msgspec
 
-from patchswarm.daemon.config import Config
-from patchswarm.daemon.fleet.enrol import Issuer
-from patchswarm.daemon.fleet.identity import Identity
-from patchswarm.daemon.fleet.listener import bind
+from patchswarm.daemon.config.schema import Config
 from patchswarm.daemon.home import Home
+from patchswarm.daemon.net.listener import bind
 from patchswarm.daemon.node import Node
-from patchswarm.storage.catalog import Catalog
-from patchswarm.storage.chunks import ChunkStore
-from patchswarm.storage.slot_dir import open_slot_dir
+from patchswarm.daemon.pki.enrollment import Issuer
+from patchswarm.daemon.pki.identity import Identity
+from patchswarm.storage.catalog.database import Catalog
+from patchswarm.storage.chunk_store import ChunkStore
+from patchswarm.storage.slots.root import open_slot_dir
 
 from .nodes import UTC_NOW, Head, free_port, make_head, make_member
 

@@ -9,8 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from patchswarm.daemon.errors import HomeError, InUseError
-from patchswarm.daemon.exits import Exit
+from patchswarm.daemon.errors import Exit, HomeError, InUseError
 from patchswarm.daemon.home import Home, write_private
 
 NOBODY = 65534

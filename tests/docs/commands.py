@@ -11,8 +11,8 @@ from pathlib import Path
 
 import click
 
-from patchswarm.daemon.cli import main
-from patchswarm.daemon.local.api import endpoints
+from patchswarm.daemon.api.server import endpoints
+from patchswarm.daemon.cli.app import main
 
 from .markdown import ROOT
 
@@ -124,8 +124,8 @@ def check_script(words):
     if not options:
         return
     text = script.read_text()
-    for run in re.findall(r"scripts/lib/(\w+)\.py|-m (\w+)", text):
-        path = ROOT / "scripts" / "lib" / (run[0] or run[1])
+    for run in re.findall(r"scripts/lib/(\w+)\.py|-m ([\w.]+)", text):
+        path = ROOT / "scripts" / "lib" / (run[0] or run[1]).replace(".", "/")
         sources = path.rglob("*.py") if path.is_dir() else [path.with_suffix(".py")]
         text += "".join(source.read_text() for source in sources if source.exists())
     for option in options:

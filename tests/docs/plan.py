@@ -39,7 +39,7 @@ EXAMPLES = {
 
 _PACKAGING = ("tests/scripts/test_packaging.py",)
 _INSTALL = ("tests/scripts/test_install.py",)
-_GATEWAY = Read("needs the engine itself", ("tests/docs/test_gateway.py", "tests/daemon/local/gateway/test_command.py"))
+_GATEWAY = Read("needs the engine itself", ("tests/docs/test_gateway.py", "tests/daemon/gateway/test_command.py"))
 _CLUSTER = Read("needs a cluster", ("tests/scripts/test_k8s.py",))
 _PODMAN = Read("needs podman", ("tests/scripts/test_packaging.py",))
 _WATCHED = Run(until=" as version ")
@@ -68,14 +68,14 @@ SHELL = {
     "docs/gateway.md": {
         "patchswarm gateway --engine sglang": Run(),
         "curl": Run(),
-        "# on the first host": Read("needs two hosts", ("tests/daemon/local/gateway/test_group.py",)),
+        "# on the first host": Read("needs two hosts", ("tests/daemon/gateway/test_group.py",)),
     },
     "docs/http-api.md": {"export SOCKET": Run()},
     "docs/integrations.md": {
         "python3 -m sglang": _GATEWAY,
         "VLLM_SERVER_DEV_MODE=1": _GATEWAY,
         "export PATCHSWARM_STREAM": Read("needs slime", ("tests/daemon/local/hooks/test_slime.py",)),
-        "patchswarm write-deltas": Read("needs SGLang", ("tests/daemon/local/slime/test_following.py",)),
+        "patchswarm write-deltas": Read("needs SGLang", ("tests/daemon/local/slime/test_exporter.py",)),
         "python3 -m verl": Read("needs verl", ("tests/daemon/local/hooks/test_verl.py",)),
         "patchswarm watch /checkpoints/openrlhf": _WATCHED,
         "patchswarm watch /checkpoints/run17/broadcasts": _WATCHED,
@@ -98,9 +98,9 @@ SHELL = {
         "patchswarm watch": _WATCHED,
         "python3 -m verl": Read("needs verl", ("tests/daemon/local/hooks/test_verl.py",)),
         "patchswarm publish /checkpoints/base": Read(
-            "needs slime's folders", ("tests/daemon/local/slime/test_source.py",)
+            "needs slime's folders", ("tests/daemon/local/slime/test_reader.py",)
         ),
-        "patchswarm write-deltas": Read("goes on for ever", ("tests/daemon/local/slime/test_following.py",)),
+        "patchswarm write-deltas": Read("goes on for ever", ("tests/daemon/local/slime/test_exporter.py",)),
     },
 }
 

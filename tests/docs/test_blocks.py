@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from patchswarm.daemon.config import Config
+from patchswarm.daemon.config.schema import Config
 from patchswarm.daemon.home import Home
 
 from .commands import CHECKS, FOREIGN, WrongError, check_line, check_mention, check_name, commands_of, lines_of
@@ -138,7 +138,7 @@ def test_a_file_that_a_sentence_names_exists(span):
         "patchswarm join TOKEN --site a --listen nowhere",
         "patchswarm publisher adapt qwen",
         "kubectl exec pod -- patchswarm invite --use 3",
-        "kubectl apply -f scripts/k8s/tail.yaml",
+        "kubectl apply -f scripts/deploy/k8s/tail.yaml",
         "sudo scripts/instal",
         "scripts/simulate --nods 3",
         "curl -s --unix-socket s http://localhost/v1/stream",

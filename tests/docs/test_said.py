@@ -6,8 +6,8 @@ import re
 
 import pytest
 
-from patchswarm.daemon.cli import main
-from patchswarm.daemon.local.api import endpoints
+from patchswarm.daemon.api.server import endpoints
+from patchswarm.daemon.cli.app import main
 
 from .markdown import ROOT, Page, pages
 

@@ -10,13 +10,14 @@ from typing import Any, NamedTuple
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from patchswarm.protocol import join
-from patchswarm.protocol.elements import Kind
-from patchswarm.protocol.framing import FrameDecoder, encode_frame
+from patchswarm.protocol.dtypes import Kind
 from patchswarm.protocol.ids import digest
-from patchswarm.protocol.lane import HEADER_BYTES, LaneCodec, encode_preamble, preamble_lane
-from patchswarm.protocol.layout import File, Layout, Region, Role, decode_layout
-from patchswarm.protocol.manifest import (
+from patchswarm.protocol.wire import enrollment
+from patchswarm.protocol.wire.data_frames import HEADER_BYTES, DataFrameCodec, encode_preamble, preamble_lane
+from patchswarm.protocol.wire.encryption import INDEX_ENTRY, ChunkSealer, index_entries
+from patchswarm.protocol.wire.framing import FrameDecoder, encode_frame
+from patchswarm.protocol.wire.layout import File, Layout, Region, Role, decode_layout
+from patchswarm.protocol.wire.manifest import (
     Beacon,
     BlobRef,
     Head,
@@ -39,7 +40,7 @@ from patchswarm.protocol.manifest import (
     Transition,
     TransitionPart,
 )
-from patchswarm.protocol.messages import (
+from patchswarm.protocol.wire.messages import (
     BlockPiece,
     BlockReject,
     BlockRequest,
@@ -74,8 +75,7 @@ from patchswarm.protocol.messages import (
     decode_message,
     encode_message,
 )
-from patchswarm.protocol.seal import INDEX_ENTRY, ChunkSealer, index_entries
-from patchswarm.protocol.signed import sign, verify
+from patchswarm.protocol.wire.signatures import sign, verify
 
 FOLDER = Path(__file__).parent / "protocol"
 
@@ -115,24 +115,24 @@ def message(value: Message) -> Example:
     )
 
 
-def joining(value: join.JoinMessage) -> Example:
+def joining(value: enrollment.JoinMessage) -> Example:
     """Example of a message of the joining exchange, in its frame."""
     return Example(
         value,
-        lambda each: encode_frame(join.encode_join(each)),
-        lambda data: join.decode_join(*FrameDecoder().feed(data)),
+        lambda each: encode_frame(enrollment.encode_join(each)),
+        lambda data: enrollment.decode_join(*FrameDecoder().feed(data)),
     )
 
 
 def lane_headers(chunks: list[tuple[bytes, int]]) -> bytes:
     """What the dialler of a lane sends before each of these chunks."""
-    codec = LaneCodec(CHUNK_KEY, dialler=True)
+    codec = DataFrameCodec(CHUNK_KEY, dialler=True)
     return b"".join(codec.header(name, size) for name, size in chunks)
 
 
 def read_lane_headers(data: bytes) -> list[tuple[bytes, int]]:
     """The chunks that the acceptor of a lane is told of."""
-    codec = LaneCodec(CHUNK_KEY, dialler=False)
+    codec = DataFrameCodec(CHUNK_KEY, dialler=False)
     return [codec.open_header(data[at : at + HEADER_BYTES]) for at in range(0, len(data), HEADER_BYTES)]
 
 
@@ -220,8 +220,8 @@ RECORD = NodeRecord(
     membership=sign(MEMBERSHIP, CA),
 )
 MIRROR = MirrorRecord("qwen3-8b-run17", 1, 2, ATTEMPT, CHUNK_KEY)
-POSSESSION = join.Possession(bytes(32), named("authority"), public(CA), bytes(8), public(NODE))
-TOKEN = join.Token(named("authority"), public(CA), bytes(range(8)), CHUNK_KEY, ("192.0.2.1:7700",))
+POSSESSION = enrollment.Possession(bytes(32), named("authority"), public(CA), bytes(8), public(NODE))
+TOKEN = enrollment.Token(named("authority"), public(CA), bytes(range(8)), CHUNK_KEY, ("192.0.2.1:7700",))
 PAGE = IndexPage("qwen3-8b-run17", ATTEMPT, 0, 0, INDEX)
 
 EXAMPLES: dict[str, Example] = {
@@ -254,13 +254,13 @@ EXAMPLES: dict[str, Example] = {
     "lane-preamble": Example(ATTEMPT, lambda each: encode_preamble(each, CHUNK_KEY), preamble_lane),
     "lane-headers": Example([(named("chunk 0"), 37), (named("chunk 1"), 1_048_592)], lane_headers, read_lane_headers),
     "token": Example(
-        TOKEN, lambda each: join.encode_token(each).encode(), lambda data: join.decode_token(data.decode())
+        TOKEN, lambda each: enrollment.encode_token(each).encode(), lambda data: enrollment.decode_token(data.decode())
     ),
-    "join-authority": joining(join.Authority(b"a certificate, DER", bytes(32))),
-    "join-enrol": joining(join.Enrol(bytes(range(8)), CHUNK_KEY, sign(POSSESSION, NODE))),
-    "join-welcome": joining(join.Welcome(b"a certificate, DER", sign(MEMBERSHIP, CA), ("192.0.2.1:7700",))),
-    "join-introduction": joining(join.Introduction(ObjectKind.STREAM, sign(STREAM, CA))),
-    "join-refusal": joining(join.Refusal(join.Reason.EXPIRED)),
+    "join-authority": joining(enrollment.Authority(b"a certificate, DER", bytes(32))),
+    "join-enrol": joining(enrollment.Enrol(bytes(range(8)), CHUNK_KEY, sign(POSSESSION, NODE))),
+    "join-welcome": joining(enrollment.Welcome(b"a certificate, DER", sign(MEMBERSHIP, CA), ("192.0.2.1:7700",))),
+    "join-introduction": joining(enrollment.Introduction(ObjectKind.STREAM, sign(STREAM, CA))),
+    "join-refusal": joining(enrollment.Refusal(enrollment.Reason.EXPIRED)),
     "message-hello": message(Hello(1, sign(RECORD, NODE))),
     "message-ping": message(Ping(1_234_567)),
     "message-pong": message(Pong(1_234_567)),

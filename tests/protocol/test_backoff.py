@@ -4,10 +4,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from patchswarm.daemon.fleet.shun import LAST_S, Shunned
+from patchswarm.daemon.net.bans import LAST_S, BanList
 from patchswarm.protocol.backoff import doubled
-from patchswarm.protocol.conduct import MAX_BENCH_S, Conduct
-from patchswarm.protocol.dialer import LAST_RETRY_S, Dialer
+from patchswarm.protocol.gossip.dialer import LAST_RETRY_S, Dialer
+from patchswarm.protocol.swarm.peer_score import MAX_BENCH_S, PeerScore
 
 DAYS = 100_000
 """Failures of a day and more, every second or so: no float holds two to that power."""
@@ -27,7 +27,7 @@ def test_a_seed_that_is_down_for_days_is_dialled_still():
 
 
 def test_a_node_that_breaks_rules_for_days_is_shunned_still():
-    shunned, key = Shunned(), bytes(32)
+    shunned, key = BanList(), bytes(32)
     for offence in range(2000):
         shunned.offended(key, offence * LAST_S)
         assert shunned.is_shunned(key, offence * LAST_S)
@@ -35,7 +35,7 @@ def test_a_node_that_breaks_rules_for_days_is_shunned_still():
 
 
 def test_a_node_that_is_struck_for_days_is_benched_still():
-    conduct = Conduct()
+    conduct = PeerScore()
     for strike in range(2000):
         conduct.strike(2.0 * strike)
     assert conduct.benched_until_s == pytest.approx(2.0 * 1999 + MAX_BENCH_S)

@@ -13,7 +13,7 @@ from wanlab.hostile import ALL, QUIET, WAYS, Round, Way, targets
 from wanlab.member import LIES, Lies
 from wanlab.witness import Witnesses
 
-from patchswarm.protocol import allowance
+from patchswarm.protocol.swarm import message_limit
 
 MIB = 2**20
 HONEST = 6
@@ -104,5 +104,5 @@ async def test_what_only_wastes_is_let_in(head, tmp_path, attack):
 
 async def test_who_reads_nothing_is_dropped(head, tmp_path, monkeypatch):
     keep_little(monkeypatch)
-    monkeypatch.setattr(allowance, "BURST", 1e12)  # else its pings are read so slowly that no answers pile up
+    monkeypatch.setattr(message_limit, "BURST", 1e12)  # else its pings are read so slowly that no answers pile up
     await attacked(head, tmp_path / "x", "deaf", lambda attacker: attacker.hung_up)

@@ -12,11 +12,11 @@ SOUND = {
     "protocol/codec/__init__.py": "",
     "protocol/codec/bits.py": "from ..ids import digest\n",
     "storage/files.py": "import os\nfrom ..protocol.codec import bits\n",
-    "daemon/node.py": "from .fleet import peer\nfrom .local import api\nfrom .publisher import publish\n",
+    "daemon/node.py": "from .net import peer\nfrom .local import api\nfrom .publisher import publish\n",
     "daemon/cli.py": "def main():\n    from .node import Node\n",
-    "daemon/publisher.py": "from ..storage.files import write\nfrom .fleet.peer import Peer\n",
-    "daemon/fleet/__init__.py": "",
-    "daemon/fleet/peer.py": "import asyncio\nfrom ...protocol.ids import digest\n",
+    "daemon/publisher.py": "from ..storage.files import write\nfrom .net.peer import Peer\n",
+    "daemon/net/__init__.py": "",
+    "daemon/net/peer.py": "import asyncio\nfrom ...protocol.ids import digest\n",
     "daemon/local/__init__.py": "",
     "daemon/local/api.py": "from ..publisher import publish\n",
 }
@@ -61,8 +61,8 @@ def test_a_sound_house_passes(tmp_path):
         ),
         (
             "daemon/local/api.py",
-            "from ..fleet.peer import Peer\n",
-            "daemon/local/api.py:1: knows both daemon/fleet and daemon/local",
+            "from ..net.peer import Peer\n",
+            "daemon/local/api.py:1: uses both the peer side and the host side",
         ),
     ],
 )
@@ -72,15 +72,18 @@ def test_a_breach_is_named_with_its_place(tmp_path, path, text, complaint):
     assert any(line.startswith(complaint) for line in lines), lines
 
 
-def test_an_import_circle_is_shown_as_its_path(tmp_path):
+def test_an_import_cycle_is_shown_as_its_path(tmp_path):
     returncode, lines = check(tmp_path, {"protocol/ids.py": "def late():\n    from .codec.bits import pack\n"})
     assert returncode == 1
-    assert lines == ["import circle: protocol.ids -> protocol.codec.bits -> protocol.ids"]
+    assert lines == ["import cycle: protocol.ids -> protocol.codec.bits -> protocol.ids"]
 
 
-def test_an_import_for_type_checkers_is_not_a_circle_and_touches_nothing(tmp_path):
+def test_an_import_for_type_checkers_closes_a_cycle_but_touches_nothing(tmp_path):
     guarded = "if TYPE_CHECKING:\n    import random\n    from .codec.bits import Bits\n"
-    assert check(tmp_path, {"protocol/ids.py": guarded})[0] == 0
+    assert check(tmp_path, {"protocol/ids.py": guarded}) == (
+        1,
+        ["import cycle: protocol.ids -> protocol.codec.bits -> protocol.ids"],
+    )
 
 
 def test_this_house_holds():

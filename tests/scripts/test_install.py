@@ -114,7 +114,7 @@ class Service:
 
     def compile_all_but(self, kernel):
         """Put the machine code of all kernels but one where the unit's daemon keeps its own; the folder."""
-        code = "from patchswarm.protocol.codec import order; print(order.spread_nibbles.stats.cache_path)"
+        code = "from patchswarm.protocol.codec import ulp; print(ulp.spread_nibbles.stats.cache_path)"
         place = self.manager.run("env", "NUMBA_CACHE_DIR=/var/cache/patchswarm", sys.executable, "-c", code).strip()
         folder = self.manager.root / place.removeprefix("/")
         folder.mkdir(parents=True, exist_ok=True)

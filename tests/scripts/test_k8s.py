@@ -12,14 +12,14 @@ from local_fleet import COMMAND, Node, free_port
 yaml = pytest.importorskip("yaml", reason="PyYAML is not installed: pip install '.[dev]'")
 kubernetes_validate = pytest.importorskip("kubernetes_validate", reason="not installed: pip install '.[dev]'")
 
-from patchswarm.daemon.cli import main  # noqa: E402
-from patchswarm.daemon.config import DEFAULT_PORT  # noqa: E402
+from patchswarm.daemon.cli.app import main  # noqa: E402
+from patchswarm.daemon.cli.setup import init, join  # noqa: E402
+from patchswarm.daemon.config.schema import DEFAULT_PORT  # noqa: E402
 from patchswarm.daemon.local.probe import QUESTIONS  # noqa: E402
-from patchswarm.daemon.membership import init, join  # noqa: E402
 
 ROOT = Path(__file__).parents[2]
-FILES = sorted((ROOT / "scripts/k8s").glob("*.yaml"))
-CONTAINERFILE = (ROOT / "scripts/container/Containerfile").read_text()
+FILES = sorted((ROOT / "scripts/deploy/k8s").glob("*.yaml"))
+CONTAINERFILE = (ROOT / "scripts/deploy/container/Containerfile").read_text()
 VERSIONS = ("1.29.0", "1.33.0", "1.37.0")
 """The API's of the last years: oldest, middle, newest that the checker has."""
 

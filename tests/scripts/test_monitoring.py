@@ -14,7 +14,7 @@ from daemon.single import head_of
 from prometheus_client.parser import text_string_to_metric_families
 from support.streams import model, write_tree
 
-MONITORING = Path(__file__).parents[2] / "scripts" / "monitoring"
+MONITORING = Path(__file__).parents[2] / "scripts/deploy/monitoring"
 STREAM = "qwen"
 
 needs_prometheus = pytest.mark.skipif(shutil.which("prometheus") is None, reason="Prometheus is not installed")

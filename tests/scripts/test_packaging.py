@@ -13,14 +13,14 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[2]
-CONTAINERFILE = (ROOT / "scripts/container/Containerfile").read_text()
+CONTAINERFILE = (ROOT / "scripts/deploy/container/Containerfile").read_text()
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
 FLOORS = ("daemon", "protocol", "storage")
 
 
 def modules():
     """Every Python file of the three floors, as it lies in an installation."""
-    files = [path for floor in FLOORS for path in (ROOT / floor).rglob("*.py")]
+    files = [path for floor in FLOORS for path in (ROOT / floor).rglob("*.py")] + list(ROOT.glob("*.py"))
     return {f"patchswarm/{path.relative_to(ROOT)}" for path in files}
 
 
@@ -60,9 +60,9 @@ def wheel(tmp_path_factory):
 def test_every_package_is_named_where_it_is_installed_from():
     packages = {f"patchswarm.{'.'.join(path.parent.relative_to(ROOT).parts)}" for path in ROOT.glob("*/**/__init__.py")}
     house = {each for each in packages if each.split(".")[1] in FLOORS}
-    assert set(PROJECT["tool"]["setuptools"]["packages"]) == house
+    assert set(PROJECT["tool"]["setuptools"]["packages"]) == house | {"patchswarm"}
     folders = PROJECT["tool"]["setuptools"]["package-dir"]
-    assert folders == {name: name.removeprefix("patchswarm.").replace(".", "/") for name in house}
+    assert folders == {"patchswarm": "."}
 
 
 def test_extras_are_those_that_the_docs_name():
@@ -76,8 +76,8 @@ def test_the_wheel_holds_every_module_and_nothing_outside_its_own_name(wheel):
         "patchswarm",
         f"patchswarm-{wheel.name.split('-')[1]}.dist-info",
     }
-    assert {f"patchswarm/{floor}/py.typed" for floor in FLOORS} <= names
-    assert "patchswarm/daemon/local/page.html" in names
+    assert {f"patchswarm/{floor}/py.typed" for floor in FLOORS} | {"patchswarm/py.typed"} <= names
+    assert "patchswarm/daemon/api/page.html" in names
     assert any(name.endswith("licenses/LICENSE") for name in names)
 
 

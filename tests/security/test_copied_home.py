@@ -10,10 +10,10 @@ from daemon.nodes import free_port
 from daemon.single import Single, until
 
 from patchswarm.daemon.errors import RefusedError
-from patchswarm.daemon.fleet import record
 from patchswarm.daemon.home import Home
-from patchswarm.protocol.messages import ObjectKind
-from patchswarm.storage.catalog import Catalog
+from patchswarm.daemon.net import node_record
+from patchswarm.protocol.wire.messages import ObjectKind
+from patchswarm.storage.catalog.database import Catalog
 
 pytestmark = pytest.mark.timeout(120)
 
@@ -57,7 +57,7 @@ async def test_a_home_from_a_backup_is_told_and_goes_on(head, fleet, root, monke
     await until(lambda: list(head.fleet.swarm.connected()))
     await member.stop()
     # Its serial and the clock went back: the fleet knows a later record of it.
-    monkeypatch.setattr(record, "time", SimpleNamespace(time=lambda: 1_000_000_000.0))
+    monkeypatch.setattr(node_record, "time", SimpleNamespace(time=lambda: 1_000_000_000.0))
     with contextlib.closing(Catalog(member.home.catalog)) as catalog:
         catalog.put("node serial", (1).to_bytes(8, "big"))
         catalog.forget([name for kind, name, _ in catalog.objects() if kind is ObjectKind.NODE])

@@ -7,14 +7,14 @@ import msgspec
 import pytest
 from daemon.single import until
 
-from patchswarm.daemon.config import Config, Node
+from patchswarm.daemon.config.schema import Config, Node
 from patchswarm.daemon.errors import ConfigError
-from patchswarm.daemon.fleet import reach as module
-from patchswarm.daemon.fleet.reach import BURST, EVERY_S, Reach, ReachError
 from patchswarm.daemon.home import Home
-from patchswarm.protocol.manifest import NodeRecord
-from patchswarm.protocol.messages import ObjectKind
-from patchswarm.protocol.signed import sign
+from patchswarm.daemon.net import dial_policy as module
+from patchswarm.daemon.net.dial_policy import BURST, EVERY_S, DialPolicy, ReachError
+from patchswarm.protocol.wire.manifest import NodeRecord
+from patchswarm.protocol.wire.messages import ObjectKind
+from patchswarm.protocol.wire.signatures import sign
 
 pytestmark = pytest.mark.timeout(60)
 PUBLIC = Node(listen="0.0.0.0:7340", advertise=("198.51.100.7:7340",), seeds=("203.0.113.1:7340",))
@@ -41,18 +41,18 @@ FORBIDDEN = [
 @pytest.mark.parametrize("address", FORBIDDEN)
 async def test_advertised_address_of_loopback_or_metadata_is_not_dialled(address):
     with pytest.raises(ReachError, match="no place that a peer may send this node to"):
-        await Reach(PUBLIC).resolve(address)
+        await DialPolicy(PUBLIC).resolve(address)
 
 
 @pytest.mark.parametrize("address", ["198.51.100.9:7340", "10.0.0.9:7340", "192.168.1.2:1", "[2001:db8::1]:7340"])
 async def test_advertised_address_of_a_public_or_private_host_is(address):
     host, _, port = address.rpartition(":")
-    assert await Reach(PUBLIC).resolve(address) == (host.strip("[]"), int(port))
+    assert await DialPolicy(PUBLIC).resolve(address) == (host.strip("[]"), int(port))
 
 
 async def test_name_that_resolves_to_loopback_is_not_dialled():
     with pytest.raises(ReachError):
-        await Reach(PUBLIC).resolve("localhost:22")
+        await DialPolicy(PUBLIC).resolve("localhost:22")
 
 
 async def test_name_is_looked_up_once_so_that_no_second_answer_counts(monkeypatch):
@@ -62,19 +62,19 @@ async def test_name_is_looked_up_once_so_that_no_second_answer_counts(monkeypatc
         return answers.pop(0)
 
     monkeypatch.setattr(asyncio.get_running_loop(), "getaddrinfo", getaddrinfo)
-    assert await Reach(PUBLIC).resolve("rebound.example:80") == ("198.51.100.9", 80)
+    assert await DialPolicy(PUBLIC).resolve("rebound.example:80") == ("198.51.100.9", 80)
     assert len(answers) == 1, "what is dialled is the number that was checked"
 
 
 async def test_what_the_operator_has_configured_is_dialled():
     seeded = Node(listen="", seeds=("127.0.0.1:22",))
-    assert await Reach(seeded).resolve("127.0.0.1:22") == ("127.0.0.1", 22)
-    assert Reach(LAB).allows(ipaddress.ip_address("127.0.0.1"))
-    assert not Reach(LAB).allows(ipaddress.ip_address("169.254.169.254"))
+    assert await DialPolicy(seeded).resolve("127.0.0.1:22") == ("127.0.0.1", 22)
+    assert DialPolicy(LAB).allows(ipaddress.ip_address("127.0.0.1"))
+    assert not DialPolicy(LAB).allows(ipaddress.ip_address("169.254.169.254"))
     there = msgspec.structs.replace(PUBLIC, dial_networks=("169.254.7.0/24",))
-    assert await Reach(there).resolve("169.254.7.1:1") == ("169.254.7.1", 1)
+    assert await DialPolicy(there).resolve("169.254.7.1:1") == ("169.254.7.1", 1)
     with pytest.raises(ReachError):
-        await Reach(there).resolve("169.254.169.254:80")
+        await DialPolicy(there).resolve("169.254.169.254:80")
 
 
 def test_networks_are_checked_where_they_are_written(tmp_path):
@@ -84,7 +84,7 @@ def test_networks_are_checked_where_they_are_written(tmp_path):
 
 async def test_one_host_is_dialled_so_often_and_no_more():
     now_s = 0.0
-    reach = Reach(PUBLIC, lambda: now_s)
+    reach = DialPolicy(PUBLIC, lambda: now_s)
     for port in range(BURST):
         await reach.resolve(f"198.51.100.9:{port + 1}")
     with pytest.raises(ReachError, match="dialled too often"):
@@ -98,7 +98,7 @@ async def test_one_host_is_dialled_so_often_and_no_more():
 
 async def test_hosts_that_are_counted_are_bounded(monkeypatch):
     monkeypatch.setattr(module, "MAX_HOSTS", 4)
-    reach = Reach(PUBLIC)
+    reach = DialPolicy(PUBLIC)
     for number in range(10):
         await reach.resolve(f"198.51.100.{number}:1")
     assert len(reach._dialled) == 4
@@ -110,7 +110,7 @@ async def test_member_that_names_a_victim_makes_nobody_connect_to_it(head, fleet
     victim = await asyncio.start_server(lambda _, writer: (knocks.append(1), writer.close()), "127.0.0.1", 0)
     port = victim.sockets[0].getsockname()[1]
     member = await fleet()
-    head.fleet.doors.reach = Reach(PUBLIC)  # as on a host that is not a lab on loopback
+    head.fleet.doors.reach = DialPolicy(PUBLIC)  # as on a host that is not a lab on loopback
     refused = []
     resolve = head.fleet.doors.reach.resolve
 

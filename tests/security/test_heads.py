@@ -8,14 +8,14 @@ import pytest
 from daemon.single import Single, until
 from support.versions import Publisher, key_of, raw
 
-from patchswarm.daemon import watch
-from patchswarm.daemon.beacons import Beacons
-from patchswarm.protocol.alarms import alarms
+from patchswarm.daemon.publish.heartbeat import Heartbeat
+from patchswarm.daemon.telemetry import alerts
 from patchswarm.protocol.errors import SignatureError
-from patchswarm.protocol.gossip import BEACON_AHEAD_S, Gossip
-from patchswarm.protocol.manifest import Beacon, Header, Subject
-from patchswarm.protocol.messages import ObjectKind
-from patchswarm.protocol.signed import sign
+from patchswarm.protocol.gossip.equivocation import alarms
+from patchswarm.protocol.gossip.state import BEACON_AHEAD_S, Gossip
+from patchswarm.protocol.wire.manifest import Beacon, Header, Subject
+from patchswarm.protocol.wire.messages import ObjectKind
+from patchswarm.protocol.wire.signatures import sign
 from patchswarm.storage.errors import CatalogError
 
 pytestmark = pytest.mark.timeout(120)
@@ -69,14 +69,14 @@ async def test_frozen_head_is_seen_by_its_age(head, fleet, checkpoints, monkeypa
     await head.publish("qwen", next(checkpoints))
     member = await fleet()
     await member.committed("qwen", 1)
-    Beacons(head.node.publisher, head.fleet, head.identity.publisher_key).say(int(time.time()))
+    Heartbeat(head.node.publisher, head.fleet, head.identity.publisher_key).say(int(time.time()))
     await until(lambda: member.node.service.status("qwen").head_age_s is not None)
     assert member.node.service.status("qwen").head_age_s < 30
     assert problems(member) == ""
     await head.stop()  # or the path to it is cut, or somebody holds its words back
-    later = time.time() + watch.FROZEN_S + 5
-    monkeypatch.setattr(watch, "time", SimpleNamespace(time=lambda: later, monotonic=time.monotonic))
-    assert member.node.service.status("qwen").head_age_s > watch.FROZEN_S
+    later = time.time() + alerts.FROZEN_S + 5
+    monkeypatch.setattr(alerts, "time", SimpleNamespace(time=lambda: later, monotonic=time.monotonic))
+    assert member.node.service.status("qwen").head_age_s > alerts.FROZEN_S
     assert "its publisher was last heard" in problems(member)
 
 
@@ -127,7 +127,7 @@ async def test_foreign_version_under_the_own_key_is_noticed_by_its_owner_and_equ
     member.fleet.publish(ObjectKind.HEADER, sign(Header(Subject.MANIFEST, "qwen", 1, 2, NAME), key))
     await until(lambda: "signed with this node's publisher key, and not by this node" in problems(head))
     before = member.fleet.swarm.gossip.beacons.get("qwen")
-    Beacons(head.node.publisher, head.fleet, key).say(int(time.time()) + 20)
+    Heartbeat(head.node.publisher, head.fleet, key).say(int(time.time()) + 20)
     assert head.fleet.swarm.gossip.beacons.get("qwen") == before, "it is not confirmed by a beacon"
 
 
@@ -162,7 +162,7 @@ async def test_a_catalog_that_cannot_be_read_ends_no_daemon(head, checkpoints, m
         raise CatalogError("disk I/O error")
 
     monkeypatch.setattr(head.node.publisher, "newest_made", unreadable)
-    saying = asyncio.create_task(Beacons(head.node.publisher, head.fleet, head.identity.publisher_key).run())
+    saying = asyncio.create_task(Heartbeat(head.node.publisher, head.fleet, head.identity.publisher_key).run())
     await asyncio.sleep(0.1)
     assert not saying.done()
     saying.cancel()

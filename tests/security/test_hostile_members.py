@@ -12,12 +12,14 @@ from support.little_room import keep_little, take_little
 from support.raw_member import RawMember
 from support.versions import Publisher, key_of, node_record
 
-from patchswarm.daemon.fleet import doors
-from patchswarm.daemon.fleet.shun import FORGIVEN_S, Shunned
-from patchswarm.protocol import allowance, census, gossip, spread
-from patchswarm.protocol.framing import MAX_FRAME_BYTES, FrameDecoder, encode_frame
-from patchswarm.protocol.manifest import Header, Subject
-from patchswarm.protocol.messages import (
+from patchswarm.daemon.net import handshake
+from patchswarm.daemon.net.bans import FORGIVEN_S, BanList
+from patchswarm.protocol.gossip import anti_entropy, node_table, state
+from patchswarm.protocol.swarm import message_limit
+from patchswarm.protocol.swarm.patch_state import MAX_CHUNKS
+from patchswarm.protocol.wire.framing import MAX_FRAME_BYTES, FrameDecoder, encode_frame
+from patchswarm.protocol.wire.manifest import Header, Subject
+from patchswarm.protocol.wire.messages import (
     BlockReject,
     BlockRequest,
     Bye,
@@ -41,8 +43,7 @@ from patchswarm.protocol.messages import (
     Widen,
     encode_message,
 )
-from patchswarm.protocol.series import MAX_CHUNKS
-from patchswarm.protocol.signed import sign
+from patchswarm.protocol.wire.signatures import sign
 
 pytestmark = pytest.mark.timeout(90)
 NAME, ATTEMPT = bytes(32), bytes(16)
@@ -192,7 +193,7 @@ async def test_forged_manifest_header_costs_its_sender_the_link_and_changes_noth
 
 
 async def test_headers_of_streams_that_do_not_exist_fill_a_bounded_room(head, hostile, monkeypatch):
-    monkeypatch.setattr(gossip, "MAX_EARLY", 50)
+    monkeypatch.setattr(state, "MAX_EARLY", 50)
     await hostile.greet()
     key = key_of("nobody")
     for number in range(20):
@@ -233,7 +234,7 @@ async def test_who_still_talks_while_it_is_hung_up_on_breaks_no_rule(head, hosti
 
 
 def test_each_offence_is_longer_remembered_and_the_last_forgiven():
-    shunned, key = Shunned(), bytes(32)
+    shunned, key = BanList(), bytes(32)
     for count, wait_s in enumerate((1, 2, 4, 8, 16, 32, 60, 60)):
         at_s = 100.0 * count
         shunned.offended(key, at_s)
@@ -250,13 +251,13 @@ def test_each_offence_is_longer_remembered_and_the_last_forgiven():
 async def test_request_flood_is_answered_and_bounded(head, fleet, hostile, checkpoints):
     """What fits the allowance is answered at once, the rest as the allowance fills up: it costs a bounded time."""
     await hostile.greet()
-    at_once = int(allowance.BURST / allowance.REFUSAL)
+    at_once = int(message_limit.BURST / message_limit.REFUSAL)
     asked, began_s = at_once + 300, time.monotonic()
     for number in range(asked):
         hostile.say(Request(number, NAME))
     for _ in range(asked):
         assert await hostile.hear(Reject, 30) is not None
-    assert time.monotonic() - began_s > 200 / (allowance.RATE / allowance.REFUSAL)
+    assert time.monotonic() - began_s > 200 / (message_limit.RATE / message_limit.REFUSAL)
     queues = [peer.sending for peer in head.fleet.contacts.peers.values()]
     assert sum(each._over_lanes.qsize() + each._secure.qsize() for each in queues) == 0
     assert await lives_on(head, fleet, checkpoints)
@@ -264,7 +265,7 @@ async def test_request_flood_is_answered_and_bounded(head, fleet, hostile, check
 
 async def test_member_that_reads_nothing_is_dropped_and_not_fed(head, fleet, hostile, checkpoints, monkeypatch):
     keep_little(monkeypatch)
-    monkeypatch.setattr(allowance, "PING", 0.0)
+    monkeypatch.setattr(message_limit, "PING", 0.0)
     await hostile.greet()
     take_little(hostile.writer)
     hostile.reader._transport.pause_reading()
@@ -279,7 +280,7 @@ async def test_member_that_reads_nothing_is_dropped_and_not_fed(head, fleet, hos
 
 
 async def test_object_flood_costs_its_sender_the_link(head, hostile, monkeypatch):
-    monkeypatch.setattr(spread, "TAKE_BYTES", 20_000)
+    monkeypatch.setattr(anti_entropy, "TAKE_BYTES", 20_000)
     await hostile.greet()
     for _ in range(100):
         hostile.say(Object(ObjectKind.NODE, hostile.record()))
@@ -287,7 +288,7 @@ async def test_object_flood_costs_its_sender_the_link(head, hostile, monkeypatch
 
 
 async def test_node_that_talks_of_itself_without_end_is_heard_so_often_and_no_more(head, hostile, monkeypatch):
-    monkeypatch.setattr(census, "MAX_RECORDS", 5)
+    monkeypatch.setattr(node_table, "MAX_RECORDS", 5)
     await hostile.greet()
     heard = 0
     learn = head.fleet.swarm.gossip.learn
@@ -308,7 +309,7 @@ async def test_node_that_talks_of_itself_without_end_is_heard_so_often_and_no_mo
 
 
 async def test_one_member_has_few_connections(head, hostile, monkeypatch):
-    monkeypatch.setattr(doors, "MAX_LINKS", 2)
+    monkeypatch.setattr(handshake, "MAX_LINKS", 2)
     others = []
     for _ in range(5):
         other = again_as(hostile)
@@ -366,8 +367,8 @@ async def test_false_have_and_rejects_without_end_only_delay(head, fleet, hostil
 
 
 async def test_new_epoch_finds_room_beside_headers_of_a_stolen_key(monkeypatch):
-    monkeypatch.setattr(gossip, "MAX_HEADERS", 10)
-    held = gossip.Gossip(key_of("ca").public_key().public_bytes_raw())
+    monkeypatch.setattr(state, "MAX_HEADERS", 10)
+    held = state.Gossip(key_of("ca").public_key().public_bytes_raw())
     held.learn(*Publisher().record())
     for number in range(1, 100):
         held.learn(ObjectKind.HEADER, sign(Header(Subject.MANIFEST, "qwen", 1, number, NAME), key_of("publisher 1")))

@@ -14,11 +14,11 @@ from daemon.single import Single
 from support.checkpoints import model, write
 from support.local_service import MemoryService
 
+from patchswarm.daemon.api import auth
+from patchswarm.daemon.api.auth import Right
+from patchswarm.daemon.api.server import LocalConfig, serve_local
 from patchswarm.daemon.errors import ConfigError, HomeError, RefusedError
 from patchswarm.daemon.home import TOKENS, read_token
-from patchswarm.daemon.local import rights
-from patchswarm.daemon.local.api import LocalConfig, serve_local
-from patchswarm.daemon.local.rights import Right
 
 pytestmark = pytest.mark.timeout(60)
 READ, PUBLISH, ADMIN = "reading-and-leasing", "publishing-as-well", "all-that-there-is"
@@ -76,7 +76,7 @@ async def test_without_a_token_nothing_is_answered(tmp_path, root, method, path,
 
 @pytest.mark.parametrize(("method", "path", "right"), RAISES, ids=str)
 async def test_another_user_on_the_socket_has_what_is_configured(tmp_path, root, monkeypatch, method, path, right):
-    monkeypatch.setattr(rights, "_user", lambda _: 54321)
+    monkeypatch.setattr(auth, "_user", lambda _: 54321)
     for others in (Right.READ, Right.PUBLISHER, Right.NONE):
         async with api(tmp_path, root, others=others) as running:
             status, _ = await over_unix(running, method, path)

@@ -7,16 +7,16 @@ import pytest
 from daemon.nodes import Head, free_port
 from daemon.single import Single, until
 
-from patchswarm.daemon.config import Config
+from patchswarm.daemon.config.schema import Config
 from patchswarm.daemon.errors import BadInputError, HomeError, RefusedError
-from patchswarm.daemon.fleet import authority, enrol, governing, identity, offline
-from patchswarm.daemon.fleet.identity import Identity
 from patchswarm.daemon.home import Home
+from patchswarm.daemon.pki import ca, enrollment, identity, offline_ca, revocation, rotation
+from patchswarm.daemon.pki.identity import Identity
 from patchswarm.protocol.errors import SignatureError
-from patchswarm.protocol.manifest import Issuer, StreamRecord
-from patchswarm.protocol.members import verify_membership
-from patchswarm.protocol.messages import ObjectKind
-from patchswarm.protocol.signed import peek, sign
+from patchswarm.protocol.gossip.membership import verify_membership
+from patchswarm.protocol.wire.manifest import Issuer, StreamRecord
+from patchswarm.protocol.wire.messages import ObjectKind
+from patchswarm.protocol.wire.signatures import peek, sign
 
 pytestmark = pytest.mark.timeout(120)
 NOW = dt.datetime.now(dt.UTC)
@@ -35,14 +35,14 @@ def files_below(folder):
 
 
 async def joined(head, root, name):
-    token = enrol.invite(head.home, head.identity, head.config, ttl_s=60)
-    await enrol.join(token, Home.at(root / name), site="b", listen="")
+    token = enrollment.invite(head.home, head.identity, head.config, ttl_s=60)
+    await enrollment.join(token, Home.at(root / name), site="b", listen="")
     home = Home.at(root / name)
     return Single(home, Config.load(home))
 
 
 def test_the_cas_key_is_on_the_stick_and_nowhere_in_the_home(made, root):
-    key = offline.load(root / "stick", made.identity.ca_certificate)
+    key = offline_ca.load(root / "stick", made.identity.ca_certificate)
     secret = key.private_bytes_raw()
     assert made.identity.ca_key is None
     assert "ca.key" not in files_below(made.home.root)
@@ -71,13 +71,13 @@ async def test_with_the_ca_away_nodes_are_enrolled_renewed_and_revoked(made, roo
             assert len(Identity.load(member.home).certificates) == 2
             # Revoked.
             head.fleet.publish(
-                ObjectKind.REVOCATION, governing.revocation(head.identity, member.fleet.node, ca_dir=None)
+                ObjectKind.REVOCATION, revocation.revocation(head.identity, member.fleet.node, ca_dir=None)
             )
             await until(lambda: not list(member.fleet.swarm.connected()))
 
 
 async def test_the_ca_begins_a_stream_and_may_leave_again(made, root, checkpoints):
-    epoch = governing.adopt(made.home, made.identity, made.identity.authority_key(root / "stick"), "qwen")
+    epoch = rotation.adopt(made.home, made.identity, made.identity.authority_key(root / "stick"), "qwen")
     assert epoch == 1
     shutil.rmtree(root / "stick")
     async with Single(made.home, made.config).running() as head:
@@ -99,8 +99,8 @@ async def test_a_stolen_issuing_key_is_revoked_by_the_ca_and_all_whom_it_let_in(
         member = await joined(head, root, "member")
         async with member.running():
             await until(lambda: list(member.fleet.swarm.connected()))
-            issuing = authority.node_id(head.identity.issuing.key.public_key().public_bytes_raw())
-            by_ca = governing.revocation(head.identity, issuing, root / "stick")
+            issuing = ca.node_id(head.identity.issuing.key.public_key().public_bytes_raw())
+            by_ca = revocation.revocation(head.identity, issuing, root / "stick")
             member.fleet.publish(ObjectKind.REVOCATION, by_ca)
             await until(lambda: not list(member.fleet.swarm.connected()))
             assert not member.fleet.swarm.gossip.nodes
@@ -108,7 +108,7 @@ async def test_a_stolen_issuing_key_is_revoked_by_the_ca_and_all_whom_it_let_in(
 
 def test_a_new_issuing_key_takes_the_place_of_one_that_ends(made, root):
     old = made.identity.issuing
-    issuing = authority.make_issuer(made.identity.authority_key(root / "stick"), made.identity.ca_certificate, NOW)
+    issuing = ca.make_issuer(made.identity.authority_key(root / "stick"), made.identity.ca_certificate, NOW)
     identity.write_issuer(made.home, issuing)
     now = Identity.load(made.home).issuing
     assert now.key.public_key() != old.key.public_key()

@@ -12,13 +12,14 @@ from daemon.nodes import UTC_NOW, Head, make_head, make_member
 from daemon.single import until
 
 from patchswarm.daemon.errors import RefusedError
-from patchswarm.daemon.fleet import enrol, listener, tls
-from patchswarm.daemon.fleet.crowd import Crowd
-from patchswarm.daemon.fleet.identity import Identity
 from patchswarm.daemon.home import Home
-from patchswarm.protocol.framing import encode_frame
-from patchswarm.protocol.join import decode_token, encode_token
-from patchswarm.protocol.lane import encode_preamble
+from patchswarm.daemon.net import listener, tls
+from patchswarm.daemon.net.listener import PendingHandshakes
+from patchswarm.daemon.pki import enrollment
+from patchswarm.daemon.pki.identity import Identity
+from patchswarm.protocol.wire.data_frames import encode_preamble
+from patchswarm.protocol.wire.enrollment import decode_token, encode_token
+from patchswarm.protocol.wire.framing import encode_frame
 
 pytestmark = pytest.mark.timeout(60)
 
@@ -109,11 +110,11 @@ async def test_tls_1_2_is_refused(head):
 
 
 async def join(token, root):
-    await enrol.join(token, Home.at(root), site="x", listen="")
+    await enrollment.join(token, Home.at(root), site="x", listen="")
 
 
 async def test_token_replayed_lets_nobody_in(head, root):
-    token = enrol.invite(head.home, head.identity, head.config, ttl_s=60)
+    token = enrollment.invite(head.home, head.identity, head.config, ttl_s=60)
     await join(token, root / "first")
     with pytest.raises(RefusedError, match="used already"):
         await join(token, root / "second")
@@ -121,14 +122,14 @@ async def test_token_replayed_lets_nobody_in(head, root):
 
 
 async def test_token_guessed_lets_nobody_in(head, root):
-    token = decode_token(enrol.invite(head.home, head.identity, head.config, ttl_s=60))
+    token = decode_token(enrollment.invite(head.home, head.identity, head.config, ttl_s=60))
     guess = encode_token(msgspec.structs.replace(token, secret=secrets.token_bytes(32)))
     with pytest.raises(RefusedError, match="does not know this token"):
         await join(guess, root / "x")
 
 
 async def test_token_expired_lets_nobody_in(head, root):
-    token = enrol.invite(head.home, head.identity, head.config, ttl_s=0)
+    token = enrollment.invite(head.home, head.identity, head.config, ttl_s=0)
     with pytest.raises(RefusedError, match="expired"):
         await join(token, root / "x")
 
@@ -168,7 +169,7 @@ async def test_lane_offered_once_is_not_opened_twice_nor_without_its_key(head, f
 
 
 async def test_a_flood_from_few_addresses_pushes_out_only_its_own():
-    crowd, gone = Crowd(), []
+    crowd, gone = PendingHandshakes(), []
 
     async def stay(host, number):
         try:
@@ -190,13 +191,13 @@ async def test_a_flood_from_few_addresses_pushes_out_only_its_own():
 
 
 async def test_strangers_that_join_for_ever_keep_nobody_out(head, fleet, root, monkeypatch):
-    monkeypatch.setattr("patchswarm.daemon.fleet.doors.MAX_JOINERS", 2)
+    monkeypatch.setattr("patchswarm.daemon.net.handshake.MAX_JOINERS", 2)
     context = tls.joiner_context(None)
     held = [await asyncio.open_connection(*place(head), ssl=context) for _ in range(8)]
     await until(lambda: len(head.fleet.doors.joiners) == 2)
     member = await fleet()
     await until(lambda: list(member.fleet.swarm.connected()))
-    await join(enrol.invite(head.home, head.identity, head.config, ttl_s=60), root / "joiner")
+    await join(enrollment.invite(head.home, head.identity, head.config, ttl_s=60), root / "joiner")
     for _, writer in held:
         writer.transport.abort()
     await until(lambda: not head.fleet.doors.joiners)

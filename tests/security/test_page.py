@@ -5,25 +5,13 @@ from pathlib import Path
 
 import pytest
 
-from patchswarm.daemon import watch
-from patchswarm.daemon.fleet import authority, doors, lanes, listener, peer, reach, sending
-from patchswarm.daemon.local import endpoint
-from patchswarm.protocol import (
-    allowance,
-    census,
-    conduct,
-    framing,
-    gossip,
-    join,
-    layout,
-    members,
-    offers,
-    seal,
-    series,
-    signed,
-    spread,
-    swarm,
-)
+from patchswarm.daemon.api import router
+from patchswarm.daemon.net import connection_pool, dial_policy, handshake, listener, peer, uploader
+from patchswarm.daemon.pki import ca
+from patchswarm.daemon.telemetry import alerts
+from patchswarm.protocol.gossip import anti_entropy, membership, node_table, state
+from patchswarm.protocol.swarm import availability, core, message_limit, patch_state, peer_score
+from patchswarm.protocol.wire import encryption, enrollment, framing, layout, signatures
 
 ROOT = Path(__file__).parents[2]
 PAGE = (ROOT / "docs" / "security.md").read_text()
@@ -53,31 +41,31 @@ def test_every_test_that_the_page_names_exists_where_it_says():
 @pytest.mark.parametrize(
     ("row", "values"),
     [
-        ("frame of the control", (f"{framing.MAX_FRAME_BYTES // 1024} KiB; {join.MAX_JOIN_BYTES // 1024} KiB",)),
-        ("signed object; header", (f"{signed.MAX_SIGNED_BYTES:,}".replace(",", " "),)),
-        ("handshake", (f"{listener.FIRST_BYTES_S:.0f} s", f"{swarm.HELLO_S:.0f} s")),
-        ("silence", (f"{swarm.SILENT_S:.0f} s",)),
-        ("half-open connections; joiners", (f"{listener.MAX_HALF_OPEN}; {doors.MAX_JOINERS}",)),
-        ("control connections of one node", (f"{doors.MAX_LINKS};",)),
-        ("a lane's offer", (f"{lanes.OFFER_S:.0f} s",)),
-        ("requests queued", (str(sending.MAX_SERVING),)),
-        ("what a peer says", (f"{allowance.RATE:.0f} words a second, {allowance.BURST:.0f} at once",)),
-        ("what a peer says", (f"count {allowance.REFUSAL:.0f} each",)),
+        ("frame of the control", (f"{framing.MAX_FRAME_BYTES // 1024} KiB; {enrollment.MAX_JOIN_BYTES // 1024} KiB",)),
+        ("signed object; header", (f"{signatures.MAX_SIGNED_BYTES:,}".replace(",", " "),)),
+        ("handshake", (f"{listener.FIRST_BYTES_S:.0f} s", f"{core.HELLO_S:.0f} s")),
+        ("silence", (f"{core.SILENT_S:.0f} s",)),
+        ("half-open connections; joiners", (f"{listener.MAX_HALF_OPEN}; {handshake.MAX_JOINERS}",)),
+        ("control connections of one node", (f"{handshake.MAX_LINKS};",)),
+        ("a lane's offer", (f"{connection_pool.OFFER_S:.0f} s",)),
+        ("requests queued", (str(uploader.MAX_SERVING),)),
+        ("what a peer says", (f"{message_limit.RATE:.0f} words a second, {message_limit.BURST:.0f} at once",)),
+        ("what a peer says", (f"count {message_limit.REFUSAL:.0f} each",)),
         ("control bytes", (f"{peer.MAX_QUEUED_BYTES >> 20} MiB",)),
-        ("signed objects from", (f"{spread.TAKE_BYTES >> 20} MiB, {spread.GIVE_BYTES >> 20} MiB",)),
-        ("records of one node", (str(census.MAX_RECORDS),)),
+        ("signed objects from", (f"{anti_entropy.TAKE_BYTES >> 20} MiB, {anti_entropy.GIVE_BYTES >> 20} MiB",)),
+        ("records of one node", (str(node_table.MAX_RECORDS),)),
         (
             "nodes, streams",
-            (f"{census.MAX_NODES // 1000} 000, {gossip.MAX_STREAMS}, {members.MAX_REVOKED // 1000} 000",),
+            (f"{node_table.MAX_NODES // 1000} 000, {state.MAX_STREAMS}, {membership.MAX_REVOKED // 1000} 000",),
         ),
-        ("headers of one epoch", (f"{gossip.MAX_HEADERS // 1000} {gossip.MAX_HEADERS % 1000}", str(gossip.WINDOW))),
-        ("headers whose", (str(gossip.MAX_EARLY),)),
-        ("a peer's HAVE", (str(offers.MAX_SERIES), f"{offers.MAX_HAVES_BYTES >> 20} MiB")),
-        ("chunk; chunks", (f"2^{series.MAX_CHUNKS.bit_length() - 1}",)),
-        ("list after", (f"{seal.MAX_BLOB_BYTES >> 20} MiB",)),
+        ("headers of one epoch", (f"{state.MAX_HEADERS // 1000} {state.MAX_HEADERS % 1000}", str(state.WINDOW))),
+        ("headers whose", (str(state.MAX_EARLY),)),
+        ("a peer's HAVE", (str(availability.MAX_SERIES), f"{availability.MAX_HAVES_BYTES >> 20} MiB")),
+        ("chunk; chunks", (f"2^{patch_state.MAX_CHUNKS.bit_length() - 1}",)),
+        ("list after", (f"{encryption.MAX_BLOB_BYTES >> 20} MiB",)),
         ("files, regions", (f"{layout.MAX_FILES // 1000} 000, {layout.MAX_REGIONS // 10**6} 000 000",)),
-        ("dials to one host", (f"{reach.BURST}, then one in {reach.EVERY_S:.0f} s",)),
-        ("body of a request", (f"{endpoint.MAX_BODY_BYTES // 1024} KiB",)),
+        ("dials to one host", (f"{dial_policy.BURST}, then one in {dial_policy.EVERY_S:.0f} s",)),
+        ("body of a request", (f"{router.MAX_BODY_BYTES // 1024} KiB",)),
     ],
 )
 def test_a_limit_is_the_codes(row, values):
@@ -86,9 +74,9 @@ def test_a_limit_is_the_codes(row, values):
 
 
 def test_times_in_the_text_are_the_codes():
-    assert f"for {authority.NODE_VALIDITY.days} days" in PAGE
-    assert f"at least every {members.REFRESH_S // 60} minutes" in PAGE
-    assert f"silent for {members.LIVELY_S // 60} minutes" in PAGE
-    assert f"after {members.GONE_S // 3600} hours" in PAGE
-    assert f"from {watch.FROZEN_S:.0f} s on an alarm" in PAGE
-    assert f"benched for {conduct.BENCH_S:.0f} s, each time for twice as long" in PAGE
+    assert f"for {ca.NODE_VALIDITY.days} days" in PAGE
+    assert f"at least every {membership.REFRESH_S // 60} minutes" in PAGE
+    assert f"silent for {membership.LIVELY_S // 60} minutes" in PAGE
+    assert f"after {membership.GONE_S // 3600} hours" in PAGE
+    assert f"from {alerts.FROZEN_S:.0f} s on an alarm" in PAGE
+    assert f"benched for {peer_score.BENCH_S:.0f} s, each time for twice as long" in PAGE

@@ -8,15 +8,15 @@ from daemon.nodes import Head, free_port, make_head, make_member
 from daemon.single import Single, until
 from support.checkpoints import files_of
 
-from patchswarm.daemon.config import Stream
+from patchswarm.daemon.config.schema import Stream
 from patchswarm.daemon.errors import NotRisingError, RefusedError
-from patchswarm.daemon.fleet import governing
-from patchswarm.daemon.fleet.identity import PUBLISHER_KEY, Identity
-from patchswarm.daemon.fleet.keyfiles import read_key, write_key
+from patchswarm.daemon.pki import rotation
+from patchswarm.daemon.pki.identity import PUBLISHER_KEY, Identity
+from patchswarm.daemon.pki.keyfiles import read_key, write_key
 from patchswarm.protocol.errors import SignatureError
-from patchswarm.protocol.manifest import Header, Manifest, ManifestPart, StreamRecord, Subject
-from patchswarm.protocol.messages import ObjectKind
-from patchswarm.protocol.signed import object_digest, sign
+from patchswarm.protocol.wire.manifest import Header, Manifest, ManifestPart, StreamRecord, Subject
+from patchswarm.protocol.wire.messages import ObjectKind
+from patchswarm.protocol.wire.signatures import object_digest, sign
 
 pytestmark = pytest.mark.timeout(120)
 LAST = 2**63 - 1
@@ -62,7 +62,7 @@ async def test_a_lost_head_is_replaced_by_a_member_that_adopts_the_stream(head, 
     await head.stop()
 
     await heir.stop()  # the command wants the home for itself
-    assert governing.adopt(heir.home, heir.identity, ca_key, "qwen") == 2
+    assert rotation.adopt(heir.home, heir.identity, ca_key, "qwen") == 2
     async with Single(heir.home, heir.config).running() as again:
         published = await again.publish("qwen", second)
         assert (published.slot.epoch, published.slot.version) == (2, 2), "it goes on from the swarm's head"
@@ -87,7 +87,7 @@ async def test_a_stolen_publisher_key_is_useless_after_a_rotation_even_if_it_pub
         await head.publish("qwen", second)
 
     await head.stop()
-    assert governing.rotate(head.home, head.identity, head.identity.ca_key) == {"qwen": 2}
+    assert rotation.rotate(head.home, head.identity, head.identity.ca_key) == {"qwen": 2}
     async with Single(head.home, head.config).running() as again:
         published = await again.publish("qwen", second)
         assert (published.slot.epoch, published.slot.version) == (2, 2)
@@ -106,14 +106,14 @@ async def test_a_rotation_that_was_cut_short_is_finished_by_the_next(root, check
     async with Single(made.home, made.config).running() as head:
         await head.publish("qwen", next(checkpoints))
     old = made.identity.publisher_key.public_key()
-    epochs = governing.rotate(made.home, made.identity, made.identity.ca_key)
+    epochs = rotation.rotate(made.home, made.identity, made.identity.ca_key)
     new = read_key(made.home.keys / PUBLISHER_KEY)
     assert epochs == {"qwen": 2}
     assert new.public_key() != old
     # As if the machine had died before the key file was replaced:
     (made.home.keys / PUBLISHER_KEY).rename(made.home.keys / f"{PUBLISHER_KEY}.next")
     write_key(made.home.keys / PUBLISHER_KEY, made.identity.publisher_key)
-    assert governing.rotate(made.home, Identity.load(made.home), made.identity.ca_key) == {"qwen": 2}
+    assert rotation.rotate(made.home, Identity.load(made.home), made.identity.ca_key) == {"qwen": 2}
     assert read_key(made.home.keys / PUBLISHER_KEY).public_key() == new.public_key()
 
 

@@ -5,12 +5,12 @@ import asyncio
 import pytest
 from daemon.single import Single, until
 
-from patchswarm.daemon.fleet import governing
-from patchswarm.daemon.local import governing as local
+from patchswarm.daemon.api.routes import admin as local
 from patchswarm.daemon.local.errors import InvalidRequestError
+from patchswarm.daemon.pki import revocation
 from patchswarm.protocol.ids import digest
-from patchswarm.protocol.manifest import Revocation
-from patchswarm.protocol.signed import sign
+from patchswarm.protocol.wire.manifest import Revocation
+from patchswarm.protocol.wire.signatures import sign
 
 pytestmark = pytest.mark.timeout(120)
 WITHIN_S = 5.0
@@ -31,7 +31,7 @@ def lanes_to(one, two):
 
 
 async def revoke(head, node, ca_dir=None):
-    data = governing.revocation(head.identity, node, ca_dir)
+    data = revocation.revocation(head.identity, node, ca_dir)
     return await asyncio.to_thread(local.spread, head.config.local.socket, "revocation", data)
 
 

@@ -10,10 +10,11 @@ from daemon.single import until
 from local_fleet import LocalFleet
 from support.checkpoints import model, write
 
-from patchswarm.daemon.fleet import authority, identity, tls
-from patchswarm.daemon.fleet.identity import Identity
-from patchswarm.daemon.fleet.keyfiles import read_key
 from patchswarm.daemon.home import Home
+from patchswarm.daemon.net import tls
+from patchswarm.daemon.pki import ca, identity
+from patchswarm.daemon.pki.identity import Identity
+from patchswarm.daemon.pki.keyfiles import read_key
 
 pytestmark = pytest.mark.timeout(180)
 
@@ -39,7 +40,7 @@ def secrets_of(home):
 def test_every_secret_of_a_home_is_its_owners_alone(root):
     made = make_head(root / "h")
     identity.write_issuer(
-        made.home, authority.make_issuer(made.identity.ca_key, made.identity.ca_certificate, made.identity.not_after)
+        made.home, ca.make_issuer(made.identity.ca_key, made.identity.ca_certificate, made.identity.not_after)
     )
     for path in [*made.home.keys.iterdir(), *made.home.root.glob("token*")]:
         assert stat.S_IMODE(path.stat().st_mode) == 0o600, path

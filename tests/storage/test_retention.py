@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from patchswarm.protocol.ids import digest
-from patchswarm.storage.chunks import ChunkStore
+from patchswarm.storage.chunk_store import ChunkStore
 from patchswarm.storage.errors import StorageError
 from patchswarm.storage.retention import Kept, Limits, space_needed, surplus, sweep
 

@@ -4,7 +4,7 @@ import pytest
 from support.streams import Stream, manifest_of, model
 
 from patchswarm.protocol.ids import digest
-from patchswarm.storage.chunks import ChunkStore
+from patchswarm.storage.chunk_store import ChunkStore
 from patchswarm.storage.scrub import ScrubReport, scrub_chunks, scrub_slots
 from patchswarm.storage.verify import block_digests
 

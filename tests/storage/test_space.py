@@ -5,12 +5,12 @@ from pathlib import Path
 import pytest
 from support.streams import model, write_tree
 
-from patchswarm.storage.catalog import Catalog
-from patchswarm.storage.checkpoint import scan
+from patchswarm.storage.catalog.database import Catalog
+from patchswarm.storage.checkpoint.reader import scan
 from patchswarm.storage.errors import HomeError, NoSpaceError
 from patchswarm.storage.files import Files
-from patchswarm.storage.slot_dir import MARKER_NAME, Found, check_fit, home_of, open_slot_dir
-from patchswarm.storage.slots import StreamSlots
+from patchswarm.storage.slots.manager import StreamSlots
+from patchswarm.storage.slots.root import MARKER_NAME, Found, check_fit, home_of, open_slot_dir
 from patchswarm.storage.space import SetAside, Space
 
 

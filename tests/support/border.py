@@ -3,16 +3,16 @@
 import random
 from types import SimpleNamespace
 
-from patchswarm.protocol.asking import Asking
-from patchswarm.protocol.effects import Send
 from patchswarm.protocol.ids import digest
-from patchswarm.protocol.link import Link
-from patchswarm.protocol.manifest import NodeRecord
-from patchswarm.protocol.messages import Request
-from patchswarm.protocol.moving import Moving
-from patchswarm.protocol.picker import Plan
-from patchswarm.protocol.roster import Dealing, build_roster
-from patchswarm.protocol.series import ChunkSet
+from patchswarm.protocol.scheduler.assignment import Assignment, build_roster
+from patchswarm.protocol.scheduler.endgame import RequestRebalancer
+from patchswarm.protocol.scheduler.picker import Plan
+from patchswarm.protocol.scheduler.requests import Requester
+from patchswarm.protocol.swarm.effects import Send
+from patchswarm.protocol.swarm.patch_state import ChunkSet
+from patchswarm.protocol.swarm.peer import PeerState
+from patchswarm.protocol.wire.manifest import NodeRecord
+from patchswarm.protocol.wire.messages import Request
 
 SEED = digest(b"seed")
 ATTEMPT = bytes(16)
@@ -39,9 +39,9 @@ class Desk:
         self.links = {}
         for number, node in enumerate(node for node in NODES if node != ME):
             of = record(seed_site) if node == SEED else NODES[node]
-            self.links[number] = Link(number, bytes(32), node, True, 0.0, 0.0, of)
+            self.links[number] = PeerState(number, bytes(32), node, True, 0.0, 0.0, of)
             self.links[number].path.measured_rtt(0.2)
-        self.plan = Plan(Dealing(ROSTER, "a", ME), frozenset({SEED}), frozenset({seed_site} - {"a"}))
+        self.plan = Plan(Assignment(ROSTER, "a", ME), frozenset({SEED}), frozenset({seed_site} - {"a"}))
         self.plan.deal(ALL, frozenset(NODES), 0.0)
         self.series = SimpleNamespace(
             attempt=ATTEMPT,
@@ -56,7 +56,7 @@ class Desk:
             entry=lambda ordinal: (b"%032d" % ordinal, SIZE),
         )
         plans = SimpleNamespace(of=lambda *_: (self.plan, Plan(None, frozenset())), awaits_roster=lambda *_: False)
-        self.asking = Asking(
+        self.asking = Requester(
             self.links,
             SimpleNamespace(wanted=lambda: [self.series], wanted_lists=list),
             plans,
@@ -67,7 +67,7 @@ class Desk:
             random.Random(1),
             None,
         )
-        self.moving = Moving(self.links, plans, self.sent.append, lambda: "a", self.asking.depart)
+        self.moving = RequestRebalancer(self.links, plans, self.sent.append, lambda: "a", self.asking.depart)
 
     def link(self, node):
         return next(link for link in self.links.values() if link.node == node)
@@ -81,7 +81,7 @@ class Desk:
     def add_mate(self):
         """One more member of this site, which is no border; its node id."""
         node = digest(b"one more")
-        self.links[len(self.links)] = Link(len(self.links), bytes(32), node, True, 0.0, 0.0, record("a"))
+        self.links[len(self.links)] = PeerState(len(self.links), bytes(32), node, True, 0.0, 0.0, record("a"))
         return node
 
     def asked_of(self):

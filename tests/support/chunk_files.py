@@ -2,7 +2,7 @@
 
 import os
 
-from patchswarm.storage.chunks import ChunkFile
+from patchswarm.storage.chunk_store import ChunkFile
 
 
 def chunk_file(sealed):

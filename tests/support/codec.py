@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 
 from patchswarm.protocol.codec.chunk import Span
-from patchswarm.protocol.elements import BITS, Kind
+from patchswarm.protocol.dtypes import BITS, Kind
 from patchswarm.protocol.errors import CodecError
 
 

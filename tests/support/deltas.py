@@ -7,12 +7,12 @@ from pathlib import Path
 
 import numpy as np
 
-from patchswarm.daemon.local.delta_file import Delta
+from patchswarm.daemon.local.delta import Delta
 from patchswarm.daemon.local.tensors import NUMPY, TORCH, storage_shape
-from patchswarm.storage.checkpoint import scan
-from patchswarm.storage.delta import common_tensors, compare, write_delta
+from patchswarm.storage.checkpoint.mapped_files import MappedFiles
+from patchswarm.storage.checkpoint.reader import scan
 from patchswarm.storage.files import Files
-from patchswarm.storage.mapped import MappedFiles
+from patchswarm.storage.patch.tensor_delta import common_tensors, compare, write_delta
 
 from .checkpoints import BITS
 from .streams import Tensor, safetensors_bytes

@@ -1,6 +1,6 @@
 """A LocalService that keeps everything in memory, with real checkpoint directories under it.
 
-It follows the Protocol in daemon/local/service.py, word for word, and nothing else: what the local API does is
+It follows the Protocol in daemon/api/backend.py, word for word, and nothing else: what the local API does is
 tested against it, what the node does is tested with the node.
 """
 
@@ -17,7 +17,8 @@ from pathlib import Path
 import numpy as np
 from safetensors import TensorSpec, serialize
 
-from patchswarm.daemon.lives import Lives
+from patchswarm.daemon.api.backend import OpenDelta, OpenVersion
+from patchswarm.daemon.api.routes.events import ChunkMap, GroupChange, PatchContents, PatchInfo
 from patchswarm.daemon.local.errors import (
     LeaseGoneError,
     LoadInFullError,
@@ -26,7 +27,7 @@ from patchswarm.daemon.local.errors import (
     UnknownVersionError,
     VersionNotReadyError,
 )
-from patchswarm.daemon.local.model import (
+from patchswarm.daemon.local.schemas import (
     HeadInfo,
     LeaseInfo,
     NodeStatus,
@@ -41,11 +42,10 @@ from patchswarm.daemon.local.model import (
     VersionInfo,
     VersionLife,
 )
-from patchswarm.daemon.local.observing import ChunkMap, GroupChange, PatchContents, PatchInfo
-from patchswarm.daemon.local.service import OpenDelta, OpenVersion
-from patchswarm.protocol.elements import SAFETENSORS_KINDS, Kind
+from patchswarm.daemon.telemetry.timeline import Timelines
+from patchswarm.protocol.dtypes import SAFETENSORS_KINDS, Kind
 from patchswarm.protocol.ids import digest
-from patchswarm.protocol.layout import File, Layout, Region, Role, check_layout
+from patchswarm.protocol.wire.layout import File, Layout, Region, Role, check_layout
 
 STREAM = "qwen"
 
@@ -123,7 +123,7 @@ class MemoryService:
         self.epoch = 1
         self.leases: dict[str, HeldLease] = {}
         self.hosts: set[str] = set()
-        self.told = Lives(lambda *_: None)
+        self.told = Timelines(lambda *_: None)
         self.on_the_way: list[ChunkMap] = []
         self.renewals: list[str] = []
         self.open_readers = 0

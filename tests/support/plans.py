@@ -1,10 +1,10 @@
 """Plans of the borders of one site, in a fleet of a seed and two sites."""
 
 from patchswarm.protocol.ids import digest
-from patchswarm.protocol.link import Link
-from patchswarm.protocol.manifest import NodeRecord
-from patchswarm.protocol.picker import Plan
-from patchswarm.protocol.roster import Dealing, build_roster
+from patchswarm.protocol.scheduler.assignment import Assignment, build_roster
+from patchswarm.protocol.scheduler.picker import Plan
+from patchswarm.protocol.swarm.peer import PeerState
+from patchswarm.protocol.wire.manifest import NodeRecord
 
 SEED = digest(b"seed")
 OTHER = bytes(32)  # a lesser id than any
@@ -26,11 +26,11 @@ BORDERS = {entry.site: entry.borders for entry in ROSTER}
 
 
 def link_to(node):
-    return Link(0, bytes(32), node, True, 0.0, 0.0, NODES[node])
+    return PeerState(0, bytes(32), node, True, 0.0, 0.0, NODES[node])
 
 
 def plan_of(site, me, now_s=0.0, alive=None):
     """The plan of one node of a site, with every chunk named."""
-    made = Plan(Dealing(ROSTER, site, me), frozenset({SEED}), frozenset({"home"}))
+    made = Plan(Assignment(ROSTER, site, me), frozenset({SEED}), frozenset({"home"}))
     made.deal(ALL, frozenset(BORDERS[site] if alive is None else alive), now_s)
     return made

@@ -22,7 +22,9 @@ def later_program(folder: Path) -> Path:
     package = folder / "lib" / "patchswarm"
     for floor in ("daemon", "storage", "protocol"):
         shutil.copytree(ROOT / floor, package / floor)  # compiled kernels too: they go by the source's time and size
-    config = package / "daemon" / "config.py"
+    for module in ROOT.glob("*.py"):
+        shutil.copy2(module, package)
+    config = package / "daemon" / "config" / "schema.py"
     text = config.read_text()
     assert text.count("class Log(Section") == 1
     head, section, tail = text.partition("class Log(Section")

@@ -6,11 +6,11 @@ import time
 
 from daemon.nodes import Head, make_member
 
-from patchswarm.daemon.fleet.identity import Identity
-from patchswarm.protocol.framing import FrameDecoder, encode_frame
-from patchswarm.protocol.manifest import SERIAL_BITS, NodeRecord
-from patchswarm.protocol.messages import Hello, Pong, decode_message, encode_message
-from patchswarm.protocol.signed import sign
+from patchswarm.daemon.pki.identity import Identity
+from patchswarm.protocol.wire.framing import FrameDecoder, encode_frame
+from patchswarm.protocol.wire.manifest import SERIAL_BITS, NodeRecord
+from patchswarm.protocol.wire.messages import Hello, Pong, decode_message, encode_message
+from patchswarm.protocol.wire.signatures import sign
 
 
 class RawMember:

@@ -1,4 +1,4 @@
-"""The counts and the size bound of `protocol/stillness.py`, one element at a time, written from their definition."""
+"""The counts and the size bound of `protocol/change_stats.py`, one element at a time, written from their definition."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections import Counter
 
 import numpy as np
 
-from patchswarm.protocol.elements import BITS, FLOAT_FIELDS, Kind
+from patchswarm.protocol.dtypes import BITS, FLOAT_FIELDS, Kind
 
 
 def elements(kind: Kind, data: np.ndarray) -> list[int]:

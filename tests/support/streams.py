@@ -11,13 +11,13 @@ import numpy as np
 
 from patchswarm.protocol.codec.chunk import CodecOptions, Span, encode_spans
 from patchswarm.protocol.ids import digest
-from patchswarm.protocol.layout import match_regions
-from patchswarm.storage.building import Building
-from patchswarm.storage.catalog import Catalog
-from patchswarm.storage.checkpoint import Source, scan
+from patchswarm.protocol.wire.layout import match_regions
+from patchswarm.storage.catalog.database import Catalog
+from patchswarm.storage.checkpoint.mapped_files import RegionTable
+from patchswarm.storage.checkpoint.reader import Source, scan
 from patchswarm.storage.files import Files
-from patchswarm.storage.mapped import RegionTable
-from patchswarm.storage.slots import Slot, StreamSlots
+from patchswarm.storage.slots.manager import Slot, StreamSlots
+from patchswarm.storage.slots.writer import SlotWriter
 
 CHUNK_BYTES = 32 * 1024
 Tensor = tuple[str, tuple[int, ...], bytes]
@@ -162,7 +162,7 @@ class Stream:
             before = None if old is None else stack.enter_context(self.source(old))
             return transition(before, stack.enter_context(self.source(new)))
 
-    def build(self, old: int | None, new: int) -> Building:
+    def build(self, old: int | None, new: int) -> SlotWriter:
         """A building that has received the whole transition between two versions."""
         source = None if old is None else self.slots.find(manifest_of(old))
         building = self.slots.begin(self.source(new).layout, source)

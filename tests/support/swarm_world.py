@@ -14,7 +14,11 @@ from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from patchswarm.protocol.effects import (
+from patchswarm.protocol.errors import ProtocolError
+from patchswarm.protocol.ids import digest
+from patchswarm.protocol.scheduler.assignment import build_roster
+from patchswarm.protocol.swarm.core import Settings, Swarm
+from patchswarm.protocol.swarm.effects import (
     Dial,
     Dropped,
     Effect,
@@ -30,12 +34,16 @@ from patchswarm.protocol.effects import (
     SiteFound,
     StreamKnown,
 )
-from patchswarm.protocol.errors import ProtocolError
-from patchswarm.protocol.ids import digest
-from patchswarm.protocol.messages import Message, ObjectKind, Reason, Reject, Request, decode_message, encode_message
-from patchswarm.protocol.roster import build_roster
-from patchswarm.protocol.seal import open_blob
-from patchswarm.protocol.swarm import Settings, Swarm
+from patchswarm.protocol.wire.encryption import open_blob
+from patchswarm.protocol.wire.messages import (
+    Message,
+    ObjectKind,
+    Reason,
+    Reject,
+    Request,
+    decode_message,
+    encode_message,
+)
 
 from .versions import Publisher, Version, key_of, node_record, raw
 

@@ -9,11 +9,11 @@ import pytest
 import uvloop
 from support.local_service import STREAM
 
+from patchswarm.daemon.api.backend import OpenVersion
 from patchswarm.daemon.local.client import Client
-from patchswarm.daemon.local.model import PublishResult, VersionInfo
-from patchswarm.daemon.local.service import OpenVersion
+from patchswarm.daemon.local.schemas import PublishResult, VersionInfo
 from patchswarm.protocol.ids import digest
-from patchswarm.storage.checkpoint import scan
+from patchswarm.storage.checkpoint.reader import scan
 
 
 class TrainerHead:

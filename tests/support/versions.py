@@ -11,7 +11,8 @@ from dataclasses import dataclass, field
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from patchswarm.protocol.ids import digest
-from patchswarm.protocol.manifest import (
+from patchswarm.protocol.wire.encryption import INDEX_ENTRY, seal_blob
+from patchswarm.protocol.wire.manifest import (
     PAGE_ENTRIES,
     Header,
     IndexPage,
@@ -28,9 +29,8 @@ from patchswarm.protocol.manifest import (
     Transition,
     TransitionPart,
 )
-from patchswarm.protocol.messages import ObjectKind
-from patchswarm.protocol.seal import INDEX_ENTRY, seal_blob
-from patchswarm.protocol.signed import object_digest, sign
+from patchswarm.protocol.wire.messages import ObjectKind
+from patchswarm.protocol.wire.signatures import object_digest, sign
 
 FAR_FUTURE = 2**40
 Signed = tuple[ObjectKind, bytes]

@@ -10,10 +10,9 @@ from typing import Any, Final, Protocol, Self
 import aiohttp
 import msgspec
 
-from ...errors import DaemonError, UnreachableError
-from ...exits import Exit
-from ..gateway.choice import Applied
-from ..gateway.stamp import Members
+from ...errors import DaemonError, Exit, UnreachableError
+from ...gateway.response_stamp import Members
+from ...gateway.version_policy import Applied
 
 CONTROL_S: Final = 30.0
 """Longest wait for an answer to a command that moves no weights."""

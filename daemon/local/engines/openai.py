@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import contextlib
 
-from ..gateway.choice import Applied
-from ..gateway.stamp import Members
+from ...gateway.response_stamp import Members
+from ...gateway.version_policy import Applied
 from .base import PROBE_S, EngineAnswerError, EngineRefusedError, HttpEngine, Load, Running
 
 

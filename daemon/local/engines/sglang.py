@@ -11,8 +11,8 @@ from typing import Final
 
 import msgspec
 
-from ..gateway.choice import Applied
-from ..gateway.stamp import Members, encode
+from ...gateway.response_stamp import Members, encode
+from ...gateway.version_policy import Applied
 from .base import PROBE_S, EngineAnswerError, EngineRefusedError, HttpEngine, Load, Running, cache_key
 
 FLUSH_S: Final = 10.0

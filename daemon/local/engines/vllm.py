@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import msgspec
 
-from ..gateway.choice import Applied
-from ..gateway.stamp import Members, encode
+from ...gateway.response_stamp import Members, encode
+from ...gateway.version_policy import Applied
 from .base import PROBE_S, EngineAnswerError, EngineRefusedError, HttpEngine, Load, Running, cache_key
 
 

@@ -20,8 +20,8 @@ from typing import Any, Final
 
 from ..errors import VersionNotReadyError
 from ..slime.format import folder_name, number_of
-from ..slime.source import applied
-from ..trainer.selecting import files_below, is_delta
+from ..slime.reader import applied
+from ..trainer.file_filter import files_below, is_delta
 from .settings import Settings, global_rank, settings_of, wait_s
 
 _LOOK_AGAIN_S: Final = 0.05

@@ -17,7 +17,7 @@ from typing import Any, Final, TypeVar
 
 from ..client import Client
 from ..errors import LocalError, UnknownStreamError, VersionNotReadyError
-from ..model import VersionInfo
+from ..schemas import VersionInfo
 from ..trainer.publisher import Publisher
 from .settings import settings_of, wait_s
 

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from ...errors import BadInputError, DaemonError
-from ...exits import Exit
+from ...errors import BadInputError, DaemonError, Exit
 
 
 class BadTensorError(BadInputError):

@@ -24,13 +24,13 @@ from typing import Any, Final
 
 from ...errors import BadInputError
 from ..client import Client
-from ..model import PublishProgress, PublishResult
+from ..schemas import PublishProgress, PublishResult
 from . import ranks, staging
 from .arrays import PIECE_BYTES, Cast, Reader, identity, spec_of
 from .errors import BadTensorError
-from .layout import Known, Last, check_layout, last_layout
-from .selecting import DEFAULT_EXCLUDES, is_delta, link_side_files, selected
-from .writing import SHARD_BYTES, Writer, Written
+from .file_filter import DEFAULT_EXCLUDES, is_delta, link_side_files, selected
+from .layout_check import Known, Last, check_layout, last_layout
+from .shard_writer import SHARD_BYTES, Writer, Written
 
 __all__ = ["Publisher", "Source", "share"]
 

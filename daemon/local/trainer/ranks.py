@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from .arrays import Spec
 from .errors import BadTensorError, RankMissingError, StagingError
-from .writing import Written
+from .shard_writer import Written
 
 DONE_NAME: Final = "done.json"
 INDEX_NAME: Final = "model.safetensors.index.json"

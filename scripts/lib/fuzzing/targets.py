@@ -14,17 +14,19 @@ import zstandard
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-from patchswarm.protocol import manifest
 from patchswarm.protocol.codec.chunk import CodecOptions, Span, apply_chunk, chunk_events, covered_ranges, encode_spans
-from patchswarm.protocol.elements import Kind
+from patchswarm.protocol.dtypes import Kind
 from patchswarm.protocol.errors import CodecError, FrameError, LayoutError, MessageError, ProtocolError, SealError
-from patchswarm.protocol.framing import FrameDecoder
-from patchswarm.protocol.gossip import Gossip
+from patchswarm.protocol.gossip.state import Gossip
 from patchswarm.protocol.ids import digest
-from patchswarm.protocol.join import decode_join, decode_token
-from patchswarm.protocol.lane import HEADER_BYTES, LaneCodec, check_preamble, preamble_lane
-from patchswarm.protocol.layout import decode_layout
-from patchswarm.protocol.messages import (
+from patchswarm.protocol.swarm.core import Settings, Swarm
+from patchswarm.protocol.wire import manifest
+from patchswarm.protocol.wire.data_frames import HEADER_BYTES, DataFrameCodec, check_preamble, preamble_lane
+from patchswarm.protocol.wire.encryption import index_entries, open_blob
+from patchswarm.protocol.wire.enrollment import decode_join, decode_token
+from patchswarm.protocol.wire.framing import FrameDecoder
+from patchswarm.protocol.wire.layout import decode_layout
+from patchswarm.protocol.wire.messages import (
     BlockPiece,
     Hello,
     Lane,
@@ -38,11 +40,9 @@ from patchswarm.protocol.messages import (
     Widen,
     decode_message,
 )
-from patchswarm.protocol.seal import index_entries, open_blob
-from patchswarm.protocol.signed import SIGNATURE_BYTES, Signable, sign
-from patchswarm.protocol.swarm import Settings, Swarm
+from patchswarm.protocol.wire.signatures import SIGNATURE_BYTES, Signable, sign
+from patchswarm.storage.checkpoint.safetensors import file_regions, header_length
 from patchswarm.storage.errors import NotACheckpointError
-from patchswarm.storage.safetensors import file_regions, header_length
 
 from .mutate import Mutator
 
@@ -235,7 +235,7 @@ def lanes(mutator: Mutator) -> Iterator[Case]:
         bad = mutator.bent(preamble)
         yield partial(_dialled, bad, key)
         data = mutator.bent(headers[:HEADER_BYTES])
-        yield partial(LaneCodec(key, dialler=False).open_header, data[:HEADER_BYTES].ljust(HEADER_BYTES, b"\0"))
+        yield partial(DataFrameCodec(key, dialler=False).open_header, data[:HEADER_BYTES].ljust(HEADER_BYTES, b"\0"))
 
 
 def _dialled(preamble: bytes, key: bytes) -> None:

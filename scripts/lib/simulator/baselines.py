@@ -9,7 +9,7 @@ import random
 from collections.abc import Callable
 from typing import Final
 
-from patchswarm.protocol.ranges import iterate
+from patchswarm.protocol.bitmap import iterate
 
 from .clock import Clock
 from .ground import Ground, step_of

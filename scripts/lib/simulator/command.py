@@ -15,7 +15,7 @@ from pathlib import Path
 from targets import Target, exit_code, summary
 from wanlab.cases import NAMES
 
-from patchswarm.daemon.units import Rate, Size
+from patchswarm.daemon.config.units import Rate, Size
 from patchswarm.protocol.ids import MAX_CHUNK_BYTES
 
 from .baselines import POLICIES, Baseline

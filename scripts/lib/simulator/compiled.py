@@ -15,6 +15,7 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import MutableSequence, Sequence
+from importlib import import_module
 from importlib.metadata import version
 from pathlib import Path
 from typing import Final
@@ -25,8 +26,10 @@ WORTH_CHUNKS: Final = 400_000
 """Chunks that all hosts get together, from which on compiling takes less time than it saves."""
 
 _CORE: Final = """
-advance asking conduct crossing fetch gossip helping link moving offers picker plans ranges roster routing series
-serving spread stepping stock swarm telling topology watch
+bitmap chain/planner gossip/anti_entropy gossip/state gossip/topology scheduler/assignment scheduler/downloader
+scheduler/endgame scheduler/failover scheduler/picker scheduler/prefetch scheduler/requests scheduler/timeouts
+swarm/availability swarm/core swarm/egress_dedup swarm/have_fanout swarm/inventory swarm/patch_state swarm/peer
+swarm/peer_score swarm/uploader
 """
 # What decides while chunks come. Not what `trust` takes the place of: compiled modules call each other directly.
 
@@ -44,7 +47,8 @@ def find(simulator: MutableSequence[str]) -> None:
     if _PLACE in os.environ:
         place = os.environ[_PLACE]
         sys.path.append(place)  # what they share
-        patchswarm.protocol.__path__.insert(0, f"{place}/patchswarm/protocol")
+        for package in {Path("patchswarm/protocol", name).parent for name in _CORE.split()}:
+            import_module(".".join(package.parts)).__path__.insert(0, f"{place}/{package}")
         simulator.insert(0, f"{place}/simulator")
 
 

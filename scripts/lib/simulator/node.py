@@ -5,7 +5,10 @@ from __future__ import annotations
 import random
 from typing import TYPE_CHECKING, Final
 
-from patchswarm.protocol.effects import (
+from patchswarm.protocol.errors import ProtocolError
+from patchswarm.protocol.ids import digest
+from patchswarm.protocol.swarm.core import Settings, Swarm
+from patchswarm.protocol.swarm.effects import (
     Dial,
     Effect,
     Hangup,
@@ -17,11 +20,8 @@ from patchswarm.protocol.effects import (
     SiteFound,
     Withdraw,
 )
-from patchswarm.protocol.errors import ProtocolError
-from patchswarm.protocol.ids import digest
-from patchswarm.protocol.manifest import Transition
-from patchswarm.protocol.messages import META_ORDINAL, Have, Message, ObjectKind, Reject, encode_message
-from patchswarm.protocol.swarm import Settings, Swarm
+from patchswarm.protocol.wire.manifest import Transition
+from patchswarm.protocol.wire.messages import META_ORDINAL, Have, Message, ObjectKind, Reject, encode_message
 
 from .places import Host, Lie
 from .release import STREAM, Identity
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
 _OPEN_INDEX_S: Final = 0.001
 _LOOK_S: Final = 0.1
-"""As daemon/fleet/fleet.py: how often it is looked how much has come."""
+"""As daemon/net/driver.py: how often it is looked how much has come."""
 
 _SILENT: Final = (Lie.SILENCE, Lie.FALSE_SILENCE)
 _BOASTING: Final = (Lie.FALSE_HAVE, Lie.FALSE_SILENCE)

@@ -13,9 +13,10 @@ from typing import Final
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from patchswarm.daemon.pages import FIRST_DELAY_S, LAST_DELAY_S
+from patchswarm.daemon.publish.index_pages import FIRST_DELAY_S, LAST_DELAY_S
 from patchswarm.protocol.ids import MAX_CHUNK_BYTES, digest
-from patchswarm.protocol.manifest import (
+from patchswarm.protocol.wire.encryption import INDEX_ENTRY
+from patchswarm.protocol.wire.manifest import (
     PAGE_ENTRIES,
     BlobRef,
     Header,
@@ -33,9 +34,8 @@ from patchswarm.protocol.manifest import (
     Transition,
     TransitionPart,
 )
-from patchswarm.protocol.messages import ObjectKind
-from patchswarm.protocol.seal import INDEX_ENTRY
-from patchswarm.protocol.signed import Signable, object_digest, peek, sign
+from patchswarm.protocol.wire.messages import ObjectKind
+from patchswarm.protocol.wire.signatures import Signable, object_digest, peek, sign
 
 from .places import Patch
 

@@ -6,8 +6,8 @@ import math
 from dataclasses import dataclass
 from typing import Final
 
-from patchswarm.daemon.config import Limits
-from patchswarm.daemon.fleet.warming import WARM_BYTES
+from patchswarm.daemon.config.schema import Limits
+from patchswarm.daemon.net.tcp_tuning import WARM_BYTES
 
 SEGMENT_BYTES: Final = 1448
 _LANES: Final = Limits().lanes
@@ -23,7 +23,7 @@ class Tcp:
     """What common sysctls allow: 21 MB/s per flow at 200 ms."""
     lanes: int = _LANES
     """Flows between two hosts at most. They are simulated as one, whose window goes on beyond `max_window` by
-    `growth_paced`: eight times as wide in ten round trips, as with daemon/fleet/widening.py."""
+    `growth_paced`: eight times as wide in ten round trips, as with daemon/net/pool_size.py."""
     first_window: float = 10 * SEGMENT_BYTES
     growth_paced: float = 0.25
     """Window growth per byte delivered once the flow has met its share: between cubic's probing and slow start."""
@@ -37,7 +37,7 @@ class Tcp:
 
     @property
     def warming_rounds(self) -> int:
-        """Round trips for which a new lane to another place carries padding (daemon/fleet/warming.py)."""
+        """Round trips for which a new lane to another place carries padding (daemon/net/tcp_tuning.py)."""
         return max(math.ceil(math.log2(WARM_BYTES / self.first_window)), 0)
 
     @property

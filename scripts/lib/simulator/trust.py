@@ -12,12 +12,15 @@ from functools import cache
 from typing import Final
 from unittest.mock import patch
 
-from patchswarm.protocol import census, gossip, ids, members, signed, spread, stock, swarm, topology
+from patchswarm.protocol import ids
+from patchswarm.protocol.gossip import anti_entropy, membership, node_table, state, topology
+from patchswarm.protocol.swarm import core, inventory
+from patchswarm.protocol.wire import signatures
 
-_TAKING: Final = (census, gossip, members, spread, stock, swarm)
+_TAKING: Final = (node_table, state, membership, anti_entropy, inventory, core)
 """Modules that take signed objects."""
 
-_CHECKS: Final = (signed.object_digest, signed.peek, signed.verify, members.verify_membership)
+_CHECKS: Final = (signatures.object_digest, signatures.peek, signatures.verify, membership.verify_membership)
 
 
 @contextmanager
@@ -29,6 +32,6 @@ def remembered_signatures() -> Iterator[None]:
             for module in _TAKING:
                 if check.__name__ in vars(module):
                     patches.enter_context(patch.object(module, check.__name__, remembering))
-        for module in (census, members, topology):  # where it names keys and nodes only
+        for module in (node_table, membership, topology):  # where it names keys and nodes only
             patches.enter_context(patch.object(module, "digest", cache(ids.digest)))
         yield

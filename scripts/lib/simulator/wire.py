@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections import deque
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from patchswarm.daemon.fleet.congestion import NEAR_S
-from patchswarm.protocol.messages import Message, Reason, Reject
+from patchswarm.daemon.net.congestion import NEAR_S
+from patchswarm.protocol.wire.messages import Message, Reason, Reject
 
 from .network import Lane, Path
 from .places import TRICKLE_RATE, Lie

@@ -7,8 +7,8 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Final
 
-from patchswarm.protocol.messages import ObjectKind
-from patchswarm.protocol.roster import build_roster
+from patchswarm.protocol.scheduler.assignment import build_roster
+from patchswarm.protocol.wire.messages import ObjectKind
 
 from .clock import Clock
 from .ground import Ground, step_of

@@ -20,11 +20,12 @@ from typing import Final
 
 import msgpack
 
-from patchswarm.daemon.fleet.identity import Identity
 from patchswarm.daemon.home import Home
-from patchswarm.protocol.framing import MAX_FRAME_BYTES, encode_frame
-from patchswarm.protocol.manifest import SERIAL_BITS, Header, NodeRecord, Subject
-from patchswarm.protocol.messages import (
+from patchswarm.daemon.pki.identity import Identity
+from patchswarm.protocol.swarm.patch_state import MAX_CHUNKS
+from patchswarm.protocol.wire.framing import MAX_FRAME_BYTES, encode_frame
+from patchswarm.protocol.wire.manifest import SERIAL_BITS, Header, NodeRecord, Subject
+from patchswarm.protocol.wire.messages import (
     Have,
     Headers,
     Hello,
@@ -37,8 +38,7 @@ from patchswarm.protocol.messages import (
     Request,
     encode_message,
 )
-from patchswarm.protocol.series import MAX_CHUNKS
-from patchswarm.protocol.signed import sign
+from patchswarm.protocol.wire.signatures import sign
 
 AGAIN_S: Final = 0.2
 BATCH: Final = 500

@@ -15,14 +15,14 @@ import sys
 import time
 from pathlib import Path
 
-from patchswarm.daemon.cli import main
-from patchswarm.daemon.fleet.contacts import Contacts
-from patchswarm.daemon.fleet.lane import Lane
-from patchswarm.daemon.fleet.peer import Peer
-from patchswarm.daemon.fleet.sending import Sending
+from patchswarm.daemon.cli.app import main
+from patchswarm.daemon.net.data_connection import DataConnection
+from patchswarm.daemon.net.peer import Peer
+from patchswarm.daemon.net.peers import Peers
+from patchswarm.daemon.net.uploader import PeerUploader
 from patchswarm.protocol.ids import digest
-from patchswarm.protocol.messages import Have, Message
-from patchswarm.storage.chunks import ChunkFile
+from patchswarm.protocol.wire.messages import Have, Message
+from patchswarm.storage.chunk_store import ChunkFile
 
 LIES = {
     "wrong": "every chunk it serves has a flipped bit",
@@ -55,15 +55,17 @@ class Lies:
 
 def watch(folder: Path) -> None:
     """Note who sent wrong bytes, before the daemon looks at them."""
-    come = Contacts.chunk_came
+    come = Peers.chunk_came
 
-    def chunk_came(self: Contacts, peer: Peer, lane: Lane | None, name: bytes, body: bytearray | memoryview) -> None:
+    def chunk_came(
+        self: Peers, peer: Peer, lane: DataConnection | None, name: bytes, body: bytearray | memoryview
+    ) -> None:
         if digest(bytes(body)) != name:
             with (folder / "wrong").open("a") as file:
                 file.write(self._swarm.links[peer.number].node.hex() + "\n")
         come(self, peer, lane, name, body)
 
-    Contacts.chunk_came = chunk_came  # type: ignore[method-assign]
+    Peers.chunk_came = chunk_came  # type: ignore[method-assign]
 
 
 def follow_clock(path: Path) -> None:
@@ -81,10 +83,10 @@ def follow_clock(path: Path) -> None:
 
 def lie_about_bytes(lies: Lies) -> None:
     """Carry out "wrong" and "other"."""
-    load, open_ = Contacts.load, Contacts.open
+    load, open_ = Peers.load, Peers.open
     earlier: dict[int, bytes] = {}
 
-    async def corrupted(self: Contacts, name: bytes) -> bytes | None:
+    async def corrupted(self: Peers, name: bytes) -> bytes | None:
         sealed = await load(self, name)
         if sealed is None:
             return None
@@ -97,7 +99,7 @@ def lie_about_bytes(lies: Lies) -> None:
             return sealed[:middle] + bytes([sealed[middle] ^ 1]) + sealed[middle + 1 :]
         return sealed
 
-    async def corrupted_file(self: Contacts, name: bytes) -> ChunkFile | None:
+    async def corrupted_file(self: Peers, name: bytes) -> ChunkFile | None:
         if not ("other" in lies or "wrong" in lies):
             return await open_(self, name)
         sealed = await corrupted(self, name)
@@ -107,30 +109,30 @@ def lie_about_bytes(lies: Lies) -> None:
         os.write(descriptor, sealed)
         return ChunkFile(descriptor, len(sealed), lambda: os.close(descriptor))
 
-    Contacts.load = corrupted  # type: ignore[method-assign]
-    Contacts.open = corrupted_file  # type: ignore[method-assign]
+    Peers.load = corrupted  # type: ignore[method-assign]
+    Peers.open = corrupted_file  # type: ignore[method-assign]
 
 
 def lie_about_having(lies: Lies) -> None:
     """Carry out "have" and "silent"."""
-    send, serve = Peer.send, Sending.serve
+    send, serve = Peer.send, PeerUploader.serve
 
     def boast(self: Peer, message: Message) -> None:
         send(self, Have(message.attempt, EVERY_CHUNK) if isinstance(message, Have) and "have" in lies else message)
 
-    def say_nothing(self: Sending, request: int, name: bytes, *, secure: bool) -> None:
+    def say_nothing(self: PeerUploader, request: int, name: bytes, *, secure: bool) -> None:
         if "silent" not in lies:
             serve(self, request, name, secure=secure)
 
     Peer.send = boast  # type: ignore[method-assign]
-    Sending.serve = say_nothing  # type: ignore[method-assign]
+    PeerUploader.serve = say_nothing  # type: ignore[method-assign]
 
 
 def dawdle(lies: Lies) -> None:
     """Carry out "stall" and "trickle"."""
-    send = Lane.send
+    send = DataConnection.send
 
-    async def slowly(self: Lane, name: bytes, chunk: ChunkFile) -> bool:
+    async def slowly(self: DataConnection, name: bytes, chunk: ChunkFile) -> bool:
         if not ("stall" in lies or "trickle" in lies):
             return await send(self, name, chunk)
         transport, sealed = self._transport, os.pread(chunk.descriptor, chunk.size, 0)
@@ -147,7 +149,7 @@ def dawdle(lies: Lies) -> None:
                 await asyncio.sleep(LOOK_S)
         return True
 
-    Lane.send = slowly  # type: ignore[method-assign]
+    DataConnection.send = slowly  # type: ignore[method-assign]
 
 
 def run(witness: Path, arguments: list[str]) -> None:

@@ -7,8 +7,8 @@ from click.testing import CliRunner
 from daemon.cli.fakes import FakeClient
 from daemon.nodes import make_head
 
-from patchswarm.daemon import cli
-from patchswarm.daemon.exits import Exit
+from patchswarm.daemon.cli import app
+from patchswarm.daemon.errors import Exit
 from patchswarm.daemon.local import client as client_module
 
 
@@ -34,7 +34,7 @@ def bare_environment(monkeypatch):
 def run(head):
     def run(*arguments, code=Exit.OK, home=head.home.root, **options):
         home_option = [] if home is None else ["--home", str(home)]
-        result = CliRunner().invoke(cli.main, [*map(str, arguments), *home_option], **options)
+        result = CliRunner().invoke(app.main, [*map(str, arguments), *home_option], **options)
         assert result.exit_code == code, (result.stdout, result.stderr, result.exception)
         assert "Traceback" not in result.output
         return result

@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from patchswarm.daemon.local.model import (
+from patchswarm.daemon.local.schemas import (
     HeadInfo,
     LastError,
     NodeStatus,

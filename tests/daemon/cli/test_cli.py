@@ -18,15 +18,15 @@ from click.testing import CliRunner
 from daemon.cli.fakes import AWAY, FOLLOWING
 from daemon.nodes import free_port
 
-from patchswarm.daemon import cli, console, exits
-from patchswarm.daemon.config import Config
-from patchswarm.daemon.errors import BadInputError, DaemonError, InUseError
-from patchswarm.daemon.exits import Exit
-from patchswarm.daemon.fleet import enrol
+from patchswarm.daemon import errors
+from patchswarm.daemon.cli import app, console
+from patchswarm.daemon.config.schema import Config
+from patchswarm.daemon.errors import BadInputError, DaemonError, Exit, InUseError
 from patchswarm.daemon.home import Home
 from patchswarm.daemon.local.errors import UnknownStreamError
-from patchswarm.daemon.local.model import Progress
-from patchswarm.protocol.join import decode_token
+from patchswarm.daemon.local.schemas import Progress
+from patchswarm.daemon.pki import enrollment
+from patchswarm.protocol.wire.enrollment import decode_token
 
 # -- init, join, invite ----------------------------------------------------------------------------------------------
 
@@ -128,7 +128,7 @@ def test_join_takes_the_token_where_it_is_safest(run, tmp_path, monkeypatch, how
         seen.append((token.strip(), options))
         raise BadInputError("far enough")
 
-    monkeypatch.setattr(enrol, "join", join)
+    monkeypatch.setattr(enrollment, "join", join)
     tail = ("--site", "b", "--listen", "")
     options = {"code": Exit.BAD_INPUT, "home": tmp_path / "new"}
     if how == "argument":
@@ -313,7 +313,7 @@ def test_a_bug_is_one_line_too_and_says_how_to_see_more(run, fake):
 def test_a_bug_shows_its_traceback_on_request(head, fake):
     fake.failure = RuntimeError("the impossible")
     arguments = ["peers", "--home", str(head.home.root)]
-    result = CliRunner().invoke(cli.main, arguments, env={"PATCHSWARM_DEBUG": "1"})
+    result = CliRunner().invoke(app.main, arguments, env={"PATCHSWARM_DEBUG": "1"})
     assert result.exception is fake.failure
 
 
@@ -349,12 +349,12 @@ def test_a_home_that_is_none_is_named(run, tmp_path):
 def test_help_shows_every_exit_code(run):
     text = run("--help", home=None).stdout
     for code in Exit:
-        assert f"{code.value:>5}  {exits.MEANINGS[code]}" in text
-    assert set(exits.MEANINGS) == set(Exit)
+        assert f"{code.value:>5}  {errors.MEANINGS[code]}" in text
+    assert set(errors.MEANINGS) == set(Exit)
 
 
 def test_every_command_and_option_is_explained():
-    for name, command in cli.main.commands.items():
+    for name, command in app.main.commands.items():
         assert command.help, name
         for parameter in command.params:
             assert isinstance(parameter, click.Argument) or parameter.help, (name, parameter.name)
@@ -413,7 +413,7 @@ def test_a_reader_that_leaves_early_does_no_harm(head):
 
 def test_ctrl_c_ends_a_waiting_command_quietly(head):
     """A join whose head accepts the connection and says nothing is interrupted, as a person would."""
-    token = enrol.invite(head.home, head.identity, head.config, ttl_s=60)
+    token = enrollment.invite(head.home, head.identity, head.config, ttl_s=60)
     home = head.home.root.parent / "joiner"
     with (
         socket.create_server(("127.0.0.1", head.port)) as silent,

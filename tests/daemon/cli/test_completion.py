@@ -16,7 +16,7 @@ from daemon.cli.fakes import AWAY, PEER
 from daemon.single import head_of, short_path
 from support.checkpoints import model, write
 
-from patchswarm.daemon import cli, completing
+from patchswarm.daemon.cli import app, completers
 from patchswarm.daemon.local.errors import NotRunningError
 
 COMMAND = Path(sys.executable).parent / "patchswarm"
@@ -25,7 +25,7 @@ COMMAND = Path(sys.executable).parent / "patchswarm"
 def offered(*words):
     """What is offered for the last of these words."""
     *before, begun = words
-    complete = ShellComplete(cli.main, {}, "patchswarm", "_PATCHSWARM_COMPLETE")
+    complete = ShellComplete(app.main, {}, "patchswarm", "_PATCHSWARM_COMPLETE")
     return {item.value: item.help for item in complete.get_completions(before, begun)}
 
 
@@ -96,7 +96,7 @@ def test_versions_come_with_their_labels_once_the_stream_is_given(fake, at_home)
 
 def test_labels_are_offered_where_no_quoting_is_needed(fake, at_home, monkeypatch):
     assert offered("versions", "--stream", "qwen", "--label", "") == {}, "step 700 would come apart"
-    monkeypatch.setattr(completing.shlex, "quote", lambda text: text)
+    monkeypatch.setattr(completers.shlex, "quote", lambda text: text)
     assert offered("versions", "--stream", "qwen", "--label", "st") == {"step 700": "version 7"}
 
 
@@ -145,7 +145,7 @@ def test_a_daemon_that_takes_its_time_is_not_waited_for(tmp_path, capfd):
         silent.listen()
         began_s = time.monotonic()
         assert offered("pull", "--socket", str(path), "--stream", "") == {}
-        assert time.monotonic() - began_s < completing.ANSWER_S + 1.0
+        assert time.monotonic() - began_s < completers.ANSWER_S + 1.0
     assert capfd.readouterr() == ("", "")
 
 

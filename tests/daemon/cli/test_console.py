@@ -7,7 +7,7 @@ import re
 import subprocess
 import sys
 
-from patchswarm.daemon import console
+from patchswarm.daemon.cli import console
 
 SHOW = """
 import sys

@@ -8,18 +8,18 @@ import pytest
 from daemon.nodes import free_port, make_head
 from support.checkpoints import model, write
 
-from patchswarm.daemon import cli
-from patchswarm.daemon import run as daemon_run
-from patchswarm.daemon.fleet import enrol
-from patchswarm.daemon.local.gateway import run as gateway_run
-from patchswarm.daemon.local.slime import following
-from patchswarm.daemon.local.trainer import run as trainer_run
-from patchswarm.daemon.local.trainer.watching import Event
+from patchswarm.daemon import main as daemon_run
+from patchswarm.daemon.cli import app
+from patchswarm.daemon.gateway import main as gateway_run
+from patchswarm.daemon.local.slime import exporter
+from patchswarm.daemon.local.trainer import watcher as trainer_run
+from patchswarm.daemon.local.trainer.watcher import Event
+from patchswarm.daemon.pki import enrollment
 
 NODE = "ab" * 32
 
 
-def commands(group=cli.main, before=()):
+def commands(group=app.main, before=()):
     """Every command that does something, by the words that name it."""
     for name, command in group.commands.items():
         if isinstance(command, click.Group):
@@ -65,11 +65,11 @@ def stand_ins(monkeypatch, own):
     logs = []
 
     async def join(_token, home, **_options):
-        return enrol.Joined(own.identity.node_id, own.config, "head:1")
+        return enrollment.Joined(own.identity.node_id, own.config, "head:1")
 
     class Follower:
         def __init__(self, *_):
-            self.left = [following.Folder(number=1, epoch=1, version=7, manifest="cd", full=True)]
+            self.left = [exporter.Folder(number=1, epoch=1, version=7, manifest="cd", full=True)]
 
         def __enter__(self):
             return self
@@ -87,11 +87,11 @@ def stand_ins(monkeypatch, own):
         say(Event("published", "published step_1 as version 7", "step_1", 7, 10, 100))
         say(Event("refused", "refused step_2: empty", "step_2"))
 
-    monkeypatch.setattr(enrol, "join", join)
+    monkeypatch.setattr(enrollment, "join", join)
     monkeypatch.setattr(daemon_run, "run", lambda _home, log_format: logs.append(log_format))
     monkeypatch.setattr(gateway_run, "run", lambda _section, _socket, _log, log_format: logs.append(log_format))
     monkeypatch.setattr(trainer_run, "run", watch)
-    monkeypatch.setattr(following, "Follower", Follower)
+    monkeypatch.setattr(exporter, "Follower", Follower)
     return logs
 
 

@@ -5,9 +5,7 @@ import asyncio
 import pytest
 from support.local_service import STREAM
 
-from patchswarm.daemon.errors import BadInputError
-from patchswarm.daemon.exits import Exit
-from patchswarm.daemon.lives import Moment
+from patchswarm.daemon.errors import BadInputError, Exit
 from patchswarm.daemon.local.aio_client import AsyncClient
 from patchswarm.daemon.local.errors import (
     BadSourceError,
@@ -17,7 +15,8 @@ from patchswarm.daemon.local.errors import (
     UnknownStreamError,
     VersionNotReadyError,
 )
-from patchswarm.daemon.local.model import PublishProgress, PublishResult
+from patchswarm.daemon.local.schemas import PublishProgress, PublishResult
+from patchswarm.daemon.telemetry.timeline import TimelineEvent
 
 
 @pytest.fixture
@@ -34,7 +33,7 @@ async def until(api, condition):
 async def test_it_tells_what_the_node_tells(api, client):
     api.commit(1)
     api.commit(2)
-    api.service.told.note(STREAM, 1, 2, "ab" * 16, Moment.COMMITTED)
+    api.service.told.note(STREAM, 1, 2, "ab" * 16, TimelineEvent.COMMITTED)
     assert [status.stream for status in await client.streams()] == [STREAM]
     assert (await client.status(STREAM)).current.version == 2
     assert (await client.version(STREAM)).label == "step 2"

@@ -15,9 +15,7 @@ import pytest
 from safetensors import deserialize
 from support.local_service import STREAM
 
-from patchswarm.daemon.errors import BadInputError
-from patchswarm.daemon.exits import Exit
-from patchswarm.daemon.lives import Moment
+from patchswarm.daemon.errors import BadInputError, Exit
 from patchswarm.daemon.local.client import Client
 from patchswarm.daemon.local.connection import default_socket, error_of
 from patchswarm.daemon.local.errors import (
@@ -34,7 +32,8 @@ from patchswarm.daemon.local.errors import (
     UnknownVersionError,
     VersionNotReadyError,
 )
-from patchswarm.daemon.local.model import PublishProgress, PublishResult
+from patchswarm.daemon.local.schemas import PublishProgress, PublishResult
+from patchswarm.daemon.telemetry.timeline import TimelineEvent
 
 
 @pytest.fixture
@@ -45,7 +44,7 @@ def client(api):
 def test_it_tells_what_the_node_tells(api, client):
     api.commit(1)
     api.commit(2)
-    api.service.told.note(STREAM, 1, 2, "ab" * 16, Moment.COMMITTED)
+    api.service.told.note(STREAM, 1, 2, "ab" * 16, TimelineEvent.COMMITTED)
     assert [status.stream for status in client.streams()] == [STREAM]
     assert client.status(STREAM).current.version == 2
     assert client.version(STREAM).label == "step 2"

@@ -7,7 +7,7 @@ import threading
 import pytest
 from support.mirrors import S3_BUCKET, S3_ENVIRONMENT, s3_server, web_server
 
-from patchswarm.daemon.config import Config
+from patchswarm.daemon.config.schema import Config
 from patchswarm.daemon.errors import ConfigError
 from patchswarm.daemon.home import Home
 from patchswarm.daemon.mirror.bucket import Bucket, BucketError, NotThereError, TooLongError

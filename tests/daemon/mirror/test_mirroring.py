@@ -14,20 +14,21 @@ from daemon.single import Single, until
 from support.mirrors import S3_BUCKET, nginx, s3_server, web_server
 from support.streams import model, read_tree, write_tree
 
-from patchswarm.daemon import beacons, chores
-from patchswarm.daemon.config import Config, Mirror
+from patchswarm.daemon import maintenance
+from patchswarm.daemon.config.schema import Config, Mirror
 from patchswarm.daemon.errors import BadInputError
-from patchswarm.daemon.fleet import enrol
-from patchswarm.daemon.fleet.identity import Identity
-from patchswarm.daemon.fleet.traffic import Kept
 from patchswarm.daemon.home import Home
 from patchswarm.daemon.mirror import reader, writer
-from patchswarm.protocol import mirrored
+from patchswarm.daemon.net.chunk_io import Kept
+from patchswarm.daemon.pki import enrollment
+from patchswarm.daemon.pki.identity import Identity
+from patchswarm.daemon.publish import heartbeat
 from patchswarm.protocol.errors import SealError
-from patchswarm.protocol.manifest import Revocation
-from patchswarm.protocol.messages import ObjectKind
-from patchswarm.protocol.mirror import open_list
-from patchswarm.protocol.signed import sign
+from patchswarm.protocol.swarm import mirror_fallback
+from patchswarm.protocol.wire.manifest import Revocation
+from patchswarm.protocol.wire.messages import ObjectKind
+from patchswarm.protocol.wire.mirror_index import open_list
+from patchswarm.protocol.wire.signatures import sign
 
 STREAM = "secret-run"
 
@@ -37,9 +38,9 @@ def quick(monkeypatch):
     """Turns come often: what waits in these tests waits for a mirror, not for a clock."""
     for module in (reader, writer):
         monkeypatch.setattr(module, "TURN_S", 0.02)
-    monkeypatch.setattr(mirrored, "RETRY_S", 0.2)
-    monkeypatch.setattr(mirrored, "PATIENCE_S", 0.2)
-    monkeypatch.setattr(chores, "RETENTION_S", 0.05)
+    monkeypatch.setattr(mirror_fallback, "RETRY_S", 0.2)
+    monkeypatch.setattr(mirror_fallback, "PATIENCE_S", 0.2)
+    monkeypatch.setattr(maintenance, "RETENTION_S", 0.05)
 
 
 class Place:
@@ -195,8 +196,8 @@ async def test_a_node_that_joined_and_never_reached_anybody_gets_the_weights(roo
         await published(head, root, 0)
         await mirrored_up_to(head, 1)
         home = Home.at(root / "newcomer")
-        token = enrol.invite(head_home, head.identity, head_config, ttl_s=60)
-        joined = await enrol.join(token, home, site="b", listen="", storage={"slot_dir": str(root / "slots")})
+        token = enrollment.invite(head_home, head.identity, head_config, ttl_s=60)
+        joined = await enrollment.join(token, home, site="b", listen="", storage={"slot_dir": str(root / "slots")})
         await published(head, root, 1)
         await mirrored_up_to(head, 2)
     async with Single(home, mirroring(joined.config, place.read)).running() as newcomer:
@@ -285,7 +286,7 @@ async def test_an_old_list_takes_nobody_back(root, place):
 
 async def test_a_beacon_in_the_list_tells_a_quiet_publisher_from_an_old_list(root, place, monkeypatch):
     monkeypatch.setattr(writer, "BEACON_S", 0.0)
-    monkeypatch.setattr(beacons, "EVERY_S", 0.05)
+    monkeypatch.setattr(heartbeat, "EVERY_S", 0.05)
     head, member = await with_one_version(root, place)
     async with Single(*head).running(), dials_nobody(Single(*member), monkeypatch).running() as cut_off:
         known = cut_off.fleet.swarm.gossip.beacons

@@ -18,9 +18,9 @@ from support.codec import changed_copy, random_bytes
 
 from patchswarm.protocol.codec import dense, record
 from patchswarm.protocol.codec.chunk import CodecOptions, Span, encode_spans
-from patchswarm.protocol.codec.order import order_of
 from patchswarm.protocol.codec.pieces import elements_of
-from patchswarm.protocol.elements import Kind, width_bytes
+from patchswarm.protocol.codec.ulp import order_of
+from patchswarm.protocol.dtypes import Kind, width_bytes
 
 
 def dense_chunk(kind: Kind, old: np.ndarray, new: np.ndarray, name: str) -> bytes:

@@ -12,7 +12,7 @@ from support.codec import Slot, changed_copy, random_bytes, spans_of
 
 from patchswarm.protocol.codec.chunk import CodecOptions, Span, apply_chunk, chunk_events, compose, encode_spans
 from patchswarm.protocol.codec.compose import RegionEvents, merge
-from patchswarm.protocol.elements import Kind
+from patchswarm.protocol.dtypes import Kind
 from patchswarm.protocol.errors import BaseMismatchError
 
 KINDS = [Kind.BF16, Kind.F8_E4M3, Kind.I4, Kind.F32, Kind.U64, Kind.BYTES]

@@ -18,7 +18,7 @@ from support.codec import Slot, changed_copy, random_bytes, spans_of
 
 from patchswarm.protocol.codec.chunk import CodecOptions, Span, apply_chunk, chunk_events, covered_ranges, encode_spans
 from patchswarm.protocol.codec.record import MAX_RECORD_BYTES, RAW, SPARSE, VALUES, varint
-from patchswarm.protocol.elements import Kind
+from patchswarm.protocol.dtypes import Kind
 from patchswarm.protocol.errors import CodecError
 
 GUARD = 4096

@@ -11,7 +11,7 @@ from support.codec_reference import huffman as reference_huffman
 
 from patchswarm.protocol.codec.chunk import CodecOptions, Span, apply_chunk, encode_spans
 from patchswarm.protocol.codec.planes import LONGEST, assign_lengths, expand_huffman, huffman_parts, plan_lengths
-from patchswarm.protocol.elements import Kind
+from patchswarm.protocol.dtypes import Kind
 from patchswarm.protocol.errors import CodecError
 
 

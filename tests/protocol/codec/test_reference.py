@@ -12,7 +12,7 @@ from support import codec_reference
 from support.codec import Slot, changed_copy, random_bytes, spans_of
 
 from patchswarm.protocol.codec.chunk import CodecOptions, Span, apply_chunk, encode_spans
-from patchswarm.protocol.elements import Kind
+from patchswarm.protocol.dtypes import Kind
 
 GOLDEN = Path(__file__).parents[2] / "golden" / "codec"
 

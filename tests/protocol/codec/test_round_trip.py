@@ -16,7 +16,7 @@ from patchswarm.protocol.codec.chunk import (
     covered_ranges,
     encode_spans,
 )
-from patchswarm.protocol.elements import BITS, Kind, width_bytes
+from patchswarm.protocol.dtypes import BITS, Kind, width_bytes
 from patchswarm.protocol.errors import BaseMismatchError, CodecError
 
 ALL = CodecOptions(bands=4)

@@ -12,7 +12,7 @@ from support.slime_fleet import Host, Trainer
 
 from patchswarm.daemon.errors import BadInputError
 from patchswarm.daemon.local.errors import VersionNotReadyError
-from patchswarm.daemon.local.slime.following import Follower, Options
+from patchswarm.daemon.local.slime.exporter import Exporter, Options
 from patchswarm.daemon.local.trainer.errors import StagingError
 
 
@@ -117,7 +117,7 @@ def test_engines_wait_for_what_their_host_still_writes(load, head, run, tmp_path
     source = tmp_path / "host" / "deltas"
     host = Host(tmp_path / "host" / "checkpoint", run.base)
     publish(run.args, run.args.update_weight_disk_dir, [])
-    with Follower(head.client, "qwen", source, Options()) as follower:
+    with Exporter(head.client, "qwen", source, Options()) as follower:
         follower.step(0)
         publish(run.args, run.step(), [])
         writing = threading.Thread(target=follower.step, args=(30,))

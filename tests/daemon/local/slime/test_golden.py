@@ -10,8 +10,8 @@ from support.checkpoints import write
 from support.slime_fleet import read_file
 from trainer import Tensor
 
-from patchswarm.daemon.local.slime.source import apply_delta
-from patchswarm.daemon.local.slime.target import write_delta
+from patchswarm.daemon.local.slime.reader import apply_delta
+from patchswarm.daemon.local.slime.writer import write_delta
 
 GOLDEN = Path(__file__).parents[3] / "golden" / "slime"
 EXAMPLES = [(encoding, checksum) for encoding in ("xor", "overwrite") for checksum in ("xxh3-128", "blake3", "adler32")]

@@ -14,7 +14,7 @@ from support.trainer_head import header, tensors_of
 from patchswarm.daemon.errors import BadInputError
 from patchswarm.daemon.local.client import Client
 from patchswarm.daemon.local.errors import BadSourceError, NotRunningError
-from patchswarm.daemon.local.trainer import writing
+from patchswarm.daemon.local.trainer import shard_writer
 from patchswarm.daemon.local.trainer.arrays import Raw
 from patchswarm.daemon.local.trainer.errors import BadTensorError, LayoutChangedError, StagingError
 from patchswarm.daemon.local.trainer.publisher import Publisher, share
@@ -318,7 +318,7 @@ def test_a_full_staging_folder_is_named_and_emptied(publisher, head, staging, ra
         raise OSError(errno.ENOSPC, "No space left on device")
 
     with monkeypatch.context() as patch:
-        patch.setattr(writing.os, "pwrite", full)
+        patch.setattr(shard_writer.os, "pwrite", full)
         with pytest.raises(StagingError, match=r"No space left on device; free room"):
             publisher.publish(weights(random, up=(3,)))
     assert head.labels() == []

@@ -12,8 +12,7 @@ import pytest
 from support.local_service import STREAM
 from support.trainer_head import tensors_of
 
-from patchswarm.daemon.errors import BadInputError
-from patchswarm.daemon.exits import Exit
+from patchswarm.daemon.errors import BadInputError, Exit
 from patchswarm.daemon.local.trainer.errors import (
     BadTensorError,
     LayoutChangedError,

@@ -1,0 +1,357 @@
+"""Make moved modules and renamed classes importable under their other names.
+
+An alias is a module that forwards attribute reads and writes to the modules that hold the code. If a real module or
+package has the alias's path, it loads as usual and forwards only the names that it lacks.
+
+Every `import patchswarm.*` runs this file, health probes included, so it imports only the standard library.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator, Sequence
+from importlib import import_module
+from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from types import ModuleType
+from typing import Any, Final, NamedTuple
+
+_PREFIX: Final = "patchswarm."
+
+
+class Alias(NamedTuple):
+    """The modules that hold an alias's names, in lookup order, and the current name of each renamed one."""
+
+    modules: tuple[str, ...]
+    renamed: dict[str, str]
+
+
+def _to(*modules: str, **renamed: str) -> Alias:
+    return Alias(modules, renamed)
+
+
+ALIASES: Final = {
+    # Short paths for the framework hooks.
+    "integrations": _to(),
+    "integrations.miles": _to("daemon.local.hooks.miles"),
+    "integrations.openrlhf": _to("daemon.local.hooks.openrlhf"),
+    "integrations.slime": _to("daemon.local.hooks.slime"),
+    "integrations.trl": _to("daemon.local.hooks.trl"),
+    "integrations.verl": _to("daemon.local.hooks.verl"),
+    # Paths and names of the first release.
+    "daemon.ahead": _to("daemon.replica.builder", Ahead="EarlyBuild"),
+    "daemon.anchors": _to("daemon.publish.snapshots", Anchors="Snapshots"),
+    "daemon.attending": _to("daemon.systemd"),
+    "daemon.background": _to("daemon.runtime.threads"),
+    "daemon.beacons": _to("daemon.publish.heartbeat", Beacons="Heartbeat"),
+    "daemon.blocks": _to("daemon.replica.block_reader"),
+    "daemon.chores": _to("daemon.maintenance", Chores="Maintenance"),
+    "daemon.completing": _to("daemon.cli.completers"),
+    "daemon.completion": _to("daemon.cli.completion"),
+    "daemon.config": _to("daemon.config.schema"),
+    "daemon.console": _to("daemon.cli.console"),
+    "daemon.deltas": _to("daemon.service.delta_cache", Deltas="DeltaCache"),
+    "daemon.describing": _to("daemon.service.views"),
+    "daemon.desk": _to("daemon.publish.context", Desk="PublishContext"),
+    "daemon.errors": _to("daemon.errors"),
+    "daemon.exits": _to("daemon.errors"),
+    "daemon.fleet": _to(),
+    "daemon.fleet.authority": _to("daemon.pki.ca"),
+    "daemon.fleet.blocks": _to("daemon.net.block_transfer", BlockDesk="BlockTransferDriver"),
+    "daemon.fleet.congestion": _to("daemon.net.congestion"),
+    "daemon.fleet.contacts": _to("daemon.net.peers", Contacts="Peers"),
+    "daemon.fleet.crowd": _to("daemon.net.listener", Crowd="PendingHandshakes"),
+    "daemon.fleet.doors": _to("daemon.net.handshake", Doors="Handshaker"),
+    "daemon.fleet.enrol": _to("daemon.pki.enrollment"),
+    "daemon.fleet.fleet": _to("daemon.net.driver", Fleet="SwarmDriver"),
+    "daemon.fleet.governing": _to("daemon.pki.revocation", "daemon.pki.rotation"),
+    "daemon.fleet.identity": _to("daemon.pki.identity"),
+    "daemon.fleet.intake": _to("daemon.net.receiver", Intake="Receiver"),
+    "daemon.fleet.invites": _to("daemon.pki.invites"),
+    "daemon.fleet.keyfiles": _to("daemon.pki.keyfiles"),
+    "daemon.fleet.lane": _to("daemon.net.data_connection", Lane="DataConnection"),
+    "daemon.fleet.lanes": _to("daemon.net.connection_pool", LaneDesk="ConnectionPool", LaneWatch="ConnectionMonitor"),
+    "daemon.fleet.leaving": _to("daemon.net.peers"),
+    "daemon.fleet.ledger": _to("daemon.net.gossip_store", Ledger="GossipStore"),
+    "daemon.fleet.listener": _to("daemon.net.listener"),
+    "daemon.fleet.meter": _to("daemon.net.stats"),
+    "daemon.fleet.nudging": _to("daemon.net.tcp_tuning"),
+    "daemon.fleet.offline": _to("daemon.pki.offline_ca"),
+    "daemon.fleet.pacing": _to("daemon.net.rate_limit", Pacer="RateLimiter"),
+    "daemon.fleet.peer": _to("daemon.net.peer"),
+    "daemon.fleet.precedence": _to("daemon.net.priority", Precedence="TrafficPriority"),
+    "daemon.fleet.reach": _to("daemon.net.dial_policy", Reach="DialPolicy"),
+    "daemon.fleet.record": _to("daemon.net.node_record"),
+    "daemon.fleet.restraint": _to("daemon.net.tcp_tuning"),
+    "daemon.fleet.scouting": _to("daemon.net.tcp_tuning"),
+    "daemon.fleet.secured": _to("daemon.net.tls"),
+    "daemon.fleet.sending": _to("daemon.net.uploader", Sending="PeerUploader"),
+    "daemon.fleet.shun": _to("daemon.net.bans", Shunned="BanList"),
+    "daemon.fleet.standing": _to("daemon.pki.renewal", Standing="CertificateRenewal"),
+    "daemon.fleet.tally": _to("daemon.net.stats", Tally="TransferStats"),
+    "daemon.fleet.tls": _to("daemon.net.tls"),
+    "daemon.fleet.traffic": _to("daemon.net.chunk_io", Traffic="ChunkIo"),
+    "daemon.fleet.view": _to("daemon.net.view"),
+    "daemon.fleet.warming": _to("daemon.net.tcp_tuning"),
+    "daemon.fleet.widening": _to("daemon.net.pool_size", Widening="PoolSizer"),
+    "daemon.governing": _to("daemon.cli.keys"),
+    "daemon.inspecting": _to("daemon.cli.inspect"),
+    "daemon.joining": _to("daemon.replica.bootstrap", Joining="Bootstrap"),
+    "daemon.judging": _to("daemon.replica.fault_check", Judging="FaultCheck"),
+    "daemon.lists": _to("daemon.replica.patch_reader", Lists="MetadataReader"),
+    "daemon.lives": _to("daemon.telemetry.timeline", Lives="Timelines", Moment="TimelineEvent"),
+    "daemon.local.aio_client": _to("daemon.local.aio_client"),
+    "daemon.local.aio_connection": _to("daemon.local.aio_client"),
+    "daemon.local.aio_lease": _to("daemon.local.aio_client"),
+    "daemon.local.api": _to("daemon.api.server"),
+    "daemon.local.applying": _to("daemon.local.applying"),
+    "daemon.local.asks": _to("daemon.local.calls", Ask="ApiCall", Waiting="WaitCall", Publishing="PublishCall"),
+    "daemon.local.conditions": _to("daemon.api.ranges"),
+    "daemon.local.contents": _to("daemon.api.routes.files", ContentEndpoints="FileEndpoints"),
+    "daemon.local.delta_file": _to("daemon.local.delta"),
+    "daemon.local.deltas": _to("daemon.api.routes.deltas"),
+    "daemon.local.endpoint": _to("daemon.api.router"),
+    "daemon.local.gateway": _to(),
+    "daemon.local.gateway.choice": _to("daemon.gateway.version_policy"),
+    "daemon.local.gateway.command": _to("daemon.cli.gateway"),
+    "daemon.local.gateway.constraint": _to("daemon.gateway.constraint"),
+    "daemon.local.gateway.errors": _to("daemon.gateway.errors"),
+    "daemon.local.gateway.exchange": _to("daemon.gateway.request", Exchange="ProxiedRequest"),
+    "daemon.local.gateway.follower": _to("daemon.gateway.follower"),
+    "daemon.local.gateway.gate": _to("daemon.gateway.admission", Gate="AdmissionGate"),
+    "daemon.local.gateway.hold": _to("daemon.gateway.group_lease"),
+    "daemon.local.gateway.loose": _to("daemon.gateway.response_stamp"),
+    "daemon.local.gateway.mover": _to("daemon.gateway.updater", Mover="Updater", MoveReport="UpdateReport"),
+    "daemon.local.gateway.proxy": _to("daemon.gateway.proxy"),
+    "daemon.local.gateway.run": _to("daemon.gateway.main"),
+    "daemon.local.gateway.server": _to("daemon.gateway.server"),
+    "daemon.local.gateway.stamp": _to("daemon.gateway.response_stamp"),
+    "daemon.local.gateway.states": _to("daemon.gateway.state_machine"),
+    "daemon.local.gateway.status": _to("daemon.gateway.status"),
+    "daemon.local.governing": _to(
+        "daemon.api.routes.admin", Governing="AdminBackend", GoverningEndpoints="AdminEndpoints"
+    ),
+    "daemon.local.health": _to("daemon.api.routes.health"),
+    "daemon.local.listening": _to("daemon.api.server"),
+    "daemon.local.model": _to("daemon.local.schemas"),
+    "daemon.local.observing": _to(
+        "daemon.api.routes.events", ObservingEndpoints="EventEndpoints", Observed="EventBackend"
+    ),
+    "daemon.local.openapi": _to("daemon.api.openapi"),
+    "daemon.local.page": _to("daemon.api.status_page"),
+    "daemon.local.problems": _to("daemon.api.problems"),
+    "daemon.local.publishing": _to("daemon.api.routes.publish"),
+    "daemon.local.ranged": _to("daemon.api.ranges"),
+    "daemon.local.rights": _to("daemon.api.auth"),
+    "daemon.local.sendfile": _to("daemon.api.sendfile"),
+    "daemon.local.service": _to("daemon.api.backend"),
+    "daemon.local.shards": _to("daemon.local.applying"),
+    "daemon.local.slime.command": _to("daemon.cli.write_deltas"),
+    "daemon.local.slime.following": _to("daemon.local.slime.exporter", Follower="Exporter"),
+    "daemon.local.slime.source": _to("daemon.local.slime.reader"),
+    "daemon.local.slime.target": _to("daemon.local.slime.writer"),
+    "daemon.local.streams": _to("daemon.api.routes.streams"),
+    "daemon.local.trainer.command": _to("daemon.cli.watch"),
+    "daemon.local.trainer.finding": _to("daemon.local.trainer.discovery", Sight="FolderState", Patience="SettleTimer"),
+    "daemon.local.trainer.layout": _to("daemon.local.trainer.layout_check"),
+    "daemon.local.trainer.record": _to("daemon.local.trainer.watcher_state", Record="WatcherState"),
+    "daemon.local.trainer.run": _to("daemon.local.trainer.watcher"),
+    "daemon.local.trainer.selecting": _to("daemon.local.trainer.file_filter"),
+    "daemon.local.trainer.watching": _to("daemon.local.trainer.watcher"),
+    "daemon.local.trainer.writing": _to("daemon.local.trainer.shard_writer"),
+    "daemon.local_base": _to("daemon.replica.local_base"),
+    "daemon.locking": _to("daemon.runtime.file_lock"),
+    "daemon.logs": _to("daemon.telemetry.logs"),
+    "daemon.making": _to("daemon.publish.version_encoder", Making="VersionEncoder"),
+    "daemon.manager": _to("daemon.systemd"),
+    "daemon.membership": _to("daemon.cli.setup"),
+    "daemon.memory": _to("daemon.runtime.allocator"),
+    "daemon.metrics": _to("daemon.telemetry.metrics"),
+    "daemon.mirroring": _to("daemon.mirror.service", Mirroring="MirrorService"),
+    "daemon.options": _to("daemon.cli.options"),
+    "daemon.pages": _to("daemon.publish.index_pages", Pages="IndexPages"),
+    "daemon.patches": _to("daemon.service.patch_info", Patches="PatchInspector"),
+    "daemon.plotting": _to("daemon.cli.plots"),
+    "daemon.publisher": _to("daemon.publish.publisher"),
+    "daemon.readers": _to("daemon.replica.readers"),
+    "daemon.rebuilding": _to("daemon.replica.builder", Rebuilder="VersionBuilder"),
+    "daemon.reloading": _to("daemon.config.reload"),
+    "daemon.replica": _to("daemon.replica.replica"),
+    "daemon.retention": _to("daemon.replica.retention"),
+    "daemon.room": _to("daemon.replica.reservations", Room="Reservations"),
+    "daemon.run": _to("daemon.main"),
+    "daemon.screen": _to("daemon.cli.status_screen"),
+    "daemon.service": _to("daemon.service.node_service"),
+    "daemon.tables": _to("daemon.config.toml"),
+    "daemon.threads": _to("daemon.runtime.threads"),
+    "daemon.transition": _to("daemon.replica.patch_reader"),
+    "daemon.units": _to("daemon.config.units"),
+    "daemon.upkeep": _to("daemon.replica.scrubber", Upkeep="Scrubber"),
+    "daemon.watch": _to("daemon.telemetry.alerts", Watch="Alerts"),
+    "daemon.weights": _to(
+        "daemon.cli.publish", "daemon.cli.pull", "daemon.cli.status", "daemon.cli.verify", "daemon.cli.connect"
+    ),
+    "daemon.witness": _to("daemon.telemetry.recorder", Witness="TimelineRecorder"),
+    "protocol.advance": _to("protocol.scheduler.prefetch", Advance="Prefetcher"),
+    "protocol.alarms": _to("protocol.gossip.equivocation"),
+    "protocol.allowance": _to("protocol.swarm.message_limit", Allowance="MessageLimit"),
+    "protocol.anchoring": _to("protocol.chain.snapshot_policy"),
+    "protocol.asking": _to("protocol.scheduler.requests", Asking="Requester"),
+    "protocol.blocks": _to("protocol.swarm.block_transfer", Blocks="BlockTransfer"),
+    "protocol.census": _to("protocol.gossip.node_table", Census="NodeTable"),
+    "protocol.chain": _to("protocol.chain.shortest_path"),
+    "protocol.chance": _to("protocol.rng", Chance="Rng"),
+    "protocol.codec.drafts": _to("protocol.codec.encode"),
+    "protocol.codec.encode": _to("protocol.codec.encode"),
+    "protocol.codec.order": _to("protocol.codec.ulp"),
+    "protocol.codec.stream": _to("protocol.codec.bitstream"),
+    "protocol.codec.tables": _to("protocol.codec.huffman"),
+    "protocol.codec.warm": _to("protocol.codec.precompile"),
+    "protocol.compared": _to("protocol.gossip.digest_set", Compared="DigestSet"),
+    "protocol.conduct": _to("protocol.swarm.peer_score", Conduct="PeerScore", Conducts="PeerScores"),
+    "protocol.crossing": _to("protocol.swarm.egress_dedup", Crossings="EgressDedup"),
+    "protocol.dialer": _to("protocol.gossip.dialer"),
+    "protocol.early": _to("protocol.swarm.index_relay"),
+    "protocol.effects": _to("protocol.swarm.effects"),
+    "protocol.elements": _to("protocol.dtypes"),
+    "protocol.fetch": _to("protocol.scheduler.downloader", Fetch="Downloader"),
+    "protocol.framing": _to("protocol.wire.framing"),
+    "protocol.gossip": _to("protocol.gossip.state"),
+    "protocol.helping": _to("protocol.scheduler.endgame"),
+    "protocol.join": _to("protocol.wire.enrollment"),
+    "protocol.lane": _to("protocol.wire.data_frames", LaneCodec="DataFrameCodec"),
+    "protocol.layout": _to("protocol.wire.layout"),
+    "protocol.link": _to("protocol.swarm.peer", Flight="PendingRequest", Link="PeerState"),
+    "protocol.manifest": _to("protocol.wire.manifest"),
+    "protocol.members": _to("protocol.gossip.membership"),
+    "protocol.messages": _to("protocol.wire.messages"),
+    "protocol.mirror": _to("protocol.wire.mirror_index"),
+    "protocol.mirrored": _to("protocol.swarm.mirror_fallback", Mirrored="MirrorFallback"),
+    "protocol.moving": _to("protocol.scheduler.endgame", Moving="RequestRebalancer"),
+    "protocol.offers": _to("protocol.swarm.availability", Offers="Availability"),
+    "protocol.packing": _to("protocol.wire.serialization"),
+    "protocol.paging": _to("protocol.swarm.index_relay", Paging="IndexRelay"),
+    "protocol.path": _to("protocol.swarm.request_window", Path="RequestWindow"),
+    "protocol.picker": _to("protocol.scheduler.picker"),
+    "protocol.plans": _to("protocol.scheduler.picker"),
+    "protocol.ranges": _to("protocol.bitmap"),
+    "protocol.roster": _to("protocol.scheduler.assignment", Dealing="Assignment"),
+    "protocol.routing": _to("protocol.chain.planner", Routing="ChainPlanner", Following="FollowedStream"),
+    "protocol.seal": _to("protocol.wire.encryption"),
+    "protocol.series": _to("protocol.swarm.patch_state", Series="PatchState"),
+    "protocol.serving": _to("protocol.swarm.uploader", Serving="Uploader"),
+    "protocol.signed": _to("protocol.wire.signatures"),
+    "protocol.sites": _to("protocol.gossip.topology"),
+    "protocol.spread": _to("protocol.gossip.anti_entropy", Spread="AntiEntropy"),
+    "protocol.stepping": _to("protocol.scheduler.failover", Stepping="Failover"),
+    "protocol.stillness": _to("protocol.change_stats"),
+    "protocol.stock": _to("protocol.swarm.inventory", Stock="ChunkInventory"),
+    "protocol.swarm": _to("protocol.swarm.core"),
+    "protocol.telling": _to("protocol.swarm.have_fanout", Telling="HaveFanout"),
+    "protocol.topology": _to("protocol.gossip.topology"),
+    "protocol.watch": _to("protocol.scheduler.timeouts", Watch="RequestTimeouts"),
+    "storage.base": _to("storage.checkpoint.base"),
+    "storage.building": _to("storage.slots.writer", Building="SlotWriter"),
+    "storage.catalog": _to("storage.catalog.database"),
+    "storage.checkpoint": _to("storage.checkpoint.reader"),
+    "storage.chunks": _to("storage.chunk_store"),
+    "storage.composed": _to("storage.patch.delta_chain"),
+    "storage.cut_files": _to("storage.checkpoint.sigbus"),
+    "storage.delta": _to("storage.patch.tensor_delta"),
+    "storage.diff": _to("storage.patch.encoder", Diff="PatchEncoder", Made="StoredChunk"),
+    "storage.directories": _to("storage.slots.directories"),
+    "storage.entries": _to("storage.log_records"),
+    "storage.held": _to("storage.patch.sources"),
+    "storage.journal": _to("storage.slots.journal"),
+    "storage.leases": _to("storage.slots.leases"),
+    "storage.mapped": _to("storage.checkpoint.mapped_files"),
+    "storage.rebuild": _to("storage.slots.relayout"),
+    "storage.recovery": _to("storage.catalog.recovery"),
+    "storage.safetensors": _to("storage.checkpoint.safetensors"),
+    "storage.scratch": _to("storage.patch.encoder"),
+    "storage.settled": _to("storage.slots.writer"),
+    "storage.signed_log": _to("storage.catalog.signed_log"),
+    "storage.slot_dir": _to("storage.slots.root"),
+    "storage.slot_table": _to("storage.slots.table"),
+    "storage.slots": _to("storage.slots.manager"),
+    "storage.state": _to("storage.slots.state"),
+    "storage.stillness": _to("storage.patch.change_stats", Stillness="ChangeStats"),
+    "storage.trust": _to("storage.patch.sources", Trust="ParentVerifier"),
+}
+"""Aliases by their path below `patchswarm`."""
+
+
+def _targets(path: str) -> Iterator[ModuleType]:
+    return (import_module(_PREFIX + each) for each in ALIASES[path.removeprefix(_PREFIX)].modules)
+
+
+def _locate(alias: ModuleType, name: str) -> tuple[ModuleType, str] | None:
+    """Return the module that holds `name` and the name it has there. Submodules of the alias are not forwarded."""
+    path = alias.__name__
+    if name.startswith("__") or PathFinder.find_spec(f"{path}.{name}", vars(alias).get("__path__", [])):
+        return None
+    current = ALIASES[path.removeprefix(_PREFIX)].renamed.get(name, name)
+    return next(((module, current) for module in _targets(path) if current in vars(module)), None)
+
+
+class _AliasModule(ModuleType):
+    def __getattr__(self, name: str) -> Any:
+        if name == "__all__":
+            return [each for each in dir(self) if not each.startswith("_")]
+        if found := _locate(self, name):
+            return getattr(*found)
+        raise AttributeError(f"module {self.__name__!r} has no attribute {name!r}")
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        # A patch applied through an old path must reach the code that uses the name.
+        module, name = self._holder(name)
+        vars(module)[name] = value
+
+    def __delattr__(self, name: str) -> None:
+        module, current = self._holder(name)
+        ModuleType.__delattr__(module, current)
+        # unittest.mock undoes a patch by deleting the name and then setting it again.
+        vars(self).setdefault("__deleted__", {})[name] = module, current
+
+    def _holder(self, name: str) -> tuple[ModuleType, str]:
+        if name in vars(self):
+            return self, name
+        return vars(self).get("__deleted__", {}).get(name) or _locate(self, name) or (self, name)
+
+    def __dir__(self) -> list[str]:
+        renamed = ALIASES[self.__name__.removeprefix(_PREFIX)].renamed
+        return sorted({*vars(self), *renamed, *(name for module in _targets(self.__name__) for name in vars(module))})
+
+
+class _AliasLoader(SourceFileLoader):
+    """Loads an alias. Its `path` is empty unless a real module has the same name."""
+
+    def create_module(self, spec: ModuleSpec) -> ModuleType:
+        return _AliasModule(spec.name)
+
+    def exec_module(self, module: ModuleType) -> None:
+        if self.path:
+            super().exec_module(module)
+        else:
+            list(_targets(self.name))  # some hooks register themselves when they are imported
+
+
+class AliasFinder:
+    """The entry in `sys.meta_path` that finds aliases."""
+
+    @staticmethod
+    def find_spec(name: str, path: Sequence[str] | None, _target: ModuleType | None = None, /) -> ModuleSpec | None:
+        """Return the spec of an alias, or None for any other module."""
+        alias = ALIASES.get(name.removeprefix(_PREFIX)) if name.startswith(_PREFIX) else None
+        if alias is None:
+            return None
+        real = PathFinder.find_spec(name, path)
+        if real is None or real.origin is None:
+            return ModuleSpec(name, _AliasLoader(name, ""), is_package=not alias.modules)
+        real.loader = _AliasLoader(name, real.origin)
+        return real
+
+
+def install() -> None:
+    """Enable the aliases in this process."""
+    if AliasFinder not in sys.meta_path:
+        sys.meta_path.insert(0, AliasFinder)

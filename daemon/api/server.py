@@ -1,0 +1,211 @@
+"""The local API: HTTP/1.1 on a unix socket, and on loopback TCP with a bearer token for those who ask for it.
+
+The sockets of the local API: a unix socket that replaces only what is dead, and loopback TCP.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ipaddress
+import os
+import socket
+import stat
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final
+
+from aiohttp import web
+
+from ..errors import ConfigError, InUseError, reason
+from .auth import Right, token_guard, user_guard
+from .backend import LocalService
+from .openapi import OpenApiEndpoint
+from .router import Endpoint, make_app
+from .routes.admin import AdminEndpoints
+from .routes.deltas import DeltaEndpoint
+from .routes.events import EventEndpoints
+from .routes.files import FileEndpoints
+from .routes.health import NodeEndpoints
+from .routes.publish import PublishEndpoint
+from .routes.streams import StreamEndpoints
+from .sendfile import FileSender
+from .status_page import PATH as PAGE
+from .status_page import PageEndpoint
+
+MAX_PATH_BYTES: Final = 107
+"""What fits a sockaddr_un on Linux (108 with its final zero)."""
+_BACKLOG: Final = 128
+
+_SHUTDOWN_S: Final = 0.5
+"""How long a stopping server lets answers finish, and then once more its connections; then they are cut."""
+_MIN_TOKEN: Final = 16
+
+
+def listen_unix(path: Path, mode: int) -> socket.socket:
+    """A listening socket at `path` with permissions `mode`.
+
+    A socket file that nobody answers on is replaced. Raises InUseError when somebody does, or when something
+    else stands there; ConfigError when no socket can be made there.
+    """
+    if len(os.fsencode(path)) > MAX_PATH_BYTES:
+        raise ConfigError(f"{path}: a socket's path has at most {MAX_PATH_BYTES} bytes; choose a shorter one")
+    _clear(path)
+    listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_CLOEXEC)
+    try:
+        listener.bind(os.fspath(path))
+        path.chmod(mode)  # before listen(): until then nobody can connect
+        listener.listen(_BACKLOG)
+    except OSError as error:
+        listener.close()
+        raise ConfigError(f"{path}: cannot listen here: {reason(error)}") from None
+    return listener
+
+
+def listen_tcp(host: str, port: int) -> socket.socket:
+    """A listening TCP socket on a loopback address; port 0 takes any. Raises ConfigError or InUseError."""
+    try:
+        address = ipaddress.ip_address("127.0.0.1" if host == "localhost" else host)
+    except ValueError:
+        raise ConfigError(f"{host!r} is no IP address of the loopback; use 127.0.0.1 or [::1]") from None
+    if not address.is_loopback:
+        raise ConfigError(
+            f"{host} is not a loopback address; use 127.0.0.1 or [::1]: the local API is for this host only"
+        )
+    family = socket.AF_INET6 if address.version == 6 else socket.AF_INET
+    listener = socket.socket(family, socket.SOCK_STREAM | socket.SOCK_CLOEXEC)
+    try:
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        listener.bind((str(address), port))
+        listener.listen(_BACKLOG)
+    except OSError as error:
+        listener.close()
+        raise InUseError(f"{host}:{port}: cannot listen here: {error.strerror}; choose another port") from None
+    return listener
+
+
+def remove_unix(path: Path, listener: socket.socket) -> None:
+    """Close the listener and remove its file."""
+    listener.close()
+    with contextlib.suppress(FileNotFoundError):
+        path.unlink()
+
+
+def _clear(path: Path) -> None:
+    """Remove the socket file of a daemon that is no more."""
+    try:
+        found = path.lstat()
+    except FileNotFoundError:
+        return
+    except OSError as error:
+        raise ConfigError(f"{path}: cannot look here: {reason(error)}") from None
+    if not stat.S_ISSOCK(found.st_mode):
+        raise InUseError(f"{path}: exists and is not a socket; move it away or choose another path")
+    with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK) as probe:
+        try:
+            probe.connect(os.fspath(path))
+        except ConnectionRefusedError:
+            path.unlink()
+            return
+        except FileNotFoundError:
+            return
+        except BlockingIOError:
+            pass  # somebody listens, and is busy
+        except OSError as error:
+            raise InUseError(f"{path}: cannot tell whether a daemon answers here: {reason(error)}") from None
+    raise InUseError(f"{path}: another daemon answers here; stop it first or choose another path")
+
+
+@dataclass(frozen=True)
+class LocalConfig:
+    """Where the local API listens."""
+
+    socket: Path
+    mode: int = 0o660
+    tcp: tuple[str, int] | None = None
+    """Loopback address and port; needs `token`."""
+    token: str = ""
+    """Lets a caller read and lease over TCP."""
+    publish_token: str = ""
+    """Lets it publish too; empty: nobody does over TCP."""
+    admin_token: str = ""
+    """Gives every right; empty: nobody has it over TCP."""
+    others: Right = Right.PUBLISHER
+    """Rights on the unix socket of other users than the daemon's own and root."""
+    read_timeout_s: float = 60.0
+    """A reader that takes nothing for so long is cut, and its hold on the slot ends."""
+
+
+@dataclass(frozen=True)
+class LocalApi:
+    """A running local API."""
+
+    socket: Path
+    tcp: tuple[str, int] | None
+    """Address and port really taken."""
+
+
+@asynccontextmanager
+async def serve_local(service: LocalService, config: LocalConfig) -> AsyncIterator[LocalApi]:
+    """Answer for `service` as long as the context lasts.
+
+    Raises InUseError when another daemon has the socket or port, ConfigError when it cannot be had at all.
+    """
+    tokens = _tokens(config) if config.tcp is not None else {}
+    async with AsyncExitStack() as stack:
+        sender = FileSender(read_timeout_s=config.read_timeout_s)
+        stack.callback(sender.close)
+        stack.callback(service.close)
+        table = endpoints(service, sender)
+        unix = listen_unix(config.socket, config.mode)
+        stack.callback(remove_unix, config.socket, unix)
+        runner = await stack.enter_async_context(_running(make_app(table, [user_guard(config.others)])))
+        await web.SockSite(runner, unix).start()
+        address: tuple[str, int] | None = None
+        if config.tcp is not None:
+            tcp = stack.enter_context(listen_tcp(*config.tcp))
+            address = tcp.getsockname()[:2]
+            guarded = make_app(table, [token_guard(tokens, PAGE)])
+            runner = await stack.enter_async_context(_running(guarded))
+            await web.SockSite(runner, tcp).start()
+        yield LocalApi(config.socket, address)
+
+
+def endpoints(service: LocalService, sender: FileSender) -> tuple[Endpoint[Any, Any], ...]:
+    """Every endpoint of the API. The OpenAPI document is read from this table."""
+    table = (
+        *StreamEndpoints(service).table(),
+        *PublishEndpoint(service).table(),
+        *FileEndpoints(service, sender).table(),
+        *DeltaEndpoint(service, sender).table(),
+        *NodeEndpoints(service).table(),
+        *AdminEndpoints(service).table(),
+        *EventEndpoints(service).table(),
+        *PageEndpoint().table(),
+    )
+    return (*table, *OpenApiEndpoint(table).table())
+
+
+def _tokens(config: LocalConfig) -> dict[str, Right]:
+    """What each token gives. Raises ConfigError for one that could be guessed, or that is there twice."""
+    given = ((config.token, Right.READ), (config.publish_token, Right.PUBLISHER), (config.admin_token, Right.ALL))
+    if not config.token or any(0 < len(token) < _MIN_TOKEN for token, _ in given):
+        raise ConfigError(
+            f"the local TCP socket needs a token of at least {_MIN_TOKEN} characters; delete its file to have one made"
+        )
+    tokens = {token: right for token, right in given if token}
+    if len(tokens) < sum(bool(token) for token, _ in given):
+        raise ConfigError("two of the local API's tokens are the same: delete one of the files to have it made anew")
+    return tokens
+
+
+@asynccontextmanager
+async def _running(app: web.Application) -> AsyncIterator[web.AppRunner]:
+    """A runner for `app`. Handlers are cancelled when their caller hangs up: nobody works for the dead."""
+    runner = web.AppRunner(app, handler_cancellation=True, access_log=None, shutdown_timeout=_SHUTDOWN_S)
+    try:
+        await runner.setup()
+        yield runner
+    finally:
+        await runner.cleanup()

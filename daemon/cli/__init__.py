@@ -1,0 +1,5 @@
+"""The `patchswarm` command."""
+
+from .app import main
+
+__all__ = ["main"]

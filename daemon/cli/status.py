@@ -1,0 +1,146 @@
+"""The `status`, `versions` and `peers` commands."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+
+from ..home import Home
+from . import completers, console, options
+from .connect import client_of
+
+if TYPE_CHECKING:
+    from ..local.schemas import PeerStatus, StreamStatus
+
+
+@click.command()
+@click.option("--watch", "-w", "watching", is_flag=True, help="Go on until Ctrl-C; with --json a line a second.")
+@options.json
+@options.home
+@options.socket
+def status(*, watching: bool, as_json: bool, home: Home, socket: Path | None) -> None:
+    """Show the streams, how far behind they are, and the peers."""
+    client = client_of(home, socket)
+    if watching:
+        from .status_screen import watch
+
+        watch(client, as_json=as_json)
+    streams, peers, problems = client.streams(), client.peers(), client.node().problems
+    if as_json:
+        console.print_json({"streams": streams, "peers": peers, "problems": problems})
+        return
+    _print_problems(problems)
+    if streams:
+        _print_streams(streams)
+    else:
+        click.echo("no streams yet; the head starts one with 'patchswarm publish DIR --stream NAME'")
+    click.echo()
+    _print_peers(peers)
+
+
+@click.command()
+@options.json
+@options.home
+@options.socket
+def peers(*, as_json: bool, home: Home, socket: Path | None) -> None:
+    """Show the other nodes that this one knows."""
+    client = client_of(home, socket)
+    known = client.peers()
+    if as_json:
+        console.print_json({"peers": known})
+        return
+    if not any(peer.connected for peer in known):
+        _print_problems(client.node().problems)
+    _print_peers(known, with_strikes=True)
+
+
+@click.command()
+@options.stream
+@click.option(
+    "--label", metavar="LABEL", shell_complete=completers.labels, help="Only versions with exactly this label."
+)
+@options.json
+@options.home
+@options.socket
+def versions(*, stream: str, label: str | None, as_json: bool, home: Home, socket: Path | None) -> None:
+    """Show a stream's versions on this node, newest first.
+
+    With --label, exit code 7 when there is none.
+    """
+    import time
+
+    from ..config.units import format_size
+    from ..local.errors import UnknownVersionError
+
+    known = client_of(home, socket).versions(stream)
+    if label is not None:
+        known = [version for version in known if version.label == label]
+        if not known:
+            raise UnknownVersionError(
+                f"no version of {stream!r} is labelled {label!r}", remedy="leave --label out to see all"
+            )
+    if as_json:
+        console.print_json({"versions": known})
+        return
+    rows = [
+        (
+            str(v.version),
+            v.label or "-",
+            format_size(v.size_bytes),
+            time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(v.committed_at)) if v.committed_at else "-",
+            ("proven" if v.proven else "unproven") if v.path else "not held",
+            v.manifest[:10],
+        )
+        for v in known
+    ]
+    console.print_columns(("VERSION", "LABEL", "SIZE", "COMMITTED", "STATE", "MANIFEST"), rows)
+
+
+def _print_streams(streams: list[StreamStatus]) -> None:
+    rows = [
+        (
+            s.stream,
+            s.state.value,
+            str(s.current.version) if s.current else "-",
+            str(s.head.version) if s.head else "-",
+            f"{s.lag} ({s.lag_s:.0f} s)" if s.lag else "0",
+            ("yes" if s.proven else "not yet") if s.current else "-",
+            f"{s.progress.stage} {s.progress.done_bytes / max(1, s.progress.total_bytes):.0%}" if s.progress else "-",
+        )
+        for s in streams
+    ]
+    console.print_columns(("STREAM", "STATE", "VERSION", "HEAD", "LAG", "PROVEN", "PROGRESS"), rows)
+    for s in streams:
+        if s.last_error:
+            click.echo(f"{s.stream}: last error: {s.last_error.detail}")
+
+
+def _print_problems(problems: list[str]) -> None:
+    for problem in problems:
+        click.echo(f"problem: {problem}")
+
+
+def _print_peers(peers: list[PeerStatus], *, with_strikes: bool = False) -> None:
+    from ..config.units import format_size
+
+    if not peers:
+        click.echo("no peers yet; add some with 'patchswarm invite' on the head, and 'patchswarm join' on the new host")
+        return
+    rows = [
+        (
+            p.node[:10],
+            p.site or "-",
+            "yes" if p.connected else "no",
+            f"{p.rtt_ms:.1f}" if p.rtt_ms is not None else "-",
+            f"{format_size(p.up_bytes_per_s)}/s",
+            f"{format_size(p.down_bytes_per_s)}/s",
+            str(p.lanes),
+            *([str(p.strikes)] if with_strikes else []),
+            ", ".join(f"{head.stream} {head.version}" for head in p.heads) or "-",
+        )
+        for p in sorted(peers, key=lambda peer: (peer.site, peer.node))
+    ]
+    strikes = ["STRIKES"] if with_strikes else []
+    console.print_columns(("PEER", "SITE", "LINK", "RTT MS", "UP", "DOWN", "LANES", *strikes, "HEADS"), rows)

@@ -1,1 +1,0 @@
-"""Faces the other nodes: identity, control connections, lanes, the swarm."""

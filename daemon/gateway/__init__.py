@@ -1,0 +1,1 @@
+"""A version-aware proxy in front of an inference engine."""

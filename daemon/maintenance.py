@@ -1,0 +1,124 @@
+"""Chores: what a node does again and again for all streams: it ends leases, makes room, deletes and checks chunks."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Iterator, Mapping
+from functools import partial
+from typing import Final
+
+import structlog
+
+from ..storage.chunk_store import ChunkStore
+from ..storage.errors import StorageError
+from ..storage.scrub import ScrubReport, scrub_chunks
+from ..storage.slots.manager import Slot
+from .config.schema import Storage
+from .net.driver import SwarmDriver
+from .replica.replica import Replica
+from .replica.reservations import Reservations
+from .replica.retention import Retention
+from .runtime.threads import in_thread
+
+_log: Final = structlog.get_logger(__name__)
+
+LEASE_CHECK_S: Final = 1.0
+RETENTION_S: Final = 30.0
+
+
+class Maintenance:
+    """Each chore runs until cancelled. `replicas` are those that there are at the time."""
+
+    def __init__(
+        self,
+        fleet: SwarmDriver,
+        replicas: Mapping[str, Replica],
+        store: ChunkStore,
+        room: Reservations,
+        retention: Retention,
+        storage: Storage,
+    ) -> None:
+        self._fleet = fleet
+        self._replicas = replicas
+        self._store = store
+        self._room = room
+        self._retention = retention
+        self._storage = storage
+
+    def set_limits(self, storage: Storage) -> None:
+        """Go on with other limits."""
+        self._storage = storage
+        self._retention.set_limits(storage)
+
+    async def expiring(self) -> None:
+        """Each second: end leases that ran out, notice slots that vanished, make room for what waits for it."""
+        while True:
+            await asyncio.sleep(LEASE_CHECK_S)
+            for replica, gone in await asyncio.to_thread(_look_after_slots, list(self._replicas.values())):
+                with going_on("slots not looked after"):
+                    replica.slots_looked_after(gone)
+            with going_on("no room made"):
+                await self._make_room()
+
+    async def _make_room(self) -> None:
+        """Where there is no room for what is wanted, delete what nobody needs; if there is none still, say so."""
+        if not self._room.short:
+            return
+        for replica in list(self._replicas.values()):
+            await self._retention.shrink(replica)
+        await self._retention.sweep(at_once=True)
+        for stream in list(self._room.short):
+            self._fleet.rescan(stream)  # asks for room once more
+        for stream, what in self._room.short.items():
+            self._replicas[stream].report(what)
+
+    async def retaining(self) -> None:
+        """Now and then: delete what is over the limits, and what belongs to nothing."""
+        while True:
+            await asyncio.sleep(RETENTION_S)
+            for replica in list(self._replicas.values()):
+                with going_on("old chunks not deleted"):
+                    await self._retention.run(replica)
+            with going_on("chunks that belong to nothing not deleted"):
+                await self._retention.sweep()
+
+    async def tending(self, replica: Replica) -> None:
+        """After each commit: delete what is over the limits."""
+        while True:
+            await replica.changes().wait()
+            with going_on("old chunks not deleted"):
+                await self._retention.run(replica)
+
+    async def scrubbing(self) -> None:
+        """Hash every chunk again now and then; a damaged one is taken away, and fetched again where it is wanted."""
+        while True:
+            await asyncio.sleep(self._storage.verify_every_s)
+            report = ScrubReport()
+            with going_on("chunks not checked"):
+                await in_thread(partial(scrub_chunks, self._store, report=report), self._storage.upkeep_share)
+            if report.damaged_chunks:
+                _log.error("damaged chunks removed", chunks=[name.hex()[:12] for name in report.damaged_chunks[:8]])
+                for replica in self._replicas.values():
+                    replica.chunks_lost(report.damaged_chunks)
+
+
+def _look_after_slots(replicas: list[Replica]) -> list[tuple[Replica, list[Slot]]]:
+    """Each replica whose slots could be looked after, and those that somebody removed.
+
+    In one thread for all: a node with a hundred streams would change threads two hundred times a second.
+    """
+    looked_after = []
+    for replica in replicas:
+        with going_on("slots not looked after"):
+            looked_after.append((replica, replica.look_after_slots()))
+    return looked_after
+
+
+@contextlib.contextmanager
+def going_on(what: str) -> Iterator[None]:
+    """Work that is done again soon: a disk or catalog that fails now must not end the daemon, which still serves."""
+    try:
+        yield
+    except (StorageError, OSError) as error:
+        _log.error(what, reason=str(error))

@@ -1,0 +1,372 @@
+"""Fleet: what this host has to say goes to the protocol core, and what that decides is carried out."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import secrets
+import socket
+import time
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable
+from contextlib import asynccontextmanager
+from dataclasses import replace
+from typing import Final
+
+import structlog
+
+from ...protocol.errors import ProtocolError
+from ...protocol.swarm.core import Settings, Swarm
+from ...protocol.swarm.effects import (
+    Dial,
+    Dropped,
+    Effect,
+    Forget,
+    Hangup,
+    HeadMoved,
+    IndexHere,
+    Persist,
+    Rival,
+    RouteReady,
+    Send,
+    Serve,
+    ServeBlock,
+    SiteFound,
+    StreamKnown,
+    Withdraw,
+)
+from ...protocol.wire.encryption import open_blob
+from ...protocol.wire.manifest import Head, Revocation, StreamRecord
+from ...protocol.wire.messages import ObjectKind, Renew, Renewed
+from ...protocol.wire.signatures import object_digest
+from ...storage.catalog.database import Catalog
+from ...storage.chunk_store import ChunkStore
+from ...storage.errors import ChunkCorruptError, ChunkMissingError, StorageError
+from ..config.schema import Config
+from ..pki.enrollment import Issuer
+from ..pki.identity import Identity
+from ..pki.renewal import CertificateRenewal
+from .chunk_io import Kept
+from .dial_policy import DialPolicy
+from .gossip_store import GossipStore
+from .handshake import Handshaker
+from .listener import Listener
+from .node_record import OwnRecord, remembered
+from .peers import LEAVE_S, Peers
+from .receiver import ChunkStored
+from .view import View
+
+_log: Final = structlog.get_logger(__name__)
+
+LOOK_S: Final = 0.1
+"""How often the core is told what has come, while it wants to be called."""
+
+NODES_PER_SECOND: Final = 50
+"""Records that a node is willing to hear about each second, when all announce a new head."""
+
+
+LocalEffect = StreamKnown | HeadMoved | IndexHere | RouteReady | Dropped | ChunkStored
+
+
+class SwarmDriver:
+    """One node among the others. Its methods are called on the event loop.
+
+    `local` takes the effects that concern this host: streams, heads, lists, routes, dropped attempts.
+    """
+
+    def __init__(
+        self,
+        identity: Identity,
+        config: Config,
+        issuer: Issuer,
+        store: ChunkStore,
+        catalog: Catalog,
+        local: Callable[[LocalEffect], None],
+    ) -> None:
+        settings = Settings(
+            identity.node_public_key,
+            identity.ca_public_key,
+            config.node.site,
+            (*config.node.seeds, *remembered(catalog)),
+            config.streams.follow,
+            config.storage.memory_limit // 2,
+        )
+        self.swarm = Swarm(settings, store.has, random.Random(secrets.randbits(64)))  # noqa: S311
+        self.view = View(self.swarm)
+        self.node = identity.node_id
+        self.contacts = Peers(self.swarm, config, store, self._carry_out, self._spawn, local, self._renewal)
+        self._store = store
+        self._catalog = catalog
+        self._local = local
+        self._server_tls = identity.server_tls()
+        client_tls = identity.client_tls()
+        self._record = OwnRecord(identity, catalog, config.node.site, config.node.addresses)
+        self.standing = CertificateRenewal(
+            identity, self.swarm, self._record, (self._server_tls, client_tls), self.contacts.tell, self._say_record
+        )
+        self._record_due: asyncio.TimerHandle | None = None
+        issuer = replace(issuer, introduce=self.swarm.gossip.introductions)
+        self.doors = Handshaker(
+            self.swarm, issuer, client_tls, DialPolicy(config.node), self.contacts.meet, self._dial_failed
+        )
+        self._ledger = GossipStore(catalog)
+        self._wake = asyncio.Event()
+        self._wakes_s = 0.0  # when the core is called next without being asked
+        self._tasks = asyncio.TaskGroup()
+        self._leaving = False
+
+    # -- life -----------------------------------------------------------------------------------------------
+
+    @asynccontextmanager
+    async def running(self, listening: socket.socket | None) -> AsyncIterator[None]:
+        """Be part of the fleet as long as the context lasts, which only a cancellation or an error ends.
+
+        `listening` is None for a node that only dials out.
+        """
+        try:
+            async with self._tasks:
+                self._restore()
+                self._tasks.create_task(self._tick())
+                self._tasks.create_task(self.contacts.lane_watch.run())
+                self._tasks.create_task(self.contacts.warming.run())
+                self._tasks.create_task(self.standing.run())
+                self._tasks.create_task(self._ledger.run())
+                if listening is not None:
+                    accepting = Listener(listening, self._server_tls, self.doors.accept, self.contacts.lane_desk.accept)
+                    self._tasks.create_task(accepting.run())
+                yield
+        finally:
+            if self._record_due is not None:
+                self._record_due.cancel()
+            self.contacts.close()
+
+    async def leave(self) -> None:
+        """Part from every peer in good order, before `running` ends: nothing is begun from now on."""
+        self._leaving = True
+        self.swarm.fetch.hold_off(self._now() + 2 * LEAVE_S)
+        self.swarm.fetch.serving.stop()
+        self._carry_out()
+        await self.contacts.leave()
+
+    def _restore(self) -> None:
+        """Learn again what the catalog holds; what is superseded there is forgotten."""
+        held = self._catalog.objects()
+        for kind, _, data in sorted(held, key=lambda item: item[0]):
+            try:
+                self.swarm.publish(kind, data, self._now())
+            except ProtocolError as error:
+                _log.warning("catalog holds an object that does not verify", kind=kind.name, reason=str(error))
+        self._catalog.forget([name for _, name, _ in held if self.swarm.gossip.get(name) is None])
+        for effect in self.swarm.effects():
+            if not isinstance(effect, Persist | Forget):
+                self._do(effect)
+        earlier = self.swarm.gossip.nodes.get(self.node)
+        if earlier is not None:  # said in an earlier life
+            self._record.outdo(earlier.serial)
+        self._say_record()
+
+    # -- what this host tells the fleet ---------------------------------------------------------------------
+
+    def publish(self, kind: ObjectKind, data: bytes) -> None:
+        """Give the fleet a signed object made here. It is durable already."""
+        self.swarm.publish(kind, data, self._now())
+        self._carry_out()
+
+    async def accept(self, kind: ObjectKind, data: bytes) -> bool:
+        """Take a stream record or a revocation; durable when this returns. Whether it is new.
+
+        Raises ProtocolError when nobody entitled has signed it.
+        """
+        name = object_digest(data, StreamRecord if kind is ObjectKind.STREAM else Revocation)
+        new = not self.swarm.gossip.knows(name)
+        self.publish(kind, data)
+        if self.swarm.gossip.knows(name):
+            await asyncio.to_thread(self._catalog.put_objects, [(kind, name, data)])
+            return new
+        return False
+
+    @property
+    def site(self) -> str:
+        """The site that this node says it is at."""
+        return self._record.site
+
+    def add_page(self, signed: bytes) -> None:
+        """Give the fleet an index page made here."""
+        self.swarm.fetch.add_page(signed, -1, self._now())
+        self._carry_out()
+
+    def stored(self, name: bytes) -> None:
+        """A chunk made here is in the store."""
+        self.swarm.fetch.stored(name, self._now())
+        self._carry_out()
+
+    def hold(self, stream: str, held: frozenset[bytes], *, lists_first: bool = False) -> None:
+        """Say which manifests this host has the bytes of."""
+        self.swarm.fetch.hold(stream, held, lists_first=lists_first, now_s=self._now())
+        self._carry_out()
+
+    def mark_bad(self, stream: str, attempt: bytes) -> None:
+        """Leave a transition out of every route from now on."""
+        self.swarm.fetch.mark_bad(stream, attempt, self._now())
+        self._carry_out()
+
+    def rescan(self, stream: str) -> None:
+        """The store lost something: look what is missing, and fetch it."""
+        self.swarm.fetch.rescan(stream, self._now())
+        self._carry_out()
+
+    def restore(self, stream: str, names: frozenset[bytes]) -> bool:
+        """Chunks of these names left the store: fetch again what was whole with them. Whether anything was."""
+        hit = self.swarm.fetch.stock.whole_with(stream, names)
+        if hit:
+            self.swarm.fetch.routing.restore(stream, hit)
+            self.rescan(stream)
+        return bool(hit)
+
+    def want_lists(self, stream: str, manifests: frozenset[bytes]) -> None:
+        """Fetch the lists of the transitions to these versions, whatever the route is."""
+        self.swarm.fetch.routing.want_lists(stream, manifests)
+        self.swarm.fetch.request(self._now())
+        self._carry_out()
+
+    def forget_chunks(self, attempt: bytes) -> None:
+        """The chunks of a transition were deleted here."""
+        self.swarm.fetch.deleted(attempt)
+
+    def give_up(self, attempt: bytes) -> None:
+        """An attempt made here came to nothing: its chunks go."""
+        self.swarm.fetch.give_up(attempt)
+        self._carry_out()
+
+    def set_head(self, head: Head) -> None:
+        """Say in this node's record which version it has committed; in a large fleet not at once, nor each time."""
+        self._record.set_head(head)
+        if self._record_due is None:
+            wait_s = self.standing.said_s + len(self.swarm.gossip.nodes) / NODES_PER_SECOND - self._now()
+            self._record_due = asyncio.get_running_loop().call_later(max(wait_s, 0.0), self._say_record)
+
+    def _say_record(self) -> None:
+        self._record_due = None
+        self.standing.said_s = self._now()
+        self.swarm.announce(self._record.sign(), self._now())
+        self._carry_out()
+
+    # -- effects --------------------------------------------------------------------------------------------
+
+    def _carry_out(self) -> None:
+        """Do what the core wants done. Called after every call into it."""
+        for effect in self.swarm.effects():
+            self._do(effect)
+        if self.swarm.wake_s() < self._wakes_s:
+            self._wake.set()
+
+    def _do(self, effect: Effect) -> None:
+        match effect:
+            case Send() | Serve() | Withdraw() | ServeBlock() | Hangup():
+                self.contacts.carry_out(effect)
+            case Dial(address):
+                if not self._leaving:
+                    self._spawn(self.doors.dial(address))
+            case Persist(kind, name, data):
+                self._ledger.keep(kind, name, data)
+            case Forget(digests):
+                self._ledger.forget(digests)
+            case SiteFound(site):
+                self._record.site = site
+                self._say_record()
+            case Rival(incarnation, serial):
+                self.standing.rival(incarnation, serial)
+            case IndexHere(attempt):
+                self._spawn(self._open_index(attempt))
+                self._local(effect)
+            case _:
+                self._local(effect)
+
+    def _spawn(self, work: Coroutine[object, object, None]) -> None:
+        """Run a task of the fleet; nothing new is begun once the fleet is stopping."""
+        guarded = _guarded(work)
+        try:
+            self._tasks.create_task(guarded)
+        except RuntimeError:
+            guarded.close()
+            work.close()
+
+    async def _tick(self) -> None:
+        loop = asyncio.get_running_loop()
+        looked_s = 0.0
+        while True:
+            now_s = self._now()
+            if now_s >= looked_s + LOOK_S:
+                looked_s = now_s
+                self.contacts.report_progress(now_s)
+            self.swarm.tick(now_s)
+            self._carry_out()
+            self._wake.clear()
+            self._wakes_s = self.swarm.wake_s()
+            due = loop.call_later(max(self._wakes_s - self._now(), 0.001), self._wake.set)
+            await self._wake.wait()  # perhaps sooner: the core was called, and has something else to do
+            due.cancel()
+
+    async def _open_index(self, attempt: bytes) -> None:
+        series = self.swarm.fetch.stock.series.get(attempt)
+        if series is None or series.transition is None:
+            return
+        for number, part in enumerate(series.transition.parts):
+            try:
+                pieces = [await asyncio.to_thread(self._store.get, name) for name, _ in part.index.chunks]
+                data = await asyncio.to_thread(open_blob, part.index, pieces)
+                self.swarm.fetch.index_known(attempt, number, data, self._now())
+            except (ChunkMissingError, ChunkCorruptError) as error:
+                _log.warning("index is not in the store any more", stream=series.stream, reason=str(error))
+                self.rescan(series.stream)
+                return
+            except (StorageError, ProtocolError, OSError) as error:
+                _log.error("index does not open", stream=series.stream, reason=str(error))
+                return
+        self._carry_out()
+
+    def _dial_failed(self, address: str) -> None:
+        self.swarm.dial_failed(address, self._now())
+        self._carry_out()
+
+    def _renewal(self, number: int, message: Renew | Renewed) -> None:
+        if isinstance(message, Renewed):
+            self._spawn(self.standing.renewed(message))
+        else:
+            self.standing.asked(number)
+
+    # -- what no link brought -------------------------------------------------------------------------------
+
+    def learn(self, objects: Iterable[tuple[ObjectKind, bytes]]) -> list[str]:
+        """Take signed objects, each verified as one from a peer is; what is wrong with those that were refused."""
+        refused = []
+        for kind, data in objects:
+            try:
+                self.swarm.publish(kind, data, self._now())
+            except ProtocolError as error:
+                refused.append(str(error))
+        self._carry_out()
+        return refused
+
+    def mirror_holds(self, stream: str, attempts: frozenset[bytes]) -> None:
+        """Say of which transitions of a stream a mirror has every chunk."""
+        self.swarm.fetch.mirrored.holds(stream, attempts)
+        self._carry_out()
+
+    async def keep(self, name: bytes, body: bytearray) -> Kept:
+        """Verify a chunk that no peer brought, and keep it."""
+        kept = await self.contacts.intake.take(name, body)
+        if kept is Kept.STORED:
+            self.stored(name)
+        return kept
+
+    @staticmethod
+    def _now() -> float:
+        return time.monotonic()
+
+
+async def _guarded(work: Coroutine[object, object, None]) -> None:
+    """Do a piece of work. A mistake of ours that somebody has brought to light in it costs this piece, not the node."""
+    try:
+        await work
+    except Exception:
+        _log.exception("work of the fleet given up")

@@ -1,0 +1,132 @@
+"""Doors: control connections until they are a member's: dialled and accepted, classified, refused in time."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import socket
+import ssl
+import time
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+import structlog
+
+from ...protocol.swarm.core import Swarm
+from ..pki.enrollment import Issuer, serve_join
+from . import tls
+from . import tls as secured
+from .bans import BanList
+from .dial_policy import DialPolicy
+from .listener import PendingHandshakes
+from .tls import Streams
+
+_log: Final = structlog.get_logger(__name__)
+
+DIAL_TIMEOUT_S: Final = 4.0
+MAX_JOINERS: Final = 32
+"""Strangers in the join exchange at a time; `serve_join` ends each in time."""
+
+MAX_LINKS: Final = 4
+"""Control connections of one node at a time; all but one are about to be closed."""
+
+MAX_NAMED: Final = 3
+"""Addresses that are named when nobody can be reached."""
+
+
+class Handshaker:
+    """Lets members in. `meet` runs a member's connection to its end: its node key, the streams, the address dialled.
+
+    It returns whether the member broke a rule. `failed` hears of an address where nobody could be met.
+    """
+
+    def __init__(
+        self,
+        swarm: Swarm,
+        issuer: Issuer,
+        client_tls: ssl.SSLContext,
+        reach: DialPolicy,
+        meet: Callable[[bytes, Streams, str | None], Awaitable[bool]],
+        failed: Callable[[str], None],
+    ) -> None:
+        self._swarm = swarm
+        self._issuer = issuer
+        self._client_tls = client_tls
+        self.reach = reach
+        self.shunned = BanList()
+        self.joiners = PendingHandshakes()
+        """Strangers in the join exchange."""
+        self._meet = meet
+        self._failed = failed
+        self._unreached: dict[str, str] = {}  # the last addresses that nobody answered at, and why
+
+    def problems(self) -> list[str]:
+        """What to tell of a node that is connected to no other, and has tried to be."""
+        if not self._unreached or next(iter(self._swarm.connected()), None) is not None:
+            return []
+        return ["no other node can be reached: " + "; ".join(f"{at}: {why}" for at, why in self._unreached.items())]
+
+    async def dial(self, address: str) -> None:
+        """Connect to where a member may be, and stay until that ends."""
+        try:
+            async with asyncio.timeout(DIAL_TIMEOUT_S):
+                host, port = await self.reach.resolve(address)
+                streams = await secured.dial(host, port, self._client_tls)
+        except (OSError, TimeoutError, ValueError) as error:  # a gossiped address may be anything (UnicodeError too)
+            why = _why(error)
+            _log.debug("dial failed", address=address, reason=why)
+            self._unreached.pop(address, None)
+            self._unreached = dict([*self._unreached.items(), (address, why)][-MAX_NAMED:])
+            self._failed(address)
+            return
+        self._unreached.clear()
+        await self._let_in(streams, address)
+
+    async def accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        """Take a connection whose handshake has passed."""
+        match tls.classify(writer.get_extra_info("ssl_object")):
+            case tls.Member():
+                await self._let_in((reader, writer), None)
+            case tls.Joiner():
+                await self._serve_join(reader, writer)
+            case tls.Refused(why):
+                _log.debug("connection refused", reason=why)
+                writer.transport.abort()
+
+    async def _serve_join(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        peer = writer.get_extra_info("peername")  # None when it is gone again
+        try:
+            async with self.joiners.place(str(peer[0]) if peer else "", among=MAX_JOINERS):
+                await serve_join(reader, writer, self._issuer)
+        except TimeoutError:
+            _log.info("join attempt given up", reason="another joiner took its place")
+
+    async def _let_in(self, streams: Streams, address: str | None) -> None:
+        _, writer = streams
+        try:
+            writer.get_extra_info("socket").setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            key = tls.peer_node_key(writer.get_extra_info("ssl_object"))
+        except (OSError, ValueError) as error:  # gone again, or no node's certificate
+            self._turn_away(writer, address, str(error))
+            return
+        if self.shunned.is_shunned(key, time.monotonic()):
+            self._turn_away(writer, address, "the node broke a rule a moment ago")
+        elif sum(link.node_key == key for link in self._swarm.links.values()) >= MAX_LINKS:
+            self._turn_away(writer, address, "the node has enough connections")
+        elif await self._meet(key, streams, address):
+            self.shunned.offended(key, time.monotonic())
+
+    def _turn_away(self, writer: asyncio.StreamWriter, address: str | None, reason: str) -> None:
+        _log.debug("connection refused", address=address, reason=reason)
+        writer.transport.abort()
+        if address is not None:
+            self._failed(address)
+
+
+def _why(error: OSError | TimeoutError | ValueError) -> str:
+    """Why nobody was reached, in a few words."""
+    if isinstance(error, TimeoutError) and not error.args:
+        return f"no answer within {DIAL_TIMEOUT_S:g} s"
+    if isinstance(error, OSError) and error.errno and not isinstance(error, ssl.SSLError | socket.gaierror):
+        return os.strerror(error.errno)  # the event loops put it in words of their own
+    return str(error) or type(error).__name__

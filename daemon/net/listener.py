@@ -1,0 +1,173 @@
+"""The one port that faces the fleet: TLS control connections, joiners and lanes are told apart by their first bytes.
+
+Crowd: so many strangers at a time. One more, and one of the address that has the most makes way, the oldest first.
+
+So who holds connections open keeps out nobody but itself, unless it has as many addresses as there are places.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+import socket
+import ssl
+from collections import Counter
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
+from typing import Final
+
+import structlog
+
+from ...protocol.wire.data_frames import MAGIC, PREAMBLE_BYTES
+from ..config.units import parse_address
+from ..errors import InUseError, reason
+from . import tls as secured
+
+_log: Final = structlog.get_logger(__name__)
+
+FIRST_BYTES_S: Final = 10.0
+"""Time that a connection has to say what it is and finish its handshake."""
+
+MAX_HALF_OPEN: Final = 256
+"""Connections that have not said what they are, at a time."""
+
+_TLS_HANDSHAKE: Final = 0x16  # RFC 8446, section 5.1: ContentType handshake
+
+Control = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
+Plain = Callable[[socket.socket, bytes], Awaitable[None]]
+
+
+class PendingHandshakes:
+    """The strangers that are here, each in a task of its own. Its length is their number."""
+
+    def __init__(self) -> None:
+        self._here: dict[asyncio.Timeout, str] = {}  # to the address it comes from; oldest first
+
+    def __len__(self) -> int:
+        return len(self._here)
+
+    @asynccontextmanager
+    async def place(self, host: str, *, among: int, limit_s: float | None = None) -> AsyncIterator[None]:
+        """A place among so many, for so long. Raises TimeoutError when that is over, or another takes the place."""
+        async with asyncio.timeout(limit_s) as patience:
+            self._here[patience] = host
+            if len(self._here) > among:
+                self._make_way()
+            try:
+                yield
+            finally:
+                self._here.pop(patience, None)
+
+    def _make_way(self) -> None:
+        ((most, _),) = Counter(self._here.values()).most_common(1)  # of several such, the one that came first
+        oldest = next(each for each, host in self._here.items() if host == most)
+        del self._here[oldest]
+        with contextlib.suppress(RuntimeError):  # it is about to go anyway: its time is up in this very turn
+            oldest.reschedule(asyncio.get_running_loop().time())
+
+
+def bind(address: str) -> socket.socket:
+    """A listening socket. Raises InUseError when the port is taken, and for an address that is not this host's."""
+    host, port = parse_address(address)
+    try:
+        family, kind, proto, _, where = socket.getaddrinfo(
+            host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
+        )[0]
+        listening = socket.socket(family, kind, proto)
+        try:
+            listening.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            listening.bind(where)
+            listening.listen(512)
+            listening.setblocking(False)
+        except BaseException:
+            listening.close()
+            raise
+    except OSError as error:
+        if error.errno == errno.EADDRINUSE:
+            raise InUseError(
+                f"{address} is in use by another program: stop it, or set node.listen to a free port"
+            ) from None
+        raise InUseError(f"cannot listen on {address}: {reason(error)}") from None
+    return listening
+
+
+class Listener:
+    """Accepts on one socket until cancelled. `control` gets each TLS connection, `lane` each lane's preamble."""
+
+    def __init__(self, listening: socket.socket, tls: ssl.SSLContext, control: Control, lane: Plain) -> None:
+        self._listening = listening
+        self._tls = tls
+        self._control = control
+        self._lane = lane
+        self._half_open = PendingHandshakes()
+
+    async def run(self) -> None:
+        """Accept until cancelled; then every connection it accepted is closed too."""
+        loop = asyncio.get_running_loop()
+        with self._listening:
+            async with asyncio.TaskGroup() as tasks:
+                while True:
+                    try:
+                        accepted, _ = await loop.sock_accept(self._listening)
+                    except OSError as error:
+                        # Out of descriptors, or the peer was gone already: neither ends the listener.
+                        _log.warning("accept failed", reason=str(error))
+                        await asyncio.sleep(0.1)
+                        continue
+                    tasks.create_task(self._one(accepted))
+
+    async def _one(self, accepted: socket.socket) -> None:
+        try:
+            accepted.setblocking(False)
+            accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            host = str(accepted.getpeername()[0])
+            async with self._half_open.place(host, among=MAX_HALF_OPEN, limit_s=FIRST_BYTES_S):
+                first = await _peek(accepted)
+                if first == _TLS_HANDSHAKE:
+                    reader, writer = await secured.answer(accepted, self._tls)
+                else:
+                    preamble = await _read_exactly(accepted, PREAMBLE_BYTES)
+            if first == _TLS_HANDSHAKE:
+                await self._control(reader, writer)
+            else:
+                await self._lane(accepted, preamble)
+        except (OSError, TimeoutError, EOFError) as error:
+            # A stranger, a scan or a broken path (ssl.SSLError is an OSError): nothing of ours is wrong.
+            _log.debug("connection refused", reason=str(error) or type(error).__name__)
+            accepted.close()
+        except asyncio.CancelledError:
+            accepted.close()
+            raise
+        except Exception:
+            # A mistake of ours that a stranger has brought to light: it costs this connection, not the node.
+            _log.exception("connection given up")
+            accepted.close()
+
+
+async def _peek(connection: socket.socket) -> int:
+    """The first byte, left in the socket. Raises EOFError when there is none, or neither TLS nor a lane begins so."""
+    loop = asyncio.get_running_loop()
+    readable = asyncio.Event()
+    loop.add_reader(connection, readable.set)
+    try:
+        await readable.wait()
+    finally:
+        loop.remove_reader(connection)
+    first = connection.recv(1, socket.MSG_PEEK)
+    if not first:
+        raise EOFError("closed before the first byte")
+    if first[0] not in (_TLS_HANDSHAKE, MAGIC[0]):
+        raise EOFError(f"begins with byte {first[0]}: neither TLS nor a lane")
+    return first[0]
+
+
+async def _read_exactly(connection: socket.socket, size: int) -> bytes:
+    loop = asyncio.get_running_loop()
+    data = b""
+    while len(data) < size:
+        more = await loop.sock_recv(connection, size - len(data))
+        if not more:
+            raise EOFError("closed within the preamble")
+        data += more
+    return data

@@ -1,0 +1,314 @@
+"""One connected peer: its control connection, and its lanes."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from typing import Final, Protocol
+
+import structlog
+
+from ...protocol.errors import ProtocolError
+from ...protocol.ids import short
+from ...protocol.swarm.message_limit import MessageLimit
+from ...protocol.wire.framing import FrameDecoder, encode_frame
+from ...protocol.wire.messages import (
+    BlockPiece,
+    Lossy,
+    Message,
+    Nudge,
+    Piece,
+    Renew,
+    Renewed,
+    Stray,
+    Widen,
+    decode_message,
+    encode_message,
+)
+from ...protocol.wire.messages import Lane as LaneOffer
+from .congestion import Reading, read, unshared
+from .data_connection import DataConnection
+from .pool_size import PoolSizer
+from .stats import Meter
+from .tcp_tuning import Nudging
+from .uploader import PeerUploader, Source
+
+_log: Final = structlog.get_logger(__name__)
+
+LANE_RETRY_S: Final = 5.0
+"""How long a peer is without lanes before another is offered to it."""
+
+MAX_QUEUED_BYTES: Final = 4 * 1024 * 1024
+"""Control bytes that may wait for a peer: one that reads nothing is dropped, not fed."""
+
+GROWTH_S: Final = 0.2
+"""How often it is looked whether more lanes would carry more."""
+
+SECOND_LANE_S: Final = 1.0
+"""How long the side that has dialled waits for the other to offer a second lane on a path that loses packets."""
+
+HANG_UP_S: Final = 0.5
+"""How long the other side has to hang up after a goodbye."""
+
+_READ_BYTES: Final = 256 * 1024
+_WORDS_AT_ONCE: Final = 64
+"""Messages of one peer that are heard before others have their turn."""
+
+
+class PeerOwner(Source, Protocol):
+    """What a peer needs of the fleet it belongs to."""
+
+    def message(self, peer: Peer, message: Message) -> None:
+        """Take a control message."""
+
+    def lane_offered(self, peer: Peer, offer: LaneOffer) -> None:
+        """Take the offer of a lane."""
+
+    def offer_lane(self, peer: Peer) -> None:
+        """Offer the peer one more lane, if the limit allows."""
+
+    def path_is_lossy(self, peer: Peer) -> None:
+        """Take the peer's word that packets get lost between its site and another."""
+
+    def packet_strayed(self, peer: Peer) -> None:
+        """Take the peer's word that a packet got lost on the way here."""
+
+    def renewal(self, peer: Peer, message: Renew | Renewed) -> None:
+        """Take a word about certificates."""
+
+    def piece_of(self, peer: Peer, request: int) -> tuple[bytes, int] | None:
+        """(name, size) of the chunk that was asked under this number."""
+
+    def block_piece(self, peer: Peer, piece: BlockPiece) -> None:
+        """Take a piece of a block."""
+
+    def chunk_came(self, peer: Peer, lane: DataConnection | None, name: bytes, body: bytearray | memoryview) -> None:
+        """Take a chunk's unverified bytes; `lane` is None when they came over TLS."""
+
+
+class Peer:
+    """Runs from hello to goodbye. `number` is the link's number in the protocol core."""
+
+    def __init__(
+        self, owner: PeerOwner, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, address: str | None
+    ) -> None:
+        self.number = -1
+        self.address = address
+        self.lanes: list[DataConnection] = []
+        self.congestion = unshared()
+        """What is known of the path, together with the other peers of the site."""
+        self.upload = Meter()
+        self.broke_rule = False
+        self._owner = owner
+        self._reader = reader
+        self._writer = writer
+        self._tasks = asyncio.TaskGroup()
+        self.sending = PeerUploader(owner, self)
+        self._pieces: dict[int, bytearray] = {}
+        self._allowance = MessageLimit(time.monotonic())
+        self._came_bytes = 0  # over TLS, and over lanes that are gone
+        self._closed = asyncio.Event()
+        self._nudging = Nudging(self.read, lambda: self._write(Nudge()))
+
+    @property
+    def remote(self) -> tuple[str, int]:
+        """IP address and port at the other end. Raises OSError when the connection is gone."""
+        name = self._writer.get_extra_info("peername")
+        if not name:
+            raise ConnectionResetError("the connection is gone")
+        return str(name[0]), int(name[1])
+
+    @property
+    def came_bytes(self) -> int:
+        """Bytes of chunks that have come from the peer so far, parts of chunks included."""
+        return self._came_bytes + sum(lane.came_bytes for lane in self.lanes)
+
+    def read(self) -> Reading | None:
+        """What the kernel says of the control connection, None when it is gone."""
+        return read(self._writer.get_extra_info("socket"))
+
+    async def run(self) -> None:
+        """Read and serve until either side closes. Logs the peer's fault or the path's end; raises neither."""
+        try:
+            async with self._tasks:
+                self._tasks.create_task(self.sending.run_secure())
+                self._tasks.create_task(self.sending.run_without_lanes())
+                self._tasks.create_task(self._widen())
+                try:
+                    await self._read()
+                finally:
+                    self.close()
+        except* EOFError:
+            _log.debug("link closed by the peer", peer=self.number)
+        except* ProtocolError as errors:
+            self.broke_rule = True
+            _log.warning("peer broke a rule", peer=self.number, reason=str(errors.exceptions[0]))
+        except* OSError as errors:
+            _log.debug("link ended", peer=self.number, reason=str(errors.exceptions[0]))
+        except* Exception:
+            # A mistake of ours that something this peer said has brought to light: it costs this link, not the node.
+            _log.exception("link given up", peer=self.number)
+        finally:
+            self.close()
+
+    def send(self, message: Message) -> None:
+        """Queue a control message; a peer that lets too much pile up is closed."""
+        if self._writer.is_closing():
+            return
+        self._allowance.answered(message, time.monotonic())
+        self._write(message)
+        if self.congestion.uplink.is_lossy:
+            self._nudging.said()
+        if self._writer.transport.get_write_buffer_size() > MAX_QUEUED_BYTES:
+            _log.warning("peer does not read", peer=self.number)
+            self.close()
+
+    def _write(self, message: Message) -> None:
+        self._writer.write(encode_frame(encode_message(message)))
+
+    async def finish(self) -> None:
+        """Wait until the peer has all that is being sent to it, and has closed its lanes."""
+        await self.sending.finish()
+        await asyncio.gather(*(lane.finish() for lane in self.lanes))
+
+    def close(self) -> None:
+        """Close the connection and its lanes; `run` then returns."""
+        self._closed.set()
+        for lane in list(self.lanes):
+            lane.close()
+        self._writer.transport.abort()
+
+    async def flush(self) -> None:
+        """Wait a moment for queued messages to leave."""
+        with contextlib.suppress(TimeoutError, OSError):
+            async with asyncio.timeout(0.5):
+                await self._writer.drain()
+
+    async def hung_up(self) -> None:
+        """Wait a moment for the other side to close the connection, as it does after a goodbye.
+
+        Who closes first while the other one is writing takes back what that one has not read yet.
+        """
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(HANG_UP_S):
+                await self._closed.wait()
+
+    async def drained(self) -> None:
+        """Wait until the network has taken what was sent. Raises OSError once the connection is gone."""
+        await self._writer.drain()
+
+    def lane_up(self, lane: DataConnection) -> None:
+        """A lane to this peer is open; closed at once when the peer has gone meanwhile."""
+        if self._closed.is_set():
+            lane.close()
+            return
+        serving = self.sending.run_lane(lane)
+        try:
+            self._tasks.create_task(serving)
+        except RuntimeError:  # the group is ending this very moment
+            serving.close()
+            lane.close()
+            return
+        self.lanes.append(lane)
+
+    def lane_down(self, lane: DataConnection) -> None:
+        """A lane to this peer is gone."""
+        if lane in self.lanes:
+            self.lanes.remove(lane)
+            self._came_bytes += lane.came_bytes
+            self.sending.lane_down()
+
+    # -- reading --------------------------------------------------------------------------------------------
+
+    async def _read(self) -> None:
+        decoder = FrameDecoder()
+        while data := await self._reader.read(_READ_BYTES):
+            for count, body in enumerate(decoder.feed(data), 1):
+                if not count % _WORDS_AT_ONCE:
+                    await asyncio.sleep(0)
+                message = decode_message(body)
+                now_s = time.monotonic()
+                self._allowance.heard(message, now_s)
+                self._dispatch(message)
+                wait_s = self._allowance.wait_s(now_s)
+                if wait_s:
+                    await asyncio.sleep(wait_s)
+        raise EOFError
+
+    def _dispatch(self, message: Message) -> None:
+        match message:
+            case LaneOffer():
+                self._owner.lane_offered(self, message)
+            case Widen():
+                self._owner.offer_lane(self)
+            case Lossy():
+                self._owner.path_is_lossy(self)
+            case Stray():
+                self._owner.packet_strayed(self)
+            case Nudge():
+                pass  # it has done what it is for
+            case Renew() | Renewed():
+                self._owner.renewal(self, message)
+            case Piece():
+                self._add_piece(message)
+            case BlockPiece():
+                self._owner.block_piece(self, message)
+            case _:
+                self._owner.message(self, message)
+
+    def _add_piece(self, piece: Piece) -> None:
+        asked = self._owner.piece_of(self, piece.request)
+        if asked is None:
+            self._allowance.unasked(time.monotonic())
+            return  # it came by another way meanwhile
+        name, size = asked
+        if piece.request not in self._pieces:
+            for request in [request for request in self._pieces if self._owner.piece_of(self, request) is None]:
+                del self._pieces[request]  # closed half-way: its chunk will not be completed here
+        body = self._pieces.setdefault(piece.request, bytearray())
+        if piece.size != size or piece.offset != len(body) or len(body) + len(piece.data) > size:
+            raise ProtocolError(f"pieces of chunk {short(name)} do not follow each other")
+        body += piece.data
+        self._came_bytes += len(piece.data)
+        if len(body) == size:
+            del self._pieces[piece.request]
+            self._owner.chunk_came(self, None, name, body)
+
+    # -- lanes ----------------------------------------------------------------------------------------------
+
+    async def _widen(self) -> None:
+        """Ask for more lanes while those there are hold chunks up.
+
+        Where the last lane has broken, the side that offers them offers another now and then.
+        """
+        widening, without_s = PoolSizer(), 0.0
+        while True:
+            await self.sending.something_to_do()
+            await asyncio.sleep(GROWTH_S)
+            without_s = 0.0 if self.lanes else without_s + GROWTH_S
+            if without_s >= LANE_RETRY_S and self.address is None:
+                without_s = 0.0
+                self._owner.offer_lane(self)
+            now_s = time.monotonic()
+            more = widening.more(self.lanes, self.upload.rate(now_s), now_s, has_backlog=self.sending.has_backlog)
+            for _ in range(more):
+                self._more_lanes()
+
+    def add_second_lane(self) -> None:
+        """Have one more if there is but one: a packet that gets lost holds up all that comes behind it on its lane.
+
+        Both ends find that out, and whoever was dialled offers it. The other asks only where none comes.
+        """
+        wait_s = 0.0 if self.address is None else SECOND_LANE_S
+        asyncio.get_running_loop().call_later(wait_s, self._add_if_one)
+
+    def _add_if_one(self) -> None:
+        if len(self.lanes) == 1:
+            self._more_lanes()
+
+    def _more_lanes(self) -> None:
+        if self.address is None:
+            self._owner.offer_lane(self)
+        else:
+            self.send(Widen())

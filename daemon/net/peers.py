@@ -1,0 +1,310 @@
+"""Contacts: the peers that this node is connected to, and whatever goes to and fro between it and them.
+
+Leaving: a node that stops turns away who waits for it, finishes the chunks that it is sending, and says goodbye.
+
+Whoever was turned away asks elsewhere at once, and nobody fetches again what was nearly there.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections.abc import Callable, Coroutine, Iterable
+from typing import Final
+
+import structlog
+
+from ...protocol.errors import ProtocolError
+from ...protocol.swarm.core import Swarm
+from ...protocol.swarm.effects import Hangup, Send, Serve, ServeBlock, Withdraw
+from ...protocol.wire.data_frames import DataFrameCodec
+from ...protocol.wire.messages import BlockPiece, Bye, Lossy, Message, Renew, Renewed, Request, Stray
+from ...protocol.wire.messages import Lane as LaneOffer
+from ...storage.chunk_store import ChunkFile, ChunkStore
+from ..config.schema import Config
+from .block_transfer import BlockTransferDriver
+from .chunk_io import ChunkIo
+from .congestion import Uplink
+from .connection_pool import ConnectionMonitor, ConnectionPool
+from .data_connection import DataConnection
+from .peer import Peer
+from .priority import TrafficPriority
+from .receiver import ChunkStored, Receiver
+from .stats import Scope, TransferStats
+from .tcp_tuning import Warming, scout
+from .tls import Streams
+
+LEAVE_S: Final = 2.0
+"""How long a peer has to take what is being sent to it: after that it is asked for again, elsewhere."""
+
+_log: Final = structlog.get_logger(__name__)
+
+PeerEffect = Send | Serve | Withdraw | ServeBlock | Hangup
+"""What the core wants done to one peer."""
+
+
+async def leave(peers: Iterable[Peer]) -> None:
+    """Part from all of these peers; returns when every one of them is closed."""
+    async with asyncio.TaskGroup() as tasks:
+        for peer in peers:
+            tasks.create_task(_part(peer))
+
+
+async def _part(peer: Peer) -> None:
+    peer.sending.turn_away()
+    try:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(LEAVE_S):
+                await peer.finish()
+        peer.send(Bye("stopping"))
+        await peer.hung_up()
+    finally:
+        peer.close()
+
+
+class Peers:
+    """What peers say goes to the core, and what the core wants of one of them is done here.
+
+    `carry_out` does what the core wants, after each call into it; `spawn` runs a task of the fleet. `local` hears of
+    each chunk that is kept, `renewal` of what a peer, by its number, says about certificates.
+    """
+
+    def __init__(
+        self,
+        swarm: Swarm,
+        config: Config,
+        store: ChunkStore,
+        carry_out: Callable[[], None],
+        spawn: Callable[[Coroutine[object, object, None]], None],
+        local: Callable[[ChunkStored], None],
+        renewal: Callable[[int, Renew | Renewed], None],
+    ) -> None:
+        self.peers: dict[int, Peer] = {}
+        """By the number of their link in the core."""
+        self.tally = TransferStats()
+        self.traffic = ChunkIo(store, config.limits, config.storage.memory_limit, self.lanes)
+        self.intake = Receiver(swarm, self.traffic, self.tally, local, spawn, carry_out)
+        precedence = TrafficPriority()
+        self.blocks = BlockTransferDriver(swarm, self.traffic, precedence, carry_out, time.monotonic)
+        self.uplink = Uplink(self._tell_lossy, strayed=self._tell_stray)
+        self.lane_watch = ConnectionMonitor(self.lanes, precedence)
+        self.warming = Warming(self.traffic.may_leave)
+        self.lane_desk = ConnectionPool(config.limits.lanes, self._lane, self._warm)
+        self._swarm = swarm
+        self._carry_out = carry_out
+        self._spawn = spawn
+        self._renewal = renewal
+        self._leaving = False
+
+    # -- a peer comes and goes ------------------------------------------------------------------------------
+
+    async def meet(self, key: bytes, streams: Streams, address: str | None) -> bool:
+        """Be in touch with a member until the connection ends; `address` is where it was dialled.
+
+        Returns whether it broke a rule.
+        """
+        peer = Peer(self, *streams, address)
+        if self._leaving:
+            peer.close()
+            return False
+        peer.number = self._swarm.link_up(key, address, time.monotonic())
+        self.peers[peer.number] = peer
+        self._carry_out()
+        try:
+            await peer.run()
+        finally:
+            del self.peers[peer.number]
+            self.blocks.gone(peer.number)
+            self._swarm.link_down(peer.number, time.monotonic())
+            self._carry_out()
+        return peer.broke_rule
+
+    async def leave(self) -> None:
+        """Part from every peer in good order, and meet nobody from now on."""
+        self._leaving = True
+        await leave(list(self.peers.values()))
+
+    def close(self) -> None:
+        """Close every connection at once."""
+        for peer in list(self.peers.values()):
+            peer.close()
+        self.traffic.close()
+
+    # -- what the core wants --------------------------------------------------------------------------------
+
+    def carry_out(self, effect: PeerEffect) -> None:
+        """Do what the core wants done to one peer; nothing when that one has gone."""
+        peer = self.peers.get(effect.link)
+        if peer is None:
+            return
+        match effect:
+            case Send(_, message):
+                self.uplink.is_quiet &= not isinstance(message, Request)
+                peer.send(message)
+            case Serve(_, request, name, secure):
+                self.uplink.is_quiet = False
+                peer.sending.serve(request, name, secure=secure)
+            case Withdraw(_, request):
+                peer.sending.withdraw(request)
+            case ServeBlock(_, request, manifest, block):
+                self._spawn(self.blocks.send(peer, request, manifest, block))
+            case Hangup(_, reason):
+                _log.debug("hang up", peer=peer.number, reason=reason)
+                self._spawn(_close_soon(peer))
+
+    def tell(self, number: int, message: Message) -> None:
+        """Say something to a peer, if it is still there."""
+        self.carry_out(Send(number, message))
+
+    def report_progress(self, now_s: float) -> None:
+        """Tell the core how much has come: who sends is not silent."""
+        for peer in self.peers.values():
+            self._swarm.progressed(peer.number, peer.came_bytes, now_s, lanes=len(peer.lanes))
+        if self.traffic.is_holding_back:
+            self._swarm.not_reading(now_s)
+
+    # -- what peers say (`PeerOwner`) -----------------------------------------------------------------------
+
+    def message(self, peer: Peer, message: Message) -> None:
+        """Take a control message. Raises ProtocolError, which closes the peer."""
+        greeted = self._greeted(peer)
+        self._swarm.receive(peer.number, message, time.monotonic())
+        if not greeted and self._greeted(peer):
+            link = self._swarm.links[peer.number]
+            peer.congestion = self.uplink.path_to(link.site, link.node)
+            self.lane_desk.offer(peer)
+            self._spawn(scout(peer.read, peer.congestion, self.lane_watch.sent))  # idle lanes prepare for loss, too
+        self._carry_out()
+
+    def renewal(self, peer: Peer, message: Renew | Renewed) -> None:
+        """Take a word about certificates. Raises ProtocolError before hello."""
+        if self._heeds(peer, "certificates were spoken of"):
+            self._renewal(peer.number, message)
+
+    def path_is_lossy(self, peer: Peer) -> None:
+        """Take a peer's word that packets get lost between its site and another. Raises ProtocolError before hello."""
+        if self._heeds(peer, "loss was spoken of"):
+            peer.congestion.hear()
+            self.lane_watch.sent()  # which has idle lanes prepare for it, too
+
+    def packet_strayed(self, peer: Peer) -> None:
+        """Take a peer's word that a packet got lost on the way here. Raises ProtocolError before hello."""
+        if self._heeds(peer, "loss was spoken of"):
+            peer.congestion.hear_stray()
+            self.lane_watch.sent()
+
+    def _tell_lossy(self, site: str) -> None:
+        """Say at both ends of the path to a site that it loses packets."""
+        for link in self._swarm.connected():
+            if link.site in (site, self._swarm.fetch.site):
+                self.tell(link.number, Lossy())
+
+    def _tell_stray(self, node: bytes) -> None:
+        """Say at the other end of a lane that it lost a packet."""
+        for link in self._swarm.connected():
+            if link.node == node:
+                self.tell(link.number, Stray())
+
+    def _greeted(self, peer: Peer) -> bool:
+        link = self._swarm.links.get(peer.number)
+        return link is not None and link.record is not None
+
+    def _heeds(self, peer: Peer, what: str) -> bool:
+        """Whether what a peer says still counts: not once the core has hung up on it.
+
+        Of two connections to one node it keeps one, while the other end still talks over both. Raises ProtocolError
+        before hello.
+        """
+        if peer.number not in self._swarm.links:
+            return False
+        if not self._greeted(peer):
+            raise ProtocolError(f"{what} before hello")
+        return True
+
+    # -- lanes ----------------------------------------------------------------------------------------------
+
+    def offer_lane(self, peer: Peer) -> None:
+        """Offer the peer one more lane, if the limit allows. Raises ProtocolError before hello."""
+        if self._heeds(peer, "a lane was asked for"):
+            self.lane_desk.offer(peer)
+
+    def lane_offered(self, peer: Peer, offer: LaneOffer) -> None:
+        """Dial a lane that the peer offers. Raises ProtocolError when it has no business to."""
+        if peer.address is None:
+            raise ProtocolError("a lane was offered by the side that dialled")
+        if self._heeds(peer, "a lane was offered"):
+            self._spawn(self.lane_desk.dial(peer, offer))
+
+    def _lane(self, peer: Peer, codec: DataFrameCodec) -> DataConnection:
+        return DataConnection(
+            codec,
+            peer.congestion,
+            expected=lambda name: self._swarm.expected(peer.number, name),
+            received=lambda lane, name, body: self.chunk_came(peer, lane, name, body),
+            closed=peer.lane_down,
+            lossy=peer.add_second_lane,
+        )
+
+    def _warm(self, lane: DataConnection) -> None:
+        """Warm the first lane to a peer, and see how it fares: a path that loses packets is known before any chunk."""
+        self.warming.add(lane)
+        self.lane_watch.sent()
+
+    def lanes(self) -> list[DataConnection]:
+        """Every open lane."""
+        return [lane for peer in self.peers.values() for lane in peer.lanes]
+
+    # -- chunks and blocks ----------------------------------------------------------------------------------
+
+    def piece_of(self, peer: Peer, request: int) -> tuple[bytes, int] | None:
+        """(name, size) of the chunk that was asked under this number."""
+        return self._swarm.flight(peer.number, request)
+
+    def chunk_came(self, peer: Peer, lane: DataConnection | None, name: bytes, body: bytearray | memoryview) -> None:
+        """Take a chunk's unverified bytes; `lane` is None when they came over TLS."""
+        self.intake.came(peer.number, self._scope(peer), lane, name, body)
+
+    async def open(self, name: bytes) -> ChunkFile | None:
+        """A chunk's file to send from, once the upload limit lets it go; None when it is gone."""
+        return await self.traffic.open(name)
+
+    async def load(self, name: bytes) -> bytes | None:
+        """Sealed bytes of a chunk once the upload limit lets it go; None when it is gone."""
+        return await self.traffic.load(name)
+
+    def gives_way(self, peer: Peer, name: bytes) -> bool:
+        """Whether a chunk is of a whole model, for a peer that has no version of the stream yet."""
+        link = self._swarm.links.get(peer.number)
+        record = self._swarm.gossip.nodes.get(link.node) if link else None
+        held = {head.stream for head in record.heads} if record else set()
+        places = self._swarm.fetch.stock.places(name)
+        return not any(series.source or series.stream in held for series, _ in places)
+
+    def chunk_left(self, peer: Peer, name: bytes) -> None:
+        """A chunk was handed to the network for a peer, or could not be."""
+        self.lane_watch.sent()
+        self._swarm.chunk_served(peer.number, name, time.monotonic())
+        asyncio.get_running_loop().call_soon(self._carry_out)  # not here: this may be part of doing what the core wants
+
+    def count_sent(self, peer: Peer, size_bytes: int) -> None:
+        """Bytes of a chunk leave for a peer."""
+        self.tally.sent_bytes[self._scope(peer)] += size_bytes
+
+    def _scope(self, peer: Peer) -> Scope:
+        """Whether a peer is of this node's own site, as far as it says."""
+        link = self._swarm.links.get(peer.number)
+        record = link.record if link else None
+        return "site" if record is not None and record.site == self._swarm.fetch.site else "wan"
+
+    def block_piece(self, peer: Peer, piece: BlockPiece) -> None:
+        """Take a piece of a block. Raises ProtocolError when pieces do not follow each other."""
+        whole = self.blocks.take(peer.number, piece)
+        if whole is not None:
+            self._spawn(self.blocks.check(peer.number, piece.request, whole))
+
+
+async def _close_soon(peer: Peer) -> None:
+    """Close a peer after its goodbye had a moment to leave."""
+    await peer.flush()
+    peer.close()

@@ -1,0 +1,56 @@
+"""Widening: when a peer gets more lanes, and how many.
+
+A connection carries one socket buffer each round trip, which is 100 Mbit/s over 250 ms with Linux's usual limits. Where
+the kernel says that this is what holds lanes back, they multiply at once. Where chunks wait for another reason (loss,
+a limit for each flow) they double. Both as long as that brings more; a path with a queue is full, and gets none.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from .data_connection import DataConnection
+
+CAPPED_GROWTH: Final = 8
+"""Times as many lanes where buffers are the limit: a new one takes ten round trips to fill its own, so few steps."""
+
+TRIAL_S: Final = 1.0
+"""Time for new lanes to open, and for chunks to wait before that counts."""
+
+GAIN: Final = 1.1
+"""Lanes grow again when they carry so many times as much as before they last grew."""
+
+
+class PoolSizer:
+    """Decides for the lanes to one peer. Times are seconds of any monotonic clock."""
+
+    def __init__(self) -> None:
+        self._looked_at_s = self._tried_at_s = self._grown_at_s = -math.inf
+        self._count = 0  # lanes at the last look
+        self._rate = 0.0  # before they last grew
+
+    def more(self, lanes: Sequence[DataConnection], rate: float, now_s: float, *, has_backlog: bool) -> int:
+        """Lanes to add to those that carry `rate`, bytes per second. Call it a few times a second while they do."""
+        if len(lanes) < self._count:
+            self._rate = 0.0  # those that are left would never beat it
+        if now_s - self._looked_at_s > TRIAL_S:
+            self._tried_at_s = now_s  # when a version begins chunks always wait
+        self._count, self._looked_at_s = len(lanes), now_s
+        is_due = now_s - self._tried_at_s >= TRIAL_S
+        if is_due:
+            self._tried_at_s = now_s
+        if not lanes or now_s - self._grown_at_s < TRIAL_S or rate <= GAIN * self._rate:
+            return 0
+        if any(lane.path_is_full for lane in lanes):
+            return 0
+        if 2 * sum(lane.is_capped for lane in lanes) >= len(lanes):
+            growth = CAPPED_GROWTH
+        elif is_due and has_backlog and all(lane.is_full for lane in lanes):
+            growth = 2
+        else:
+            return 0
+        self._rate, self._grown_at_s = rate, now_s
+        return (growth - 1) * len(lanes)

@@ -1,0 +1,55 @@
+"""Meter: a rate over the last few seconds, from byte counts as they happen.
+
+Tally: what moved between this node and the others since it started, in plain numbers.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass, field
+from typing import Final, Literal
+
+from .chunk_io import Kept
+
+_SMOOTHING_S: Final = 3.0
+
+Scope = Literal["site", "wan"]
+"""Whether a peer is of this node's own site."""
+
+
+class Meter:
+    """Bytes per second, smoothed exponentially over about three seconds. Times are seconds of any monotonic clock."""
+
+    def __init__(self) -> None:
+        self._level = 0.0  # bytes, decaying
+        self._at_s = 0.0
+
+    def add(self, size: int, now_s: float) -> None:
+        """Count bytes."""
+        self._level = self._decayed(now_s) + size
+        self._at_s = now_s
+
+    def rate(self, now_s: float) -> float:
+        """Bytes per second of late."""
+        return self._decayed(now_s) / _SMOOTHING_S
+
+    def _decayed(self, now_s: float) -> float:
+        return self._level * math.exp(min(0.0, self._at_s - now_s) / _SMOOTHING_S)
+
+
+@dataclass(slots=True)
+class TransferStats:
+    """Sealed bytes of chunks and lists by scope, and what went wrong with them."""
+
+    received_bytes: dict[Scope, int] = field(default_factory=lambda: {"site": 0, "wan": 0})
+    sent_bytes: dict[Scope, int] = field(default_factory=lambda: {"site": 0, "wan": 0})
+    damaged_chunks: int = 0
+    """Chunks whose bytes were not those of their name."""
+    unstored_chunks: int = 0
+    """Chunks for which the disk had no room."""
+
+    def count(self, kept: Kept, size_bytes: int, scope: Scope) -> None:
+        """Count a chunk that came, and what became of it."""
+        self.received_bytes[scope] += size_bytes
+        self.damaged_chunks += kept is Kept.DAMAGED
+        self.unstored_chunks += kept is Kept.NO_ROOM

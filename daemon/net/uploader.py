@@ -1,0 +1,208 @@
+"""Sending: the chunks that one peer has asked for, on their way over its lanes, or over TLS while none works."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections import deque
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Any, Final, Protocol
+
+from ...protocol.wire.messages import PIECE_BYTES, Piece, Reason, Reject
+from ...storage.chunk_store import ChunkFile
+from .data_connection import DataConnection
+from .priority import CHUNK_S, LEAST_RATE
+
+if TYPE_CHECKING:
+    from .peer import Peer
+
+LANE_WAIT_S: Final = 2.0
+"""How long chunks wait for a lane before they go over TLS."""
+
+UNSURE_BYTES: Final = 16 * 1024 * 1024
+"""Of what was written to a lane, the last so many bytes may still be on their way."""
+
+MAX_SERVING: Final = 4096
+"""Requests of one peer that may wait, over lanes and over TLS each."""
+
+
+class Source(Protocol):
+    """Where the chunks come from, and who hears that they leave."""
+
+    async def open(self, name: bytes) -> ChunkFile | None:
+        """A chunk's file to send from, once the upload limit lets it go; None when it is gone."""
+
+    async def load(self, name: bytes) -> bytes | None:
+        """Sealed bytes of a chunk once the upload limit lets it go; None when it is gone."""
+
+    def gives_way(self, peer: Peer, name: bytes) -> bool:
+        """Whether a chunk goes on slowly while others wait for theirs."""
+
+    def chunk_left(self, peer: Peer, name: bytes) -> None:
+        """A chunk was handed to the network for a peer, or could not be."""
+
+    def count_sent(self, peer: Peer, size_bytes: int) -> None:
+        """Bytes of a chunk leave for a peer."""
+
+
+class PeerUploader:
+    """The queues of one peer. What empties them, the three calls named `run_…`, are tasks of that peer."""
+
+    def __init__(self, source: Source, peer: Peer) -> None:
+        self._source = source
+        self._peer = peer
+        self._began_s = time.monotonic()
+        self._over_lanes: asyncio.Queue[tuple[int, bytes]] = asyncio.Queue(MAX_SERVING)
+        self._secure: asyncio.Queue[tuple[int, bytes]] = asyncio.Queue(MAX_SERVING)
+        self._queued: dict[int, bytes] = {}  # requests in either queue that were not withdrawn
+        self._busy = asyncio.Event()  # a chunk waits for a lane, or there is none
+        self._busy.set()
+        self._turns_away = False
+        self._leaving_now = 0  # chunks
+        self._at_rest = asyncio.Event()
+        self._at_rest.set()
+
+    def serve(self, request: int, name: bytes, *, secure: bool) -> None:
+        """Queue a chunk; while this node leaves, turn the request away."""
+        if self._turns_away:
+            self._peer.send(Reject(request, Reason.STOPPING))
+            self._source.chunk_left(self._peer, name)
+            return
+        queue = self._secure if secure else self._over_lanes
+        if queue.full() or request in self._queued:
+            self._peer.send(Reject(request, Reason.BUSY))
+            self._source.chunk_left(self._peer, name)
+        else:
+            queue.put_nowait((request, name))
+            self._queued[request] = name
+            self._busy.set()
+
+    def withdraw(self, request: int) -> None:
+        """Reject a request whose chunk is still queued; one that has begun to leave does so."""
+        name = self._queued.pop(request, None)
+        if name is not None:  # what stands in a queue and not here is passed over
+            self._peer.send(Reject(request, Reason.BUSY))
+            self._source.chunk_left(self._peer, name)
+
+    def turn_away(self) -> None:
+        """Reject all that is queued, and whatever is asked from now on: this node leaves."""
+        self._turns_away = True
+        for queue in (self._over_lanes, self._secure):
+            while not queue.empty():
+                request, name = queue.get_nowait()
+                if self._queued.pop(request, None) is not None:
+                    self.serve(request, name, secure=False)
+
+    async def finish(self) -> None:
+        """Wait until the network has all that has begun to leave."""
+        await self._at_rest.wait()
+
+    @property
+    def has_backlog(self) -> bool:
+        """Whether chunks wait for a lane."""
+        return not self._over_lanes.empty()
+
+    async def something_to_do(self) -> None:
+        """Wait until a chunk waits for a lane, or there is none: with fifty idle peers each look would be a wake."""
+        if self._peer.lanes and self._over_lanes.empty():
+            self._busy.clear()
+            await self._busy.wait()
+
+    def lane_down(self) -> None:
+        """There is a lane less: look again."""
+        self._busy.set()
+
+    async def run_lane(self, lane: DataConnection) -> None:
+        """Serve over one lane as long as it lasts.
+
+        What was written to a lane that broke may have arrived or not: all of it is rejected, which the peer minds only
+        for what it still waits for, and asks for again, elsewhere or here.
+        """
+        unsure: deque[tuple[int, int]] = deque()
+        gone = asyncio.ensure_future(lane.gone.wait())
+        try:
+            while lane in self._peer.lanes:
+                await lane.ready()  # a chunk stays in the queue until its first bytes can leave: it may be withdrawn
+                request, name = await self._next(gone)
+                if name is None:
+                    break
+                if self._queued.pop(request, None) is not None:
+                    await self._over_lane(lane, request, name, unsure)
+        finally:
+            gone.cancel()
+        for request, _ in unsure if not self._turns_away else ():  # the goodbye that follows says it for all
+            self._peer.send(Reject(request, Reason.BUSY))
+
+    async def run_secure(self) -> None:
+        """Send what is to go over TLS."""
+        while True:
+            request, name = await self._secure.get()
+            if self._queued.pop(request, None) is None:
+                continue
+            with self._handing_over():
+                sealed = await self._source.load(name)
+                self._answer(request, None if sealed is None else len(sealed))
+                if sealed is not None:
+                    await self._over_tls(request, sealed)
+            self._source.chunk_left(self._peer, name)
+
+    async def run_without_lanes(self) -> None:
+        """Move chunks to TLS while no lane works: some firewalls let only the control connection through."""
+        while True:
+            await self.something_to_do()
+            await asyncio.sleep(LANE_WAIT_S / 4)
+            if self._peer.lanes or time.monotonic() - self._began_s < LANE_WAIT_S:
+                continue
+            while not self._over_lanes.empty() and not self._secure.full():
+                self._secure.put_nowait(self._over_lanes.get_nowait())
+
+    async def _over_lane(self, lane: DataConnection, request: int, name: bytes, unsure: deque[tuple[int, int]]) -> None:
+        with self._handing_over():
+            chunk = await self._source.open(name)
+            self._answer(request, None if chunk is None else chunk.size)
+            self._source.chunk_left(self._peer, name)  # what has begun to leave has left, as far as others wait for it
+            if chunk is not None:
+                unsure.append((request, chunk.size))
+                while sum(size for _, size in unsure) > UNSURE_BYTES + chunk.size:
+                    unsure.popleft()
+                slow_rate = max(int(chunk.size / CHUNK_S / len(self._peer.lanes or [lane])), LEAST_RATE)
+                lane.slow_rate = slow_rate if self._source.gives_way(self._peer, name) else 0
+                with contextlib.closing(chunk):
+                    await lane.send(name, chunk)
+
+    @contextlib.contextmanager
+    def _handing_over(self) -> Iterator[None]:
+        """As long as a chunk is being handed to the network."""
+        self._leaving_now += 1
+        self._at_rest.clear()
+        try:
+            yield
+        finally:
+            self._leaving_now -= 1
+            if not self._leaving_now:
+                self._at_rest.set()
+
+    async def _next(self, gone: asyncio.Future[Any]) -> tuple[int, bytes | None]:
+        """The next chunk to send, or no name once the lane is gone."""
+        if not self._over_lanes.empty():
+            return self._over_lanes.get_nowait()
+        getting = asyncio.ensure_future(self._over_lanes.get())
+        try:
+            await asyncio.wait((getting, gone), return_when=asyncio.FIRST_COMPLETED)
+            return getting.result() if getting.done() else (0, None)
+        finally:
+            getting.cancel()
+
+    def _answer(self, request: int, size: int | None) -> None:
+        """Count a chunk that is about to leave; None: say that it is gone."""
+        if size is None:
+            self._peer.send(Reject(request, Reason.MISSING))
+        else:
+            self._peer.upload.add(size, time.monotonic())
+            self._source.count_sent(self._peer, size)
+
+    async def _over_tls(self, request: int, sealed: bytes) -> None:
+        for offset in range(0, len(sealed), PIECE_BYTES):
+            self._peer.send(Piece(request, offset, len(sealed), sealed[offset : offset + PIECE_BYTES]))
+            await self._peer.drained()

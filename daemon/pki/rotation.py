@@ -1,0 +1,60 @@
+"""Move streams to another publisher key."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+
+from ...protocol.wire.manifest import StreamRecord
+from ...protocol.wire.messages import ObjectKind
+from ...protocol.wire.signatures import object_digest, sign
+from ...storage.catalog.database import Catalog
+from ..errors import RefusedError
+from ..home import Home
+from .identity import PUBLISHER_KEY, Identity
+from .keyfiles import read_key, write_key
+from .stored import open_catalog, stored_gossip
+
+_NEXT_KEY: Final = f"{PUBLISHER_KEY}.next"
+
+
+def adopt(home: Home, own: Identity, ca_key: Ed25519PrivateKey, stream: str) -> int:
+    """Bind a stream to this home's publisher key, made now if there is none; the epoch from which it holds."""
+    key = own.publisher_key
+    if key is None:
+        key = Ed25519PrivateKey.generate()
+        write_key(home.keys / PUBLISHER_KEY, key)
+    with open_catalog(home) as catalog:
+        record = stored_gossip(own, catalog).streams.get(stream)
+        epoch = record.epoch + 1 if record else 1
+        _bind(catalog, ca_key, {stream: epoch}, key)
+    return epoch
+
+
+def rotate(home: Home, own: Identity, ca_key: Ed25519PrivateKey) -> dict[str, int]:
+    """Replace the publisher key; the streams that were bound to the old one, with their new epochs.
+
+    The new key is on the disk before anything names it: after a crash the command goes on where it was.
+    """
+    if own.publisher_key is None:
+        raise RefusedError("this node has no publisher key to rotate; 'patchswarm publisher adopt' gives it one")
+    old = own.publisher_key.public_key().public_bytes_raw()
+    new_file = home.keys / _NEXT_KEY
+    if not new_file.exists():
+        write_key(new_file, Ed25519PrivateKey.generate())
+    key = read_key(new_file)
+    new = key.public_key().public_bytes_raw()
+    with open_catalog(home) as catalog:
+        streams = stored_gossip(own, catalog).streams.values()
+        epochs = {each.stream: each.epoch + 1 for each in streams if each.publisher == old}
+        begun = {each.stream: each.epoch for each in streams if each.publisher == new}
+        _bind(catalog, ca_key, epochs, key)
+    new_file.replace(home.keys / PUBLISHER_KEY)
+    return epochs | begun
+
+
+def _bind(catalog: Catalog, ca_key: Ed25519PrivateKey, epochs: dict[str, int], key: Ed25519PrivateKey) -> None:
+    public = key.public_key().public_bytes_raw()
+    signed = [sign(StreamRecord(stream, epoch, public), ca_key) for stream, epoch in epochs.items()]
+    catalog.put_objects([(ObjectKind.STREAM, object_digest(data, StreamRecord), data) for data in signed])

@@ -1,0 +1,1 @@
+"""Encode, sign and announce new versions."""

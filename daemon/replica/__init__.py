@@ -1,0 +1,1 @@
+"""Keep this host's copy of a stream current."""

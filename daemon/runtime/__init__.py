@@ -1,0 +1,1 @@
+"""Process helpers: threads, the allocator and file locks."""

@@ -1,0 +1,180 @@
+"""Threads: blocking work, small and often done, or seen to its end however often who waits for it is cancelled.
+
+Background work: threads that keep to a share of the time, and that end when their task is cancelled.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import atexit
+import contextlib
+import threading
+import time
+from collections.abc import Awaitable, Callable
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from queue import SimpleQueue
+from typing import Any, Final, ParamSpec, TypeVar
+from weakref import WeakSet
+
+P = ParamSpec("P")
+
+T = TypeVar("T")
+
+
+class Workers:
+    """Threads for small work that comes often. An executor needs twice the processor time to hand it to and fro."""
+
+    def __init__(self, count: int, name: str) -> None:
+        self._closed = False
+        self._orders: SimpleQueue[tuple[Callable[[], Any], asyncio.Future[Any]] | None] = SimpleQueue()
+        self._threads = [
+            threading.Thread(target=self._work, name=f"{name}-{number}", daemon=True) for number in range(count)
+        ]
+        for thread in self._threads:
+            thread.start()
+        _RUNNING.add(self)
+
+    def do(self, work: Callable[[], T]) -> asyncio.Future[T]:
+        """Have `work` done by the next free thread, unless the future is cancelled before. Raises RuntimeError."""
+        if self._closed:
+            raise RuntimeError("these threads are to end")
+        done: asyncio.Future[T] = asyncio.get_running_loop().create_future()
+        self._orders.put((work, done))
+        return done
+
+    def close(self) -> None:
+        """Let the threads end, once what they were given is done. Does not wait for that."""
+        if not self._closed:
+            self._closed = True
+            for _ in self._threads:
+                self._orders.put(None)
+
+    def join(self) -> None:
+        """Close, and wait until the threads have ended."""
+        self.close()
+        for thread in self._threads:
+            thread.join()
+
+    def _work(self) -> None:
+        while self._serve(self._orders.get()):
+            pass
+
+    def _serve(self, order: tuple[Callable[[], Any], asyncio.Future[Any]] | None) -> bool:
+        """Carry out one order, and keep nothing of it. False when it is to end."""
+        if order is None:
+            return False
+        work, done = order
+        if not done.cancelled():
+            try:
+                result = work()
+            except BaseException as error:
+                hand_over(done.get_loop(), partial(_fail, done), error)
+            else:
+                hand_over(done.get_loop(), partial(_succeed, done), result)
+        return True
+
+
+class Reserved:
+    """Threads for what an engine waits for, made when needed; they end with this object.
+
+    The event loop's own are few, and rebuilding and checking a large model keep one each for minutes.
+    """
+
+    def __init__(self, name: str) -> None:
+        self._pool = ThreadPoolExecutor(thread_name_prefix=name)
+
+    def do(self, work: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> asyncio.Future[T]:
+        """Call `work` in one of them."""
+        return asyncio.wrap_future(self._pool.submit(work, *args, **kwargs))
+
+
+_RUNNING: Final[WeakSet[Workers]] = WeakSet()
+
+
+@atexit.register
+def _join_all() -> None:
+    """Have what was begun finished: the interpreter stops such threads wherever they are when it ends."""
+    for workers in list(_RUNNING):
+        workers.join()
+
+
+def _succeed(done: asyncio.Future[T], result: T) -> None:
+    if not done.cancelled():
+        done.set_result(result)
+
+
+def _fail(done: asyncio.Future[T], error: BaseException) -> None:
+    if not done.cancelled():
+        done.set_exception(error)
+
+
+async def finish(work: Awaitable[T], hurry: Callable[[], object] = lambda: None) -> T:
+    """Await work to its end, so that nothing is left half-built behind our back.
+
+    A cancellation calls `hurry`, which may end the work early, and is passed on afterwards, whatever came of the work.
+    """
+    task = asyncio.ensure_future(work)
+    cancelled: asyncio.CancelledError | None = None
+    while not task.done():
+        try:
+            await asyncio.wait([task])
+        except asyncio.CancelledError as error:
+            hurry()
+            cancelled = error
+    if cancelled is not None:
+        if not task.cancelled():
+            task.exception()  # nobody else will look at it
+        raise cancelled
+    return task.result()
+
+
+async def owned(work: Callable[[], T], give_back: Callable[[T], None]) -> T:
+    """Do `work` in a thread to its end; what it made is given back when the caller was cancelled meanwhile."""
+    working = asyncio.ensure_future(asyncio.to_thread(work))
+    try:
+        return await finish(working)
+    except asyncio.CancelledError:
+        if not working.cancelled() and working.exception() is None:
+            with contextlib.suppress(Exception):  # the cancellation is what counts now
+                await finish(asyncio.to_thread(give_back, working.result()))
+        raise
+
+
+def hand_over(loop: asyncio.AbstractEventLoop, take: Callable[[T], None], value: T) -> None:
+    """Call `take(value)` on the event loop, from a thread; dropped once the loop is closed."""
+    with contextlib.suppress(RuntimeError):
+        loop.call_soon_threadsafe(take, value)
+
+
+class Pace:
+    """Keeps work within a share of the time: it rests after each piece. False once it is stopped.
+
+    `done` hears of each piece's bytes, in the thread that works.
+    """
+
+    def __init__(self, share: float, done: Callable[[int], object] | None = None) -> None:
+        self._rest = 1.0 / max(share, 0.001) - 1.0
+        self._done = done
+        self._stop = threading.Event()
+        self._began_s = time.monotonic()
+
+    def __call__(self, size_bytes: int) -> bool:
+        """A piece of so many bytes is done. Waits; whether to go on."""
+        if self._done is not None:
+            self._done(size_bytes)
+        # Time is what is shared: of the disk, and of the cores that hash.
+        if self._stop.wait((time.monotonic() - self._began_s) * self._rest):
+            return False
+        self._began_s = time.monotonic()
+        return True
+
+    def stop(self) -> None:
+        """End the work after its current piece."""
+        self._stop.set()
+
+
+async def in_thread(work: Callable[[Pace], T], share: float, done: Callable[[int], object] | None = None) -> T:
+    """Run `work(pace)` in a thread. A cancellation stops it and waits for its end."""
+    pace = Pace(share, done)
+    return await finish(asyncio.to_thread(work, pace), pace.stop)

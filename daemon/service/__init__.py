@@ -1,0 +1,1 @@
+"""Answer API calls from the node's state."""

@@ -1,0 +1,118 @@
+"""Describing: what a node has and knows, in the words of the local API."""
+
+from __future__ import annotations
+
+import time
+
+from ...protocol.swarm.peer import PeerState
+from ...protocol.wire.manifest import Manifest, NodeRecord
+from ...storage.slots.manager import Lease, Slot
+from ..local.schemas import LeaseInfo, PeerHead, PeerStatus, PublishResult, SlotCheck, VersionInfo
+from ..net.driver import SwarmDriver
+from ..publish.version_encoder import Published
+from ..replica.replica import Replica
+from ..replica.scrubber import Checked
+
+
+def version_info(replica: Replica, slot: Slot) -> VersionInfo:
+    """A version that stands in a slot."""
+    return VersionInfo(
+        stream=slot.stream,
+        epoch=slot.epoch,
+        version=slot.version,
+        label=slot.label,
+        manifest=slot.manifest.hex(),
+        size_bytes=slot.layout.size,
+        proven=slot.proven,
+        path=str(slot.path),
+        committed_at=replica.committed_at(slot),
+    )
+
+
+def known_version(name: bytes, manifest: Manifest) -> VersionInfo:
+    """A version of which the manifest is known, by its digest `name`, and that stands in no slot."""
+    return VersionInfo(
+        stream=manifest.stream,
+        epoch=manifest.epoch,
+        version=manifest.version,
+        label=manifest.label,
+        manifest=name.hex(),
+        size_bytes=manifest.size,
+        proven=False,
+    )
+
+
+def lease_info(replica: Replica, lease: Lease) -> LeaseInfo:
+    """A hold on a version."""
+    slot = replica.slots.find(lease.manifest)
+    return LeaseInfo(
+        lease=lease.id,
+        stream=lease.stream,
+        epoch=lease.epoch,
+        version=lease.version,
+        label=lease.label,
+        manifest=lease.manifest.hex(),
+        size_bytes=slot.layout.size if slot else 0,
+        path=str(lease.path),
+        proven=lease.proven,
+        expires_at=lease.expires_at,
+    )
+
+
+def publish_result(made: Published) -> PublishResult:
+    """A version that was published, and what it cost."""
+    return PublishResult(
+        stream=made.slot.stream,
+        epoch=made.slot.epoch,
+        version=made.slot.version,
+        label=made.slot.label,
+        manifest=made.slot.manifest.hex(),
+        changed_fraction=made.changed / made.elements if made.elements else 0.0,
+        changed_elements=made.changed,
+        full_bytes=made.full_bytes,
+        patch_bytes=made.patch_bytes,
+        ratio=made.full_bytes / made.patch_bytes if made.patch_bytes else 0.0,
+        chunks=made.chunks,
+        seconds=made.seconds,
+    )
+
+
+def slot_check(found: Checked) -> SlotCheck:
+    """What a verification found in a slot."""
+    return SlotCheck(
+        path=str(found.slot.path),
+        epoch=found.slot.epoch,
+        version=found.slot.version,
+        twin=found.slot.twin,
+        blocks=found.blocks,
+        bad=found.bad,
+        left=found.left,
+        problem=found.problem,
+    )
+
+
+def peer_statuses(fleet: SwarmDriver) -> list[PeerStatus]:
+    """The other nodes, the connected ones first, by site."""
+    swarm = fleet.swarm
+    links = {link.node: link for link in swarm.connected()}
+    others = [(node, record) for node, record in swarm.gossip.nodes.items() if node != swarm.node]
+    return sorted(
+        (_peer_status(fleet, node, record, links.get(node)) for node, record in others),
+        key=lambda peer: (not peer.connected, peer.site, peer.node),
+    )
+
+
+def _peer_status(fleet: SwarmDriver, node: bytes, record: NodeRecord, link: PeerState | None) -> PeerStatus:
+    peer = fleet.contacts.peers.get(link.number) if link else None
+    return PeerStatus(
+        node=node.hex(),
+        site=record.site,
+        addresses=list(record.addresses),
+        connected=link is not None,
+        rtt_ms=link.path.srtt_s * 1e3 if link and link.path.srtt_s is not None else None,
+        up_bytes_per_s=peer.upload.rate(time.monotonic()) if peer else 0.0,
+        down_bytes_per_s=link.path.goodput if link else 0.0,
+        lanes=len(peer.lanes) if peer else 0,
+        strikes=fleet.swarm.conducts.strikes(node),
+        heads=[PeerHead(stream=head.stream, epoch=head.epoch, version=head.version) for head in record.heads],
+    )

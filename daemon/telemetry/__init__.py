@@ -1,0 +1,1 @@
+"""Logs, metrics, timelines and alerts."""

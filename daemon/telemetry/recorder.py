@@ -1,0 +1,65 @@
+"""Record swarm events in the version timelines."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+
+from ...protocol.swarm.effects import HeadMoved, RouteReady
+from ...protocol.wire.manifest import Manifest
+from ..net.driver import LocalEffect, SwarmDriver
+from ..net.receiver import ChunkStored
+from ..replica.replica import Replica
+from .timeline import TimelineEvent, Timelines
+
+
+class TimelineRecorder:
+    """Notes moments in `lives`. Its methods are called on the event loop."""
+
+    def __init__(self, fleet: SwarmDriver, lives: Timelines) -> None:
+        self._fleet = fleet
+        self._lives = lives
+        self._begun: OrderedDict[bytes, None] = OrderedDict()
+
+    def saw(self, effect: LocalEffect) -> None:
+        """Something came from the fleet."""
+        gossip = self._fleet.swarm.gossip
+        match effect:
+            case ChunkStored(name):
+                for attempt in self._fleet.swarm.fetch.stock.attempts_of(name):
+                    if attempt not in self._begun:
+                        self._begin(attempt)
+            case HeadMoved(stream):
+                self._note(gossip.manifests.get(gossip.head_digest(stream) or b""), TimelineEvent.ANNOUNCED)
+            case RouteReady(_, route) if route:
+                self._note(gossip.manifests.get(route[-1].target), TimelineEvent.COMPLETE)
+            case _:
+                pass
+
+    async def follow(self, replica: Replica) -> None:
+        """Note what becomes of one stream's versions until cancelled. What an earlier run committed is no news."""
+        manifests = self._fleet.swarm.gossip.manifests
+        replica.rebuilt = lambda manifest: self._note(manifests.get(manifest), TimelineEvent.REBUILT)
+        before = current.manifest if (current := replica.current()) else None
+        while True:
+            changed, current = replica.changes(), replica.current()
+            if current is not None and current.manifest != before:
+                self._note(manifests.get(current.manifest), TimelineEvent.COMMITTED)
+                if current.proven:
+                    self._note(manifests.get(current.manifest), TimelineEvent.VERIFIED)
+            await changed.wait()
+
+    def _begin(self, attempt: bytes) -> None:
+        """The first chunk of an attempt has come. A skip or full transition brings bytes of the version it leads to."""
+        self._begun[attempt] = None
+        if len(self._begun) > _KEPT:
+            self._begun.popitem(last=False)
+        series = self._fleet.swarm.fetch.stock.series[attempt]
+        target = series.transition.target if series.transition else b""
+        manifest = self._fleet.swarm.gossip.manifests.get(target)
+        trace = manifest.attempt if manifest is not None else attempt
+        epoch, version = series.version
+        self._lives.note(series.stream, epoch, version, trace.hex(), TimelineEvent.FIRST_BYTE)
+
+    def _note(self, manifest: Manifest | None, moment: TimelineEvent) -> None:
+        if manifest is not None:
+            self._lives.note(manifest.stream, manifest.epoch, manifest.version, manifest.attempt.hex(), moment)

@@ -1,0 +1,1 @@
+"""Choose the patches that lead to a version."""

@@ -1,0 +1,1 @@
+"""Membership and the exchange of signed metadata."""

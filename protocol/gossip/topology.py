@@ -1,0 +1,157 @@
+"""Topology: which peers a node wants to be connected to, the same answer wherever the same nodes are known.
+
+A small fleet is a full mesh. In a large one a node is linked to its own site (to all of it, or to its borders and
+to some others, all over it), a border also to the borders in its columns at every other site and to the publishers,
+and everyone to a few far nodes by hash, so that the whole stays connected whatever sites there are. Of more sites than
+a roster has room for the borders of the others are linked to those of some that are in it.
+
+Sites for nodes that were given none: those within a few milliseconds of each other share a label.
+
+Each unlabelled node takes the least label among its own and those of its near unlabelled peers, so a label spreads
+through a cluster, and stays when the node that it came from has left.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections import defaultdict
+from collections.abc import Iterable, Mapping
+from collections.abc import Set as AbstractSet
+from typing import Final
+
+from ..ids import digest
+from ..scheduler.assignment import MAX_SITES, borders_of, most_borders
+from ..swarm.peer import PeerState
+from ..wire.manifest import NodeRecord
+from .state import Gossip
+
+FULL_MESH: Final = 48
+"""Fleets up to this size are a full mesh; sites up to half of it too, SMALL_SITE."""
+
+SMALL_SITE: Final = FULL_MESH // 2
+
+FAR_LINKS: Final = 2
+"""Next nodes in both directions on a ring over the whole fleet."""
+
+FAR_SITES: Final = 8
+"""Sites of the roster to which one that has no room in it is linked."""
+
+
+Sites = Mapping[str, Mapping[bytes, NodeRecord]]
+"""Nodes by site."""
+
+NEAR_S: Final = 0.005
+PREFIX: Final = "~"
+
+
+class Topology:
+    """The links of one node. They are worked out anew when nodes come, move, or publish for the first time."""
+
+    def __init__(self, gossip: Gossip, me: bytes) -> None:
+        self._gossip = gossip
+        self._me = me
+        self._moves = -1
+        self._publishers: set[bytes] = set()
+        self._wanted: set[bytes] = set()
+
+    def wanted(self) -> AbstractSet[bytes]:
+        """Ids of the nodes that this one wants to be linked to."""
+        publishers = self._gossip.publishers()
+        if self._moves != self._gossip.moves or self._publishers != publishers:
+            self._moves, self._publishers = self._gossip.moves, publishers
+            self._wanted = wanted_links(self._gossip.nodes, self._me, publishers)
+        return self._wanted
+
+
+def wanted_links(nodes: Mapping[bytes, NodeRecord], me: bytes, publishers: AbstractSet[bytes]) -> set[bytes]:
+    """Ids of the nodes that `me` wants to be linked to, itself not among them."""
+    others = set(nodes) - {me}
+    if len(others) < FULL_MESH or me not in nodes:
+        return others
+    sites = by_site(nodes)
+    mine = sites[nodes[me].site]
+    borders = hubs_of(sites, nodes[me].site, publishers)
+    inside = {*borders, *_borders_beside(publishers, sites, nodes[me].site)}
+    wanted = set(mine) if len(mine) <= SMALL_SITE else {*inside, *_chords(mine, me)}
+    wanted.update(_ring(nodes, me, FAR_LINKS))
+    dealt = sorted(sites)[: 2 * MAX_SITES]  # some of them get no part, for nobody there is alive, or has a version
+    takes_part = nodes[me].site in dealt
+    if me in inside and takes_part:
+        wanted.update(publishers & others)
+    if me in borders:
+        for site in dealt if takes_part else _some(dealt, nodes[me].site, FAR_SITES):
+            if site != nodes[me].site:
+                wanted.update(_columns(borders.index(me), len(borders), hubs_of(sites, site, publishers)))
+    return wanted - {me}
+
+
+def by_site(nodes: Mapping[bytes, NodeRecord]) -> Sites:
+    """Nodes by site; a site without any is empty."""
+    sites: defaultdict[str, dict[bytes, NodeRecord]] = defaultdict(dict)
+    for node, record in nodes.items():
+        sites[record.site][node] = record
+    return sites
+
+
+def hubs_of(sites: Sites, site: str, publishers: AbstractSet[bytes]) -> list[bytes]:
+    """Members of a site to which all others there are linked: all borders that a roster may name.
+
+    A publisher is none, if others are there: what it makes leaves over them.
+    """
+    members = {node: record for node, record in sites[site].items() if node not in publishers} or sites[site]
+    return borders_of(members, site, most_borders(min(len(sites), MAX_SITES), len(members)))
+
+
+def _borders_beside(publishers: AbstractSet[bytes], sites: Sites, site: str) -> set[bytes]:
+    """The borders that a roster names at a site for each publisher that is there, which is none itself."""
+    found: set[bytes] = set()
+    for publisher in publishers & sites[site].keys():
+        others = {node: record for node, record in sites[site].items() if node != publisher}
+        found.update(borders_of(others, site, most_borders(len(sites), len(others), home=True), home=True))
+    return found
+
+
+def _columns(index: int, count: int, theirs: list[bytes]) -> list[bytes]:
+    """Borders of another site that are dealt some of the same columns. Both counts are powers of two."""
+    step = min(count, len(theirs))
+    return [border for at, border in enumerate(theirs) if at % step == index % step]
+
+
+def _some(sites: Iterable[str], site: str, count: int) -> list[str]:
+    """So many of `sites`, others for each site: a hash decides."""
+    return heapq.nsmallest(count, sites, key=lambda each: digest(f"{each}\n{site}".encode()))
+
+
+def _ring(nodes: Mapping[bytes, NodeRecord], me: bytes, count: int) -> list[bytes]:
+    """The `count` nodes that follow `me`, and the `count` before it, in the order of a hash."""
+    return _at_distances(nodes, me, range(1, count + 1))
+
+
+def _chords(nodes: Mapping[bytes, NodeRecord], me: bytes) -> list[bytes]:
+    """The nodes 1, 2, 4, … places from `me` in the order of a hash: all are a few steps from each other.
+
+    Source: the fingers of Chord (Stoica et al., 2001), here in both directions.
+    """
+    return _at_distances(nodes, me, (1 << power for power in range((len(nodes) // 2).bit_length())))
+
+
+def _at_distances(nodes: Mapping[bytes, NodeRecord], me: bytes, distances: Iterable[int]) -> list[bytes]:
+    order = ring_of(nodes)
+    at = order.index(me)
+    return [order[(at + step) % len(order)] for distance in distances for step in (distance, -distance)]
+
+
+def ring_of(nodes: Iterable[bytes]) -> list[bytes]:
+    """Nodes in the order in which they stand on the ring: that of a hash."""
+    return sorted(nodes, key=lambda node: (digest(b"ring" + node), node))
+
+
+def label_of(node: bytes, current: str, links: Iterable[PeerState]) -> str:
+    """The label of an unlabelled node that now calls its site `current` ("" at first)."""
+    own = PREFIX + node[:5].hex()
+    near = [
+        link.site
+        for link in links
+        if link.site.startswith(PREFIX) and link.path.min_rtt_s is not None and link.path.min_rtt_s < NEAR_S
+    ]
+    return min([own, *near, *([current] if current else [])])

@@ -1,0 +1,1 @@
+"""Decide which chunk is requested from which peer."""

@@ -1,0 +1,1 @@
+"""Peer state and chunk exchange."""

@@ -1,0 +1,1 @@
+"""Compare versions to produce patches and tensor deltas."""

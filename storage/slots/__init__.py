@@ -1,0 +1,1 @@
+"""Materialized versions on this host."""

@@ -1,0 +1,291 @@
+"""Which congestion control a path calls for: loss without a queue tells."""
+
+import functools
+import socket
+from pathlib import Path
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from patchswarm.daemon.net.congestion import CROWDED_S, LEAST_STRAY, LOSSY_S, STANDS_ROUNDS, Reading, Uplink, read
+
+LEAST_S = 0.1
+
+
+def seen(congestion, *looks, least_s=LEAST_S, deviation_s=0.0):
+    """Readings of one connection: pairs of the queue in seconds and how many packets were sent again."""
+    readings = [Reading(least_s + queue_s, least_s, resent, deviation_s=deviation_s) for queue_s, resent in looks]
+    return judged(congestion, *readings)
+
+
+def judged(congestion, *readings):
+    if readings:
+        functools.reduce(congestion.look, readings)
+    return congestion.uplink.is_lossy
+
+
+class Here:
+    """This host's uplink, the clock it reads, and the sites and single nodes that it has spoken of and to."""
+
+    def __init__(self):
+        self.now_s, self.said, self.strayed = 0.0, [], []
+        self.uplink = Uplink(self.said.append, lambda: self.now_s, self.strayed.append)
+
+    def to(self, site, node=b"one"):
+        return self.uplink.path_to(site, node)
+
+
+@pytest.fixture
+def here():
+    return Here()
+
+
+@pytest.fixture
+def congestion(here):
+    return here.to("far")
+
+
+def loses(congestion):
+    """A path shows that it loses packets."""
+    return seen(congestion, *((0.0, number) for number in range(LEAST_STRAY + 1)))
+
+
+def test_loss_in_a_long_queue_is_congestion_however_often_it_happens(congestion):
+    assert not seen(congestion, *((0.05 + 0.001 * (number % 9), 10 * number) for number in range(100)))
+
+
+def test_loss_in_a_short_queue_is_believed_the_second_time(congestion):
+    assert not seen(congestion, (0.0, 0), (0.05, 0), (0.001, 0), (0.001, 1))
+    assert seen(congestion, (0.001, 1), (0.001, 3))
+
+
+def test_a_handful_at_once_is_a_queue_that_was_full_for_a_moment(congestion):
+    assert not seen(congestion, *((0.0, 5 * number) for number in range(20)))
+
+
+def test_round_trips_that_differ_tell_of_a_queue_that_has_come_and_gone(here):
+    assert not seen(here.to("far"), *((0.0, number) for number in range(20)), deviation_s=0.03)
+    assert seen(here.to("near"), *((0.0, number) for number in range(3)), deviation_s=0.01)
+
+
+def full_for_a_moment(congestion):
+    """What a connection of a tenth of a second loses while a queue comes and goes; a new one is read alike."""
+    for number in range(LEAST_STRAY):
+        before = Reading(LEAST_S + 0.013, LEAST_S, number, deviation_s=0.045)
+        congestion.look(before, Reading(LEAST_S + 0.01, LEAST_S, number + 1, 20_000, deviation_s=0.008))
+    return congestion.uplink.is_lossy
+
+
+def test_what_a_new_connection_loses_counts_although_its_round_trips_are_thought_to_differ(congestion):
+    assert full_for_a_moment(congestion)
+
+
+def test_once_chunks_are_asked_for_round_trips_that_differed_tell_of_a_queue(congestion):
+    congestion.uplink.is_quiet = False
+    assert not full_for_a_moment(congestion)
+
+
+def meets_queue(congestion, *, acked_bytes=9000, least_s=LEAST_S):
+    judged(congestion, Reading(least_s, least_s, 0), Reading(least_s + 0.06, least_s, 0, acked_bytes))
+
+
+def test_a_queue_that_padding_meets_explains_for_a_while_what_other_connections_lose(here):
+    meets_queue(here.to("far", b"padded"))
+    assert not loses(here.to("elsewhere"))
+    here.now_s = CROWDED_S
+    assert loses(here.to("elsewhere"))
+
+
+@pytest.mark.parametrize("how", [{"acked_bytes": 0}, {"least_s": 0.001}], ids=["long ago", "within the site"])
+def test_other_queues_explain_nothing(here, how):
+    meets_queue(here.to("far", b"padded"), **how)
+    assert loses(here.to("elsewhere"))
+
+
+@pytest.mark.parametrize(("arrives_bytes", "is_lossy"), [(20_000, True), (244, False)], ids=["chunks", "probes"])
+def test_beside_chunks_that_fill_one_path_a_lane_counts_that_carries_some_itself(here, arrives_bytes, is_lossy):
+    here.uplink.is_quiet = False
+    meets_queue(here.to("far", b"busy"))
+    readings = (Reading(LEAST_S, LEAST_S, look, look * arrives_bytes) for look in range(LEAST_STRAY + 1))
+    assert judged(here.to("elsewhere"), *readings) == is_lossy
+
+
+def test_repeats_that_nothing_answers_are_one_loss(congestion):
+    """A lane in the lab's T3, the end of whose padding a full queue had dropped."""
+    silent = [Reading(0.223, 0.201, resent, deviation_s=0.013, packets=5) for resent in range(3)]
+    assert not judged(congestion, *silent, Reading(0.221, 0.201, 4, 9000, deviation_s=0.013, packets=4))
+
+
+@pytest.mark.parametrize(("queue_s", "is_lossy"), [(0.001, True), (0.05, False)])
+def test_a_loss_is_judged_by_the_answer_that_follows_it(congestion, queue_s, is_lossy):
+    unanswered = [Reading(LEAST_S, LEAST_S, resent, packets=3) for resent in (0, 1, 1)]
+    for _ in range(LEAST_STRAY):
+        judged(congestion, *unanswered, Reading(LEAST_S + queue_s, LEAST_S, 1, 9000, packets=1))
+    assert congestion.uplink.is_lossy == is_lossy
+
+
+def test_what_was_sent_again_in_vain_was_not_lost(congestion):
+    for _ in range(9):
+        assert not seen(congestion, (0.0, 0), (0.0, 1), (0.0, 0))
+
+
+def test_a_queue_just_before_the_loss_counts(congestion):
+    for number in range(9):
+        assert not seen(congestion, (0.05, number), (0.001, number + 1))
+
+
+def test_now_and_then_a_repeat_is_late_and_finds_the_queue_gone(congestion):
+    for number in range(40):
+        assert not seen(congestion, (0.05, 10 * number), *((0.05, 10 * number + more) for more in range(1, 6)))
+        assert not seen(congestion, (0.001, number), (0.001, number + (number % 2)))
+
+
+def test_what_is_known_of_one_path_holds_for_all_from_here_until_it_is_old(here):
+    assert loses(here.to("far"))
+    assert here.to("near").uplink.is_lossy
+    here.now_s = LOSSY_S - 1
+    assert loses(here.to("far"))
+    here.now_s = 2 * LOSSY_S - 2
+    assert here.uplink.is_lossy, "it was seen again"
+    here.now_s = 2 * LOSSY_S - 1
+    assert not here.uplink.is_lossy
+
+
+def test_lanes_to_one_site_are_counted_together_and_others_apart(here):
+    assert not seen(here.to("far"), (0.0, 0), (0.0, 1))
+    assert not seen(here.to("near"), (0.0, 0), (0.0, 1))
+    assert not seen(here.to(""), (0.0, 0), (0.0, 1))
+    assert not seen(here.to(""), (0.0, 0), (0.0, 1))
+    assert seen(here.to("far", b"other"), (0.0, 0), (0.0, 1))
+
+
+def test_others_are_told_when_it_was_seen_on_the_way_to_two_and_once(here):
+    assert not seen(here.to("far", b"two"), (0.0, 0), (0.0, 0))
+    assert loses(here.to("far", b"one"))
+    assert here.said == [], "one alone may be at fault"
+    for _ in range(2):
+        assert loses(here.to("far", b"two"))
+    assert here.said == ["far"]
+    here.now_s = LOSSY_S
+    assert loses(here.to("far", b"two"))
+    assert here.said == ["far"], "what was seen of the first one then is over"
+    assert loses(here.to("far", b"one"))
+    assert here.said == ["far", "far"]
+
+
+def test_two_at_different_places_are_enough_and_both_places_are_told(here):
+    assert not seen(here.to("far", b"idle"), (0.0, 0), (0.0, 0))
+    assert not seen(here.to("near", b"two"), (0.0, 0), (0.0, 1))
+    assert loses(here.to("far", b"one"))
+    assert sorted(here.said) == ["far", "near"]
+
+
+def test_who_has_heard_of_loss_tells_others_when_it_is_seen_here_once(here):
+    assert not seen(here.to("far", b"idle"), (0.0, 0), (0.0, 0))
+    assert not seen(here.to("far", b"two"), (0.0, 0), (0.0, 0))
+    here.to("near", b"one").hear()
+    assert here.uplink.is_lossy
+    assert here.said == [], "whoever said so has told those that it concerns"
+    assert seen(here.to("far", b"two"), (0.0, 0), (0.0, 1))
+    assert sorted(here.said) == ["far", "near"]
+
+
+def test_what_was_only_late_is_no_witness(here):
+    assert not seen(here.to("far", b"idle"), (0.0, 0), (0.0, 0))
+    assert not seen(here.to("near", b"two"), (0.0, 0), (0.0, 1), (0.0, 0))
+    assert loses(here.to("far", b"one"))
+    assert here.said == []
+
+
+def test_a_single_loss_is_told_to_the_other_end_once_it_stands(here):
+    path = here.to("far")
+    assert not seen(path, (0.0, 0), (0.0, 1), (0.0, 1))
+    assert here.strayed == [], "it may have been late"
+    here.now_s = STANDS_ROUNDS * LEAST_S
+    for _ in range(2):
+        assert not seen(path, (0.0, 1), (0.0, 1))
+    assert here.strayed == [b"one"]
+
+
+def test_what_was_only_late_is_told_to_nobody(here):
+    path = here.to("far")
+    assert not seen(path, (0.0, 0), (0.0, 1), (0.0, 0))
+    here.now_s = 60.0
+    assert not seen(path, (0.0, 0), (0.0, 0))
+    assert here.strayed == []
+
+
+def test_what_the_other_ends_have_lost_counts_like_what_is_lost_here(here):
+    here.to("far", b"one").hear_stray()
+    assert not here.uplink.is_lossy, "it may have been chance"
+    here.to("near", b"two").hear_stray()
+    assert not here.uplink.is_lossy
+    assert seen(here.to("far", b"three"), (0.0, 0), (0.0, 1))
+    assert sorted(here.said) == ["far", "near"]
+
+
+def test_where_there_is_only_one_its_word_is_enough(here):
+    assert loses(here.to("far"))
+    assert here.said == ["far"]
+
+
+@given(st.lists(st.tuples(st.floats(0, 1), st.integers(0, 5)), max_size=30))
+def test_a_path_within_one_place_is_never_lossy(looks):
+    total, said = 0, []
+    for queue_s, more in looks:
+        total += more
+        said.append((queue_s, total))
+    assert not seen(Here().to("near"), *said, least_s=0.001)
+
+
+def control_of(connection):
+    return connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, 16).rstrip(b"\0").decode()
+
+
+def test_a_connection_begins_with_cubic_and_changes_to_bbr_where_the_kernel_lets_it(congestion):
+    with socket.create_server(("127.0.0.1", 0)) as server, socket.create_connection(server.getsockname()) as connection:
+        congestion.choose(connection)
+        assert control_of(connection) == "cubic"
+        congestion.uplink.bear_loss()
+        congestion.choose(connection)
+        available = Path("/proc/sys/net/ipv4/tcp_available_congestion_control").read_text().split()
+        assert control_of(connection) == ("bbr" if "bbr" in available else "cubic")
+        congestion.begin_anew(connection)
+        assert control_of(connection) == ("bbr" if "bbr" in available else "cubic")
+
+
+def test_the_kernel_says_how_a_connection_fares():
+    with socket.create_server(("127.0.0.1", 0)) as server, socket.create_connection(server.getsockname()) as connection:
+        accepted, _ = server.accept()
+        with accepted:
+            connection.sendall(bytes(100_000))
+            while accepted.recv(65536) and not connection.send(b"x"):
+                pass
+        said = read(connection)
+    assert 0.0 < said.least_rtt_s <= said.rtt_s < 1.0
+    assert 0.0 < said.deviation_s < 1.0
+    assert said.resent == 0
+    assert 0 < said.sent_packets < 100_000
+
+
+def test_the_kernel_says_how_long_a_full_buffer_held_a_connection_up():
+    with socket.create_server(("127.0.0.1", 0)) as server, socket.create_connection(server.getsockname()) as connection:
+        assert read(connection).limited_s == 0.0
+        connection.settimeout(0.5)
+        with pytest.raises(TimeoutError):
+            connection.sendall(bytes(256 * 2**20))  # which nobody reads
+        assert 0.1 < read(connection).limited_s < 10.0
+
+
+def test_of_a_connection_that_is_gone_nothing_is_said():
+    connection = socket.socket()
+    connection.close()
+    assert read(connection) is None
+
+
+def test_a_queue_is_told_from_an_idle_path_but_not_within_a_site():
+    assert Reading(0.21, 0.2, 0).queue_is_short
+    assert not Reading(0.25, 0.2, 0).queue_is_short
+    assert not Reading(0.25, 0.2, 0).is_near
+    assert Reading(0.002, 0.0002, 0).is_near

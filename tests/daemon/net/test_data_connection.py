@@ -1,0 +1,290 @@
+"""One lane: chunks leave from their files whole, or the lane ends; whoever reads slowly is waited for."""
+
+import asyncio
+import os
+import socket
+import time
+from contextlib import closing
+
+import pytest
+from daemon.single import until
+from support.chunk_files import chunk_file
+
+from patchswarm.daemon.config.schema import Limits
+from patchswarm.daemon.net import data_connection as module
+from patchswarm.daemon.net.chunk_io import ChunkIo
+from patchswarm.daemon.net.congestion import Reading, unshared
+from patchswarm.daemon.net.data_connection import MAX_GATHERED_BYTES, DataConnection
+from patchswarm.protocol.ids import digest
+from patchswarm.protocol.wire.data_frames import HEADER_BYTES, MAX_PADDING_BYTES, MAX_PROBES, DataFrameCodec
+from patchswarm.storage.chunk_store import ChunkStore
+
+SIZE = 4 * 1024 * 1024
+
+
+def sealed(number):
+    return bytes([number]) + os.urandom(SIZE - 1)
+
+
+class Ends:
+    """Both ends of a lane in one process; what came at the far one."""
+
+    def __init__(self):
+        self.came = asyncio.Queue()
+
+    def lane(self, *, dialler):
+        return DataConnection(
+            DataFrameCodec(bytes(32), dialler=dialler),
+            unshared(),
+            expected=lambda _: SIZE,
+            received=lambda _, name, body: self.came.put_nowait((name, bytes(body))),
+            closed=lambda _: None,
+        )
+
+    async def open(self):
+        loop, self.far = asyncio.get_running_loop(), self.lane(dialler=False)
+        self.server = await loop.create_server(lambda: self.far, "127.0.0.1", 0)
+        _, self.near = await loop.create_connection(
+            lambda: self.lane(dialler=True), *self.server.sockets[0].getsockname()
+        )
+        await until(lambda: self.far._transport)
+        return self
+
+    async def next(self):
+        async with asyncio.timeout(10):
+            return await self.came.get()
+
+    async def close(self):
+        for lane in (self.near, self.far):
+            lane.close()
+            await lane.gone.wait()
+        self.server.close()
+        await self.server.wait_closed()
+
+
+@pytest.fixture
+async def ends():
+    made = await Ends().open()
+    yield made
+    await made.close()
+
+
+@pytest.fixture
+def store(tmp_path):
+    return ChunkStore(tmp_path / "chunks")
+
+
+async def stalled(ends, name, chunk):
+    """Send to a peer that reads nothing, until the kernel takes no more; the task that sends."""
+    ends.far.pause_reading()
+    ends.near._out.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, SIZE // 16)
+    ends.far._out.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, SIZE // 16)  # else both together hold a chunk
+    task = asyncio.create_task(ends.near.send(name, chunk))
+    await until(lambda: ends.near.is_full and time.monotonic() - ends.near._sent_at_s > 0.1)
+    return task
+
+
+async def test_chunks_leave_from_their_files_and_arrive_whole(ends, store):
+    for data in map(sealed, range(5)):
+        with closing(store.open(store.add(data))) as chunk:
+            assert await ends.near.send(digest(data), chunk)
+        assert await ends.next() == (digest(data), data)
+
+
+async def test_both_ends_send_at_once(ends):
+    there, back = sealed(1), sealed(2)
+    sending = (ends.near.send(digest(there), chunk_file(there)), ends.far.send(digest(back), chunk_file(back)))
+    assert await asyncio.gather(*sending) == [True, True]
+    assert {await ends.next(), await ends.next()} == {(digest(there), there), (digest(back), back)}
+
+
+async def test_a_chunk_that_is_removed_while_it_leaves_arrives_whole(ends, store):
+    data, others = sealed(1), [sealed(number) for number in range(2, 6)]
+    name = store.add(data)
+    with closing(store.open(name)) as chunk:
+        task = await stalled(ends, name, chunk)
+        store.remove(name)
+        for other in others:  # a file that may be written over would be by now
+            store.add(other)
+        ends.far.resume_reading()
+        assert await task
+    assert await ends.next() == (name, data)
+
+
+async def test_a_chunk_that_is_removed_when_the_kernel_has_all_of_it_arrives_whole(ends, store):
+    data, others = sealed(1)[: SIZE // 64], [sealed(number) for number in range(2, 6)]
+    name = store.add(data)
+    ends.far._expected = lambda _: len(data)
+    ends.far.pause_reading()
+    with closing(store.open(name)) as chunk:
+        assert await ends.near.send(name, chunk)
+    store.remove(name)
+    for other in others:
+        store.add(other)
+    ends.far.resume_reading()
+    assert await ends.next() == (name, data)
+
+
+async def test_whoever_reads_nothing_is_waited_for_without_holding_up_the_loop(ends):
+    data = sealed(1)
+    task = await stalled(ends, digest(data), chunk_file(data))
+    with pytest.raises(TimeoutError):
+        async with asyncio.timeout(0.05):
+            await ends.near.ready()
+    assert not task.done()
+    ends.far.resume_reading()
+    assert await task
+    assert await ends.next() == (digest(data), data)
+    await ends.near.ready()
+    assert not ends.near.is_full
+
+
+@pytest.mark.parametrize("side", ["near", "far"])
+async def test_a_lane_that_breaks_in_the_middle_of_a_chunk_ends_the_sending(ends, side):
+    data = sealed(1)
+    task = await stalled(ends, digest(data), chunk_file(data))
+    getattr(ends, side).close()
+    async with asyncio.timeout(10):
+        assert not await task
+        await ends.near.gone.wait()
+        await ends.near.ready()
+    assert not await ends.near.send(digest(data), chunk_file(data))
+    assert ends.came.empty()
+
+
+async def test_a_file_that_is_shorter_than_its_chunk_ends_the_lane(ends, store, tmp_path):
+    name = store.add(sealed(1))
+    with closing(store.open(name)) as chunk:
+        (path,) = [path for path in tmp_path.rglob("*") if path.is_file()]
+        os.truncate(path, SIZE // 2)
+        assert not await ends.near.send(name, chunk)
+    async with asyncio.timeout(10):
+        await ends.far.gone.wait()
+    assert ends.came.empty()
+
+
+async def test_what_is_sent_last_arrives_before_the_lane_ends(ends):
+    data = sealed(1)
+    assert await ends.near.send(digest(data), chunk_file(data))
+    finishing = asyncio.create_task(ends.near.finish())
+    assert await ends.next() == (digest(data), data)
+    async with asyncio.timeout(10):
+        await finishing
+
+
+async def test_what_may_wait_for_a_disk_is_read_in_a_thread_and_verified(store, tmp_path):
+    data = sealed(1)
+    name, bad = store.add(data), store.add(sealed(2))
+    (path,) = tmp_path.rglob(bad.hex())
+    path.write_bytes(b"torn")
+    found = ChunkStore(tmp_path / "chunks")  # as after a restart
+    traffic = ChunkIo(found, Limits(), 1 << 30, list)
+    assert not found.is_at_hand(name)
+    chunk = await traffic.open(name)
+    assert chunk.size == SIZE
+    chunk.close()
+    assert found.is_at_hand(name)
+    assert await traffic.open(bad) is None
+    assert not found.has(bad)
+    assert await traffic.open(bytes(32)) is None
+    traffic.close()
+
+
+async def test_a_chunk_that_comes_in_many_small_parts_is_read_in_few(ends, monkeypatch):
+    data, part, reads = sealed(1), 16 * 1024, []
+    monkeypatch.setattr(
+        DataConnection,
+        "_gather",
+        lambda lane, gather=DataConnection._gather: reads.append(lane.came_bytes) or gather(lane),
+    )
+    await slowly(ends, data, part)
+    assert await ends.next() == (digest(data), data)
+    assert len(reads) < SIZE / part / 2
+    assert await ends.near.send(digest(data), chunk_file(data))  # the next one is heard of from its first byte on
+    assert await ends.next() == (digest(data), data)
+
+
+async def test_the_buffer_holds_far_more_than_is_let_gather(ends):
+    """One that is full before that much is there, for segments are large and the kernel prunes, is never read again."""
+    for lane in (ends.near, ends.far):
+        assert lane._out.getsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF) >= 4 * MAX_GATHERED_BYTES
+
+
+async def test_of_a_chunk_that_comes_slowly_each_part_is_heard_of(ends):
+    data = sealed(1)[: SIZE // 32]
+    ends.far._expected = lambda _: len(data)
+    task = asyncio.create_task(slowly(ends, data, 8 * 1024, 0.04))
+    await until(lambda: ends.far.came_bytes > len(data) // 4)
+    assert ends.far.came_bytes < len(data) * 3 // 4
+    await task
+    assert await ends.next() == (digest(data), data)
+
+
+async def slowly(ends, data, part, pause_s=0.001):
+    """Send a chunk as a path does that is slower than the one here: packets come one by one."""
+    whole = ends.near._codec.header(digest(data), len(data)) + data
+    for begin in range(0, len(whole), part):
+        await asyncio.get_running_loop().sock_sendall(ends.near._out, whole[begin : begin + part])
+        await asyncio.sleep(pause_s)
+
+
+async def test_padding_is_thrown_away_and_chunks_arrive_whole_behind_it(ends):
+    data = sealed(1)
+    assert ends.near.is_fresh
+    assert await ends.near.pad(MAX_PADDING_BYTES)
+    assert await ends.near.send(digest(data), chunk_file(data))
+    assert await ends.next() == (digest(data), data)
+    assert ends.came.empty()
+    assert not ends.near.is_fresh
+    assert not await ends.near.pad(1)
+
+
+async def test_a_few_bytes_follow_a_chunk_of_which_some_may_be_missing(ends, monkeypatch):
+    monkeypatch.setattr(module, "read", lambda _: Reading(0.1, 0.1, 0, is_under_way=True))
+    assert await ends.near.pad(MAX_PADDING_BYTES)
+    for data in map(sealed, range(3)):
+        assert await ends.near.send(digest(data), chunk_file(data))
+        assert await ends.next() == (digest(data), data)
+        for _ in range(3 * MAX_PROBES):
+            ends.near.watch()
+    padding, chunk, probe = (HEADER_BYTES + size for size in (MAX_PADDING_BYTES, SIZE, 1))
+    await until(lambda: ends.far.came_bytes == padding + 3 * (chunk + MAX_PROBES * probe))
+
+
+async def test_a_lane_that_bears_loss_begins_anew_after_a_pause(ends):
+    lane, anew = ends.near, []
+    lane._congestion.begin_anew = anew.append
+
+    async def send():
+        data = sealed(1)
+        assert await lane.send(digest(data), chunk_file(data))
+        assert await ends.next() == (digest(data), data)
+        return len(anew)
+
+    assert await send() == 0
+    lane._bears_loss = True
+    assert await send() == 0
+    lane._sent_at_s -= module.PAUSE_S
+    assert await send() == 1
+    assert await send() == 1
+
+
+async def test_nothing_follows_a_chunk_that_is_there_or_still_leaves(ends, monkeypatch):
+    monkeypatch.setattr(module, "read", lambda _: Reading(0.1, 0.1, 0))
+    data = sealed(1)
+    for _ in range(2):
+        assert await ends.near.send(digest(data), chunk_file(data))
+        ends.near.watch()
+        ends.near.watch()
+        assert await ends.next() == (digest(data), data)
+    assert ends.far.came_bytes == 2 * (HEADER_BYTES + SIZE)
+
+
+@pytest.mark.parametrize("size", [0, MAX_PADDING_BYTES])
+async def test_more_padding_than_may_be_sent_or_none_at_all_closes_the_lane(ends, size):
+    ends.far._expected = lambda _: None
+    await ends.near.pad(1)
+    await ends.near.pad(size)
+    async with asyncio.timeout(10):
+        await ends.far.gone.wait()
+    assert ends.came.empty()

@@ -1,0 +1,92 @@
+"""Rates and threads that an operator sets, as whole daemons keep them, and versions that come faster than that."""
+
+import asyncio
+import os
+import threading
+import time
+
+import numpy as np
+import pytest
+from daemon.single import head_of, member_of, short_path, until
+from support.checkpoints import files_of, model, stepped, write
+
+from patchswarm.daemon.config.schema import Limits
+from patchswarm.daemon.local.client import Client
+from patchswarm.daemon.runtime.threads import Reserved
+
+STREAM = "qwen"
+MB = 1_000_000
+
+
+@pytest.fixture
+def root():
+    with short_path() as made:
+        yield made
+
+
+def checkpoint(directory, number, size=4 * MB):
+    """A model beside `size` bytes that are others with each number."""
+    return write(directory / str(number), model(), side={"big.bin": np.random.default_rng(number).bytes(size)})
+
+
+@pytest.mark.parametrize("side", ["upload", "download"])
+async def test_no_more_moves_than_the_limit_allows(root, tmp_path, side):
+    rate = 4 * MB
+    async with head_of(root) as head, member_of(head, root) as member:
+        limited = head if side == "upload" else member
+        limited.fleet.contacts.traffic.set_limits(Limits(**{side: rate}))
+        began_s = time.monotonic()
+        published = await head.publish(STREAM, checkpoint(tmp_path, 1, 12 * MB))
+        await member.committed(STREAM, 1)
+        took_s = time.monotonic() - began_s
+        least_s = published.patch_bytes / rate
+        assert 0.8 * least_s < took_s < 2 * least_s + 2
+
+
+async def test_a_member_keeps_committing_while_versions_are_published_faster_than_they_come(root, tmp_path):
+    async with head_of(root) as head, member_of(head, root) as member:
+        await head.publish(STREAM, checkpoint(tmp_path, 1))
+        await member.committed(STREAM, 1)
+        member.fleet.contacts.traffic.set_limits(Limits(download=4 * MB))  # a version takes a second
+        reached = []
+        for number in range(2, 14):
+            await head.publish(STREAM, checkpoint(tmp_path, number))
+            await asyncio.sleep(0.4)
+            reached.append(member.node.replicas[STREAM].current().version)
+        assert len(set(reached)) >= 4, reached
+        assert reached[-1] < 13, "the link did carry them"
+        member.fleet.contacts.traffic.set_limits(Limits())
+        slot = await member.committed(STREAM, 13)
+        assert files_of(slot.path) == files_of(tmp_path / "13")
+        await until(lambda: member.node.replicas[STREAM].failure is None)
+
+
+@pytest.mark.parametrize(("asked", "cores", "threads"), [("auto", 1, 1), ("auto", 4, 2), (3, 64, 3), (8, 2, 2)])
+def test_threads_are_as_many_as_were_asked_for_and_no_more_than_cores(asked, cores, threads):
+    assert Limits(threads=asked).threads_of(cores, is_head=False) == threads
+
+
+async def test_a_rollout_host_leaves_most_cores_to_its_engine(root, monkeypatch):
+    monkeypatch.setattr(os, "sched_getaffinity", lambda _: set(range(64)))
+    async with head_of(root) as head, member_of(head, root) as member:
+        assert [each.node.replica(STREAM).threads for each in (head, member)] == [64, 16]
+
+
+async def test_an_engine_is_answered_while_long_work_has_all_threads_of_the_event_loop(root, tmp_path):
+    async with head_of(root) as head:
+        first, client = model(), Client(head.config.local.socket)
+        await head.publish(STREAM, write(tmp_path / "1", first))
+        service, engine, over = head.node.service, Reserved("engine"), threading.Event()
+        held = await service.lease(STREAM, None, 60.0)
+        await head.publish(STREAM, write(tmp_path / "2", stepped(first, np.random.default_rng(1))))
+        long_work = [asyncio.get_running_loop().run_in_executor(None, over.wait) for _ in range(64)]
+        try:
+            async with asyncio.timeout(20):
+                await service.renew(STREAM, held.lease, 60.0)
+                assert len((await engine.do(client.tensor_list, STREAM, 2)).tensors) == len(first)
+                async with service.open_delta(STREAM, 1, 2) as delta:
+                    assert delta.size_bytes
+                await service.release(STREAM, held.lease)
+        finally:
+            over.set()
+            await asyncio.gather(*long_work)

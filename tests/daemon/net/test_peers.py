@@ -1,0 +1,56 @@
+"""What the fleet has to do for those who wait for a peer, whichever peer that is."""
+
+import asyncio
+from types import SimpleNamespace
+
+import pytest
+
+from patchswarm.daemon.config.schema import Config
+from patchswarm.daemon.net.peers import Peers
+from patchswarm.protocol.swarm.effects import Send, Serve
+from patchswarm.protocol.wire.messages import Nudge, Request
+from patchswarm.storage.chunk_store import ChunkStore
+
+
+@pytest.fixture
+def done():
+    """What the core heard, and when it was asked what it wants done."""
+    return []
+
+
+@pytest.fixture
+def contacts(tmp_path, done):
+    core = SimpleNamespace(chunk_served=lambda number, name, _: done.append((number, name)))
+    return Peers(core, Config(), ChunkStore(tmp_path), lambda: done.append("carried out"), None, lambda _: None, None)
+
+
+async def test_who_waits_for_a_turn_gets_the_chunk_as_soon_as_another_copy_has_left(contacts, done):
+    contacts.chunk_left(SimpleNamespace(number=3), b"chunk")
+    assert done == [(3, b"chunk")], "not at once: this may be part of doing what the core wants"
+    await asyncio.sleep(0)
+    assert done == [(3, b"chunk"), "carried out"]
+
+
+@pytest.mark.parametrize("effect", [Send(3, Request(1, bytes(32))), Serve(3, 1, bytes(32), secure=False)])
+def test_links_are_quiet_until_a_chunk_is_asked_for_here_or_by_a_peer(contacts, effect):
+    contacts.peers[3] = SimpleNamespace(send=lambda _: None, sending=SimpleNamespace(serve=lambda *_, secure: None))
+    contacts.carry_out(Send(3, Nudge()))
+    assert contacts.uplink.is_quiet
+    contacts.carry_out(effect)
+    assert not contacts.uplink.is_quiet
+
+
+@pytest.mark.parametrize(
+    ("source", "held", "gives_way"),
+    [(b"", (), True), (b"", ("other",), True), (b"", ("qwen",), False), (b"parent", (), False)],
+    ids=["newcomer", "newcomer to this stream", "who has a version", "step"],
+)
+def test_a_whole_model_gives_way_when_it_is_for_a_newcomer(contacts, source, held, gives_way):
+    core, peer = contacts._swarm, SimpleNamespace(number=3)
+    core.links = {3: SimpleNamespace(node=b"node")}
+    core.gossip = SimpleNamespace(
+        nodes={b"node": SimpleNamespace(heads=[SimpleNamespace(stream=stream) for stream in held])}
+    )
+    series = SimpleNamespace(source=source, stream="qwen")
+    core.fetch = SimpleNamespace(stock=SimpleNamespace(places=lambda _: [(series, 0)]))
+    assert contacts.gives_way(peer, b"chunk") == gives_way

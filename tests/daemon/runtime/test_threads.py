@@ -1,0 +1,115 @@
+"""Small work goes to threads and comes back to the event loop, whoever has stopped waiting meanwhile."""
+
+import asyncio
+import gc
+import subprocess
+import sys
+import threading
+import weakref
+from functools import partial
+
+import pytest
+
+from patchswarm.daemon.runtime.threads import Workers
+
+
+@pytest.fixture
+def workers():
+    made = Workers(2, "test")
+    yield made
+    made.close()
+
+
+async def test_work_is_done_in_another_thread_and_its_result_comes_back(workers):
+    assert await workers.do(threading.get_ident) != threading.get_ident()
+    assert await asyncio.gather(*(workers.do(partial(pow, 2, n)) for n in range(100))) == [2**n for n in range(100)]
+
+
+async def test_an_error_reaches_who_waits_and_the_thread_goes_on(workers):
+    for _ in range(3):  # more than there are threads
+        with pytest.raises(ZeroDivisionError):
+            await workers.do(lambda: 1 // 0)
+    assert await workers.do(lambda: 1) == 1
+
+
+async def test_what_was_cancelled_before_its_turn_is_not_begun():
+    workers, go_on, begun = Workers(1, "test"), threading.Event(), []
+    first = workers.do(go_on.wait)
+    second = workers.do(partial(begun.append, 1))
+    second.cancel()
+    go_on.set()
+    assert await first
+    await workers.do(lambda: None)
+    assert begun == []
+    workers.close()
+
+
+async def test_who_stops_waiting_does_not_disturb_the_thread(workers):
+    started, go_on = threading.Event(), threading.Event()
+
+    def work():
+        started.set()
+        go_on.wait()
+
+    waiting = workers.do(work)
+    await asyncio.to_thread(started.wait)
+    waiting.cancel()
+    go_on.set()
+    assert await asyncio.gather(*(workers.do(lambda: 1) for _ in range(4))) == [1] * 4
+
+
+async def test_a_thread_that_has_nothing_to_do_keeps_nothing_of_what_it_did(workers):
+    class Chunk:
+        pass
+
+    chunk = Chunk()
+    gone = weakref.ref(chunk)
+    await workers.do(partial(id, chunk))
+    del chunk
+    await workers.do(lambda: None)  # the loop, too, has let go of the call by then
+    gc.collect()
+    assert gone() is None
+
+
+async def test_closed_threads_finish_what_they_have_and_take_no_more():
+    workers = Workers(2, "closing")
+    had = [workers.do(partial(int, n)) for n in range(20)]
+    workers.close()
+    workers.close()
+    with pytest.raises(RuntimeError, match="are to end"):
+        workers.do(lambda: 1)
+    assert await asyncio.gather(*had) == list(range(20))
+    for _ in range(100):
+        left = [each.name for each in threading.enumerate() if each.name.startswith("closing")]
+        if not left:
+            break
+        await asyncio.sleep(0.05)
+    assert not left
+
+
+ENDING = """
+import asyncio, sys, time
+from pathlib import Path
+from patchswarm.daemon.threads import Workers
+
+def work():
+    Path(sys.argv[1]).write_text("half")
+    time.sleep(0.5)
+    Path(sys.argv[1]).write_text("whole")
+
+async def main():
+    workers = Workers(2, "test")
+    workers.do(work)
+    while not Path(sys.argv[1]).exists():
+        await asyncio.sleep(0.01)
+    if sys.argv[2] == "closed":
+        workers.close()
+
+asyncio.run(main())
+"""
+
+
+@pytest.mark.parametrize("how", ["closed", "left open"])
+def test_a_process_that_ends_finishes_what_was_begun(tmp_path, how):
+    subprocess.run([sys.executable, "-c", ENDING, str(tmp_path / "file"), how], check=True, timeout=60)
+    assert (tmp_path / "file").read_text() == "whole"

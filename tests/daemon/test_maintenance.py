@@ -1,0 +1,26 @@
+"""What a node does again and again: a disk that fails costs one stream, and neither the others nor the daemon."""
+
+import pytest
+from daemon.single import head_of, short_path, until
+from support.checkpoints import model, write
+
+from patchswarm.daemon import maintenance
+from patchswarm.storage.errors import StorageError
+
+
+@pytest.mark.parametrize("failing", ["look_after_slots", "slots_looked_after"])
+async def test_slots_that_cannot_be_looked_after_hold_up_no_other_stream(tmp_path, monkeypatch, failing):
+    def fail(*_):
+        raise StorageError("the disk does not answer")
+
+    monkeypatch.setattr(maintenance, "LEASE_CHECK_S", 0.02)
+    with short_path() as root:
+        async with head_of(root) as head:
+            for stream in ("one", "two"):
+                await head.publish(stream, write(tmp_path / stream, model()))
+                await head.committed(stream, 1)
+            one, two = (head.node.replicas[stream] for stream in ("one", "two"))
+            looked_after, go_on = [], two.slots_looked_after
+            monkeypatch.setattr(one, failing, fail)
+            monkeypatch.setattr(two, "slots_looked_after", lambda gone: (looked_after.append(gone), go_on(gone)))
+            await until(lambda: len(looked_after) >= 3)

@@ -1,0 +1,101 @@
+"""Requests in advance: one for each chunk, where it comes soonest."""
+
+from types import SimpleNamespace
+
+import pytest
+from support.plans import NODES, node_of
+
+from patchswarm.protocol.scheduler.prefetch import Prefetcher
+from patchswarm.protocol.swarm.effects import Send
+from patchswarm.protocol.swarm.patch_state import ChunkSet
+from patchswarm.protocol.swarm.peer import PeerState
+from patchswarm.protocol.wire.messages import Cancel, Request
+
+SIZE, CHUNK = 500_000, b"chunk"
+
+
+class Desk:
+    """A node that has asked a border of site a in advance for a chunk; it knows a mate of that one and another site."""
+
+    def __init__(self):
+        self.sent = []
+        self.to_come, self.exit = 1, b""
+        self.asked, self.mate, self.other = (
+            PeerState(number, bytes(32), node, True, 0.0, 0.0, NODES[node])
+            for number, node in enumerate((node_of("a", 0), node_of("a", 1), node_of("b", 0)))
+        )
+        for link in (self.asked, self.mate, self.other):
+            link.path.measured_rtt(0.1)
+            link.path.goodput = 1e6
+        self.series = SimpleNamespace(
+            attempt=bytes(16),
+            awaited=0,
+            asked=ChunkSet(),
+            missing_data=lambda: self.to_come,
+            entry=lambda at: (CHUNK + bytes(at), SIZE),
+        )
+        self.plan = plan = SimpleNamespace(
+            to_come=lambda node: self.to_come if node == self.asked.node else 0,
+            is_exit=lambda node: node == self.exit,
+            is_home=False,
+        )
+        plans = SimpleNamespace(get=lambda _: (plan, plan))
+        self.advance = Prefetcher(SimpleNamespace(series={}), plans, self.sent.append)
+        self.advance.ask(self.asked, self.series, 0.0, lambda: False)
+        assert self.done() == [Send(0, Request(0, CHUNK))]
+
+    def done(self):
+        done = self.sent[:]
+        self.sent.clear()
+        return done
+
+
+@pytest.fixture
+def desk():
+    return Desk()
+
+
+def test_when_its_site_has_the_chunk_it_counts_as_on_its_way(desk):
+    desk.advance.begin(desk.series, 1, desk.mate, 0.5)
+    assert desk.done() == []
+    assert 0 in desk.series.asked
+    assert [*desk.asked.flights] == [0]
+
+
+def test_when_another_site_has_it_and_brings_it_sooner_the_request_is_taken_back(desk):
+    desk.asked.path.rate = 1e5
+    desk.advance.begin(desk.series, 1, desk.other, 0.5)
+    assert desk.done() == [Send(0, Cancel(0))]
+    assert 0 not in desk.series.asked, "it is asked of that one next"
+    assert not desk.series.awaited
+
+
+def test_when_another_site_has_it_and_brings_it_later_it_is_waited_for_where_it_was_asked(desk):
+    desk.other.path.rate = 1e5
+    desk.advance.begin(desk.series, 1, desk.other, 0.5)
+    assert desk.done() == []
+    assert 0 in desk.series.asked
+
+
+def test_beside_the_seed_a_chunk_that_another_mate_has_is_not_waited_for_where_it_was_asked(desk):
+    desk.plan.is_home = True
+    desk.advance.begin(desk.series, 1, desk.mate, 0.5)
+    assert desk.done() == [Send(0, Cancel(0))], "that one was relieved of it"
+    assert 0 not in desk.series.asked, "it is asked of the one who has it next"
+
+
+def test_beside_the_seed_a_chunk_comes_when_the_mate_that_was_asked_has_it(desk):
+    desk.plan.is_home = True
+    desk.advance.begin(desk.series, 1, desk.asked, 0.5)
+    assert desk.done() == []
+    assert 0 in desk.series.asked
+
+
+@pytest.mark.parametrize("is_exit", [False, True])
+def test_of_a_border_two_windows_are_asked_for_in_advance_and_of_an_exit_one(desk, is_exit):
+    desk.exit = desk.asked.node if is_exit else b""
+    desk.asked.path.goodput = 1e7  # 2 MB fill a window, with what is asked for already
+    desk.to_come = 2**20 - 1
+    desk.advance.ask(desk.asked, desk.series, 0.0, lambda: False)
+    assert desk.asked.awaited_bytes == (1 if is_exit else 2) * 2_000_000
+    assert not desk.advance.can_ask(desk.asked, desk.series)
