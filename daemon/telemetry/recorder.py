@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import OrderedDict
+from typing import Final
 
 from ...protocol.swarm.effects import HeadMoved, RouteReady
 from ...protocol.wire.manifest import Manifest
@@ -10,6 +11,9 @@ from ..net.driver import LocalEffect, SwarmDriver
 from ..net.receiver import ChunkStored
 from ..replica.replica import Replica
 from .timeline import TimelineEvent, Timelines
+
+_KEPT: Final = 256
+"""Attempts remembered as begun."""
 
 
 class TimelineRecorder:

@@ -28,9 +28,6 @@ KEPT: Final = 64
 _BEHIND: Final = 256
 """Moments that a slow listener may be behind; then it misses the oldest."""
 
-_KEPT: Final = 256
-"""Attempts remembered as begun."""
-
 
 class TimelineEvent(StrEnum):
     """What happens to a version, in the order in which it usually does."""
