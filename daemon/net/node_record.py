@@ -8,7 +8,7 @@ import time
 from typing import Final
 
 from ...protocol.errors import ProtocolError
-from ...protocol.wire.manifest import SERIAL_BITS, Head, NodeRecord
+from ...protocol.wire.manifest import REVISION, SERIAL_BITS, Head, NodeRecord
 from ...protocol.wire.messages import ObjectKind
 from ...protocol.wire.signatures import peek, sign
 from ...storage.catalog.database import Catalog
@@ -71,5 +71,6 @@ class OwnRecord:
             self._addresses,
             heads,
             self.membership,
+            REVISION,
         )
         return sign(record, own.node_key)

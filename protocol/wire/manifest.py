@@ -17,6 +17,10 @@ MAX_LABEL: Final = 256
 PAGE_ENTRIES: Final = 64
 """Most chunks that one index page lists; the head flushes a page at that many, or after 50 ms."""
 
+REVISION: Final = 1
+"""This release's revision of format 1. The first release is revision 0: it ignores extra fields, but it closes a
+connection on a message type that it does not know."""
+
 SERIAL_BITS: Final = 24
 """Low bits of a node record's serial that only count."""
 
@@ -88,7 +92,7 @@ class Head(msgspec.Struct, frozen=True, array_like=True):
     manifest: Digest
 
 
-class NodeRecord(msgspec.Struct, frozen=True, array_like=True):
+class NodeRecord(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     """What a node says of itself. Signed by the node's own key; only the node itself ever raises `serial`.
 
     `incarnation` is drawn afresh at every start of the daemon: two live records of one node with different
@@ -104,6 +108,8 @@ class NodeRecord(msgspec.Struct, frozen=True, array_like=True):
     addresses: Annotated[tuple[Address, ...], msgspec.Meta(max_length=8)]
     heads: Annotated[tuple[Head, ...], msgspec.Meta(max_length=64)]
     membership: Annotated[bytes, msgspec.Meta(max_length=512)]
+    revision: Counter = 0
+    """The protocol revision that the node understands."""
 
 
 class BlobRef(msgspec.Struct, frozen=True, array_like=True):
