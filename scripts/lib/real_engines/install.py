@@ -1,0 +1,190 @@
+"""Install vLLM or SGLang from PyPI into a cached virtual environment.
+
+With an NVIDIA GPU the packages are installed unmodified. PyPI has no CPU builds, so on an x86-64 CPU the installer
+applies the workarounds below. None of them touches weight loading.
+
+Usage: `python -m real_engines.install vllm|sglang` prints the environment's folder.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import functools
+import importlib.metadata
+import os
+import platform
+import re
+import shutil
+import subprocess
+import sys
+import tempfile
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+VERSIONS = {"vllm": "0.35.0", "sglang": "1.0.1"}
+RECIPE = 1
+"""Increase when the installation steps change, so that cached environments are rebuilt."""
+
+VLLM_KERNELS = (
+    "cpu_attn", "torch_bindings", "sgl-kernels/fla", "cpu_fused_moe", "utils", "spec_decode_utils", "cpu_isa",
+    "mamba_cpu", "sampling_kernels", "fp8_quant", "activation", "layernorm", "mla_decode", "pos_encoding",
+    "dynamic_4bit_int_moe_cpu", "block_table", "input_batch",
+)  # fmt: skip
+SGLANG_SKIPPED = (
+    "cuda-", "flashinfer", "humming", "nvidia-cutlass", "nvidia-mathdx", "nvshmem", "quack", "sgl-", "sglang-kernel",
+    "tilelang", "torch", "modelscope", "datasets", "py-spy", "tml-", "outlines", "kernels",
+)  # fmt: skip
+SGL_KERNEL = '''"""Placeholder for SGLang's GPU kernels, which the CPU path imports but does not call."""
+
+
+def __getattr__(name):
+    if name.startswith("__"):
+        raise AttributeError(name)
+
+    def missing(*args, **kwargs):
+        raise NotImplementedError(f"sgl_kernel.{name} is not available on this CPU")
+
+    return missing
+'''
+
+
+class InstallError(Exception):
+    """An engine could not be installed."""
+
+
+@functools.cache
+def device() -> str:
+    """Return "cuda" if an NVIDIA GPU is present, else "cpu". $PATCHSWARM_ENGINE_DEVICE overrides the choice."""
+    if chosen := os.environ.get("PATCHSWARM_ENGINE_DEVICE"):
+        if chosen not in {"cpu", "cuda"}:
+            raise InstallError(f"PATCHSWARM_ENGINE_DEVICE must be cpu or cuda, not {chosen!r}")
+        return chosen
+    if shutil.which("nvidia-smi") is None:
+        return "cpu"
+    listed = subprocess.run(["nvidia-smi", "-L"], capture_output=True, check=False)
+    return "cuda" if listed.stdout.startswith(b"GPU") else "cpu"
+
+
+def install(engine: str) -> Path:
+    """Return the engine's virtual environment, installing it if necessary. Safe to call concurrently."""
+    root = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "patchswarm" / "engines"
+    root.mkdir(parents=True, exist_ok=True)
+    venv = root / engine
+    stamp, wanted = venv / ".installed", f"{VERSIONS[engine]} {device()} {RECIPE}"
+    with (root / f"{engine}.lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if stamp.exists() and stamp.read_text() == wanted and (venv / "bin/python").exists():
+            return venv
+        if device() == "cpu" and platform.machine() != "x86_64":
+            raise InstallError(f"{engine} needs an NVIDIA GPU or an x86-64 CPU with AVX2, not {platform.machine()}")
+        print(f"installing {engine} {VERSIONS[engine]} ({device()}) into {venv}; this takes minutes", file=sys.stderr)
+        _run(sys.executable, "-m", "venv", "--clear", venv)
+        if device() == "cuda":
+            _pip(venv, f"{engine}=={VERSIONS[engine]}")
+        elif engine == "vllm":
+            _install_vllm_for_cpu(venv)
+        else:
+            _install_sglang_for_cpu(venv)
+        _pip(venv, "blake3", "msgpack", "msgspec")  # what our plugin imports
+        stamp.write_text(wanted)
+    return venv
+
+
+def _install_vllm_for_cpu(venv: Path) -> None:
+    headers = Path(_run(venv / "bin/python", "-c", "import sysconfig; print(sysconfig.get_path('include'))").strip())
+    if shutil.which("g++") is None or not (headers / "Python.h").exists():
+        raise InstallError("vLLM's CPU kernels need g++ and Python's headers (Debian: apt install g++ python3-dev)")
+    torch, vllm = "torch==2.13.0", f"vllm=={VERSIONS['vllm']}"
+    _pip(venv, torch)
+    with tempfile.TemporaryDirectory() as scratch:
+        # pip fails on the sdist's metadata, which needs a full build environment, but leaves the unpacked tree.
+        flags = ["--no-deps", "--no-binary", "vllm", "--no-build-isolation", "--no-clean"]
+        download = subprocess.run(
+            [venv / "bin/pip", "download", *flags, vllm],
+            env=os.environ | {"TMPDIR": scratch},
+            cwd=scratch,
+            capture_output=True,
+            text=True,
+            check=False,
+        )
+        csrc = next(Path(scratch).glob("pip-*/vllm*/csrc"), None)
+        if csrc is None:
+            raise InstallError(f"could not download vLLM's source:\n{download.stderr[-3000:]}")
+        _pip(venv, torch, "numba==0.65.0", "--requirement", csrc.parent / "requirements/common.txt")
+        _pip(venv, "--no-deps", vllm)
+        # Triton's CPU build is not on PyPI, so x86 takes the Triton-free path that Arm uses.
+        cpu = _site_packages(venv) / "vllm/platforms/cpu.py"
+        _edit(cpu, r"if cls.get_cpu_architecture\(\) == CpuArchEnum.X86 and not HAS_TRITON:", "if False:")
+        _edit(cpu, r"(return not HAS_TRITON) and cls.get_cpu_architecture.*", r"\1")
+        _compile_vllm_kernels(venv, csrc, headers)
+
+
+def _compile_vllm_kernels(venv: Path, csrc: Path, headers: Path) -> None:
+    """Build the AVX2 kernels without oneDNN and, to save compile time, for attention head size 64 only."""
+    cpu, torch = csrc / "cpu", _site_packages(venv) / "torch"
+    _edit(cpu / "torch_bindings.cpp", r"#if (?:.*\\\n)+.*\n(?=.*release oneDNN handlers)", "#if 0\n")
+    generator = cpu / "generate_cpu_attn_dispatch.py"
+    _edit(generator, r"(?m)^HEAD_DIMS_32 = .*", "HEAD_DIMS_32 = [64]")
+    _edit(generator, r"(?m)^HEAD_DIMS_16 = .*", "HEAD_DIMS_16 = []")
+    _run(venv / "bin/python", generator)
+    compiler = [
+        "g++", "-std=gnu++20", "-O1", "-fPIC", "-fopenmp", "-mavx2", "-mf16c", "-DVLLM_CPU_EXTENSION",
+        "-DVLLM_NUMA_DISABLED", "-DVLLM_STANDALONE_CPU_MRV2", "-DTORCH_EXTENSION_NAME=_C_AVX2",
+        f"-I{csrc}", f"-I{torch}/include", f"-I{torch}/include/torch/csrc/api/include", f"-I{headers}",
+    ]  # fmt: skip
+    precompiled = csrc / "precompiled.h"
+    precompiled.write_text("#include <torch/all.h>\n")
+    _run(*compiler, "-x", "c++-header", precompiled)
+
+    def build(name: str) -> Path:
+        _run(*compiler, "-include", precompiled, "-c", cpu / f"{name}.cpp", "-o", cpu / f"{name}.o")
+        return cpu / f"{name}.o"
+
+    with ThreadPoolExecutor(min(8, os.cpu_count() or 1)) as pool:
+        objects = list(pool.map(build, VLLM_KERNELS))
+    library = _site_packages(venv) / "vllm/_C_AVX2.abi3.so"
+    _run("g++", "-shared", "-fopenmp", *objects, f"-L{torch}/lib", "-ltorch", "-ltorch_cpu", "-lc10", "-o", library)
+
+
+def _install_sglang_for_cpu(venv: Path) -> None:
+    _pip(venv, "--no-deps", f"sglang=={VERSIONS['sglang']}")
+    (sglang,) = importlib.metadata.distributions(name="sglang", path=[str(_site_packages(venv))])
+    needed = [
+        requirement
+        for requirement in sglang.requires or []
+        if "extra ==" not in requirement and not requirement.lower().replace("_", "-").startswith(SGLANG_SKIPPED)
+    ]
+    _pip(venv, "torch==2.14.1", "torchvision==0.29.1", "dill", "jsonschema", *needed)
+    (_site_packages(venv) / "sgl_kernel.py").write_text(SGL_KERNEL)
+
+
+def _site_packages(venv: Path) -> Path:
+    return next(venv.glob("lib/python*/site-packages"))
+
+
+def _edit(path: Path, pattern: str, replacement: str) -> None:
+    text, count = re.subn(pattern, replacement, path.read_text())
+    if count != 1:
+        raise InstallError(f"{path} has {count} matches for {pattern!r}, expected 1")
+    path.write_text(text)
+
+
+def _pip(venv: Path, *arguments: str | Path) -> None:
+    _run(venv / "bin/python", "-m", "pip", "install", "--no-compile", "--disable-pip-version-check", *arguments)
+
+
+def _run(*command: str | Path) -> str:
+    environment = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
+    done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
+    if done.returncode:
+        raise InstallError(f"{' '.join(map(str, command))} failed:\n{(done.stdout + done.stderr)[-3000:]}")
+    return done.stdout
+
+
+if __name__ == "__main__":
+    if len(sys.argv) != 2 or sys.argv[1] not in VERSIONS:
+        sys.exit(f"usage: python -m real_engines.install {'|'.join(VERSIONS)}")
+    try:
+        print(install(sys.argv[1]))
+    except InstallError as error:
+        sys.exit(f"error: {error}")

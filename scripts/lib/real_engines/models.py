@@ -1,0 +1,95 @@
+"""Write tiny random Qwen3 checkpoints that real engines can serve. Nothing is downloaded."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import torch
+from safetensors.torch import load_file, save_file
+from tokenizers import Tokenizer, decoders, models, pre_tokenizers
+
+HIDDEN, HEAD, LAYERS, EXPERTS = 128, 64, 2, 4
+VOCABULARY = 257
+"""One token per byte and an end token. The engines pad the embedding to a multiple of 64."""
+
+
+def write_model(folder: Path, *, moe: bool = False, seed: int = 0) -> Path:
+    """Write a BF16 model with tied embeddings and one KV head, with its config and tokenizer."""
+    config: dict[str, Any] = {
+        "architectures": ["Qwen3MoeForCausalLM" if moe else "Qwen3ForCausalLM"],
+        "model_type": "qwen3_moe" if moe else "qwen3",
+        "dtype": "bfloat16",
+        "vocab_size": VOCABULARY,
+        "hidden_size": HIDDEN,
+        "intermediate_size": 2 * HIDDEN,
+        "num_hidden_layers": LAYERS,
+        "num_attention_heads": HIDDEN // HEAD,
+        "num_key_value_heads": 1,
+        "head_dim": HEAD,
+        "max_position_embeddings": 1024,
+        "tie_word_embeddings": not moe,
+        "eos_token_id": VOCABULARY - 1,
+    }
+    shapes = {"model.embed_tokens": [VOCABULARY, HIDDEN], "model.norm": [HIDDEN]}
+    layer = {"input_layernorm": [HIDDEN], "post_attention_layernorm": [HIDDEN]}
+    layer |= {f"self_attn.{part}_proj": [HEAD if part in "kv" else HIDDEN, HIDDEN] for part in "qkvo"}
+    layer |= {f"self_attn.{part}_norm": [HEAD] for part in "qk"}
+    for mlp in [f"mlp.experts.{expert}" for expert in range(EXPERTS)] if moe else ["mlp"]:
+        layer |= {f"{mlp}.{part}_proj": [2 * HIDDEN, HIDDEN] for part in ("gate", "up")}
+        layer[f"{mlp}.down_proj"] = [HIDDEN, 2 * HIDDEN]
+    if moe:
+        config |= {"num_experts": EXPERTS, "num_experts_per_tok": 2, "moe_intermediate_size": 2 * HIDDEN}
+        shapes["lm_head"], layer["mlp.gate"] = [VOCABULARY, HIDDEN], [EXPERTS, HIDDEN]
+    shapes |= {f"model.layers.{index}.{name}": shape for index in range(LAYERS) for name, shape in layer.items()}
+    random = torch.Generator().manual_seed(seed)
+    tensors = {
+        f"{name}.weight": (0.1 * torch.randn(shape, generator=random) + (len(shape) == 1)).bfloat16()
+        for name, shape in shapes.items()
+    }
+    folder.mkdir(parents=True)
+    save_file(tensors, folder / "model.safetensors", {"format": "pt"})
+    (folder / "config.json").write_text(json.dumps(config))
+    _write_tokenizer(folder)
+    return folder
+
+
+def write_step(source: Path, folder: Path, *, seed: int, fraction: float = 0.02) -> Path:
+    """Copy a checkpoint and change `fraction` of each tensor, by enough to change the logprobs."""
+    random = torch.Generator().manual_seed(seed)
+    tensors = read_tensors(source)
+    for name, tensor in tensors.items():
+        chosen = torch.rand(tensor.shape, generator=random) < fraction
+        tensors[name] = torch.where(chosen, tensor.float() * 0.5, tensor.float()).to(tensor.dtype)
+    return write_variant(source, folder, tensors)
+
+
+def read_tensors(folder: Path) -> dict[str, torch.Tensor]:
+    """Read a single-file checkpoint."""
+    return load_file(folder / "model.safetensors")
+
+
+def write_variant(source: Path, folder: Path, tensors: Mapping[str, torch.Tensor]) -> Path:
+    """Copy a checkpoint's config and tokenizer, and write `tensors` beside them."""
+    shutil.copytree(source, folder, ignore=shutil.ignore_patterns("*.safetensors"))
+    save_file(dict(tensors), folder / "model.safetensors", {"format": "pt"})
+    return folder
+
+
+def _write_tokenizer(folder: Path) -> None:
+    alphabet = sorted(pre_tokenizers.ByteLevel.alphabet())
+    tokenizer = Tokenizer(models.BPE({symbol: index for index, symbol in enumerate(alphabet)}, []))
+    tokenizer.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False)
+    tokenizer.decoder = decoders.ByteLevel()
+    tokenizer.add_special_tokens(["<|endoftext|>"])
+    tokenizer.save(str(folder / "tokenizer.json"))
+    config = {
+        "tokenizer_class": "PreTrainedTokenizerFast",
+        "eos_token": "<|endoftext|>",
+        "pad_token": "<|endoftext|>",
+        "chat_template": "{% for m in messages %}{{ m.role }}: {{ m.content }}\n{% endfor %}assistant:",
+    }
+    (folder / "tokenizer_config.json").write_text(json.dumps(config))
