@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable
+from fnmatch import fnmatchcase
 from typing import Annotated, Final
 
 import blake3
@@ -53,6 +55,29 @@ def check_stream_name(name: str) -> str:
             "starting with a letter or digit"
         )
     return name
+
+
+def check_stream_pattern(pattern: str) -> None:
+    """Raise MessageError unless `pattern` is a stream name or a glob of them, with an optional leading `!`."""
+    if not re.match(_STREAM_NAME, re.sub(r"[*?]|\[!?[\w.-]+\]", "x", pattern.removeprefix("!"))):
+        raise MessageError(
+            f"stream name {pattern!r} is not allowed: use 1 to 64 letters, digits, '.', '_' or '-', "
+            "a glob such as 'qwen-*', or '!NAME' to exclude a stream"
+        )
+
+
+def matches_stream(patterns: Iterable[str], stream: str) -> bool:
+    """Return whether a stream matches one of the globs and none that starts with `!`.
+
+    A list of only exclusions matches every other stream.
+    """
+    included, excluded = [], []
+    for pattern in patterns:
+        if pattern.startswith("!"):
+            excluded.append(fnmatchcase(stream, pattern[1:]))
+        else:
+            included.append(pattern == "*" or fnmatchcase(stream, pattern))
+    return (any(included) if included else bool(excluded)) and not any(excluded)
 
 
 def short(value: bytes) -> str:

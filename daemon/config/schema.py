@@ -8,14 +8,14 @@ from __future__ import annotations
 
 import ipaddress
 import tomllib
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Annotated, Any, Final, Literal, get_type_hints
 
 import msgspec
 
 from ...protocol.errors import MessageError
-from ...protocol.ids import check_stream_name
+from ...protocol.ids import check_stream_name, check_stream_pattern, matches_stream
 from ..errors import BadInputError, ConfigError, reason
 from ..home import Home, write_private
 from ..mirror.url import check_url
@@ -126,16 +126,17 @@ class Storage(Section, frozen=True):
 class Streams(Section, frozen=True):
     """Which streams this node follows."""
 
-    follow: Annotated[tuple[str, ...], _doc("Names of streams, or '*' for every stream of the cluster.")] = ("*",)
+    follow: Annotated[tuple[str, ...], _doc("Stream names or globs such as 'qwen-*'; '!NAME' excludes a stream.")] = (
+        "*",
+    )
 
     def __post_init__(self) -> None:
         for name in self.follow:
-            if name != "*":
-                _check_stream(name)
+            _check_stream(name, check_stream_pattern)
 
     def follows(self, stream: str) -> bool:
         """Whether `stream` is wanted here."""
-        return "*" in self.follow or stream in self.follow
+        return matches_stream(self.follow, stream)
 
 
 class Stream(Section, frozen=True):
@@ -433,8 +434,8 @@ def _check_version(version: object, where: str) -> None:
     raise ConfigError(f"{where}: config_version {version!r}: write {VERSION}")
 
 
-def _check_stream(name: str) -> None:
+def _check_stream(name: str, check: Callable[[str], object] = check_stream_name) -> None:
     try:
-        check_stream_name(name)
+        check(name)
     except MessageError as error:
         raise ValueError(str(error)) from None

@@ -114,5 +114,5 @@ def _peer_status(fleet: SwarmDriver, node: bytes, record: NodeRecord, link: Peer
         down_bytes_per_s=link.path.goodput if link else 0.0,
         lanes=len(peer.lanes) if peer else 0,
         strikes=fleet.swarm.conducts.strikes(node),
-        heads=[PeerHead(stream=head.stream, epoch=head.epoch, version=head.version) for head in record.heads],
+        heads=[PeerHead(stream=head.stream, epoch=head.epoch, version=head.version) for head in record.all_heads],
     )

@@ -29,13 +29,15 @@ Site = Annotated[str, msgspec.Meta(max_length=64)]
 Address = Annotated[str, msgspec.Meta(max_length=128)]
 
 
-class StreamRecord(msgspec.Struct, frozen=True, array_like=True):
+class StreamRecord(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     """Binds a stream's name to the key that may publish under it. Signed by the CA; a higher epoch replaces it."""
 
     domain: ClassVar[bytes] = b"patchswarm stream 1\0"
     stream: StreamName
     epoch: Counter
     publisher: Key
+    deleted: bool = False
+    """Deletes the stream: everything in earlier epochs is dropped and never accepted again."""
 
 
 class Membership(msgspec.Struct, frozen=True, array_like=True):
@@ -110,6 +112,13 @@ class NodeRecord(msgspec.Struct, frozen=True, array_like=True, omit_defaults=Tru
     membership: Annotated[bytes, msgspec.Meta(max_length=512)]
     revision: Counter = 0
     """The protocol revision that the node understands."""
+    more_heads: Annotated[tuple[Head, ...], msgspec.Meta(max_length=192)] = ()
+    """Continues `heads`, whose length revision 0 limits."""
+
+    @property
+    def all_heads(self) -> tuple[Head, ...]:
+        """The latest committed version of every stream on the node."""
+        return self.heads + self.more_heads
 
 
 class BlobRef(msgspec.Struct, frozen=True, array_like=True):
