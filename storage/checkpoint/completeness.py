@@ -1,0 +1,136 @@
+"""Decide whether a directory holds a complete checkpoint.
+
+The daemon runs this check on every publish, and `watch` runs it to know what to wait for. It works on a scanned
+`Source`, so it judges exactly the files that would be published. The scan itself rejects truncated safetensors files.
+"""
+
+from __future__ import annotations
+
+import itertools
+import posixpath
+import re
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+from typing import Any, Final
+
+import msgspec
+
+from ...protocol.wire.layout import Layout, Role
+from ..errors import NotACheckpointError
+from .file_kinds import is_index, is_weights
+from .reader import Source
+
+_SERIES: Final = (
+    (re.compile(r"[-_](?P<number>[0-9]{1,6})[-_]of[-_](?P<total>[0-9]{1,6})\.[^/]+$"), 1),
+    (re.compile(r"_world_size_(?P<total>[0-9]{1,6})_rank_(?P<number>[0-9]{1,6})\.[^/]+$"), 0),
+)
+"""File names that state how many shards there are, and the usual number of the first shard."""
+
+_MAX_INDEX_BYTES: Final = 256 * 1024 * 1024
+_ZIP_START: Final = b"PK\x03\x04"
+_ZIP_END: Final = b"PK\x05\x06"
+_ZIP_END_BYTES: Final = 22
+_ZIP_COMMENT_BYTES: Final = 65535
+_LFS_POINTER: Final = b"version https://git-lfs"
+_SHOWN: Final = 3
+
+
+class IncompleteCheckpointError(NotACheckpointError):
+    """A shard, a tensor or all of the weights are missing from a checkpoint."""
+
+
+class _Index(msgspec.Struct):
+    weight_map: dict[str, str]
+    metadata: dict[str, Any] | None = None
+
+
+def check_complete(source: Source, previous: Layout | None) -> None:
+    """Raise IncompleteCheckpointError unless `source` can follow `previous`, the stream's latest version."""
+    problem = find_problem(source)
+    if problem is None and previous is not None and has_weights(previous) and not has_weights(source.layout):
+        problem = "it has no weight file, but the stream's previous version has weights"
+    if problem is not None:
+        raise IncompleteCheckpointError(f"{source.directory} is not a complete checkpoint: {problem}")
+
+
+def has_weights(layout: Layout) -> bool:
+    """Return whether any file holds model weights."""
+    return any(is_weights(file.path) for file in layout.files)
+
+
+def find_problem(source: Source) -> str | None:
+    """Describe the first thing that the checkpoint lacks, or return None. Raises SourceChangedError."""
+    return next(_problems(source), None)
+
+
+def _problems(source: Source) -> Iterator[str]:
+    unindexed = {file.path for file in source.layout.files if is_weights(file.path)}
+    for number, file in enumerate(source.layout.files):
+        if is_weights(file.path):
+            yield from _file_problems(source, number)
+        elif is_index(file.path):
+            try:
+                index = msgspec.json.decode(source.read(number, 0, min(file.size, _MAX_INDEX_BYTES)).data, type=_Index)
+            except (ValueError, msgspec.DecodeError, RecursionError) as error:
+                yield f"{file.path} is not a valid shard index ({error})"
+                continue
+            folder = posixpath.dirname(file.path)
+            shards = {posixpath.normpath(posixpath.join(folder, name)) for name in set(index.weight_map.values())}
+            yield from _index_problems(source.layout, file.path, index, shards)
+            unindexed -= shards
+    yield from _series_problems(unindexed, {file.path for file in source.layout.files})
+
+
+def _index_problems(layout: Layout, path: str, index: _Index, shards: set[str]) -> Iterator[str]:
+    files = {file.path: file for file in layout.files}
+    if "delta_encoding" in (index.metadata or {}):
+        yield "it is a slime delta, which 'patchswarm publish --slime-delta' applies"
+    elif absent := shards - files.keys():
+        # A download of "*.json" and "*.safetensors" brings the index of the .bin copy too. Loaders ignore it.
+        leftover = absent == shards and ".bin.index" in path and any(name.endswith(".safetensors") for name in files)
+        if not leftover:
+            yield f"missing {_listed(sorted(absent))}, which {path} lists"
+    elif all(shard.endswith(".safetensors") for shard in shards):
+        held = {region.name for shard in shards for region in files[shard].regions if region.role is Role.TENSOR}
+        if lost := index.weight_map.keys() - held:
+            yield f"no shard holds tensor {_listed(sorted(lost))}, which {path} lists"
+
+
+def _series_problems(unindexed: set[str], paths: set[str]) -> Iterator[str]:
+    for pattern, usual_first in _SERIES:
+        series: defaultdict[tuple[str, str, int], list[str]] = defaultdict(list)
+        for path in sorted(paths):
+            if found := pattern.search(path):
+                before, after = path[: found.start("number")], path[found.end("number") :]
+                series[before, after, int(found["total"])].append(found["number"])
+        for (before, after, total), digits in series.items():
+            if before + digits[0] + after not in unindexed:
+                continue  # an index decides which of these shards belong to the checkpoint
+            numbers, width = set(map(int, digits)), min(map(len, digits))
+            first = min(usual_first, *numbers)
+            if absent := _listed(
+                f"{before}{n:0{width}}{after}" for n in range(first, first + total) if n not in numbers
+            ):
+                yield f"missing {absent}"
+
+
+def _file_problems(source: Source, number: int) -> Iterator[str]:
+    file = source.layout.files[number]
+    if file.path.endswith(".safetensors"):
+        return
+    size = file.size
+    start = source.read(number, 0, min(size, len(_LFS_POINTER))).tobytes()
+    if not size and "model" in posixpath.basename(file.path):
+        yield f"{file.path} is empty"
+    elif start == _LFS_POINTER:
+        yield f"{file.path} is a Git LFS pointer"
+    elif start.startswith(_ZIP_START):  # torch.save writes the archive's end record last
+        length = min(size, _ZIP_END_BYTES + _ZIP_COMMENT_BYTES)
+        tail = source.read(number, size - length, length).tobytes()
+        if not 0 <= tail.rfind(_ZIP_END) <= length - _ZIP_END_BYTES:
+            yield f"{file.path} is truncated"
+
+
+def _listed(names: Iterable[str]) -> str:
+    first = list(itertools.islice(names, _SHOWN + 1))
+    return ", ".join(first[:_SHOWN]) + (" and more" if len(first) > _SHOWN else "")
