@@ -1,6 +1,6 @@
-"""Shun: who broke a rule of the protocol comes back only after a while, longer each time, and is forgiven in the end.
+"""Ban peers that violate the protocol, with exponential backoff.
 
-Only what came over TLS counts, and nobody on the path can change that: damage never gets an honest peer shunned.
+Only data received over TLS counts, so corruption on the path cannot get an honest peer banned.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ MAX_NODES: Final = 4096
 
 
 class BanList:
-    """Nodes that broke a rule of late. Times are seconds of a monotonic clock."""
+    """Recent protocol violations by node key. Times are monotonic seconds."""
 
     def __init__(self) -> None:
         self._offences: dict[bytes, tuple[int, float]] = {}  # node key -> how many, and when the last was

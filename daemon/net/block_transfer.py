@@ -1,4 +1,4 @@
-"""Block desk: asks peers for blocks of a version and checks them, and sends those that slots here hold."""
+"""Download, verify and upload 4 MiB blocks of a version's files."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ class _Job:
 
 
 class BlockTransferDriver:
-    """The blocks that come and go, as fast as `traffic` allows. `carry_out` is called after each call into the core."""
+    """Transfers blocks within the limits of `traffic`. `carry_out` runs the protocol core's effects."""
 
     def __init__(
         self,
@@ -100,7 +100,7 @@ class BlockTransferDriver:
         key = (number, piece.request)
         body = self._pieces.setdefault(key, bytearray())
         if piece.offset != len(body) or len(body) + len(piece.data) > piece.size:
-            raise ProtocolError(f"pieces of block {asked[1]} do not follow each other")
+            raise ProtocolError(f"pieces of block {asked[1]} are out of order")
         body += piece.data
         return self._pieces.pop(key) if len(body) == piece.size else None
 

@@ -1,4 +1,4 @@
-"""Traffic: chunks on their way between lanes and the store, verified as they come, within the node's limits."""
+"""Move chunks between data connections and the chunk store, within the rate and memory limits."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ comes, and then takes a tenth longer to hash and to write."""
 
 
 class Kept(Enum):
-    """What became of a chunk that came."""
+    """The result of storing a received chunk."""
 
     STORED = auto()
     DAMAGED = auto()
@@ -39,7 +39,7 @@ class Kept(Enum):
 
 
 class ChunkIo:
-    """Loads and keeps chunks in threads. While too much waits for the store, every lane in `lanes()` stops reading."""
+    """Reads, verifies and stores chunks in threads. Pauses all of `lanes()` while the write queue is full."""
 
     def __init__(
         self, store: ChunkStore, limits: Limits, memory_limit: int, lanes: Callable[[], list[DataConnection]]

@@ -1,4 +1,4 @@
-"""Lane desk: offers lanes to those who dialled us, dials those that are offered, and checks who comes with what."""
+"""Offer, dial, authenticate and monitor data connections."""
 
 from __future__ import annotations
 
@@ -85,7 +85,9 @@ class ConnectionPool:
                     lambda: self._make(peer, DataFrameCodec(offer.key, dialler=True)), host, port
                 )
         except (OSError, TimeoutError) as error:
-            _log.info("no lane", address=peer.address, reason=str(error) or type(error).__name__)
+            _log.info(
+                "could not open a data connection", address=peer.address, reason=str(error) or type(error).__name__
+            )
             return
         finally:
             self._dialling[peer] -= 1
@@ -100,7 +102,7 @@ class ConnectionPool:
         try:
             peer, key = self._claim(preamble)
         except FrameError as error:
-            _log.warning("lane refused", reason=str(error))
+            _log.warning("data connection refused", reason=str(error))
             connection.close()
             return
         _tune(connection, peer)
@@ -119,7 +121,7 @@ class ConnectionPool:
         self._expire()
         offered = self._offers.get(preamble_lane(preamble))
         if offered is None:
-            raise FrameError("a lane that was not offered")
+            raise FrameError("the data connection was not offered")
         peer, key, _ = offered
         check_preamble(preamble, key)
         del self._offers[preamble_lane(preamble)]

@@ -1,7 +1,7 @@
-"""One lane: a TCP connection on which both sides send chunks: out of their files, and into buffers of their size.
+"""Send and receive chunks on one plain TCP connection.
 
-The event loop's transport only reads. What leaves is written to the socket beside it, for the loop has no sendfile(2):
-the kernel sends a chunk from the memory in which it keeps the file, and nothing passes through this process.
+The event loop's transport only reads. Writes go to a duplicate of its socket with sendfile(2), so chunks travel from
+the page cache to the network without a copy in this process.
 """
 
 from __future__ import annotations
@@ -155,13 +155,13 @@ class DataConnection(asyncio.BufferedProtocol):
         try:
             name, size = self._codec.open_header(bytes(self._header))
         except FrameError as error:
-            _log.warning("lane closed", reason=str(error))
+            _log.warning("data connection closed", reason=str(error))
             self.close()
             return
         if name == PADDING and 0 < size <= self._padding_left:
             self._padding_left -= size
         elif self._expected(name) != size:
-            _log.warning("lane closed", reason=f"a chunk of {size} bytes came that was not asked for")
+            _log.warning("data connection closed", reason=f"received an unrequested chunk of {size} bytes")
             self.close()
             return
         self._name, self._target, self._filled = name, unfilled(size), 0
@@ -295,7 +295,7 @@ class DataConnection(asyncio.BufferedProtocol):
                 await self._wait_for_room()
                 continue
             except OSError as error:
-                _log.debug("lane broke", reason=str(error))
+                _log.debug("data connection failed", reason=str(error))
                 moved = 0
             if not moved:  # also where the file has become shorter: the peer waits for what the header said
                 self.close()

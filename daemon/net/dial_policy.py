@@ -1,8 +1,8 @@
-"""Reach: where this node dials when it has only a peer's word for it.
+"""Decide which gossiped addresses this node may dial.
 
-A member says of itself under which addresses it is reached, and all others dial there: whoever has a membership could
-have a fleet knock at loopback services, at a provider's metadata server, or all at one victim. So what is not in this
-node's own configuration is looked up once, checked, dialled as the number that was checked, and not too often.
+Members advertise their own addresses, so one member could point the fleet at loopback services, a cloud metadata
+server or a third party. An address that is not in the local configuration is resolved once, checked, dialed by the
+checked IP address, and rate limited.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ class ReachError(OSError):
 
 
 class DialPolicy:
-    """Says which addresses are dialled. `node` is this node's configuration."""
+    """Filters and rate limits outgoing connections according to the `[node]` configuration."""
 
     def __init__(self, node: Node, clock: Callable[[], float] = time.monotonic) -> None:
         own = [parse_address(address)[0] for address in (*node.addresses, *((node.listen,) if node.listen else ()))]
@@ -61,7 +61,7 @@ class DialPolicy:
             if self.allows(ip):
                 self._count(ip)
                 return place, port
-        raise ReachError(f"{address} is no place that a peer may send this node to")
+        raise ReachError(f"{address} is a loopback, link-local or reserved address: allow it in node.dial_networks")
 
     def allows(self, ip: Address) -> bool:
         """Whether a peer may send this node there."""

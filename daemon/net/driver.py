@@ -1,4 +1,4 @@
-"""Fleet: what this host has to say goes to the protocol core, and what that decides is carried out."""
+"""Connect the sans-IO swarm core to sockets, timers and storage."""
 
 from __future__ import annotations
 
@@ -68,9 +68,9 @@ LocalEffect = StreamKnown | HeadMoved | IndexHere | RouteReady | Dropped | Chunk
 
 
 class SwarmDriver:
-    """One node among the others. Its methods are called on the event loop.
+    """Feeds local events to the swarm core and runs its effects. Call its methods on the event loop.
 
-    `local` takes the effects that concern this host: streams, heads, lists, routes, dropped attempts.
+    `local` receives the effects that concern this host: new streams, versions, metadata, patch chains and deletions.
     """
 
     def __init__(
@@ -316,11 +316,11 @@ class SwarmDriver:
                 data = await asyncio.to_thread(open_blob, part.index, pieces)
                 self.swarm.fetch.index_known(attempt, number, data, self._now())
             except (ChunkMissingError, ChunkCorruptError) as error:
-                _log.warning("index is not in the store any more", stream=series.stream, reason=str(error))
+                _log.warning("chunk index is missing from the store", stream=series.stream, reason=str(error))
                 self.rescan(series.stream)
                 return
             except (StorageError, ProtocolError, OSError) as error:
-                _log.error("index does not open", stream=series.stream, reason=str(error))
+                _log.error("could not read a chunk index", stream=series.stream, reason=str(error))
                 return
         self._carry_out()
 
@@ -369,4 +369,4 @@ async def _guarded(work: Coroutine[object, object, None]) -> None:
     try:
         await work
     except Exception:
-        _log.exception("work of the fleet given up")
+        _log.exception("swarm task failed")

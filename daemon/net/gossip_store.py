@@ -1,4 +1,4 @@
-"""Ledger: what the fleet has learned goes into the catalog, and what newer objects replace leaves it, in batches."""
+"""Persist gossiped objects in the catalog, in batches."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _log: Final = structlog.get_logger(__name__)
 
 
 class GossipStore:
-    """Writes behind. `run` is its task; the rest is called on the event loop."""
+    """A write-behind queue for the catalog. `run` is its task; call the other methods on the event loop."""
 
     def __init__(self, catalog: Catalog) -> None:
         self._catalog = catalog
@@ -59,4 +59,4 @@ class GossipStore:
                 self._catalog.forget(old)
         except StorageError as error:
             # What is not kept is gossiped again after a restart; the node goes on with what it knows.
-            _log.error("catalog not written", reason=str(error))
+            _log.error("could not write to the catalog", reason=str(error))

@@ -1,4 +1,4 @@
-"""Doors: control connections until they are a member's: dialled and accepted, classified, refused in time."""
+"""Dial and accept control connections, and admit authenticated members."""
 
 from __future__ import annotations
 
@@ -35,9 +35,10 @@ MAX_NAMED: Final = 3
 
 
 class Handshaker:
-    """Lets members in. `meet` runs a member's connection to its end: its node key, the streams, the address dialled.
+    """Establishes control connections.
 
-    It returns whether the member broke a rule. `failed` hears of an address where nobody could be met.
+    `meet(node_key, streams, dialed_address)` runs a member's connection until it closes and returns whether the member
+    violated the protocol. `failed(address)` reports a failed dial.
     """
 
     def __init__(
@@ -99,7 +100,7 @@ class Handshaker:
             async with self.joiners.place(str(peer[0]) if peer else "", among=MAX_JOINERS):
                 await serve_join(reader, writer, self._issuer)
         except TimeoutError:
-            _log.info("join attempt given up", reason="another joiner took its place")
+            _log.info("enrollment connection closed", reason="too many concurrent enrollments")
 
     async def _let_in(self, streams: Streams, address: str | None) -> None:
         _, writer = streams
@@ -110,9 +111,9 @@ class Handshaker:
             self._turn_away(writer, address, str(error))
             return
         if self.shunned.is_shunned(key, time.monotonic()):
-            self._turn_away(writer, address, "the node broke a rule a moment ago")
+            self._turn_away(writer, address, "the node is temporarily banned for a protocol violation")
         elif sum(link.node_key == key for link in self._swarm.links.values()) >= MAX_LINKS:
-            self._turn_away(writer, address, "the node has enough connections")
+            self._turn_away(writer, address, "too many connections from this node")
         elif await self._meet(key, streams, address):
             self.shunned.offended(key, time.monotonic())
 

@@ -1,8 +1,7 @@
-"""The one port that faces the fleet: TLS control connections, joiners and lanes are told apart by their first bytes.
+"""Accept connections on the peer port and tell TLS from data connections by their first byte.
 
-Crowd: so many strangers at a time. One more, and one of the address that has the most makes way, the oldest first.
-
-So who holds connections open keeps out nobody but itself, unless it has as many addresses as there are places.
+Unauthenticated connections are limited. At the limit, the oldest one of the address with the most is closed, so a
+client that holds connections open displaces only itself.
 """
 
 from __future__ import annotations
@@ -39,7 +38,7 @@ Plain = Callable[[socket.socket, bytes], Awaitable[None]]
 
 
 class PendingHandshakes:
-    """The strangers that are here, each in a task of its own. Its length is their number."""
+    """The unauthenticated connections, one task each."""
 
     def __init__(self) -> None:
         self._here: dict[asyncio.Timeout, str] = {}  # to the address it comes from; oldest first
@@ -93,7 +92,7 @@ def bind(address: str) -> socket.socket:
 
 
 class Listener:
-    """Accepts on one socket until cancelled. `control` gets each TLS connection, `lane` each lane's preamble."""
+    """Accepts until cancelled. `control` receives TLS connections, `lane` receives data connections."""
 
     def __init__(self, listening: socket.socket, tls: ssl.SSLContext, control: Control, lane: Plain) -> None:
         self._listening = listening
@@ -141,7 +140,7 @@ class Listener:
             raise
         except Exception:
             # A mistake of ours that a stranger has brought to light: it costs this connection, not the node.
-            _log.exception("connection given up")
+            _log.exception("connection handler failed")
             accepted.close()
 
 
@@ -158,7 +157,7 @@ async def _peek(connection: socket.socket) -> int:
     if not first:
         raise EOFError("closed before the first byte")
     if first[0] not in (_TLS_HANDSHAKE, MAGIC[0]):
-        raise EOFError(f"begins with byte {first[0]}: neither TLS nor a lane")
+        raise EOFError(f"begins with byte {first[0]}: neither TLS nor a data connection")
     return first[0]
 
 

@@ -1,4 +1,4 @@
-"""The node's own record: what it says of itself to everyone, signed afresh whenever that changes."""
+"""Sign the record in which this node advertises its site, addresses and versions."""
 
 from __future__ import annotations
 

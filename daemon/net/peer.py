@@ -1,4 +1,4 @@
-"""One connected peer: its control connection, and its lanes."""
+"""Run one peer's control connection and own its data connections."""
 
 from __future__ import annotations
 
@@ -88,7 +88,7 @@ class PeerOwner(Source, Protocol):
 
 
 class Peer:
-    """Runs from hello to goodbye. `number` is the link's number in the protocol core."""
+    """One connected peer. `number` identifies its connection in the protocol core."""
 
     def __init__(
         self, owner: PeerOwner, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, address: str | None
@@ -140,15 +140,15 @@ class Peer:
                 finally:
                     self.close()
         except* EOFError:
-            _log.debug("link closed by the peer", peer=self.number)
+            _log.debug("connection closed by the peer", peer=self.number)
         except* ProtocolError as errors:
             self.broke_rule = True
-            _log.warning("peer broke a rule", peer=self.number, reason=str(errors.exceptions[0]))
+            _log.warning("peer violated the protocol", peer=self.number, reason=str(errors.exceptions[0]))
         except* OSError as errors:
-            _log.debug("link ended", peer=self.number, reason=str(errors.exceptions[0]))
+            _log.debug("connection lost", peer=self.number, reason=str(errors.exceptions[0]))
         except* Exception:
             # A mistake of ours that something this peer said has brought to light: it costs this link, not the node.
-            _log.exception("link given up", peer=self.number)
+            _log.exception("peer handler failed", peer=self.number)
         finally:
             self.close()
 
@@ -161,7 +161,7 @@ class Peer:
         if self.congestion.uplink.is_lossy:
             self._nudging.said()
         if self._writer.transport.get_write_buffer_size() > MAX_QUEUED_BYTES:
-            _log.warning("peer does not read", peer=self.number)
+            _log.warning("send queue overflowed, closing the connection", peer=self.number)
             self.close()
 
     def _write(self, message: Message) -> None:
@@ -268,7 +268,7 @@ class Peer:
                 del self._pieces[request]  # closed half-way: its chunk will not be completed here
         body = self._pieces.setdefault(piece.request, bytearray())
         if piece.size != size or piece.offset != len(body) or len(body) + len(piece.data) > size:
-            raise ProtocolError(f"pieces of chunk {short(name)} do not follow each other")
+            raise ProtocolError(f"pieces of chunk {short(name)} are out of order")
         body += piece.data
         self._came_bytes += len(piece.data)
         if len(body) == size:

@@ -1,9 +1,4 @@
-"""Contacts: the peers that this node is connected to, and whatever goes to and fro between it and them.
-
-Leaving: a node that stops turns away who waits for it, finishes the chunks that it is sending, and says goodbye.
-
-Whoever was turned away asks elsewhere at once, and nobody fetches again what was nearly there.
-"""
+"""Dispatch messages and effects between connected peers and the protocol core."""
 
 from __future__ import annotations
 
@@ -64,10 +59,10 @@ async def _part(peer: Peer) -> None:
 
 
 class Peers:
-    """What peers say goes to the core, and what the core wants of one of them is done here.
+    """The set of connected peers.
 
-    `carry_out` does what the core wants, after each call into it; `spawn` runs a task of the fleet. `local` hears of
-    each chunk that is kept, `renewal` of what a peer, by its number, says about certificates.
+    `carry_out` runs the core's effects after each call into it, and `spawn` starts a task. `local` is notified of each
+    stored chunk, and `renewal` of certificate messages, by connection number.
     """
 
     def __init__(
@@ -150,7 +145,7 @@ class Peers:
             case ServeBlock(_, request, manifest, block):
                 self._spawn(self.blocks.send(peer, request, manifest, block))
             case Hangup(_, reason):
-                _log.debug("hang up", peer=peer.number, reason=reason)
+                _log.debug("closing connection", peer=peer.number, reason=reason)
                 self._spawn(_close_soon(peer))
 
     def tell(self, number: int, message: Message) -> None:
@@ -179,18 +174,18 @@ class Peers:
 
     def renewal(self, peer: Peer, message: Renew | Renewed) -> None:
         """Take a word about certificates. Raises ProtocolError before hello."""
-        if self._heeds(peer, "certificates were spoken of"):
+        if self._heeds(peer, "certificate message"):
             self._renewal(peer.number, message)
 
     def path_is_lossy(self, peer: Peer) -> None:
         """Take a peer's word that packets get lost between its site and another. Raises ProtocolError before hello."""
-        if self._heeds(peer, "loss was spoken of"):
+        if self._heeds(peer, "loss report"):
             peer.congestion.hear()
             self.lane_watch.sent()  # which has idle lanes prepare for it, too
 
     def packet_strayed(self, peer: Peer) -> None:
         """Take a peer's word that a packet got lost on the way here. Raises ProtocolError before hello."""
-        if self._heeds(peer, "loss was spoken of"):
+        if self._heeds(peer, "loss report"):
             peer.congestion.hear_stray()
             self.lane_watch.sent()
 
@@ -226,14 +221,14 @@ class Peers:
 
     def offer_lane(self, peer: Peer) -> None:
         """Offer the peer one more lane, if the limit allows. Raises ProtocolError before hello."""
-        if self._heeds(peer, "a lane was asked for"):
+        if self._heeds(peer, "data connection request"):
             self.lane_desk.offer(peer)
 
     def lane_offered(self, peer: Peer, offer: LaneOffer) -> None:
         """Dial a lane that the peer offers. Raises ProtocolError when it has no business to."""
         if peer.address is None:
-            raise ProtocolError("a lane was offered by the side that dialled")
-        if self._heeds(peer, "a lane was offered"):
+            raise ProtocolError("data connection offered by the dialing side")
+        if self._heeds(peer, "data connection offer"):
             self._spawn(self.lane_desk.dial(peer, offer))
 
     def _lane(self, peer: Peer, codec: DataFrameCodec) -> DataConnection:

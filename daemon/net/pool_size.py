@@ -1,8 +1,8 @@
-"""Widening: when a peer gets more lanes, and how many.
+"""Decide when a peer gets more data connections.
 
-A connection carries one socket buffer each round trip, which is 100 Mbit/s over 250 ms with Linux's usual limits. Where
-the kernel says that this is what holds lanes back, they multiply at once. Where chunks wait for another reason (loss,
-a limit for each flow) they double. Both as long as that brings more; a path with a queue is full, and gets none.
+One connection carries one socket buffer per round trip: 100 Mbit/s at 250 ms with Linux's defaults. The pool grows
+eightfold when the kernel reports that buffers are the limit, and doubles when chunks queue for another reason. Growth
+stops when it no longer raises throughput, or when queueing delay shows that the path is full.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ GAIN: Final = 1.1
 
 
 class PoolSizer:
-    """Decides for the lanes to one peer. Times are seconds of any monotonic clock."""
+    """Sizes the connection pool of one peer. Times are monotonic seconds."""
 
     def __init__(self) -> None:
         self._looked_at_s = self._tried_at_s = self._grown_at_s = -math.inf

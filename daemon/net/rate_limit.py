@@ -1,4 +1,4 @@
-"""Pacing: keeps a flow of bytes at a configured rate, by saying how long to wait."""
+"""Limit a byte stream to a configured rate."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ _BURST_S: Final = 0.1
 
 
 class RateLimiter:
-    """A rate in bytes per second, 0 for no limit; a tenth of a second's worth may go at once. Times are seconds."""
+    """A token bucket in bytes per second (0: unlimited) with a burst of 100 ms. Times are seconds."""
 
     def __init__(self, rate: float) -> None:
         self._rate = rate

@@ -1,4 +1,4 @@
-"""Intake: chunks that come are verified, kept, counted, and told of to the core and to this host."""
+"""Verify, store and count incoming chunks, and report them to the protocol core."""
 
 from __future__ import annotations
 
@@ -27,9 +27,9 @@ class ChunkStored:
 
 
 class Receiver:
-    """Takes what links bring, by their number in the core, and what comes by another way.
+    """Handles chunks from peers and mirrors.
 
-    `local` hears of each chunk that is kept. `spawn` runs a task; `carry_out` does what the core wants done then.
+    `local` is notified of each stored chunk, `spawn` starts a task, and `carry_out` runs the core's effects.
     """
 
     def __init__(

@@ -1,7 +1,4 @@
-"""Meter: a rate over the last few seconds, from byte counts as they happen.
-
-Tally: what moved between this node and the others since it started, in plain numbers.
-"""
+"""Measure transfer rates and count transferred bytes."""
 
 from __future__ import annotations
 
@@ -39,7 +36,7 @@ class Meter:
 
 @dataclass(slots=True)
 class TransferStats:
-    """Sealed bytes of chunks and lists by scope, and what went wrong with them."""
+    """Encrypted bytes sent and received, by scope, and error counts."""
 
     received_bytes: dict[Scope, int] = field(default_factory=lambda: {"site": 0, "wan": 0})
     sent_bytes: dict[Scope, int] = field(default_factory=lambda: {"site": 0, "wan": 0})

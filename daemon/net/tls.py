@@ -1,12 +1,10 @@
-"""TLS between nodes: 1.3 only, both sides verified against the cluster's CA and nothing else.
+"""Set up TLS 1.3 between nodes, verified against the cluster CA only.
 
-A joiner has no certificate yet, so the server must let the handshake pass without one; `classify` then says
-what an accepted connection may carry. Names and addresses are not checked: a node is its key.
+A node is identified by its key; host names are not checked. An enrolling node has no certificate yet, so the server
+accepts handshakes without one and `classify` decides what the connection may carry.
 
-Secured: TLS connections as streams. Whoever stops waiting for one leaves nothing behind.
-
-The event loops' own functions, cancelled just after the handshake, take leave of the other end first, and wait up to
-30 s for its answer.
+`dial` and `answer` abort the connection when cancelled. The event loop's own functions would wait up to 30 s for a
+TLS shutdown.
 """
 
 from __future__ import annotations
@@ -84,7 +82,7 @@ def classify(tls: ssl.SSLObject | ssl.SSLSocket) -> Member | Joiner | Refused:
     if protocol == ALPN_JOIN:
         return Joiner()
     if protocol != ALPN:
-        return Refused("speaks no protocol of ours")
+        return Refused("unsupported ALPN protocol")
     try:
         return Member(peer_node_key(tls))
     except ValueError as error:
@@ -95,7 +93,7 @@ def peer_node_key(tls: ssl.SSLObject | ssl.SSLSocket) -> bytes:
     """The raw 32-byte public key that the other side proved. Raises ValueError when it showed no certificate."""
     der = tls.getpeercert(binary_form=True)
     if der is None:
-        raise ValueError("shows no certificate")
+        raise ValueError("the peer presented no certificate")
     return public_key_of(x509.load_der_x509_certificate(der))
 
 

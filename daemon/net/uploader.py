@@ -1,4 +1,4 @@
-"""Sending: the chunks that one peer has asked for, on their way over its lanes, or over TLS while none works."""
+"""Send the chunks that one peer requested, over data connections or, failing that, over TLS."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ class Source(Protocol):
 
 
 class PeerUploader:
-    """The queues of one peer. What empties them, the three calls named `run_…`, are tasks of that peer."""
+    """One peer's upload queues. The three `run_*` methods drain them as tasks of that peer."""
 
     def __init__(self, source: Source, peer: Peer) -> None:
         self._source = source

@@ -1,4 +1,4 @@
-"""View: what this host may want to know of the fleet. Questions only; nothing here changes anything out there."""
+"""Answer read-only queries about the swarm's state."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ class Lag:
 
 
 class View:
-    """Answers from the protocol core's state."""
+    """Read-only access to the protocol core. Call its methods on the event loop."""
 
     def __init__(self, swarm: Swarm) -> None:
         self._swarm = swarm

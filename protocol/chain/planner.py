@@ -1,9 +1,8 @@
-"""Routing: which version each followed stream works towards, over which transitions, in which order.
+"""Plan the patch chain that takes each followed stream to its latest version.
 
-The node wants the newest manifest. The route to it is planned over the transitions that are known; its oldest
-incomplete leg comes first, then what a head is still encoding. A route is handed to the rebuild only when every
-chunk of it is stored. Where versions are published faster than they come, the newest would never be reached: when
-another one is published on the way, the next one that will be here is built first.
+The oldest incomplete patch is downloaded first, then the patch still being encoded. A chain goes to the rebuild once
+all its chunks are stored. If versions arrive faster than they download, the next reachable one is built first, so a
+slow host skips versions instead of starving.
 """
 
 from __future__ import annotations
@@ -50,7 +49,7 @@ class FollowedStream:
 
 
 class ChainPlanner:
-    """Plans for every followed stream. `series` is the stock's table, `site()` where this node is."""
+    """Plans all followed streams. `series` is the inventory's patch table; `site()` returns the local site."""
 
     def __init__(
         self,

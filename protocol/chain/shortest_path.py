@@ -1,7 +1,7 @@
-"""Routes: how to get from what a host holds to the version it wants.
+"""Find the cheapest patch chain from the held versions to a target.
 
-Transitions are the edges of a graph whose nodes are manifests and "nothing". The cheapest route is the one with
-the fewest bytes still to fetch; among equals the one with fewer bytes to apply, then with fewer legs.
+Patches are edges between manifests, or from nothing. Chains are ordered by bytes to download, then bytes to apply,
+then length.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
-"""Anchoring: which transitions a publisher adds later, so that the ways in to its newest version stay short.
+"""Decide which snapshots and cumulative patches are due, to keep bootstrap chains short.
 
-A skip leads from an older version (each registered base, and the last anchor) to the newest; a full one from nothing.
+A cumulative patch leads from a registered base, or from the previous one's target, to the latest version. A snapshot
+leads there from nothing.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Spread: how gossip moves between two nodes. Headers are pushed, bodies pulled once, sets compared in turns."""
+"""Exchange signed objects between peers: push headers, pull bodies, and reconcile sets periodically."""
 
 from __future__ import annotations
 
@@ -34,10 +34,10 @@ _PULL_MAX: Final = 1024
 
 
 class AntiEntropy:
-    """Exchanges the objects of one `Gossip` with all links.
+    """Synchronizes one `Gossip` with all peers.
 
-    `learned` is called for each new object, after it was kept and passed on, `outdated` for each body that newer
-    versions have pushed out; `follows` says whose bodies to pull.
+    `learned` is called for each new object after it is stored and forwarded, and `outdated` for each evicted body.
+    `follows` selects the streams whose bodies are pulled.
     """
 
     def __init__(
@@ -111,7 +111,7 @@ class AntiEntropy:
     def _count(self, link: PeerState, size_bytes: int) -> None:
         taken = self._taken[link.number] = self._taken.get(link.number, 0) + size_bytes
         if taken > TAKE_BYTES:
-            raise MessageError(f"over {TAKE_BYTES} bytes of signed objects came within a second")
+            raise MessageError(f"over {TAKE_BYTES} bytes of signed objects received within a second")
 
     def _summarise(self, link: PeerState) -> None:
         self._send(link, Summary(self.gossip.summary()))

@@ -1,4 +1,4 @@
-"""Dialer: which addresses to dial, and when again after a failure."""
+"""Choose the addresses to dial, and back off after failures."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ class _Try:
 
 
 class Dialer:
-    """Keeps a node connected: to its seeds until it has others, then to those it wants to be linked to."""
+    """Keeps a node connected: to its seed addresses until it has enough peers, and to its topology neighbors."""
 
     def __init__(self, seeds: Iterable[str], chance: Rng) -> None:
         self._seeds = tuple(seeds)

@@ -1,7 +1,7 @@
-"""Compared: a set of signed objects that two nodes hold against each other bucket by bucket.
+"""Hold a set of signed objects that two nodes can compare cheaply.
 
-256 buckets by the first byte of an object's digest, each with the XOR of its digests' first 8 bytes: agreement costs
-one digest, and a difference only the buckets that differ.
+Objects fall into 256 buckets by the first byte of their digest. Each bucket keeps the XOR of its digests' first 8
+bytes. Equal sets cost one digest to compare; unequal sets cost only the buckets that differ.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ _SUM_BYTES: Final = 8
 
 
 class DigestSet:
-    """The set. Who may be in it, its subclass decides."""
+    """A bucketed object set. Subclasses decide what is admitted."""
 
     def __init__(self) -> None:
         self._set: dict[bytes, tuple[ObjectKind, bytes]] = {}

@@ -1,4 +1,4 @@
-"""Alarms: what in a stream's announcements only a stolen key, or two heads with one key, can have said."""
+"""Detect announcements that imply a stolen publisher key, or two head nodes sharing one."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Members: who belongs to the cluster now, by the word of the CA or of a key that it lets issue."""
+"""Verify memberships and revocations signed by the CA or an issuing key."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def said_at_s(record: NodeRecord) -> int:
 
 
 class Members:
-    """Judges memberships. `unix_s` is the time of day that the daemon last told; 0 before: nothing has ended then."""
+    """Decides who is a member. `unix_s` is the last reported wall clock; while it is 0, nothing expires."""
 
     def __init__(self, ca_key: bytes) -> None:
         self.ca_key = ca_key

@@ -1,4 +1,4 @@
-"""Census: the nodes of the cluster as gossip tells of them: one record each, as long as they are members and alive."""
+"""Keep the latest signed record of every member."""
 
 from __future__ import annotations
 

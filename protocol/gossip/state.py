@@ -1,11 +1,10 @@
-"""Gossip: the signed objects a node holds, and how two nodes find out what the other lacks.
+"""Verify and hold the gossiped objects.
 
-Two sorts of object. The *set* (stream records, node records, headers) is what every node ends up holding; it is
-compared bucket by bucket, so agreement costs one digest. *Bodies* (openings, manifests, transitions) are named by
-a header in the set and pulled once by whoever follows the stream.
+Every node holds the *set*: stream records, node records and headers. A header names a *body* (publish announcement,
+manifest or patch record), which only the stream's followers pull.
 
-Nothing here is believed before its signature is: stream records under the CA, node records under the node's own
-key and the CA's membership, everything of a stream under the publisher key that its record names.
+Nothing is accepted before its signature is checked: stream records against the CA, node records against the node's
+key and membership, and a stream's objects against the publisher key in its stream record.
 """
 
 from __future__ import annotations

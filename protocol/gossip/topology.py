@@ -1,14 +1,11 @@
-"""Topology: which peers a node wants to be connected to, the same answer wherever the same nodes are known.
+"""Choose a node's neighbors and infer missing site labels.
 
-A small fleet is a full mesh. In a large one a node is linked to its own site (to all of it, or to its borders and
-to some others, all over it), a border also to the borders in its columns at every other site and to the publishers,
-and everyone to a few far nodes by hash, so that the whole stays connected whatever sites there are. Of more sites than
-a roster has room for the borders of the others are linked to those of some that are in it.
+Nodes that know the same members compute the same graph. A small fleet is a full mesh. In a large one, a node connects
+within its site (to all members, or to the site relays and a few others), a relay also connects to its counterparts at
+other sites and to the publishers, and every node has a few neighbors on a global hash ring. Relays of sites that do
+not fit in a chunk assignment connect to some sites that do.
 
-Sites for nodes that were given none: those within a few milliseconds of each other share a label.
-
-Each unlabelled node takes the least label among its own and those of its near unlabelled peers, so a label spreads
-through a cluster, and stays when the node that it came from has left.
+An unlabeled node adopts the smallest label among itself and the unlabeled peers within a few milliseconds.
 """
 
 from __future__ import annotations
@@ -45,7 +42,7 @@ PREFIX: Final = "~"
 
 
 class Topology:
-    """The links of one node. They are worked out anew when nodes come, move, or publish for the first time."""
+    """One node's neighbors, recomputed when nodes appear, move, stop or first publish."""
 
     def __init__(self, gossip: Gossip, me: bytes) -> None:
         self._gossip = gossip

@@ -1,12 +1,10 @@
-"""Roster: which sites take part in a distribution, and who fetches which chunk into which site.
+"""Assign each chunk to an owner site and, within every site, to a relay.
 
-The publisher writes the roster into the opening, so everyone deals alike whatever they know of the fleet. Owner
-sites are dealt by smooth weighted round-robin over chunk ordinals: only the owner site takes a chunk from the seed.
-Inside every site one border brings each chunk in; columns of ordinals are dealt over its borders, in the same
-columns at every site, so that a border talks to few others.
+The publisher puts the sites and their relays (the roster) in the publish announcement, so all nodes compute the same
+assignment. Smooth weighted round-robin picks each chunk's owner, the only site that downloads it from the origin's
+site. Relays take the same columns of chunk indexes at every site, so each relay talks to few others.
 
-What is dealt to a border of another site leaves over one border beside the seed, its exit: the seed's own link is free
-for its site, and carries each chunk once.
+Chunks leave the origin's site through its relays (exits), so the origin uploads each chunk once.
 """
 
 from __future__ import annotations
@@ -172,7 +170,7 @@ def _reduced(weights: list[int]) -> list[int]:
 
 
 class Assignment:
-    """The roster seen from one node: what it has to bring into its site, and from where it may."""
+    """One node's view of a roster: the chunks it imports into its site, and their sources."""
 
     def __init__(self, roster: tuple[RosterSite, ...], site: str, me: bytes) -> None:
         self._roster = roster

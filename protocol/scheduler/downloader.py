@@ -1,6 +1,6 @@
-"""Fetch: what happened, told to those who decide: what is wanted, asked for, served, taken over, given up.
+"""Dispatch swarm events to the scheduler.
 
-Each request is closed exactly once: by its chunk, by a reject, or with its link.
+Every request ends exactly once: with its chunk, a reject, or the loss of its connection.
 """
 
 from __future__ import annotations
@@ -39,11 +39,10 @@ TURN_S: Final = 0.1
 
 
 class Downloader:
-    """Owns all requests of this node, and what answers those of its peers.
+    """Owns this node's chunk requests and the uploader that answers its peers.
 
-    `has` tells whether the chunk store holds a name.
-
-    `inflight_limit` bounds the bytes asked for of all peers together; None: only each link's window does.
+    `has(name)` tests the chunk store. `inflight_limit` bounds the requested bytes across all peers; with None, only
+    each peer's window does.
     """
 
     def __init__(

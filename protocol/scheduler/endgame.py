@@ -1,11 +1,7 @@
-"""Helping: what a border that has nothing left of its own takes over from others, so that no link is idle.
+"""Keep links busy near the end of a download, by work stealing and by moving queued requests.
 
-From the seed it steals what was dealt to other sites. Of the mates of its site it relieves who is slow, and claims what
-it takes over.
-
-Moving: what is queued at another site behind other chunks is asked where it comes sooner, or left to a mate.
-
-A request whose chunk has not begun to leave costs nothing to take back.
+An idle relay steals chunks assigned to other sites from the origin, and claims chunks from slow relays of its own
+site. A request that is still queued is free to cancel, so it moves to a peer that would deliver sooner.
 """
 
 from __future__ import annotations
@@ -201,7 +197,7 @@ class _Queued(NamedTuple):
 
 
 class RequestRebalancer:
-    """Looks at the queues of one node's links. `site()` is where it is, `depart` asks a link for some of a series."""
+    """Moves queued requests to faster peers. `depart` sends a request; `site()` returns the local site."""
 
     def __init__(
         self,

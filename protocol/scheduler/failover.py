@@ -1,4 +1,4 @@
-"""Stepping in: taking over, by CLAIM, what other borders of the own site do not bring, and giving it back."""
+"""Claim chunks that another relay of this site fails to import, and release claims."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from .requests import Requester
 
 
 class Failover:
-    """Claims of one node, and those it hears. `site()` is where it is."""
+    """Sends and receives claims. `site()` returns the local site."""
 
     def __init__(
         self,

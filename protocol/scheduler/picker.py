@@ -1,11 +1,7 @@
-"""Picker: what may be asked of which peer now, as bitmaps over the ordinals of one series.
+"""Track which chunks of a patch may be requested from which peer, as bitmaps.
 
-Same site first: whoever has a chunk there is asked at once. Across sites a chunk is asked by the border it was
-dealt to; from the seed only when its own site owns the chunk, else from any other holder. When a border, or an
-owner site, has brought nothing for a while, the next rank steps in. What a border with nothing left of its own
-does is in `helping`.
-
-Plans: the plan of every series that is being fetched, made from its roster and kept up to date.
+Same-site peers are asked at once. Across sites, only the assigned relay requests a chunk: from the origin if its site
+owns the chunk, otherwise from any other holder. When a relay or owner site stalls, the next in rank takes over.
 """
 
 from __future__ import annotations
@@ -58,10 +54,10 @@ EXIT_S: Final = 1.0
 
 @dataclass(slots=True)
 class Plan:
-    """What this node may fetch of one series across sites, kept up to date as chunks are named and time passes.
+    """The chunks of one patch that this node may download across sites.
 
-    `mine` are the ordinals that this node brings into its site, `owned` those that its site takes from the seed.
-    Without a dealing (a late joiner, an old transition) both are everything.
+    `mine` are those it imports into its site, and `owned` those its site takes from the origin. Without an assignment
+    (a late joiner, an old patch) there is no restriction.
     """
 
     dealing: Assignment | None
@@ -404,7 +400,7 @@ class Plan:
 
 
 class Plans:
-    """Two plans per series, of its data and of its blobs, for one node at the site that `site()` says."""
+    """Two plans per patch, for its data and its metadata. `site()` returns the local site."""
 
     def __init__(self, gossip: Gossip, links: Mapping[int, PeerState], node: bytes, site: Callable[[], str]) -> None:
         self._gossip = gossip

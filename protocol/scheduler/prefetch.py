@@ -1,8 +1,7 @@
-"""Advance: requests for chunks that the peer has yet to get: they wait there, and are answered as the chunks come.
+"""Request chunks that a peer is about to receive, so that it forwards them without a round trip.
 
-A border asks the one of its column at another site for what that one takes from the seed, and the seed's many mates ask
-each other. When some site says that it has the chunk, the request counts as under way; when the chunk comes from
-elsewhere, it is taken back.
+A relay prefetches from its counterpart at another site, and the relays of a large origin site from each other. The
+request counts as in flight once some site has the chunk, and is cancelled if the chunk arrives from elsewhere.
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ back. Of an exit one: its link is full, and other sites wait for it, too."""
 
 
 class Prefetcher:
-    """The requests made in advance, one for each chunk at most."""
+    """The prefetch requests, at most one per chunk."""
 
     def __init__(self, stock: ChunkInventory, plans: Plans, emit: Callable[[Effect], None]) -> None:
         self._stock = stock

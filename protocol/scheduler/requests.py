@@ -1,8 +1,4 @@
-"""Asking: which chunks are asked of which link now.
-
-What may be asked of whom is `picker`'s decision; here it becomes requests, the nearest links first, each link within
-its window, and what is asked for twice or of the wrong one is left out.
-"""
+"""Turn the picker's plan into requests: nearest peers first, each within its window."""
 
 from __future__ import annotations
 
@@ -37,9 +33,9 @@ FEW: Final = 16
 
 
 class Requester:
-    """Makes the requests of one node. `site()` is where it is.
+    """Sends one node's chunk requests. `site()` returns the local site.
 
-    `inflight_limit` bounds the bytes asked for of all peers together; None: only each link's window does.
+    `inflight_limit` bounds the requested bytes across all peers; with None, only each peer's window does.
     """
 
     def __init__(

@@ -1,8 +1,7 @@
-"""Watch: notices requests that will not be answered in good time, so that the chunks are asked for elsewhere.
+"""Time out slow requests so that their chunks are requested elsewhere.
 
-Three things give a peer away: the deadline of a request passes; nothing at all comes over its link for a second and a
-few round trips; or what comes is a trickle beside what others bring. The last two count only while somebody else has
-the chunk, since a queue at the only one who has it is no fault.
+A request times out when its deadline passes, its connection stalls, or its peer is far slower than others. The last
+two apply only if another peer has the chunk.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ CRAWL_SHARE: Final = 8
 
 
 class RequestTimeouts:
-    """Looks at all requests under way. `unask` gives a chunk free to be asked for again."""
+    """Checks all pending requests. `unask` makes a chunk requestable again."""
 
     def __init__(
         self, links: Mapping[int, PeerState], emit: Callable[[Effect], None], unask: Callable[[PendingRequest], None]

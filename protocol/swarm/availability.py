@@ -1,4 +1,4 @@
-"""Offers: what one peer has said it has, and how far that is believed just now."""
+"""Track the chunks that one peer advertises, and those it recently failed to deliver."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ MAX_SERIES: Final = 4096
 
 
 class Availability:
-    """The chunks that a peer offers, by attempt."""
+    """One peer's advertised chunks, by publish id."""
 
     def __init__(self) -> None:
         self._said: dict[bytes, ChunkSet] = {}  # oldest first

@@ -1,8 +1,7 @@
-"""Blocks: 4 MiB parts of a version's files from the slots of peers, for repairs and for joiners.
+"""Schedule requests for 4 MiB blocks from peers' slots, for repairs and joins.
 
-Whoever says in its record that it holds the version is asked first, the same site before others, a few blocks at a
-time each. A reject, a wrong block or silence counts against a peer for this version only. What every peer was asked
-for in vain is given up; the caller has to verify what comes.
+Peers that advertise the version come first, same-site peers before others. After a reject, a wrong block or a timeout,
+a peer is not asked for that version again. The caller verifies the blocks.
 """
 
 from __future__ import annotations
@@ -43,7 +42,7 @@ class _Wanted:
 
 
 class BlockTransfer:
-    """The block requests of one node, its own and those of its peers."""
+    """One node's outgoing and incoming block requests."""
 
     def __init__(
         self, gossip: Gossip, links: Mapping[int, PeerState], emit: Callable[[Effect], None], site: str

@@ -1,7 +1,7 @@
-"""Swarm: the whole brain of one node towards the others. Bytes and events in, effects out.
+"""Run one node's side of the peer protocol without I/O: events in, effects out.
 
-The daemon, or the simulator, reports what happened (`link_up`, `receive`, `chunk_arrived`, `tick`, …) and then
-carries out `effects()`. Nothing here waits, reads a clock or opens a socket: `now_s` is any monotonic clock.
+The daemon or the simulator reports events (`link_up`, `receive`, `chunk_arrived`, `tick`, ...) and then runs
+`effects()`. `now_s` is any monotonic clock.
 """
 
 from __future__ import annotations
@@ -79,7 +79,7 @@ class Settings:
 
 
 class Swarm:
-    """Links, gossip, fetching and dialling of one node. `has` tells whether the chunk store holds a name."""
+    """One node's connections, gossip, downloads and dialing. `has(name)` tests the chunk store."""
 
     def __init__(self, settings: Settings, has: Callable[[bytes], bool], rng: Rng) -> None:
         self.settings = settings
@@ -213,10 +213,10 @@ class Swarm:
             raise MessageError(f"peer speaks protocol {message.protocol}, this node {PROTOCOL_VERSION}")
         record = peek(message.record, NodeRecord)
         if record.node_key != link.node_key:
-            raise MessageError(f"hello of {short(digest(record.node_key))} on the link of {short(link.node)}")
+            raise MessageError(f"hello of {short(digest(record.node_key))} on the connection of {short(link.node)}")
         if link.node == self.node:
             self._look_at_own(record)
-            self._hangup(link, "this is me")
+            self._hangup(link, "connected to self")
             return
         self._spread.introduce(link, message.record, now_s)
         known = self.gossip.nodes.get(link.node)
@@ -228,7 +228,7 @@ class Swarm:
             kind_and_data = self.gossip.get(self.gossip.node_digest(link.node))
             assert kind_and_data is not None
             self._effects.append(Send(link.number, Object(*kind_and_data)))
-            self._hangup(link, "known under a later incarnation")
+            self._hangup(link, "peers hold a newer record for this node ID")
             return
         link.record = record
         if link.number in self._dialled:
@@ -237,8 +237,8 @@ class Swarm:
         rival = self._rival(link)
         if rival is not None:
             loser = rival if self._wins(link, rival) else link
-            self._effects.append(Send(loser.number, Bye("another connection is used")))
-            self._hangup(loser, "another connection is used")
+            self._effects.append(Send(loser.number, Bye("duplicate connection")))
+            self._hangup(loser, "duplicate connection")
             if loser is link:
                 return
         self._ping(link, now_s)

@@ -1,4 +1,4 @@
-"""Effects: what the protocol core wants done. The daemon, or the simulator, does it."""
+"""Define the actions that the protocol core asks the daemon or simulator to perform."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Crossing: each chunk leaves the seed's site once, whoever there sends it, and spreads from where it went.
+"""Send each chunk out of the origin's site only once.
 
-A seed and its mates tell each other what they send across. Whoever else asks for it is told who gets it. What goes to a
-newcomer, whose site has no part in the roster, counts for other newcomers alone: nobody else is to wait for it.
+The origin and its relays notify each other of cross-site uploads and redirect later requesters to the first receiver.
+An upload to a site outside the chunk assignment redirects only other such sites.
 """
 
 from __future__ import annotations
@@ -69,9 +69,9 @@ class _Pace:
 
 
 class EgressDedup:
-    """What leaves the seed's site, as one node there knows it. Other nodes ask here in vain.
+    """Tracks cross-site uploads at the origin's site.
 
-    `site()` is where the node is; `leaves(node, name)` tells whether a copy that it sends has not left yet.
+    `site()` returns the local site; `leaves(node, name)` tests whether an upload is still queued.
     """
 
     def __init__(

@@ -1,11 +1,8 @@
-"""Telling: whom of its own site a node tells at once that a chunk is here.
+"""Choose the same-site peers that get a HAVE immediately.
 
-In a small site everyone tells everyone. In a large one most would then ask the same few mates at the same moment, and
-be turned away. So there each chunk is passed on along a binomial tree: a node tells its children in it, and each of
-them asks it. All others hear of it a little later, for a parent may have failed.
-
-The roots are the members that all others are linked to, each for its part of the chunks. Who brings a chunk in tells
-its root. The other edges are links that `topology` makes, too.
+In a small site, all do. In a large one they would all request from the same few peers, so each chunk follows a binomial
+tree: a node notifies its children at once, and the others later in case a parent has failed. The roots rotate among the
+members that everyone is connected to, and every edge is a topology link.
 """
 
 from __future__ import annotations
@@ -22,7 +19,7 @@ from .patch_state import PatchState
 
 
 class HaveFanout:
-    """Whom `node` tells, wherever it is."""
+    """Computes the recipients of `node`'s immediate HAVEs."""
 
     def __init__(self, gossip: Gossip, plans: Plans, node: bytes) -> None:
         self._gossip = gossip

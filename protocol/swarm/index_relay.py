@@ -1,10 +1,7 @@
-"""Paging: to whom index pages are passed on, which name the chunks of a patch while it is still being encoded.
+"""Forward index pages, which name a patch's chunks while it is being encoded.
 
-Every page reaches every node, so each link between sites should carry it about once: who makes it sends it to a few
-nodes of every other site, and within a site everyone passes it on. Who has shown no sign of it a little later gets it
-from whoever is linked to it, for its own way may have failed.
-
-Early pages: index pages that came before the opening they belong to, which is pulled while they are pushed.
+The origin sends each page to two nodes per remote site, and sites flood it internally. A peer that shows no sign of a
+page gets it again from its remote neighbors. Pages that overtake their publish announcement are buffered.
 """
 
 from __future__ import annotations
@@ -37,7 +34,7 @@ class _Kept:
 
 
 class EarlyPages:
-    """Pages by the link that they came over, until their opening is here: it alone says who has to have signed them."""
+    """Buffers pages, per connection, until the announcement needed to verify them arrives."""
 
     def __init__(self) -> None:
         self._of: dict[int, _Kept] = {}
@@ -79,7 +76,7 @@ class _Passed:
 
 
 class IndexRelay:
-    """Passes pages on over `links`. `site()` is where this node is."""
+    """Forwards pages over `links`. `site()` returns the local site."""
 
     def __init__(self, links: Mapping[int, PeerState], emit: Callable[[Effect], None], site: Callable[[], str]) -> None:
         self._links = links

@@ -1,4 +1,4 @@
-"""Stock: which chunks exist, which of them are here, and telling the peers that lack them."""
+"""Track which chunks exist and which are stored, and advertise them to peers."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ _RANGES_PER_HAVE: Final = 4096
 
 
 class ChunkInventory:
-    """All series known to this node. `has` tells whether the chunk store holds a name, `site()` where the node is."""
+    """All patches known to this node. `has(name)` tests the chunk store; `site()` returns the local site."""
 
     def __init__(
         self,
@@ -87,7 +87,7 @@ class ChunkInventory:
             return None
         publisher = self._gossip.publisher(series.stream, series.version[0])
         if publisher is None or page.stream != series.stream:
-            raise MessageError(f"page of attempt {short(page.attempt)} names another stream")
+            raise MessageError(f"page of patch {short(page.attempt)} names another stream")
         verify(signed, IndexPage, publisher)
         if not series.add_page(page, signed):
             return None

@@ -1,8 +1,7 @@
-"""Allowance: how many messages of one peer are worth hearing. Whoever says more is heard more slowly.
+"""Rate limit one peer's control messages with a token bucket.
 
-Each message has a price, paid out of an allowance that fills up again at a steady rate. While it is overdrawn nothing
-more is read from the peer, so that its words pile up in its own kernel, and cost nobody but itself. What is useful is
-free: requests that are answered by a chunk, and pieces of chunks that were asked for; a reject is dear.
+While the bucket is overdrawn the connection is not read, so the backlog stays in the sender's kernel. Served requests
+and requested data are free; rejected requests are expensive.
 """
 
 from __future__ import annotations
@@ -45,7 +44,7 @@ _FREE: Final = (Request, BlockRequest, Piece, BlockPiece)
 
 
 class MessageLimit:
-    """What one connection may say. Times are seconds of the caller's clock."""
+    """The token bucket of one connection. Times are seconds of the caller's clock."""
 
     def __init__(self, now_s: float) -> None:
         self._level = BURST

@@ -1,4 +1,4 @@
-"""Mirrored: which chunks this node takes from a mirror: wanted ones that nobody it is linked to offers."""
+"""Choose the chunks to download from a mirror: those that no connected peer offers."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ class Order:
 
 
 class MirrorFallback:
-    """Owns what is asked of a mirror. Each order of `orders` is closed once, by `close`."""
+    """Tracks mirror downloads. Call `close` once for each result of `orders`."""
 
     def __init__(
         self, routing: ChainPlanner, series: Mapping[bytes, PatchState], links: Mapping[int, PeerState], rng: Rng

@@ -1,7 +1,7 @@
-"""Series: the numbered chunks of one attempt, which of them exist, and which of them are here.
+"""Track the chunks of one patch: their names, and which are stored or requested.
 
-A series begins with an opening (names arrive page by page while the head encodes) or with a transition record
-(names come from the index blob). Chunks of the blobs are numbered from META_ORDINAL in HAVE and REQUEST.
+Names come from index pages during encoding, or from the index blob afterwards. Metadata chunks are numbered from
+META_ORDINAL in HAVE messages.
 """
 
 from __future__ import annotations
@@ -69,7 +69,7 @@ class ChunkSet:
             elif first >= META_ORDINAL and last < META_ORDINAL + MAX_META:
                 meta.append((first - META_ORDINAL, last - META_ORDINAL))
             else:
-                raise MessageError(f"no series has chunks {first} to {last}")
+                raise MessageError(f"chunk index out of range: {first} to {last}")
         if data:
             self.data |= bits_of_ranges(data)
         if meta:
@@ -95,7 +95,7 @@ def meta_blobs(of: Opening | Transition) -> list[BlobRef]:
 
 @dataclass(slots=True)
 class PatchState:
-    """One attempt's chunks, as known to this node."""
+    """The local state of one patch."""
 
     stream: str
     attempt: bytes
@@ -121,11 +121,11 @@ class PatchState:
         meta = [chunk for blob in meta_blobs(of) for chunk in blob.chunks]
         common = min(len(meta), len(self.meta))  # either may come first; the opening numbers the layouts alone
         if len(meta) > MAX_META or meta[:common] != self.meta[:common]:
-            raise MessageError(f"attempt {short(self.attempt)} does not keep to its opening")
+            raise MessageError(f"patch {short(self.attempt)} contradicts its announcement")
         if isinstance(of, Transition):
             end = max(part.first + part.count for part in of.parts)
             if end > MAX_CHUNKS:
-                raise MessageError(f"attempt {short(self.attempt)} has {end} chunks, over the limit of {MAX_CHUNKS}")
+                raise MessageError(f"patch {short(self.attempt)} has {end} chunks, over the limit of {MAX_CHUNKS}")
             self.transition = of
             self._expected = _all_of(of)
         else:
@@ -149,15 +149,15 @@ class PatchState:
         place = self.transition.parts[part]
         entries = index_entries(data)
         if digest(data) != place.index.root or len(entries) != place.count:
-            raise MessageError(f"index of attempt {short(self.attempt)} is not the one its transition names")
+            raise MessageError(f"index of patch {short(self.attempt)} does not match its patch record")
         self._name(place.first, entries)
 
     def _name(self, first: int, entries: list[tuple[bytes, int]]) -> None:
         if first + len(entries) > MAX_CHUNKS:
-            raise MessageError(f"attempt {short(self.attempt)} has more than {MAX_CHUNKS} chunks")
+            raise MessageError(f"patch {short(self.attempt)} has more than {MAX_CHUNKS} chunks")
         for ordinal, entry in enumerate(entries, first):
             if self.chunks.setdefault(ordinal, entry) != entry:
-                raise MessageError(f"chunk {ordinal} of attempt {short(self.attempt)} has two names")
+                raise MessageError(f"chunk {ordinal} of patch {short(self.attempt)} has two names")
         if entries:
             self.named |= mask(first, first + len(entries) - 1)
 

@@ -1,4 +1,4 @@
-"""Link: what this node knows of one connected peer, and what is under way between the two."""
+"""Track one connected peer and the requests pending on it."""
 
 from __future__ import annotations
 
@@ -10,30 +10,18 @@ from typing import Final
 from ..wire.manifest import NodeRecord
 from .availability import Availability
 from .peer_score import PeerScore
-from .request_window import MIN_WINDOW_BYTES, RequestWindow
-
-MIN_DEADLINE_S: Final = 2.0
-DEADLINE_GAIN: Final = 4.0
-"""A chunk is late when it takes so many times as long as the peer's rate lets expect."""
-
-MIN_FLIGHTS: Final = 2
-"""Chunks asked of a peer at least, so that the next one leaves while the last is on its way."""
-
-LOOK_S: Final = 0.1
-"""How often it is looked what has come."""
-
-BUSY_S: Final = 0.5
-"""Who is at another site and would have sent a chunk within this time has the next one to send, too: TCP finds out what
-a path carries only while it is kept busy."""
-
-MAX_DEADLINE_S: Final = 60.0
-"""However slow a peer was, or made itself look: what it has not brought by then may be asked for elsewhere."""
-
-STALL_S: Final = 1.0
-"""Nothing of any chunk has come for so long and four round trips, though something was asked for: the peer stalls."""
-
-MAX_STALL_S: Final = 3.0
-"""However long the peer makes its round trips look."""
+from .request_window import (
+    BUSY_S,
+    DEADLINE_GAIN,
+    LOOK_S,
+    MAX_DEADLINE_S,
+    MAX_STALL_S,
+    MIN_DEADLINE_S,
+    MIN_FLIGHTS,
+    MIN_WINDOW_BYTES,
+    STALL_S,
+    RequestWindow,
+)
 
 REFUSING_S: Final = 5.0
 """A peer that has had no time for this node for so long, and sent it nothing, is not waited for."""
@@ -71,7 +59,7 @@ class PendingRequest:
 
 @dataclass(slots=True)
 class PeerState:
-    """One control connection and the lanes that belong to it. Times are seconds of the caller's clock."""
+    """One control connection and its data connections. Times are seconds of the caller's clock."""
 
     number: int
     node_key: bytes

@@ -1,8 +1,7 @@
-"""Conduct: how a node has kept its word of late. It is kept by node, so that a new connection begins nothing anew.
+"""Penalize peers that are late, send corrupt data or advertise chunks they lack.
 
-A node that was late, sent damage, or offered what it has not is struck and benched: it is asked only for what nobody
-else offers, and nobody waits for what it offers or claims. The bench is short at first and doubles with each strike
-that is not forgiven; nobody is banned for ever.
+A penalized peer is asked only for chunks that nobody else offers, and its offers and claims are not waited for. The
+penalty doubles with each strike and always expires. Scores are kept per node, so reconnecting does not reset them.
 """
 
 from __future__ import annotations
@@ -75,7 +74,7 @@ class PeerScore:
 
 @dataclass(slots=True)
 class PeerScores:
-    """The conduct of every node that was ever linked to, until nothing is held against it."""
+    """The scores of connected nodes, and of others until their strikes expire."""
 
     _of: dict[bytes, PeerScore] = field(default_factory=dict)
 

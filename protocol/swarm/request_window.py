@@ -1,4 +1,4 @@
-"""Path: how long the way to a peer is, and how fast, as far as round trips and what has come over it tell."""
+"""Estimate round-trip time and throughput per peer, for request windows and deadlines."""
 
 from __future__ import annotations
 
@@ -7,6 +7,24 @@ from dataclasses import dataclass
 from typing import Final
 
 MIN_WINDOW_BYTES: Final = 256 * 1024
+
+MIN_FLIGHTS: Final = 2
+"""Minimum pipeline depth, so that the next chunk is sent while the previous one is in transit."""
+
+LOOK_S: Final = 0.1
+"""Interval between progress reports."""
+
+BUSY_S: Final = 0.5
+"""A remote peer that would drain its queue within this time gets another request: TCP probes only a busy path."""
+
+MIN_DEADLINE_S: Final = 2.0
+MAX_DEADLINE_S: Final = 60.0
+DEADLINE_GAIN: Final = 4.0
+"""A request's deadline is this multiple of its expected duration, within the two bounds above."""
+
+STALL_S: Final = 1.0
+MAX_STALL_S: Final = 3.0
+"""A peer has stalled after STALL_S plus four round trips without a byte, or after MAX_STALL_S."""
 
 LEAST_RTT_S: Final = 0.02
 """Taken for a round trip within a site: there it is queues, and the turns of busy hosts, that requests wait for."""
@@ -37,7 +55,7 @@ RATED_RTTS: Final = 2.0
 
 @dataclass(slots=True)
 class RequestWindow:
-    """The way that chunks take from one peer. Times are seconds of the caller's clock."""
+    """Measurements of the path from one peer. Times are seconds of the caller's clock."""
 
     srtt_s: float | None = None
     rttvar_s: float = 0.0

@@ -1,7 +1,6 @@
-"""Serving: the answers to the requests of others: each gets its chunk or a reject, once.
+"""Answer each chunk request exactly once, with the chunk or a reject.
 
-A chunk that is on its way here is not refused: the request waits for it, so that it leaves for the next site the
-moment it is verified, without a word between.
+A request for a chunk that is still being downloaded waits, and is served as soon as the chunk is verified.
 """
 
 from __future__ import annotations
@@ -40,7 +39,7 @@ class _Waiting:
 
 
 class Uploader:
-    """Answers requests. `has` tells whether the chunk store holds a name, `brings` whether it is to come here soon."""
+    """Answers requests. `has(name)` tests the chunk store; `brings` tests whether a chunk is expected soon."""
 
     def __init__(
         self,

@@ -1,6 +1,6 @@
-"""Baselines: what others do, in the same world, each somewhat better than it could be in practice.
+"""Simulate star, tree and rarest-first distribution on the same network.
 
-No handshakes, no lost messages, and who has what is known everywhere at once; only chunks and requests take time.
+The baselines are idealized: no handshakes, no lost messages, and global knowledge of who has what.
 """
 
 from __future__ import annotations

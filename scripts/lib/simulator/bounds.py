@@ -1,7 +1,4 @@
-"""Bounds: the least time in which any policy could bring the bytes to one host.
-
-Bytes over the smallest cut on the host's path, plus two round trips to the head (one to hear of it, one to ask).
-"""
+"""Compute a host's lower bound: bytes over the narrowest cut on its path, plus two round trips to the head."""
 
 from __future__ import annotations
 

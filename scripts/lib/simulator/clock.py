@@ -1,4 +1,4 @@
-"""Clock: simulated time, and what is to happen when. Equal times keep the order in which they were asked for."""
+"""Run events in simulated time. Simultaneous events run in the order they were scheduled."""
 
 from __future__ import annotations
 

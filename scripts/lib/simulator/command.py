@@ -1,4 +1,4 @@
-"""Command: the options of `scripts/simulate`, from the words of the command line to a run and its report."""
+"""Parse the options of `scripts/simulate`, run the simulation and print its report."""
 
 from __future__ import annotations
 

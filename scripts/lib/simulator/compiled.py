@@ -1,8 +1,7 @@
-"""Compiled: the core and the simulator as machine code, for fleets that take minutes to simulate.
+"""Compile the protocol core and the simulator with mypyc, for large fleets.
 
-mypyc, which comes with mypy, makes extension modules of the very same sources: they decide alike, in three fifths of
-the time. They are built once for each state of the sources, and kept with the environment. What has been imported stays
-what it is, so the command then starts anew.
+The compiled modules make the same decisions in about 60% of the time. They are cached in the environment per state of
+the sources, and the command restarts itself to import them.
 """
 
 from __future__ import annotations

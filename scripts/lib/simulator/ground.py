@@ -1,4 +1,4 @@
-"""Ground: the links of a map as they are laid in a network, and the paths over them."""
+"""Build the links and paths of a simulated network from a site map."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Lab: the cases of `scripts/wan_lab`, as worlds, so that what is simulated can be held against what was measured."""
+"""Simulate the cases of `scripts/wan_lab`, to compare the simulator with measurements."""
 
 from __future__ import annotations
 

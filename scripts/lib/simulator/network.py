@@ -1,8 +1,7 @@
-"""Network: lanes that share links as TCP flows do, as a fluid, a fraction of a chunk's time per step.
+"""Model TCP flows as a fluid, in steps of a fraction of a chunk's transfer time.
 
-In each step every lane that has something to send gets its max-min fair share of the links on its path, bounded by
-its congestion window (tcp.py) and by what it has to send. A link that is full builds a queue, which delays all that
-crosses it: chunks, control messages, and the round trips that windows grow by.
+Each active flow gets its max-min fair share of the links on its path, bounded by its congestion window. A full link
+builds a queue that delays chunks, control messages and window growth.
 """
 
 from __future__ import annotations

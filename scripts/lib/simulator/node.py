@@ -1,4 +1,4 @@
-"""Node: drives one `Swarm` in the simulated world, as daemon/fleet drives it in the real one."""
+"""Drive one `Swarm` in the simulation, as daemon/net does in the daemon."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Places: the sites and hosts of a world, and the seeded ways to draw them."""
+"""Generate sites and hosts from a seed."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""Release: a cluster's keys and the signed objects of each publish, as a real head would make them.
+"""Create a simulated cluster's keys and the signed objects of each publish.
 
-Contents do not exist: a chunk is a random name and a size. Only the index list is real, since every node opens it.
+A chunk is a random name and a size. Only the index blob has real contents, because every node opens it.
 """
 
 from __future__ import annotations

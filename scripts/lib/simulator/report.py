@@ -1,4 +1,4 @@
-"""Report: what one run measured, as a value, and as the lines that are printed."""
+"""Collect and format the measurements of one run."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Scenarios: the worlds in which the swarm is judged, and what is asked of it in each."""
+"""Define the benchmark scenarios and their targets."""
 
 from __future__ import annotations
 

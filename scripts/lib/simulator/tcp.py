@@ -1,4 +1,4 @@
-"""Tcp: how fast one flow may go on a path: slow start, the largest window, and what loss leaves of it."""
+"""Model one flow's rate: slow start, the window limit and the effect of loss."""
 
 from __future__ import annotations
 

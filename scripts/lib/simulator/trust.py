@@ -1,7 +1,6 @@
-"""Trust: signed objects checked and decoded once per run, not once per node. A thousand nodes would do so each.
+"""Cache signature checks across simulated nodes.
 
-The only place where the simulator reaches into the core: for the time of a run, the modules that take signed objects
-look up what was found before. What is not signed as it should be still fails, each time.
+This is the only place where the simulator patches the core. Invalid signatures still fail every time.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
-"""Wire: one connection between two nodes: control messages both ways, and a lane for chunks in each direction.
+"""Simulate the control and data connections between two nodes.
 
-Messages of one direction arrive in order, after the path's delay and the queues on it. A cut path holds them back,
-as TCP does; a closed wire loses what is under way.
+Messages arrive in order, after propagation and queueing delay. A partition holds them back; closing drops them.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""World: everybody and everything in one run: nodes, network, the publish, and the faults that happen to them."""
+"""Assemble one run: nodes, network, publishes and faults."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Attacker: a member that does not run the daemon at all, but says to others what no daemon would say.
+"""Send invalid and abusive messages to lab nodes, using the keys of a member.
 
     python -m wanlab.attacker HOME ATTACK[,ATTACK…] ADDRESS…
 

@@ -1,4 +1,4 @@
-"""Baselines: other ways of moving the same bytes from the head to the same hosts, in the same lab.
+"""Distribute the same bytes with HTTP and libtorrent, in the same lab.
 
 HTTP: every host gets the file from the head. Mesh: libtorrent, everyone connected with everyone. Gateways: the best
 shape that can be made by hand, one host in each site that faces the others and its mates connected to it and to each

@@ -1,4 +1,4 @@
-"""Beside: something that is looked at again and again in a thread while a context lasts."""
+"""Run a polling thread for the duration of a context."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Cases: what T1 to T5 are, and the figures that each is held against."""
+"""Define the cases T1 to T5 and their targets."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Experiment: one case with patchswarm, from the first daemon to the last host that has every byte."""
+"""Run one case: start the daemons, publish, and compare the files on every host."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Flows: what each TCP connection of the lab carried, seen from the outside, and which kind of connection it is.
+"""Classify the TCP connections of the lab and count their bytes.
 
 Counted is the stream, not the packets: bytes that TCP sent again are counted once. That tells what a program sent
 apart from what the path made of it, and works for every program alike.

@@ -1,4 +1,4 @@
-"""Forwarding: the compiled part of the hub, which moves every packet from device to device at its time.
+"""Forward packets between TUN devices on schedule (the compiled part of the hub).
 
 Interpreted, it took a quarter of the processor time that the hosts need themselves, and was up to 33 ms late.
 

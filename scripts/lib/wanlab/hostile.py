@@ -1,4 +1,4 @@
-"""Hostile: one member of a working fleet does to it whatever a member can, and the others are timed.
+"""Measure how much one misbehaving member delays the others.
 
 A version of the same size is published again and again: without the hostile member, which is what counts as 1.0, and
 with it, one way of being hostile after the other. Each time the last honest host is what is timed.

@@ -1,4 +1,4 @@
-"""The lab: namespaces and hub as one context, and the control of the network while programs run in it."""
+"""Create the namespaces and the hub, and control the network while programs run."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Links: the model of the lab's network, by which `forwarding` moves packets: what is slow, lost, cut, and counted.
+"""Model the rate, delay, loss and partitions of the lab's links.
 
 No clock and no sockets here: `enter` and `due` are told the time, in seconds of any monotonic clock.
 """

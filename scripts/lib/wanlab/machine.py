@@ -1,4 +1,4 @@
-"""Machine: its memory, and how busy it was with other things than the lab, which is what the lab's figures hang on."""
+"""Prepare memory for a run and measure interference from other processes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Namespaces: a network of its own for each host, with one TUN device that leads to the hub.
+"""Create one network namespace per host, with a TUN device to the hub.
 
 The namespaces have no names in the file system: they live as long as a descriptor or a process in them does, so
 nothing is left behind whatever ends the lab.

@@ -1,4 +1,4 @@
-"""Plan: the sites, hosts and links of one lab, and the lower bound that they allow."""
+"""Describe a lab's sites, hosts and links, and compute its lower bound."""
 
 from __future__ import annotations
 

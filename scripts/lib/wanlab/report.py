@@ -1,4 +1,4 @@
-"""Report: the tables and targets of an experiment, as text and as one JSON document."""
+"""Format the results and targets of an experiment as text and JSON."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Swarm: patchswarm in the lab. Real daemons, one in each host's network, driven through the command and the API."""
+"""Run real daemons in the lab and drive them through the CLI and the API."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Witnesses: makes every node of a swarm a watched member, and tells which of them lie from now on."""
+"""Instrument lab nodes and control which of them misbehave."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Worker: what the programs of the baselines say to the lab that started them, on their standard streams.
+"""Define the line protocol between the lab and its baseline workers.
 
 A worker prints one line when it is ready, waits for one line, does its part, prints when it was done, and ends when
 its standard input does.

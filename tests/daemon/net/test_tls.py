@@ -78,7 +78,7 @@ async def test_a_connection_is_tls_1_3_and_never_resumed(head):
 async def test_a_client_without_certificate_is_refused(head):
     context = tls.joiner_context(head.identity.ca_der)
     context.set_alpn_protocols([tls.ALPN])
-    assert await verdict(head, context) == tls.Refused("shows no certificate")
+    assert await verdict(head, context) == tls.Refused("the peer presented no certificate")
 
 
 async def test_a_client_without_certificate_may_ask_to_join(head):
@@ -94,7 +94,7 @@ async def test_a_client_that_speaks_something_else_is_refused(head, protocols):
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.check_hostname = False
         context.verify_mode = ssl.CERT_NONE
-    assert await verdict(head, context) == tls.Refused("speaks no protocol of ours")
+    assert await verdict(head, context) == tls.Refused("unsupported ALPN protocol")
 
 
 async def test_a_certificate_of_another_cluster_does_not_pass(head, tmp_path):

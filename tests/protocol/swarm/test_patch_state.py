@@ -80,7 +80,7 @@ def test_an_opening_and_a_transition_with_different_layouts_contradict(series, m
     other = Publisher(seed=1).version(1, node=NODE)
     said = (made.opening, other.transition)
     series.describe(said[order[0]])
-    with pytest.raises(MessageError, match="does not keep to its opening"):
+    with pytest.raises(MessageError, match="contradicts its announcement"):
         series.describe(said[order[1]])
 
 
@@ -98,7 +98,7 @@ def test_a_page_and_an_index_that_name_one_chunk_differently_contradict(series, 
 def test_another_index_than_the_transition_names_is_refused(series, made, wrong):
     series.describe(made.transition)
     data = wrong(index_of(made))
-    with pytest.raises(MessageError, match="not the one its transition names"):
+    with pytest.raises(MessageError, match="does not match its patch record"):
         series.add_index(0, data)
     assert series.named == 0
 
@@ -205,5 +205,5 @@ def test_a_have_says_what_is_in_the_set_and_no_more(ordinals):
     ],
 )
 def test_ordinals_that_no_series_can_have_are_refused(ranges):
-    with pytest.raises(MessageError, match="no series has chunks"):
+    with pytest.raises(MessageError, match="chunk index out of range"):
         ChunkSet().add_ranges(ranges)

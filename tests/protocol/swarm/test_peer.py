@@ -4,14 +4,18 @@ import math
 
 import pytest
 
-from patchswarm.protocol.swarm.peer import MAX_DEADLINE_S, MAX_STALL_S, MIN_DEADLINE_S, REFUSING_S, STALL_S, PeerState
+from patchswarm.protocol.swarm.peer import REFUSING_S, PeerState
 from patchswarm.protocol.swarm.request_window import (
     FIRST_WINDOW_BYTES,
+    MAX_DEADLINE_S,
+    MAX_STALL_S,
+    MIN_DEADLINE_S,
     MIN_WINDOW_BYTES,
     NEAR_MEMORY_S,
     PACE_S,
     RATE_MEMORY_S,
     RATED_S,
+    STALL_S,
 )
 
 ATTEMPT = bytes(16)

@@ -1,4 +1,4 @@
-"""Channels: the three ways in which bytes go from one process to the next: a plain socket, a lane, pieces over TLS."""
+"""Transfer bytes between processes over a plain socket, a data connection or TLS."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Material: the chunks that are sent, and the key they are sealed under. The same in every process."""
+"""Generate the same benchmark chunks and key in every process."""
 
 from __future__ import annotations
 

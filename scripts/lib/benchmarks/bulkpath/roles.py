@@ -1,4 +1,4 @@
-"""Roles: what one process of a measurement does: send, relay or take in. Run as a module, one role each.
+"""Run one process of the benchmark as sender, relay or receiver.
 
     python -m bulkpath.roles ROLE KIND PORT CHUNKS SIZE FOLDER
 
