@@ -244,6 +244,12 @@ class SwarmDriver:
             wait_s = self.standing.said_s + len(self.swarm.gossip.nodes) / NODES_PER_SECOND - self._now()
             self._record_due = asyncio.get_running_loop().call_later(max(wait_s, 0.0), self._say_record)
 
+    def unfollow(self, stream: str) -> None:
+        """Stop fetching a stream and advertising a version of it."""
+        self.swarm.fetch.routing.unfollow(stream)
+        self._record.drop_head(stream)
+        self._say_record()
+
     def _say_record(self) -> None:
         self._record_due = None
         self.standing.said_s = self._now()

@@ -8,6 +8,7 @@ import time
 from typing import Final
 
 from ...protocol.errors import ProtocolError
+from ...protocol.gossip.state import MAX_STREAMS
 from ...protocol.wire.manifest import REVISION, SERIAL_BITS, Head, NodeRecord
 from ...protocol.wire.messages import ObjectKind
 from ...protocol.wire.signatures import peek, sign
@@ -54,6 +55,10 @@ class OwnRecord:
         """Note the newest version committed here in one stream."""
         self._heads[head.stream] = head
 
+    def drop_head(self, stream: str) -> None:
+        """Stop advertising a stream."""
+        self._heads.pop(stream, None)
+
     def outdo(self, serial: int) -> None:
         """Let what is signed from now on be later than a record that another life of this node has signed."""
         self._serial = max(self._serial, serial + OUTDO_S * _SERIALS_PER_START)
@@ -61,7 +66,7 @@ class OwnRecord:
     def sign(self) -> bytes:
         """The signed NodeRecord, newer than every one before."""
         self._serial = max(self._serial + 1, int(time.time()) << SERIAL_BITS)
-        heads = tuple(self._heads[stream] for stream in sorted(self._heads))[:_MAX_HEADS]
+        heads = tuple(self._heads[stream] for stream in sorted(self._heads))[:MAX_STREAMS]
         own = self._identity
         record = NodeRecord(
             own.node_public_key,
@@ -69,8 +74,9 @@ class OwnRecord:
             self._serial,
             self.site,
             self._addresses,
-            heads,
+            heads[:_MAX_HEADS],
             self.membership,
             REVISION,
+            more_heads=heads[_MAX_HEADS:],
         )
         return sign(record, own.node_key)

@@ -272,7 +272,7 @@ class Peers:
         """Whether a chunk is of a whole model, for a peer that has no version of the stream yet."""
         link = self._swarm.links.get(peer.number)
         record = self._swarm.gossip.nodes.get(link.node) if link else None
-        held = {head.stream for head in record.heads} if record else set()
+        held = {head.stream for head in record.all_heads} if record else set()
         places = self._swarm.fetch.stock.places(name)
         return not any(series.source or series.stream in held for series, _ in places)
 

@@ -79,6 +79,23 @@ class ChainPlanner:
         following.lists_first = lists_first
         self.plan(stream)
 
+    def discard_plan(self, stream: str) -> None:
+        """Forget the planned chain of a stream whose versions were deleted."""
+        if stream in self.following:
+            self.following[stream] = FollowedStream(stream, self.following[stream].held)
+            self.plan(stream)
+
+    def unfollow(self, stream: str) -> None:
+        """Stop planning for a stream and release the space reserved for it."""
+        self.following.pop(stream, None)
+        self.mirrored.pop(stream, None)
+        self.room(stream, 0, 0)
+
+    def obtainable_chain(self, stream: str, held: frozenset[bytes], target: bytes) -> tuple[Transition, ...] | None:
+        """Return the cheapest chain to any version whose patches are all here or on offer, or None."""
+        chain = self._way_to(target, FollowedStream(stream, held, self.following[stream].bad))
+        return chain if self._bytes_left_of(chain) < _UNOBTAINABLE else None
+
     def mark_bad(self, stream: str, attempt: bytes) -> None:
         """Leave a transition out of every route: a verified base contradicted it."""
         self.following[stream].bad.add(attempt)
@@ -90,7 +107,8 @@ class ChainPlanner:
 
     def announce_again(self, stream: str) -> None:
         """Hand the route over once more when it is complete again."""
-        self.following[stream].announced = None
+        if stream in self.following:
+            self.following[stream].announced = None
 
     def plan_soon(self, stream: str, now_s: float) -> None:
         """Plan at the next `plan_due`: once for all that a newcomer learns in one breath."""

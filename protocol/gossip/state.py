@@ -78,6 +78,10 @@ class Gossip(NodeTable):
         self.beacons: dict[str, tuple[Beacon, bytes]] = {}
         """Stream -> its publisher's latest beacon, and its signed bytes. Not part of the set that nodes compare."""
         self.streams: dict[str, StreamRecord] = {}
+        """The newest record of each stream that is not deleted."""
+        self.deleted: dict[str, int] = {}
+        """The epoch of each stream's last deletion. A later epoch reuses the name."""
+        self._record_digests: dict[str, dict[int, bytes]] = {}
         self.contradictions: set[str] = set()
         """Streams for which the CA has named two publishers in one epoch: each node keeps the first it hears of."""
 
@@ -95,6 +99,15 @@ class Gossip(NodeTable):
     def knows(self, name: bytes) -> bool:
         """Whether the object with digest `name` is held."""
         return name in self._set or name in self._bodies
+
+    def is_deleted(self, stream: str) -> bool:
+        """Return whether the stream was deleted and its name is not in use again."""
+        return stream in self.deleted and stream not in self.streams
+
+    def next_epoch(self, stream: str) -> int:
+        """Return the epoch for a new record of the stream: 1 if its name was never used."""
+        record = self.streams.get(stream)
+        return (record.epoch if record else self.deleted.get(stream, 0)) + 1
 
     def lacking(self) -> Iterator[Header]:
         """Headers whose body is not here yet."""
@@ -227,6 +240,11 @@ class Gossip(NodeTable):
             return None
         record = verify(data, StreamRecord, self._ca_key)
         check_stream_name(record.stream)
+        if record.epoch <= self.deleted.get(record.stream, -1):
+            return None
+        if record.deleted:
+            self._delete(record.stream, record.epoch)
+            return self._keep_stream(name, data, record)
         known = self._publishers.get((record.stream, record.epoch))
         if known is not None:
             self.contradictions.add(record.stream)
@@ -237,8 +255,32 @@ class Gossip(NodeTable):
         current = self.streams.get(record.stream)
         if current is None or record.epoch > current.epoch:
             self.streams[record.stream] = record
+        return self._keep_stream(name, data, record)
+
+    def _keep_stream(self, name: bytes, data: bytes, record: StreamRecord) -> StreamRecord:
+        self._record_digests.setdefault(record.stream, {})[record.epoch] = name
         self._add(name, ObjectKind.STREAM, data)
         return record
+
+    def _delete(self, stream: str, epoch: int) -> None:
+        """Drop everything of a stream up to `epoch`. Later epochs stay, so the order of arrival does not matter."""
+        self.deleted[stream] = epoch
+        records, newest = self._record_digests.get(stream, {}), self._newest.get(stream, {})
+        for old in [each for each in records if each <= epoch]:
+            self._remove(records.pop(old))
+            self._publishers.pop((stream, old), None)
+            newest.pop(old, None)
+        if stream in self.streams and self.streams[stream].epoch <= epoch:
+            del self.streams[stream]
+            self.contradictions.discard(stream)
+        if stream in self.beacons and self.beacons[stream][0].epoch <= epoch:
+            del self.beacons[stream]
+        if stream in self.mirrors and self.mirrors[stream].epoch <= epoch:
+            del self.mirrors[stream]
+            self._remove(self._mirror_digests.pop(stream))
+        self._early = {name: each for name, each in self._early.items() if each[0] != stream or each[1] > epoch}
+        headers = self._headers.get(stream, {})
+        self._drop_headers(stream, [name for name, header in headers.items() if header.epoch <= epoch])
 
     def _learn_mirror(self, data: bytes) -> MirrorRecord | None:
         name = object_digest(data, MirrorRecord)
@@ -281,7 +323,7 @@ class Gossip(NodeTable):
         header = peek(data, Header)
         publisher = self._publishers.get((header.stream, header.epoch))
         if publisher is None:
-            if len(self._early) < MAX_EARLY:
+            if len(self._early) < MAX_EARLY and header.epoch > self.deleted.get(header.stream, -1):
                 self._early[name] = (header.stream, header.epoch, data)
             return None
         verify(data, Header, publisher)
@@ -337,8 +379,11 @@ class Gossip(NodeTable):
         headers, newest = self._headers[stream], self._newest[stream]
         for epoch in sorted(newest)[:-2]:
             del newest[epoch]
-        for name in [name for name, header in headers.items() if not _kept(header, newest)]:
-            header = headers.pop(name)
+        self._drop_headers(stream, [name for name, header in headers.items() if not _kept(header, newest)])
+
+    def _drop_headers(self, stream: str, names: list[bytes]) -> None:
+        for name in names:
+            header = self._headers[stream].pop(name)
             self._held[stream, header.epoch] -= 1
             if not self._held[stream, header.epoch]:
                 del self._held[stream, header.epoch]

@@ -96,7 +96,9 @@ def newcomers(nodes: Mapping[bytes, NodeRecord], stream: str, seed: bytes) -> fr
     none, the stream itself is new, and all will soon.
     """
     found = frozenset(
-        node for node, record in nodes.items() if node != seed and all(head.stream != stream for head in record.heads)
+        node
+        for node, record in nodes.items()
+        if node != seed and all(head.stream != stream for head in record.all_heads)
     )
     return found if 2 * len(found) < len(nodes) else frozenset()
 

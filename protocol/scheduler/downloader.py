@@ -111,6 +111,9 @@ class Downloader:
                 if self._gossip.head(value.stream) == value:
                     self._emit(HeadMoved(value.stream))
                 self.routing.plan_soon(value.stream, now_s)
+            case StreamRecord(deleted=True):
+                self.stock.void(value.stream, (value.epoch, 0), b"")
+                self.routing.discard_plan(value.stream)
             case StreamRecord():
                 self._emit(StreamKnown(value.stream))
             case _:

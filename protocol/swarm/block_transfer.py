@@ -115,7 +115,7 @@ class BlockTransfer:
 
     def _says(self, link: PeerState, manifest: bytes) -> bool:
         record = self._gossip.nodes.get(link.node)
-        return link.record is not None and record is not None and any(h.manifest == manifest for h in record.heads)
+        return link.record is not None and record is not None and any(h.manifest == manifest for h in record.all_heads)
 
     @staticmethod
     def _may_ask(link: PeerState, wanted: _Wanted) -> bool:

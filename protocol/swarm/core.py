@@ -15,7 +15,7 @@ from ..gossip.anti_entropy import AntiEntropy
 from ..gossip.dialer import Dialer
 from ..gossip.state import Gossip, Learned
 from ..gossip.topology import FULL_MESH, Topology, label_of
-from ..ids import digest, short
+from ..ids import digest, matches_stream, short
 from ..rng import Rng
 from ..scheduler.downloader import Downloader
 from ..wire.manifest import Beacon, NodeRecord, Revocation
@@ -74,7 +74,7 @@ class Settings:
     ca_key: bytes
     site: str
     seeds: tuple[str, ...]
-    follow: tuple[str, ...]  # stream names; "*" is every stream
+    follow: tuple[str, ...]  # globs of stream names
     inflight_limit: int | None = None  # bytes asked for at one time, of all peers together
 
 
@@ -113,7 +113,7 @@ class Swarm:
 
     def follows(self, stream: str) -> bool:
         """Whether this node keeps up with `stream`."""
-        return "*" in self.settings.follow or stream in self.settings.follow
+        return matches_stream(self.settings.follow, stream)
 
     def effects(self) -> list[Effect]:
         """What is to be done, in order; empties the list."""
