@@ -63,6 +63,7 @@ class Publisher:
         label: str = "",
         register_only: bool = False,
         streamed: bool = True,
+        check: Callable[[Source], None] | None = None,
     ) -> Published:
         """Publish one directory, calling `progress(done_bytes, total_bytes)` now and then.
 
@@ -87,6 +88,8 @@ class Publisher:
             source = await asyncio.to_thread(scan, directory)
             with source:
                 await asyncio.to_thread(self._check_source, source)
+                if check is not None:
+                    await asyncio.to_thread(check, source)
                 self._begin_stream(stream, key)
                 replica = self._replica(stream)
                 async with replica.building_lock:
