@@ -235,6 +235,13 @@ class Gateway(Section, frozen=True):
     group_token_file: Annotated[
         Path, _doc("File with the secret that the hosts of a group share; relative to the home.")
     ] = Path("group-token")
+    update: Annotated[
+        Literal["auto", "delta", "full"],
+        _doc("'auto' applies deltas if the engine has the plugin, 'delta' requires the plugin, 'full' always reloads."),
+    ] = "auto"
+    engine_key_file: Annotated[
+        str, _doc("File with the engine's admin or API key, relative to the home; '' uses $PATCHSWARM_ENGINE_KEY.")
+    ] = ""
 
     def __post_init__(self) -> None:
         if self.listen and not self.listen.endswith(":0"):
@@ -378,6 +385,7 @@ def _resolve(config: Config, root: Path) -> Config:
         ),
         gateway=replace(
             config.gateway,
+            engine_key_file=config.gateway.engine_key_file and str(absolute(Path(config.gateway.engine_key_file))),
             group_token_file=absolute(config.gateway.group_token_file),
         ),
         stream={
