@@ -112,6 +112,8 @@ class NodeRecord(msgspec.Struct, frozen=True, array_like=True, omit_defaults=Tru
     membership: Annotated[bytes, msgspec.Meta(max_length=512)]
     revision: Counter = 0
     """The protocol revision that the node understands."""
+    stopped: bool = False
+    """Set in the last record that a daemon signs before it shuts down."""
     more_heads: Annotated[tuple[Head, ...], msgspec.Meta(max_length=192)] = ()
     """Continues `heads`, whose length revision 0 limits."""
 

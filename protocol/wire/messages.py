@@ -230,12 +230,14 @@ class Crossing(msgspec.Struct, frozen=True, array_like=True, tag=25):
     node: Digest
 
 
-class BlockRequest(msgspec.Struct, frozen=True, array_like=True, tag=22):
+class BlockRequest(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, tag=22):
     """Asks for one 4 MiB block of a version that the receiver holds in a slot. Numbered like Request, apart from it."""
 
     request: Ordinal
     manifest: Digest
     block: Ordinal
+    pin: bool = True
+    """Asks the receiver to keep this version in its slot while requests keep coming."""
 
 
 class BlockReject(msgspec.Struct, frozen=True, array_like=True, tag=23):
