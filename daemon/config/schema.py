@@ -32,6 +32,13 @@ def _doc(description: str) -> msgspec.Meta:
     return msgspec.Meta(description=description)
 
 
+def _check_stream(name: str, check: Callable[[str], object] = check_stream_name) -> None:
+    try:
+        check(name)
+    except MessageError as error:
+        raise ValueError(str(error)) from None
+
+
 Count = Annotated[int, msgspec.Meta(ge=1, le=1024)]
 Seconds = Annotated[float, msgspec.Meta(ge=0, le=366 * 86400)]
 
@@ -440,10 +447,3 @@ def _check_version(version: object, where: str) -> None:
     if type(version) is int and version > VERSION:
         raise ConfigError(f"{where}: config_version {version}, but this patchswarm reads {VERSION}: upgrade it")
     raise ConfigError(f"{where}: config_version {version!r}: write {VERSION}")
-
-
-def _check_stream(name: str, check: Callable[[str], object] = check_stream_name) -> None:
-    try:
-        check(name)
-    except MessageError as error:
-        raise ValueError(str(error)) from None
