@@ -9,6 +9,7 @@ import structlog
 from aiohttp import web
 
 from ...storage import errors as storage
+from ...storage.checkpoint.completeness import IncompleteCheckpointError
 from ..errors import DaemonError, Exit
 from ..local.errors import (
     BadSourceError,
@@ -35,6 +36,11 @@ _SAID: Final = ""
 """These errors say themselves what to do."""
 
 _STORAGE: Final[tuple[tuple[type[storage.StorageError], type[LocalError], str | None], ...]] = (
+    (
+        IncompleteCheckpointError,
+        BadSourceError,
+        "finish writing it, or pass --allow-incomplete (API: allow_incomplete)",
+    ),
     (storage.NotACheckpointError, BadSourceError, None),
     (storage.SourceChangedError, BadSourceError, _SAID),
     (storage.BaseDiffersError, BadSourceError, "give the directory that the hosts have, or publish without --base"),

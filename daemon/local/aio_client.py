@@ -210,10 +210,13 @@ class AsyncClient:
         label: str = "",
         base: bool = False,
         streamed: bool = True,
+        allow_incomplete: bool = False,
         progress: Callable[[PublishProgress], None] | None = None,
     ) -> PublishResult:
         """Publish a checkpoint directory; being cancelled abandons it. Raises what `Client.publish` raises."""
-        publishing = calls.PublishCall(directory, stream, version, label, progress, base=base, streamed=streamed)
+        publishing = calls.PublishCall(
+            directory, stream, version, label, progress, base=base, streamed=streamed, allow_incomplete=allow_incomplete
+        )
         async with self._connection.exchange(publishing.ask) as response:
             async for line in response.content:
                 if publishing.read(line):

@@ -174,9 +174,17 @@ class PublishCall:
         *,
         base: bool,
         streamed: bool,
+        allow_incomplete: bool = False,
     ) -> None:
         folder = os.path.abspath(directory)  # noqa: PTH100 -- touches no disk, keeps symlinks as given
-        request = PublishRequest(directory=folder, version=number, label=label, base=base, streamed=streamed)
+        request = PublishRequest(
+            directory=folder,
+            version=number,
+            label=label,
+            base=base,
+            streamed=streamed,
+            allow_incomplete=allow_incomplete,
+        )
         self.ask = ApiCall("POST", stream_path(stream, "versions"), PublishLine, body=request, wait_s=None)
         self._progress = progress
         self._result: PublishResult | None = None

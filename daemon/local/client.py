@@ -181,6 +181,7 @@ class Client:
         label: str = "",
         base: bool = False,
         streamed: bool = True,
+        allow_incomplete: bool = False,
         progress: Callable[[PublishProgress], None] | None = None,
     ) -> PublishResult:
         """Publish a checkpoint directory as the next version, or as `version`; `base`: the hosts have these bytes.
@@ -188,7 +189,9 @@ class Client:
         Unless it is `streamed` nothing is sent before all of it is encoded, which is slower. Being interrupted abandons
         the publish. Raises NotPublisherError, BadSourceError, VersionNotRisingError or PublishBusyError.
         """
-        publishing = calls.PublishCall(directory, stream, version, label, progress, base=base, streamed=streamed)
+        publishing = calls.PublishCall(
+            directory, stream, version, label, progress, base=base, streamed=streamed, allow_incomplete=allow_incomplete
+        )
         with self._exchange(publishing.ask) as response:
             for line in response:
                 if publishing.read(line):

@@ -183,7 +183,7 @@ class LeaseInfo(msgspec.Struct, frozen=True, kw_only=True):
     expires_at: float
 
 
-class PublishRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class PublishRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
     """Body of POST …/versions. Without a version: one more than the newest."""
 
     directory: Annotated[str, msgspec.Meta(min_length=1, max_length=4096)]
@@ -194,6 +194,8 @@ class PublishRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
     """The hosts have these bytes already: register them, send nothing."""
     streamed: bool = True
     """Hosts fetch what is encoded while the rest still is; False only to compare."""
+    allow_incomplete: bool = False
+    """Publish even if shards or weights are missing."""
 
 
 class PublishProgress(msgspec.Struct, frozen=True, kw_only=True):
@@ -222,6 +224,8 @@ class PublishResult(msgspec.Struct, frozen=True, kw_only=True):
     chunks: int
     seconds: dict[str, float]
     """Seconds per stage, by its name."""
+    warnings: list[str] = []
+    """Likely mistakes, such as optimizer state in the checkpoint. One line each."""
 
 
 class PublishLine(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
