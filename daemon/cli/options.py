@@ -1,13 +1,14 @@
-"""Options that several commands share, and how what people write in them is checked."""
+"""Options and parameter types shared by the commands."""
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
 
 import click
 
-from ..config.units import parse_address, parse_duration_s
+from ..config.units import Rate, Size, is_ambiguous_rate, listen_address, parse_address, parse_duration_s
 from ..errors import BadInputError
 from ..home import Home
 from . import completers
@@ -15,8 +16,64 @@ from . import completers
 ENVIRONMENT_PREFIX: Final = "PATCHSWARM"
 
 
+class Quantity(click.ParamType):
+    """An option value with a unit. A numeric default is used as it is."""
+
+    def __init__(self, name: str, parse: Callable[[str], object]) -> None:
+        self.name = name
+        self._parse = parse
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        """Parse `value`, or fail with a usage error that shows a valid form."""
+        try:
+            return self._parse(value) if isinstance(value, str) else value
+        except ValueError as error:
+            self.fail(str(error), param, ctx)
+
+
+def _positive_duration_s(text: str) -> float:
+    if not (duration_s := parse_duration_s(text)):
+        raise ValueError("the duration must be greater than zero; write for example '30s'")
+    return duration_s
+
+
+def _rate(text: str) -> Rate:
+    if is_ambiguous_rate(text):
+        raise ValueError(f"{text!r} could mean bits or bytes; write for example '2Gbit/s' or '250MB/s'")
+    return Rate.parse(text)
+
+
+def _listen(text: str) -> str:
+    address = listen_address(text)
+    if address:
+        parse_address(address.removesuffix(":0") + ":1" if address.endswith(":0") else address)
+    return address
+
+
+DURATION: Final = Quantity("duration", parse_duration_s)
+"""Seconds as a float, from "60", "60s", "30min" or "1h30m"."""
+POSITIVE_DURATION: Final = Quantity("duration", _positive_duration_s)
+SIZE: Final = Quantity("size", Size.parse)
+"""Bytes, from "16G", "16Gi" or "512MiB"."""
+RATE: Final = Quantity("rate", _rate)
+"""Bytes per second, from "2Gbps" or "250MB/s"."""
+LISTEN: Final = Quantity("[host]:port", _listen)
+"""HOST:PORT to listen on, or "". ":7340" means every interface; port 0 is allowed."""
+
+
+def size(ctx: click.Context, parameter: click.Parameter, value: str | None) -> int:
+    """Parse a model size; 0 if none is given. Parameter counts such as "700B" are refused."""
+    size_bytes = int(SIZE.convert(value or 0, parameter, ctx))
+    if value and value.strip() != "0" and size_bytes < 10_000:
+        raise click.BadParameter(
+            f"{value!r} is {size_bytes} bytes; give the checkpoint's size on disk, not its parameter count: "
+            "for example '1400GB' for 700 billion BF16 parameters"
+        )
+    return size_bytes
+
+
 def addresses(_ctx: click.Context, _parameter: click.Parameter, value: Any) -> Any:
-    """Check HOST:PORT options, one or many, before anything is made with them."""
+    """Validate a HOST:PORT option, single or repeated."""
     for address in value if isinstance(value, tuple) else (value,) if value else ():
         try:
             parse_address(address)
@@ -29,16 +86,6 @@ def seconds(_ctx: click.Context, _parameter: click.Parameter, value: str) -> flo
     """Read a duration option."""
     try:
         return parse_duration_s(value)
-    except ValueError as error:
-        raise click.BadParameter(str(error)) from None
-
-
-def size(_ctx: click.Context, _parameter: click.Parameter, value: str | None) -> int:
-    """Read a size option; 0 without one."""
-    from ..config.units import Size
-
-    try:
-        return Size.parse(value) if value is not None else 0
     except ValueError as error:
         raise click.BadParameter(str(error)) from None
 
@@ -66,7 +113,7 @@ home = click.option(
     show_envvar=True,
     metavar="DIR",
     callback=_home_argument,
-    help="Folder with this node's keys, configuration and state.",
+    help="Directory with this node's keys, configuration and state.",
 )
 socket = click.option(
     "--socket",
@@ -74,20 +121,20 @@ socket = click.option(
     show_envvar=True,
     metavar="PATH",
     type=click.Path(path_type=Path),
-    help="The daemon's socket, when it is not the home's.",
+    help="The daemon's Unix socket.  [default: from the home's config.toml]",
 )
 slot_dir = click.option(
     "--slot-dir",
     metavar="DIR",
     type=click.Path(path_type=Path),
-    help="Folder of the checkpoints, in RAM (/dev/shm/…) for large models.  [default: 'slots' in the home]",
+    help="Directory for checkpoints; use RAM (/dev/shm/NAME) for large models.  [default: 'slots' in the home]",
 )
 model_size = click.option(
     "--model-size",
     "model_bytes",
     metavar="SIZE",
     callback=size,
-    help="Size of the checkpoints to come, for example 500GB: says what will not fit on this host.",
+    help="Checkpoint size, for example 500GB. Checks that it fits, and selects one slot if two do not.",
 )
 staging = click.option(
     "--staging",
@@ -95,14 +142,14 @@ staging = click.option(
     show_envvar=True,
     metavar="DIR",
     type=click.Path(path_type=Path),
-    help="Where files are made that the daemon then reads.  [default: beside the slots]",
+    help="Directory for temporary files that the daemon reads.  [default: beside the slots]",
 )
-json = click.option("--json", "as_json", is_flag=True, help="One JSON document instead of text.")
+json = click.option("--json", "as_json", is_flag=True, help="Print JSON instead of text.")
 stream = click.option(
     "--stream",
     required=True,
     metavar="NAME",
     callback=stream_argument,
     shell_complete=completers.streams,
-    help="The stream.",
+    help="Stream name.",
 )

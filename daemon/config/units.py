@@ -1,35 +1,44 @@
-"""Sizes, rates, durations and addresses as people write them."""
+"""Parse and format sizes, rates, durations and network addresses."""
 
 from __future__ import annotations
 
 import re
+from decimal import Decimal
 from typing import Final, Self
 
-_NUMBER: Final = re.compile(r"\s*(\d+(?:\.\d+)?)\s*([A-Za-z/]*)\s*")
-_PREFIXES: Final = {"": 1, "k": 10**3, "m": 10**6, "g": 10**9, "t": 10**12}
-_SIZES: Final = {
+_NUMBER: Final = r"([0-9]{1,30}(?:\.[0-9]*)?|\.[0-9]+)"
+_PREFIXES: Final = {
     "": 1,
-    **{prefix + "b": factor for prefix, factor in _PREFIXES.items()},
-    **{prefix + "ib": 1024**power for power, prefix in enumerate("kmgt", start=1)},
+    **{prefix: 1000**power for power, prefix in enumerate("kmgtp", start=1)},
+    **{prefix + "i": 1024**power for power, prefix in enumerate("kmgtp", start=1)},
 }
-_BIT_RATES: Final = {prefix + "bit/s": factor for prefix, factor in _PREFIXES.items()}
-_BYTE_RATES: Final = {unit + "/s": factor for unit, factor in _SIZES.items() if unit}
-_SECONDS: Final = {"": 1.0, "ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}
-_DURATION_PART: Final = re.compile(r"(\d+(?:\.\d+)?)(ms|s|m|h|d)")
+_SIZE: Final = re.compile(rf"{_NUMBER}\s*([kmgtp]i?|)(?:b|bytes?)?")
+_RATE: Final = re.compile(rf"{_NUMBER}\s*([kKmMgGtT][iI]?|)\s*(\S+)")
+_SECONDS: Final = {
+    name: seconds
+    for names, seconds in {
+        "ms msec millisecond milliseconds": 0.001,
+        "s sec secs second seconds": 1.0,
+        "m min mins minute minutes": 60.0,
+        "h hr hrs hour hours": 3600.0,
+        "d day days": 86400.0,
+        "w week weeks": 7 * 86400.0,
+    }.items()
+    for name in names.split()
+}
+_DURATION_PART: Final = re.compile(rf"{_NUMBER}\s*([A-Za-z]+)\s*")
 
 
 class Size(int):
-    """Bytes. Written "512MiB", "2GB" or as a plain number."""
+    """A number of bytes. "16G" and "16GB" are decimal; "16Gi" and "16GiB" are binary; a plain number is bytes."""
 
     @classmethod
     def parse(cls, value: object) -> Self:
-        """The size in `value`. Raises ValueError."""
+        """Parse a string or a non-negative integer. Raises ValueError."""
         if isinstance(value, int) and not isinstance(value, bool) and value >= 0:
             return cls(value)
-        if isinstance(value, str) and (match := _NUMBER.fullmatch(value)):
-            factor = _SIZES.get(match[2].lower())
-            if factor is not None:
-                return cls(round(float(match[1]) * factor))
+        if isinstance(value, str) and (match := _SIZE.fullmatch(value.strip().lower())):
+            return cls(round(Decimal(match[1]) * _PREFIXES[match[2]]))
         raise ValueError(f"{value!r} is not a size; write for example '512MiB' or '2GB'")
 
     def __str__(self) -> str:
@@ -37,19 +46,17 @@ class Size(int):
 
 
 class Rate(int):
-    """Bytes per second, 0 for no limit. Written "2Gbit/s", "250MB/s", or "" for no limit."""
+    """Bytes per second, 0 for no limit. "2Gbit/s", "2Gb/s" and "2Gbps" count bits; "250MB/s" counts bytes."""
 
     @classmethod
     def parse(cls, value: object) -> Self:
-        """The rate in `value`. Raises ValueError."""
+        """Parse a string; "" means no limit. Raises ValueError."""
         if value == "":
             return cls(0)
-        if isinstance(value, str) and (match := _NUMBER.fullmatch(value)):
-            unit, amount = match[2].lower(), float(match[1])
-            if unit in _BIT_RATES and amount:
-                return cls(max(1, round(amount * _BIT_RATES[unit] / 8)))
-            if unit in _BYTE_RATES and amount:
-                return cls(max(1, round(amount * _BYTE_RATES[unit])))
+        if isinstance(value, str) and (match := _RATE.fullmatch(value.strip())):
+            unit_bits = 8 if is_ambiguous_rate(value) else _bits_per_unit(match[3])
+            if bits := Decimal(match[1]) * _PREFIXES[match[2].lower()] * unit_bits:
+                return cls(max(1, round(bits / 8)))
         raise ValueError(f"{value!r} is not a rate; write for example '2Gbit/s' or '250MB/s', or '' for no limit")
 
     def __str__(self) -> str:
@@ -59,21 +66,38 @@ class Rate(int):
         return _largest_unit(self * 8, bits) or f"{self * 8:d}bit/s"
 
 
+def is_ambiguous_rate(text: str) -> bool:
+    """Whether a rate is all lower case, like "250mb/s". It is read as bytes, which existing files rely on."""
+    return re.search(r"[mgt]i?b/s\s*$", text) is not None
+
+
+def _bits_per_unit(unit: str) -> int:
+    """Return 1 for a spelling of bits per second, 8 for bytes per second and 0 for anything else."""
+    if re.fullmatch(r"(?i:bits?(/s|/sec|ps)?)|b(?i:/s|/sec|ps)", unit):
+        return 1
+    return 8 if re.fullmatch(r"(B|(?i:bytes?))((?i:/s|/sec)|ps)", unit) else 0
+
+
 def _largest_unit(value: int, units: list[tuple[str, int]]) -> str:
     """`value` in the largest unit that divides it, so that what is written reads back the same; "" if none does."""
     return next((f"{value // factor}{unit}" for unit, factor in units if value and value % factor == 0), "")
 
 
 def parse_duration_s(text: str) -> float:
-    """Seconds in "90", "90s", "24h", "1h30m" or "7d". Raises ValueError."""
+    """Return the seconds in "90", "90s", "30min", "1h 30m" or "7 days". Raises ValueError."""
     text = text.strip()
-    match = _NUMBER.fullmatch(text)
-    if match and match[2] in _SECONDS:
-        return float(match[1]) * _SECONDS[match[2]]
+    if re.fullmatch(rf"\+?{_NUMBER}(?:[eE][-+]?[0-9]{{1,2}})?", text):
+        return float(text)
     parts = _DURATION_PART.findall(text)
-    if parts and "".join(number + unit for number, unit in parts) == text:
-        return sum(float(number) * _SECONDS[unit] for number, unit in parts)
-    raise ValueError(f"{text!r} is not a duration; write for example '90s', '24h' or '1h30m'")
+    # "M" is refused because systemd and others use it for months.
+    if parts and not _DURATION_PART.sub("", text) and all(u != "M" and u.lower() in _SECONDS for _, u in parts):
+        return sum(float(number) * _SECONDS[unit.lower()] for number, unit in parts)
+    raise ValueError(f"{text!r} is not a duration; write for example '90s', '30min' or '1h30m'")
+
+
+def listen_address(text: str, default_host: str = "0.0.0.0") -> str:  # noqa: S104 -- the usual meaning of ":7340"
+    """Expand ":7340" to HOST:PORT. Any other text is returned unchanged."""
+    return default_host + text if re.fullmatch(r":[0-9]+", text) else text
 
 
 def parse_address(text: str) -> tuple[str, int]:

@@ -38,7 +38,7 @@ def test_rates(text, bytes_per_s):
     assert Rate.parse(text) == bytes_per_s
 
 
-@pytest.mark.parametrize("text", ["0", "5", "5MB", "0Gbit/s", "fast", "1Gbit", 5, None])
+@pytest.mark.parametrize("text", ["0", "5", "5MB", "0Gbit/s", "fast", "1GBPS", "2G", 5, None])
 def test_what_is_no_rate(text):
     with pytest.raises(ValueError, match="is not a rate; write for example '2Gbit/s'"):
         Rate.parse(text)
@@ -62,7 +62,7 @@ def test_durations(text, seconds):
     assert parse_duration_s(text) == pytest.approx(seconds)
 
 
-@pytest.mark.parametrize("text", ["", "h", "1y", "-1h", "1h 2x", "soon"])
+@pytest.mark.parametrize("text", ["", "h", "1y", "-1h", "1h 2x", "soon", "1M", "nan", "1h30", "1.2.3s"])
 def test_what_is_no_duration(text):
     with pytest.raises(ValueError, match="is not a duration"):
         parse_duration_s(text)
@@ -108,3 +108,17 @@ def test_sizes_for_people(size_bytes, text):
 )
 def test_durations_for_people(seconds, text):
     assert format_duration(seconds) == text
+
+
+@pytest.mark.parametrize(
+    ("parse", "value", "spellings"),
+    [
+        (Size.parse, 16 * 10**9, ["16G", "16g", "16 GB", "16gb", ".016T", "16\u00a0GB"]),
+        (Size.parse, 16 * 2**30, ["16Gi", "16GiB", "16 gib", "16384Mi"]),
+        (Rate.parse, 250_000_000, ["2Gb/s", "2Gbps", "2 gbps", "2gbit", "2 Gbits/sec", "2000Mb/s", "2000000kb/s"]),
+        (Rate.parse, 250_000_000, ["250MB/s", "250MBps", "250MB/S", "250 MBytes/sec", "250mb/s"]),
+        (parse_duration_s, 1800, ["30min", "30 minutes", ".5H", "29m 60sec", "1.8e3"]),
+    ],
+)
+def test_ordinary_spellings_have_the_right_value(parse, value, spellings):
+    assert {text: parse(text) for text in spellings} == dict.fromkeys(spellings, value)
