@@ -71,7 +71,8 @@ class Maintenance:
         for stream in list(self._room.short):
             self._fleet.rescan(stream)  # asks for room once more
         for stream, what in self._room.short.items():
-            self._replicas[stream].report(what)
+            if stream in self._replicas:
+                self._replicas[stream].report(what)
 
     async def retaining(self) -> None:
         """Now and then: delete what is over the limits, and what belongs to nothing."""

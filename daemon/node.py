@@ -24,6 +24,7 @@ from ..storage.catalog.recovery import open_catalog
 from ..storage.checkpoint.sigbus import outlive_cut_files
 from ..storage.chunk_store import ChunkStore
 from ..storage.errors import StorageError
+from ..storage.pins import PinStore
 from ..storage.slots.manager import StreamSlots
 from ..storage.slots.root import Found, SlotDirectory, open_slot_dir
 from ..storage.space import Space
@@ -31,8 +32,10 @@ from .api.auth import Right
 from .api.server import LocalConfig, serve_local
 from .config.schema import Config, Local, Stream
 from .config.units import parse_address
-from .errors import HomeError
+from .errors import ConflictError, HomeError
 from .gateway.main import configured, keep_gateway
+from .history.checkout import CheckoutBuilder
+from .history.service import History
 from .home import Home, read_token
 from .maintenance import Maintenance, going_on
 from .mirror.service import MirrorService
@@ -54,6 +57,7 @@ from .replica.scrubber import Scrubber
 from .runtime import allocator
 from .service.node_service import NodeService
 from .service.patch_info import PatchInspector
+from .service.stream_lifecycle import StreamLifecycle
 from .systemd import ServiceManager, attend
 from .telemetry.metrics import Metrics
 from .telemetry.recorder import TimelineRecorder
@@ -136,7 +140,8 @@ class Node:
         self._slot_space = space if shared else Space(margin_bytes=0)
         self.replicas: dict[str, Replica] = {}
         self.upkeeps: dict[str, Scrubber] = {}
-        self._unusable: set[str] = set()
+        self.unusable: dict[str, str] = {}
+        """Why each stream whose slots could not be opened failed."""
         self.fleet = SwarmDriver(identity, config, issuer, store, catalog, self._take)
         desk = PublishContext(self.fleet, store, catalog, CodecOptions(), config.storage.memory_limit, self._threads)
         self._desk = desk
@@ -173,6 +178,11 @@ class Node:
             config.storage.slot_dir,
             self._mirroring.problems if self._mirroring is not None else list,
         )
+        pins, builder = PinStore(chunks.with_name("pins")), CheckoutBuilder(desk, retention, space, config)
+        self._history = History(self.service, self.replicas, self.fleet.swarm.gossip, builder, pins)
+        self._lifecycle = StreamLifecycle(self, desk, pins)
+        self.service.history, self.service.lifecycle = self._history, self._lifecycle
+        self._stream_tasks: dict[str, list[asyncio.Task[None]]] = {}
         self._tasks = asyncio.TaskGroup()
 
     async def run(
@@ -188,6 +198,7 @@ class Node:
             self._tasks.create_task(self._chores.expiring())
             self._tasks.create_task(self._chores.retaining())
             self._tasks.create_task(self._chores.scrubbing())
+            self._tasks.create_task(self._lifecycle.run())
             if self._key is not None:
                 self._tasks.create_task(Heartbeat(self.publisher, self.fleet, self._key).run())
             if self._mirroring is not None:
@@ -213,6 +224,8 @@ class Node:
 
     def replica(self, stream: str) -> Replica:
         """The replica of a stream, made and started when it is new."""
+        if stream in self._lifecycle.freeing:
+            raise ConflictError(f"the files of deleted stream {stream} are still being removed: try again in a moment")
         known = self.replicas.get(stream)
         if known is not None:
             return known
@@ -241,11 +254,13 @@ class Node:
         )
         self.upkeeps[stream] = upkeep
         made.start()
-        self._tasks.create_task(made.run())
-        self._tasks.create_task(upkeep.run())
-        self._tasks.create_task(self._chores.tending(made))
-        self._tasks.create_task(self._witness.follow(made))
-        self._tasks.create_task(Bootstrap(made, self.fleet).run())
+        jobs = [
+            made.run(),
+            upkeep.run(),
+            self._chores.tending(made),
+            self._witness.follow(made),
+            Bootstrap(made, self.fleet).run(),
+        ]
         if self._key is not None:
             anchors = Snapshots(
                 made,
@@ -256,9 +271,29 @@ class Node:
                 partial(self._space.reserve, self._chunks, what=f"an anchor of {stream}"),
             )
             self._anchors[stream] = anchors
-            self._tasks.create_task(anchors.run())
+            jobs.append(anchors.run())
+        self._stream_tasks[stream] = [self._tasks.create_task(job) for job in jobs]
         self.service.stream_appeared()
         return made
+
+    async def stop_replica(self, stream: str) -> None:
+        """Stop and forget a stream's replica, if it has one. Its files stay."""
+        replica = self.replicas.pop(stream, None)
+        if replica is None:
+            return
+        del self.upkeeps[stream]
+        self._anchors.pop(stream, None)
+        tasks = self._stream_tasks.pop(stream)
+        for task in tasks:
+            task.cancel()
+        await asyncio.wait(tasks)
+        replica.changes().set()  # whoever waits for a version learns that none will come
+        self.fleet.unfollow(stream)
+        self.service.stream_removed(stream)
+
+    def is_busy(self, stream: str) -> bool:
+        """Return whether a publish or a rebuild of an older version uses the stream."""
+        return self.publisher.is_publishing(stream) or self._history.is_reading(stream)
 
     async def _make_way(self, stream: str) -> bool:
         """End background work on the slots of a stream, for a publish."""
@@ -269,8 +304,7 @@ class Node:
         self._witness.saw(effect)
         match effect:
             case StreamKnown(stream) | HeadMoved(stream):
-                if self.config.streams.follows(stream) and stream not in self._unusable:
-                    self._follow(stream)
+                self.follow(stream)
             case RouteReady(stream, route):
                 if stream in self.replicas:
                     self.replicas[stream].route_ready(route)
@@ -302,12 +336,17 @@ class Node:
             for name in names:
                 self._store.remove(name)
 
-    def _follow(self, stream: str) -> None:
+    def follow(self, stream: str) -> None:
+        """Start a stream's replica if the configuration asks for it. A failure is reported and retried."""
+        cause = self.unusable.pop(stream, None)
+        if not self.config.streams.follows(stream) or stream in self._lifecycle.freeing:
+            return
         try:
             self.replica(stream).head_moved()
         except (StorageError, OSError) as error:  # its folder is not ours, or of a later format: others go on
-            self._unusable.add(stream)
-            _log.error("stream cannot be followed", stream=stream, reason=str(error))
+            self.unusable[stream] = str(error)
+            if cause != str(error):
+                _log.error("stream cannot be followed", stream=stream, reason=str(error))
 
     def _slots_of(self, stream: str) -> StreamSlots | None:
         return self.replicas[stream].slots if stream in self.replicas else None

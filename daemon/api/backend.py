@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Protocol
 
 from ...protocol.wire.layout import Layout
+from ...storage.pins import Checkout
 from ..local.schemas import (
+    ClusterStreams,
     LeaseInfo,
     PeerStatus,
     PublishProgress,
@@ -54,12 +56,47 @@ class OpenDelta:
     """As of an OpenVersion."""
 
 
+class HistoryBackend(Protocol):
+    """Older versions. A version of None is the current one. Raises UnknownVersionError for one that is not retained."""
+
+    async def pins(self, stream: str) -> list[VersionInfo]:
+        """Return the stream's pinned versions."""
+
+    def export(self, stream: str, version: int | None) -> AbstractAsyncContextManager[Checkout]:
+        """Provide a verified copy of a version while the context lasts."""
+
+    async def rollback(self, stream: str, version: int, label: str) -> PublishResult:
+        """Publish a version's files as the next version."""
+
+    async def pin(self, stream: str, version: int | None) -> VersionInfo:
+        """Keep a copy of a version."""
+
+    async def unpin(self, stream: str, version: int | None) -> None:
+        """Delete a pinned copy."""
+
+
+class LifecycleBackend(Protocol):
+    """The cluster's streams and their storage on this node."""
+
+    def cluster_streams(self) -> ClusterStreams:
+        """Describe every stream."""
+
+    async def free(self, stream: str) -> None:
+        """Delete the local data of an unfollowed stream."""
+
+    def problems(self) -> Iterator[str]:
+        """Yield what an operator should know, one line each."""
+
+
 class LocalService(AdminBackend, EventBackend, Protocol):
     """The node, as the local API sees it. Methods run on the event loop and return soon unless they are async.
 
     All raise UnknownStreamError for a stream that the node does not follow. Storage errors may pass through:
     the API maps them too.
     """
+
+    history: HistoryBackend
+    lifecycle: LifecycleBackend
 
     def streams(self) -> list[StreamStatus]:
         """Every stream this node follows, sorted by name."""

@@ -28,6 +28,8 @@ from .routes.deltas import DeltaEndpoint
 from .routes.events import EventEndpoints
 from .routes.files import FileEndpoints
 from .routes.health import NodeEndpoints
+from .routes.history import HistoryEndpoints
+from .routes.lifecycle import LifecycleEndpoints
 from .routes.publish import PublishEndpoint
 from .routes.streams import StreamEndpoints
 from .sendfile import FileSender
@@ -177,6 +179,8 @@ def endpoints(service: LocalService, sender: FileSender) -> tuple[Endpoint[Any, 
     table = (
         *StreamEndpoints(service).table(),
         *PublishEndpoint(service).table(),
+        *HistoryEndpoints(service).table(),
+        *LifecycleEndpoints(service).table(),
         *FileEndpoints(service, sender).table(),
         *DeltaEndpoint(service, sender).table(),
         *NodeEndpoints(service).table(),

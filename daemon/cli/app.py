@@ -11,7 +11,7 @@ from typing import Any
 import click
 
 from ..errors import DaemonError, Exit, reason, table
-from . import inspect, keys, publish, pull, setup, status, verify
+from . import inspect, keys, publish, pull, rollback, setup, status, streams, verify
 from .completion import completion
 from .gateway import gateway
 from .options import ENVIRONMENT_PREFIX
@@ -78,6 +78,10 @@ for _command in (
     publish.publish,
     watch,
     pull.pull,
+    rollback.rollback,
+    rollback.pin,
+    rollback.unpin,
+    streams.stream,
     status.status,
     status.versions,
     verify.verify,

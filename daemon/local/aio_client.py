@@ -223,6 +223,19 @@ class AsyncClient:
                     break
         return publishing.result
 
+    async def rollback(self, stream: str, to: int, *, label: str = "") -> PublishResult:
+        """Publish a retained version's files as a new version. See `Client.rollback`."""
+        return await self._connection.ask(calls.rollback(stream, to, label))
+
+    async def pin(self, stream: str, version: int) -> VersionInfo:
+        """Keep a version beyond retention. See `Client.pin`."""
+        return await self._connection.ask(calls.pin(stream, version))
+
+    async def unpin(self, stream: str, version: int) -> None:
+        """Delete a pinned copy. See `Client.unpin`."""
+        async with self._connection.exchange(calls.unpin(stream, version)):
+            pass
+
     async def delta(self, stream: str, start: int, end: int | None = None) -> Delta:
         """What changes from one version to another, as `Client.delta`."""
         from .delta import buffer_for, whole  # brings numpy

@@ -14,6 +14,7 @@ import msgspec
 from .connection import decode, stream_path
 from .errors import ConnectionLostError, LocalError, NotReadyError
 from .schemas import (
+    ClusterStreams,
     LeaseInfo,
     LeaseRequest,
     LifeList,
@@ -25,6 +26,7 @@ from .schemas import (
     PublishResult,
     Readiness,
     RenewRequest,
+    RollbackRequest,
     StreamList,
     StreamStatus,
     TensorList,
@@ -112,6 +114,32 @@ def release(held: LeaseInfo) -> ApiCall[dict[str, Any]]:
 def verify(stream: str, *, repair: bool) -> ApiCall[VerifyReport]:
     """Every slot held against its digest table."""
     return ApiCall("POST", stream_path(stream, "verify"), VerifyReport, body=VerifyRequest(repair=repair), wait_s=None)
+
+
+def rollback(stream: str, to: int, label: str) -> ApiCall[PublishResult]:
+    """Publish a retained version again."""
+    request = RollbackRequest(to=to, label=label)
+    return ApiCall("POST", stream_path(stream, "rollback"), PublishResult, body=request, wait_s=None)
+
+
+def pin(stream: str, number: int) -> ApiCall[VersionInfo]:
+    """Keep a version beyond retention."""
+    return ApiCall("PUT", stream_path(stream, "versions", number, "pin"), VersionInfo, wait_s=None)
+
+
+def unpin(stream: str, number: int) -> ApiCall[bytes]:
+    """Delete a pinned copy."""
+    return ApiCall("DELETE", stream_path(stream, "versions", number, "pin"), bytes, wait_s=None)
+
+
+def cluster_streams() -> ApiCall[ClusterStreams]:
+    """List all streams of the cluster."""
+    return ApiCall("GET", "/v1/cluster/streams", ClusterStreams)
+
+
+def free_stream(stream: str) -> ApiCall[bytes]:
+    """Delete the local data of an unfollowed stream."""
+    return ApiCall("DELETE", stream_path(stream, "data"), bytes, wait_s=None)
 
 
 def peers() -> ApiCall[PeerList]:

@@ -21,9 +21,10 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from . import calls
 from .calls import ApiCall
 from .connection import DaemonAddress, default_socket, read_json
-from .errors import LocalError, NotReadyError, VersionNotReadyError
+from .errors import LocalError, NotReadyError, UnknownVersionError, VersionNotReadyError
 from .lease import Lease
 from .schemas import (
+    ClusterStreams,
     NodeStatus,
     PeerStatus,
     PublishProgress,
@@ -161,7 +162,7 @@ class Client:
         `out` must not exist or be empty; it appears when every file is there. `progress(done, total)` gets bytes.
         Raises BadInputError for an `out` that cannot be, VersionNotReadyError or UnknownVersionError.
         """
-        from .pull import check_free, pull_files
+        from .pull import check_free, pull_archive, pull_files
 
         check_free(Path(out))  # before any waiting
         if wait_s and self.wait(stream, version or 0, wait_s) is None:
@@ -169,8 +170,47 @@ class Client:
             followed = sorted(each.stream for each in self.streams())
             unheard = "" if stream in followed else f"; nobody has announced it, only {', '.join(followed) or 'none'}"
             raise VersionNotReadyError(f"stream {stream!r} has not had {wanted} here within {wait_s:g} s{unheard}")
-        with self.lease(stream, version) as lease:
-            return pull_files(self._address, lease.info, Path(out), timeout_s=self._timeout_s, progress=progress)
+        try:
+            with self.lease(stream, version) as lease:
+                return pull_files(self._address, lease.info, Path(out), timeout_s=self._timeout_s, progress=progress)
+        except UnknownVersionError:
+            older = next((each for each in self.versions(stream) if each.version == version), None)
+            if older is None:
+                raise
+        pull_archive(self._address, older, Path(out), progress)
+        return older
+
+    def rollback(self, stream: str, to: int, *, label: str = "") -> PublishResult:
+        """Publish the files of retained version `to` as a new version, and return the result. Call it on the head.
+
+        The label defaults to "rollback to N". Raises UnknownVersionError if the version is no longer retained,
+        NotPublisherError, PublishBusyError, or StorageFailedError if the home has no space for a temporary copy.
+        """
+        return self._ask(calls.rollback(stream, to, label))
+
+    def pin(self, stream: str, version: int) -> VersionInfo:
+        """Keep a full copy of a retained version in the node's home until `unpin`, and return the version.
+
+        Raises UnknownVersionError if the version is no longer retained, or StorageFailedError.
+        """
+        return self._ask(calls.pin(stream, version))
+
+    def unpin(self, stream: str, version: int) -> None:
+        """Delete a pinned copy. Raises UnknownVersionError if there is none, UnavailableError while it is read."""
+        with self._exchange(calls.unpin(stream, version)):
+            pass
+
+    def cluster_streams(self) -> ClusterStreams:
+        """Return all streams of the cluster, whether this node follows them or not."""
+        return self._ask(calls.cluster_streams())
+
+    def free_stream(self, stream: str) -> None:
+        """Delete this node's slots, chunks and pins of a stream.
+
+        Raises InvalidRequestError if the node follows the stream, or UnavailableError while a lease holds it.
+        """
+        with self._exchange(calls.free_stream(stream)):
+            pass
 
     def publish(
         self,

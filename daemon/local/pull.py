@@ -1,105 +1,164 @@
-"""Copies a version's files out of the daemon into a directory of one's own: all of them, or nothing."""
+"""Copy a version's files out of the daemon into the caller's directory: all of them, or none."""
 
 from __future__ import annotations
 
+import fcntl
+import os
 import secrets
 import shutil
-from collections.abc import Callable
+import tarfile
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from http.client import HTTPResponse
 from pathlib import Path
-from typing import Final
+from typing import IO, Final
 
 from ...protocol.errors import LayoutError
 from ...protocol.wire.layout import check_path
 from ..errors import BadInputError, reason
 from .connection import DaemonAddress, read_json, stream_path
 from .errors import ConnectionLostError, LocalError
-from .schemas import FileInfo, FileList, LeaseInfo, VersionInfo
+from .schemas import FileList, LeaseInfo, VersionInfo
+
+Progress = Callable[[int, int], None]
+"""Called with the bytes done and the bytes in total."""
 
 _BUFFER_BYTES: Final = 1024 * 1024
+_STAGING: Final = ".patchswarm-pulling"
+_IGNORED: Final = frozenset((_STAGING, "lost+found"))
 
 
 def pull_files(
-    address: DaemonAddress,
-    lease: LeaseInfo,
-    out: Path,
-    *,
-    timeout_s: float,
-    progress: Callable[[int, int], None] | None,
+    address: DaemonAddress, lease: LeaseInfo, out: Path, *, timeout_s: float, progress: Progress | None
 ) -> VersionInfo:
-    """Write the leased version's files below `out`, which appears when all are there. `progress(done, total)` bytes.
+    """Copy a leased version into `out`.
 
-    Raises BadInputError when `out` is not free or cannot be written; LocalError when the daemon fails.
+    Raises BadInputError when `out` is not empty or cannot be written, and LocalError when the daemon fails.
     """
-    out = out.resolve()  # a link to an empty directory is filled where it points
-    check_free(out)
-    making = out.parent / f".{out.name}.pulling-{secrets.token_hex(4)}"
-    try:
-        out.parent.mkdir(parents=True, exist_ok=True)
-        making.mkdir()
+    root = (lease.stream, "versions", lease.version, "files")
+    with _staged(out) as folder:
+        with address.exchange("GET", stream_path(*root), timeout_s=timeout_s) as response:
+            listing = read_json(response, FileList)
+        _check_unchanged(listing.version, lease.manifest)
+        writer = _Writer(folder, sum(file.size_bytes for file in listing.files), progress)
+        for file in listing.files:
+            with address.exchange("GET", stream_path(*root, _checked(file.path)), timeout_s=timeout_s) as response:
+                writer.copy(file.path, file.size_bytes, response)
+    return listing.version
+
+
+def pull_archive(address: DaemonAddress, version: VersionInfo, out: Path, progress: Progress | None) -> None:
+    """Have the daemon rebuild a version that is in no slot, and copy it into `out`. Raises as `pull_files` does."""
+    path = stream_path(version.stream, "versions", version.version, "archive")
+    with _staged(out) as folder, address.exchange("GET", path, timeout_s=None) as response:
+        _check_unchanged(version, response.getheader("ETag", "").strip('"'))
+        writer = _Writer(folder, version.size_bytes, progress)
         try:
-            version = _fetch(address, lease, making, timeout_s, progress)
-            making.rename(out)  # replaces an empty directory, and nothing else
-        except BaseException:
-            shutil.rmtree(making, ignore_errors=True)
-            raise
-    except OSError as error:
-        raise BadInputError(f"{error.filename or out}: cannot write here: {reason(error)}") from None
-    return version
+            with tarfile.open(fileobj=response, mode="r|", bufsize=_BUFFER_BYTES) as archive:
+                for member in archive:
+                    if member.isfile() and (source := archive.extractfile(member)):
+                        writer.copy(_checked(member.name), member.size, source)
+        except tarfile.TarError as error:
+            raise ConnectionLostError(f"the archive is damaged: {error}", remedy="pull again") from None
+        _check_size("the archive", writer.done_bytes, version.size_bytes)
 
 
 def check_free(out: Path) -> None:
     """Raise BadInputError unless `out` does not exist or is an empty directory."""
     try:
-        if out.is_dir() and not any(out.iterdir()):
+        if out.is_dir() and all(each.name in _IGNORED for each in out.iterdir()):
             return
     except OSError as error:
-        raise BadInputError(f"{out}: cannot look here: {reason(error)}") from None
+        raise BadInputError(f"{out}: cannot be listed: {reason(error)}") from None
     if out.exists() or out.is_symlink():
-        raise BadInputError(f"{out}: exists and is not an empty directory; choose another place")
+        raise BadInputError(f"{out}: exists and is not an empty directory; choose another path")
 
 
-def _fetch(
-    address: DaemonAddress,
-    lease: LeaseInfo,
-    folder: Path,
-    timeout_s: float,
-    progress: Callable[[int, int], None] | None,
-) -> VersionInfo:
-    root = stream_path(lease.stream, "versions", lease.version, "files")
-    with address.exchange("GET", root, timeout_s=timeout_s) as response:
-        listing = read_json(response, FileList)
-    if listing.version.manifest != lease.manifest:
-        raise LocalError(
-            f"version {lease.version} of {lease.stream!r} changed while it was pulled", remedy="pull again"
-        )
-    total = sum(file.size_bytes for file in listing.files)
-    done = 0
-    buffer = memoryview(bytearray(_BUFFER_BYTES))
-    for file in listing.files:
-        target = folder / _checked(file)
-        target.parent.mkdir(parents=True, exist_ok=True)
-        path = stream_path(lease.stream, "versions", lease.version, "files", file.path)
-        left = file.size_bytes
-        with target.open("xb", buffering=0) as output, address.exchange("GET", path, timeout_s=timeout_s) as response:
-            while size := response.readinto(buffer):
-                rest = buffer[:size]
-                while rest:
-                    rest = rest[output.write(rest) :]
-                left -= size
-                done += size
-                if progress is not None:
-                    progress(done, total)
-        if left:
-            raise ConnectionLostError(
-                f"{file.path}: {file.size_bytes - left} of {file.size_bytes} bytes came", remedy="pull again"
-            )
-    return listing.version
-
-
-def _checked(file: FileInfo) -> str:
-    """The file's path, once more checked: whatever a daemon says, nothing is written outside the directory."""
+@contextmanager
+def _staged(out: Path) -> Iterator[Path]:
+    """Provide a hidden directory whose contents move to `out` if the block succeeds."""
+    out = out.resolve()  # a link to an empty directory is filled where it points
+    check_free(out)
     try:
-        check_path(file.path)
+        with _inside(out) if out.is_dir() else _beside(out) as folder:
+            yield folder
+    except OSError as error:
+        raise BadInputError(f"{error.filename or out}: cannot write here: {reason(error)}") from None
+
+
+@contextmanager
+def _beside(out: Path) -> Iterator[Path]:
+    folder = out.parent / f".{out.name}.pulling-{secrets.token_hex(4)}"
+    folder.mkdir(parents=True)
+    try:
+        yield folder
+        folder.rename(out)
+    finally:
+        shutil.rmtree(folder, ignore_errors=True)
+
+
+@contextmanager
+def _inside(out: Path) -> Iterator[Path]:
+    """Fill an existing directory without replacing it: it may be a mount point or a shell's working directory."""
+    folder, lock = out / _STAGING, os.open(out, os.O_RDONLY)
+    try:
+        try:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            raise BadInputError(f"{out}: another pull is writing here; choose another path") from None
+        except OSError:
+            pass  # NFS cannot lock a directory; the mkdir below then keeps a second pull out
+        else:
+            shutil.rmtree(folder, ignore_errors=True)  # left by a pull that was killed
+        folder.mkdir()
+        try:
+            yield folder
+            check_free(out)
+            # Loaders start from config.json and the index, so these appear last.
+            for each in sorted(folder.iterdir(), key=lambda each: each.suffix == ".json"):
+                each.rename(out / each.name)
+        finally:
+            shutil.rmtree(folder, ignore_errors=True)
+    finally:
+        os.close(lock)
+
+
+class _Writer:
+    """Writes files below one directory and reports the overall progress."""
+
+    def __init__(self, folder: Path, total_bytes: int, progress: Progress | None) -> None:
+        self._folder = folder
+        self._total_bytes = total_bytes
+        self._progress = progress
+        self.done_bytes = 0
+
+    def copy(self, path: str, size_bytes: int, source: IO[bytes] | HTTPResponse) -> None:
+        target, before = self._folder / path, self.done_bytes
+        target.parent.mkdir(parents=True, exist_ok=True)
+        with target.open("xb") as output:
+            while piece := source.read(_BUFFER_BYTES):
+                self.done_bytes += output.write(piece)
+                if self._progress is not None:
+                    self._progress(self.done_bytes, self._total_bytes)
+        _check_size(path, self.done_bytes - before, size_bytes)
+
+
+def _check_size(what: str, received_bytes: int, expected_bytes: int) -> None:
+    if received_bytes != expected_bytes:
+        raise ConnectionLostError(f"{what}: received {received_bytes} of {expected_bytes} bytes", remedy="pull again")
+
+
+def _check_unchanged(version: VersionInfo, manifest: str) -> None:
+    if version.manifest != manifest:
+        raise LocalError(
+            f"version {version.version} of {version.stream!r} changed while it was pulled", remedy="pull again"
+        )
+
+
+def _checked(path: str) -> str:
+    """Return a path from the daemon after checking that it stays inside the directory."""
+    try:
+        check_path(path)
     except LayoutError as error:
         raise LocalError(f"the daemon names a file that cannot be written: {error}") from None
-    return file.path
+    return path

@@ -53,6 +53,34 @@ class VersionInfo(msgspec.Struct, frozen=True, kw_only=True):
     path: str | None = None
     """The slot that holds it, or null when its bytes are not on this node. Read it under a lease only."""
     committed_at: float | None = None
+    pinned: bool = False
+    """In the list of versions: whether this node keeps a copy beyond retention."""
+
+
+class RollbackRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """Body of POST …/rollback."""
+
+    to: _Number
+    label: Annotated[str, msgspec.Meta(max_length=256)] = ""
+
+
+class ClusterStream(msgspec.Struct, frozen=True, kw_only=True):
+    """A stream of the cluster, and whether this node follows and stores it."""
+
+    stream: str
+    epoch: int
+    version: int | None
+    followed: bool
+    stored: bool
+    deleted: bool
+
+
+class ClusterStreams(msgspec.Struct, frozen=True, kw_only=True):
+    """Answer of GET /v1/cluster/streams."""
+
+    streams: list[ClusterStream]
+    outdated_nodes: list[str]
+    """Nodes whose release cannot delete streams."""
 
 
 class VersionLife(msgspec.Struct, frozen=True, kw_only=True):

@@ -9,13 +9,16 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Iterable
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
 from collections.abc import Set as AbstractSet
+from contextlib import contextmanager
 from typing import Final
 
 import structlog
 
 from ...protocol.chain.shortest_path import plan_route
+from ...protocol.chain.snapshot_policy import size_of
 from ...protocol.errors import SealError
 from ...protocol.wire.manifest import Route, Transition
 from ...storage.chunk_store import ChunkStore
@@ -41,6 +44,24 @@ def entry_routes(transitions: Iterable[Transition], head: bytes) -> set[bytes]:
     starts = [frozenset[bytes](), *(frozenset((each.target,)) for each in known if each.kind is Route.BASE)]
     routes = (plan_route(start, head, known, lambda each: sum(part.size for part in each.parts)) for start in starts)
     return {leg.attempt for route in routes for leg in route or ()}
+
+
+def rollback_chains(
+    known: Sequence[Transition], here: Sequence[Transition], gone: Sequence[Transition], limits: Limits
+) -> set[bytes]:
+    """Return the attempts needed to rebuild the oldest retained version; its successors follow from their own patches.
+
+    Patches apply only forwards, so a snapshot stays until a newer one precedes every retained version. The result is
+    empty if keeping it would exceed `limits.size_bytes`.
+    """
+    doomed = {each.attempt for each in gone}
+    versions = {(each.epoch, each.version): each.target for each in here if each.attempt not in doomed}
+    retained = sorted(versions)[-(limits.count or 0) :]
+    if not retained:
+        return set()
+    needed = entry_routes([*here, *(each for each in known if each.kind is Route.BASE)], versions[retained[0]])
+    size_bytes = sum(size_of(each) for each in here if each.attempt in needed or each.attempt not in doomed)
+    return needed if limits.size_bytes is None or size_bytes <= limits.size_bytes else set()
 
 
 def surplus(
@@ -109,6 +130,17 @@ class Retention:
         self._since: dict[str, dict[bytes, float]] = {}
         self._unclaimed = set(store.names())  # by what this daemon knows of; found in the store when it started
         self._began_s = time.monotonic()
+        self._protected: Counter[bytes] = Counter()
+
+    @contextmanager
+    def protecting(self, patches: Iterable[Transition]) -> Iterator[None]:
+        """Keep these patches while the context lasts."""
+        attempts = Counter(patch.attempt for patch in patches)
+        self._protected += attempts
+        try:
+            yield
+        finally:
+            self._protected -= attempts
 
     def set_limits(self, storage: Storage) -> None:
         """Keep as many versions, bytes and seconds as this says."""
@@ -133,10 +165,13 @@ class Retention:
         here = [each for each in known if view.has_chunks(each)]
         before = self._since.get(stream, {})
         since = self._since[stream] = {each.attempt: before.get(each.attempt, now) for each in here}
-        pinned = view.planned(stream) | replica.needed()
+        pinned = view.planned(stream) | replica.needed() | self._protected.keys()
         if self._publisher:
             pinned |= entry_routes(known, head)
         gone = surplus(here, limits, pinned=pinned, since=since, now=now)
+        if self._publisher and gone:
+            needed = rollback_chains(known, here, gone, limits)
+            gone = [each for each in gone if each.attempt not in needed]
         if not gone:
             return
         # The lists of what the slots hold stay: they are what the slots are verified by.

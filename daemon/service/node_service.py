@@ -10,12 +10,14 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Final
 
+import msgspec
+
 from ...protocol.errors import ProtocolError
 from ...protocol.wire.manifest import Manifest
 from ...protocol.wire.messages import ObjectKind
 from ...storage.errors import LeaseGoneError, SlotGoneError, UnknownLeaseError
 from ...storage.slots.manager import Lease, Slot
-from ..api.backend import OpenDelta, OpenVersion
+from ..api.backend import HistoryBackend, LifecycleBackend, OpenDelta, OpenVersion
 from ..api.routes.events import ChunkMap, PatchContents, PatchInfo
 from ..errors import ConflictError, NotRisingError, RefusedError
 from ..local.errors import (
@@ -62,7 +64,10 @@ HTTP_LEASE_S: Final = 24 * 3600.0
 
 
 class NodeService:
-    """Implements `local.service.LocalService`."""
+    """Implements `api.backend.LocalService`. The node attaches the parts below after it has built them."""
+
+    history: HistoryBackend
+    lifecycle: LifecycleBackend
 
     def __init__(
         self,
@@ -97,11 +102,15 @@ class NodeService:
         self._appeared.set()
         self._appeared = asyncio.Event()
 
+    def stream_removed(self, stream: str) -> None:
+        """Drop what is cached for a stream."""
+        self._deltas.forget(stream)
+
     # -- streams --------------------------------------------------------------------------------------------
 
     def streams(self) -> list[StreamStatus]:
         """Every stream this node follows, sorted by name."""
-        return [self.status(stream) for stream in sorted(self._replicas)]
+        return [self.status(stream) for stream in self._live_streams()]
 
     def status(self, stream: str) -> StreamStatus:
         """One stream."""
@@ -160,7 +169,9 @@ class NodeService:
             version_info(replica, slots[name]) if name in slots else known_version(name, manifest)
             for name, manifest in self._manifests(stream)
         ]
-        return sorted(known, key=lambda info: (info.epoch, info.version), reverse=True)
+        pins = {pin.manifest: pin for pin in await self.history.pins(stream)}
+        known = [msgspec.structs.replace(each, pinned=pins.pop(each.manifest, None) is not None) for each in known]
+        return sorted([*known, *pins.values()], key=lambda info: (info.epoch, info.version), reverse=True)
 
     def _manifests(self, stream: str) -> list[tuple[bytes, Manifest]]:
         return [(name, each) for name, each in self._fleet.swarm.gossip.manifests.items() if each.stream == stream]
@@ -181,8 +192,8 @@ class NodeService:
                 raise VersionNotReadyError(
                     f"stream {stream!r} is not announced after {timeout_s:g} s", remedy="wait longer, or check its name"
                 ) from None
-        replica = self._replica(stream)
         while True:
+            replica = self._replica(stream)
             changed = replica.changes()
             current = replica.current()
             if current is not None and _reached(current, at_least, epoch):
@@ -240,7 +251,7 @@ class NodeService:
         if len(found) != 1:
             what = f"names {len(found)} nodes" if found else "names no node that is known here"
             raise InvalidRequestError(f"group: {prefix!r} {what}", remedy="'patchswarm peers --json' shows their ids")
-        head = next((each for each in records[found[0]].heads if each.stream == lease.stream), None)
+        head = next((each for each in records[found[0]].all_heads if each.stream == lease.stream), None)
         if head is None or head.manifest != lease.manifest:
             has = f"version {head.version}" if head else "nothing yet"
             raise VersionNotReadyError(
@@ -249,13 +260,13 @@ class NodeService:
 
     async def renew(self, stream: str, lease: str, ttl_s: float) -> LeaseInfo:
         """Hold it `ttl_s` from now."""
-        replica = self._replica(stream)
+        replica = self._replicas.get(stream) or self._replica(stream)  # leases outlast a deletion
         renewed = await self._threads.do(replica.slots.renew, lease, ttl_s, time.time())
         return lease_info(replica, renewed)
 
     async def release(self, stream: str, lease: str) -> None:
         """Let go."""
-        replica = self._replica(stream)
+        replica = self._replicas.get(stream) or self._replica(stream)
         await self._threads.do(replica.slots.release, lease)
         replica.slot_freed()
 
@@ -358,6 +369,7 @@ class NodeService:
                 *fleet.doors.problems(),
                 *self._watch.problems(self._replicas),
                 *self._mirror_problems(),
+                *self.lifecycle.problems(),
             ],
             slot_dir=str(self._slot_dir),
         )
@@ -373,7 +385,7 @@ class NodeService:
 
     def ready(self) -> Readiness:
         """Whether this node serves current weights."""
-        reasons = [reason for stream in sorted(self._replicas) if (reason := self._unready(stream))]
+        reasons = [reason for stream in self._live_streams() if (reason := self._unready(stream))]
         return Readiness(not reasons, reasons)
 
     def close(self) -> None:
@@ -390,7 +402,12 @@ class NodeService:
             return f"stream {stream}: nothing committed yet"
         return f"stream {stream}: {status.state}, {status.lag} versions behind" if status.lag > 0 else None
 
+    def _live_streams(self) -> list[str]:
+        return sorted(stream for stream in self._replicas if not self._fleet.swarm.gossip.is_deleted(stream))
+
     def _replica(self, stream: str) -> Replica:
+        if self._fleet.swarm.gossip.is_deleted(stream):
+            raise UnknownStreamError(f"stream {stream!r} was deleted", remedy="see 'patchswarm stream list'")
         replica = self._replicas.get(stream)
         if replica is None:
             known = ", ".join(sorted(self._replicas)) or "none yet"

@@ -1,0 +1,127 @@
+"""Endpoints for older versions: rollback, pins and archives."""
+
+from __future__ import annotations
+
+import asyncio
+import tarfile
+from typing import Any, Final
+
+from aiohttp import web
+
+from ....storage.pins import Checkout
+from ...local.errors import (
+    ForbiddenError,
+    InvalidRequestError,
+    NotPublisherError,
+    PublishBusyError,
+    StorageFailedError,
+    UnavailableError,
+    UnknownStreamError,
+    UnknownVersionError,
+)
+from ...local.schemas import PublishResult, RollbackRequest, VersionInfo
+from ..auth import Right
+from ..backend import LocalService
+from ..router import Call, Endpoint, Nothing
+from .streams import STREAM
+
+_TAR: Final = "application/x-tar"
+_VERSION: Final = STREAM + "/versions/{version}"
+_PROBLEMS: Final = (UnknownStreamError, UnknownVersionError, InvalidRequestError, UnavailableError, StorageFailedError)
+_PIECE_BYTES: Final = 1 << 20
+_READER_TIMEOUT_S: Final = 60.0
+
+
+class HistoryEndpoints:
+    """Rollback, pins and archives."""
+
+    def __init__(self, service: LocalService) -> None:
+        self._service = service
+
+    def table(self) -> tuple[Endpoint[Any, Any], ...]:
+        """Return the endpoints."""
+        return (
+            Endpoint(
+                "POST",
+                STREAM + "/rollback",
+                "Publish a retained version's files as a new version",
+                self.rollback,
+                Nothing,
+                RollbackRequest,
+                PublishResult,
+                problems=(*_PROBLEMS, NotPublisherError, PublishBusyError),
+                right=Right.PUBLISH,
+            ),
+            Endpoint(
+                "PUT",
+                _VERSION + "/pin",
+                "Keep a version on this node beyond retention",
+                self.pin,
+                Nothing,
+                Nothing,
+                VersionInfo,
+                problems=(*_PROBLEMS, ForbiddenError),
+                right=Right.PUBLISH,
+            ),
+            Endpoint(
+                "DELETE",
+                _VERSION + "/pin",
+                "Delete a pinned copy",
+                self.unpin,
+                Nothing,
+                Nothing,
+                status=204,
+                problems=(*_PROBLEMS, ForbiddenError),
+                right=Right.PUBLISH,
+            ),
+            Endpoint(
+                "GET",
+                _VERSION + "/archive",
+                "Rebuild a retained version and send it as a tar archive",
+                self.archive,
+                Nothing,
+                Nothing,
+                problems=_PROBLEMS,
+                media=_TAR,
+            ),
+        )
+
+    async def rollback(self, call: Call[Nothing, RollbackRequest]) -> PublishResult:
+        """POST …/rollback."""
+        return await self._service.history.rollback(call.stream, call.body.to, call.body.label)
+
+    async def pin(self, call: Call[Nothing, Nothing]) -> VersionInfo:
+        """PUT …/pin."""
+        return await self._service.history.pin(call.stream, call.version)
+
+    async def unpin(self, call: Call[Nothing, Nothing]) -> None:
+        """DELETE …/pin."""
+        await self._service.history.unpin(call.stream, call.version)
+
+    async def archive(self, call: Call[Nothing, Nothing]) -> web.StreamResponse:
+        """GET …/archive. The ETag is the manifest digest."""
+        async with self._service.history.export(call.stream, call.version) as checkout:
+            response = web.StreamResponse(headers={"Content-Type": _TAR, "ETag": f'"{checkout.id.manifest.hex()}"'})
+            await response.prepare(call.request)
+            if call.request.method != "HEAD":
+                try:
+                    await _write_tar(checkout, response)
+                except OSError as error:  # the status is sent already: only a broken connection tells the reader
+                    raise ConnectionAbortedError(f"archive not completed: {error!r}") from error
+        return response
+
+
+async def _write_tar(checkout: Checkout, response: web.StreamResponse) -> None:
+    async def send(data: bytes) -> None:
+        async with asyncio.timeout(_READER_TIMEOUT_S):
+            await response.write(data)
+
+    for file in checkout.layout.files:
+        member = tarfile.TarInfo(file.path)
+        member.size = file.size
+        await send(member.tobuf())
+        with (checkout.files / file.path).open("rb") as source:
+            while piece := await asyncio.to_thread(source.read, _PIECE_BYTES):
+                await send(piece)
+        await send(bytes(-member.size % tarfile.BLOCKSIZE))
+    await send(bytes(2 * tarfile.BLOCKSIZE))

@@ -1,0 +1,111 @@
+"""The `stream list`, `stream delete` and `stream free` commands."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+
+import click
+
+from ..errors import BadInputError
+from ..home import Home
+from . import completers, console, keys, options
+from .connect import client_of
+
+_name = click.argument("name", callback=options.stream_argument, shell_complete=completers.streams)
+_yes = click.option("--yes", "-y", is_flag=True, help="Do not ask for confirmation.")
+
+
+@click.group()
+def stream() -> None:
+    """List, delete and free streams."""
+
+
+@stream.command("list")
+@options.json
+@options.home
+@options.socket
+def list_streams(*, as_json: bool, home: Home, socket: Path | None) -> None:
+    """List all streams of the cluster, followed by this node or not."""
+    found = client_of(home, socket).cluster_streams()
+    if as_json:
+        console.print_json(found)
+        return
+    rows = [
+        (
+            each.stream,
+            "-" if each.version is None else str(each.version),
+            "deleted" if each.deleted else "followed" if each.followed else "unfollowed",
+            "yes" if each.stored else "no",
+        )
+        for each in found.streams
+    ]
+    console.print_columns(("STREAM", "LATEST", "STATE", "STORED"), rows)
+
+
+@stream.command()
+@_name
+@_yes
+@keys.ca_dir
+@options.json
+@options.home
+def delete(*, name: str, yes: bool, ca_dir: Path | None, as_json: bool, home: Home) -> None:
+    """Delete a stream with all its versions and pins on every node.
+
+    Needs the CA's key and a running daemon. Each node frees the space once its leases on the stream have ended.
+    """
+    from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+
+    from ...protocol.wire.manifest import StreamRecord
+    from ...protocol.wire.signatures import sign
+    from ..api.routes.admin import spread
+    from ..config.schema import Config
+    from ..local.errors import PublishBusyError, UnknownStreamError
+    from ..local.schemas import StreamState
+    from ..pki.identity import Identity
+
+    client = client_of(home, None)
+    cluster = client.cluster_streams()
+    found = next((each for each in cluster.streams if each.stream == name and not each.deleted), None)
+    if found is None:
+        raise UnknownStreamError(f"the cluster has no stream {name!r}", remedy="see 'patchswarm stream list'")
+    ca_key = Identity.load(home).authority_key(ca_dir)
+    if cluster.outdated_nodes:
+        nodes = ", ".join(node[:10] for node in cluster.outdated_nodes)
+        click.echo(f"warning: these nodes keep the stream until they are upgraded: {nodes}", err=True)
+    _confirm(f"Delete {name} with all its versions and pins on every node? This cannot be undone.", yes=yes)
+    if any(each.stream == name and each.state is StreamState.PUBLISHING for each in client.streams()):
+        raise PublishBusyError(f"a publish to {name} is in progress", remedy="stop its trainer first")
+    # Older nodes read the record as a change of publisher, so it names a key that nobody holds.
+    nobody = Ed25519PrivateKey.generate().public_key().public_bytes_raw()
+    record = StreamRecord(name, found.epoch + 1, nobody, deleted=True)
+    spread(Config.load(home).local.socket, "stream", sign(record, ca_key))
+    if as_json:
+        console.print_json({"stream": name, "epoch": record.epoch, "outdated_nodes": cluster.outdated_nodes})
+    else:
+        click.echo(f"deleted stream {name}; each node frees its space once its leases have ended")
+
+
+@stream.command()
+@_name
+@_yes
+@options.json
+@options.home
+@options.socket
+def free(*, name: str, yes: bool, as_json: bool, home: Home, socket: Path | None) -> None:
+    """Delete this node's slots, chunks and pins of a stream that it no longer follows."""
+    client = client_of(home, socket)
+    _confirm(f"Delete this node's slots, chunks and pins of {name}?", yes=yes)
+    client.free_stream(name)
+    if as_json:
+        console.print_json({"stream": name, "stored": False})
+    else:
+        click.echo(f"freed stream {name} on this node")
+
+
+def _confirm(question: str, *, yes: bool) -> None:
+    if yes:
+        return
+    if not sys.stdin.isatty():
+        raise BadInputError("this command asks for confirmation, but standard input is not a terminal: pass --yes")
+    click.confirm(question, abort=True, err=True)

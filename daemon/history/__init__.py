@@ -1,0 +1,1 @@
+"""Older versions: rebuilding, pins and rollback."""

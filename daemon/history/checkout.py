@@ -1,0 +1,147 @@
+"""Rebuild an older version outside the slots, from a snapshot or a local copy plus the patches after it."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import time
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final
+
+from ...protocol.chain.snapshot_policy import registered_bases
+from ...protocol.wire.manifest import Manifest, Transition
+from ...storage.catalog.database import Catalog
+from ...storage.checkpoint.base import BaseSource, verify_base
+from ...storage.errors import SlotGoneError
+from ...storage.files import Files
+from ...storage.pins import Checkout, VersionId
+from ...storage.slots.manager import StreamSlots
+from ...storage.space import Space
+from ..config.schema import Config, Stream
+from ..local.errors import UnknownVersionError
+from ..publish.context import PublishContext
+from ..publish.snapshots import base_setting
+from ..replica.builder import VersionBuilder
+from ..replica.replica import Replica
+from ..replica.retention import Retention
+from ..runtime.threads import finish
+
+STALL_S: Final = 30.0
+"""A download of old patches is given up after this long without a new chunk."""
+
+_POLL_S: Final = 0.05
+
+
+class CheckoutBuilder:
+    """Rebuilds versions, fetching from peers the patches that this node no longer has."""
+
+    def __init__(self, context: PublishContext, retention: Retention, space: Space, config: Config) -> None:
+        self._context = context
+        self._fleet = context.fleet
+        self._retention = retention
+        self._space = space
+        self._config = config
+
+    async def build(self, replica: Replica, wanted: VersionId, scratch: Path) -> Checkout:
+        """Build and verify a version in the empty directory `scratch`.
+
+        Raises:
+            UnknownVersionError: Neither this node nor its peers retain a patch chain to it.
+            StorageError: There is no space, or the result does not match the signed hashes.
+
+        """
+        while True:
+            with contextlib.suppress(SlotGoneError):  # the slot that the chain starts from moved on: plan again
+                return await self._attempt(replica, wanted, scratch)
+
+    async def _attempt(self, replica: Replica, wanted: VersionId, scratch: Path) -> Checkout:
+        slots = {slot.manifest: slot for slot in replica.slots.slots() if slot.proven and not slot.twin}
+        starts = self._bases(wanted.stream) | {name: slot.path for name, slot in slots.items()}
+        chain = self._fleet.swarm.fetch.routing.obtainable_chain(wanted.stream, frozenset(starts), wanted.manifest)
+        manifest = self._fleet.view.manifest(wanted.manifest)
+        if chain is None or manifest is None:
+            raise _not_retained(wanted)
+        start = chain[0].source if chain else wanted.manifest
+        async with contextlib.AsyncExitStack() as stack:
+            stack.enter_context(self._retention.protecting(chain))
+            await self._download(wanted, chain)
+            digests = await replica.lists.digests_of(wanted.manifest)
+            layout = slots[start].layout if start in slots else await replica.lists.layout_of(start)
+            if digests is None or (start and layout is None):
+                raise _not_retained(wanted)
+
+            def build() -> Checkout:
+                with contextlib.ExitStack() as held:
+                    if start in slots:
+                        held.enter_context(replica.slots.hold(slots[start]))
+                    base = held.enter_context(BaseSource(starts[start], layout, start, Files())) if layout else None
+                    return self._materialize(wanted, manifest, chain, base, digests, scratch)
+
+            stack.callback(replica.slot_freed)
+            return await finish(asyncio.to_thread(build))
+
+    def _bases(self, stream: str) -> dict[bytes, Path]:
+        """Return the directories of the stream's registered bases, by manifest digest."""
+        bases = registered_bases(self._fleet.swarm.gossip.routes(stream))
+        configured = self._config.stream.get(stream, Stream()).base if len(bases) == 1 else None
+        found = {}
+        for name in bases:
+            published = self._context.catalog.get(base_setting(name))
+            path = Path(os.fsdecode(published)) if published else configured
+            if path is not None and path.is_dir():
+                found[name] = path
+        return found
+
+    async def _download(self, wanted: VersionId, chain: Sequence[Transition]) -> None:
+        fetch, attempts = self._fleet.swarm.fetch, {patch.attempt for patch in chain}
+        following = fetch.routing.following[wanted.stream]
+        added = attempts - following.restore
+        missing, deadline_s = None, 0.0
+        try:
+            while attempts <= fetch.stock.series.keys():
+                states = [fetch.stock.series[attempt] for attempt in attempts]
+                if all(state.complete() for state in states):
+                    return
+                if missing is None:
+                    following.restore |= added
+                    self._fleet.rescan(wanted.stream)
+                if (left := sum(state.missing_bytes() for state in states)) != missing:
+                    missing, deadline_s = left, time.monotonic() + STALL_S
+                elif time.monotonic() > deadline_s:
+                    break
+                await asyncio.sleep(_POLL_S)
+        finally:
+            following.restore -= added
+        raise _not_retained(wanted)
+
+    def _materialize(
+        self,
+        wanted: VersionId,
+        manifest: Manifest,
+        chain: Sequence[Transition],
+        base: BaseSource | None,
+        digests: bytes,
+        scratch: Path,
+    ) -> Checkout:
+        """Apply the chain in a private slot, then move its files out, away from the slot's own state files."""
+        threads, files = self._context.threads, scratch / "files"
+        with contextlib.closing(Catalog(scratch / "catalog.db", logged=False)) as catalog:
+            slots = StreamSlots(scratch / "slot", wanted.stream, catalog, count=1, threads=threads, space=self._space)
+            slots.open()
+            builder = VersionBuilder(slots, self._context.store, threads=threads, verify_first=False)
+            slot = builder.copy(base, manifest) if base and not chain else builder.rebuild(chain, manifest, base)
+            for file in slot.layout.files:
+                (files / file.path).parent.mkdir(parents=True, exist_ok=True)
+                (slot.path / file.path).rename(files / file.path)
+            slots.destroy()
+        verify_base(files, slot.layout, digests, wanted.manifest, threads).close()
+        return Checkout(wanted, files, slot.layout, digests)
+
+
+def _not_retained(wanted: VersionId) -> UnknownVersionError:
+    return UnknownVersionError(
+        f"version {wanted.version} of {wanted.stream} is no longer retained by this node or its connected peers",
+        remedy="try on the head; use 'patchswarm pin' or storage.retain_versions to keep versions longer",
+    )

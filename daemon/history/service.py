@@ -1,0 +1,127 @@
+"""Roll back to, pin and export versions that have left the slots."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import AsyncIterator, Mapping
+from contextlib import asynccontextmanager
+
+from ...protocol.gossip.state import Gossip
+from ...storage.files import Files, remove_tree
+from ...storage.pins import Checkout, PinStore, VersionId
+from ..api.backend import LocalService
+from ..local.errors import NotPublisherError, UnavailableError, UnknownVersionError
+from ..local.schemas import PublishRequest, PublishResult, VersionInfo
+from ..replica.replica import Replica
+from ..runtime.threads import finish
+from .checkout import CheckoutBuilder
+
+
+class History:
+    """The older versions of this node's streams. Implements `api.backend.HistoryBackend`."""
+
+    def __init__(
+        self,
+        service: LocalService,
+        replicas: Mapping[str, Replica],
+        gossip: Gossip,
+        builder: CheckoutBuilder,
+        pins: PinStore,
+    ) -> None:
+        self._service = service
+        self._replicas = replicas
+        self._gossip = gossip
+        self._builder = builder
+        self._pins = pins
+        self._readers: Counter[VersionId] = Counter()
+        # Each checkout takes a model's worth of disk. Exports queue apart, so a slow reader cannot delay a rollback.
+        self._exporting = asyncio.Lock()
+        self._changing = asyncio.Lock()
+
+    def is_reading(self, stream: str) -> bool:
+        """Return whether a version of the stream is being rebuilt or read."""
+        return any(each.stream == stream for each in self._readers)
+
+    async def pins(self, stream: str) -> list[VersionInfo]:
+        """Return the stream's pinned versions."""
+        return [_pinned(pin) for pin in await asyncio.to_thread(self._pins.list, stream)]
+
+    @asynccontextmanager
+    async def export(self, stream: str, version: int | None) -> AsyncIterator[Checkout]:
+        """Provide a verified copy of a retained version while the context lasts."""
+        async with self._exporting, self._checkout(*await self._find(stream, version)) as checkout:
+            yield checkout
+
+    async def rollback(self, stream: str, version: int, label: str) -> PublishResult:
+        """Publish a retained version's files as the next version."""
+        if not self._service.status(stream).publisher:
+            raise NotPublisherError(f"this node does not publish {stream}", remedy="run the rollback on its head")
+        async with self._changing, self._checkout(*await self._find(stream, version)) as checkout:
+            request = PublishRequest(
+                directory=str(checkout.files), label=label or f"rollback to {version}", allow_incomplete=True
+            )
+            return await self._service.publish(stream, request, lambda _: None)
+
+    async def pin(self, stream: str, version: int | None) -> VersionInfo:
+        """Keep a copy of a retained version until it is unpinned. An existing pin is verified."""
+        async with self._changing:
+            wanted, pinned = await self._find(stream, version)
+            async with self._checkout(wanted, pinned) as checkout:
+                if not pinned:
+                    await finish(asyncio.to_thread(self._pins.add, checkout))
+        return _pinned(wanted)
+
+    async def unpin(self, stream: str, version: int | None) -> None:
+        """Delete a pinned copy."""
+        async with self._changing:
+            wanted, pinned = await self._find(stream, version)
+            name = f"version {wanted.version} of {stream}"
+            if not pinned:
+                raise UnknownVersionError(f"{name} is not pinned on this node")
+            if wanted in self._readers:
+                raise UnavailableError(f"{name} is being read", remedy="try again when the pull has ended")
+            await finish(asyncio.to_thread(self._pins.remove, wanted))
+
+    async def _find(self, stream: str, version: int | None) -> tuple[VersionId, bool]:
+        """Return the version with this number in the newest epoch that has one, and whether it is pinned."""
+        current = self._service.status(stream).current
+        number = current.version if version is None and current else version
+        pins = await asyncio.to_thread(self._pins.list, stream)
+        known = pins + [
+            VersionId(stream, each.epoch, each.version, name, each.label, each.size)
+            for name, each in self._gossip.manifests.items()
+            if each.stream == stream
+        ]
+        found = max((each for each in known if each.version == number), key=lambda each: each.epoch, default=None)
+        if found is None:
+            raise UnknownVersionError(f"stream {stream} has no version {'yet' if number is None else number}")
+        return found, found in pins
+
+    @asynccontextmanager
+    async def _checkout(self, wanted: VersionId, pinned: bool) -> AsyncIterator[Checkout]:
+        replica, scratch = self._replicas[wanted.stream], None
+        self._readers[wanted] += 1
+        try:
+            if pinned:
+                yield await asyncio.to_thread(self._pins.open, wanted, replica.threads)
+            else:
+                scratch = self._pins.make_scratch()
+                yield await self._builder.build(replica, wanted, scratch)
+        finally:
+            self._readers -= Counter([wanted])
+            if scratch is not None:
+                await finish(asyncio.to_thread(remove_tree, Files(), scratch))
+
+
+def _pinned(pin: VersionId) -> VersionInfo:
+    return VersionInfo(
+        stream=pin.stream,
+        epoch=pin.epoch,
+        version=pin.version,
+        label=pin.label,
+        manifest=pin.manifest.hex(),
+        size_bytes=pin.size_bytes,
+        proven=False,
+        pinned=True,
+    )

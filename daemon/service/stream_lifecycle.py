@@ -1,0 +1,156 @@
+"""Free this node's storage of deleted and unfollowed streams, once no reader holds it."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Iterator
+from typing import Final, Protocol
+
+import structlog
+
+from ...protocol.gossip.state import MAX_STREAMS
+from ...storage.errors import StorageError
+from ...storage.pins import PinStore
+from ...storage.slots.manager import StreamSlots
+from ..config.schema import Config
+from ..local.errors import InvalidRequestError, UnavailableError, UnknownStreamError
+from ..local.schemas import ClusterStream, ClusterStreams
+from ..publish.context import PublishContext
+from ..replica.replica import Replica
+from ..replica.retention import delete_chunks
+from ..runtime.threads import finish
+
+_log: Final = structlog.get_logger(__name__)
+
+CHECK_S: Final = 1.0
+
+
+class StreamHost(Protocol):
+    """The node that runs the replicas."""
+
+    config: Config
+    replicas: dict[str, Replica]
+    unusable: dict[str, str]
+
+    def follow(self, stream: str) -> None:
+        """Start a stream's replica if the configuration asks for it."""
+
+    def is_busy(self, stream: str) -> bool:
+        """Return whether a publish or a rebuild of an older version uses the stream."""
+
+    async def stop_replica(self, stream: str) -> None:
+        """Stop and forget a stream's replica, if it has one."""
+
+
+class StreamLifecycle:
+    """Implements `api.backend.LifecycleBackend`. `run` is its task."""
+
+    def __init__(self, host: StreamHost, context: PublishContext, pins: PinStore) -> None:
+        self._host = host
+        self._context = context
+        self._gossip = context.fleet.swarm.gossip
+        self._pins = pins
+        self._freed: dict[str, int] = {}  # stream -> epoch of the deletion that is carried out
+        self._blocked: dict[str, str] = {}
+        self.freeing: set[str] = set()
+        """Streams whose files are being removed. No replica may start for them."""
+
+    async def run(self) -> None:
+        """Carry out deletions, also after a restart, and retry streams that could not be opened, until cancelled."""
+        while True:
+            for stream, epoch in list(self._gossip.deleted.items()):
+                if self._gossip.is_deleted(stream) and self._freed.get(stream) != epoch:
+                    await self._carry_out(stream, epoch)
+            for stream in list(self._host.unusable):
+                self._freed.pop(stream, None)
+                self._host.follow(stream)
+            await asyncio.sleep(CHECK_S)
+
+    def problems(self) -> Iterator[str]:
+        """Yield what an operator should know, one line each."""
+        for stream, cause in sorted(self._host.unusable.items()):
+            yield f"stream {stream} cannot be followed: {cause}"
+        for stream, cause in sorted(self._blocked.items()):
+            if self._gossip.is_deleted(stream):
+                yield f"stream {stream} is deleted, but its files are still here: {cause}"
+        if len(self._gossip.streams) >= MAX_STREAMS:
+            yield f"the cluster has {MAX_STREAMS} streams and ignores further ones: see 'patchswarm stream delete'"
+
+    def cluster_streams(self) -> ClusterStreams:
+        """Describe every stream of the cluster, and deleted ones that still have files here."""
+        gossip, streams = self._gossip, []
+        for name in sorted(gossip.streams.keys() | self._blocked.keys()):
+            record, latest = gossip.streams.get(name), gossip.head_header(name)
+            streams.append(
+                ClusterStream(
+                    stream=name,
+                    epoch=record.epoch if record else gossip.deleted[name],
+                    version=latest.version if latest else None,
+                    followed=self._host.config.streams.follows(name),
+                    stored=self._is_stored(name),
+                    deleted=record is None,
+                )
+            )
+        outdated = sorted(node.hex() for node, record in gossip.nodes.items() if not record.revision)
+        return ClusterStreams(streams=streams, outdated_nodes=outdated)
+
+    async def free(self, stream: str) -> None:
+        """Delete this node's slots, chunks and pins of a stream that it does not follow."""
+        if stream not in self._gossip.streams:
+            raise UnknownStreamError(f"the cluster has no stream {stream!r}", remedy="see 'patchswarm stream list'")
+        if self._host.config.streams.follows(stream):
+            raise InvalidRequestError(
+                f"this node follows {stream} and would download it again",
+                remedy=f'add "!{stream}" to streams.follow in config.toml and restart the daemon first',
+            )
+        if cause := await finish(self._remove(stream)):
+            raise UnavailableError(f"stream {stream} cannot be freed: {cause}", remedy="try again later")
+
+    async def _carry_out(self, stream: str, epoch: int) -> None:
+        if stream not in self._host.replicas and self._is_stored(stream):
+            self._host.follow(stream)  # readers from before a restart renew their leases through the replica
+        try:
+            cause = await self._remove(stream)
+        except (StorageError, OSError) as error:
+            cause = str(error)
+        if cause:
+            self._blocked[stream] = cause
+        else:
+            self._blocked.pop(stream, None)
+            self._freed[stream] = epoch
+
+    async def _remove(self, stream: str) -> str | None:
+        """Remove the stream's files, or return what prevents it."""
+        if stream in self.freeing or self._host.is_busy(stream):
+            return "another operation is using it"
+        replica = self._host.replicas.get(stream)
+        slots = replica.slots if replica else self._open_slots(stream)
+        if slots is not None and (leases := slots.lease_count()):
+            return f"{leases} lease(s) still hold it"
+        self.freeing.add(stream)
+        try:
+            await self._host.stop_replica(stream)
+            if slots is not None:
+                await finish(asyncio.to_thread(slots.destroy))
+                _log.info("stream freed", stream=stream)
+            await asyncio.to_thread(self._pins.remove_stream, stream)
+            if not self._host.config.streams.follows(stream):  # the swarm drops the chunks of a followed one
+                await asyncio.to_thread(delete_chunks, self._context.store, self._gossip.routes(stream), ())
+            await asyncio.to_thread(self._context.store.free_spares)
+        finally:
+            self.freeing.discard(stream)
+        if not self._gossip.is_deleted(stream):  # its name may have been reused meanwhile
+            self._host.follow(stream)
+        return None
+
+    def _is_stored(self, stream: str) -> bool:
+        return (self._host.config.storage.slot_dir / stream).is_dir()
+
+    def _open_slots(self, stream: str) -> StreamSlots | None:
+        if not self._is_stored(stream):
+            return None
+        slots = StreamSlots(self._host.config.storage.slot_dir / stream, stream, self._context.catalog)
+        slots.open()
+        slots.expire(time.time())
+        return slots
