@@ -87,7 +87,7 @@ class PinStore:
         staged = checkout.files.with_name("pin")
         staged.mkdir()
         checkout.files.rename(staged / "files")
-        write_file(self._files, staged / "layout"(checkout.layout), sync=False)
+        write_file(self._files, staged / "layout", checkout.layout.encode(), sync=False)
         write_file(self._files, staged / "digests", checkout.digests, sync=False)
         write_file(self._files, staged / "pin.json", msgspec.json.encode(checkout.id), sync=False)
         for path in (*staged.rglob("*"), staged):

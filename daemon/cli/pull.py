@@ -27,7 +27,7 @@ from .connect import client_of
     shell_complete=completers.versions,
     help="Which version.  [default: the newest here]",
 )
-@click.option("--wait", "wait_s", default=0.0, metavar="SECONDS", type=click.FloatRange(0), help="Wait so long for it.")
+@click.option("--wait", "wait_s", default=0.0, type=options.DURATION, help="How long to wait for the version.")
 @click.option("--quiet", "-q", is_flag=True, help="Print the version's number only.")
 @options.json
 @options.home
@@ -43,7 +43,7 @@ def pull(
     home: Home,
     socket: Path | None,
 ) -> None:
-    """Copy a version's files into a new directory."""
+    """Copy a version's files into a directory. An older version is rebuilt from retained patches."""
     from ..config.units import format_size
 
     client = client_of(home, socket)
