@@ -12,6 +12,7 @@ from typing import Final
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
+from ...protocol.gossip.state import MAX_STREAMS
 from ...protocol.ids import check_stream_name
 from ...protocol.wire.manifest import StreamRecord
 from ...protocol.wire.messages import ObjectKind
@@ -25,7 +26,6 @@ from .context import PublishContext, signed
 from .snapshots import base_setting
 from .version_encoder import Draft, Published, VersionEncoder
 
-_FIRST_EPOCH: Final = 1
 _FIRST_VERSION: Final = 1
 _LAST_VERSION: Final = 2**63 - 1
 _RUN_UP: Final = 2**62
@@ -162,6 +162,11 @@ class Publisher:
                 "'patchswarm publisher adopt'"
             )
         record = self._desk.fleet.swarm.gossip.streams.get(stream)
+        if record is None and len(self._desk.fleet.swarm.gossip.streams) >= MAX_STREAMS:
+            raise RefusedError(
+                f"cannot create stream {stream}: the cluster has {MAX_STREAMS} streams, which is the limit; "
+                "remove a finished one with 'patchswarm stream delete'"
+            )
         if record is None and self._identity.ca_key is None:
             raise RefusedError(
                 f"stream {stream} is new, and the cluster's CA key, which begins it, is not in this home: stop the "
@@ -179,7 +184,7 @@ class Publisher:
         mark = self._desk.catalog.mark(stream)
         record = self._desk.fleet.swarm.gossip.streams.get(stream)
         reached = max((each.epoch for each in (mark, head) if each is not None), default=0)
-        if record is not None and 0 < reached < record.epoch:
+        if self._desk.fleet.swarm.gossip.is_deleted(stream) or (record is not None and 0 < reached < record.epoch):
             return self._first_of_epoch(stream, asked)
         if mark is not None and (head is None or (head.epoch, head.version) < (mark.epoch, mark.version)):
             raise RefusedError(
@@ -213,7 +218,9 @@ class Publisher:
         """Have the CA bind a new stream's name to our key."""
         if stream not in self._desk.fleet.swarm.gossip.streams:
             assert self._identity.ca_key is not None
-            record = StreamRecord(stream, _FIRST_EPOCH, key.public_key().public_bytes_raw())
+            record = StreamRecord(
+                stream, self._desk.fleet.swarm.gossip.next_epoch(stream), key.public_key().public_bytes_raw()
+            )
             self._desk.announce([signed(ObjectKind.STREAM, record, self._identity.ca_key)])
 
     def _checks_of(self, stream: str, parent: Slot | None) -> bytes:
@@ -226,7 +233,8 @@ class Publisher:
         slot = None if head is None else replica.slots.find(head)
         record = self._desk.fleet.swarm.gossip.streams.get(stream)
         here = replica.current()
-        if slot is None and here is not None and record is not None and here.epoch < record.epoch:
+        deleted = self._desk.fleet.swarm.gossip.deleted.get(stream, 0)
+        if slot is None and here is not None and record is not None and deleted < here.epoch < record.epoch:
             known = self._desk.fleet.swarm.gossip.head(stream)
             if known is None or known.epoch < record.epoch:
                 slot = here  # a new epoch goes on from what is here, whatever the last one came to
