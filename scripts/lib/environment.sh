@@ -66,7 +66,13 @@ fill_project() {
 development_environment() {
   fill_locked "$1" dev || return
   fill_project "$1" "$(cksum <"$2/pyproject.toml")" --editable "$2" || return
-  "$1/bin/python" -m compileall -q "$2"/{protocol,storage,daemon}
+  "$1/bin/python" -m compileall -q "$2"/{protocol,storage,daemon,*.py}
+}
+
+# trainer_packages VENV: adds torch and the real frameworks that tests run, as listed in scripts/frameworks.txt.
+trainer_packages() {
+  local pins=$_locks/../constraints.txt wanted=$_locks/../frameworks.txt
+  fill_environment "$1" frameworks "$(cat "$pins" "$wanted" | cksum)" --constraint "$pins" --requirement "$wanted"
 }
 
 # compile_kernels VENV: has numba compile the codec's kernels into its cache, once, instead of in every daemon at once.

@@ -33,7 +33,7 @@ def needs(*extras):
 
 
 CONSTRAINTS = (ROOT / "scripts" / "constraints.txt").read_text()
-FOR_TESTS = CONSTRAINTS.split("\n# Not installed by scripts/test")[0]
+FOR_TESTS = CONSTRAINTS.split("\n# Pinned without hashes")[0]
 
 
 @pytest.mark.parametrize("lock", ["run", "dev", "model"])
