@@ -1,1 +1,1 @@
-"""Sockets, tasks, HTTP, CLI and configuration: the floor that touches the world."""
+"""The daemon layer: sockets, tasks, HTTP, the command line and configuration."""

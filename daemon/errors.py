@@ -1,7 +1,4 @@
-"""What can go wrong on the daemon floor: each error is one clear line and knows its exit code.
-
-Exit codes of the `patchswarm` command: one table, shown by `--help`, never renumbered.
-"""
+"""Define the daemon's errors and the exit codes of the `patchswarm` command. Exit codes are never renumbered."""
 
 from __future__ import annotations
 
@@ -10,25 +7,25 @@ from enum import IntEnum
 from typing import ClassVar, Final
 
 _STEPS: Final = {
-    errno.EACCES: "run as its owner, or give this user the right to it",
-    errno.EPERM: "run as its owner, or give this user the right to it",
+    errno.EACCES: "run as its owner, or give this user permission",
+    errno.EPERM: "run as its owner, or give this user permission",
     errno.ENOENT: "check the path, or make what is missing",
     errno.ENOTDIR: "check the path",
     errno.EISDIR: "name a file",
     errno.EEXIST: "choose another name, or move it away",
     errno.ENAMETOOLONG: "choose a shorter name",
-    errno.ELOOP: "remove the circle of links",
-    errno.ENOSPC: "free some room there, or choose another place",
-    errno.EDQUOT: "free some room there, or choose another place",
+    errno.ELOOP: "remove the symlink loop",
+    errno.ENOSPC: "free disk space, or choose another path",
+    errno.EDQUOT: "free disk space, or choose another path",
     errno.EROFS: "mount it writable, or choose another place",
     errno.EMFILE: "raise the limit of open files (LimitNOFILE)",
     errno.ENFILE: "raise the limit of open files (fs.file-max)",
-    errno.EADDRINUSE: "stop who has it, or choose another port",
+    errno.EADDRINUSE: "stop the process that uses it, or choose another port",
     errno.EADDRNOTAVAIL: "use an address of this host",
     errno.ECONNREFUSED: "start it, or check the address",
     errno.ECONNRESET: "try again",
-    errno.EHOSTUNREACH: "check the address, and the way there",
-    errno.ENETUNREACH: "check the address, and the way there",
+    errno.EHOSTUNREACH: "check the address, and the route to it",
+    errno.ENETUNREACH: "check the address, and the route to it",
     errno.ETIMEDOUT: "check the address, and the firewalls on the way",
 }
 
@@ -55,15 +52,15 @@ MEANINGS: Final[dict[Exit, str]] = {
     Exit.OK: "done",
     Exit.UNEXPECTED: "a bug: run again with PATCHSWARM_DEBUG=1 and report what it shows",
     Exit.USAGE: "the command line is wrong",
-    Exit.BAD_INPUT: "a file, directory, token or value given is not what it should be",
+    Exit.BAD_INPUT: "a file, directory, token or value is invalid",
     Exit.HOME: "the home is missing, not initialised, unreadable or its config.toml is wrong",
     Exit.NOT_RUNNING: "no daemon answers on this home, or the head cannot be reached",
     Exit.IN_USE: "another daemon runs on this home, or a port or socket is taken",
     Exit.NOT_FOUND: "no such stream, version or file",
-    Exit.REFUSED: "not allowed: token expired, used or foreign, or this node has not the right",
-    Exit.CONFLICT: "a version that does not rise, or another publish under way",
-    Exit.TIMEOUT: "what was waited for did not come in time",
-    Exit.DAMAGED: "a slot holds wrong blocks that are not mended yet",
+    Exit.REFUSED: "not allowed: token expired, used or foreign, or this node lacks permission",
+    Exit.CONFLICT: "the version number is not higher than the latest, or another publish is in progress",
+    Exit.TIMEOUT: "timed out",
+    Exit.DAMAGED: "a slot has damaged blocks that are not repaired yet",
     Exit.INTERRUPTED: "interrupted (Ctrl-C)",
 }
 
@@ -76,7 +73,7 @@ def table() -> str:
 def reason(error: OSError) -> str:
     """What the system says, and what to do about it."""
     said = error.strerror or str(error) or type(error).__name__
-    return f"{said}; {_STEPS.get(error.errno or 0, 'see what the system log says of it')}"
+    return f"{said}; {_STEPS.get(error.errno or 0, 'see the system log')}"
 
 
 class DaemonError(Exception):
@@ -99,7 +96,7 @@ class DaemonError(Exception):
 
 
 class BadInputError(DaemonError):
-    """A value, file or token that was given is not what it should be."""
+    """A value, file or token that was is invalid."""
 
     exit = Exit.BAD_INPUT
 

@@ -1,4 +1,4 @@
-"""One run of the daemon: from the command line to the event loop and back."""
+"""Run the daemon process: set up logging, signals and the event loop."""
 
 from __future__ import annotations
 
@@ -51,7 +51,9 @@ def run(home: Home, log_format: LogFormat | None = None) -> None:
             except OSError as error:
                 if error.errno != errno.EADDRINUSE:
                     raise
-                raise InUseError(f"{error.strerror}; stop who has it, or change node.listen in {home.config}") from None
+                raise InUseError(
+                    f"{error.strerror}; stop the process that uses it, or change node.listen in {home.config}"
+                ) from None
 
 
 async def _until_told(serving: Coroutine[object, object, None], manager: ServiceManager) -> None:

@@ -1,4 +1,4 @@
-"""Chores: what a node does again and again for all streams: it ends leases, makes room, deletes and checks chunks."""
+"""Run periodic maintenance: expire leases, free disk space, apply retention and scrub chunks."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ RETENTION_S: Final = 30.0
 
 
 class Maintenance:
-    """Each chore runs until cancelled. `replicas` are those that there are at the time."""
+    """The node's maintenance loops. Each runs until cancelled; `replicas` is a live view."""
 
     def __init__(
         self,
@@ -56,9 +56,9 @@ class Maintenance:
         while True:
             await asyncio.sleep(LEASE_CHECK_S)
             for replica, gone in await asyncio.to_thread(_look_after_slots, list(self._replicas.values())):
-                with going_on("slots not looked after"):
+                with going_on("slot maintenance failed"):
                     replica.slots_looked_after(gone)
-            with going_on("no room made"):
+            with going_on("freeing disk space failed"):
                 await self._make_room()
 
     async def _make_room(self) -> None:
@@ -81,7 +81,7 @@ class Maintenance:
             for replica in list(self._replicas.values()):
                 with going_on("old chunks not deleted"):
                     await self._retention.run(replica)
-            with going_on("chunks that belong to nothing not deleted"):
+            with going_on("orphaned chunks not deleted"):
                 await self._retention.sweep()
 
     async def tending(self, replica: Replica) -> None:
@@ -111,7 +111,7 @@ def _look_after_slots(replicas: list[Replica]) -> list[tuple[Replica, list[Slot]
     """
     looked_after = []
     for replica in replicas:
-        with going_on("slots not looked after"):
+        with going_on("slot maintenance failed"):
             looked_after.append((replica, replica.look_after_slots()))
     return looked_after
 

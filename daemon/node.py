@@ -1,4 +1,4 @@
-"""Node: assembles one daemon from its parts, and answers for it on the local socket."""
+"""Assemble a daemon from its parts."""
 
 from __future__ import annotations
 
@@ -87,7 +87,7 @@ async def serve(root: Path, config: Config, identity: Identity, manager: Service
             raise HomeError(str(error)) from None
         if rebuilt is not None:
             _log.error(
-                "the catalog was damaged or lost and is made anew: what is missing in it comes from the other nodes",
+                "the catalog was damaged or lost and has been rebuilt; missing records are fetched from peers",
                 reason=rebuilt.reason,
                 kept_as=str(rebuilt.kept_as or ""),
                 objects=rebuilt.objects,
@@ -107,7 +107,7 @@ def _tell(slot_dir: SlotDirectory) -> None:
     """Say what is unusual about the slot directory."""
     match slot_dir.found:
         case Found.EMPTIED:
-            _log.warning("slot_dir is empty, it was not before: versions are rebuilt", slot_dir=str(slot_dir.path))
+            _log.warning("slot_dir was emptied: versions are rebuilt", slot_dir=str(slot_dir.path))
         case Found.MOVED:
             _log.info("slot_dir was moved", slot_dir=str(slot_dir.path))
         case _:
@@ -115,7 +115,7 @@ def _tell(slot_dir: SlotDirectory) -> None:
 
 
 class Node:
-    """One running daemon: the fleet on one side, this host on the other, a replica for each stream between them."""
+    """A running daemon: the swarm, the HTTP API, and one replica per followed stream."""
 
     def __init__(
         self,
@@ -268,7 +268,7 @@ class Node:
                 self._key,
                 options,
                 partial(self.publisher.holds_back, stream),
-                partial(self._space.reserve, self._chunks, what=f"an anchor of {stream}"),
+                partial(self._space.reserve, self._chunks, what=f"a snapshot of {stream}"),
             )
             self._anchors[stream] = anchors
             jobs.append(anchors.run())

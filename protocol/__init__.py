@@ -1,1 +1,1 @@
-"""Bytes in, decisions out: no sockets, files, clock, logging or randomness of its own."""
+"""The protocol layer: the codec and all decisions, without I/O, a clock or randomness."""

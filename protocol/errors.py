@@ -1,4 +1,4 @@
-"""What can be wrong with bytes: one small hierarchy for the whole protocol floor."""
+"""Define the errors of the protocol layer."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Names of things: digests, keys, attempts, streams, and how they are checked and shown."""
+"""Define, validate and display identifiers: digests, keys, publish IDs and stream names."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Chance: what the protocol needs of a random number generator, which its caller seeds and passes in."""
+"""Define the random number generator that callers seed and pass to the protocol layer."""
 
 from __future__ import annotations
 

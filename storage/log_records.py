@@ -1,4 +1,4 @@
-"""Entries appended to a file one after the other, each with its length and a check: a torn last one is recognised.
+"""Encode append-only log records with a length and a checksum, so that a torn last record is detected.
 
 An entry:
 

@@ -1,7 +1,7 @@
-"""Rights of those who call the local API: what a token gives, and what a process on this host has by its user.
+"""Authorize API calls by bearer token or by Unix user.
 
-Reading (and leases) is one right, publishing another, and what concerns the cluster a third. The owner of the daemon
-and root have all of them on the unix socket; whoever else its mode lets in has what the configuration says.
+Reading (with leases), publishing and administration are separate permissions. On the Unix socket, root and the
+daemon's user have all three, and other users have those in the configuration.
 """
 
 from __future__ import annotations
@@ -55,9 +55,7 @@ def check_right(request: web.Request, right: Right) -> None:
     granted: Right = _granted.get(Right.NONE)
     if right not in granted:
         name = str(right.name).lower()
-        raise ForbiddenError(
-            f"{request.method} {request.path[:200]} takes the right {name!r}, which this caller has not"
-        )
+        raise ForbiddenError(f"{request.method} {request.path[:200]} requires the {name!r} permission")
 
 
 def token_guard(tokens: Mapping[str, Right], open_path: str) -> Guard:
@@ -80,7 +78,7 @@ def token_guard(tokens: Mapping[str, Right], open_path: str) -> Guard:
             problem = UnauthorizedError(
                 "the request has no token, or a wrong one",
                 remedy="send the header 'Authorization: Bearer …' with the token from the home's file 'token', or from "
-                "'token-publish' or 'token-admin' for what takes more",
+                "'token-publish' or 'token-admin' for more permissions",
             )
             return problem_response(problem, {"WWW-Authenticate": "Bearer"})
         _granted.set(granted)

@@ -1,4 +1,4 @@
-"""What the local API needs from the node: one Protocol, so that the HTTP side stands alone."""
+"""Define the interfaces through which the HTTP API uses the node."""
 
 from __future__ import annotations
 

@@ -78,7 +78,7 @@ def _operation(endpoint: Endpoint[Any, Any], named: dict[Any, Any], components: 
     operation: dict[str, Any] = {
         "summary": endpoint.summary,
         "operationId": endpoint.handler.__name__ + "_" + endpoint.method.lower(),
-        "description": f"Takes the right {str(endpoint.right.name).lower()!r}.",
+        "description": f"Requires the permission {str(endpoint.right.name).lower()!r}.",
         "parameters": [*_path_parameters(endpoint.path), *_query_parameters(endpoint.query, named, components)],
         "responses": {str(endpoint.status): _success(endpoint, named), **_problems(endpoint, named)},
     }

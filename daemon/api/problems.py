@@ -1,4 +1,4 @@
-"""From an exception to the problem document (RFC 9457) that answers for it."""
+"""Convert exceptions to RFC 9457 problem documents."""
 
 from __future__ import annotations
 

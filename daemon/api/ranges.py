@@ -1,7 +1,4 @@
-"""Range and conditional requests (RFC 9110, sections 13 and 14), decided from header values alone.
-
-Answers that are a stretch of an open file: conditions, ranges and the sending, the same for all of them.
-"""
+"""Serve parts of files with range and conditional requests (RFC 9110, sections 13 and 14)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What one endpoint is: a row of a table that the server mounts, and that the OpenAPI document is read from."""
+"""Define endpoints, validate their requests and mount them. The OpenAPI document is built from the same table."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""From a file to a socket without passing through Python: sendfile(2), beside the event loop's transport.
+"""Send files to HTTP clients with sendfile(2).
 
-uvloop has no sendfile, and a plain loop's would block on a cold disk. So a thread moves the bytes while the
-socket takes them; when it does not, the thread goes back to the pool and the event loop waits for the reader.
-A thread is thus never held by a reader that stalls, and a reader that stalls too long is cut.
+uvloop has no sendfile, and asyncio's would block on a cold disk. A thread sends while the socket accepts data,
+then returns to the pool while the event loop waits. A stalled reader holds no thread, and is disconnected after
+a timeout.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""The local API: HTTP/1.1 on a unix socket, and on loopback TCP with a bearer token for those who ask for it.
-
-The sockets of the local API: a unix socket that replaces only what is dead, and loopback TCP.
-"""
+"""Serve the HTTP API on a Unix socket, and optionally on loopback TCP with bearer tokens."""
 
 from __future__ import annotations
 
@@ -70,7 +67,7 @@ def listen_tcp(host: str, port: int) -> socket.socket:
     try:
         address = ipaddress.ip_address("127.0.0.1" if host == "localhost" else host)
     except ValueError:
-        raise ConfigError(f"{host!r} is no IP address of the loopback; use 127.0.0.1 or [::1]") from None
+        raise ConfigError(f"{host!r} is not a loopback IP address; use 127.0.0.1 or [::1]") from None
     if not address.is_loopback:
         raise ConfigError(
             f"{host} is not a loopback address; use 127.0.0.1 or [::1]: the local API is for this host only"
@@ -101,7 +98,7 @@ def _clear(path: Path) -> None:
     except FileNotFoundError:
         return
     except OSError as error:
-        raise ConfigError(f"{path}: cannot look here: {reason(error)}") from None
+        raise ConfigError(f"{path}: cannot be inspected: {reason(error)}") from None
     if not stat.S_ISSOCK(found.st_mode):
         raise InUseError(f"{path}: exists and is not a socket; move it away or choose another path")
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK) as probe:
@@ -200,7 +197,7 @@ def _tokens(config: LocalConfig) -> dict[str, Right]:
         )
     tokens = {token: right for token, right in given if token}
     if len(tokens) < sum(bool(token) for token, _ in given):
-        raise ConfigError("two of the local API's tokens are the same: delete one of the files to have it made anew")
+        raise ConfigError("two of the local API's tokens are the same: delete one of the files to regenerate it")
     return tokens
 
 

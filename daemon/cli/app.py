@@ -1,6 +1,6 @@
-"""The `patchswarm` command: its commands put together, and what they raise turned into one line and an exit code.
+"""Assemble the `patchswarm` command, and turn its errors into one line and an exit code.
 
-What is slow to import is imported by the command that needs it.
+Commands import slow modules only when they run.
 """
 
 from __future__ import annotations

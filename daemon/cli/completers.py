@@ -1,7 +1,6 @@
-"""Completing: what a shell is offered where a stream, version, label, node or invite is wanted.
+"""Complete streams, versions, labels, nodes and invites in a shell.
 
-The daemon of the home that the line names is asked, and has a moment for its answer. Without one nothing is offered
-and nothing is said: somebody is typing.
+Candidates come from the local daemon, with a short timeout. If it does not answer, completion stays silent.
 """
 
 from __future__ import annotations

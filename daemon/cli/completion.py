@@ -1,4 +1,4 @@
-"""`patchswarm completion`: the script with which a shell completes the command."""
+"""The `completion` command: print a shell's completion script."""
 
 from __future__ import annotations
 

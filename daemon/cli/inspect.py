@@ -1,4 +1,4 @@
-"""`patchswarm inspect`: how still the weights are from one version to the next, and how small a patch that makes."""
+"""The `inspect` command: report update sparsity and patch size between versions."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ def _stream_argument(ctx: click.Context, parameter: click.Parameter, value: str 
     "--plot",
     metavar="FILE",
     type=click.Path(path_type=Path),
-    help="Also draw it, as .png, .svg or .pdf; needs patchswarm[plot].",
+    help="Also draw it, as .png, .svg or .pdf; needs matplotlib.",
 )
 @options.json
 @options.home

@@ -1,6 +1,6 @@
-"""What `patchswarm inspect --plot` draws: changed share by group and exponent, distances, and all of it over versions.
+"""Draw the charts of `patchswarm inspect --plot`.
 
-matplotlib is an optional extra; it draws without a display and without pyplot's global state.
+matplotlib is optional. It is used without a display and without pyplot's global state.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ def check(path: Path) -> None:
     if not path.absolute().parent.is_dir():
         raise BadInputError(f"{path.absolute().parent} is not a directory: make it first")
     if importlib.util.find_spec("matplotlib") is None:
-        raise BadInputError("--plot needs matplotlib: pip install 'patchswarm[plot]'")
+        raise BadInputError("--plot needs matplotlib: pip install matplotlib")
 
 
 def draw(path: Path, found: Found) -> None:

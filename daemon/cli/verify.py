@@ -22,15 +22,14 @@ _LOOK_S: Final = 0.2
 
 @click.command()
 @options.stream
-@click.option("--repair", is_flag=True, help="Wait until wrong blocks are mended; the daemon mends them in any case.")
+@click.option(
+    "--repair", is_flag=True, help="Wait until damaged blocks are repaired. The daemon repairs them either way."
+)
 @options.json
 @options.home
 @options.socket
 def verify(*, stream: str, repair: bool, as_json: bool, home: Home, socket: Path | None) -> None:
-    """Hold every slot of a stream against its digest table.
-
-    A version with a wrong block is withdrawn. Ends with 0 when every block is right, or mended with --repair.
-    """
+    """Verify a stream's local checkpoints against their signed hashes."""
     from ..errors import DamagedError
 
     client = client_of(home, socket)
@@ -54,7 +53,7 @@ def verify(*, stream: str, repair: bool, as_json: bool, home: Home, socket: Path
         console.print_columns(("VERSION", "SLOT", "BLOCKS", "BAD", "MENDED", "NOT CHECKED", "PATH"), rows)
     wrong = sum(slot.left for slot in slots)
     if wrong:
-        raise DamagedError(f"{wrong} blocks of {stream} are wrong and not mended yet; 'patchswarm status' tells more")
+        raise DamagedError(f"{wrong} blocks of {stream} are damaged and not repaired yet; see 'patchswarm status'")
 
 
 @contextlib.contextmanager

@@ -1,6 +1,6 @@
-"""Configuration: one TOML file in the home, read once into one frozen value.
+"""Define and load config.toml as one frozen value.
 
-The structs below are the whole truth: their fields are the keys, their defaults the defaults, their
+The structs below are the schema: their fields are the keys, their defaults the defaults, their
 descriptions the comments of the file that `init` and `join` write.
 """
 
@@ -48,12 +48,12 @@ class Section(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Node(Section, frozen=True):
-    """Where this node stands among the others."""
+    """The node's site and addresses."""
 
     site: Annotated[
         str,
         msgspec.Meta(max_length=64),
-        _doc("Where this node is, for example 'us-east/provider-a': nodes of one site share what crosses a WAN once."),
+        _doc("This node's site, for example 'us-east/provider-a'. Each chunk enters a site once."),
     ] = ""
     listen: Annotated[
         str,
@@ -103,9 +103,9 @@ class Storage(Section, frozen=True):
         _doc("Folder of the checkpoints, as <slot_dir>/<stream>/v<N>; relative to the home. RAM for large models."),
     ] = Path("slots")
     slots: Annotated[Count, _doc("Checkpoints kept materialised per stream: 2 alternate, 1 where space is tight.")] = 2
-    memory_limit: Annotated[Size, _doc("Most memory for chunks and patches in flight.")] = Size(512 * 1024 * 1024)
+    memory_limit: Annotated[Size, _doc("Memory limit for chunks and patches in flight.")] = Size(512 * 1024 * 1024)
     retain_versions: Annotated[Count, _doc("Versions per stream whose chunks are kept for others to fetch.")] = 16
-    retain_bytes: Annotated[Size, _doc("Most bytes of such chunks per stream; 0 for no limit.")] = Size(0)
+    retain_bytes: Annotated[Size, _doc("Size limit of those chunks per stream; 0 for no limit.")] = Size(0)
     retain_age_s: Annotated[
         Seconds, _doc("How long such chunks are kept since this daemon first had them, in seconds; 0 for no limit.")
     ] = 0.0
@@ -119,12 +119,12 @@ class Storage(Section, frozen=True):
     upkeep_share: Annotated[
         float,
         msgspec.Meta(gt=0, le=1),
-        _doc("Most of the time that goes into such checks, of slots and of chunks; urgent ones are not held back."),
+        _doc("Maximum share of time spent scrubbing slots and chunks. Urgent checks are not limited."),
     ] = 0.1
     min_interval_s: Annotated[
         Seconds | Literal["auto"],
         _doc(
-            "Least time between two commits of one stream, in seconds; versions in between are applied in one go. "
+            "Minimum time between two commits of one stream, in seconds; versions in between are applied in one go. "
             "'auto': none in RAM, on a disk what writing the model at 1 GB/s takes."
         ),
     ] = "auto"
@@ -156,12 +156,12 @@ class Stream(Section, frozen=True):
     anchor_every: Annotated[
         int,
         msgspec.Meta(ge=0, le=512),
-        _doc("On the head: every so many versions a skip is made from each base and from the last one; 0 for never."),
+        _doc("On the head: versions between cumulative patches; 0 for never."),
     ] = 16
     full_every: Annotated[
         int,
         msgspec.Meta(ge=0, le=512),
-        _doc("On the head: every so many versions a full transition is made; 0 for only when the way in grew long."),
+        _doc("On the head: versions between snapshots; 0 makes one only when the patch chain grows long."),
     ] = 0
 
 
@@ -181,12 +181,10 @@ class Local(Section, frozen=True):
     token_file: Annotated[
         Path, _doc("File with the bearer token with which TCP callers may read and lease; relative to the home.")
     ] = Path("token")
-    publish_token_file: Annotated[
-        Path, _doc("The one with which they may publish too; without the file nobody may over TCP.")
-    ] = Path("token-publish")
-    admin_token_file: Annotated[
-        Path, _doc("The one with which they may do everything; without the file nobody may over TCP.")
-    ] = Path("token-admin")
+    publish_token_file: Annotated[Path, _doc("Token file that also allows publishing over TCP.")] = Path(
+        "token-publish"
+    )
+    admin_token_file: Annotated[Path, _doc("Token file that allows everything over TCP.")] = Path("token-admin")
 
     def __post_init__(self) -> None:
         if not 0 <= self.mode_bits <= 0o777:
@@ -206,14 +204,14 @@ class Local(Section, frozen=True):
 
 
 class Gateway(Section, frozen=True):
-    """The gateway before this host's inference engine."""
+    """The gateway in front of this host's inference engine."""
 
     listen: Annotated[
         str, _doc("HOST:PORT where the daemon serves it; '' for none. 'patchswarm gateway' serves it by itself.")
     ] = ""
     engine: Annotated[
         Literal["sglang", "vllm", "openai", "none"],
-        _doc("What stands behind it; 'none' on the other hosts of an engine that is spread over several."),
+        _doc("The engine type; 'none' on the other hosts of an engine that is spread over several."),
     ] = "sglang"
     engine_url: Annotated[str, _doc("Where the engine answers, for example 'http://127.0.0.1:30000'.")] = ""
     stream: Annotated[str, _doc("The stream of the model's weights; '' when only adapters are followed.")] = ""
@@ -231,7 +229,7 @@ class Gateway(Section, frozen=True):
     ] = 30.0
     drain_s: Annotated[Seconds, _doc("How long requests may hold a new version back before they are cut.")] = 120.0
     load_timeout_s: Annotated[Seconds, _doc("Longest time that the engine may take to load a version.")] = 600.0
-    read_timeout_s: Annotated[Seconds, _doc("Longest silence of the engine in an answer.")] = 3600.0
+    read_timeout_s: Annotated[Seconds, _doc("Read timeout for the engine's responses.")] = 3600.0
     body_limit: Annotated[Size, _doc("Largest request body.")] = Size(256 * 1024 * 1024)
     reload_path: Annotated[str, _doc("Path where an engine of kind 'openai' is told of new weights; '' for none.")] = ""
     group: Annotated[
@@ -274,11 +272,11 @@ class Gateway(Section, frozen=True):
 
 
 class Limits(Section, frozen=True):
-    """What this node may use of its links and its cores."""
+    """Bandwidth and CPU limits."""
 
-    upload: Annotated[Rate, _doc("Most that is sent to other nodes, for example '2Gbit/s'; '' for no limit.")] = Rate(0)
-    download: Annotated[Rate, _doc("Most that is fetched from other nodes; '' for no limit.")] = Rate(0)
-    lanes: Annotated[int, msgspec.Meta(ge=1, le=64), _doc("Most data connections to one node.")] = 16
+    upload: Annotated[Rate, _doc("Upload rate limit, for example '2Gbit/s'; '' for no limit.")] = Rate(0)
+    download: Annotated[Rate, _doc("Download rate limit; '' for no limit.")] = Rate(0)
+    lanes: Annotated[int, msgspec.Meta(ge=1, le=64), _doc("Maximum data connections to one node.")] = 16
     threads: Annotated[
         Count | Literal["auto"],
         _doc(
@@ -318,7 +316,7 @@ class Mirror(Section, frozen=True):
 class Log(Section, frozen=True):
     """Logging, to standard error."""
 
-    level: Annotated[Literal["debug", "info", "warning", "error"], _doc("Least level that is written.")] = "info"
+    level: Annotated[Literal["debug", "info", "warning", "error"], _doc("Minimum log level.")] = "info"
     format: Annotated[Literal["auto", "human", "json"], _doc("'auto': human on a terminal, JSON elsewhere.")] = "auto"
 
 

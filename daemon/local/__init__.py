@@ -1,1 +1,1 @@
-"""Faces this host: the engine, the trainer and the operator."""
+"""The library that engines, trainers and scripts import."""

@@ -1,14 +1,4 @@
-"""The typed client for event loops: the same questions as `client`, on aiohttp.
-
-async with AsyncClient() as client:
-    async for version in client.follow("qwen"):
-        async with client.lease("qwen") as lease:
-            await load(lease.path)
-
-HTTP exchanges with the daemon from an event loop, over its unix socket or loopback TCP, on aiohttp.
-
-A lease as its holder in an event loop sees it: entered and left with `async with`, renewed by a task in between.
-"""
+"""Call the local daemon from an event loop. Methods take the arguments and raise the errors of `Client`."""
 
 from __future__ import annotations
 
@@ -96,12 +86,12 @@ class AsyncConnection:
             raise ConnectionLostError(f"{self._address}: the daemon did not answer for {timeout_s} s") from None
         except (aiohttp.ClientError, ConnectionError) as error:
             raise ConnectionLostError(
-                f"{self._address}: the daemon went away in the middle of an answer ({error!r})"
+                f"{self._address}: the daemon disconnected during its response ({error!r})"
             ) from None
 
 
 class AsyncLease(Hold):
-    """A hold on one version's directory, from entering the context to leaving it; leaving raises as `Lease` does."""
+    """A lease for `async with`, renewed by a background task. Leaving it raises as `Lease` does."""
 
     def __init__(
         self, connection: AsyncConnection, stream: str, version: int | None, ttl_s: float, group: Sequence[str] = ()
@@ -144,7 +134,10 @@ class AsyncLease(Hold):
 
 
 class AsyncClient:
-    """One daemon, as `Client` addresses it; an async context manager that keeps connections open."""
+    """An asyncio client for one daemon. Use it with `async with`; it keeps connections open.
+
+    The arguments are those of `Client`.
+    """
 
     def __init__(self, socket: Path | str | None = None, *, token: str = "", timeout_s: float = 30.0) -> None:
         self._connection = AsyncConnection(default_socket() if socket is None else socket, token, timeout_s)

@@ -1,4 +1,4 @@
-"""What a client asks its daemon: every question as a value, whether the client that asks it blocks or not."""
+"""Describe each API call as a value that the blocking and the asyncio client share."""
 
 from __future__ import annotations
 
@@ -163,10 +163,10 @@ def unready(error: NotReadyError) -> Readiness:
 
 
 class WaitCall:
-    """A wait for a version, in turns that are short enough to notice a daemon that is gone.
+    """A wait for a version, split into long polls so that a dead daemon is noticed.
 
-    With an epoch, (epoch, version) is compared; with a label, it is one that has it. Without `timeout_s` it never
-    gives up.
+    With an epoch it compares (epoch, version). With a label it looks for that label. A `timeout_s` of None waits
+    forever.
     """
 
     def __init__(
@@ -232,7 +232,7 @@ class PublishCall:
         """What was published. Raises ConnectionLostError when the daemon never said."""
         if self._result is None:
             raise ConnectionLostError(
-                "the daemon went away during the publish",
-                remedy="its list of versions ('patchswarm versions') tells what became of it",
+                "the daemon disconnected during the publish",
+                remedy="check with 'patchswarm versions' whether the version exists",
             )
         return self._result

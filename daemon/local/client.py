@@ -47,11 +47,16 @@ T = TypeVar("T")
 
 
 class Client:
-    """One daemon, through its unix socket's path or "http://HOST:PORT" with the token.
+    """A blocking, thread-safe client for one daemon.
 
-    Without an address: $PATCHSWARM_SOCKET, $PATCHSWARM_HOME/patchswarm.sock or ~/.patchswarm/patchswarm.sock.
-    Every method raises LocalError (see `errors`): NotRunningError when no daemon answers, UnknownStreamError for
-    a stream it does not follow, and what the methods name.
+    Every method can raise LocalError: NotRunningError if no daemon answers, and UnknownStreamError for a stream that
+    the daemon does not follow.
+
+    Args:
+        socket: The path of the daemon's Unix socket, or "http://HOST:PORT". Defaults to $PATCHSWARM_SOCKET, then
+            $PATCHSWARM_HOME/patchswarm.sock, then ~/.patchswarm/patchswarm.sock.
+        token: The bearer token, for TCP.
+        timeout_s: How long the daemon may stay silent during an ordinary call.
     """
 
     def __init__(self, socket: Path | str | None = None, *, token: str = "", timeout_s: float = 30.0) -> None:
@@ -59,11 +64,11 @@ class Client:
         self._timeout_s = timeout_s
 
     def streams(self) -> list[StreamStatus]:
-        """The streams that the node follows."""
+        """Return the status of every stream that the node follows."""
         return self._ask(calls.streams()).streams
 
     def status(self, stream: str) -> StreamStatus:
-        """State, current version, head, lag and progress of a stream."""
+        """Return a stream's state, committed and latest version, lag and progress."""
         return self._ask(calls.status(stream))
 
     def version(self, stream: str) -> VersionInfo:
@@ -75,15 +80,16 @@ class Client:
         return self._ask(calls.versions(stream)).versions
 
     def lives(self, stream: str) -> list[VersionLife]:
-        """What happened to each version on this node, and when; newest first."""
+        """Return the timelines of the stream's recent versions on this node, newest first."""
         return self._ask(calls.lives(stream)).lives
 
     def wait(
         self, stream: str, at_least: int = 0, timeout_s: float | None = None, *, epoch: int | None = None
     ) -> VersionInfo | None:
-        """The current version as soon as it is `at_least` that, or None after `timeout_s` (None: never give up).
+        """Wait until the node has committed version `at_least` or a later one.
 
-        With an epoch, (epoch, version) is compared.
+        Returns the current version, or None after `timeout_s` seconds; None waits forever. With `epoch`, the pair
+        (epoch, version) is compared.
         """
         return self._wait(calls.WaitCall(stream, at_least, timeout_s, epoch))
 
@@ -157,10 +163,19 @@ class Client:
         *,
         progress: Callable[[int, int], None] | None = None,
     ) -> VersionInfo:
-        """Copy a version's files into the directory `out`, waiting up to `wait_s` for it; returns what was pulled.
+        """Copy a version's files into a directory, and return the version.
 
-        `out` must not exist or be empty; it appears when every file is there. `progress(done, total)` gets bytes.
-        Raises BadInputError for an `out` that cannot be, VersionNotReadyError or UnknownVersionError.
+        Args:
+            stream: The stream's name.
+            out: A directory that is empty or does not exist. Files appear in it only after all are copied.
+            version: The version, or None for the current one. An older one is rebuilt from retained patches.
+            wait_s: How long to wait for the version.
+            progress: Called with the bytes done and the bytes in total.
+
+        Raises:
+            BadInputError: `out` is not empty or not writable.
+            VersionNotReadyError: The version did not arrive in time.
+            UnknownVersionError: The version does not exist or is no longer retained.
         """
         from .pull import check_free, pull_archive, pull_files
 
@@ -224,10 +239,25 @@ class Client:
         allow_incomplete: bool = False,
         progress: Callable[[PublishProgress], None] | None = None,
     ) -> PublishResult:
-        """Publish a checkpoint directory as the next version, or as `version`; `base`: the hosts have these bytes.
+        """Publish a checkpoint directory, and return the new version with its patch size and warnings.
 
-        Unless it is `streamed` nothing is sent before all of it is encoded, which is slower. Being interrupted abandons
-        the publish. Raises NotPublisherError, BadSourceError, VersionNotRisingError or PublishBusyError.
+        Interrupting the call cancels the publish. The directory may be deleted once it returns.
+
+        Args:
+            directory: The checkpoint. The daemon must be able to read it.
+            stream: The stream's name. A new name creates the stream.
+            version: The new version's number, by default the next one.
+            label: Free text of up to 256 characters.
+            base: Register files that the hosts already have, without sending them.
+            streamed: Send chunks while encoding. False encodes everything first, which is slower.
+            allow_incomplete: Publish even if shards or weights are missing.
+            progress: Called as encoding advances.
+
+        Raises:
+            NotPublisherError: This node is not the stream's head.
+            BadSourceError: The checkpoint is unreadable or incomplete, or changed while it was read.
+            VersionNotRisingError: `version` is not above the latest version.
+            PublishBusyError: Another publish to the stream is in progress.
         """
         publishing = calls.PublishCall(
             directory, stream, version, label, progress, base=base, streamed=streamed, allow_incomplete=allow_incomplete
@@ -239,18 +269,18 @@ class Client:
         return publishing.result
 
     def verify(self, stream: str, *, repair: bool = False) -> list[SlotCheck]:
-        """Have every slot of a stream held against its digest table, and wrong blocks mended with `repair`.
+        """Check every slot of a stream against its signed hashes, and return one result per slot.
 
-        Takes as long as reading the slots does.
+        This reads all slots. With `repair`, it returns after damaged blocks are repaired.
         """
         return self._ask(calls.verify(stream, repair=repair)).slots
 
     def peers(self) -> list[PeerStatus]:
-        """The other nodes, as this one sees them."""
+        """Return the other nodes that this one knows."""
         return self._ask(calls.peers()).peers
 
     def node(self) -> NodeStatus:
-        """The node itself, and what is wrong with it."""
+        """Return the node's identity and its current problems."""
         return self._ask(calls.node())
 
     def ready(self) -> Readiness:

@@ -52,7 +52,8 @@ def decode(body: bytes, kind: type[T]) -> T:
         return msgspec.json.decode(body, type=kind)
     except msgspec.DecodeError as error:
         raise LocalError(
-            f"the daemon answered something unexpected ({error})", remedy="see whether it is of this version"
+            f"the daemon answered something unexpected ({error})",
+            remedy="check that the daemon and the client are the same release",
         ) from None
 
 
@@ -68,7 +69,7 @@ class DaemonAddress:
         if isinstance(address, str) and "://" in address:
             url = urllib.parse.urlsplit(address)
             if url.scheme != "http" or not url.hostname or not url.port:
-                raise BadInputError(f"{address!r} is no address of a daemon; give a socket's path or http://HOST:PORT")
+                raise BadInputError(f"{address!r} is not a daemon address; give a socket's path or http://HOST:PORT")
             self.path, self.origin = None, f"http://{url.netloc}"
             self._host, self._port = url.hostname, url.port
 
@@ -106,14 +107,16 @@ class DaemonAddress:
         except TimeoutError:
             raise ConnectionLostError(f"{self}: the daemon did not answer for {timeout_s} s") from None
         except (http.client.HTTPException, ConnectionError) as error:
-            raise ConnectionLostError(f"{self}: the daemon went away in the middle of an answer ({error!r})") from None
+            raise ConnectionLostError(f"{self}: the daemon disconnected during its response ({error!r})") from None
         finally:
             connection.close()
 
     def refused(self, error: OSError) -> LocalError:
         """What it means that connecting failed with `error`."""
         if isinstance(error, PermissionError):
-            return UnauthorizedError(f"{self}: no right to use this socket", remedy="run as its owner or in its group")
+            return UnauthorizedError(
+                f"{self}: no permission to use this socket", remedy="run as its owner or in its group"
+            )
         reason = error.strerror or str(error) or type(error).__name__
         return NotRunningError(f"{self}: no daemon answers here ({reason})")
 

@@ -1,7 +1,6 @@
-"""What the local API answers when it cannot do as asked: the service raises these, the client raises them again.
+"""Define the errors of the HTTP API. The daemon raises them, and the client raises them again.
 
-Each class is one problem: a stable `slug` (the last word of the problem document's `type`), an HTTP status
-and the exit code of the command that met it.
+Each class has a stable `slug`, which ends the problem document's `type`, an HTTP status and an exit code.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ class LocalError(DaemonError):
     """
 
     slug: str = "internal-error"
-    title: str = "The daemon met an error of its own"
+    title: str = "Internal daemon error"
     status: int = 500
     remedy: str = "see the daemon's log, and report what it says there"
 
@@ -94,7 +93,7 @@ class ForbiddenError(LocalError):
     """The caller lacks a right: to publish, or to speak for the cluster."""
 
     slug = "forbidden"
-    title = "The caller has not the right"
+    title = "The caller lacks permission"
     status = 403
     remedy = "use the home's token-publish or token-admin, or give this user the right with local.socket_rights"
     exit = Exit.REFUSED
@@ -146,7 +145,7 @@ class PreconditionFailedError(LocalError):
     slug = "precondition-failed"
     title = "The content is not the one asked for"
     status = 412
-    remedy = "read it anew, without If-Match"
+    remedy = "read it again, without If-Match"
     exit = Exit.CONFLICT
 
 

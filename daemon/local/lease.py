@@ -1,4 +1,4 @@
-"""A lease as its holder sees it: a directory that nobody writes to, renewed in the background while it is held."""
+"""Hold a lease on a version's directory and renew it in the background."""
 
 from __future__ import annotations
 

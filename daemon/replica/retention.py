@@ -1,8 +1,7 @@
-"""Retention: which transitions' chunks stay on this host, and what is deleted.
+"""Decide which patches stay on this host, and delete the chunks of the others.
 
-Kept are the transitions to the newest versions within the limits, whatever a planned route or the work under way
-needs, and on the publisher one complete way in from nothing and from each registered base. A chunk goes when no kept
-transition names it.
+A host keeps the newest patches within its limits, and those that a planned chain or running work needs. The
+publisher also keeps complete chains to its retained versions, from a snapshot and from each registered base.
 """
 
 from __future__ import annotations
@@ -33,7 +32,7 @@ from .replica import Replica
 _log: Final = structlog.get_logger(__name__)
 
 SWEEP_S: Final = 600.0
-"""So long after the start, chunks that belong to nothing known may still turn out to belong to something."""
+"""So long after the start, orphaned chunks known may still turn out to belong to something."""
 
 SWEEP_CHUNKS: Final = 256
 
@@ -199,7 +198,7 @@ class Retention:
             lost = [name for name in some if not stock.is_named(name)]
             count += await asyncio.to_thread(delete_chunks, self._store, (), (), lost)
         if count:
-            _log.info("chunks that belong to nothing deleted", chunks=count)
+            _log.info("orphaned chunks deleted", chunks=count)
 
     def _is_settled(self) -> bool:
         """Whether every stream is at its head, and every index in the store has been read."""

@@ -1,4 +1,4 @@
-"""Memory: how the C library's allocator, and Python's garbage collector, are to treat a process that stays."""
+"""Tune the C allocator and Python's garbage collector for a long-running process."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Locking: a file that one process holds alone; the kernel lets go of it however the process ends."""
+"""Lock a file exclusively. The kernel releases the lock when the process ends."""
 
 from __future__ import annotations
 

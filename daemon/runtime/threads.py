@@ -1,7 +1,4 @@
-"""Threads: blocking work, small and often done, or seen to its end however often who waits for it is cancelled.
-
-Background work: threads that keep to a share of the time, and that end when their task is cancelled.
-"""
+"""Run blocking work in threads: small frequent jobs, jobs that outlast cancellation, and paced background jobs."""
 
 from __future__ import annotations
 
@@ -23,7 +20,7 @@ T = TypeVar("T")
 
 
 class Workers:
-    """Threads for small work that comes often. An executor needs twice the processor time to hand it to and fro."""
+    """A thread pool for small, frequent jobs, with half the hand-off cost of an executor."""
 
     def __init__(self, count: int, name: str) -> None:
         self._closed = False
@@ -76,9 +73,9 @@ class Workers:
 
 
 class Reserved:
-    """Threads for what an engine waits for, made when needed; they end with this object.
+    """Threads reserved for requests that an engine waits on.
 
-    The event loop's own are few, and rebuilding and checking a large model keep one each for minutes.
+    The event loop's default pool is small, and a rebuild or verification can occupy one of its threads for minutes.
     """
 
     def __init__(self, name: str) -> None:

@@ -1,4 +1,4 @@
-"""Service: what the local API asks of a node, answered from its fleet, replicas and publisher."""
+"""Answer API calls from the node's swarm state, replicas and publisher."""
 
 from __future__ import annotations
 
@@ -333,7 +333,7 @@ class NodeService:
         return self._lives.listening(stream)
 
     def patches(self, stream: str) -> list[PatchInfo]:
-        """The transitions that are known, newest version first."""
+        """The known patches, newest version first."""
         self._replica(stream)
         return self._patches.known(stream)
 
@@ -380,7 +380,8 @@ class NodeService:
             return await self._fleet.accept(ObjectKind[kind.upper()], data)
         except ProtocolError as error:
             raise InvalidRequestError(
-                f"not to be spread: {error}", remedy="have it signed by this cluster's CA, or a key that it let issue"
+                f"the signed record was rejected: {error}",
+                remedy="have it signed by this cluster's CA, or an issuing key",
             ) from None
 
     def ready(self) -> Readiness:

@@ -1,4 +1,4 @@
-"""Patches: what transitions exist, what they change, and which of their chunks are on the way, for those who watch."""
+"""Describe the known patches, their contents and their download progress."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _NUMBER: Final = re.compile(r"(?<![A-Za-z0-9])\d+(?![A-Za-z0-9])")
 
 
 class PatchInspector:
-    """Answers about the transitions of one node's streams. Its methods are called on the event loop."""
+    """Describes the patches of this node's streams. Used on the event loop."""
 
     def __init__(self, fleet: SwarmDriver, store: ChunkStore) -> None:
         self._fleet = fleet
@@ -50,7 +50,7 @@ class PatchInspector:
         transition = min(found, key=_size)
         if _size(transition) > MAX_READ_BYTES:
             raise UnknownVersionError(
-                f"the patch to version {version} of {stream} is too large to be looked into", remedy=_FROM_DIRS
+                f"the patch to version {version} of {stream} is too large to inspect", remedy=_FROM_DIRS
             )
         groups = self._read.get(transition.attempt)
         if groups is None:

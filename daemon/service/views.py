@@ -1,4 +1,4 @@
-"""Describing: what a node has and knows, in the words of the local API."""
+"""Convert the node's state to API responses."""
 
 from __future__ import annotations
 

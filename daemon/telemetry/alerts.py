@@ -1,4 +1,4 @@
-"""Watch: what an operator should know of the streams: frozen or foreign heads, and what no publisher says."""
+"""Detect stream problems: a silent publisher, withheld versions and misuse of a publisher key."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ FROZEN_S: Final = 60.0
 
 
 class Alerts:
-    """Questions about the streams of one node."""
+    """Reports the problems of this node's streams."""
 
     def __init__(self, fleet: SwarmDriver, publisher: Publisher) -> None:
         self._fleet = fleet
@@ -52,7 +52,7 @@ class Alerts:
         if beacon is not None and age_s is not None and age_s <= FROZEN_S:
             newest = (header.epoch, header.version) if header else (0, 0)
             if (beacon[0].epoch, beacon[0].version) > newest:
-                yield f"its publisher has version {beacon[0].version}, but nobody tells this node more of it"
+                yield f"its publisher has version {beacon[0].version}, but no peer has sent its manifest"
         if stream in gossip.contradictions:
             yield (
                 "the CA has named two publishers in one epoch, and nodes may follow one or the other: "
@@ -65,5 +65,5 @@ class Alerts:
         if mark is not None and header is not None and (header.epoch, header.version) > mark:
             yield (
                 f"version {header.version} is signed with this node's publisher key, and not by this node: the key is "
-                "stolen, or the home is a copy or an old backup; 'patchswarm publisher rotate' takes it from others"
+                "stolen, or the home is a copy or an old backup; 'patchswarm publisher rotate' replaces the key"
             )

@@ -1,7 +1,6 @@
-"""Logging: one event per line to standard error, for people on a terminal, JSON everywhere else.
+"""Log one event per line to standard error: text on a terminal, JSON elsewhere.
 
-Ids and digests are logged as their first hex digits. Values under a name that smells of a secret never leave,
-whatever put them there.
+IDs and digests are shortened. Values whose key suggests a secret are redacted.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Metrics: this node in Prometheus's text format. Counters and gauges are read when asked, stages are observed."""
+"""Export Prometheus metrics. Counters and gauges are read at scrape time."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class Metrics:
         self._registry = CollectorRegistry()
         self._stages = Histogram(
             "patchswarm_stage_seconds",
-            "From the moment before to this one in a version's life on this node",
+            "Seconds from the previous event in a version's timeline to this one",
             ["stream", "stage"],
             buckets=_BUCKETS_S,
             registry=self._registry,
@@ -58,17 +58,17 @@ class Metrics:
     def _traffic(self) -> Iterable[Metric]:
         tally = self._fleet.contacts.tally
         for name, help_text, by_scope in (
-            ("received", "Sealed bytes fetched from peers", tally.received_bytes),
-            ("sent", "Sealed bytes given to peers", tally.sent_bytes),
+            ("received", "Encrypted bytes fetched from peers", tally.received_bytes),
+            ("sent", "Encrypted bytes sent to peers", tally.sent_bytes),
         ):
             counter = CounterMetricFamily(f"patchswarm_{name}_bytes", help_text, labels=["scope"])
             for scope, size in by_scope.items():
                 counter.add_metric([scope], size)
             yield counter
         duplicates = self._fleet.swarm.fetch.duplicate_bytes
-        yield CounterMetricFamily("patchswarm_duplicate_bytes", "Bytes fetched that were here already", duplicates)
+        yield CounterMetricFamily("patchswarm_duplicate_bytes", "Duplicate bytes fetched", duplicates)
         failures = CounterMetricFamily(
-            "patchswarm_chunk_failures", "Chunks that were not what they were said to be, or not stored", labels=["why"]
+            "patchswarm_chunk_failures", "Chunks that failed verification or could not be stored", labels=["why"]
         )
         failures.add_metric(["damaged"], tally.damaged_chunks)
         failures.add_metric(["no_room"], tally.unstored_chunks)
@@ -86,8 +86,8 @@ class Metrics:
         version = _gauge("version", "Newest committed version")
         head = _gauge("head_version", "Newest announced version")
         lag = _gauge("lag_versions", "Announced versions that are not committed here")
-        lag_s = _gauge("lag_seconds", "Since the oldest of them was announced")
-        proven = _gauge("proven", "1 when the committed version was held against its digest table")
+        lag_s = _gauge("lag_seconds", "Seconds since the oldest uncommitted version was announced")
+        proven = _gauge("proven", "1 when the committed version was verified against its signed hashes")
         failed = _gauge("failed_timestamp_seconds", "When something last went wrong with the stream; 0 for never")
         for stream, replica in self._replicas.items():
             current = replica.current()
@@ -102,9 +102,9 @@ class Metrics:
         yield from (version, head, lag, lag_s, proven, failed)
 
     def _places(self) -> Iterable[Metric]:
-        slots = GaugeMetricFamily("patchswarm_slots", "Slots by what is in them", labels=["stream", "state"])
+        slots = GaugeMetricFamily("patchswarm_slots", "Slots by state", labels=["stream", "state"])
         leases = _gauge("leases", "Leases that hold slots")
-        free = _gauge("disk_free_bytes", "Free where the slots are")
+        free = _gauge("disk_free_bytes", "Free bytes in the slot directory")
         for stream, replica in self._replicas.items():
             held = replica.slots.slots()
             for state, count in (

@@ -1,4 +1,4 @@
-"""Record swarm events in the version timelines."""
+"""Record swarm events and commits in the version timelines."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _KEPT: Final = 256
 
 
 class TimelineRecorder:
-    """Notes moments in `lives`. Its methods are called on the event loop."""
+    """Feeds `Timelines`. Used on the event loop."""
 
     def __init__(self, fleet: SwarmDriver, lives: Timelines) -> None:
         self._fleet = fleet

@@ -1,9 +1,7 @@
-"""Lives: what becomes of each version on this node, moment by moment, under an id that is the same on every node.
+"""Keep a timeline of each version on this node.
 
-The id is the attempt's, which openings, manifests and pages carry. Moments are logged, counted and handed to whoever
-listens.
-
-Witness: sees what the fleet brings and what the replicas commit, and notes it in the lives of versions.
+Its trace ID is the publish ID, which is the same on every node. Events are logged, measured and sent to
+subscribers.
 """
 
 from __future__ import annotations
@@ -45,7 +43,7 @@ Observer = Callable[[str, TimelineEvent, float], None]
 
 
 class Timelines:
-    """The lives of all versions on this node. Its methods are called on the event loop."""
+    """The timelines of recent versions. Used on the event loop."""
 
     def __init__(self, observe: Observer, clock: Callable[[], float] = time.time) -> None:
         self._observe = observe

@@ -1,4 +1,4 @@
-r"""Lanes: plain TCP connections that carry sealed chunks at memory speed.
+r"""Frame encrypted chunks on data connections, which are plain TCP and called lanes on the wire.
 
 A lane is offered over TLS with a one-time id and a 32-byte key. The dialler opens it with a preamble; then both
 sides send chunks, each behind a 64-byte header under a MAC. Bodies need none: their BLAKE3 is their name.
@@ -55,18 +55,18 @@ def encode_preamble(lane: bytes, key: bytes) -> bytes:
 def preamble_lane(data: bytes) -> bytes:
     """The 16-byte lane id in a preamble. Raises FrameError when it is none."""
     if len(data) != PREAMBLE_BYTES or not data.startswith(MAGIC):
-        raise FrameError("not the preamble of a lane")
+        raise FrameError("invalid data connection preamble")
     return data[len(MAGIC) : len(MAGIC) + 16]
 
 
 def check_preamble(data: bytes, key: bytes) -> None:
     """Raise FrameError unless the preamble was made with `key`."""
     if not hmac.compare_digest(_mac(key, b"P", data[:-MAC_BYTES]), data[-MAC_BYTES:]):
-        raise FrameError("a lane's preamble does not carry the key it was offered with")
+        raise FrameError("a data connection's preamble does not carry the key it was offered with")
 
 
 class DataFrameCodec:
-    """Headers of one lane, both directions. `dialler` says which end this is."""
+    """Encodes and checks the headers of one data connection. `dialler` tells which end this is."""
 
     def __init__(self, key: bytes, *, dialler: bool) -> None:
         self._key = key
@@ -83,11 +83,11 @@ class DataFrameCodec:
     def open_header(self, data: bytes) -> tuple[bytes, int]:
         """(name, size) of the next chunk to come. Raises FrameError for a header that the peer did not send so."""
         if not hmac.compare_digest(_mac(self._key, self._in, data[:-MAC_BYTES]), data[-MAC_BYTES:]):
-            raise FrameError("a lane header's MAC does not match")
+            raise FrameError("a data frame's MAC does not match")
         sequence, size, zero, name = _FIELDS.unpack(data[:-MAC_BYTES])
         if sequence != self._received or zero:
-            raise FrameError(f"lane header {sequence} came where {self._received} was due")
+            raise FrameError(f"data frame {sequence} came where {self._received} was due")
         if size > MAX_CHUNK_BYTES:
-            raise FrameError(f"lane header announces a chunk of {size} bytes")
+            raise FrameError(f"data frame announces a chunk of {size} bytes")
         self._received += 1
         return name, size

@@ -1,7 +1,8 @@
-"""Sealing: the publisher encrypts each chunk once; relays and caches pass it on untouched.
+"""Encrypt chunks and metadata blobs once, on the publisher. Relays and mirrors forward them unchanged.
 
-AES-256-GCM under a key that is random per attempt, nonce = chunk ordinal, associated data = where the chunk
-belongs. The chunk's name is BLAKE3 of the sealed bytes, so anyone can verify it and only members can read it.
+The cipher is AES-256-GCM with a random key per publish, the chunk index as nonce, and the chunk's position as
+associated data. A chunk's name is the BLAKE3 of its ciphertext, so anyone can verify it and only members can
+read it.
 """
 
 from __future__ import annotations
@@ -32,9 +33,9 @@ _MAX_WINDOW: Final = 8 * 1024 * 1024
 
 
 class ChunkSealer:
-    """Seals and opens the chunks of one part of one transition.
+    """Encrypts and decrypts the chunks of one part of a patch.
 
-    Thread-safe: AES-GCM keeps no state between calls. The caller never seals two chunks under one ordinal.
+    Thread-safe. The caller must never encrypt two chunks under one index.
     """
 
     def __init__(self, of: Opening | Transition, part: int) -> None:
@@ -58,7 +59,7 @@ class ChunkSealer:
         try:
             self._aead.decrypt_into(ordinal.to_bytes(12, "big"), sealed, self._aad(ordinal), contents)
         except InvalidTag:
-            raise SealError(f"chunk {ordinal} does not open under its transition's key") from None
+            raise SealError(f"chunk {ordinal} does not open under its patch's key") from None
         return contents
 
 
@@ -70,7 +71,7 @@ def unfilled(size: int) -> memoryview:
 def seal_blob(data: bytes, key: bytes) -> tuple[BlobRef, list[bytes]]:
     """A reference to `data` and the sealed chunks that carry it, under a fresh 32-byte `key`."""
     if len(data) > MAX_BLOB_BYTES:
-        raise SealError(f"list of {len(data)} bytes is over the limit of {MAX_BLOB_BYTES}")
+        raise SealError(f"metadata blob of {len(data)} bytes is over the limit of {MAX_BLOB_BYTES}")
     root = digest(data)
     packed = zstandard.ZstdCompressor(level=3).compress(data)
     aead = AESGCM(key)
@@ -85,7 +86,7 @@ def seal_blob(data: bytes, key: bytes) -> tuple[BlobRef, list[bytes]]:
 def open_blob(ref: BlobRef, pieces: Sequence[bytes | memoryview]) -> bytes:
     """The list that `ref` names, from its sealed chunks in order. Raises SealError when it is not that list."""
     if ref.size > MAX_BLOB_BYTES:
-        raise SealError(f"list of {ref.size} bytes is over the limit of {MAX_BLOB_BYTES}")
+        raise SealError(f"metadata blob of {ref.size} bytes is over the limit of {MAX_BLOB_BYTES}")
     aead = AESGCM(ref.key)
     try:
         packed = b"".join(
@@ -94,9 +95,9 @@ def open_blob(ref: BlobRef, pieces: Sequence[bytes | memoryview]) -> bytes:
         with zstandard.ZstdDecompressor(max_window_size=_MAX_WINDOW).stream_reader(packed) as reader:
             data = reader.read(ref.size + 1)  # never more, whatever the frame says
     except (InvalidTag, zstandard.ZstdError):
-        raise SealError(f"list {short(ref.root)} does not open") from None
+        raise SealError(f"metadata blob {short(ref.root)} does not open") from None
     if len(data) != ref.size or digest(data) != ref.root:
-        raise SealError(f"list {short(ref.root)} opens to other contents")
+        raise SealError(f"metadata blob {short(ref.root)} opens to other contents")
     return data
 
 

@@ -1,7 +1,7 @@
-"""The signed objects: what a publisher, the CA and each node say about themselves and about versions.
+"""Define the signed records of publishers, the CA and nodes.
 
-Every object is small (at most one control frame), signed once, and never changed afterwards. Long lists
-(layout, digest table, chunk index) stand outside as blobs: sealed chunks named by a `BlobRef`.
+A record is immutable and fits in one control frame. The layout, digest table and chunk index are too large for
+that: they are encrypted blobs that a `BlobRef` names.
 """
 
 from __future__ import annotations

@@ -1,11 +1,10 @@
-"""Messages of the control connection: one tagged MessagePack array per frame.
+"""Define the messages of the control connection, one tagged MessagePack array per frame.
 
-Four families. Gossip moves signed objects: headers are pushed, bodies pulled, digests compared in turns.
-Swarm moves chunks: have, request, reject; the chunks themselves come over lanes, or in pieces here when a lane
-failed. Blocks are plain parts of a version's files, for repairs and for joiners whom no transition leads in.
-Link keeps the connection itself: hello, ping, lanes, goodbye.
+Gossip messages exchange signed records. Swarm messages advertise and request chunks, which arrive on data
+connections, or here in pieces if those fail. Block messages carry plain file blocks for repair and bootstrap.
+The rest maintain the connection.
 
-Every request is answered exactly once: by the chunk (on a lane, or as `Piece`s) or by a `Reject`.
+Every request gets exactly one answer: the chunk or a `Reject`.
 """
 
 from __future__ import annotations

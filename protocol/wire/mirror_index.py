@@ -1,8 +1,8 @@
-"""Mirror: where a stream's chunks and signed objects lie in a store that anybody may read, and how they are sealed.
+"""Name and encrypt a stream's objects in an untrusted mirror.
 
-Chunks lie there as they travel: sealed, named by what they are. The signed objects hold the chunks' keys, and names
-that are nobody's business; they stand together in one list, sealed under a key that members alone have. Nothing that
-comes from a mirror is believed: chunks have names, objects have signatures, and what is older than known is of no use.
+Chunks are stored as they travel: encrypted and content-addressed. The signed records contain the chunk keys, so
+they are stored in one index under a key that only members have. Everything read from a mirror is verified by
+hash or signature.
 """
 
 from __future__ import annotations
@@ -51,7 +51,9 @@ def seal_list(objects: Iterable[tuple[ObjectKind, bytes]], record: MirrorRecord,
     """
     body = pack([Listed(kind, data) for kind, data in objects])
     if len(body) > MAX_LIST_BYTES:
-        raise SealError(f"what is signed of {record.stream} has {len(body)} bytes, over a mirror's {MAX_LIST_BYTES}")
+        raise SealError(
+            f"the signed metadata of {record.stream} has {len(body)} bytes, over a mirror's {MAX_LIST_BYTES}"
+        )
     head = _HEAD.pack(_MAGIC, _FORMAT, record.epoch, record.serial, nonce)
     packed = zstandard.ZstdCompressor(level=3).compress(body)
     return head + AESGCM(record.key).encrypt(nonce, packed, _DOMAIN + record.place + head)

@@ -48,7 +48,7 @@ def verify(data: bytes, kind: type[S], public_key: bytes) -> S:
     try:
         Ed25519PublicKey.from_public_bytes(public_key).verify(signature, kind.domain + body)
     except (InvalidSignature, ValueError):
-        raise SignatureError(f"{kind.__name__} is not signed by the key it should be") from None
+        raise SignatureError(f"{kind.__name__} is not signed by the expected key") from None
     return unpack_as(body, kind)
 
 

@@ -73,7 +73,7 @@ def test_an_address_in_use_is_one_clear_error(head, monkeypatch):
         raise OSError(errno.EADDRINUSE, "error while attempting to bind on address ('127.0.0.1', 7340)")
 
     serving(monkeypatch, serve)
-    with pytest.raises(InUseError, match=r"stop who has it, or change node\.listen in .*config\.toml"):
+    with pytest.raises(InUseError, match=r"stop the process that uses it, or change node\.listen in .*config\.toml"):
         main.run(head.home)
 
 

@@ -85,7 +85,7 @@ async def test_version_that_is_held_back_is_missed(head, fleet, checkpoints):
     member = await fleet()
     await member.committed("qwen", 1)
     member.fleet.publish(*beacon(int(time.time()) + 5, key=head.identity.publisher_key, version=7))
-    assert "its publisher has version 7, but nobody tells this node more of it" in problems(member)
+    assert "its publisher has version 7, but no peer has sent its manifest" in problems(member)
 
 
 # -- what only a stolen key says -----------------------------------------------------------------------------

@@ -1,4 +1,4 @@
-"""The node's standing in the cluster: its problems, and words of the CA that it is to spread. Endpoints and client."""
+"""Report the node's status and accept records that the CA signed."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ class AdminBackend(Protocol):
 
 
 class AdminEndpoints:
-    """What an operator asks and tells."""
+    """Node status and signed records."""
 
     def __init__(self, service: AdminBackend) -> None:
         self._service = service
@@ -65,7 +65,7 @@ class AdminEndpoints:
             Endpoint(
                 "POST",
                 "/v1/objects",
-                "Spread a revocation or stream record that the CA has signed",
+                "Distribute a revocation or stream record that the CA has signed",
                 self.accept,
                 Nothing,
                 ObjectRequest,

@@ -1,4 +1,4 @@
-"""Endpoint for what changes from one version to another: changed positions and new values, as one safetensors file."""
+"""Serve the changed positions and values between two versions as one safetensors file."""
 
 from __future__ import annotations
 

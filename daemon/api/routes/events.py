@@ -1,4 +1,4 @@
-"""Endpoints for those who watch: the lives of versions, events as they happen, metrics."""
+"""Serve version timelines, server-sent events, patch details and metrics."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ class ChunkMaps(msgspec.Struct, frozen=True):
 
 
 class EventBackend(Protocol):
-    """The node, as those see it who watch. All raise UnknownStreamError for a stream that is not followed."""
+    """The node's monitoring data. Methods raise UnknownStreamError for a stream that is not followed."""
 
     def status(self, stream: str) -> StreamStatus:
         """One stream."""
@@ -93,7 +93,7 @@ class EventBackend(Protocol):
         ...
 
     def patches(self, stream: str) -> list[PatchInfo]:
-        """The transitions that are known, newest version first."""
+        """The known patches, newest version first."""
         ...
 
     async def patch(self, stream: str, version: int) -> PatchContents:
@@ -110,7 +110,7 @@ class EventBackend(Protocol):
 
 
 class EventEndpoints:
-    """One node, watched."""
+    """The monitoring endpoints."""
 
     def __init__(self, service: EventBackend) -> None:
         self._service = service
@@ -142,7 +142,7 @@ class EventEndpoints:
             Endpoint(
                 "GET",
                 STREAM + "/patches",
-                "The transitions that are known, newest version first",
+                "The known patches, newest version first",
                 self.patches,
                 Nothing,
                 Nothing,
@@ -162,7 +162,7 @@ class EventEndpoints:
             Endpoint(
                 "GET",
                 STREAM + "/fetching",
-                "Which chunks are here, and which are asked for",
+                "The chunks that are stored and requested",
                 self.fetching,
                 Nothing,
                 Nothing,
@@ -184,9 +184,7 @@ class EventEndpoints:
         """GET …/patches/{version}."""
         version = call.version
         if version is None:
-            raise InvalidRequestError(
-                "the path has no number of a version", remedy="name the patch by its version's number"
-            )
+            raise InvalidRequestError("the path has no version number", remedy="name the patch by its version's number")
         return await self._service.patch(call.stream, version)
 
     async def fetching(self, call: Call[Nothing, Nothing]) -> ChunkMaps:

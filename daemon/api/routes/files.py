@@ -1,4 +1,4 @@
-"""Endpoints for what is inside a version: its files, and its tensors by name."""
+"""Serve a version's files and tensors."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ from .streams import STREAM
 BYTES: Final = "application/octet-stream"
 VERSION: Final = STREAM + "/versions/{version}"
 _KEPT_INDEXES: Final = 2
-_DAMAGED: Final = "the slot is damaged: 'patchswarm verify --repair' mends it"
+_DAMAGED: Final = "the slot is damaged: 'patchswarm verify --repair' repairs it"
 _LISTING_PROBLEMS: Final = (UnknownStreamError, UnknownVersionError, InvalidRequestError)
 _BYTES_PROBLEMS: Final = (*_LISTING_PROBLEMS, UnsatisfiableRangeError, PreconditionFailedError, StorageFailedError)
 
@@ -218,7 +218,7 @@ def _open(opened: OpenVersion, path: str, least_bytes: int) -> Iterator[int]:
     try:
         found = os.fstat(descriptor)
         if not stat.S_ISREG(found.st_mode) or found.st_size < least_bytes:
-            raise StorageFailedError(f"{opened.path / path}: not the whole file any more", remedy=_DAMAGED)
+            raise StorageFailedError(f"{opened.path / path}: the file is truncated", remedy=_DAMAGED)
         yield descriptor
     finally:
         os.close(descriptor)

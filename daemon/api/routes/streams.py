@@ -86,7 +86,7 @@ class StreamEndpoints:
             Endpoint(
                 "POST",
                 STREAM + "/leases",
-                "Hold a version's directory",
+                "Lease a version's directory",
                 self.lease,
                 Nothing,
                 LeaseRequest,
@@ -97,7 +97,7 @@ class StreamEndpoints:
             Endpoint(
                 "PUT",
                 STREAM + "/leases/{lease}",
-                "Hold it longer",
+                "Renew a lease",
                 self.renew,
                 Nothing,
                 RenewRequest,
@@ -107,7 +107,7 @@ class StreamEndpoints:
             Endpoint(
                 "DELETE",
                 STREAM + "/leases/{lease}",
-                "Let go of it",
+                "Release a lease",
                 self.release,
                 Nothing,
                 Nothing,
@@ -117,7 +117,7 @@ class StreamEndpoints:
             Endpoint(
                 "POST",
                 STREAM + "/verify",
-                "Hold every slot against its digest table; with repair, mend what is wrong before answering",
+                "Verify every slot against its signed hashes; with repair, answer after repairing",
                 self.verify,
                 Nothing,
                 VerifyRequest,

@@ -1,1 +1,1 @@
-"""What trainers call: one small module for each framework, with the signature that it documents."""
+"""Hooks for training frameworks, also importable as `patchswarm.integrations.*`."""

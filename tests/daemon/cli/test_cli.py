@@ -325,7 +325,7 @@ def test_a_bug_shows_its_traceback_on_request(head, fake):
         (ExceptionGroup("a", [ExceptionGroup("b", [BadInputError("no")])]), "no", Exit.BAD_INPUT),
         (
             OSError(28, "No space left on device", "/x"),
-            "/x: No space left on device; free some room there, or choose another place",
+            "/x: No space left on device; free disk space, or choose another path",
             Exit.UNEXPECTED,
         ),
     ],

@@ -170,7 +170,7 @@ def test_only_the_groups_that_change_most_are_drawn(tmp_path, monkeypatch):
 def test_without_matplotlib_it_says_what_to_install_and_measures_nothing(steps, tmp_path, monkeypatch):
     monkeypatch.setitem(sys.modules, "matplotlib", None)
     result = run("--dirs", *steps[:2], "--plot", tmp_path / "x.png", code=Exit.BAD_INPUT)
-    assert result.stderr == "error: --plot needs matplotlib: pip install 'patchswarm[plot]'\n"
+    assert result.stderr == "error: --plot needs matplotlib: pip install matplotlib\n"
     assert result.stdout == ""
 
 

@@ -65,7 +65,7 @@ def test_a_chunk_sealed_under_the_opening_opens_under_the_transition():
 )
 def test_a_chunk_does_not_open_elsewhere(elsewhere):
     sealed = ChunkSealer(OPENING, 0).seal(3, b"weights")
-    with pytest.raises(SealError, match="chunk 3 does not open under its transition's key"):
+    with pytest.raises(SealError, match="chunk 3 does not open under its patch's key"):
         ChunkSealer(msgspec.structs.replace(OPENING, **elsewhere), 0).open(3, sealed)
 
 

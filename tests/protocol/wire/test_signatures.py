@@ -88,7 +88,7 @@ def test_every_kind_survives_signing(kind):
 
 @pytest.mark.parametrize("kind", KINDS)
 def test_another_key_is_refused(kind):
-    with pytest.raises(SignatureError, match=f"{kind.__name__} is not signed by the key it should be"):
+    with pytest.raises(SignatureError, match=f"{kind.__name__} is not signed by the expected key"):
         verify(sign(smallest(kind), KEY), kind, OTHER)
 
 
