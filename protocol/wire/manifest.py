@@ -40,12 +40,14 @@ class StreamRecord(msgspec.Struct, frozen=True, array_like=True, omit_defaults=T
     """Deletes the stream: everything in earlier epochs is dropped and never accepted again."""
 
 
-class Membership(msgspec.Struct, frozen=True, array_like=True):
+class Membership(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     """Says that a node key belongs to the cluster until `not_after` (Unix seconds). Signed by the CA."""
 
     domain: ClassVar[bytes] = b"patchswarm member 1\0"
     node_key: Key
     not_after: Counter
+    invite: Annotated[bytes, msgspec.Meta(max_length=8)] = b""
+    """ID of the invite that the node enrolled with, so that every issuer can count its uses. Empty after a renewal."""
 
 
 class Issuer(msgspec.Struct, frozen=True, array_like=True):
@@ -63,13 +65,14 @@ IssuerBytes = Annotated[bytes, msgspec.Meta(max_length=256)]
 """A signed Issuer."""
 
 
-class IssuedMembership(msgspec.Struct, frozen=True, array_like=True):
+class IssuedMembership(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     """A Membership that is signed by the key in `issuer`."""
 
     domain: ClassVar[bytes] = b"patchswarm member 2\0"
     node_key: Key
     not_after: Counter
     issuer: IssuerBytes
+    invite: Annotated[bytes, msgspec.Meta(max_length=8)] = b""
 
 
 class Revocation(msgspec.Struct, frozen=True, array_like=True):
@@ -116,6 +119,10 @@ class NodeRecord(msgspec.Struct, frozen=True, array_like=True, omit_defaults=Tru
     """Set in the last record that a daemon signs before it shuts down."""
     more_heads: Annotated[tuple[Head, ...], msgspec.Meta(max_length=192)] = ()
     """Continues `heads`, whose length revision 0 limits."""
+    issuer_proof: Annotated[bytes, msgspec.Meta(max_length=512)] = b""
+    """A signed `IssuerProof` if the node can enroll others."""
+    unlisted: bool = False
+    """With `stopped`: the node has left the cluster, or has enrolled and never started. Peer lists omit it."""
 
     @property
     def all_heads(self) -> tuple[Head, ...]:
