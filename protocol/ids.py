@@ -52,9 +52,14 @@ def check_stream_name(name: str) -> str:
     if not re.match(_STREAM_NAME, name):
         raise MessageError(
             f"stream name {name!r} is not allowed: use 1 to 64 letters, digits, '.', '_' or '-', "
-            "starting with a letter or digit"
+            f"starting with a letter or digit{_suggestion(name)}"
         )
     return name
+
+
+def _suggestion(name: str) -> str:
+    valid = re.sub(r"[^A-Za-z0-9._-]+", "-", name).strip("._-")[:64]
+    return f"; try {valid!r}" if valid else ""
 
 
 def check_stream_pattern(pattern: str) -> None:
@@ -62,7 +67,7 @@ def check_stream_pattern(pattern: str) -> None:
     if not re.match(_STREAM_NAME, re.sub(r"[*?]|\[!?[\w.-]+\]", "x", pattern.removeprefix("!"))):
         raise MessageError(
             f"stream name {pattern!r} is not allowed: use 1 to 64 letters, digits, '.', '_' or '-', "
-            "a glob such as 'qwen-*', or '!NAME' to exclude a stream"
+            f"a glob such as 'qwen-*', or '!NAME' to exclude a stream{_suggestion(pattern)}"
         )
 
 
