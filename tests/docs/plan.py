@@ -32,7 +32,8 @@ EXAMPLES = {
     "docs/http-api.md",
     "docs/integrations.md",
     "docs/python-api.md",
-    "docs/stillness.md",
+    "docs/sparsity.md",
+    "docs/streams.md",
     "docs/trainers.md",
 }
 """Pages whose blocks are run beside a head that has versions."""
@@ -93,7 +94,8 @@ SHELL = {
         "patchswarm revoke": Run("rollout"),
     },
     "docs/simulator.md": {"scripts/simulate": Read("minutes", ("tests/simulation",))},
-    "docs/stillness.md": {"patchswarm inspect": Run()},
+    "docs/streams.md": {"patchswarm rollback": Run(), "patchswarm pin": Run(), "patchswarm stream": Run()},
+    "docs/sparsity.md": {"patchswarm inspect": Run()},
     "docs/trainers.md": {
         "patchswarm watch": _WATCHED,
         "python3 -m verl": Read("needs verl", ("tests/daemon/local/hooks/test_verl.py",)),

@@ -15,6 +15,7 @@ from patchswarm.protocol.wire import encryption, enrollment, framing, layout, si
 
 ROOT = Path(__file__).parents[2]
 PAGE = (ROOT / "docs" / "security.md").read_text()
+ATTACKS = Path(__file__).with_name("README.md").read_text()
 
 
 def _tests_in(folder):
@@ -31,7 +32,7 @@ def test_every_test_that_the_page_names_exists_where_it_says():
     found = _tests_in(ROOT / "tests")
     here = set().union(*(names for path, names in found.items() if path.startswith("tests/security/")))
     place, claimed = "", 0
-    for where, name in re.findall(r"`(?:([\w/.]+\.py|…)::)?(test_\w+)`", PAGE):
+    for where, name in re.findall(r"`(?:([\w/.]+\.py|…)::)?(test_\w+)`", ATTACKS):
         place = where if where not in ("", "…") else place
         assert name in (found[place] if where else here), name
         claimed += 1
@@ -41,31 +42,31 @@ def test_every_test_that_the_page_names_exists_where_it_says():
 @pytest.mark.parametrize(
     ("row", "values"),
     [
-        ("frame of the control", (f"{framing.MAX_FRAME_BYTES // 1024} KiB; {enrollment.MAX_JOIN_BYTES // 1024} KiB",)),
-        ("signed object; header", (f"{signatures.MAX_SIGNED_BYTES:,}".replace(",", " "),)),
-        ("handshake", (f"{listener.FIRST_BYTES_S:.0f} s", f"{core.HELLO_S:.0f} s")),
-        ("silence", (f"{core.SILENT_S:.0f} s",)),
-        ("half-open connections; joiners", (f"{listener.MAX_HALF_OPEN}; {handshake.MAX_JOINERS}",)),
-        ("control connections of one node", (f"{handshake.MAX_LINKS};",)),
-        ("a lane's offer", (f"{connection_pool.OFFER_S:.0f} s",)),
-        ("requests queued", (str(uploader.MAX_SERVING),)),
-        ("what a peer says", (f"{message_limit.RATE:.0f} words a second, {message_limit.BURST:.0f} at once",)),
-        ("what a peer says", (f"count {message_limit.REFUSAL:.0f} each",)),
-        ("control bytes", (f"{peer.MAX_QUEUED_BYTES >> 20} MiB",)),
-        ("signed objects from", (f"{anti_entropy.TAKE_BYTES >> 20} MiB, {anti_entropy.GIVE_BYTES >> 20} MiB",)),
-        ("records of one node", (str(node_table.MAX_RECORDS),)),
+        ("Control frame", (f"{framing.MAX_FRAME_BYTES // 1024} KiB; {enrollment.MAX_JOIN_BYTES // 1024} KiB",)),
+        ("Signed record;", (f"{signatures.MAX_SIGNED_BYTES:,}".replace(",", " "),)),
+        ("Handshake", (f"{listener.FIRST_BYTES_S:.0f} s", f"{core.HELLO_S:.0f} s")),
+        ("Silence", (f"{core.SILENT_S:.0f} s",)),
+        ("Half-open", (f"{listener.MAX_HALF_OPEN}; {handshake.MAX_JOINERS}",)),
+        ("Control connections", (f"{handshake.MAX_LINKS};",)),
+        ("Data connection offer", (f"{connection_pool.OFFER_S:.0f} s",)),
+        ("Queued requests", (str(uploader.MAX_SERVING),)),
+        ("Messages from", (f"{message_limit.RATE:.0f} per second, bursts of {message_limit.BURST:.0f}",)),
+        ("Messages from", (f"count {message_limit.REFUSAL:.0f} each",)),
+        ("Queued control", (f"{peer.MAX_QUEUED_BYTES >> 20} MiB",)),
+        ("Signed records from", (f"{anti_entropy.TAKE_BYTES >> 20} MiB, {anti_entropy.GIVE_BYTES >> 20} MiB",)),
+        ("Records of one node", (str(node_table.MAX_RECORDS),)),
         (
-            "nodes, streams",
+            "Nodes, streams",
             (f"{node_table.MAX_NODES // 1000} 000, {state.MAX_STREAMS}, {membership.MAX_REVOKED // 1000} 000",),
         ),
-        ("headers of one epoch", (f"{state.MAX_HEADERS // 1000} {state.MAX_HEADERS % 1000}", str(state.WINDOW))),
-        ("headers whose", (str(state.MAX_EARLY),)),
-        ("a peer's HAVE", (str(availability.MAX_SERIES), f"{availability.MAX_HAVES_BYTES >> 20} MiB")),
-        ("chunk; chunks", (f"2^{patch_state.MAX_CHUNKS.bit_length() - 1}",)),
-        ("list after", (f"{encryption.MAX_BLOB_BYTES >> 20} MiB",)),
-        ("files, regions", (f"{layout.MAX_FILES // 1000} 000, {layout.MAX_REGIONS // 10**6} 000 000",)),
-        ("dials to one host", (f"{dial_policy.BURST}, then one in {dial_policy.EVERY_S:.0f} s",)),
-        ("body of a request", (f"{router.MAX_BODY_BYTES // 1024} KiB",)),
+        ("Headers per epoch", (f"{state.MAX_HEADERS // 1000} {state.MAX_HEADERS % 1000}", str(state.WINDOW))),
+        ("Headers of unknown", (str(state.MAX_EARLY),)),
+        ("Availability", (str(availability.MAX_SERIES), f"{availability.MAX_HAVES_BYTES >> 20} MiB")),
+        ("Chunk size", (f"2^{patch_state.MAX_CHUNKS.bit_length() - 1}",)),
+        ("Decompressed", (f"{encryption.MAX_BLOB_BYTES >> 20} MiB",)),
+        ("Files, regions", (f"{layout.MAX_FILES // 1000} 000, {layout.MAX_REGIONS // 10**6} 000 000",)),
+        ("Dials", (f"{dial_policy.BURST}, then one in {dial_policy.EVERY_S:.0f} s",)),
+        ("API request", (f"{router.MAX_BODY_BYTES // 1024} KiB",)),
     ],
 )
 def test_a_limit_is_the_codes(row, values):
@@ -78,5 +79,5 @@ def test_times_in_the_text_are_the_codes():
     assert f"at least every {membership.REFRESH_S // 60} minutes" in PAGE
     assert f"silent for {membership.LIVELY_S // 60} minutes" in PAGE
     assert f"after {membership.GONE_S // 3600} hours" in PAGE
-    assert f"from {alerts.FROZEN_S:.0f} s on an alarm" in PAGE
-    assert f"benched for {peer_score.BENCH_S:.0f} s, each time for twice as long" in PAGE
+    assert f"an alarm at {alerts.FROZEN_S:.0f} s" in PAGE
+    assert f"penalized for {peer_score.BENCH_S:.0f} s, doubling each time" in PAGE
