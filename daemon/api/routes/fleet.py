@@ -1,0 +1,111 @@
+"""Serve the fleet's host list, the barrier and gateway registration."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any, Protocol
+
+import msgspec
+
+from ....protocol.gossip.barrier import Quorum
+from ...local.errors import BarrierTimeoutError, ForbiddenError, InvalidRequestError, UnknownStreamError
+from ...local.fleet import BarrierResult, FleetStatus, Registration, Until
+from ...local.schemas import MAX_WAIT_S
+from ..auth import Right
+from ..router import MAX_VERSION, Call, Endpoint, Nothing
+
+
+class BarrierQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """Query of GET …/barrier. `hosts` is "all", a percentage or a count; `version` defaults to the latest."""
+
+    version: Annotated[int, msgspec.Meta(ge=0, le=MAX_VERSION)] | None = None
+    hosts: str = "all"
+    until: Until = "serving"
+    wait: Annotated[float, msgspec.Meta(ge=0, le=MAX_WAIT_S)] = 0.0
+
+
+class FleetBackend(Protocol):
+    """What these endpoints need from the node."""
+
+    async def status(self, stream: str) -> FleetStatus:
+        """List a stream's hosts. Raises UnknownStreamError."""
+        ...
+
+    async def barrier(
+        self, stream: str, version: int | None, quorum: Quorum, until: Until, timeout_s: float
+    ) -> BarrierResult:
+        """Wait until a quorum has a version. Raises BarrierTimeoutError."""
+        ...
+
+    def register(self, name: str, registration: Registration | None) -> None:
+        """Register a local gateway, or remove it with None."""
+        ...
+
+
+class FleetEndpoints:
+    """The fleet endpoints. Registering needs the publish right, because routers send requests to the address."""
+
+    def __init__(self, backend: FleetBackend) -> None:
+        self._backend = backend
+
+    def table(self) -> tuple[Endpoint[Any, Any], ...]:
+        """Return the endpoints."""
+        return (
+            Endpoint(
+                "GET",
+                "/v1/streams/{stream}/fleet",
+                "List each host's committed and served version",
+                self._status,
+                Nothing,
+                Nothing,
+                FleetStatus,
+                problems=(UnknownStreamError,),
+            ),
+            Endpoint(
+                "GET",
+                "/v1/streams/{stream}/barrier",
+                "Wait until enough hosts have committed or serve a version",
+                self._barrier,
+                BarrierQuery,
+                Nothing,
+                BarrierResult,
+                problems=(BarrierTimeoutError, InvalidRequestError),
+            ),
+            Endpoint(
+                "PUT",
+                "/v1/gateways/{name}",
+                "Report what an engine on this host serves",
+                self._register,
+                Nothing,
+                Registration,
+                status=204,
+                problems=(InvalidRequestError, ForbiddenError),
+                right=Right.PUBLISH,
+            ),
+            Endpoint(
+                "DELETE",
+                "/v1/gateways/{name}",
+                "Remove an engine from the fleet",
+                self._remove,
+                Nothing,
+                Nothing,
+                status=204,
+                problems=(ForbiddenError,),
+                right=Right.PUBLISH,
+            ),
+        )
+
+    async def _status(self, call: Call[Nothing, Nothing]) -> FleetStatus:
+        return await self._backend.status(call.stream)
+
+    async def _barrier(self, call: Call[BarrierQuery, Nothing]) -> BarrierResult:
+        try:
+            quorum = Quorum.parse(call.query.hosts)
+        except ValueError as error:
+            raise InvalidRequestError(f"hosts: {error}", remedy="") from None
+        return await self._backend.barrier(call.stream, call.query.version, quorum, call.query.until, call.query.wait)
+
+    async def _register(self, call: Call[Nothing, Registration]) -> None:
+        self._backend.register(call.name, call.body)
+
+    async def _remove(self, call: Call[Nothing, Nothing]) -> None:
+        self._backend.register(call.name, None)

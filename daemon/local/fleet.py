@@ -1,0 +1,129 @@
+"""Define the bodies and client calls of the fleet API: host list, barrier and gateway registration."""
+
+from __future__ import annotations
+
+import time
+from typing import Annotated, Any, Literal
+from urllib.parse import quote
+
+import msgspec
+
+from .calls import LONG_POLL_S, ApiCall
+from .connection import stream_path
+
+Until = Literal["committed", "serving"]
+_Number = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
+
+
+class FleetGateway(msgspec.Struct, frozen=True, kw_only=True):
+    """One engine on a host."""
+
+    url: str
+    ready: bool
+    serving: int | None
+    """The version that the engine has confirmed."""
+    lag: int | None
+    """Published versions that are newer than `serving`."""
+    problem: str = ""
+    method: str = ""
+    """How the version was loaded: "delta", "full" or "adapter"."""
+
+
+class FleetHost(msgspec.Struct, frozen=True, kw_only=True):
+    """One host in one stream."""
+
+    name: str
+    node: str
+    site: str
+    role: str
+    """"rollout", "publisher", or "worker" for the other hosts of a multi-host engine."""
+    online: bool
+    source: str
+    """"report"; "record" if only its gossiped committed version is known; "pending" until its first report."""
+    last_contact_s: float
+    """Seconds since the last contact."""
+    epoch: int | None = None
+    committed: int | None = None
+    lag: int | None = None
+    """Published versions that are newer than `committed`."""
+    serving: int | None = None
+    """The oldest version among its engines; null unless all of them have confirmed weights."""
+    gateways: list[FleetGateway] = []
+    problem: str = ""
+    seconds: dict[str, float] = {}
+    """Time that the committed version spent in each stage here: publish, download, rebuild, load."""
+
+
+class FleetStatus(msgspec.Struct, frozen=True, kw_only=True):
+    """Response of GET …/fleet. Hosts are sorted by site and name."""
+
+    stream: str
+    epoch: int | None
+    latest: int | None
+    hosts: list[FleetHost]
+
+
+class BarrierResult(msgspec.Struct, frozen=True, kw_only=True):
+    """Response of GET …/barrier, and the `context` of its timeout."""
+
+    stream: str
+    version: int
+    until: Until
+    required: int
+    reached: int
+    total: int
+    """Online hosts that count."""
+    stragglers: list[FleetHost]
+
+
+class ServedVersion(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """Weights that an engine has confirmed."""
+
+    epoch: _Number
+    version: _Number
+    method: Annotated[str, msgspec.Meta(max_length=16)] = ""
+
+
+class Registration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """Body of PUT /v1/gateways/{name}. It expires unless it is sent again within `ttl_s`."""
+
+    url: Annotated[str, msgspec.Meta(max_length=200, pattern="^(https?://[!-~]+)?$")] = ""
+    """Where clients reach the engine. A wildcard host is replaced by the node's advertised host."""
+    streams: dict[str, ServedVersion | None] = {}
+    problem: str = ""
+    """Why the gateway is not ready; empty if it is."""
+    worker: bool = False
+    """This host is part of an engine whose gateway runs elsewhere."""
+    ttl_s: Annotated[float, msgspec.Meta(gt=0, le=3600)] = 10.0
+
+
+def fleet_call(stream: str) -> ApiCall[FleetStatus]:
+    """List the hosts of a stream."""
+    return ApiCall("GET", stream_path(stream, "fleet"), FleetStatus)
+
+
+def register_call(name: str, registration: Registration | None) -> ApiCall[dict[str, Any]]:
+    """Register a gateway, or remove it with None."""
+    method = "DELETE" if registration is None else "PUT"
+    return ApiCall(method, f"/v1/gateways/{quote(name, safe='')}", dict, body=registration)
+
+
+class BarrierCall:
+    """A barrier as a series of long polls, each short enough to notice a dead daemon."""
+
+    def __init__(
+        self, stream: str, version: int | None, hosts: int | str, until: Until, timeout_s: float | None
+    ) -> None:
+        self._path = stream_path(stream, "barrier")
+        self._query = {"version": version, "hosts": hosts, "until": until}
+        self._deadline_s = float("inf") if timeout_s is None else time.monotonic() + timeout_s
+
+    def turn(self) -> ApiCall[BarrierResult]:
+        """Return the next poll."""
+        wait_s = max(0.0, min(LONG_POLL_S, self._deadline_s - time.monotonic()))
+        return ApiCall("GET", self._path, BarrierResult, {**self._query, "wait": wait_s}, wait_s=wait_s)
+
+    def continues(self, context: dict[str, Any]) -> bool:
+        """Return whether to poll again after a timeout. "The latest version" stays the one that was first seen."""
+        self._query["version"] = context.get("version", self._query["version"])
+        return time.monotonic() < self._deadline_s

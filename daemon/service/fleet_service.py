@@ -1,0 +1,211 @@
+"""Report this host's state to observers, and answer fleet queries and barriers."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import socket
+import time
+from collections.abc import Callable, Mapping
+from typing import Final
+
+import msgspec
+
+from ...protocol.errors import MessageError
+from ...protocol.gossip.barrier import Quorum, recheck_s, tally
+from ...protocol.gossip.fleet_table import HostState, Source
+from ...protocol.gossip.report_tree import LocalHost
+from ...protocol.ids import check_stream_name
+from ...protocol.wire.manifest import Subject
+from ...protocol.wire.reports import MAX_TEXT, Order, Role, StreamReport
+from ..config.schema import Node
+from ..local.errors import BarrierTimeoutError, InvalidRequestError, UnknownStreamError
+from ..local.fleet import BarrierResult, FleetStatus, Registration, Until
+from ..net.driver import SwarmDriver
+from ..pki.identity import Identity
+from ..replica.replica import Replica
+from ..telemetry.timeline import Timelines
+from .fleet_views import fleet_hosts, timeout_message
+from .gateway_registry import GatewayRegistry
+
+_FIRST_ROUND_S: Final = 2.0
+"""How long the first query of a stream waits for all hosts to answer."""
+_POLL_S: Final = 0.2
+"""Departures and node records cause no report, so a barrier also checks at this interval."""
+
+
+class FleetService:
+    """Implements `api.routes.fleet.FleetBackend`. Call its methods on the event loop.
+
+    `owns` returns whether this node publishes a stream.
+    """
+
+    def __init__(
+        self,
+        driver: SwarmDriver,
+        identity: Identity,
+        config: Node,
+        replicas: Mapping[str, Replica],
+        timelines: Timelines,
+        owns: Callable[[str], bool],
+    ) -> None:
+        self._driver = driver
+        self._gossip = driver.swarm.gossip
+        self._tree = driver.swarm.reports
+        self._replicas = replicas
+        self._timelines = timelines
+        self._owns = owns
+        self._is_head = identity.publisher_key is not None
+        host = config.addresses[0].rpartition(":")[0] if config.addresses else socket.gethostname()
+        self._gateways = GatewayRegistry(host, self._since_commit_ms)
+        self._publishes: dict[str, tuple[Order, int]] = {}
+        self._updated = asyncio.Event()
+        self._subscribed_s = 0.0
+        self._tree.local = LocalHost(identity.node_key, config.name or socket.gethostname(), self._describe, self._wake)
+
+    # -- this host ------------------------------------------------------------------------------------------
+
+    def changed(self, stream: str) -> None:
+        """Send a stream's new state to its observers."""
+        self._tree.changed(stream, time.monotonic())
+        self._driver.flush()
+
+    def published(self, stream: str, version: Order, duration_s: float) -> None:
+        """Record how long a publish on this node took."""
+        self._publishes = {name: each for name, each in self._publishes.items() if name in self._replicas}
+        self._publishes[stream] = version, _ms(duration_s)
+        self.changed(stream)
+
+    def register(self, name: str, registration: Registration | None) -> None:
+        """Register a local gateway, or remove it with None. Raises InvalidRequestError."""
+        for stream in self._gateways.put(name, registration):
+            self.changed(stream)
+
+    def _describe(self, stream: str) -> StreamReport:
+        gateways, replica = self._gateways.of(stream), self._replicas.get(stream)
+        if self._owns(stream) or (self._is_head and stream not in self._gossip.streams):
+            role = Role.PUBLISHER
+        elif not (gateways or self._driver.swarm.follows(stream)):
+            return StreamReport(stream, Role.NONE)
+        else:
+            role = Role.WORKER if self._gateways.has_worker() and not gateways else Role.ROLLOUT
+        current = replica.current() if replica else None
+        committed = current.order if current else None
+        failure = replica.failure if replica and committed != self._latest(stream) else None
+        problem = failure.detail.encode(errors="replace").decode()[:MAX_TEXT] if failure else ""
+        version, publish_ms = self._publishes.get(stream, (None, None))
+        moments = self._moments(stream, committed)
+        if version == committed or not {"complete", "committed"} <= moments.keys():
+            return StreamReport(
+                stream, role, committed, gateways, problem, publish_ms if version == committed else None
+            )
+        # A version is announced when its publish ends, so the stages add up although the download starts earlier.
+        downloaded = moments["complete"]
+        download_ms = _ms(downloaded - moments.get("announced", min(moments.values())))
+        rebuild_ms = _ms(moments["committed"] - downloaded)
+        return StreamReport(stream, role, committed, gateways, problem, None, download_ms, rebuild_ms)
+
+    def _moments(self, stream: str, version: Order | None) -> dict[str, float]:
+        return next((each.moments for each in self._timelines.of(stream) if (each.epoch, each.version) == version), {})
+
+    def _since_commit_ms(self, stream: str, version: Order) -> int | None:
+        committed_at = self._moments(stream, version).get("committed")
+        return None if committed_at is None else _ms(time.time() - committed_at)
+
+    # -- the fleet ------------------------------------------------------------------------------------------
+
+    async def status(self, stream: str) -> FleetStatus:
+        """List a stream's hosts. Raises UnknownStreamError."""
+        known = self._streams()
+        if stream not in known:
+            raise UnknownStreamError(
+                f"the cluster has no stream {stream[:80]!r}; it has: {', '.join(known) or 'none yet'}",
+                remedy="check the name, or publish its first version",
+            )
+        while self._is_first_round(hosts := self._observe(stream)):
+            await self._next_update(len(hosts), _POLL_S)
+        return self._status(stream, hosts)
+
+    async def barrier(
+        self, stream: str, version: int | None, quorum: Quorum, until: Until, timeout_s: float
+    ) -> BarrierResult:
+        """Wait until a quorum has `version` or a later one, in the latest version's epoch.
+
+        None means the latest version. The stream need not exist yet. Raises BarrierTimeoutError or InvalidRequestError.
+        """
+        try:
+            check_stream_name(stream)
+        except MessageError as error:
+            raise InvalidRequestError(str(error), remedy="") from None
+        deadline_s = time.monotonic() + timeout_s
+        if version is None:
+            version = (self._latest(stream) or (0, 0))[1]
+        while True:
+            hosts, latest = self._observe(stream), self._latest(stream)
+            epoch = latest[0] if latest else self._gossip.next_epoch(stream)
+            count = tally(hosts, (epoch, version), quorum, until)
+            left_s = deadline_s - time.monotonic()
+            if count.met or (left_s <= 0 and not self._is_first_round(hosts)):
+                break
+            await self._next_update(len(hosts), left_s if 0 < left_s < _POLL_S else _POLL_S)
+        result = BarrierResult(
+            stream=stream,
+            version=version,
+            until=until,
+            required=count.required,
+            reached=len(count.reached),
+            total=len(count.reached) + len(count.stragglers),
+            stragglers=fleet_hosts(count.stragglers, self._published(stream)),
+        )
+        if count.met:
+            return result
+        raise BarrierTimeoutError(timeout_message(result, latest[1] if latest else None), **msgspec.to_builtins(result))
+
+    def owned(self) -> list[FleetStatus]:
+        """List the hosts of the streams published here, without waiting.
+
+        Only the publisher exports fleet metrics: a scrape of every host must not make every host an observer.
+        """
+        return [self._status(stream, self._observe(stream)) for stream in self._streams() if self._owns(stream)]
+
+    def _streams(self) -> list[str]:
+        return sorted(stream for stream in self._gossip.streams if not self._gossip.is_deleted(stream))
+
+    def _status(self, stream: str, hosts: list[HostState]) -> FleetStatus:
+        epoch, latest = self._latest(stream) or (None, None)
+        return FleetStatus(stream=stream, epoch=epoch, latest=latest, hosts=fleet_hosts(hosts, self._published(stream)))
+
+    def _latest(self, stream: str) -> Order | None:
+        header = self._gossip.head_header(stream)
+        return (header.epoch, header.version) if header else max(self._published(stream), default=None)
+
+    def _published(self, stream: str) -> list[Order]:
+        headers = self._gossip.headers(stream)
+        return sorted({(each.epoch, each.version) for each in headers if each.subject is Subject.MANIFEST})
+
+    def _observe(self, stream: str) -> list[HostState]:
+        now_s = time.monotonic()
+        if stream not in self._tree.observed:
+            self._subscribed_s = now_s
+        self._tree.observe(stream, now_s)
+        self._driver.flush()
+        return self._tree.hosts(stream, self._driver.swarm.presence.online(), now_s)
+
+    def _is_first_round(self, hosts: list[HostState]) -> bool:
+        is_new = time.monotonic() < self._subscribed_s + _FIRST_ROUND_S
+        return is_new and any(host.source is Source.PENDING for host in hosts)
+
+    async def _next_update(self, hosts: int, timeout_s: float) -> None:
+        updated = self._updated
+        await asyncio.sleep(recheck_s(hosts))
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                await updated.wait()
+
+    def _wake(self) -> None:
+        self._updated.set()
+        self._updated = asyncio.Event()
+
+
+def _ms(seconds: float) -> int:
+    return max(round(seconds * 1000), 0)

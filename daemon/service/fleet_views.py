@@ -1,0 +1,91 @@
+"""Convert host states to API responses and error messages."""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Iterable, Sequence
+from typing import Final
+
+from ...protocol.gossip.fleet_table import HostState
+from ...protocol.ids import short
+from ...protocol.wire.reports import Order
+from ..local.fleet import BarrierResult, FleetGateway, FleetHost, Until
+
+_NAMED: Final = 20
+
+
+def fleet_hosts(hosts: Iterable[HostState], published: Sequence[Order]) -> list[FleetHost]:
+    """Describe hosts, sorted by site and name. `published` lists the stream's versions in ascending order."""
+    return sorted((_host(each, published) for each in hosts), key=lambda each: (each.site, each.name, each.node))
+
+
+def _host(host: HostState, published: Sequence[Order]) -> FleetHost:
+    def lag(order: Order | None) -> int | None:
+        return None if order is None else len(published) - bisect_right(published, order)
+
+    report, serving = host.report, host.serving if host.online else None
+    loads = [each.load_ms for each in report.gateways if each.load_ms is not None and serving == report.committed]
+    stages = {
+        "publish": report.publish_ms,
+        "download": report.download_ms,
+        "rebuild": report.rebuild_ms,
+        "load": max(loads, default=None),
+    }
+    return FleetHost(
+        name=host.name or next(iter(host.record.addresses), short(host.node)),
+        node=host.node.hex(),
+        site=host.record.site,
+        role=report.role.name.lower(),
+        online=host.online,
+        source=host.source.value,
+        last_contact_s=round(host.age_s, 3),
+        epoch=report.committed[0] if report.committed else None,
+        committed=report.committed[1] if report.committed else None,
+        lag=lag(report.committed),
+        serving=serving[1] if serving else None,
+        gateways=[
+            FleetGateway(
+                url=each.url,
+                ready=host.online and not each.problem and each.serving is not None,
+                serving=each.serving[1] if each.serving else None,
+                lag=lag(each.serving),
+                problem=each.problem,
+                method=each.method,
+            )
+            for each in report.gateways
+        ],
+        problem=report.problem or next((each.problem for each in report.gateways if each.problem), ""),
+        seconds={stage: ms / 1000 for stage, ms in stages.items() if ms is not None},
+    )
+
+
+def timeout_message(result: BarrierResult, latest: int | None) -> str:
+    """Say why a barrier did not open, and name the stragglers. Control characters from hosts are escaped."""
+    verb = "serve" if result.until == "serving" else "have committed"
+    text = (
+        f"timed out: {result.reached} of {result.total} hosts {verb} version {result.version} of {result.stream}, "
+        f"{result.required} required"
+    )
+    if latest is None or latest < result.version:
+        text += "; nothing is published in this stream" if latest is None else f"; the latest version is {latest}"
+    if not result.total:
+        text += "; no rollout host that follows it is online"
+    if result.stragglers:
+        text += "; stragglers: " + ", ".join(_straggler(each, result.until) for each in result.stragglers[:_NAMED])
+    if len(result.stragglers) > _NAMED:
+        text += f" and {len(result.stragglers) - _NAMED} more"
+    return "".join(each if each.isprintable() else ascii(each)[1:-1] for each in text)
+
+
+def _straggler(host: FleetHost, until: Until) -> str:
+    facts = [host.node[:10], host.site, f"committed {'nothing' if host.committed is None else host.committed}"]
+    if host.source == "pending":
+        facts.append("no report yet")
+    elif until == "serving":
+        if host.source == "record":
+            facts.append("engine unknown: it or its peers run an older release")
+        elif not host.gateways:
+            facts.append("no gateway")
+        else:
+            facts.append(f"serving {'nothing' if host.serving is None else host.serving}")
+    return f"{host.name} ({', '.join(filter(None, [*facts, host.problem]))})"

@@ -1,0 +1,72 @@
+"""Track the gateways on this host and what their engines serve."""
+
+from __future__ import annotations
+
+import re
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from ...protocol.wire.reports import MAX_GATEWAYS, MAX_TEXT, GatewayReport, Order
+from ..local.errors import InvalidRequestError
+from ..local.fleet import Registration
+
+
+@dataclass(frozen=True)
+class _Gateway:
+    expires_s: float
+    worker: bool
+    streams: dict[str, GatewayReport]
+
+
+class GatewayRegistry:
+    """Registrations by name.
+
+    `host` replaces a wildcard address in URLs. `since_commit_ms` returns the age of a version on this host.
+    """
+
+    def __init__(
+        self,
+        host: str,
+        since_commit_ms: Callable[[str, Order], int | None],
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self._host = host
+        self._since_commit_ms = since_commit_ms
+        self._clock = clock
+        self._gateways: dict[str, _Gateway] = {}
+
+    def put(self, name: str, registration: Registration | None) -> set[str]:
+        """Store a registration, or remove it with None. Returns the affected streams; raises InvalidRequestError."""
+        old = self._live().pop(name, None)
+        before = old.streams if old else {}
+        if registration is None:
+            return set(before)
+        if len(self._gateways) >= MAX_GATEWAYS:
+            raise InvalidRequestError(f"this node already has {MAX_GATEWAYS} gateways", remedy="stop one of them")
+        url = re.sub(r"^(https?://)(0\.0\.0\.0|\[::\])(?=[:/]|$)", lambda at: at[1] + self._host, registration.url)
+        if len(url) > MAX_TEXT:
+            raise InvalidRequestError(f"the gateway's URL is over {MAX_TEXT} characters", remedy="use a shorter one")
+        streams = {}
+        for stream, served in registration.streams.items():
+            order = (served.epoch, served.version) if served else None
+            last, load_ms = before.get(stream), None
+            if order and last and last.serving:  # a first load measures the engine's start, not an update
+                load_ms = last.load_ms if last.serving == order else self._since_commit_ms(stream, order)
+            method = served.method if served else ""
+            streams[stream] = GatewayReport(url, order, registration.problem[:MAX_TEXT], method, load_ms)
+        self._gateways[name] = _Gateway(self._clock() + registration.ttl_s, registration.worker, streams)
+        return {*before, *streams}
+
+    def of(self, stream: str) -> tuple[GatewayReport, ...]:
+        """Return the gateways that follow a stream."""
+        return tuple(each.streams[stream] for _, each in sorted(self._live().items()) if stream in each.streams)
+
+    def has_worker(self) -> bool:
+        """Return whether this host is part of an engine whose gateway runs elsewhere."""
+        return any(each.worker for each in self._live().values())
+
+    def _live(self) -> dict[str, _Gateway]:
+        now_s = self._clock()
+        self._gateways = {name: each for name, each in self._gateways.items() if each.expires_s > now_s}
+        return self._gateways

@@ -1,0 +1,76 @@
+"""Decide whether enough hosts have committed or serve a version."""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Iterable
+from dataclasses import dataclass
+from fractions import Fraction
+from typing import Literal, Self
+
+from ..wire.reports import Order, Role
+from .fleet_table import HostState, Source
+
+Until = Literal["committed", "serving"]
+
+
+@dataclass(frozen=True, slots=True)
+class Quorum:
+    """At least `count` hosts, and at least `share` of the online hosts."""
+
+    count: int = 1
+    share: Fraction = Fraction(0)
+
+    @classmethod
+    def parse(cls, text: str) -> Self:
+        """Parse "all", "90%" or "12". Raises ValueError."""
+        word = text.strip().lower()
+        if word == "all":
+            return cls(share=Fraction(1))
+        if re.fullmatch(r"[0-9]{1,9}", word) and int(word):
+            return cls(count=int(word))
+        if (match := re.fullmatch(r"([0-9]{1,3}(\.[0-9]{1,20})?) *%", word)) and 0 < Fraction(match[1]) <= 100:
+            return cls(share=Fraction(match[1]) / 100)
+        raise ValueError(f"{text[:40]!r} is not a number of hosts; use 'all', a share such as '90%', or a count from 1")
+
+    def of(self, hosts: int) -> int:
+        """Return how many of `hosts` are required. Never 0, so an empty fleet cannot succeed."""
+        return max(self.count, math.ceil(self.share * hosts))
+
+
+@dataclass(frozen=True, slots=True)
+class Tally:
+    """The hosts that count, split by whether they have the version."""
+
+    required: int
+    reached: list[HostState]
+    stragglers: list[HostState]
+
+    @property
+    def met(self) -> bool:
+        """Whether the barrier opens."""
+        return len(self.reached) >= self.required
+
+
+def counts(host: HostState, until: Until) -> bool:
+    """Return whether a barrier waits for this host. A publisher counts only if it also runs an engine."""
+    roles = (Role.ROLLOUT,) if until == "serving" else (Role.ROLLOUT, Role.WORKER)
+    return host.online and (host.report.role in roles or bool(host.report.gateways))
+
+
+def tally(hosts: Iterable[HostState], target: Order, quorum: Quorum, until: Until) -> Tally:
+    """Compare the hosts with `target`. A later version also satisfies it."""
+    reached: list[HostState] = []
+    stragglers: list[HostState] = []
+    for host in hosts:
+        if counts(host, until):
+            has = host.serving if until == "serving" else host.report.committed
+            is_there = host.source is not Source.PENDING and has is not None and has >= target
+            (reached if is_there else stragglers).append(host)
+    return Tally(quorum.of(len(reached) + len(stragglers)), reached, stragglers)
+
+
+def recheck_s(hosts: int) -> float:
+    """Return the shortest pause between two tallies, so that a burst of reports does not cost quadratic time."""
+    return hosts * 50e-6

@@ -1,0 +1,140 @@
+"""Keep the reports that an observer received, and decide which hosts have departed."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from collections.abc import Set as AbstractSet
+from dataclasses import dataclass
+from enum import StrEnum
+from typing import Final
+
+from ..wire.manifest import NodeRecord
+from ..wire.reports import HostReport, Order, Role, StreamReport
+from .membership import said_at_s
+from .state import Gossip
+
+ANSWER_S: Final = 6.0
+"""A host that is not a peer and answers no round for this long has departed."""
+SUSPECT_S: Final = 2.0
+"""The same, for a host that lost the connection it reported over."""
+
+
+class Source(StrEnum):
+    """Where a host's state comes from."""
+
+    REPORT = "report"
+    RECORD = "record"  # its gossiped node record, which has only the committed version and may lag
+    PENDING = "pending"  # the same, while its first report is awaited
+
+
+@dataclass(slots=True)
+class HostState:
+    """One host in one stream. `age_s` is the time since the last contact."""
+
+    node: bytes
+    name: str
+    record: NodeRecord
+    report: StreamReport
+    source: Source
+    online: bool
+    age_s: float
+
+    @property
+    def serving(self) -> Order | None:
+        """The oldest version among the host's engines; None unless there is one and all have confirmed weights."""
+        versions = [each.serving for each in self.report.gateways if each.serving is not None]
+        return min(versions) if versions and len(versions) == len(self.report.gateways) else None
+
+
+@dataclass(slots=True)
+class _Entry:
+    latest: HostReport
+    received_s: float
+    streams: dict[str, StreamReport]
+
+
+class FleetTable:
+    """The latest report of every host, and the deadlines of the hosts that owe one."""
+
+    def __init__(self, gossip: Gossip) -> None:
+        self._gossip = gossip
+        self._entries: dict[bytes, _Entry] = {}
+        self._deadlines: dict[bytes, float] = {}
+        self._asked: dict[bytes, bytes] = {}  # node -> its incarnation at the last round
+
+    def add(self, report: HostReport, streams: AbstractSet[str], now_s: float) -> None:
+        """Store what a verified report says about `streams`."""
+        old = self._entries.get(report.node)
+        kept = old.streams if old and old.latest.incarnation == report.incarnation else {}
+        kept.update((each.stream, each) for each in report.streams if each.stream in streams)
+        self._entries[report.node] = _Entry(report, now_s, kept)
+        self._asked[report.node] = report.incarnation
+        self._deadlines.pop(report.node, None)
+
+    def drop(self, stream: str) -> None:
+        """Forget a stream that is no longer observed."""
+        for entry in self._entries.values():
+            entry.streams.pop(stream, None)
+
+    def begin_round(self, now_s: float) -> None:
+        """Expect an answer from every node that can report. A restarted node gets a new deadline."""
+        asked = {node: record.incarnation for node, record in self._gossip.nodes.items() if record.revision}
+        earlier = {node: due_s for node, due_s in self._deadlines.items() if asked.get(node) == self._asked.get(node)}
+        self._deadlines = {node: earlier.get(node, now_s + ANSWER_S) for node in asked}
+        self._entries = {node: entry for node, entry in self._entries.items() if node in asked}
+        self._asked = asked
+
+    def suspect(self, nodes: Iterable[bytes], now_s: float) -> None:
+        """Shorten the deadlines of nodes that lost a connection."""
+        for node in self._deadlines.keys() & nodes:
+            self._deadlines[node] = min(self._deadlines[node], now_s + SUSPECT_S)
+
+    def awaits_answers(self, now_s: float) -> bool:
+        """Return whether a node that has not departed owes a report, or has not been asked yet."""
+        return any(due_s > now_s for due_s in self._deadlines.values()) or any(
+            record.revision and node not in self._asked for node, record in self._gossip.nodes.items()
+        )
+
+    def hosts(
+        self, stream: str, present: Mapping[bytes, NodeRecord], heard_s: Mapping[bytes, float], now_s: float
+    ) -> list[HostState]:
+        """Return the nodes that follow a stream, or might.
+
+        `present` holds the nodes that gossip considers online; `heard_s` has the last message time of each peer.
+        """
+        newest = max(self._gossip.routes(stream), key=lambda each: (each.epoch, each.version), default=None)
+        publishers = {part.node for part in newest.parts} if newest else set()
+        # Revision 0 forwards no reports, so while it runs, silence from the start does not prove a departure.
+        is_mixed = any(not record.revision for record in present.values())
+        hosts = []
+        for node, record in self._gossip.nodes.items():
+            entry = self._entries.get(node)
+            name = entry.latest.name if entry else ""
+            restarted = entry is not None and entry.latest.incarnation != record.incarnation
+            if entry and restarted and entry.latest.serial < record.serial:
+                entry = None
+            answers = node in heard_s or self._deadlines.get(node, now_s) >= now_s
+            if entry and stream in entry.streams:
+                report, source, age_s = entry.streams[stream], Source.REPORT, now_s - entry.received_s
+                online = answers and (restarted or not record.stopped)
+            else:
+                online = (node in present or (entry is not None and not record.stopped)) and (answers or is_mixed)
+                source = Source.PENDING if record.revision and answers and online else Source.RECORD
+                report = _from_record(record, stream, source)
+                age_s = max(self._gossip.members.unix_s - said_at_s(record), 0)
+            if report.role is Role.NONE:
+                continue
+            if node in publishers and report.role is Role.ROLLOUT:
+                report = StreamReport(stream, Role.PUBLISHER, report.committed, report.gateways, report.problem)
+            if node in heard_s:
+                age_s = now_s - heard_s[node]
+            hosts.append(HostState(node, name, record, report, source, online, age_s))
+        return hosts
+
+
+def _from_record(record: NodeRecord, stream: str, source: Source) -> StreamReport:
+    """A record does not say what a node follows. Assume that one without any version follows everything."""
+    for head in record.all_heads:
+        if head.stream == stream:
+            return StreamReport(stream, Role.ROLLOUT, (head.epoch, head.version))
+    return StreamReport(stream, Role.ROLLOUT if source is Source.PENDING or not record.heads else Role.NONE)

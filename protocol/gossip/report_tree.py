@@ -1,0 +1,258 @@
+"""Carry host reports to the nodes that observe the fleet.
+
+Node records go to every node, so they cost quadratic traffic and are throttled. Reports go only to observers. An
+observer floods a signed subscription in rounds. Each node takes the connection on which a round arrived first as its
+parent (reverse-path forwarding), answers the round, and reports every change at once. A lost connection in the tree
+starts a new round. Nothing is sent while nobody observes.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, field
+from typing import Final
+
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+
+from ..swarm.effects import Effect, Send
+from ..swarm.peer import PeerState
+from ..wire.manifest import NodeRecord
+from ..wire.messages import Report, Subscribe
+from ..wire.reports import MAX_SUBSCRIBED, HostReport, StreamReport, Subscription
+from ..wire.serialization import pack
+from ..wire.signatures import peek, sign, verify
+from .fleet_table import FleetTable, HostState
+from .state import Gossip
+
+ROUND_S: Final = 10.0
+RETRY_S: Final = 1.5
+"""Time between rounds while a host owes an answer."""
+MIN_ROUND_S: Final = 0.25
+EXPIRY_S: Final = 3 * ROUND_S
+INTEREST_S: Final = 120.0
+"""How long a stream stays observed after the last query."""
+
+_BATCH_BYTES: Final = 32 * 1024
+_BUDGET_BYTES: Final = 1024 * 1024
+"""What is accepted per signer and second. The minimum charges below also limit the number of messages."""
+_REPORT_CHARGE: Final = 2 * 1024
+_ROUND_CHARGE: Final = 64 * 1024
+
+
+@dataclass(frozen=True, slots=True)
+class LocalHost:
+    """The local side: `describe` returns a stream's state, and `updated` is called after a report arrived."""
+
+    key: Ed25519PrivateKey
+    name: str
+    describe: Callable[[str], StreamReport]
+    updated: Callable[[], None]
+
+
+@dataclass(slots=True)
+class _Branch:
+    """A node's place in one observer's tree."""
+
+    subscription: Subscription
+    message: Subscribe
+    parent: int | None
+    expires_s: float
+    forwarded: dict[bytes, tuple[int, int]]  # node -> (round, serial) of its last report
+    children: set[int]
+    sent: dict[str, StreamReport] = field(default_factory=dict)
+
+
+class ReportTree:
+    """Reports, relays and observes for node `me`. Until `local` is set, it only relays."""
+
+    def __init__(
+        self, gossip: Gossip, links: Mapping[int, PeerState], emit: Callable[[Effect], None], me: bytes
+    ) -> None:
+        self.local: LocalHost | None = None
+        self.observed: dict[str, float] = {}
+        """Streams that this node observes, with the time of the last query, oldest first."""
+        self.due_s = math.inf
+        """When `begin_round` must be called."""
+        self._gossip = gossip
+        self._links = links
+        self._emit = emit
+        self._me = me
+        self._table = FleetTable(gossip)
+        self._branches: dict[bytes, _Branch] = {}
+        self._rounds: dict[bytes, tuple[bytes, int]] = {}  # observer -> incarnation and last round; outlives a branch
+        self._charged: Counter[bytes] = Counter()
+        self._suspects: set[bytes] = set()
+        self._serial = 0
+        self._first_round = 0
+        self._round_s = -math.inf
+
+    # -- observing ------------------------------------------------------------------------------------------
+
+    def observe(self, stream: str, now_s: float) -> None:
+        """Subscribe to a stream's reports, or extend the subscription."""
+        if not self.observed:
+            self._table, self._first_round = FleetTable(self._gossip), self._next_serial()
+        if self.observed.pop(stream, None) is None:
+            self._hurry(now_s)
+        self.observed[stream] = now_s
+        if len(self.observed) > MAX_SUBSCRIBED:
+            self._drop(next(iter(self.observed)))
+
+    def hosts(self, stream: str, present: Mapping[bytes, NodeRecord], now_s: float) -> list[HostState]:
+        """Return the hosts of an observed stream. `present` holds the nodes that gossip considers online."""
+        heard_s = {link.node: link.heard_at_s for link in self._links.values() if link.record}
+        return self._table.hosts(stream, present, heard_s | {self._me: now_s}, now_s)
+
+    def begin_round(self, now_s: float) -> None:
+        """Flood this node's subscription."""
+        self._round_s, self.due_s = now_s, now_s + ROUND_S if self.observed else math.inf
+        if self.local is None or not self.observed:
+            return
+        self._table.begin_round(now_s)
+        self._table.suspect(self._suspects, now_s)
+        self._suspects.clear()
+        subscription = Subscription(self._me, self._next_serial(), tuple(self.observed))
+        self._join(subscription, Subscribe(sign(subscription, self.local.key)), None, now_s)
+
+    def _hurry(self, now_s: float) -> None:
+        self.due_s = min(self.due_s, max(now_s, self._round_s + MIN_ROUND_S))
+
+    def _drop(self, stream: str) -> None:
+        del self.observed[stream]
+        self._table.drop(stream)
+
+    def _collect(self, report: HostReport, now_s: float) -> None:
+        if self.local is None or not self.observed or report.round < self._first_round:
+            return
+        self._table.add(report, self.observed.keys(), now_s)
+        if report.lost:
+            self._suspects.update(report.lost)
+            self._hurry(now_s)
+        self.local.updated()
+
+    # -- events ---------------------------------------------------------------------------------------------
+
+    def changed(self, stream: str, now_s: float) -> None:
+        """Report a stream to its observers if its state differs from what they have."""
+        for branch in self._branches.values():
+            if stream in branch.sent:
+                self._report(branch, [stream], now_s)
+
+    def receive(self, link: PeerState, message: Subscribe | Report, now_s: float) -> None:
+        """Handle a message. Every hop verifies, so a ProtocolError is the sending peer's fault."""
+        if isinstance(message, Subscribe):
+            self._subscribed(link, message, now_s)
+        else:
+            self._reported(link, message, now_s)
+
+    def greet(self, link: PeerState) -> None:
+        """Send the current subscriptions to a new peer."""
+        for branch in self._branches.values():
+            self._offer(branch, link)
+
+    def lost(self, link: PeerState, now_s: float) -> None:
+        """Tell the observers whose tree used a closed connection."""
+        for branch in self._branches.values():
+            if link.number in branch.children:
+                branch.children.remove(link.number)
+                self._send(branch, [], now_s, lost=(link.node,))
+
+    def tick(self, now_s: float) -> None:
+        """Expire subscriptions, repeat an unanswered round and report unannounced changes. Call once a second."""
+        self._charged.clear()
+        for stream in [stream for stream, asked_s in self.observed.items() if now_s - asked_s > INTEREST_S]:
+            self._drop(stream)
+        if self.observed and now_s - self._round_s >= RETRY_S and self._table.awaits_answers(now_s):
+            self._hurry(now_s)
+        self._rounds = {node: last for node, last in self._rounds.items() if node in self._gossip.nodes}
+        self._branches = {node: branch for node, branch in self._branches.items() if branch.expires_s > now_s}
+        for branch in self._branches.values():
+            self._report(branch, branch.subscription.streams, now_s)
+
+    # -- the tree -------------------------------------------------------------------------------------------
+
+    def _subscribed(self, link: PeerState, message: Subscribe, now_s: float) -> None:
+        subscription = peek(message.data, Subscription)
+        observer = subscription.observer
+        record = self._gossip.nodes.get(observer)
+        if record is None or observer == self._me:
+            return
+        incarnation, last = self._rounds.get(observer, (b"", -1))
+        # A restart with a corrected clock can lower an observer's rounds: accept them once its old branch expired.
+        if subscription.round <= last and (incarnation == record.incarnation or observer in self._branches):
+            return
+        verify(message.data, Subscription, record.node_key)
+        if self._charge(observer, _ROUND_CHARGE):
+            self._rounds[observer] = record.incarnation, subscription.round
+            direct = (each for each in self._links.values() if each.node == observer and each.record)
+            self._join(subscription, message, next(direct, link).number, now_s)
+
+    def _join(self, subscription: Subscription, message: Subscribe, parent: int | None, now_s: float) -> None:
+        old = self._branches.get(subscription.observer)
+        forwarded = {node: last for node, last in old.forwarded.items() if node in self._gossip.nodes} if old else {}
+        branch = _Branch(subscription, message, parent, now_s + EXPIRY_S, forwarded, old.children if old else set())
+        self._branches[subscription.observer] = branch
+        for link in self._links.values():
+            self._offer(branch, link)
+        self._report(branch, subscription.streams, now_s)
+
+    def _offer(self, branch: _Branch, link: PeerState) -> None:
+        if link.record and link.record.revision and link.number != branch.parent:
+            self._emit(Send(link.number, branch.message))
+
+    def _reported(self, link: PeerState, message: Report, now_s: float) -> None:
+        report = peek(message.data, HostReport)
+        branch, record = self._branches.get(report.observer), self._gossip.nodes.get(report.node)
+        if branch is None or record is None or report.round > branch.subscription.round:
+            return
+        if (report.round, report.serial) <= branch.forwarded.get(report.node, (-1, -1)):
+            return
+        verify(message.data, HostReport, record.node_key)
+        if self._charge(report.node, max(len(message.data), _REPORT_CHARGE)):
+            branch.forwarded[report.node] = report.round, report.serial
+            branch.children.add(link.number)
+            self._deliver(branch, report, message, now_s)
+
+    def _report(self, branch: _Branch, streams: Iterable[str], now_s: float) -> None:
+        if self.local is None:
+            return
+        batch: list[StreamReport] = []
+        size = 0
+        for state in map(self.local.describe, streams):
+            if branch.sent.get(state.stream) != state:
+                branch.sent[state.stream] = state
+                added = len(pack(state))
+                if batch and size + added > _BATCH_BYTES:
+                    self._send(branch, batch, now_s)
+                    batch, size = [], 0
+                batch.append(state)
+                size += added
+        if batch:
+            self._send(branch, batch, now_s)
+
+    def _send(self, branch: _Branch, states: list[StreamReport], now_s: float, lost: tuple[bytes, ...] = ()) -> None:
+        local, own, asked = self.local, self._gossip.nodes.get(self._me), branch.subscription
+        if local is not None and own is not None:
+            serial = self._next_serial()
+            report = HostReport(
+                asked.observer, asked.round, self._me, own.incarnation, serial, local.name, tuple(states), lost
+            )
+            self._deliver(branch, report, Report(sign(report, local.key)), now_s)
+
+    def _deliver(self, branch: _Branch, report: HostReport, message: Report, now_s: float) -> None:
+        if branch.parent is None:
+            self._collect(report, now_s)
+        elif branch.parent in self._links:
+            self._emit(Send(branch.parent, message))
+
+    def _charge(self, signer: bytes, size_bytes: int) -> bool:
+        self._charged[signer] += size_bytes
+        return self._charged[signer] <= _BUDGET_BYTES
+
+    def _next_serial(self) -> int:
+        """Count on from the node record's serial, which rises across restarts."""
+        own = self._gossip.nodes.get(self._me)
+        self._serial = max(self._serial + 1, own.serial if own else 0)
+        return self._serial

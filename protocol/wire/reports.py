@@ -1,0 +1,76 @@
+"""Define the signed objects with which hosts report their versions to an observer. Neither is stored."""
+
+from __future__ import annotations
+
+from enum import IntEnum
+from typing import Annotated, ClassVar, Final
+
+import msgspec
+
+from ..ids import Attempt, Counter, Digest, StreamName
+
+MAX_SUBSCRIBED: Final = 768
+"""Streams that fit in one subscription; more than a cluster can hold."""
+MAX_GATEWAYS: Final = 32
+"""Gateways per host. With MAX_TEXT, this keeps one stream's report within a frame."""
+MAX_TEXT: Final = 200
+
+Order = tuple[Counter, Counter]
+"""(epoch, version)."""
+Text = Annotated[str, msgspec.Meta(max_length=MAX_TEXT)]
+
+
+class Role(IntEnum):
+    """A node's part in one stream."""
+
+    NONE = 0  # does not follow it
+    ROLLOUT = 1
+    PUBLISHER = 2
+    WORKER = 3  # part of a multi-host engine whose gateway is on another host
+
+
+class GatewayReport(msgspec.Struct, frozen=True, array_like=True):
+    """One engine on a host. `problem` is empty while it is ready; `load_ms` runs from commit to serving."""
+
+    url: Text
+    serving: Order | None
+    problem: Text = ""
+    method: Annotated[str, msgspec.Meta(max_length=16)] = ""
+    load_ms: Counter | None = None
+
+
+class StreamReport(msgspec.Struct, frozen=True, array_like=True):
+    """One stream on a host. The durations belong to the committed version."""
+
+    stream: StreamName
+    role: Role
+    committed: Order | None = None
+    gateways: Annotated[tuple[GatewayReport, ...], msgspec.Meta(max_length=MAX_GATEWAYS)] = ()
+    problem: Text = ""
+    publish_ms: Counter | None = None
+    download_ms: Counter | None = None
+    rebuild_ms: Counter | None = None
+
+
+class Subscription(msgspec.Struct, frozen=True, array_like=True):
+    """Asks every node to report these streams, now and whenever they change. Signed by the observer."""
+
+    domain: ClassVar[bytes] = b"patchswarm subscription 1\0"
+    observer: Digest
+    round: Counter
+    streams: Annotated[tuple[StreamName, ...], msgspec.Meta(max_length=MAX_SUBSCRIBED)]
+
+
+class HostReport(msgspec.Struct, frozen=True, array_like=True):
+    """Answers one round of a subscription, in as many reports as the streams need. Signed by `node`."""
+
+    domain: ClassVar[bytes] = b"patchswarm report 1\0"
+    observer: Digest
+    round: Counter
+    node: Digest
+    incarnation: Attempt
+    serial: Counter
+    name: Text
+    streams: Annotated[tuple[StreamReport, ...], msgspec.Meta(max_length=MAX_SUBSCRIBED)]
+    lost: Annotated[tuple[Digest, ...], msgspec.Meta(max_length=16)] = ()
+    """Peers that reported through this node and have disconnected."""
