@@ -25,6 +25,9 @@ EVERY_S: Final = 2.0
 MAX_HOSTS: Final = 4096
 """Hosts of which dials are counted; the one dialled longest ago is forgotten first."""
 
+MAX_ADDRESSES: Final = 16
+"""Addresses of one gossiped name that are tried."""
+
 METADATA: Final = frozenset(
     ipaddress.ip_address(each) for each in ("169.254.169.254", "fd00:ec2::254", "100.100.100.200", "192.0.0.192")
 )
@@ -50,18 +53,32 @@ class DialPolicy:
         self._dialled: OrderedDict[str, tuple[float, float]] = OrderedDict()  # host -> (tokens left, when)
 
     async def resolve(self, address: str) -> tuple[str, int]:
-        """(IP address, port) to dial for HOST:PORT. Raises ReachError, another OSError, or ValueError."""
+        """Return the first result of `resolve_all`."""
+        return (await self.resolve_all(address))[0]
+
+    async def resolve_all(self, address: str) -> list[tuple[str, int]]:
+        """Return every (IP address, port) that may be dialed for HOST:PORT, in the resolver's order.
+
+        Raises ReachError if there is none, another OSError if the name does not resolve, or ValueError.
+        """
         host, port = parse_address(address)
         found = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
-        places = [str(each[4][0]) for each in found]
+        places = list(dict.fromkeys(str(each[4][0]) for each in found))
         if address in self._seeds:
-            return places[0], port
-        for place in places:
+            return [(place, port) for place in places]
+        allowed = []
+        refusal = ReachError(f"{address} is a loopback, link-local or reserved address: allow it in node.dial_networks")
+        for place in places[:MAX_ADDRESSES]:
             ip = _plain(ipaddress.ip_address(place.partition("%")[0]))
             if self.allows(ip):
-                self._count(ip)
-                return place, port
-        raise ReachError(f"{address} is a loopback, link-local or reserved address: allow it in node.dial_networks")
+                try:
+                    self._count(ip)
+                    allowed.append((place, port))
+                except ReachError as error:
+                    refusal = error
+        if not allowed:
+            raise refusal
+        return allowed
 
     def allows(self, ip: Address) -> bool:
         """Whether a peer may send this node there."""

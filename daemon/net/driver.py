@@ -144,7 +144,8 @@ class SwarmDriver:
         self._leaving = True
         self.swarm.fetch.hold_off(self._now() + 2 * LEAVE_S)
         self.swarm.fetch.serving.stop()
-        self._carry_out()
+        self._record.stopped = not self.standing.is_copied  # a copy of this home keeps running under the same id
+        self._say_record()
         await self.contacts.leave()
 
     def _restore(self) -> None:
@@ -241,7 +242,7 @@ class SwarmDriver:
         """Say in this node's record which version it has committed; in a large fleet not at once, nor each time."""
         self._record.set_head(head)
         if self._record_due is None:
-            wait_s = self.standing.said_s + len(self.swarm.gossip.nodes) / NODES_PER_SECOND - self._now()
+            wait_s = self.standing.said_s + len(self.swarm.gossip.lively()) / NODES_PER_SECOND - self._now()
             self._record_due = asyncio.get_running_loop().call_later(max(wait_s, 0.0), self._say_record)
 
     def unfollow(self, stream: str) -> None:
@@ -253,6 +254,7 @@ class SwarmDriver:
     def _say_record(self) -> None:
         self._record_due = None
         self.standing.said_s = self._now()
+        self.swarm.tell_time(int(time.time()), self._now())  # the record is checked against this time
         self.swarm.announce(self._record.sign(), self._now())
         self._carry_out()
 
@@ -304,6 +306,9 @@ class SwarmDriver:
             if now_s >= looked_s + LOOK_S:
                 looked_s = now_s
                 self.contacts.report_progress(now_s)
+            if self._record.clock_stepped:
+                _log.warning("the system clock was set; signing a new node record")
+                self._say_record()
             self.swarm.tick(now_s)
             self._carry_out()
             self._wake.clear()

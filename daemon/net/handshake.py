@@ -15,7 +15,6 @@ import structlog
 from ...protocol.swarm.core import Swarm
 from ..pki.enrollment import Issuer, serve_join
 from . import tls
-from . import tls as secured
 from .bans import BanList
 from .dial_policy import DialPolicy
 from .listener import PendingHandshakes
@@ -24,6 +23,11 @@ from .tls import Streams
 _log: Final = structlog.get_logger(__name__)
 
 DIAL_TIMEOUT_S: Final = 4.0
+STAGGER_S: Final = 0.25
+"""Delay before the next address of a name is tried."""
+
+_OUTSIDE_VALIDITY: Final = (9, 10)  # X509_V_ERR_CERT_NOT_YET_VALID, X509_V_ERR_CERT_HAS_EXPIRED
+
 MAX_JOINERS: Final = 32
 """Strangers in the join exchange at a time; `serve_join` ends each in time."""
 
@@ -62,26 +66,33 @@ class Handshaker:
         self._unreached: dict[str, str] = {}  # the last addresses that nobody answered at, and why
 
     def problems(self) -> list[str]:
-        """What to tell of a node that is connected to no other, and has tried to be."""
-        if not self._unreached or next(iter(self._swarm.connected()), None) is not None:
+        """Explain why this node has no peer, if it has none and has tried to connect."""
+        skew = self._swarm.clock_skew
+        if any(link.node not in skew for link in self._swarm.connected()):
+            return []
+        if problem := skew.problem(time.monotonic()):
+            return [problem]
+        if not self._unreached:
             return []
         return ["no other node can be reached: " + "; ".join(f"{at}: {why}" for at, why in self._unreached.items())]
 
     async def dial(self, address: str) -> None:
-        """Connect to where a member may be, and stay until that ends."""
+        """Connect to `address` and run the connection until it closes."""
         try:
-            async with asyncio.timeout(DIAL_TIMEOUT_S):
-                host, port = await self.reach.resolve(address)
-                streams = await secured.dial(host, port, self._client_tls)
+            places = await self.reach.resolve_all(address)  # the resolver has its own, longer timeouts
+            async with asyncio.timeout(DIAL_TIMEOUT_S + STAGGER_S * (len(places) - 1)):
+                streams = await tls.dial_first(places, self._client_tls, STAGGER_S)
         except (OSError, TimeoutError, ValueError) as error:  # a gossiped address may be anything (UnicodeError too)
-            why = _why(error)
-            _log.debug("dial failed", address=address, reason=why)
-            self._unreached.pop(address, None)
-            self._unreached = dict([*self._unreached.items(), (address, why)][-MAX_NAMED:])
+            self._note_failure(address, _why(error))
             self._failed(address)
             return
         self._unreached.clear()
         await self._let_in(streams, address)
+
+    def _note_failure(self, address: str, why: str) -> None:
+        _log.debug("dial failed", address=address, reason=why)
+        self._unreached.pop(address, None)
+        self._unreached = dict([*self._unreached.items(), (address, why)][-MAX_NAMED:])
 
     async def accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Take a connection whose handshake has passed."""
@@ -128,6 +139,9 @@ def _why(error: OSError | TimeoutError | ValueError) -> str:
     """Why nobody was reached, in a few words."""
     if isinstance(error, TimeoutError) and not error.args:
         return f"no answer within {DIAL_TIMEOUT_S:g} s"
+    if isinstance(error, ssl.SSLCertVerificationError) and error.verify_code in _OUTSIDE_VALIDITY:
+        now = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(time.time()))
+        return f"its {error.verify_message} by this host's clock, which reads {now}"
     if isinstance(error, OSError) and error.errno and not isinstance(error, ssl.SSLError | socket.gaierror):
         return os.strerror(error.errno)  # the event loops put it in words of their own
     return str(error) or type(error).__name__

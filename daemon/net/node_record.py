@@ -8,6 +8,7 @@ import time
 from typing import Final
 
 from ...protocol.errors import ProtocolError
+from ...protocol.gossip.membership import FUTURE_S
 from ...protocol.gossip.state import MAX_STREAMS
 from ...protocol.wire.manifest import REVISION, SERIAL_BITS, Head, NodeRecord
 from ...protocol.wire.messages import ObjectKind
@@ -20,6 +21,7 @@ _SERIALS_PER_START: Final = 1 << SERIAL_BITS
 OUTDO_S: Final = 10
 """By how many seconds another life is outdone: more than it can have said late."""
 
+_CLOCK_STEP_S: Final = 60.0
 _REMEMBERED: Final = 32
 _MAX_HEADS: Final = 64
 
@@ -36,7 +38,7 @@ def remembered(catalog: Catalog) -> tuple[str, ...]:
 
 
 class OwnRecord:
-    """Signs this node's record. Serials rise over all lives of the node, whatever the clock says, or the catalog."""
+    """Signs this node's record, with serials that rise across restarts and the loss of the catalog."""
 
     def __init__(self, identity: Identity, catalog: Catalog, site: str, addresses: tuple[str, ...]) -> None:
         self._identity = identity
@@ -44,11 +46,13 @@ class OwnRecord:
         self._addresses = addresses
         self._heads: dict[str, Head] = {}
         self.site = site
+        self.stopped = False
         self.membership = identity.membership
         """Replaced when the certificate is renewed."""
         last = int.from_bytes(catalog.get(_SERIAL) or b"", "big")
         # The clock counts where the catalog was lost: peers keep the record with the highest serial.
-        self._serial = max(last + 1, int(time.time()) * _SERIALS_PER_START)
+        self._serial = _serial_after(last)
+        self._clock_offset_s = time.time() - time.monotonic()
         catalog.put(_SERIAL, (self._serial + _SERIALS_PER_START).to_bytes(8, "big"))
 
     def set_head(self, head: Head) -> None:
@@ -63,9 +67,15 @@ class OwnRecord:
         """Let what is signed from now on be later than a record that another life of this node has signed."""
         self._serial = max(self._serial, serial + OUTDO_S * _SERIALS_PER_START)
 
+    @property
+    def clock_stepped(self) -> bool:
+        """Whether the wall clock was set since the last record, which therefore carries the wrong time."""
+        return abs(time.time() - time.monotonic() - self._clock_offset_s) > _CLOCK_STEP_S
+
     def sign(self) -> bytes:
         """The signed NodeRecord, newer than every one before."""
-        self._serial = max(self._serial + 1, int(time.time()) << SERIAL_BITS)
+        self._serial = _serial_after(self._serial)
+        self._clock_offset_s = time.time() - time.monotonic()
         heads = tuple(self._heads[stream] for stream in sorted(self._heads))[:MAX_STREAMS]
         own = self._identity
         record = NodeRecord(
@@ -78,5 +88,14 @@ class OwnRecord:
             self.membership,
             REVISION,
             more_heads=heads[_MAX_HEADS:],
+            stopped=self.stopped,
         )
         return sign(record, own.node_key)
+
+
+def _serial_after(serial: int) -> int:
+    """Return the next serial. One so far in the future that peers refuse it came from a wrong clock, and is dropped."""
+    unix_s = int(time.time())
+    if serial >> SERIAL_BITS >= unix_s + FUTURE_S:
+        return unix_s << SERIAL_BITS
+    return max(serial + 1, unix_s << SERIAL_BITS)

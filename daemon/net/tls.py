@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import socket
 import ssl
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -114,6 +114,34 @@ async def dial(host: str, port: int, context: ssl.SSLContext) -> Streams:
     """Connect, and shake hands. Raises OSError."""
     loop = asyncio.get_running_loop()
     return await _streams(lambda factory: loop.create_connection(factory, host, port, ssl=context))
+
+
+async def dial_first(places: Sequence[tuple[str, int]], context: ssl.SSLContext, stagger_s: float) -> Streams:
+    """Return a connection to whichever (host, port) completes the handshake first, as in RFC 8305.
+
+    The next address is tried after `stagger_s`, or at once after a failure. The race includes TLS, because a stale
+    address may belong to another server by now. Raises OSError if all fail, preferring a TLS error.
+    """
+    waiting, running = list(places), set[asyncio.Task[Streams]]()
+    errors: list[OSError] = []
+    try:
+        while waiting or running:
+            if waiting:
+                running.add(asyncio.create_task(dial(*waiting.pop(0), context)))
+            done, _ = await asyncio.wait(
+                running, timeout=stagger_s if waiting else None, return_when=asyncio.FIRST_COMPLETED
+            )
+            for attempt in done:
+                running.remove(attempt)
+                try:
+                    return attempt.result()
+                except OSError as error:
+                    errors.append(error)
+        raise max(errors, key=lambda error: isinstance(error, ssl.SSLError))
+    finally:
+        for attempt in running:
+            if not attempt.cancel() and not attempt.cancelled() and attempt.exception() is None:
+                attempt.result()[1].transport.abort()
 
 
 async def answer(connection: socket.socket, context: ssl.SSLContext) -> Streams:

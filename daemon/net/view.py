@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 
+from ...protocol.ids import short
 from ...protocol.swarm.core import Swarm
 from ...protocol.swarm.patch_state import PatchState
 from ...protocol.wire.manifest import Manifest, Subject, Transition
@@ -127,5 +128,21 @@ class View:
         return series is not None and bool(series.have.data)
 
     def sites(self) -> int:
-        """Sites that nodes have named, at least one."""
-        return max(1, len({record.site for record in self._swarm.gossip.nodes.values()}))
+        """Return the number of sites with an online node, at least one."""
+        return max(1, len({record.site for record in self._swarm.presence.online().values()}))
+
+    def problems(self) -> Iterator[str]:
+        """Describe each download that cannot finish because its origin went offline with chunks nobody else has."""
+        planner = self._swarm.fetch.routing
+        for stream in planner.following:
+            patch, count = planner.unavailable(stream) or (None, 0)
+            if patch is None or patch.transition is None:
+                continue
+            offline = sorted(
+                {short(part.node) for part in patch.transition.parts if not self._swarm.presence.is_online(part.node)}
+            )
+            if offline:
+                yield (
+                    f"stream {stream}: no connected peer has {count} of the chunks of version {patch.version[1]}, and "
+                    f"their origin (node {', '.join(offline)}) is offline; the download resumes when it is back"
+                )

@@ -308,6 +308,21 @@ class ChainPlanner:
             )
         ]
 
+    def unavailable(self, stream: str) -> tuple[PatchState, int] | None:
+        """Return the first planned patch with chunks that neither a peer nor the mirror offers, and their count."""
+        following = self.following.get(stream)
+        for leg in (following.route or ()) if following else ():
+            series = self._series.get(leg.attempt)
+            if series is None or leg.attempt in self.mirrored.get(stream, ()):
+                continue
+            data, meta = (series.expected() or 0) & ~series.have.data, series.missing_meta()
+            for link in self._links.values():
+                if (offered := link.offers.said(leg.attempt)) is not None:
+                    data, meta = data & ~offered.data, meta & ~offered.meta
+            if data or meta:
+                return series, data.bit_count() + meta.bit_count()
+        return None
+
     def way_in_bytes(self, stream: str) -> int | None:
         """Bytes still to fetch of the route, None when there is none whose every leg somebody offers."""
         following = self.following.get(stream)

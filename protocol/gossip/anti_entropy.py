@@ -10,7 +10,7 @@ from ..errors import MessageError, ProtocolError
 from ..rng import Rng
 from ..swarm.effects import Effect, Forget, Persist, Send
 from ..swarm.peer import PeerState
-from ..wire.manifest import Beacon, Header, MirrorRecord, Revocation, StreamRecord
+from ..wire.manifest import Beacon, Header, MirrorRecord, NodeRecord, Revocation, StreamRecord
 from ..wire.messages import Buckets, Headers, Inventory, Message, Object, ObjectKind, Pull, Summary
 from ..wire.signatures import object_digest
 from .state import Body, Gossip, Learned
@@ -182,7 +182,7 @@ class AntiEntropy:
                 self._send(other, Headers((data,)))
             if link is not None and self._follows(new.stream) and not self.gossip.knows(new.digest):
                 self._pull(link, [new.digest], now_s)
-        elif isinstance(new, StreamRecord | Revocation | MirrorRecord | Beacon):
+        elif isinstance(new, StreamRecord | Revocation | MirrorRecord | Beacon) or _is_shutdown(new):
             for other in others:
                 self._send(other, Object(kind, data))
         elif link is None:
@@ -218,3 +218,7 @@ class AntiEntropy:
 
     def _send(self, link: PeerState, message: Message) -> None:
         self._emit(Send(link.number, message))
+
+
+def _is_shutdown(value: Learned) -> bool:
+    return isinstance(value, NodeRecord) and value.stopped

@@ -64,7 +64,7 @@ class Dialer:
                 del self._tries[address]
         dialling = {known.get(address) or attempt.node for address, attempt in self._tries.items() if attempt.dialling}
         due: list[str] = []
-        for address, owner in candidates.items():
+        for address, owner in sorted(candidates.items(), key=lambda item: self._failures(item[0])):
             node = owner or self._node_at(address)
             if node in connected or (node and node in dialling) or address in mine:
                 continue
@@ -99,6 +99,11 @@ class Dialer:
             attempt = self._tries.get(address)
             if attempt is not None and attempt.failures and not attempt.dialling:
                 attempt.next_s = min(attempt.next_s, now_s)
+
+    def _failures(self, address: str) -> int:
+        """Return the sort key that keeps dead addresses from starving those listed after them."""
+        attempt = self._tries.get(address)
+        return attempt.failures if attempt else 0
 
     def _node_at(self, address: str) -> bytes:
         attempt = self._tries.get(address)

@@ -28,8 +28,10 @@ class NodeTable(DigestSet):
         self._spoke: dict[bytes, int] = {}  # node -> how many records of it were taken in this second
         self.members = Members(ca_key)
         self.nodes: dict[bytes, NodeRecord] = {}
+        self.connected: frozenset[bytes] = frozenset()
+        """Nodes whose records do not age out, so that a step of the clock cuts no connection."""
         self.moves = 0
-        """Counts nodes that are new, or say another site or other addresses than before."""
+        """Counts nodes that appear, stop, restart, or change their site or addresses."""
 
     def tell_time(self, unix_s: int) -> None:
         """Take the time of day; nodes whose membership has ended, or that have long been silent, are dropped."""
@@ -47,8 +49,12 @@ class NodeTable(DigestSet):
         return node in self._memberships
 
     def lively(self) -> dict[bytes, NodeRecord]:
-        """Nodes that have spoken of late: those that a roster may count on."""
-        return {node: record for node, record in self.nodes.items() if self.members.is_lively(record)}
+        """Return the running nodes whose record is recent."""
+        return {node: record for node, record in self.running().items() if self.members.is_lively(record)}
+
+    def running(self) -> dict[bytes, NodeRecord]:
+        """Return the nodes that have not announced a shutdown."""
+        return {node: record for node, record in self.nodes.items() if not record.stopped}
 
     def _learn_node(self, data: bytes) -> NodeRecord | None:
         name = object_digest(data, NodeRecord)
@@ -57,7 +63,7 @@ class NodeTable(DigestSet):
         record = peek(data, NodeRecord)
         node = digest(record.node_key)
         current = self.nodes.get(node)
-        if current is not None and record.serial <= current.serial:
+        if current is not None and record.serial <= current.serial and not self.members.is_gone(current):
             return None
         if current is None and len(self.nodes) >= MAX_NODES:
             return None
@@ -77,7 +83,7 @@ class NodeTable(DigestSet):
         self._memberships[node] = member
         self._spoke[node] = self._spoke.get(node, 0) + 1
         self.nodes[node] = record
-        if current is None or (current.site, current.addresses) != (record.site, record.addresses):
+        if current is None or _placement(current) != _placement(record):
             self.moves += 1
         self._add(name, ObjectKind.NODE, data)
         return record
@@ -96,9 +102,14 @@ class NodeTable(DigestSet):
         ended = [
             node
             for node, record in self.nodes.items()
-            if self.members.ended(self._memberships[node]) or self.members.is_gone(record)
+            if self.members.ended(self._memberships[node])
+            or (self.members.is_gone(record) and node not in self.connected)
         ]
         for node in ended:
             self._remove(self._node_digests.pop(node))
             del self.nodes[node], self._memberships[node]
             self.moves += 1
+
+
+def _placement(record: NodeRecord) -> tuple[str, tuple[str, ...], bool]:
+    return record.site, record.addresses, record.stopped

@@ -90,6 +90,12 @@ class Gossip(NodeTable):
         self.transitions: dict[bytes, Transition] = {}
         self.openings: dict[bytes, Opening] = {}
 
+    def tell_time(self, unix_s: int) -> None:
+        """Take the wall clock. After a step back, drop heartbeats from the future: they would mask all new ones."""
+        super().tell_time(unix_s)
+        for stream in [stream for stream, (each, _) in self.beacons.items() if each.at > unix_s + BEACON_AHEAD_S]:
+            del self.beacons[stream]
+
     # -- what is held ---------------------------------------------------------------------------------------
 
     def get(self, name: bytes) -> tuple[ObjectKind, bytes] | None:

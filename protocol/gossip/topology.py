@@ -56,7 +56,11 @@ class Topology:
         publishers = self._gossip.publishers()
         if self._moves != self._gossip.moves or self._publishers != publishers:
             self._moves, self._publishers = self._gossip.moves, publishers
-            self._wanted = wanted_links(self._gossip.nodes, self._me, publishers)
+            nodes = self._gossip.nodes
+            self._wanted = wanted_links(self._gossip.running(), self._me, publishers)
+            if len(nodes) <= FULL_MESH or (self._me in nodes and not nodes[self._me].addresses):
+                # Keep dialing stopped nodes: when they return, they may be unable to dial this one.
+                self._wanted |= wanted_links(nodes, self._me, publishers)
         return self._wanted
 
 

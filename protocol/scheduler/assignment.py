@@ -10,7 +10,7 @@ Chunks leave the origin's site through its relays (exits), so the origin uploads
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Container, Iterable, Mapping
+from collections.abc import Callable, Container, Iterable, Mapping
 from math import gcd
 from typing import Final
 
@@ -215,17 +215,27 @@ class Assignment:
         """The site that owns a chunk; None when no site owns any, and all take from the seed."""
         return self._roster[self._order[ordinal % len(self._order)]].site if self._order else None
 
-    def site_rank(self, ordinal: int) -> int:
+    def site_rank(self, ordinal: int, departed: frozenset[str] = frozenset()) -> int:
         """0 when this node's site may take the chunk from the seed, 1 for the site that steps in next, and so on.
 
-        A site that owns nothing because the seed is in it, or because nobody there can be dialled, comes last.
+        A site that owns nothing because the seed is in it, or because nobody there can be dialled, comes last. Sites in
+        `departed` are skipped.
         """
         if not self._order or self._site < 0:
             return 0
         if not self._roster[self._site].weight:
-            return len(self._owners)
+            return len(self._owners) - len(departed)
         owner = self._owners.index(self._order[ordinal % len(self._order)])
-        return (self._owners.index(self._site) - owner) % len(self._owners)
+        rank = (self._owners.index(self._site) - owner) % len(self._owners)
+        if departed:
+            before = (self._owners[owner:] + self._owners[:owner])[:rank]
+            rank -= sum(self._roster[index].site in departed for index in before)
+        return rank
+
+    def departed(self, is_offline: Callable[[bytes], bool]) -> frozenset[str]:
+        """Return the other owner sites whose relays are all offline."""
+        others = (self._roster[index] for index in self._owners if index != self._site)
+        return frozenset(entry.site for entry in others if all(is_offline(node) for node in entry.borders))
 
     def rank(self, ordinal: int, alive: frozenset[bytes]) -> int:
         """0 when this node brings the chunk into its site, 1 when it steps in next, and so on.

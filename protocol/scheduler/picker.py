@@ -95,6 +95,7 @@ class Plan:
     came_s: float = math.inf  # when a chunk came last from another site
     patience_s: float = FIRST_PATIENCE_S  # mean time between two pieces of progress
     deviation_s: float = 0.0
+    departed: frozenset[str] = frozenset()  # owner sites that went offline: nobody waits for them
 
     @property
     def active(self) -> Assignment | None:
@@ -370,8 +371,8 @@ class Plan:
 
     def _owner_late(self, dealing: Assignment, turn: int, wait_s: float, now_s: float) -> bool:
         """Whether this node's site may step in for the site that takes these chunks from the seed."""
-        rank = dealing.site_rank(turn)
-        return rank > 0 and self.silent_s(dealing.owner(turn), now_s) >= rank * wait_s
+        rank = dealing.site_rank(turn, self.departed)
+        return dealing.site_rank(turn) > 0 and self.silent_s(dealing.owner(turn), now_s) >= rank * wait_s
 
     def silent_s(self, who: object, now_s: float) -> float:
         """How long a border, or an owner site, has brought nothing."""
@@ -407,6 +408,8 @@ class Plans:
         self._links = links
         self._node = node
         self._site = site
+        self.is_offline: Callable[[bytes], bool] = lambda _node: False
+        """Tests whether a node is known to have stopped or crashed."""
         self._plans: dict[bytes, tuple[Plan, Plan]] = {}  # by attempt
         self._roster_due_s: dict[bytes, float] = {}  # attempt -> until when its roster is waited for
 
@@ -440,6 +443,8 @@ class Plans:
         else:
             if data.exits:
                 self._choose_exit(series, data, now_s)
+            if data.dealing is not None:
+                data.departed = meta.departed = data.dealing.departed(self.is_offline)
             borders = data.dealing.borders if data.dealing else ()
             data.unseen = meta.unseen = self._unseen(borders, alive) | self._unmet(borders, alive, now_s)
             living = (alive & data.seeds.union(borders)) | data.unseen

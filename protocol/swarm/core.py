@@ -12,7 +12,9 @@ from typing import Final
 
 from ..errors import MessageError
 from ..gossip.anti_entropy import AntiEntropy
+from ..gossip.clock_skew import ClockSkew
 from ..gossip.dialer import Dialer
+from ..gossip.presence import Presence
 from ..gossip.state import Gossip, Learned
 from ..gossip.topology import FULL_MESH, Topology, label_of
 from ..ids import digest, matches_stream, short
@@ -62,6 +64,9 @@ HELLO_S: Final = 10.0
 LINGER_S: Final = 30.0
 """How long a link that nobody needs is kept."""
 
+_NOT_NEEDED: Final = "not needed"
+"""The reason in the Bye for an idle connection. Its receiver knows from this that the sender keeps running."""
+
 _OF_CHUNKS: Final = (Have, Request, Reject)
 """Nearly all that is said while chunks come."""
 
@@ -86,6 +91,8 @@ class Swarm:
         self.node = digest(settings.node_key)
         self.links: dict[int, PeerState] = {}
         self.gossip = Gossip(settings.ca_key)
+        self.presence = Presence(self.gossip, self.node, lambda: {link.node for link in self.connected()})
+        self.clock_skew = ClockSkew(self.gossip.members)
         self._effects: list[Effect] = []
         self.fetch = Downloader(
             self.gossip,
@@ -97,6 +104,7 @@ class Swarm:
             rng,
             settings.inflight_limit,
         )
+        self.fetch.plans.is_offline = lambda node: node in self.gossip.nodes and not self.presence.is_online(node)
         self.blocks = BlockTransfer(self.gossip, self.links, self._effects.append, settings.site)
         self._spread = AntiEntropy(
             self.gossip, self.links, self._effects.append, self._learned, self.fetch.outdated, self.follows, rng
@@ -167,6 +175,8 @@ class Swarm:
         address = self._dialled.pop(number, None)
         if address is not None:
             self._dialer.failed(address, now_s)
+        if link.record is not None:
+            self.presence.lost(link.node)
         self._spread.lost(link)
         self.fetch.lost(link, now_s)
         self.blocks.lost(link, now_s)
@@ -174,6 +184,9 @@ class Swarm:
     def dial_failed(self, address: str, now_s: float) -> None:
         """Report that a `Dial` came to nothing."""
         self._dialer.failed(address, now_s)
+        for node, record in self.gossip.nodes.items():
+            if address in record.addresses:
+                self.presence.lost(node)
 
     def receive(self, number: int, message: Message, now_s: float) -> None:
         """Handle a message. Raises ProtocolError when the peer broke a rule: close its link."""
@@ -218,10 +231,14 @@ class Swarm:
             self._look_at_own(record)
             self._hangup(link, "connected to self")
             return
+        self.clock_skew.observe(link.node, record, now_s)
+        if self.gossip.members.is_gone(record):  # no protocol violation: a ban would outlast the clock's correction
+            self._hangup(link, "clock skew")
+            return
         self._spread.introduce(link, message.record, now_s)
         known = self.gossip.nodes.get(link.node)
         if known is None:
-            raise MessageError(f"node {short(link.node)} is no member, not any more, or its clock is a day off")
+            raise MessageError(f"node {short(link.node)} is not a member, or its membership has expired")
         if known.incarnation != record.incarnation:
             # Another life of the node has spoken later: a copy of its home, or an older state of it came back. It is
             # told, and has then to speak later still.
@@ -231,6 +248,7 @@ class Swarm:
             self._hangup(link, "peers hold a newer record for this node ID")
             return
         link.record = record
+        self.presence.reached(link.node)
         if link.number in self._dialled:
             self._dialer.worked(self._dialled[link.number], link.node)
         self._dialer.reachable(self._addresses_at(record.site), now_s)
@@ -263,6 +281,8 @@ class Swarm:
     def _hangup(self, link: PeerState, reason: str) -> None:
         self._effects.append(Hangup(link.number, reason))
         self.link_down(link.number, self._now_s)
+        if reason == _NOT_NEEDED:
+            self.presence.reached(link.node)
 
     # -- chunks ---------------------------------------------------------------------------------------------
 
@@ -377,8 +397,8 @@ class Swarm:
         if len(connected) > FULL_MESH:
             for link in [link for link in self.connected() if link.dialled and link.node not in wanted]:
                 if now_s - link.since_s > LINGER_S and not link.flights and not link.awaited:
-                    self._effects.append(Send(link.number, Bye("not needed")))
-                    self._hangup(link, "not needed")
+                    self._effects.append(Send(link.number, Bye(_NOT_NEEDED)))
+                    self._hangup(link, _NOT_NEEDED)
 
     def _ping(self, link: PeerState, now_s: float) -> None:
         link.pinged_at_s = now_s
@@ -387,6 +407,7 @@ class Swarm:
     def tell_time(self, unix_s: int, now_s: float) -> None:
         """Take the time of day, by which memberships end and silent nodes are forgotten. About once a second."""
         self._now_s = now_s
+        self.gossip.connected = frozenset(link.node for link in self.connected())
         self.gossip.tell_time(unix_s)
         self._part()
 

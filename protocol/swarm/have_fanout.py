@@ -78,7 +78,7 @@ class HaveFanout:
         return found
 
     def _look_around(self, site: str) -> None:
-        sites = by_site(self._gossip.nodes)
+        sites = by_site(self._gossip.running())
         members = sites[site]
         fits = len(members) > SMALL_SITE and self._node in members
         self._ring = ring_of(members) if fits and all(record.addresses for record in members.values()) else []

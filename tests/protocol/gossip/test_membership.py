@@ -177,6 +177,6 @@ def test_a_link_outlives_no_membership(swarm):
 
 def test_a_hello_with_an_expired_membership_is_refused(swarm):
     number = swarm.link_up(raw(NODE), None, 0.0)
-    with pytest.raises(MessageError, match="is no member"):
+    with pytest.raises(MessageError, match="is not a member"):
         swarm.receive(number, Hello(1, record(until=NOW)[1]), 0.0)
     assert not any(isinstance(each, Bye) for each in swarm.effects())
