@@ -11,7 +11,7 @@ from typing import Any
 import click
 
 from ..errors import DaemonError, Exit, reason, table
-from . import inspect, keys, publish, pull, rollback, setup, status, streams, verify
+from . import fleet, inspect, keys, publish, pull, rollback, setup, status, streams, verify
 from .completion import completion
 from .gateway import gateway
 from .options import ENVIRONMENT_PREFIX
@@ -83,6 +83,8 @@ for _command in (
     rollback.unpin,
     streams.stream,
     status.status,
+    fleet.fleet,
+    fleet.wait,
     status.versions,
     verify.verify,
     status.peers,

@@ -76,6 +76,9 @@ class Node(Section, frozen=True):
             "link-local or reserved."
         ),
     ] = ()
+    name: Annotated[
+        str, msgspec.Meta(max_length=200), _doc("This node's name in fleet listings; '' uses the hostname.")
+    ] = ""
 
     def __post_init__(self) -> None:
         for network in self.dial_networks:

@@ -17,7 +17,8 @@ import yarl
 from . import calls
 from .calls import ApiCall
 from .connection import DaemonAddress, decode, default_socket, error_of
-from .errors import ConnectionLostError, LocalError, NotReadyError, VersionNotReadyError
+from .errors import BarrierTimeoutError, ConnectionLostError, LocalError, NotReadyError, VersionNotReadyError
+from .fleet import BarrierCall, BarrierResult, FleetStatus, Registration, Until, fleet_call, register_call
 from .lease import RENEWALS_PER_TTL, Hold
 from .schemas import (
     NodeStatus,
@@ -244,6 +245,32 @@ class AsyncClient:
     async def verify(self, stream: str, *, repair: bool = False) -> list[SlotCheck]:
         """Have every slot of a stream held against its digest table, and wrong blocks mended with `repair`."""
         return (await self._connection.ask(calls.verify(stream, repair=repair))).slots
+
+    async def fleet(self, stream: str) -> FleetStatus:
+        """List the version that each host has committed and serves. Raises UnknownStreamError."""
+        return await self._connection.ask(fleet_call(stream))
+
+    async def wait_fleet(
+        self,
+        stream: str,
+        version: int | None = None,
+        *,
+        hosts: int | str = "all",
+        until: Until = "serving",
+        timeout_s: float | None = 60.0,
+    ) -> BarrierResult:
+        """Wait until enough hosts have a version, as `Client.wait_fleet`."""
+        barrier = BarrierCall(stream, version, hosts, until, timeout_s)
+        while True:
+            try:
+                return await self._connection.ask(barrier.turn())
+            except BarrierTimeoutError as error:
+                if not barrier.continues(error.context):
+                    raise
+
+    async def register_gateway(self, name: str, registration: Registration | None) -> None:
+        """Report what an engine on this host serves, or remove it with None. Needs the publish right."""
+        await self._connection.ask(register_call(name, registration))
 
     async def peers(self) -> list[PeerStatus]:
         """The other nodes, as this one sees them."""

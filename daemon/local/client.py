@@ -21,7 +21,8 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from . import calls
 from .calls import ApiCall
 from .connection import DaemonAddress, default_socket, read_json
-from .errors import LocalError, NotReadyError, UnknownVersionError, VersionNotReadyError
+from .errors import BarrierTimeoutError, LocalError, NotReadyError, UnknownVersionError, VersionNotReadyError
+from .fleet import BarrierCall, BarrierResult, FleetStatus, Registration, Until, fleet_call, register_call
 from .lease import Lease
 from .schemas import (
     ClusterStreams,
@@ -274,6 +275,36 @@ class Client:
         This reads all slots. With `repair`, it returns after damaged blocks are repaired.
         """
         return self._ask(calls.verify(stream, repair=repair)).slots
+
+    def fleet(self, stream: str) -> FleetStatus:
+        """List the version that each host has committed and serves. Raises UnknownStreamError."""
+        return self._ask(fleet_call(stream))
+
+    def wait_fleet(
+        self,
+        stream: str,
+        version: int | None = None,
+        *,
+        hosts: int | str = "all",
+        until: Until = "serving",
+        timeout_s: float | None = 60.0,
+    ) -> BarrierResult:
+        """Wait until enough online rollout hosts have `version` or a later one (None: the latest).
+
+        `hosts` is "all", a share such as "90%", or a count. `until` is "serving" or "committed". An empty fleet never
+        succeeds. Raises BarrierTimeoutError, which names the stragglers, after `timeout_s` (None: no limit).
+        """
+        barrier = BarrierCall(stream, version, hosts, until, timeout_s)
+        while True:
+            try:
+                return self._ask(barrier.turn())
+            except BarrierTimeoutError as error:
+                if not barrier.continues(error.context):
+                    raise
+
+    def register_gateway(self, name: str, registration: Registration | None) -> None:
+        """Report what an engine on this host serves, or remove it with None. Needs the publish right."""
+        self._ask(register_call(name, registration))
 
     def peers(self) -> list[PeerStatus]:
         """Return the other nodes that this one knows."""

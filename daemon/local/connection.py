@@ -134,7 +134,7 @@ class DaemonAddress:
 
 def read_json(response: http.client.HTTPResponse, kind: type[T]) -> T:
     """The whole answer as `kind`."""
-    return decode(response.read(), kind)
+    return decode(b"{}" if response.status == 204 else response.read(), kind)
 
 
 def _connect_unix(path: Path) -> socket.socket:

@@ -179,6 +179,16 @@ class VersionNotReadyError(LocalError):
     exit = Exit.TIMEOUT
 
 
+class BarrierTimeoutError(LocalError):
+    """Too few hosts reached a version in time. `context` is a `BarrierResult` as JSON, with every straggler."""
+
+    slug = "barrier-timeout"
+    title = "Too few hosts have the version"
+    status = 409
+    remedy = "see 'patchswarm fleet', wait longer, or ask for fewer hosts"
+    exit = Exit.TIMEOUT
+
+
 class LoadInFullError(LocalError):
     """No delta leads from one version to the other: tensors came, went or changed, or a delta would not be smaller."""
 

@@ -10,6 +10,7 @@ from typing import Final
 from prometheus_client import CollectorRegistry, Histogram, generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, InfoMetricFamily
 from prometheus_client.metrics_core import Metric
+from prometheus_client.registry import Collector
 
 from ..net.driver import SwarmDriver
 from ..replica.replica import Replica
@@ -38,6 +39,10 @@ class Metrics:
         """Count a moment of a version's life. An `Observer` of `Lives`."""
         if since_s > 0:
             self._stages.labels(stream, moment.value).observe(since_s)
+
+    def add(self, collector: Collector) -> None:
+        """Export another collector's metrics too."""
+        self._registry.register(collector)
 
     def text(self) -> bytes:
         """Everything, as Prometheus's text format 0.0.4."""

@@ -255,6 +255,18 @@ class BlockPiece(msgspec.Struct, frozen=True, array_like=True, tag=24):
     data: Annotated[bytes, msgspec.Meta(min_length=1, max_length=PIECE_BYTES)]
 
 
+class Subscribe(msgspec.Struct, frozen=True, array_like=True, tag=65):
+    """A signed `reports.Subscription`, flooded to peers of revision 1 or later."""
+
+    data: SignedBytes
+
+
+class Report(msgspec.Struct, frozen=True, array_like=True, tag=66):
+    """A signed `reports.HostReport` on its way to its observer."""
+
+    data: SignedBytes
+
+
 Message = (
     Hello
     | Ping
@@ -274,6 +286,8 @@ Message = (
     | Lossy
     | Stray
     | Nudge
+    | Subscribe
+    | Report
     | Have
     | Request
     | Reject

@@ -68,13 +68,17 @@ from patchswarm.protocol.wire.messages import (
     Reject,
     Renew,
     Renewed,
+    Report,
     Request,
     Stray,
+    Subscribe,
     Summary,
     Widen,
     decode_message,
     encode_message,
 )
+from patchswarm.protocol.wire.reports import GatewayReport, HostReport, StreamReport, Subscription
+from patchswarm.protocol.wire.reports import Role as HostRole
 from patchswarm.protocol.wire.signatures import sign, verify
 
 FOLDER = Path(__file__).parent / "protocol"
@@ -166,6 +170,11 @@ STREAM = StreamRecord("qwen3-8b-run17", 1, public(PUBLISHER))
 MEMBERSHIP = Membership(public(NODE), 1_900_000_000)
 ISSUER = Issuer(public(ISSUER_KEY), 1_950_000_000)
 ISSUED_MEMBERSHIP = IssuedMembership(public(NODE), 1_900_000_000, sign(ISSUER, CA))
+SUBSCRIPTION = Subscription(named("observer"), 7, ("qwen",))
+SERVED = StreamReport(
+    "qwen", HostRole.ROLLOUT, (1, 42), (GatewayReport("http://gpu-1:8000", (1, 41), "", "delta", 90),)
+)
+REPORT = HostReport(named("observer"), 7, named("host"), bytes(16), 9, "gpu-1", (SERVED,))
 BEACON = Beacon("qwen3-8b-run17", 1, 42, named("manifest 42"), 1_800_000_000)
 REVOCATION = Revocation(digest(public(NODE)), 1_800_000_000, b"")
 OPENING = Opening(
@@ -268,6 +277,8 @@ EXAMPLES: dict[str, Example] = {
     "message-lane": message(Lane(ATTEMPT, CHUNK_KEY)),
     "message-widen": message(Widen()),
     "message-lossy": message(Lossy()),
+    "message-subscribe": message(Subscribe(sign(SUBSCRIPTION, PUBLISHER))),
+    "message-report": message(Report(sign(REPORT, PUBLISHER))),
     "message-stray": message(Stray()),
     "message-nudge": message(Nudge()),
     "message-renew": message(Renew()),
