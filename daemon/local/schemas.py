@@ -348,6 +348,8 @@ class PeerStatus(msgspec.Struct, frozen=True, kw_only=True):
     lanes: int = 0
     strikes: int = 0
     heads: list[PeerHead] = []
+    online: bool = True
+    """False once the node has announced a shutdown or has become unreachable."""
 
 
 class PeerList(msgspec.Struct, frozen=True):

@@ -367,6 +367,7 @@ class NodeService:
             problems=[
                 *fleet.standing.problems(),
                 *fleet.doors.problems(),
+                *fleet.view.problems(),
                 *self._watch.problems(self._replicas),
                 *self._mirror_problems(),
                 *self.lifecycle.problems(),

@@ -109,6 +109,7 @@ def _peer_status(fleet: SwarmDriver, node: bytes, record: NodeRecord, link: Peer
         site=record.site,
         addresses=list(record.addresses),
         connected=link is not None,
+        online=fleet.swarm.presence.is_online(node),
         rtt_ms=link.path.srtt_s * 1e3 if link and link.path.srtt_s is not None else None,
         up_bytes_per_s=peer.upload.rate(time.monotonic()) if peer else 0.0,
         down_bytes_per_s=link.path.goodput if link else 0.0,

@@ -84,7 +84,7 @@ class Metrics:
         gauge = GaugeMetricFamily("patchswarm_peers", "Other nodes that this one knows", labels=["state"])
         connected = sum(1 for _ in swarm.connected())
         gauge.add_metric(["connected"], connected)
-        gauge.add_metric(["known"], max(len(swarm.gossip.nodes) - 1, connected))
+        gauge.add_metric(["known"], max(len(swarm.presence.online()) - 1, connected))
         yield gauge
 
     def _versions(self) -> Iterable[Metric]:

@@ -40,7 +40,7 @@ FORBIDDEN = [
 
 @pytest.mark.parametrize("address", FORBIDDEN)
 async def test_advertised_address_of_loopback_or_metadata_is_not_dialled(address):
-    with pytest.raises(ReachError, match="no place that a peer may send this node to"):
+    with pytest.raises(ReachError, match="loopback, link-local or reserved"):
         await DialPolicy(PUBLIC).resolve(address)
 
 
