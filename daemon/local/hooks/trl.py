@@ -1,29 +1,41 @@
-"""TRL, and every other trainer with transformers' callbacks: checkpoints, or the weights themselves, become versions.
+"""Publish from TRL, or any other trainer that takes transformers callbacks.
 
-    trainer = GRPOTrainer(..., callbacks=[PatchswarmCallback("qwen", every_steps=1, dtype=torch.bfloat16)])
-
-transformers is not imported: what it calls is there, by the names that it documents.
+trainer = GRPOTrainer(..., callbacks=[PatchswarmCallback("qwen", every_steps=1, dtype="auto")])
 """
 
 from __future__ import annotations
 
-import sys
+import logging
 from collections.abc import Callable
+from concurrent.futures import Future
 from pathlib import Path
 from typing import Any
 
 from ...errors import BadInputError
-from ..trainer.publisher import Publisher, share
+from ..trainer import collective
+from ..trainer.model_export import is_partitioned
+from ..trainer.publisher import Publisher
+from ..trainer.side_files import base_directory
 from .settings import publisher_for
 
 
 class PatchswarmCallback:
-    """A TrainerCallback that publishes.
+    """A TrainerCallback that publishes the model. It does not import transformers.
 
-    Without `every_steps`: the folder of each checkpoint that the trainer saves, which works with every kind of
-    parallelism and with adapters. With it: the model's own state dict after so many steps, without a checkpoint on
-    disk; FSDP2's DTensors are gathered one by one, each rank writing its share. `version` is the newest version's
-    number, on the first rank.
+    The model is also published when training begins, so that the fleet never keeps an earlier run's weights.
+
+    Args:
+        stream: A stream's name or a Publisher. The default is $PATCHSWARM_STREAM.
+        every_steps: Publish the live model at this interval. None publishes each saved checkpoint
+            instead, which also works under DeepSpeed ZeRO-3.
+        dtype: See `Publisher.publish`. Pass "auto" unless engines serve the trainer's own dtype.
+        keep: Globs of tensor names that are not cast.
+        label: The versions' label, in which {step} is replaced.
+        fp8_block: See `Publisher.publish_model`. Needs `every_steps`.
+        blocking: With False, training pauses only for the snapshot; see `Publisher.publish_async`.
+
+    Attributes:
+        version: The latest version published. Ranks other than 0 know it only for a blocking publish of the live model.
     """
 
     def __init__(
@@ -34,9 +46,17 @@ class PatchswarmCallback:
         dtype: Any = None,
         keep: tuple[str, ...] = (),
         label: str = "step {step}",
+        fp8_block: int | None = None,
+        blocking: bool = True,
     ) -> None:
         if every_steps is not None and every_steps < 1:
             raise BadInputError(f"every_steps={every_steps}: give a number of steps, or None for saved checkpoints")
+        if fp8_block is not None and every_steps is None:
+            raise BadInputError("fp8_block needs every_steps: saved checkpoints are not quantized")
+        try:
+            label.format(step=0)
+        except (LookupError, ValueError, AttributeError):
+            raise BadInputError(f"label={label!r}: the only placeholder is {{step}}") from None
         self.version: int | None = None
         self._publisher = stream if isinstance(stream, Publisher) else None
         self._stream = stream if isinstance(stream, str) else None
@@ -44,65 +64,91 @@ class PatchswarmCallback:
         self._dtype = dtype
         self._keep = keep
         self._label = label
+        self._fp8_block = fp8_block
+        self._blocking = blocking
 
     @property
     def publisher(self) -> Publisher:
-        """Made when it is first needed: the trainer may run elsewhere than where the callback was made."""
+        """The publisher. It is made on first use, because the callback may be sent to another host."""
         if self._publisher is None:
             self._publisher = publisher_for(self._stream)
         return self._publisher
 
-    def on_save(self, args: Any, state: Any, control: Any, **_: Any) -> Any:
-        """A checkpoint has been saved, in the folder that transformers gives it."""
-        if self._every_steps is None and state.is_world_process_zero:
-            folder = Path(args.output_dir) / f"checkpoint-{state.global_step}"
-            self.version = self.publisher.publish(folder, label=self._labelled(state))
+    def on_train_begin(
+        self, args: Any, state: Any, control: Any, *, model: Any = None, processing_class: Any = None, **_: Any
+    ) -> Any:
+        """Publish the weights that training starts from, and wait for the version."""
+        if model is None:
+            return control
+        self.publisher.use_base_of(model)
+        if self._every_steps is not None or not is_partitioned(model):
+            self._publish_model(model, processing_class, state, blocking=True)
+        elif state.is_world_process_zero:
+            folder = _checkpoint(args, state) if state.global_step else base_directory(model)
+            if folder is not None and folder.is_dir() and (state.global_step or not hasattr(model, "peft_config")):
+                self.version = self.publisher.publish(folder, **self._options(state))
+            else:
+                logging.getLogger("patchswarm").warning(
+                    "found no checkpoint of step %d: the fleet keeps its weights until the first save",
+                    state.global_step,
+                )
         return control
 
-    def on_step_end(self, args: Any, state: Any, control: Any, *, model: Any = None, **_: Any) -> Any:
-        """A step has been made."""
+    def on_step_end(
+        self, args: Any, state: Any, control: Any, *, model: Any = None, processing_class: Any = None, **_: Any
+    ) -> Any:
+        """Publish the live model if this step is due."""
         del args
         if self._every_steps is not None and state.global_step % self._every_steps == 0:
-            self._publish_model(
-                getattr(model, "module", model), self._labelled(state), first=state.is_world_process_zero
-            )
+            self._publish_model(model, processing_class, state, blocking=self._blocking)
+        return control
+
+    def on_save(self, args: Any, state: Any, control: Any, **_: Any) -> Any:
+        """Publish the checkpoint that was just saved, unless the live model is published."""
+        if self._every_steps is None and state.is_world_process_zero:
+            if self._blocking:
+                self.version = self.publisher.publish(_checkpoint(args, state), **self._options(state))
+            else:
+                self._track(self.publisher.publish_async(_checkpoint(args, state), **self._options(state)))
+        return control
+
+    def on_train_end(self, args: Any, state: Any, control: Any, **_: Any) -> Any:
+        """Wait for a background publish."""
+        del args, state
+        if not self._blocking:
+            self.version = self.publisher.flush()
         return control
 
     def __getattr__(self, name: str) -> Callable[..., Any]:
-        """Every other event, those of later versions too: nothing to do."""
+        """Ignore all other events, including those of later transformers releases."""
         if name.startswith("on_"):
             return _ignore
         raise AttributeError(name)
 
-    def _publish_model(self, model: Any, label: str, *, first: bool) -> None:
-        if hasattr(model, "peft_config"):
-            raise BadInputError(
-                "the model has adapters, whose names are not those that engines load: leave every_steps out, and the "
-                "adapter is published as the trainer saves it"
-            )
-        if any(hasattr(parameter, "ds_id") for parameter in model.parameters()):
-            raise BadInputError(
-                "DeepSpeed ZeRO-3 holds a part of each weight: leave every_steps out and set "
-                "stage3_gather_16bit_weights_on_model_save, and saved checkpoints are published"
-            )
-        state = model.state_dict()
-        if any(hasattr(tensor, "full_tensor") for tensor in state.values()):
-            self._publish_shares(state, label)
-        elif first:
-            self.version = self.publisher.publish(state, label=label, dtype=self._dtype, keep=self._keep)
+    def _publish_model(self, model: Any, tokenizer: Any, state: Any, *, blocking: bool) -> None:
+        if collective.world_size() == 1 and not state.is_world_process_zero:
+            return  # replicas that do not use torch.distributed
+        options = self._options(state) | {"fp8_block": self._fp8_block}
+        options["layout_change"] = self._every_steps is None  # saved checkpoints are not held to a layout either
+        if blocking:
+            self.version = self.publisher.publish_model(model, tokenizer=tokenizer, **options)
+        else:
+            self._track(self.publisher.publish_model_async(model, tokenizer=tokenizer, **options))
 
-    def _publish_shares(self, state: Any, label: str) -> None:
-        distributed = sys.modules["torch"].distributed
-        rank, world = distributed.get_rank(), distributed.get_world_size()
-        shares = share(state, rank, world)
-        self.publisher.stage(shares, rank=rank, world=world, label=label, dtype=self._dtype, keep=self._keep)
-        distributed.barrier()
-        if rank == 0:
-            self.version = self.publisher.commit(world=world, label=label)
-        distributed.barrier()
+    def _track(self, future: Future[int] | None) -> None:
+        def done(finished: Future[int]) -> None:
+            if finished.exception() is None:
+                self.version = finished.result()
 
-    def _labelled(self, state: Any) -> str:
-        return self._label.format(step=state.global_step)
+        if future is not None:
+            future.add_done_callback(done)
+
+    def _options(self, state: Any) -> dict[str, Any]:
+        return {"label": self._label.format(step=state.global_step), "dtype": self._dtype, "keep": self._keep}
+
+
+def _checkpoint(args: Any, state: Any) -> Path:
+    return Path(args.output_dir) / f"checkpoint-{state.global_step}"
 
 
 def _ignore(_args: Any, _state: Any, control: Any, **_: Any) -> Any:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import fnmatch
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from math import prod
 from typing import Any, Final
@@ -39,7 +39,10 @@ DTYPES: Final[dict[str, str]] = {
 PIECE_BYTES: Final = 16 * 1024 * 1024
 """How much of a tensor is on its way at once; two such pieces of pinned memory serve a CUDA device."""
 
-_CASTABLE: Final = {"F64", "F32", "F16", "BF16"}
+FLOAT_BYTES: Final = {"F64": 8, "F32": 4, "F16": 2, "BF16": 2}
+"""The dtypes that can be cast to each other, and their widths."""
+FLOAT_NAMES: Final = {short: name for name, short in DTYPES.items() if short in FLOAT_BYTES}
+_SPELLINGS: Final = {"FP64": "F64", "FP32": "F32", "FP16": "F16", "HALF": "F16"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,22 +78,35 @@ class Cast:
     """A torch or numpy dtype or its name; None leaves every tensor what it is."""
     keep: Sequence[str] = ()
     """Glob patterns of tensors that stay what they are, such as "*.e_score_correction_bias"."""
+    per_tensor: Mapping[str, str] | None = None
+    """Safetensors dtypes by tensor name. If given, `dtype` applies only to the matrices that it does not list."""
 
     @property
     def name(self) -> str | None:
-        """Safetensors' name of the dtype. Raises BadTensorError for one that floats cannot become."""
+        """The safetensors name of `dtype`. Raises BadTensorError if floats cannot be cast to it."""
         if self.dtype is None:
             return None
-        name = DTYPES.get(_dtype_name(self.dtype), "")
-        if name not in _CASTABLE:
-            raise BadTensorError(f"dtype={self.dtype!r}: tensors can be cast to float64, float32, float16 or bfloat16")
+        given = _dtype_name(self.dtype).upper()
+        name = DTYPES.get(given.lower()) or _SPELLINGS.get(given, given)
+        if name not in FLOAT_BYTES:
+            raise BadTensorError(
+                f"dtype={self.dtype!r}: tensors can be cast to float64, float32, float16 or bfloat16",
+                remedy='pass one of these or "auto"; for FP8, pass fp8_block to publish_model',
+            )
         return name
 
     def applies(self, name: str, dtype: str) -> bool:
-        """Whether a tensor of safetensors' `dtype` is converted."""
-        if self.dtype is None or dtype not in _CASTABLE or dtype == self.name:
-            return False
-        return not any(fnmatch.fnmatchcase(name, pattern) for pattern in self.keep)
+        """Return whether a matrix of this safetensors dtype is converted."""
+        return self.target(name, dtype, 2) is not None
+
+    def target(self, name: str, dtype: str, dimensions: int) -> str | None:
+        """Return the safetensors dtype that a tensor is converted to, or None if it stays as it is."""
+        if dtype not in FLOAT_BYTES or any(fnmatch.fnmatchcase(name, pattern) for pattern in self.keep):
+            return None
+        target = self.name
+        if self.per_tensor is not None:  # an unlisted vector may be a router bias, which needs its FP32
+            target = self.per_tensor.get(name, target if dimensions >= 2 else None)
+        return None if target == dtype else target
 
 
 def spec_of(name: str, tensor: Any, cast: Cast) -> Spec:
@@ -100,13 +116,17 @@ def spec_of(name: str, tensor: Any, cast: Cast) -> Spec:
         return Spec(tensor.dtype, tuple(tensor.shape), size, _width(prod(tensor.shape), size))
     if (problem := problem_of(tensor)) is not None:
         raise BadTensorError(f"tensor {name!r} {problem}")
+    return planned_spec(name, tensor, cast)
+
+
+def planned_spec(name: str, tensor: Any, cast: Cast) -> Spec:
+    """Like `spec_of`, but from shape and dtype alone, so that DTensors and meta tensors qualify."""
     dtype = DTYPES.get(_dtype_name(tensor.dtype))
     if dtype is None:
         raise BadTensorError(f"tensor {name!r} is {tensor.dtype}, which safetensors has no name for: convert it first")
     shape, width = tuple(int(each) for each in tensor.shape), int(tensor.dtype.itemsize)
-    if cast.applies(name, dtype):
-        assert cast.name is not None
-        dtype, width = cast.name, {"F64": 8, "F32": 4}.get(cast.name, 2)
+    if target := cast.target(name, dtype, len(shape)):
+        dtype, width = target, FLOAT_BYTES[target]
     size = prod(shape) * width
     if dtype == "F4":  # torch counts bytes of two values, safetensors counts values
         shape = (*shape[:-1], shape[-1] * 2) if shape else (2,)
@@ -115,6 +135,9 @@ def spec_of(name: str, tensor: Any, cast: Cast) -> Spec:
 
 def identity(tensor: Any) -> object | None:
     """Equal for two tensors that are the same elements of the same memory; None where that cannot be told."""
+    if hasattr(tensor, "to_local"):  # by storage object: an empty shard has no address, and all ranks must agree
+        local = tensor.to_local()
+        return local.untyped_storage()._cdata, local.storage_offset(), tuple(tensor.shape), tensor.stride()  # noqa: SLF001
     if isinstance(tensor, Raw) or problem_of(tensor) is not None or 0 in tensor.shape:
         return None
     if _is_torch(tensor):
@@ -188,9 +211,10 @@ class Reader:
     @staticmethod
     def _target(name: str, tensor: Any, cast: Cast) -> Any:
         """What to convert to, as the tensor's own library names it, or None."""
-        if not cast.applies(name, DTYPES[_dtype_name(tensor.dtype)]):
+        target = cast.target(name, DTYPES[_dtype_name(tensor.dtype)], len(tensor.shape))
+        if target is None:
             return None
-        wanted = _dtype_name(cast.dtype)
+        wanted = FLOAT_NAMES[target]
         if _is_torch(tensor):
             return getattr(sys.modules["torch"], wanted)
         import numpy as np
@@ -199,7 +223,7 @@ class Reader:
             return np.dtype(wanted)
         except TypeError:
             raise BadTensorError(
-                f"tensor {name!r}: numpy has no {wanted}; import ml_dtypes, or hand in torch tensors"
+                f"tensor {name!r}: numpy has no {wanted}; import ml_dtypes, or pass torch tensors"
             ) from None
 
     def _limit(self, tensor: Any, target: Any) -> int:
@@ -237,10 +261,7 @@ def problem_of(tensor: Any) -> str | None:
     if isinstance(tensor, Raw):
         return None
     if hasattr(tensor, "full_tensor"):
-        return (
-            "is a DTensor, of which this rank holds a part: have every rank stage its share with "
-            "`share(state_dict, rank, world)`"
-        )
+        return "is a DTensor: call `publish_model` on every rank, or stage `share(state_dict, rank, world)`"
     if not hasattr(tensor, "dtype") or not hasattr(tensor, "shape"):
         return f"is {type(tensor).__name__}, not a tensor: leave it out of the state dict"
     if _is_torch(tensor):

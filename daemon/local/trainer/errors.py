@@ -8,7 +8,7 @@ from ...errors import BadInputError, DaemonError, Exit
 class BadTensorError(BadInputError):
     """A value of a state dict cannot be written as it is: sharded, sparse, without data, of an unknown dtype."""
 
-    remedy = "hand in plain, whole tensors, each name once"
+    remedy = "pass plain, whole tensors, each name once"
 
 
 class LayoutChangedError(BadInputError):
@@ -18,7 +18,7 @@ class LayoutChangedError(BadInputError):
 class StagingError(DaemonError):
     """The staging folder cannot be used, or has no room."""
 
-    remedy = "choose another staging folder, or free room there"
+    remedy = "free some space, or choose a writable directory with --staging, staging= or PATCHSWARM_STAGING"
     exit = Exit.HOME
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from dataclasses import dataclass
 from typing import Final
 
@@ -41,14 +41,26 @@ def last_layout(client: Client, stream: str, remembered: Last | None) -> Last | 
     return Last(listing.version.manifest, known)
 
 
-def check_layout(stream: str, known: Known, specs: Mapping[str, Spec]) -> None:
-    """Raise LayoutChangedError, naming what differs, unless names, shapes and dtypes are those of `known`."""
-    gone = [name for name in known if name not in specs]
+def known_of(specs: Mapping[str, Spec]) -> Known:
+    """Return the dtype and shape of each tensor."""
+    return {name: (spec.dtype, spec.shape) for name, spec in specs.items()}
+
+
+def check_layout(
+    stream: str, known: Known, specs: Mapping[str, Spec], *, omitted: Container[str] = (), narrowing: bool = False
+) -> None:
+    """Raise LayoutChangedError, naming the differences, unless names, shapes and dtypes are those of `known`.
+
+    Names in `omitted` may be missing. With `narrowing`, FP32 tensors may become 16-bit.
+    """
+    gone = [name for name in known if name not in specs and name not in omitted]
     new = [name for name in specs if name not in known]
     other = [
         f"{name} ({known[name][0]} {list(known[name][1])} before, {spec} now)"
         for name, spec in specs.items()
-        if name in known and known[name] != (spec.dtype, spec.shape)
+        if name in known
+        and known[name] != (spec.dtype, spec.shape)
+        and not (narrowing and spec.dtype in ("BF16", "F16") and known[name] == ("F32", spec.shape))
     ]
     parts = [
         f"{len(names)} {what}: {', '.join(names[:_SHOWN])}{', …' if len(names) > _SHOWN else ''}"
@@ -57,6 +69,6 @@ def check_layout(stream: str, known: Known, specs: Mapping[str, Spec]) -> None:
     ]
     if parts:
         raise LayoutChangedError(
-            f"the tensors are not those of the version of {stream!r} before: {'; '.join(parts)}. "
-            "If that is meant, publish with layout_change=True"
+            f"the tensors differ from the latest version of {stream!r}: {'; '.join(parts)}. "
+            "If this is intended, publish with layout_change=True"
         )

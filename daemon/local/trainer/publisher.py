@@ -1,23 +1,19 @@
-"""Publishes what a trainer has: a state dict of any framework and device, the shares of its ranks, or a directory.
+"""Publish a trainer's weights: a live model, a state dict, the parts of several ranks, or a saved checkpoint.
 
-    publisher = Publisher("qwen", side_files="/models/Qwen3-8B")
-    version = publisher.publish(model.state_dict(), label=f"step {step}", dtype=torch.bfloat16)
-
-Several ranks write side by side, and one of them commits after a barrier:
-
-    publisher.stage(share(model.state_dict(), rank, world), rank=rank, world=world, label=f"step {step}")
-    torch.distributed.barrier()
-    if rank == 0:
-        version = publisher.commit(world=world, label=f"step {step}")
-
-Tensors go to a staging folder piece by piece, never a second time into memory; the daemon reads them there.
+publisher = Publisher("qwen")
+version = publisher.publish_model(model, tokenizer=tokenizer, label=f"step {step}")
 """
 
 from __future__ import annotations
 
+import contextlib
+import logging
 import os
 import shutil
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import AbstractContextManager
+from dataclasses import dataclass, field
 from math import prod
 from pathlib import Path
 from typing import Any, Final
@@ -25,30 +21,64 @@ from typing import Any, Final
 from ...errors import BadInputError
 from ..client import Client
 from ..schemas import PublishProgress, PublishResult
-from . import ranks, staging
-from .arrays import PIECE_BYTES, Cast, Reader, identity, spec_of
+from . import collective, ranks, staging
+from .arrays import PIECE_BYTES, Cast, Reader, Spec
 from .errors import BadTensorError
-from .file_filter import DEFAULT_EXCLUDES, is_delta, link_side_files, selected
-from .layout_check import Known, Last, check_layout, last_layout
+from .export import METADATA, Export, export_tensors, gathered, untied
+from .file_filter import DEFAULT_EXCLUDES, copy_side_files, is_delta
+from .layout_check import Known, Last, check_layout, known_of, last_layout
+from .model_export import ModelExporter, unwrap
+from .precision import choose_cast, is_auto, master_warnings, served_layout
+from .retry import TRANSIENT, publish_once, retrying
+from .saved import Prepared, SavedCheckpoint
 from .shard_writer import SHARD_BYTES, Writer, Written
 
-__all__ = ["Publisher", "Source", "share"]
+__all__ = ["Publisher", "Source", "share", "untied"]
 
-Source = Mapping[str, Any] | Iterable[tuple[str, Any]] | str | os.PathLike[str]
-"""Name to tensor; pairs of both, one at a time; or a checkpoint directory."""
+_Tensors = Mapping[str, Any] | Iterable[tuple[str, Any]]
+
+Source = _Tensors | str | os.PathLike[str]
+"""A mapping from name to tensor, an iterable of such pairs, or a checkpoint directory."""
 
 RANKS_TIMEOUT_S: Final = 600.0
 
-_METADATA: Final = {"format": "pt"}
+_log: Final = logging.getLogger("patchswarm")
+
+
+@dataclass(frozen=True)
+class _Request:
+    """The arguments of one publish. `latest` holds the tensors of the stream's latest version, if there is one."""
+
+    label: str
+    latest: Known | None
+    dtype: Any = None
+    layout_change: bool = False
+    base: bool = False
+    progress: Callable[[PublishProgress], None] | None = None
+    timeout_s: float = RANKS_TIMEOUT_S
+
+
+@dataclass(frozen=True)
+class _Staged(Prepared):
+    specs: Mapping[str, Spec] = field(kw_only=True)
 
 
 class Publisher:
-    """Publishes versions of one stream on the head. Use it from one thread at a time.
+    """Publishes the versions of one stream. Use it from one thread at a time.
 
-    `staging` is a folder that this process may write and the daemon may read, with room for one version. Ranks on
-    several hosts need one that all see. Without it: $PATCHSWARM_STAGING, or `.staging` in the daemon's slot_dir.
-    `side_files` is a directory whose other files (config.json, the tokenizer) go with every version that is made from
-    tensors.
+    Args:
+        stream: The stream's name.
+        client: The local daemon. By default it is found through the environment.
+        staging: A directory with room for one version, which this process can write and the daemon can read.
+            The default is $PATCHSWARM_STAGING, or `.staging` in the daemon's `slot_dir`.
+        side_files: The base checkpoint. Its configuration and tokenizer go into every version made from tensors, and
+            its weights define `dtype="auto"`.
+        shard_bytes: The most tensor bytes in one safetensors file.
+        piece_bytes: How much of a tensor is copied at once. A CUDA device pins twice this much memory.
+        retry_s: How long to retry while the daemon is down or busy. A retry never publishes a version twice.
+
+    Attributes:
+        last: The result of the latest publish. Its warnings are also logged, to the logger "patchswarm".
     """
 
     def __init__(
@@ -60,16 +90,19 @@ class Publisher:
         side_files: str | os.PathLike[str] | None = None,
         shard_bytes: int = SHARD_BYTES,
         piece_bytes: int = PIECE_BYTES,
+        retry_s: float = 0.0,
     ) -> None:
         self.stream = stream
         self.client = client or Client()
         self.last: PublishResult | None = None
-        """What the last publish cost."""
         self._root = Path(staging) if staging is not None else None
         self._side_files = None if side_files is None else Path(side_files)
         self._shard_bytes = shard_bytes
+        self._retry_s = retry_s
         self._reader = Reader(piece_bytes)
+        self._exporter = ModelExporter(self._side_files)
         self._last: Last | None = None
+        self._pending: Future[int] | None = None
 
     def publish(
         self,
@@ -81,25 +114,136 @@ class Publisher:
         layout_change: bool = False,
         base: bool = False,
         exclude: Sequence[str] = DEFAULT_EXCLUDES,
+        allow_incomplete: bool = False,
         progress: Callable[[PublishProgress], None] | None = None,
     ) -> int:
-        """Publish `source` as the next version and return its number, the one that requests name.
+        """Publish tensors or a checkpoint directory, and return the new version's number.
 
-        Floating tensors of 16 bits and more become `dtype` (torch's, numpy's or its name), those that match a glob
-        pattern of `keep` excepted. Names that are the same memory, as tied weights are in a mapping, are written once,
-        under the first. Names, shapes and dtypes must be those of the version before, unless `layout_change`. From a
-        directory what `exclude` names is left out: optimizer states and the like. `base`: the hosts have these bytes.
+        Args:
+            source: torch tensors on any device, numpy arrays or `Raw` bytes by name, or a directory. Tied tensors in
+                a mapping are written once, under the first name.
+            label: Free text for the version, such as the training step.
+            dtype: What floats of 16 bits or more are cast to. "auto" gives each tensor its dtype in the base
+                checkpoint or the latest version, whichever is narrower. None casts nothing.
+            keep: Globs of tensor names that are not cast.
+            layout_change: Allow tensors whose names, shapes or dtypes differ from the latest version's.
+            base: Only register the version, because the hosts already have these bytes.
+            exclude: Globs of a directory's files to leave out. The default drops training state and duplicate weights.
+            allow_incomplete: Publish a directory even if shards or weights are missing.
+            progress: Called while the daemon encodes.
 
-        Raises BadTensorError, LayoutChangedError, StagingError, and what `Client.publish` raises. Nothing is
-        published then.
+        Raises:
+            BadTensorError: A value is not a whole tensor of a safetensors dtype.
+            LayoutChangedError: The tensors differ from the latest version's.
+            StagingError: The staging directory is full or not writable.
+            LocalError: The daemon refused or could not be reached; see `Client.publish`.
         """
+        self.flush()
         if isinstance(source, str | os.PathLike):
-            return self._publish_directory(Path(source), label, exclude, base=base, progress=progress)
-        cast = Cast(dtype, tuple(keep))
-        known = None if layout_change else self._known()
-        with staging.own_folder(self._staging(), self.stream) as folder:
-            written = self._write(source, folder, cast, known)
-            return self._finish(written, folder, label, known, base=base, progress=progress)
+            request = _Request(label, self._known() if is_auto(dtype) else None, dtype, base=base, progress=progress)
+            saved = self._saved(Path(source), request, exclude, keep)
+            return self._record(
+                saved.publish(lambda path: self._send(path, request, allow_incomplete=allow_incomplete), base=base)
+            )
+        request = _Request(label, self._known(), dtype, layout_change, base, progress)
+        cast = self._cast(request, keep)
+        if isinstance(source, Mapping):
+            return self._record(self._publish_export(export_tensors(source, cast), request))
+        with self._stage_pairs(source, cast, request) as staged:
+            return self._record(self._send_staged(staged, request))
+
+    def publish_model(
+        self,
+        model: Any,
+        *,
+        tokenizer: Any = None,
+        label: str = "",
+        dtype: Any = "auto",
+        keep: Sequence[str] = (),
+        fp8_block: int | None = None,
+        layout_change: bool = False,
+        timeout_s: float = RANKS_TIMEOUT_S,
+        progress: Callable[[PublishProgress], None] | None = None,
+    ) -> int:
+        """Publish the checkpoint that `model.save_pretrained` would write, and return the new version's number.
+
+        The model may be compiled or wrapped for data parallelism. A PEFT model publishes its active adapter, and any
+        other torch module its state dict. Under torch.distributed every rank makes this call and gets the same number,
+        or an error if another rank does not respond within `timeout_s`. A rank may also pass a mapping of its tensors.
+
+        `tokenizer` (or a processor) replaces the base checkpoint's. With `fp8_block`, usually 128, linear layers are
+        published as FP8 with one scale per square block of that side. See `publish` for the rest, and for errors.
+        """
+        request = _Request(label, self._begin(), dtype, layout_change, progress=progress, timeout_s=timeout_s)
+        export = self._exporter.export(
+            model, tokenizer=tokenizer, dtype=dtype, keep=keep, fp8_block=fp8_block, latest=request.latest
+        )
+        publish = self._publish_distributed if collective.world_size() > 1 else self._publish_export
+        return self._record(publish(export, request))
+
+    def publish_async(
+        self,
+        source: Source,
+        *,
+        label: str = "",
+        dtype: Any = None,
+        keep: Sequence[str] = (),
+        layout_change: bool = False,
+        exclude: Sequence[str] = DEFAULT_EXCLUDES,
+    ) -> Future[int]:
+        """Copy `source` to staging, then publish it on a thread. Return a future of the version's number.
+
+        The source may change as soon as this returns. Only one publish runs at a time: the next call, like `flush`,
+        waits for this one and raises its error. See `publish` for the arguments.
+        """
+        self.flush()
+        request = _Request(label, self._known(), dtype, layout_change)
+        if isinstance(source, str | os.PathLike):
+            return self._start(self._saved(Path(source), request, exclude, keep).prepared(copy=True), request)
+        cast = self._cast(request, keep)
+        if isinstance(source, Mapping):
+            export = export_tensors(source, cast)
+            return self._start(self._stage_export(export, export.tensors(), request), request)
+        return self._start(self._stage_pairs(source, cast, request), request)
+
+    def publish_model_async(
+        self,
+        model: Any,
+        *,
+        tokenizer: Any = None,
+        label: str = "",
+        dtype: Any = "auto",
+        keep: Sequence[str] = (),
+        fp8_block: int | None = None,
+        layout_change: bool = False,
+    ) -> Future[int] | None:
+        """Do `publish_model` in the background, as `publish_async` does.
+
+        Under torch.distributed every rank makes this call. Rank 0 takes the snapshot, and the others get None.
+        """
+        request = _Request(label, self._begin(), dtype, layout_change)
+        export = self._exporter.export(
+            model, tokenizer=tokenizer, dtype=dtype, keep=keep, fp8_block=fp8_block, latest=request.latest
+        )
+        tensors = export.tensors()
+
+        def start() -> None:
+            self._start(self._stage_export(export, tensors, request), request)
+
+        collective.on_rank_zero(start, tensors)
+        return self._pending
+
+    def flush(self) -> int | None:
+        """Wait for a background publish and raise its error. Return the last version that this object published."""
+        if (pending := self._pending) is not None:
+            pending.exception()
+            self._pending = None
+            pending.result()
+        return None if self.last is None else self.last.version
+
+    def use_base_of(self, model: Any) -> None:
+        """Take `dtype="auto"` from the checkpoint that `model` was loaded from, for saved checkpoints too."""
+        self._exporter.base(unwrap(model))
 
     def stage(
         self,
@@ -112,18 +256,25 @@ class Publisher:
         dtype: Any = None,
         keep: Sequence[str] = (),
     ) -> None:
-        """Write this rank's part of a version; on its return the rank may reach the barrier before `commit`.
+        """Write this rank's tensors to a staging directory that all ranks share, for `commit`.
 
-        All ranks give the same `label` and `attempt`, which tells one start of the trainer from the next where they
-        use labels again (default: torchrun's run and restart). Raises BadTensorError or StagingError.
+        All ranks pass the same `label` and `attempt`. The attempt separates runs that reuse labels, and defaults to
+        torchrun's run ID and restart count. `dtype="auto"` follows `side_files`, or without it the latest version.
+        Raises BadTensorError or StagingError.
         """
         if not 0 <= rank < world:
             raise BadInputError(f"rank={rank} of world={world}: give a rank from 0 to world - 1")
+        known = self._known() if is_auto(dtype) and self._side_files is None else None
+        cast = self._cast(_Request(label, known, dtype), keep)
         attempt = ranks.default_attempt() if attempt is None else attempt
         folder = staging.ranks_folder(self._staging(), self.stream, label, attempt)
         mine = staging.rank_folder(folder, rank)
         try:
-            written = self._write(tensors, mine, Cast(dtype, tuple(keep)), None)
+            if isinstance(tensors, Mapping):
+                export = export_tensors(tensors, cast)
+                written = self._writer(mine, cast).write_planned(export.specs, export.tensors(), export.metadata)
+            else:
+                written = self._writer(mine, cast).write_stream(tensors, METADATA)
             ranks.mark_done(mine, world, written)
         except BaseException:
             shutil.rmtree(mine, ignore_errors=True)
@@ -139,114 +290,179 @@ class Publisher:
         timeout_s: float = RANKS_TIMEOUT_S,
         progress: Callable[[PublishProgress], None] | None = None,
     ) -> int:
-        """Publish what `world` ranks have staged under `label`; returns the version. One rank does this.
+        """Publish what `world` ranks have staged under `label`, and return the version's number.
 
-        Call it after a barrier that all ranks reach after `stage`. Without one it waits for them up to `timeout_s`,
-        and then the label must not be one of an earlier, failed attempt. Raises RankMissingError, and what `publish`
-        raises; the staged files are gone then as well.
+        One rank calls this, after a barrier. Without a barrier it waits up to `timeout_s`, and the label must not be
+        that of an earlier, failed attempt. Raises RankMissingError and the errors of `publish`. The staged files are
+        removed in any case.
         """
+        self.flush()
         attempt = ranks.default_attempt() if attempt is None else attempt
         root = self._staging()
         folder = staging.ranks_folder(root, self.stream, label, attempt)
         staging.remove_older_ranks(root, self.stream, folder)
         try:
             written = ranks.gather([folder / f"rank-{rank:05}" for rank in range(world)], timeout_s)
-            return self._finish(
-                written, folder, label, None if layout_change else self._known(), base=False, progress=progress
-            )
+            request = _Request(label, self._known(), layout_change=layout_change, progress=progress)
+            self._check(ranks.specs_of(written), request)
+            return self._record(self._send_staged(self._assemble(written, folder, request), request))
         finally:
             shutil.rmtree(folder, ignore_errors=True)
 
-    def _publish_directory(
-        self,
-        directory: Path,
-        label: str,
-        exclude: Sequence[str],
-        *,
-        base: bool,
-        progress: Callable[[PublishProgress], None] | None,
-    ) -> int:
-        if is_delta(directory):
-            raise BadInputError(
-                f"{directory} holds the changes of a delta, not a checkpoint: publish it with "
-                "'patchswarm publish --slime-delta'"
+    # -- sending ---------------------------------------------------------------------------------------------
+
+    def _publish_export(self, export: Export, request: _Request) -> PublishResult:
+        with self._stage_export(export, export.tensors(), request) as staged:
+            return self._send_staged(staged, request)
+
+    def _publish_distributed(self, export: Export, request: _Request) -> PublishResult:
+        tensors = export.tensors()
+
+        def publish() -> PublishResult:
+            with self._stage_export(export, tensors, request) as staged:
+                return self._send_staged(staged, request)
+
+        return collective.on_rank_zero(publish, tensors)
+
+    def _start(self, snapshot: AbstractContextManager[Prepared], request: _Request) -> Future[int]:
+        stack = contextlib.ExitStack()
+        staged = stack.enter_context(snapshot)
+
+        def finish() -> int:
+            try:
+                with stack:
+                    return self._record(self._send_staged(staged, request))
+            except Exception as error:  # the program may end without looking at the future
+                _log.error("publishing %r to stream %s failed: %s", request.label, self.stream, error)
+                raise
+
+        executor = ThreadPoolExecutor(1, "patchswarm-publish")  # the interpreter waits for its thread at exit
+        self._pending = executor.submit(finish)
+        executor.shutdown(wait=False)
+        return self._pending
+
+    def _send_staged(self, staged: Prepared, request: _Request) -> PublishResult:
+        result = self._send(staged.path, request)
+        if isinstance(staged, _Staged):
+            self._last = Last(result.manifest, known_of(staged.specs))
+        return staged.finish(result)
+
+    def _send(self, directory: Path, request: _Request, *, allow_incomplete: bool = False) -> PublishResult:
+        def publish(version: int | None) -> PublishResult:
+            return self.client.publish(
+                directory,
+                stream=self.stream,
+                version=version,
+                label=request.label,
+                base=request.base,
+                allow_incomplete=allow_incomplete,
+                progress=request.progress,
             )
-        with selected(directory, exclude, self._staging(), self.stream) as folder:
-            self.last = self.client.publish(folder, stream=self.stream, label=label, base=base, progress=progress)
-        return self.last.version
 
-    def _write(
-        self, tensors: Mapping[str, Any] | Iterable[tuple[str, Any]], folder: Path, cast: Cast, known: Known | None
-    ) -> list[Written]:
-        writer = Writer(folder, "part", shard_bytes=self._shard_bytes, reader=self._reader, cast=cast)
-        if not isinstance(tensors, Mapping):
-            return writer.write_stream(tensors, _METADATA)
-        tensors, aliases = untied(tensors)
-        if known is not None:  # before anything is written
-            check_layout(self.stream, known, {name: spec_of(name, each, cast) for name, each in tensors.items()})
-        return writer.write(tensors, {**aliases, **_METADATA})
+        return publish_once(self.client, self.stream, request.label, publish, self._retry_s)
 
-    def _finish(
-        self,
-        written: list[Written],
-        folder: Path,
-        label: str,
-        known: Known | None,
-        *,
-        base: bool,
-        progress: Callable[[PublishProgress], None] | None,
-    ) -> int:
-        """Put the checkpoint together, look whether it is like the last, publish it."""
-        specs = ranks.specs_of(written)
-        if not specs:
-            raise BadTensorError(f"there is no tensor to publish in stream {self.stream!r}")
-        if known is not None:
-            check_layout(self.stream, known, specs)
-        files = folder / "files"
-        files.mkdir(exist_ok=True)
-        ranks.assemble(written, files)
-        if self._side_files is not None:
-            link_side_files(self._side_files, files)
-        self.last = self.client.publish(files, stream=self.stream, label=label, base=base, progress=progress)
-        self._last = Last(self.last.manifest, {name: (spec.dtype, spec.shape) for name, spec in specs.items()})
-        return self.last.version
+    def _record(self, result: PublishResult) -> int:
+        for warning in result.warnings:
+            if self.last is None or warning not in self.last.warnings:
+                _log.warning("stream %s, version %d: %s", self.stream, result.version, warning)
+        self.last = result
+        return result.version
 
-    def _known(self) -> Known | None:
-        """The tensors of the newest version, if there is one."""
-        self._last = last_layout(self.client, self.stream, self._last)
-        return None if self._last is None else self._last.known
+    # -- staging ---------------------------------------------------------------------------------------------
+
+    def _saved(self, path: Path, request: _Request, exclude: Sequence[str], keep: Sequence[str]) -> SavedCheckpoint:
+        if is_delta(path):
+            raise BadInputError(f"{path} is a slime delta, not a checkpoint: use 'patchswarm publish --slime-delta'")
+        served = self._served(request)
+        return SavedCheckpoint(path, self.client, self.stream, self._staging(), exclude, request.dtype, keep, served)
+
+    @contextlib.contextmanager
+    def _stage_export(self, export: Export, tensors: Iterable[tuple[str, Any]], request: _Request) -> Iterator[_Staged]:
+        self._check(export.specs, request, export.omitted)
+        with staging.own_folder(self._staging(), self.stream) as folder:
+            writer = self._writer(folder, export.cast, single_file=export.stem != "model")
+            yield self._assemble(writer.write_planned(export.specs, tensors, export.metadata), folder, request, export)
+
+    @contextlib.contextmanager
+    def _stage_pairs(self, tensors: Iterable[tuple[str, Any]], cast: Cast, request: _Request) -> Iterator[_Staged]:
+        with staging.own_folder(self._staging(), self.stream) as folder:
+            written = self._writer(folder, cast).write_stream(tensors, METADATA)
+            self._check(ranks.specs_of(written), request)
+            yield self._assemble(written, folder, request)
+
+    def _assemble(
+        self, written: list[Written], folder: Path, request: _Request, export: Export | None = None
+    ) -> _Staged:
+        files, specs = folder / "files", ranks.specs_of(written)
+        with staging.reporting(folder):
+            files.mkdir(exist_ok=True)
+            ranks.assemble(written, files)
+            for name, data in export.side_files.items() if export else ():
+                (files / name).parent.mkdir(parents=True, exist_ok=True)
+                (files / name).write_bytes(data)
+            if export and export.stem != "model":
+                (files / "model.safetensors").rename(files / f"{export.stem}.safetensors")
+            if self._side_files is not None and not (export and export.side_files):
+                copy_side_files(self._side_files, files)
+            staging.share_with_group(folder)
+        return _Staged(files, self._warnings(specs, request), specs=specs)
+
+    def _writer(self, folder: Path, cast: Cast, *, single_file: bool = False) -> Writer:
+        shard_bytes = 2**63 if single_file else self._shard_bytes
+        return Writer(folder, "part", shard_bytes=shard_bytes, reader=self._reader, cast=cast)
 
     def _staging(self) -> Path:
-        return staging.root_of(self.client, self._root)
+        self._root = retrying(lambda: staging.root_of(self.client, self._root), self._retry_s)
+        return self._root
 
+    # -- comparing with the latest version -------------------------------------------------------------------
 
-def untied(tensors: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, str]]:
-    """Tensors without names that are another name's memory, and which names those are, by the name that is left.
+    def _begin(self) -> Known | None:
+        """Finish a background publish, and give every rank the tensors that the next version must match."""
 
-    The first name of the mapping stays: in a state dict that is the input embedding, which loaders look for.
-    """
-    first: dict[object, str] = {}
-    kept: dict[str, Any] = {}
-    aliases: dict[str, str] = {}
-    for name, tensor in tensors.items():
-        known = identity(tensor)
-        if known is not None and first.setdefault(known, name) != name:
-            aliases[name] = first[known]
-        else:
-            kept[name] = tensor
-    return kept, aliases
+        def begin() -> Known | None:
+            self.flush()
+            return self._known()
+
+        return collective.on_rank_zero(begin)
+
+    def _known(self) -> Known | None:
+        """Return the latest version's tensors. The remembered ones let a snapshot proceed while the daemon restarts."""
+        try:
+            self._last = retrying(
+                lambda: last_layout(self.client, self.stream, self._last), 0.0 if self._last else self._retry_s
+            )
+        except TRANSIENT:
+            if self._last is None or not self._retry_s:
+                raise
+        return None if self._last is None else self._last.known
+
+    def _served(self, request: _Request) -> Known:
+        return served_layout(self._exporter.base().tensors, request.latest)
+
+    def _cast(self, request: _Request, keep: Sequence[str]) -> Cast:
+        return choose_cast(request.dtype, keep, self._served(request) if is_auto(request.dtype) else {})
+
+    def _warnings(self, specs: Mapping[str, Spec], request: _Request) -> list[str]:
+        return master_warnings(specs, self._served(request), request.dtype)
+
+    def _check(self, specs: Mapping[str, Spec], request: _Request, omitted: frozenset[str] = frozenset()) -> None:
+        if not specs:
+            raise BadTensorError(f"there is no tensor to publish in stream {self.stream!r}")
+        if request.latest is not None and not request.layout_change:
+            check_layout(self.stream, request.latest, specs, omitted=omitted, narrowing=is_auto(request.dtype))
 
 
 def share(tensors: Mapping[str, Any], rank: int, world: int) -> Iterator[tuple[str, Any]]:
-    """A rank's share of a state dict that all ranks have, whole or as DTensors, about as large as the others'.
+    """Yield this rank's part of a state dict that all ranks have, for `Publisher.stage`. Parts are of similar size.
 
-    A DTensor is gathered when it is its turn, which takes all ranks: every rank walks its share to the end, over a
-    state dict with the same names in the same order.
+    Tied tensors are yielded once. DTensors are gathered one at a time, so every rank must iterate to the end, over the
+    same names in the same order.
     """
     loads = [0] * world
-    for name, tensor in tensors.items():
+    for name, tensor in untied(tensors)[0].items():
         owner = loads.index(min(loads))
         loads[owner] += prod(tensor.shape) * int(tensor.dtype.itemsize)
-        whole = tensor.full_tensor() if hasattr(tensor, "full_tensor") else tensor
+        whole = gathered(tensor)
         if owner == rank:
             yield name, whole

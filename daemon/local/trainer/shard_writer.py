@@ -9,6 +9,7 @@ dealt to one file per element width.
 from __future__ import annotations
 
 import contextlib
+import itertools
 import json
 import os
 from collections.abc import Iterable, Iterator, Mapping
@@ -44,7 +45,7 @@ class File:
         self._metadata = dict(metadata)
         self._header_bytes = header_bytes
         self._used_bytes = len(header_of({}, metadata))
-        with _telling(path):
+        with _reporting(path):
             self._fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o644)
 
     def has_room(self, name: str, spec: Spec, shard_bytes: int) -> bool:
@@ -56,26 +57,35 @@ class File:
 
     def add(self, name: str, spec: Spec, pieces: Iterable[memoryview]) -> None:
         """Write one tensor's bytes. Raises BadTensorError when they are not as many as `spec` says."""
+        self.fill(name, self.reserve(name, spec), pieces)
+
+    def reserve(self, name: str, spec: Spec) -> int:
+        """Append a tensor to the header, and return the offset for its bytes."""
         at = 8 + self._header_bytes + self.size_bytes
+        self.specs[name] = spec
+        self.size_bytes += spec.size_bytes
+        self._used_bytes += _entry_bytes(name, spec)
+        return at
+
+    def fill(self, name: str, at: int, pieces: Iterable[memoryview]) -> None:
+        """Write a reserved tensor's bytes. Raises BadTensorError if there are too many or too few."""
+        spec = self.specs[name]
         end = at + spec.size_bytes
         for piece in pieces:
             if at + piece.nbytes > end:
                 raise BadTensorError(f"tensor {name!r} has more bytes than {spec} takes")
-            with _telling(self.path):
+            with _reporting(self.path):
                 write_at(self._fd, piece, at)
             at += piece.nbytes
         if at != end:
             raise BadTensorError(f"tensor {name!r} has {end - at} bytes less than {spec} takes")
-        self.specs[name] = spec
-        self.size_bytes += spec.size_bytes
-        self._used_bytes += _entry_bytes(name, spec)
 
     def finish(self) -> Written:
         """Write the header."""
         header = header_of(self.specs, self._metadata)
         if len(header) > self._header_bytes:  # one tensor whose name alone is longer than the room
             raise BadTensorError(f"{self.path.name}: a header of {len(header)} bytes does not fit; shorten its names")
-        with _telling(self.path):
+        with _reporting(self.path):
             room = self._header_bytes.to_bytes(8, "little") + header.ljust(self._header_bytes)
             write_at(self._fd, memoryview(room), 0)
         self.close()
@@ -102,12 +112,21 @@ class Writer:
     def write(self, tensors: Mapping[str, Any], metadata: Mapping[str, str]) -> list[Written]:
         """Write tensors that are known beforehand: the widest first, headers without slack."""
         specs = {name: spec_of(name, tensor, self._cast) for name, tensor in tensors.items()}
-        written = []
+        return self.write_planned(specs, tensors.items(), metadata)
+
+    def write_planned(
+        self, specs: Mapping[str, Spec], tensors: Iterable[tuple[str, Any]], metadata: Mapping[str, str]
+    ) -> list[Written]:
+        """Write the same files as `write`, from tensors that are produced one at a time in the order of `specs`."""
+        written, remaining = [], iter(tensors)
         for names in plan(specs, self._shard_bytes):
-            file = self._new(_aligned(len(header_of({name: specs[name] for name in names}, metadata))), metadata)
+            file = self._new(header_bytes({name: specs[name] for name in names}, metadata), metadata)
             with contextlib.closing(file):
-                for name in names:
-                    file.add(name, specs[name], self._reader.pieces(name, tensors[name], self._cast))
+                offsets = {name: file.reserve(name, specs[name]) for name in names}
+                for name, tensor in itertools.islice(remaining, len(names)):
+                    file.fill(name, offsets.pop(name), self._reader.pieces(name, tensor, self._cast))
+                if offsets:
+                    raise BadTensorError(f"tensor {min(offsets)!r} was planned but not produced")
                 written.append(file.finish())
         return written
 
@@ -164,6 +183,11 @@ def header_of(specs: Mapping[str, Spec], metadata: Mapping[str, str]) -> bytes:
     return json.dumps(entries, separators=(",", ":"), ensure_ascii=False).encode()
 
 
+def header_bytes(specs: Mapping[str, Spec], metadata: Mapping[str, str]) -> int:
+    """Return the padded size of the header of a file that holds `specs`."""
+    return _aligned(len(header_of(specs, metadata)))
+
+
 def write_at(fd: int, data: memoryview, offset: int) -> None:
     """Write all of `data` (one dimension of bytes) at `offset`."""
     while data:
@@ -186,11 +210,9 @@ def _aligned(size: int) -> int:
 
 
 @contextlib.contextmanager
-def _telling(path: Path) -> Iterator[None]:
+def _reporting(path: Path) -> Iterator[None]:
     """Say where it was that a file could not be written."""
     try:
         yield
     except OSError as error:
-        raise StagingError(
-            f"{path.parent}: cannot stage here: {error.strerror}; free room, or choose another staging folder"
-        ) from None
+        raise StagingError(f"{path.parent}: cannot stage here: {error.strerror}") from None

@@ -17,6 +17,7 @@ import hashlib
 import os
 import secrets
 import shutil
+import stat
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
@@ -45,10 +46,11 @@ def root_of(client: Client, given: Path | None = None) -> Path:
 @contextlib.contextmanager
 def own_folder(root: Path, stream: str) -> Iterator[Path]:
     """A fresh folder for one version of one process, removed at the end; those of dead processes are removed first."""
-    with _telling(root), _locked(root):
-        _remove_dead(root, stream)
+    with reporting(root), _locked(root) as owner:
+        _remove_dead(root, stream, owner)
         folder = root / f"{stream}.one-{secrets.token_hex(6)}"
         folder.mkdir()
+        share_with_group(folder)
         holder = os.open(folder / _LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         fcntl.flock(holder, fcntl.LOCK_EX | fcntl.LOCK_NB)
     try:
@@ -58,11 +60,20 @@ def own_folder(root: Path, stream: str) -> Iterator[Path]:
         os.close(holder)
 
 
+def share_with_group(folder: Path) -> None:
+    """Let the group read a staged tree whatever the umask is, for a daemon that runs as another user."""
+    for path in (folder, *folder.rglob("*")):
+        mode = path.lstat().st_mode
+        needed = stat.S_IRGRP | (stat.S_IXGRP if stat.S_ISDIR(mode) else 0)
+        if not stat.S_ISLNK(mode) and mode & needed != needed:
+            path.chmod(stat.S_IMODE(mode) | needed)
+
+
 def ranks_folder(root: Path, stream: str, label: str, attempt: str) -> Path:
     """The folder that all ranks of one version use: the same on each, whoever makes it."""
     name = hashlib.sha256(f"{label}\x00{attempt}".encode()).hexdigest()[:16]
     folder = root / f"{stream}.ranks-{name}"
-    with _telling(root), _locked(root):
+    with reporting(root), _locked(root):
         folder.mkdir(exist_ok=True)
     return folder
 
@@ -70,7 +81,7 @@ def ranks_folder(root: Path, stream: str, label: str, attempt: str) -> Path:
 def rank_folder(folder: Path, rank: int) -> Path:
     """An empty folder for a rank's files: what an earlier try of the rank left in it is removed."""
     mine = folder / f"rank-{rank:05}"
-    with _telling(folder):
+    with reporting(folder):
         shutil.rmtree(mine, ignore_errors=True)
         mine.mkdir()
     return mine
@@ -90,9 +101,11 @@ def _newest(folder: Path) -> int:
     return max(path.stat().st_ctime_ns for path in (folder, *folder.glob("rank-*"), *folder.glob("rank-*/*")))
 
 
-def _remove_dead(root: Path, stream: str) -> None:
+def _remove_dead(root: Path, stream: str, owner: int) -> None:
     for folder in root.glob(f"{stream}.one-*"):
         try:
+            if folder.stat().st_uid != owner:
+                continue
             holder = os.open(folder / _LOCK, os.O_RDWR | os.O_CLOEXEC)
         except OSError:  # died between making the folder and its lock
             shutil.rmtree(folder, ignore_errors=True)
@@ -107,22 +120,22 @@ def _remove_dead(root: Path, stream: str) -> None:
 
 
 @contextlib.contextmanager
-def _locked(root: Path) -> Iterator[None]:
+def _locked(root: Path) -> Iterator[int]:
+    """Take this user's lock on `root`, and yield the owner that the file system gives this user's files."""
     root.mkdir(parents=True, exist_ok=True)
-    handle = os.open(root / f".{_LOCK}", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+    name = f".{_LOCK}" if root.stat().st_uid == os.geteuid() else f".{_LOCK}-{os.geteuid()}"
+    handle = os.open(root / name, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
         fcntl.flock(handle, fcntl.LOCK_EX)
-        yield
+        yield os.fstat(handle).st_uid
     finally:
         os.close(handle)
 
 
 @contextlib.contextmanager
-def _telling(root: Path) -> Iterator[None]:
+def reporting(root: Path) -> Iterator[None]:
+    """Turn an OSError into a StagingError that names the path."""
     try:
         yield
     except OSError as error:
-        raise StagingError(
-            f"{error.filename or root}: cannot stage here: {error.strerror}; give another folder as staging, or set "
-            f"{ENVIRONMENT}"
-        ) from None
+        raise StagingError(f"{error.filename or root}: cannot stage here: {error.strerror}") from None

@@ -1,160 +1,113 @@
-"""transformers' callbacks: each event gets (args, state, control, **kwargs), and `model` among those."""
+"""The callback inside TRL's real GRPOTrainer, on a tiny model."""
 
-import sys
-from pathlib import Path
+import json
 from types import SimpleNamespace
 
-import numpy as np
 import pytest
-from support.checkpoints import files_of, model, write
+from support.hf_models import load, save_base, save_bf16
 from support.trainer_head import tensors_of
 
 from patchswarm.daemon.errors import BadInputError
-from patchswarm.daemon.local.hooks.trl import PatchswarmCallback
-from patchswarm.daemon.local.trainer.publisher import Publisher
+from patchswarm.integrations.trl import PatchswarmCallback
 
-BEFORE = ("on_init_end", "on_train_begin", "on_epoch_begin")
-STEP = ("on_step_begin", "on_pre_optimizer_step", "on_optimizer_step", "on_substep_end", "on_step_end")
+pytestmark = pytest.mark.filterwarnings("ignore")  # the frameworks' own
 
 
-class Trainer:
-    """Calls back as transformers' CallbackHandler does: whatever an event returns, unless None, is the new control."""
+@pytest.fixture
+def base(tmp_path):
+    return save_base(tmp_path / "base")
 
-    def __init__(self, callback, output_dir, model=None, *, first=True):
-        self.callback = callback
-        self.model = model
-        self.args = SimpleNamespace(output_dir=str(output_dir))
-        self.state = SimpleNamespace(global_step=0, is_world_process_zero=first)
-        self.control = SimpleNamespace()
 
-    def call_event(self, event, **kwargs):
-        result = getattr(self.callback, event)(
-            self.args,
-            self.state,
-            self.control,
-            model=self.model,
-            processing_class=None,
-            optimizer=None,
-            lr_scheduler=None,
-            train_dataloader=None,
-            eval_dataloader=None,
-            **kwargs,
+def reward(completion_ids, **_):
+    return [float(sum(ids)) for ids in completion_ids]
+
+
+@pytest.fixture
+def grpo(base, tmp_path, monkeypatch):
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_DISABLE_TELEMETRY", True)
+    trl, datasets = pytest.importorskip("trl"), pytest.importorskip("datasets")
+
+    def grpo(callback, steps, **options):
+        config = trl.GRPOConfig(
+            output_dir=str(tmp_path / "out"),
+            use_cpu=True,
+            bf16=False,
+            max_steps=steps,
+            save_steps=1,
+            learning_rate=1e-3,
+            per_device_train_batch_size=2,
+            num_generations=2,
+            max_completion_length=3,
+            report_to="none",
         )
-        assert result is None or result is self.control
+        prompts = datasets.Dataset.from_dict({"prompt": ["w1 w2"] * 8})
+        return trl.GRPOTrainer(str(base), reward, config, prompts, callbacks=[callback], **options)
 
-    def train(self, steps, save=()):
-        for event in BEFORE:
-            self.call_event(event)
-        for _ in range(steps):
-            self.state.global_step += 1
-            for event in STEP:
-                self.call_event(event)
-            if self.state.global_step in save:
-                folder = f"{self.args.output_dir}/checkpoint-{self.state.global_step}"
-                write_checkpoint(folder, self.state.global_step)
-                self.call_event("on_save")
-            self.call_event("on_log", logs={})
-        self.call_event("on_evaluate", metrics={})
-        self.call_event("on_prediction_step")
-        self.call_event("on_an_event_of_a_later_version")
-        self.call_event("on_train_end")
+    return grpo
 
 
-def write_checkpoint(folder, seed):
-    write(Path(folder), model(seed=seed, layers=1, width=16), side={"optimizer.pt": b"not for engines"})
+@pytest.mark.parametrize("blocking", [True, False])
+@pytest.mark.parametrize("every_steps", [None, 1])
+def test_the_start_and_each_step_are_published_in_bf16(head, grpo, base, tmp_path, every_steps, blocking):
+    callback = PatchswarmCallback(every_steps=every_steps, dtype="auto", blocking=blocking)
+    trainer = grpo(callback, 2)
+    trainer.train()
+    assert head.labels() == ["step 0", "step 1", "step 2"]
+    assert callback.version == 3
+    assert tensors_of(head.path(1)) == tensors_of(base)
+    assert tensors_of(head.path()) == tensors_of(save_bf16(trainer.model, tmp_path / "truth")) != tensors_of(base)
+    assert head.files() == sorted(path.name for path in base.iterdir())
+    assert json.loads((head.path() / "config.json").read_text())["dtype"] == "bfloat16"
 
 
-class Model:
-    """A module's two methods that matter, over numpy."""
-
-    def __init__(self, random):
-        self.weights = {"up": random.normal(size=(4, 4)).astype(np.float32), "norm": np.ones(4, np.float32)}
-
-    def state_dict(self):
-        return self.weights
-
-    def parameters(self):
-        return iter(self.weights.values())
-
-
-def test_saved_checkpoints_are_published_without_what_only_trainers_read(head, tmp_path):
-    callback = PatchswarmCallback()
-    Trainer(callback, tmp_path / "out").train(6, save=(2, 4))
-    assert head.labels() == ["step 2", "step 4"]
-    assert callback.version == 2
-    truth = files_of(tmp_path / "out" / "checkpoint-4")
-    assert files_of(head.path()) == {name: digest for name, digest in truth.items() if name != "optimizer.pt"}
-
-
-def test_the_model_itself_is_published_after_so_many_steps(head, tmp_path, random):
-    module = Model(random)
-    callback = PatchswarmCallback("qwen", every_steps=2, dtype="float16", keep=("norm",), label="update {step}")
-    Trainer(callback, tmp_path, SimpleNamespace(module=module), first=True).train(5, save=(4,))
-    assert head.labels() == ["update 2", "update 4"]
-    assert tensors_of(head.path())["up"] == ("F16", (4, 4), module.weights["up"].astype(np.float16).tobytes())
-    assert tensors_of(head.path())["norm"][0] == "F32"
-
-
-class Distributed:
-    """torch.distributed of one rank; what is done at a barrier."""
-
-    def __init__(self, rank, world):
-        self.get_rank, self.get_world_size = (lambda: rank), (lambda: world)
-        self.barriers = 0
-
-    def barrier(self):
-        self.barriers += 1
-
-
-def test_ranks_of_fsdp_write_their_shares_and_the_first_commits(head, tmp_path, random, monkeypatch):
-    class Sharded:
-        """A DTensor's three members that matter."""
-
-        def __init__(self, whole):
-            self.whole, self.shape, self.dtype = whole, whole.shape, whole.dtype
-
-        def full_tensor(self):
-            return self.whole
-
-    module = Model(random)
-    truth = module.weights
-    module.weights = {name: Sharded(array) for name, array in truth.items()}
-    callbacks = [PatchswarmCallback("qwen", every_steps=1) for _ in range(2)]
-    for rank in (1, 0):  # here one after the other: rank 0 commits when both have staged
-        distributed = Distributed(rank, 2)
-        monkeypatch.setitem(sys.modules, "torch", SimpleNamespace(Tensor=type(None), distributed=distributed))
-        Trainer(callbacks[rank], tmp_path, module, first=rank == 0).train(1)
-        assert distributed.barriers == 2
-    assert [callback.version for callback in callbacks] == [1, None]
-    assert {name: data for name, (_, _, data) in tensors_of(head.path()).items()} == {
-        name: array.tobytes() for name, array in truth.items()
-    }
+@pytest.mark.parametrize("every_steps", [None, 3])
+def test_a_resumed_run_first_publishes_the_step_it_resumes_from(head, grpo, tmp_path, every_steps):
+    grpo(PatchswarmCallback(every_steps=3, dtype="auto"), 3).train()
+    resumed = tmp_path / "out" / "checkpoint-1"
+    grpo(PatchswarmCallback(every_steps=every_steps, dtype="auto", label="again {step}"), 2).train(str(resumed))
+    assert head.labels()[:3] == ["step 0", "step 3", "again 1"]
+    assert tensors_of(head.path(3)) == tensors_of(save_bf16(load(resumed), tmp_path / "truth"))
 
 
 @pytest.mark.parametrize("every_steps", [None, 1])
-def test_other_ranks_do_not_publish(head, tmp_path, random, every_steps):
-    callback = PatchswarmCallback(Publisher("qwen", client=head.client), every_steps=every_steps)
-    Trainer(callback, tmp_path, Model(random), first=False).train(2, save=(2,))
+def test_a_lora_run_publishes_its_adapter(head, grpo, tmp_path, every_steps):
+    lora = pytest.importorskip("peft").LoraConfig(r=2, task_type="CAUSAL_LM")
+    trainer = grpo(PatchswarmCallback(every_steps=every_steps, dtype="auto"), 1, peft_config=lora)
+    trainer.train()
+    truth = tensors_of(save_bf16(trainer.model, tmp_path / "truth"))
+    assert tensors_of(head.path(2)) == truth != tensors_of(head.path(1))
+
+
+def test_saved_masters_are_warned_of(head, grpo):
+    callback = PatchswarmCallback()
+    grpo(callback, 1).train()
+    assert "FP32 master weights" in callback.publisher.last.warnings[0]
+
+
+def begin(callback, model, *, first=True):
+    callback.on_train_begin(None, SimpleNamespace(global_step=0, is_world_process_zero=first), None, model=model)
+
+
+def test_replicas_outside_torch_distributed_do_not_publish(head, base):
+    begin(PatchswarmCallback(every_steps=1), load(base), first=False)
     assert head.labels() == []
 
 
-@pytest.mark.parametrize(
-    ("spoil", "says"),
-    [
-        (lambda module: setattr(module, "peft_config", {}), "has adapters"),
-        (lambda module: setattr(module, "parameters", lambda: [SimpleNamespace(ds_id=1)]), "ZeRO-3"),
-    ],
-)
-def test_models_whose_weights_are_not_whole_here_say_what_to_do(head, tmp_path, random, spoil, says):
-    module = Model(random)
-    spoil(module)
-    with pytest.raises(BadInputError, match=f"{says}.*leave every_steps out"):
-        Trainer(PatchswarmCallback(every_steps=1), tmp_path, module).train(1)
-    assert head.labels() == []
+def test_zero_3_publishes_saved_checkpoints_only(head, base):
+    model = load(base)
+    model.lm_head.weight.ds_id = 0  # DeepSpeed's mark of a partitioned parameter
+    with pytest.raises(BadInputError, match=r"ZeRO-3.*leave every_steps out"):
+        begin(PatchswarmCallback(every_steps=1), model)
+    begin(PatchswarmCallback(), model)
+    assert tensors_of(head.path()) == tensors_of(base)
 
 
-def test_what_is_no_event_is_no_attribute():
-    with pytest.raises(AttributeError):
-        _ = PatchswarmCallback("qwen").save_state
-    with pytest.raises(BadInputError, match="every_steps=0"):
-        PatchswarmCallback("qwen", every_steps=0)
+@pytest.mark.parametrize("options", [{"every_steps": 0}, {"fp8_block": 128}, {"label": "{epoch}"}])
+def test_bad_arguments_are_refused_before_training(options):
+    with pytest.raises(BadInputError, match=next(iter(options))):
+        PatchswarmCallback("qwen", **options)
+
+
+def test_only_events_are_ignored():
+    assert PatchswarmCallback("qwen").on_a_future_event(None, None, "control") == "control"
+    assert not hasattr(PatchswarmCallback("qwen"), "save_state")

@@ -1,0 +1,83 @@
+"""Map a transformers model's tensors to its checkpoint's, for example fused MoE experts to one tensor per expert.
+
+`save_pretrained` does this with `revert_weight_conversion`, which copies every tensor it splits. Here that function
+runs on meta tensors instead. Most of its results are views of one input, and are later read in place.
+"""
+
+from __future__ import annotations
+
+import importlib
+import re
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Mapping
+from functools import partial
+from math import prod
+from typing import Any, Final
+
+import torch
+from torch.overrides import TorchFunctionMode
+
+from .errors import BadTensorError
+from .export import Group, View
+
+_LAYER: Final = re.compile(r"(?:.*?\.[0-9]+\.)?")
+
+_Revert = Callable[[dict[str, Any]], dict[str, Any]]
+
+
+class _KeepViews(TorchFunctionMode):
+    """Make `contiguous()` a no-op, so that a result still tells which part of its input it is."""
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        return args[0] if func is torch.Tensor.contiguous else func(*args, **(kwargs or {}))
+
+
+def checkpoint_groups(model: Any, state: Mapping[str, Any]) -> tuple[list[Group], dict[str, Any]]:
+    """Return the groups that convert `state`, and a meta tensor with each output's shape and dtype."""
+    revert = _reverter(model)
+    with torch.inference_mode(False):  # inference tensors do not track their base
+        inputs = {name: torch.empty(each.shape, dtype=each.dtype, device="meta") for name, each in state.items()}
+        try:
+            with _KeepViews():
+                outputs = revert(dict(inputs))
+        except RuntimeError:  # a conversion really needs contiguous memory
+            outputs = revert(dict(inputs))
+    views: defaultdict[int, dict[str, View]] = defaultdict(dict)
+    for name, output in outputs.items():
+        source = output if output._base is None else output._base  # noqa: SLF001
+        if source.dtype == output.dtype:
+            views[id(source)][name] = View(output.storage_offset(), tuple(output.shape), output.stride())
+
+    groups = []
+    layers: defaultdict[str, dict[str, Any]] = defaultdict(dict)
+    for name, tensor in state.items():
+        parts = views[id(inputs[name])]
+        if parts and sum(prod(view.shape) for view in parts.values()) == prod(tensor.shape):
+            groups.append(Group.of_views(name, tensor, parts))
+        else:  # concatenated or permuted: converted for real, one layer at a time
+            layers[_LAYER.findall(name)[0]][name] = tensor
+    convert = partial(_convert, revert)
+    groups += [Group(layer, list(revert({name: inputs[name] for name in layer})), convert) for layer in layers.values()]
+    planned = [name for group in groups for name in group.outputs]
+    if sorted(planned) != sorted(outputs):
+        raise BadTensorError(
+            f"{type(model).__name__} converts weights across layers", remedy="publish what save_pretrained writes"
+        )
+    return groups, {name: outputs[name] for name in planned}
+
+
+def _convert(revert: _Revert, whole: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
+    yield from revert(dict(whole)).items()
+
+
+def _reverter(model: Any) -> _Revert:
+    try:
+        loading = importlib.import_module("transformers.core_model_loading")
+    except ModuleNotFoundError:  # transformers 4 fuses nothing, but renames the tensors of some vision models
+        if getattr(model, "_checkpoint_conversion_mapping", None):
+            raise BadTensorError(
+                f"{type(model).__name__} renames its tensors on saving",
+                remedy="upgrade to transformers 5, or publish what save_pretrained writes",
+            ) from None
+        return dict
+    return partial(loading.revert_weight_conversion, model)

@@ -1,0 +1,110 @@
+"""Produce the files of a model's checkpoint other than its weights: configuration and tokenizer."""
+
+from __future__ import annotations
+
+import copy
+import importlib
+import json
+import tempfile
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any, Final
+
+from ....storage.checkpoint.file_kinds import TRAINING_STATE, is_index, matches
+from ...errors import BadInputError
+from .arrays import FLOAT_NAMES
+
+CONFIG: Final = "config.json"
+_ADAPTER_CONFIG: Final = "adapter_config.json"
+_TOKENIZER: Final = "tokenizer.json"
+_INHERITED: Final = ("*.json", "*.txt", "*.model", "*.model.v*", "*.jinja", "*.tiktoken", "*.py")
+_TOKENIZER_OVERRIDES: Final = ("special_tokens_map.json", "added_tokens.json", "chat_template.*")
+
+
+def base_directory(model: Any) -> Path | None:
+    """Return the directory or Hugging Face cache entry that a model was loaded from. Nothing is downloaded."""
+    config = getattr(model, "config", None)
+    name = getattr(config, "name_or_path", "")
+    if not name:
+        return None
+    if Path(name).is_dir():
+        return Path(name)
+    hub = importlib.import_module("huggingface_hub")
+    try:
+        found = hub.try_to_load_from_cache(name, CONFIG, revision=getattr(config, "_commit_hash", None))
+    except ValueError:  # not a repository ID: a directory that was deleted
+        return None
+    return Path(found).parent if isinstance(found, str) else None
+
+
+def inherited_files(base: Path | None) -> dict[str, bytes]:
+    """Read a base checkpoint's configuration, tokenizer and code."""
+    return {
+        path.name: path.read_bytes()
+        for path in (sorted(base.iterdir()) if base is not None else ())
+        if matches(path.name, _INHERITED)
+        and not matches(path.name, (".*", _ADAPTER_CONFIG, *TRAINING_STATE))
+        and not is_index(path.name)
+        and path.is_file()
+    }
+
+
+def config_files(model: Any) -> dict[str, bytes]:
+    """Return a transformers model's config.json and generation_config.json."""
+    config = copy.deepcopy(model.config)
+    config.architectures = [type(model).__name__.removeprefix("FSDP")]
+    files = _saved(config.save_pretrained)
+    if model.can_generate():
+        files |= _saved(model.generation_config.save_pretrained)
+    return files
+
+
+def adapter_files(config: Any) -> dict[str, bytes]:
+    """Return a PEFT adapter's adapter_config.json, with the same bytes in every process."""
+    config = copy.copy(config)
+    config.inference_mode = True
+    vars(config).update({key: sorted(value) for key, value in vars(config).items() if isinstance(value, set)})
+    return _saved(config.save_pretrained)
+
+
+def with_tokenizer(inherited: Mapping[str, bytes], tokenizer: Any) -> dict[str, bytes]:
+    """Replace the tokenizer in a base checkpoint's files. An unchanged tokenizer.json keeps its bytes."""
+    files = {name: data for name, data in inherited.items() if not matches(name, _TOKENIZER_OVERRIDES)}
+    saved = _saved(tokenizer.save_pretrained)
+    if _TOKENIZER in saved:
+        saved[_TOKENIZER] = _normalized(saved[_TOKENIZER])
+        if _TOKENIZER in files and _normalized(files[_TOKENIZER]) == saved[_TOKENIZER]:
+            del saved[_TOKENIZER]
+    return files | saved
+
+
+def edited_config(data: bytes, dtype: str | None, **fields: Any) -> bytes:
+    """Set `fields` and the weights' dtype (a safetensors name) in a config.json, which engines take theirs from."""
+    name = FLOAT_NAMES.get(dtype or "")
+
+    def retyped(entries: dict[str, Any]) -> dict[str, Any]:
+        keys = [key for key in ("dtype", "torch_dtype") if name and entries.get(key) in FLOAT_NAMES.values()]
+        return entries | dict.fromkeys(keys, name)
+
+    try:
+        config = json.loads(data, object_hook=retyped) | fields
+    except (ValueError, TypeError) as error:
+        raise BadInputError(f"{CONFIG} is not a JSON object: {error}") from None
+    if name and not config.get("dtype") and not config.get("torch_dtype"):
+        config["dtype"] = name
+    return data if config == json.loads(data) else (json.dumps(config, indent=2, sort_keys=True) + "\n").encode()
+
+
+def _normalized(data: bytes) -> bytes:
+    """Serialize a tokenizer.json again, without the padding and truncation that the last batch left in it."""
+    tokenizer = importlib.import_module("tokenizers").Tokenizer.from_buffer(data)
+    tokenizer.no_padding()
+    tokenizer.no_truncation()
+    return str(tokenizer.to_str(pretty=True)).encode()
+
+
+def _saved(save: Callable[[str], object]) -> dict[str, bytes]:
+    with tempfile.TemporaryDirectory() as folder:
+        save(folder)
+        paths = sorted(path for path in Path(folder).rglob("*") if path.is_file())
+        return {path.relative_to(folder).as_posix(): path.read_bytes() for path in paths}
