@@ -1,13 +1,15 @@
-"""Bucket: one place in an object store, on a web server or in a folder. Everything that crosses obstore is here.
+"""Access an object store, web server or directory through obstore.
 
-Credentials are obstore's own business: it finds them in the environment and in the files where each cloud's tools keep
-theirs. What it says of an error may quote URLs, so only the kind of it is passed on.
+obstore takes credentials from the environment or the instance's role; it does not read ~/.aws. Its error messages may
+quote requests, so only their status and error code are passed on.
 """
 
 from __future__ import annotations
 
+import contextlib
+import os
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from datetime import timedelta
 from pathlib import Path
@@ -18,7 +20,7 @@ import obstore
 from obstore.store import ObjectStore, from_url
 
 from ..errors import DaemonError, Exit
-from .url import WEB
+from .url import WEB, environment_problem
 
 CONNECT_TIMEOUT_S: Final = 10
 REQUEST_TIMEOUT_S: Final = 120
@@ -30,9 +32,9 @@ _STATUS: Final = re.compile(r"status code: (\d{3}[ A-Za-z]*)")
 
 
 class BucketError(DaemonError):
-    """The store does not do what it was asked."""
+    """A request to the store failed."""
 
-    remedy = "see docs/mirror.md for what the store needs, and its own log"
+    remedy = "check mirror.url and the store's environment variables (docs/mirror.md)"
 
 
 class NotThereError(BucketError):
@@ -42,16 +44,20 @@ class NotThereError(BucketError):
     exit = Exit.NOT_FOUND
 
 
+class AccessDeniedError(BucketError):
+    """The store denied access to an object, which may not exist."""
+
+
 class TooLongError(BucketError):
     """An object is longer than it may be."""
 
-    remedy = "see who writes there: it is no object of patchswarm's"
+    remedy = "check what else writes to this path"
     exit = Exit.BAD_INPUT
 
 
 @dataclass(frozen=True, slots=True)
 class Got:
-    """An object's bytes, and the tag by which the store tells whether it has changed; "" when it gives none."""
+    """An object's bytes and its ETag ("" if the store sends none)."""
 
     data: bytes
     tag: str
@@ -76,13 +82,15 @@ class Bucket:
                 if not Path(
                     unquote(urlsplit(self.url).path)
                 ).is_dir():  # a mount that is missing must not be written to
-                    raise BucketError(f"{self.url}: no such folder; make it, or mount it")
+                    raise BucketError(f"{self.url}: no such directory", remedy="make it, or mount it")
                 self._store = from_url(self.url)
+            elif problem := environment_problem(self.url, os.environ):
+                raise BucketError(f"{self.url}: {problem}", remedy="correct it and restart the daemon")
             else:
                 self._store = from_url(
                     self.url,
                     client_options={
-                        "allow_http": True,  # what lies there is sealed
+                        "allow_http": True,  # the contents are encrypted and signed
                         "connect_timeout": f"{CONNECT_TIMEOUT_S}s",
                         "timeout": f"{REQUEST_TIMEOUT_S}s",
                     },
@@ -90,65 +98,91 @@ class Bucket:
                 )
         return self._store
 
+    async def check(self) -> None:
+        """Raise BucketError if the store is unreachable, has no such bucket or rejects the credentials."""
+        # Readers need no permission to list, and without it a store answers 403 for a missing object.
+        with contextlib.suppress(NotThereError, TooLongError, AccessDeniedError):
+            await self.get("patchswarm-probe", 0)
+
     async def get(self, path: str, limit_bytes: int, tag: str = "") -> Got | None:
-        """An object of at most so many bytes; None when it still has `tag`. Raises BucketError."""
-        try:
-            found = await obstore.get_async(self._open(), path, options={"if_none_match": tag} if tag else None)
+        """Read an object of at most `limit_bytes`; None if its ETag is still `tag`. Raises BucketError."""
+        with self._errors(path):
+            try:
+                found = await obstore.get_async(self._open(), path, options={"if_none_match": tag} if tag else None)
+            except obstore.exceptions.NotModifiedError:
+                return None
             data = bytearray()
             async for part in found.stream():
                 if len(data) + len(part) > limit_bytes:
                     raise TooLongError(f"{self.url}/{path}: longer than {limit_bytes} bytes")
                 data += part
-        except obstore.exceptions.NotModifiedError:
-            return None
-        except (obstore.exceptions.BaseError, OSError) as error:
-            raise self._told(path, error) from None
-        return Got(bytes(data), found.meta["e_tag"] or "")
+            return Got(bytes(data), found.meta["e_tag"] or "")
 
     async def put(self, path: str, data: bytes | bytearray) -> None:
-        """Write an object, in the place of an earlier one. Raises BucketError."""
-        try:
+        """Write or replace an object. Raises BucketError."""
+        with self._errors(path):
             await obstore.put_async(self._open(), path, data)
-        except (obstore.exceptions.BaseError, OSError) as error:
-            raise self._told(path, error) from None
 
     async def delete(self, paths: Iterable[str]) -> None:
-        """Delete objects; no error for those that are gone. Raises BucketError."""
+        """Delete objects, ignoring missing ones. Raises BucketError."""
         for path in paths:
-            try:
+            with contextlib.suppress(NotThereError), self._errors(path):
                 await obstore.delete_async(self._open(), path)
-            except FileNotFoundError:
-                continue
-            except (obstore.exceptions.BaseError, OSError) as error:
-                raise self._told(path, error) from None
 
     async def sizes(self, folder: str) -> dict[str, int]:
-        """Size of every object in a folder and those below, by the last part of its path. Raises BucketError."""
-        try:
+        """Return the size of every object below a prefix, by the last part of its path. Raises BucketError."""
+        with contextlib.suppress(NotThereError), self._errors(folder):
             return {
                 meta["path"].rpartition("/")[2]: meta["size"]
                 async for batch in obstore.list(self._open(), f"{folder}/")
                 for meta in batch
             }
-        except FileNotFoundError:
-            return {}
-        except (obstore.exceptions.BaseError, OSError) as error:
-            raise self._told(folder, error) from None
+        return {}
 
-    def _told(self, path: str, error: Exception) -> BucketError:
-        """What went wrong, without what obstore quotes."""
+    @contextlib.contextmanager
+    def _errors(self, path: str) -> Iterator[None]:
+        """Turn every obstore failure into a BucketError."""
+        try:
+            yield
+        except BucketError:
+            raise
+        except BaseException as error:
+            # A Rust panic is not an Exception, and its class cannot be imported.
+            if not isinstance(error, Exception) and type(error).__name__ != "PanicException":
+                raise
+            raise self._translate(path, error) from None
+
+    def _translate(self, path: str, error: BaseException) -> BucketError:
+        text, kind = str(error), type(error).__name__
+        for marker, meaning in _CAUSES.items():
+            if marker in text:
+                return BucketError(f"{self.url}: {meaning}")
         if isinstance(error, FileNotFoundError):
-            return NotThereError(f"{self.url}/{path}: not there")
-        status = _STATUS.search(str(error))
-        said = f"the store answers {status[1].strip()}" if status else _KINDS.get(type(error).__name__, "no answer")
-        return BucketError(f"{self.url}/{path}: {said}")
+            return NotThereError(f"{self.url}/{path}: not found")
+        status = _STATUS.search(text)
+        cause = f"the store returned {status[1].strip()}" if status else _KINDS.get(kind, "invalid URL or settings")
+        return (AccessDeniedError if kind == "PermissionDeniedError" else BucketError)(f"{self.url}/{path}: {cause}")
 
 
+_CAUSES: Final = {
+    "<Code>NoSuchBucket<": "the bucket does not exist",
+    "<Code>ContainerNotFound<": "the container does not exist",
+    "<Code>InvalidAccessKeyId<": "the store does not know the access key",
+    "<Code>SignatureDoesNotMatch<": "the secret key is wrong",
+    "<Code>AuthenticationFailed<": "the credentials are wrong",
+    "<Code>ExpiredToken<": "the session token has expired",
+    "incorrectly configured region": "the bucket is not in AWS_REGION",
+    "/latest/api/token": "no credentials in the environment and no instance role (~/.aws is not read)",
+    "Connection refused": "connection refused",
+    "No space left on device": "no space left on device",
+    "Read-only file system": "read-only file system",
+}
 _KINDS: Final = {
-    "PermissionDeniedError": "not allowed; are the credentials in the environment those for this store?",
-    "PermissionError": "not allowed",
+    "GenericError": "the request failed",
+    "PermissionDeniedError": "access denied",
+    "PermissionError": "permission denied",
     "UnauthenticatedError": "no valid credentials in the environment",
-    "NotSupportedError": "the store cannot do this",
-    "InvalidPathError": "no such path can be",
-    "OSError": "the folder cannot be used",
+    "NotSupportedError": "the store does not support this operation",
+    "InvalidPathError": "invalid path",
+    "OSError": "the directory cannot be used",
 }

@@ -1,7 +1,7 @@
-"""Reader: learns from a mirror what is new, and takes from it the chunks that no peer offers.
+"""Poll a mirror for new versions, and download the chunks that no peer offers.
 
-Nothing there is trusted. Objects are verified as those of any peer, a list that is older than what is known changes
-nothing, and chunks whose bytes are not what their name says are refused.
+The mirror is not trusted: records are verified like a peer's, an old index changes nothing, and chunks must match
+their hashes.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ _log: Final = structlog.get_logger(__name__)
 
 TURN_S: Final = 0.5
 CALM: Final = 12
-"""With peers, and nothing that they lack, a mirror is looked at so many times more seldom."""
+"""The poll interval grows by this factor while peers supply everything."""
 
 MAX_WAIT_S: Final = 60.0
 """Longest time between two tries at a mirror that fails."""
@@ -39,7 +39,7 @@ FETCHES: Final = 8
 
 
 class Reader:
-    """Reads the mirror for the streams that `follows` names. `report(stream, what)` tells the operator."""
+    """Reads the mirror for followed streams. `report(stream, message)` sets a stream's last error."""
 
     def __init__(
         self,
@@ -50,10 +50,12 @@ class Reader:
         *,
         poll_s: float,
         memory_limit: int,
+        owns: Callable[[str], bool] = lambda _stream: False,
     ) -> None:
         self._bucket = bucket
         self._fleet = fleet
         self._follows = follows
+        self._owns = owns
         self._report = report
         self._poll_s = poll_s
         self._limit_bytes = memory_limit // 8
@@ -88,7 +90,7 @@ class Reader:
                 except (BucketError, ProtocolError) as error:
                     self._failures[stream] = self._failures.get(stream, 0) + 1
                     self._problems[stream] = str(error)
-                    self._tell(stream, f"mirror not read: {error}")
+                    self._tell(stream, f"could not read the mirror: {error}")
             await asyncio.sleep(TURN_S)
 
     def _is_due(self, stream: str) -> bool:
@@ -107,23 +109,35 @@ class Reader:
 
     def problems(self) -> list[str]:
         """Streams whose list cannot be read, and why."""
-        return [f"stream {stream} cannot be read from the mirror: {what}" for stream, what in self._problems.items()]
+        mirrored = self._fleet.swarm.gossip.mirrors
+        return [
+            f"stream {stream} cannot be read from the mirror: {what}"
+            for stream, what in self._problems.items()
+            if stream in mirrored
+        ]
 
     async def look(self, stream: str, record: MirrorRecord) -> None:
         """Learn what the mirror's list of a stream says, if it has changed. Raises BucketError and ProtocolError."""
+        is_first = stream not in self._looked_s
         self._looked_s[stream] = time.monotonic()
         known, tag = self._tags.get(stream, (None, ""))
         try:
             got = await self._bucket.get(list_path(record), MAX_LIST_BYTES, tag if known == record else "")
-        except NotThereError:  # nothing was put there yet
+        except NotThereError:
             self._fleet.swarm.fetch.mirrored.holds(stream, frozenset())
             self._failures.pop(stream, None)
             self._problems.pop(stream, None)
+            self._tags.pop(stream, None)
+            if not self._owns(stream) and (not is_first or self._is_needed(stream)):
+                self._problems[stream] = (
+                    f"{self._bucket.url} has no index for it; check that mirror.url matches the head's, "
+                    "or wait for the head's first upload"
+                )
             return
         if got is not None:
             objects = await asyncio.to_thread(open_list, got.data, record)
             for what in self._fleet.learn(objects):
-                self._tell(stream, f"the mirror's list has an object that does not hold: {what}")
+                self._tell(stream, f"the mirror's index has an invalid record: {what}")
             self._tags[stream] = record, got.tag
             self._fleet.mirror_holds(stream, self._attempts(objects))
         self._failures.pop(stream, None)
@@ -162,21 +176,23 @@ class Reader:
             arrived, lacks = kept is Kept.STORED, kept is Kept.DAMAGED
         except (NotThereError, TooLongError):
             lacks = True
-            self._tell(order.stream, "the mirror lacks a chunk that its list names", chunk=short(order.name))
+            self._tell(order.stream, "the mirror lacks a chunk that its index lists", chunk=short(order.name))
         except BucketError as error:
-            self._tell(order.stream, f"mirror not read: {error}")
+            self._tell(order.stream, f"could not read the mirror: {error}")
         finally:
             self._fleet.swarm.fetch.mirrored.close(order, time.monotonic(), arrived=arrived, lacks=lacks)
 
     async def _take(self, order: Order) -> Kept:
         """Take one chunk into the store, if it is right. Raises BucketError."""
         await self._fleet.contacts.traffic.allowed()
-        record = self._fleet.swarm.gossip.mirrors[order.stream]
+        record = self._fleet.swarm.gossip.mirrors.get(order.stream)
+        if record is None:
+            raise BucketError(f"stream {order.stream} was deleted", remedy="")
         got = await self._bucket.get(chunk_path(record, order.name), order.size)
         assert got is not None  # no tag was given
         kept = await self._fleet.keep(order.name, bytearray(got.data))
         if kept is Kept.DAMAGED:
-            what = "the mirror has other bytes under a chunk's name: refused"
+            what = "a chunk in the mirror does not match its hash"
             self._tell(order.stream, what, chunk=short(order.name))
         return kept
 

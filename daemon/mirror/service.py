@@ -1,23 +1,28 @@
-"""Mirroring: a daemon's dealings with the mirror of its configuration: everybody reads it, the publisher writes it."""
+"""Run the mirror's reader and writer, and keep their failures from stopping the daemon."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
+from typing import Final
 
 import structlog
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from ..config.schema import Mirror
-from ..errors import BadInputError
+from ..errors import BadInputError, DaemonError
 from ..publish.context import PublishContext
+
+RETRY_S: Final = 10.0
+
+_log: Final = structlog.get_logger(__name__)
 
 
 class MirrorService:
-    """Reads the mirror, and writes it where this node has a publisher's `key`.
+    """Reads the mirror and, on a node with a publisher `key`, writes it.
 
-    `follows` and `owns` tell which streams; `report(stream, what)` tells the operator what went wrong. Raises
-    BadInputError when the package for mirrors is not installed.
+    `follows` and `owns` select the streams; `report(stream, message)` sets a stream's last error.
+    Raises BadInputError if obstore is not installed.
     """
 
     def __init__(
@@ -38,24 +43,52 @@ class MirrorService:
             if error.name is None or error.name.partition(".")[0] != "obstore":
                 raise
             raise BadInputError(
-                "mirror.url is set, and the package obstore is not installed: pip install 'patchswarm[mirror]'"
+                "mirror.url is set, but obstore is not installed: run pip install '.[mirror]' in the checkout"
             ) from None
-        bucket = Bucket(config.url)
-        self._reader = Reader(bucket, desk.fleet, follows, report, poll_s=config.poll_s, memory_limit=desk.memory_limit)
+        bucket = self._bucket = Bucket(config.url)
+        self._failures: dict[str, str] = {}
+        self._reader = Reader(
+            bucket, desk.fleet, follows, report, poll_s=config.poll_s, memory_limit=desk.memory_limit, owns=owns
+        )
         self._writer = None
         if key is not None and bucket.is_writable:
             self._writer = Writer(bucket, desk, key, owns, self._reader.look)
         elif key is not None:
-            structlog.get_logger(__name__).info("a web server is only read: this node's streams are not mirrored")
+            _log.warning("an http(s) mirror is read-only: use an s3, gs, az or file URL to mirror this node's streams")
 
     def problems(self) -> list[str]:
-        """What the operator has to know, one line each."""
+        """Return the current mirror problems, one line each."""
         written = [] if self._writer is None else self._writer.problems()
-        return [*written, *self._reader.problems()]
+        return [*self._failures.values(), *written, *self._reader.problems()]
 
     async def run(self) -> None:
         """Mirror until cancelled."""
         async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(self._reader.run())
+            tasks.create_task(self._check())
+            tasks.create_task(self._supervise("reader", self._reader.run))
             if self._writer is not None:
-                tasks.create_task(self._writer.run())
+                tasks.create_task(self._supervise("writer", self._writer.run))
+
+    async def _check(self) -> None:
+        """Test the store at start, before any stream needs it, and again until it works."""
+        while True:
+            try:
+                await self._bucket.check()
+            except DaemonError as error:
+                if "check" not in self._failures:
+                    _log.error("mirror is unusable; continuing without it", reason=str(error))
+                self._failures["check"] = f"the mirror is unusable: {error}"
+                await asyncio.sleep(RETRY_S)
+            else:
+                self._failures.pop("check", None)
+                return
+
+    async def _supervise(self, name: str, run: Callable[[], Awaitable[None]]) -> None:
+        while True:
+            try:
+                await run()
+            except Exception:
+                _log.exception("mirror task failed; restarting it", task=name)
+                self._failures[name] = f"the mirror {name} failed and will restart; see the daemon's log"
+            await asyncio.sleep(RETRY_S)
+            self._failures.pop(name, None)

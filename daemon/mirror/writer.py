@@ -1,7 +1,8 @@
-"""Writer: the publisher's copy of its streams in a mirror. Runs behind the publishes and never holds one up.
+"""Copy the publisher's streams to the mirror in the background.
 
-What is to be there is what is complete here. Chunks go first, then the list that names them; what retention removed
-leaves the list first and goes a while later. All state is in the mirror itself: after a restart it is listed again.
+Chunks are uploaded before the index that lists them. Chunks that retention removed leave the index first and are
+deleted later. After a restart the mirror is listed again. The catalog only keeps each stream's prefix, so that a
+deleted stream can be removed from the mirror.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Final
 
+import msgspec
 import structlog
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
@@ -23,6 +25,7 @@ from ...protocol.wire.messages import ObjectKind
 from ...protocol.wire.mirror_index import NONCE_BYTES, LaterKeyError, chunk_path, chunks_path, list_path, seal_list
 from ...storage.errors import StorageError
 from ..publish.context import PublishContext, signed
+from ..runtime.threads import finish
 from .bucket import Bucket, BucketError
 
 _log: Final = structlog.get_logger(__name__)
@@ -36,6 +39,7 @@ BEACON_S: Final = 30.0
 
 MAX_WAIT_S: Final = 60.0
 UPLOADS: Final = 4
+_WRITTEN_KEY: Final = "mirrored streams"
 
 
 @dataclass(slots=True)
@@ -50,7 +54,7 @@ class _Place:
 
 
 class Writer:
-    """Keeps a mirror of the streams that `owns` names. `look` reads a stream's list and learns from it."""
+    """Mirrors the streams that `owns` selects. `look` reads a stream's index and learns its records."""
 
     def __init__(
         self,
@@ -69,12 +73,16 @@ class Writer:
         self._again_s: dict[str, float] = {}
         self._failures: dict[str, int] = {}
         self._said: dict[str, str] = {}
+        stored = desk.catalog.get(_WRITTEN_KEY)
+        self._written = msgspec.msgpack.decode(stored, type=dict[str, MirrorRecord]) if stored else {}
 
     async def run(self) -> None:
         """Mirror until cancelled."""
         while True:
             fleet = self._desk.fleet
-            for stream in [each for each in fleet.swarm.gossip.streams if self._owns(each)]:
+            streams = {*filter(self._owns, fleet.swarm.gossip.streams), *filter(self._is_deleted, self._written)}
+            self._said = {stream: what for stream, what in self._said.items() if stream in streams}
+            for stream in sorted(streams):
                 # Two daemons with one home would write over each other.
                 if time.monotonic() >= self._again_s.get(stream, 0.0) and not fleet.standing.is_copied:
                     await self._try(stream)
@@ -86,16 +94,34 @@ class Writer:
 
     async def _try(self, stream: str) -> None:
         try:
-            await self._bring(stream)
+            await (self._delete(stream) if self._is_deleted(stream) else self._bring(stream))
         except (BucketError, ProtocolError, StorageError) as error:
             failures = self._failures[stream] = self._failures.get(stream, 0) + 1
             self._again_s[stream] = time.monotonic() + min(2.0**failures, MAX_WAIT_S)
             if self._said.get(stream) != str(error):
                 self._said[stream] = str(error)
-                _log.warning("not mirrored; tried again", stream=stream, reason=str(error))
+                _log.warning("could not write to the mirror; will retry", stream=stream, reason=str(error))
         else:
             self._failures.pop(stream, None)
             self._said.pop(stream, None)
+
+    def _is_deleted(self, stream: str) -> bool:
+        """Return whether the mirror still holds a deleted stream of this name."""
+        written = self._written.get(stream)
+        return written is not None and written.epoch <= self._desk.fleet.swarm.gossip.deleted.get(stream, -1)
+
+    async def _delete(self, stream: str) -> None:
+        record = self._written[stream]
+        names = _by_name(await self._bucket.sizes(chunks_path(record)))
+        await self._bucket.delete([list_path(record), *(chunk_path(record, name) for name in names)])
+        self._places.pop(stream, None)
+        await self._remember({name: each for name, each in self._written.items() if name != stream})
+        _log.info("deleted stream removed from the mirror", stream=stream, chunks=len(names))
+
+    async def _remember(self, written: dict[str, MirrorRecord]) -> None:
+        if written != self._written:
+            await finish(asyncio.to_thread(self._desk.catalog.put, _WRITTEN_KEY, msgspec.msgpack.encode(written)))
+            self._written = written
 
     async def _bring(self, stream: str) -> None:
         """Have the mirror hold what is complete here. Raises BucketError, ProtocolError and StorageError."""
@@ -109,7 +135,7 @@ class Writer:
         sizes = self._sizes(transitions)
         missing = [name for name, size in sizes.items() if place.sizes.get(name) != size]
         await self._upload(place, missing)
-        if any(place.sizes.get(name) != size for name, size in sizes.items()):
+        if self._is_deleted(stream) or any(place.sizes.get(name) != size for name, size in sizes.items()):
             return  # some were deleted here meanwhile: another look
         await self._say(stream, place, transitions)
         await self._clear(place, sizes)
@@ -137,6 +163,7 @@ class Writer:
     async def _place(self, stream: str) -> _Place:
         """The stream's place, seen at first for what is in it already."""
         record = self._record(stream)
+        await self._remember({**self._written, stream: record})
         place = self._places.get(stream)
         if place is None:
             try:
@@ -145,7 +172,7 @@ class Writer:
             except LaterKeyError:
                 raise  # somebody else is the publisher now
             except SealError as error:
-                _log.warning("list in the mirror is written anew", stream=stream, reason=str(error))
+                _log.warning("replacing the mirror's unreadable index", stream=stream, reason=str(error))
             found = await self._bucket.sizes(chunks_path(record))
             place = self._places[stream] = _Place(record, _by_name(found))
         elif place.record != record:

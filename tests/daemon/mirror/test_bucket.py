@@ -67,7 +67,7 @@ async def test_a_folder_that_is_missing_is_not_made(tmp_path):
     """Where a mount is missing, it would fill the disk below."""
     bucket = Bucket(f"file://{tmp_path}/mount")
     for doing in (bucket.put("place/objects", b""), bucket.get("place/objects", 1), bucket.sizes("place/chunks")):
-        with pytest.raises(BucketError, match="no such folder; make it, or mount it"):
+        with pytest.raises(BucketError, match="no such directory; make it, or mount it"):
             await doing
     (tmp_path / "mount").mkdir()
     await bucket.put("place/objects", b"")
@@ -111,10 +111,13 @@ async def test_credentials_are_in_no_error(unfriendly, monkeypatch):
 @pytest.mark.parametrize(
     ("url", "says"),
     [
-        ("ftp://host/path", "is no mirror"),
-        ("/srv/mirror", "is no mirror"),
-        ("file://relative/path", "no absolute folder"),
+        ("ftp://host/path", "is not supported"),
+        ("/srv/mirror", "is not supported"),
+        ("file://relative/path", "not an absolute path"),
         ("s3://", "names no bucket"),
+        ("s3://127.0.0.1:9000/bucket", "invalid bucket name"),
+        ("http://127.0.0.1:90x0/path", "malformed host or port"),
+        ("http://127.0.0.1:99999/path", "malformed host or port"),
         ("https://user:hush@host/path", "holds credentials"),
         ("https://host/path?signature=hush", "holds credentials"),
     ],

@@ -18,7 +18,7 @@ from patchswarm.daemon import maintenance
 from patchswarm.daemon.config.schema import Config, Mirror
 from patchswarm.daemon.errors import BadInputError
 from patchswarm.daemon.home import Home
-from patchswarm.daemon.mirror import reader, writer
+from patchswarm.daemon.mirror import reader, service, writer
 from patchswarm.daemon.net.chunk_io import Kept
 from patchswarm.daemon.pki import enrollment
 from patchswarm.daemon.pki.identity import Identity
@@ -38,6 +38,7 @@ def quick(monkeypatch):
     """Turns come often: what waits in these tests waits for a mirror, not for a clock."""
     for module in (reader, writer):
         monkeypatch.setattr(module, "TURN_S", 0.02)
+    monkeypatch.setattr(service, "RETRY_S", 0.1)
     monkeypatch.setattr(mirror_fallback, "RETRY_S", 0.2)
     monkeypatch.setattr(mirror_fallback, "PATIENCE_S", 0.2)
     monkeypatch.setattr(maintenance, "RETENTION_S", 0.05)
@@ -433,7 +434,7 @@ async def test_a_mirror_that_is_missing_is_filled_when_it_appears(root, monkeypa
     async with Single(head_home, head_config).running() as head:
         await published(head, root, 0)
         await until(lambda: any("is not mirrored" in each for each in head.node.service.node().problems))
-        assert all("no such folder" in each for each in head.node.service.node().problems)
+        assert all("no such directory" in each for each in head.node.service.node().problems)
         place.folder.mkdir()
         await mirrored_up_to(head, 1)
         await until(lambda: not head.node.service.node().problems)
@@ -481,5 +482,5 @@ async def test_without_the_package_the_daemon_says_what_to_install(root, place, 
     for name in [name for name in sys.modules if name.startswith("patchswarm.daemon.mirror.")]:
         monkeypatch.delitem(sys.modules, name)
     monkeypatch.setitem(sys.modules, "obstore", None)
-    with pytest.raises(BadInputError, match=r"pip install 'patchswarm\[mirror\]'"):
+    with pytest.raises(BadInputError, match=r"pip install '\.\[mirror\]'"):
         Single(head_home, head_config)
