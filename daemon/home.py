@@ -1,11 +1,11 @@
-"""The home: the durable folder that makes a node what it is, who may use it, and one daemon at a time.
+"""The home directory: a node's keys, configuration and state, and the lock that allows one daemon at a time.
 
-format              "patchswarm home 1": written last, so a folder without it is no home yet
-config.toml         see `config`
+format              "patchswarm home 1"; written last, so a directory without it is not a home
+config.toml         see `config.schema`
 keys/  0700         node.key node.crt ca.crt membership; on the head also ca.key publisher.key (all 0600)
-invites/  0700      one file per invite that this node gave out
-token*              bearer tokens of the local TCP socket (0600): token, token-publish, token-admin
-catalog.sqlite catalog.signed chunks/ slots/ patchswarm.sock lock
+invites/  0700      the invites that this node knows, and their uses
+token*              bearer tokens of the local TCP API (0600): token, token-publish, token-admin
+catalog.sqlite catalog.signed chunks/ slots/ pins/ patchswarm.sock lock
 """
 
 from __future__ import annotations
@@ -26,6 +26,8 @@ FORMAT: Final = 1
 _FORMAT_LINE: Final = "patchswarm home "
 TOKENS: Final = ("token", "token-publish", "token-admin")
 _OWN_NAMES: Final = {"config.toml", "keys", "invites", "lock", *TOKENS}
+_VOLUME_NAMES: Final = {"lost+found", ".snapshot", ".snapshots", ".zfs"}
+"""Entries that file systems create at the root of an empty volume."""
 
 
 @dataclass(frozen=True)
@@ -78,15 +80,20 @@ class Home:
         try:
             return (self.root / "format").exists()
         except OSError as error:
-            raise HomeError(f"{self.root}: cannot look into it: {error.strerror}; run as its owner") from None
+            raise HomeError(
+                f"{self.root}: cannot open the home: {error.strerror}; run as its owner, "
+                "or join its group and give the directory mode 0750"
+            ) from None
 
-    def check(self) -> None:
-        """Raise HomeError, one clear line, unless this is a finished home that this user may use."""
+    def check(self, *, write: bool = True) -> None:
+        """Raise HomeError unless this is a complete home that this user may use. Clients pass `write=False`."""
         if not self.is_initialised():
             state = "not a home yet" if self.root.exists() else "no such home"
             raise HomeError(f"{self.root}: {state}; make one there with 'patchswarm init' or 'patchswarm join'")
-        if not os.access(self.root, os.R_OK | os.W_OK | os.X_OK):
-            raise HomeError(f"{self.root}: no right to write this home; run as its owner")
+        if not write and not os.access(self.root / "format", os.R_OK):
+            return
+        if write and not os.access(self.root, os.R_OK | os.W_OK | os.X_OK):
+            raise HomeError(f"{self.root}: this command needs write access to the home; run as its owner or root")
         text = _read(self.root / "format").decode(errors="replace").strip()
         number = text.removeprefix(_FORMAT_LINE)
         if not text.startswith(_FORMAT_LINE) or not number.isdigit():
@@ -103,10 +110,10 @@ class Home:
 
     @contextlib.contextmanager
     def making(self) -> Iterator[None]:
-        """Make a new home: the body writes its files, alone; when it raises, nothing of the home is left.
+        """Create a home under its lock. The body writes the files; if it raises, they are removed.
 
-        Raises HomeError when it is a home already, is foreign or cannot be made. A home whose making was cut
-        short by a crash has no format file, and is simply made again.
+        Raises HomeError if the directory is already a home, holds other files or cannot be created. An attempt
+        that crashed left no format file and can be repeated.
         """
         created = not self.root.exists()
         try:
@@ -132,7 +139,7 @@ class Home:
         if self.is_initialised():
             raise HomeError(f"{self.root}: already a home; choose another --home, or delete this one first")
         names = {path.name for path in self.root.iterdir() if not path.name.endswith(".tmp")}
-        foreign = sorted(names - _OWN_NAMES)
+        foreign = sorted(names - _OWN_NAMES - _VOLUME_NAMES)
         if foreign:
             raise HomeError(f"{self.root}: not empty (holds {foreign[0]!r}) and not a home; choose another --home")
 
@@ -147,7 +154,7 @@ class Home:
 
     @contextlib.contextmanager
     def lock(self) -> Iterator[None]:
-        """Hold the home alone. Raises InUseError naming the process that has it; the kernel frees it on any exit."""
+        """Lock the home. Raises InUseError naming the holder. The kernel releases the lock on any exit."""
 
         def unusable(error: OSError) -> HomeError:
             return HomeError(f"{self.lock_file}: cannot open it: {reason(error)}")
@@ -159,16 +166,50 @@ class Home:
         with alone(self.lock_file, unusable=unusable, taken=taken) as handle:
             os.ftruncate(handle, 0)
             os.pwrite(handle, f"{os.getpid()}\n".encode(), 0)
-            yield
+            self.return_to_owner()
+            try:
+                yield
+            finally:
+                self.return_to_owner()
+
+    def return_to_owner(self) -> None:
+        """After root changed another user's home, give the new files to that user, whose daemon must read them."""
+        with contextlib.suppress(FileNotFoundError):
+            if os.geteuid() != 0 or self.root.stat().st_uid == 0:
+                return
+            for folder, folders, files, parent in os.fwalk(self.root.resolve()):
+                if Path(folder) == self.root.resolve():
+                    folders[:] = [name for name in folders if name in _OWN_NAMES]
+                    files[:] = [name for name in files if name in _OWN_NAMES or name.startswith(("format", "catalog."))]
+                for name in (*folders, *files):
+                    with contextlib.suppress(OSError):  # a symlink, which root must not follow here
+                        handle = os.open(name, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK, dir_fd=parent)
+                        try:
+                            _inherit_owner(handle, self.root)
+                        finally:
+                            os.close(handle)
 
 
-def write_private(path: Path, data: bytes) -> None:
-    """Replace the file at `path`, mode 0600, whole and durable or not at all. Raises HomeError."""
+def _inherit_owner(handle: int, directory: Path) -> None:
+    """If root created an open file, give it to the owner of `directory`."""
+    file, owner = os.fstat(handle), directory.stat()
+    if os.geteuid() == file.st_uid == 0 and owner.st_uid != 0 and (file.st_nlink == 1 or stat.S_ISDIR(file.st_mode)):
+        with contextlib.suppress(OSError):  # root in a container may lack CAP_CHOWN
+            os.fchown(handle, owner.st_uid, owner.st_gid)
+
+
+def write_private(path: Path, data: bytes, *, inherit_owner: bool = False) -> None:
+    """Replace a file atomically and durably, with mode 0600. Raises HomeError.
+
+    With `inherit_owner`, a file that root writes belongs to the owner of its directory.
+    """
     temporary = path.with_name(f".{path.name}.{os.getpid()}.tmp")
     try:
         handle = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
         try:
             with os.fdopen(handle, "wb") as file:
+                if inherit_owner:
+                    _inherit_owner(handle, path.parent)
                 file.write(data)
                 file.flush()
                 os.fsync(file.fileno())

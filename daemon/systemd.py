@@ -1,8 +1,6 @@
-"""The service manager that started this daemon, if one did: told when it is ready and that it lives, asked to reload.
+"""systemd integration: readiness, the watchdog and configuration reloads.
 
-The protocol is sd_notify(3): one datagram of NAME=VALUE lines on the socket that NOTIFY_SOCKET names.
-
-What a running daemon owes its service manager: word that it is ready, signs of life, reloads when asked.
+The protocol is sd_notify(3): one datagram of NAME=VALUE lines on the socket in NOTIFY_SOCKET.
 """
 
 from __future__ import annotations
@@ -20,6 +18,7 @@ import structlog
 
 from .config.reload import reload
 from .config.schema import Config
+from .config.toml import suspicious_values
 from .errors import ConfigError
 from .home import Home
 from .telemetry import logs
@@ -32,7 +31,7 @@ _log: Final = structlog.get_logger(__name__)
 
 
 class ServiceManager:
-    """Who started this daemon. Without one every message goes nowhere, and `reload_wanted` is set by a signal alone."""
+    """Sends notifications to systemd. Without NOTIFY_SOCKET they are dropped; SIGHUP still sets `reload_wanted`."""
 
     def __init__(self, address: str = "", watchdog_s: float = 0.0) -> None:
         self._address = address
@@ -73,7 +72,7 @@ class ServiceManager:
                 async with asyncio.timeout(every_s):
                     await probe()
             except Exception as error:  # whatever it is: the daemon does not answer
-                _log.error("the daemon does not answer itself", reason=str(error) or type(error).__name__)
+                _log.error("health check failed", reason=str(error) or type(error).__name__)
             else:
                 self._send("WATCHDOG=1")
             await asyncio.sleep(every_s)
@@ -87,7 +86,7 @@ class ServiceManager:
             with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC) as out:
                 out.sendto(lines.encode(), address)
         except OSError as error:
-            _log.warning("the service manager cannot be told", reason=error.strerror)
+            _log.warning("could not notify systemd", reason=error.strerror)
 
 
 class Node(Protocol):
@@ -101,7 +100,7 @@ class Node(Protocol):
 
 
 async def attend(node: Node, home: Home, manager: ServiceManager) -> None:
-    """Until cancelled; begins when the node's sockets answer."""
+    """Report readiness, then feed the watchdog and apply reloads until cancelled."""
     manager.ready()
     async with asyncio.TaskGroup() as tasks:
         tasks.create_task(manager.keep_alive(lambda: _answers(node.config.local.socket)))
@@ -125,6 +124,8 @@ async def _answers(socket: Path) -> None:
 def _reload(node: Node, home: Home) -> None:
     try:
         file = Config.load(home)
+        for warning in suspicious_values(home.config):
+            _log.warning("check config.toml", reason=warning)
     except ConfigError as error:
         _log.error("not reloaded", reason=str(error))
         return

@@ -1,23 +1,35 @@
-"""Find the daemon that a command talks to."""
+"""Find the daemon that a command talks to. This needs no write access to the home."""
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from ..home import Home
 
 if TYPE_CHECKING:
+    from ..config.schema import Config
     from ..local.client import Client
+
+
+def config_of(home: Home) -> Config:
+    """Return the home's configuration, or the defaults if this user may not read it. Raises HomeError."""
+    from ..config.schema import Config
+
+    home.check(write=False)
+    if home.config.exists() and not os.access(home.config, os.R_OK):
+        return Config.parse("", home)
+    return Config.load(home)
+
+
+def socket_of(home: Home, socket: Path | None) -> Path:
+    """Return `socket`, or the home's socket if it is None. Raises HomeError."""
+    return socket or config_of(home).local.socket
 
 
 def client_of(home: Home, socket: Path | None) -> Client:
-    """The client of the daemon on `socket`, or on the home's. Raises HomeError."""
+    """Return a client for the daemon on `socket`, or on the home's socket. Raises HomeError."""
     from ..local.client import Client
 
-    if socket is None:
-        from ..config.schema import Config
-
-        home.check()
-        socket = Config.load(home).local.socket
-    return Client(socket)
+    return Client(socket_of(home, socket))

@@ -1,11 +1,12 @@
-"""What commands show: aligned columns, JSON, and progress, on whatever standard output and error are."""
+"""Print tables, JSON and progress, on a terminal or into a pipe."""
 
 from __future__ import annotations
 
 import contextlib
+import re
 import sys
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any
+from typing import Any, Final
 
 import click
 
@@ -13,20 +14,34 @@ ShowProgress = Callable[[str, int, int], None]
 """Called with a stage's name, bytes done and bytes in all (0 when not known)."""
 
 
+_BIDI_AND_C1: Final = r"\x7f-\x9f\u2028-\u202e\u2066-\u2069"
+
+
+def printable(text: str) -> str:
+    """Escape control characters, so that text from users or peers cannot move the cursor or forge a line."""
+    return re.sub(rf"[\x00-\x1f\ud800-\udfff{_BIDI_AND_C1}]", lambda match: ascii(match[0])[1:-1], text)
+
+
 def print_json(value: Any) -> None:
     """One JSON document to standard output: indented on a terminal, one line elsewhere."""
     import msgspec
 
     data = msgspec.json.encode(value)
-    click.echo(msgspec.json.format(data, indent=2 if sys.stdout.isatty() else -1))
+    text = msgspec.json.format(data, indent=2 if sys.stdout.isatty() else -1).decode()
+    click.echo(re.sub(f"[{_BIDI_AND_C1}]", lambda match: f"\\u{ord(match[0]):04x}", text).encode())
 
 
 def print_columns(headers: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
-    """A table in plain text, columns two blanks apart, never cut: it is read by people and by `awk`."""
-    widths = [max(len(row[column]) for row in (headers, *rows)) for column in range(len(headers))]
+    """Print a plain-text table. Cells are escaped, two spaces apart and never truncated."""
+    from rich.cells import cell_len
+
+    rows = [[printable(cell) for cell in row] for row in rows]
+    widths = [max(cell_len(row[column]) for row in (headers, *rows)) for column in range(len(headers))]
 
     def line(row: Sequence[str]) -> str:
-        return "  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip()
+        return "  ".join(
+            cell + " " * (width - cell_len(cell)) for cell, width in zip(row, widths, strict=True)
+        ).rstrip()
 
     click.echo(click.style(line(headers), bold=True))
     for row in rows:
@@ -34,7 +49,7 @@ def print_columns(headers: Sequence[str], rows: Sequence[Sequence[str]]) -> None
 
 
 def is_watched(*, quiet: bool) -> bool:
-    """Whether somebody looks on who wants to see how far it has come: standard error is a terminal."""
+    """Return whether to show progress: standard error is a terminal and `quiet` is not set."""
     return not quiet and sys.stderr.isatty()
 
 
@@ -55,9 +70,10 @@ def steps(*, quiet: bool) -> Iterator[Callable[[str], None]]:
         yield lambda _step: None
         return
     from rich.console import Console
+    from rich.text import Text
 
     with Console(stderr=True).status("") as status:
-        yield status.update
+        yield lambda step: status.update(Text(printable(step)))
 
 
 @contextlib.contextmanager
@@ -76,7 +92,7 @@ def _bars() -> Iterator[ShowProgress]:
 
     tasks: dict[str, bars.TaskID] = {}
     columns = (
-        bars.TextColumn("{task.description:>8}"),
+        bars.TextColumn("{task.description:>8}", markup=False),
         bars.BarColumn(),
         bars.DownloadColumn(binary_units=True),
         Rate(),

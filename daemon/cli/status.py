@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 @click.command()
-@click.option("--watch", "-w", "watching", is_flag=True, help="Go on until Ctrl-C; with --json a line a second.")
+@click.option("--watch", "-w", "watching", is_flag=True, help="Refresh every second until Ctrl-C.")
 @options.json
 @options.home
 @options.socket
@@ -45,7 +45,7 @@ def status(*, watching: bool, as_json: bool, home: Home, socket: Path | None) ->
 @options.home
 @options.socket
 def peers(*, as_json: bool, home: Home, socket: Path | None) -> None:
-    """Show the other nodes that this one knows."""
+    """List the other nodes of the cluster."""
     client = client_of(home, socket)
     known = client.peers()
     if as_json:
@@ -92,10 +92,11 @@ def versions(*, stream: str, label: str | None, as_json: bool, home: Home, socke
             time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(v.committed_at)) if v.committed_at else "-",
             ("proven" if v.proven else "unproven") if v.path else "not held",
             v.manifest[:10],
+            "yes" if v.pinned else "-",
         )
         for v in known
     ]
-    console.print_columns(("VERSION", "LABEL", "SIZE", "COMMITTED", "STATE", "MANIFEST"), rows)
+    console.print_columns(("VERSION", "LABEL", "SIZE", "COMMITTED", "STATE", "MANIFEST", "PINNED"), rows)
 
 
 def _print_streams(streams: list[StreamStatus]) -> None:
@@ -114,12 +115,12 @@ def _print_streams(streams: list[StreamStatus]) -> None:
     console.print_columns(("STREAM", "STATE", "VERSION", "HEAD", "LAG", "PROVEN", "PROGRESS"), rows)
     for s in streams:
         if s.last_error:
-            click.echo(f"{s.stream}: last error: {s.last_error.detail}")
+            click.echo(f"{s.stream}: last error: {console.printable(s.last_error.detail)}")
 
 
 def _print_problems(problems: list[str]) -> None:
     for problem in problems:
-        click.echo(f"problem: {problem}")
+        click.echo(f"problem: {console.printable(problem)}")
 
 
 def _print_peers(peers: list[PeerStatus], *, with_strikes: bool = False) -> None:

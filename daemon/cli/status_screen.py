@@ -1,4 +1,4 @@
-"""Screen: `status --watch`, the streams and the fleet on a terminal, drawn again every second."""
+"""`status --watch`: redraw the streams and peers every second."""
 
 from __future__ import annotations
 
@@ -56,14 +56,18 @@ def _pictures(client: Client) -> Iterator[RenderableType]:
         try:
             yield picture(*look(client))
         except DaemonError as error:
-            yield Text(f"{error}; waiting for it", style="bold red")
+            yield Text(f"{console.printable(str(error))}; waiting for it", style="bold red")
 
 
 def picture(streams: Sequence[StreamStatus], peers: Sequence[PeerStatus], problems: Sequence[str]) -> RenderableType:
     """Streams with their progress, then peers by site."""
-    parts: list[RenderableType] = [Text(f"problem: {problem}", style="bold red") for problem in problems]
+    parts: list[RenderableType] = [
+        Text(f"problem: {console.printable(problem)}", style="bold red") for problem in problems
+    ]
     parts.append(_streams(streams) if streams else Text("no streams yet", style="dim"))
-    parts += [Text(f"{s.stream}: {s.last_error.detail}", style="red") for s in streams if s.last_error]
+    parts += [
+        Text(f"{s.stream}: {console.printable(s.last_error.detail)}", style="red") for s in streams if s.last_error
+    ]
     parts += [Text(), _peers(peers) if peers else Text("no peers yet", style="dim")]
     return Group(*parts)
 
@@ -96,7 +100,7 @@ def _peers(peers: Sequence[PeerStatus]) -> Table:
     for site, members in groupby(ordered, key=lambda peer: peer.site):
         for number, p in enumerate(members):
             table.add_row(
-                site if number == 0 else "",
+                Text(console.printable(site) if number == 0 else ""),
                 p.node[:10],
                 Text("up", style="green") if p.connected else Text("-", style="dim"),
                 f"{p.rtt_ms:.1f} ms" if p.rtt_ms is not None else "-",

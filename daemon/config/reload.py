@@ -1,4 +1,4 @@
-"""Reloading config.toml while the daemon runs: which keys take effect at once, and which wait for a restart."""
+"""Split the changes in config.toml into those that apply on SIGHUP and those that need a restart."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ RELOADABLE: Final = frozenset(
         "storage.verify_every_s",
     }
 )
-"""Keys that SIGHUP puts into effect. README.md names them too."""
+"""Keys that SIGHUP applies. Keep docs/operations.md in step."""
 
 
 class Reload(NamedTuple):
-    """What a new file changes: the configuration to go on with, and the keys that wait for a restart."""
+    """The resulting configuration, the keys that were applied and the keys that need a restart."""
 
     config: Config
     applied: list[str]

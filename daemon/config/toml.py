@@ -1,16 +1,83 @@
-"""Tables: TOML tables to structs and back; what is wrong with a value names its file and its key."""
+"""Read TOML into configuration structs and write it back. Errors name the file and the key."""
 
 from __future__ import annotations
 
 import difflib
 import json
+import os
+import re
+import sys
+import tomllib
+from collections.abc import Iterator
 from pathlib import Path
-from typing import Any, get_args, get_type_hints
+from typing import Any, Final, get_args, get_origin, get_type_hints
 
 import msgspec
 
-from ..errors import ConfigError
-from .units import Rate, Size
+from ..errors import ConfigError, reason
+from .units import Rate, Size, is_ambiguous_rate, listen_address, parse_duration_s
+
+MIN_MEMORY_BYTES: Final = 1_000_000
+
+
+def read_text(path: Path) -> str:
+    """Read a configuration file, whatever the locale. Raises ConfigError, also for a file without any content."""
+    try:
+        text = path.read_text(encoding="utf-8-sig")
+    except OSError as error:
+        raise ConfigError(f"{path}: cannot read it: {reason(error)}") from None
+    except UnicodeDecodeError:
+        raise ConfigError(f"{path}: not UTF-8 text; convert it to UTF-8") from None
+    if not any(line.partition("#")[0].strip() for line in text.split("\n")):
+        raise ConfigError(f"{path}: the file is empty; restore it, or write 'config_version = 1' to use all defaults")
+    return text
+
+
+def load_tables(text: str, where: str) -> dict[str, Any]:
+    """Parse TOML text. An unquoted `[stream.qwen2.5-7b]`, which TOML nests, becomes one stream. Raises ConfigError."""
+    try:
+        tables = tomllib.loads(text)
+    except tomllib.TOMLDecodeError as error:
+        raise ConfigError(f"{where}: not TOML: {error}", remedy=_syntax_advice(text, str(error))) from None
+    if isinstance(tables.get("stream"), dict):
+        streams = [each for name, table in tables["stream"].items() for each in _dotted(name, table)]
+        tables["stream"] = dict(streams)
+        if len(tables["stream"]) < len(streams):
+            raise ConfigError(f"{where}: a stream has both a quoted and an unquoted table; remove one")
+    return tables
+
+
+def _dotted(name: str, table: object) -> Iterator[tuple[str, object]]:
+    if not isinstance(table, dict) or not table:
+        yield name, table
+        return
+    if own := {key: value for key, value in table.items() if not isinstance(value, dict)}:
+        yield name, own
+    for key, value in table.items():
+        if key not in own:
+            yield from _dotted(f"{name}.{key}", value)
+
+
+def _syntax_advice(text: str, error: str) -> str:
+    position = re.search(r"at line (\d+)", error)
+    line = text.split("\n")[int(position[1]) - 1 if position else -1].strip()
+    if re.match(r"\[stream\.[^\]]*/", line):
+        return "use '-' instead of '/' in a stream name, as in [stream.Qwen-Qwen3-8B]"
+    if "overwrite" in error or "twice" in error:
+        return "keep each table and key once"
+    return 'put text and values with units in straight quotes, as in key = "16GiB"' if "=" in line else "correct it"
+
+
+def suspicious_values(path: Path) -> Iterator[str]:
+    """Yield a warning for each value in a valid file that is probably not what its author meant."""
+    tables = load_tables(read_text(path), str(path))
+    for key in ("upload", "download"):
+        if is_ambiguous_rate(value := tables.get("limits", {}).get(key, "")):
+            yield f"limits.{key} = {value!r} is read as bytes per second; write 'MB/s' for bytes or 'Mbit/s' for bits"
+    for section, key in (("storage", "retain_bytes"), ("gateway", "body_limit")):
+        value = str(tables.get(section, {}).get(key, ""))
+        if value.isdecimal() and 0 < int(value) < 10_000:
+            yield f"{section}.{key} = {value} is read as bytes; add a unit, as in '{value}MiB'"
 
 
 def keys_of(kind: type[msgspec.Struct]) -> list[tuple[str, object, str]]:
@@ -45,6 +112,13 @@ def convert(table: object, kind: Any, where: str, path: str) -> Any:
     """What stands under `path` in the file `where`, as `kind`. Raises ConfigError naming file and key."""
     if isinstance(kind, type) and issubclass(kind, msgspec.Struct):
         refuse_unknown(table, [field.name for field in msgspec.structs.fields(kind)], where, f"{path}.")
+        if isinstance(table, dict):
+            table, hints = dict(table), get_type_hints(kind)
+            for key, value in table.items():
+                try:
+                    table[key] = _normalize(key, value, hints[key])
+                except ValueError as error:
+                    raise ConfigError(f"{where}: {path}.{key}: {error}") from None
     try:
         return msgspec.convert(table, kind, dec_hook=_decode)
     except msgspec.ValidationError as error:
@@ -52,15 +126,33 @@ def convert(table: object, kind: Any, where: str, path: str) -> Any:
         message = message.replace("`object`", "a table")
         key = inner.removesuffix("`")
         if message.startswith("Invalid enum value"):
-            message += f"; choose {' or '.join(map(repr, _choices(kind, key.removeprefix('.'))))}"
-        # What the values' own types say, they say with an example.
+            message += f"; choose {' or '.join(map(repr, _choices(get_type_hints(kind)[key[1:].partition('[')[0]])))}"
+        # Errors from our own parsers already show a valid form.
         remedy = "write what its comment says it takes" if message.startswith("Expected") else ""
         raise ConfigError(f"{where}: {path}{key}: {message}", remedy=remedy) from None
 
 
-def _choices(kind: Any, key: str) -> tuple[object, ...]:
-    """The values that a field typed `Literal[…]` may have."""
-    return get_args(get_type_hints(kind)[key])
+def _normalize(key: str, value: object, hint: Any) -> object:
+    """Turn an ordinary spelling of a value into the form that its field declares. Raises ValueError."""
+    if get_origin(hint) is tuple and value and isinstance(value, str | list):
+        return [_normalize(key, each, get_args(hint)[0]) for each in ([value] if isinstance(value, str) else value)]
+    if key == "memory_limit" and (size := Size.parse(value)) < MIN_MEMORY_BYTES:
+        raise ValueError(f"{value!r} is only {size:d} bytes; write at least '1MB', with a unit, as in '512MiB'")
+    if not isinstance(value, str):
+        return value
+    word = value.strip().lower().replace("-", "_")
+    if (word := "warning" if word == "warn" else word) in _choices(hint):
+        return word
+    if key.endswith("_s"):
+        return parse_duration_s(value)
+    if key == "tcp":
+        return listen_address(value, "127.0.0.1")
+    return listen_address(value) if key == "listen" else value
+
+
+def _choices(hint: Any) -> list[str]:
+    """Return the `Literal` strings anywhere in a type."""
+    return [hint] if isinstance(hint, str) else [word for each in get_args(hint) for word in _choices(each)]
 
 
 def _decode(kind: type[Any], value: object) -> Any:
@@ -68,4 +160,10 @@ def _decode(kind: type[Any], value: object) -> Any:
         return kind.parse(value)
     if not isinstance(value, str) or not value or "\0" in value:
         raise ValueError(f"{value!r} is not a path")
+    try:
+        os.fsencode(value)
+    except UnicodeEncodeError:
+        raise ValueError(
+            f"{value!r} is not {sys.getfilesystemencoding()}; set PYTHONUTF8=1 or a UTF-8 locale"
+        ) from None
     return Path(value)

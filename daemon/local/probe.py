@@ -1,20 +1,26 @@
-"""Probe: one question to the daemon's socket, for the health checks of containers.
+"""Health and readiness probe for containers.
 
-    python -m patchswarm.daemon.local.probe healthz|readyz
+    python -m patchswarm.daemon.local.probe healthz
+    python -m patchswarm.daemon.local.probe readyz [--stream NAME]... [--max-lag VERSIONS] [--max-lag-time DURATION]
 
-The home is PATCHSWARM_HOME's. Exits with 0 when the answer is yes, else with 1 and one line that says why. It is asked
-every few seconds beside an engine, so it starts in a moment: the standard library alone.
+The socket is PATCHSWARM_SOCKET, or that of PATCHSWARM_HOME. Exits with 0, or with 1 and the reason. It runs every few
+seconds, so it imports no third-party package.
 """
 
 from __future__ import annotations
 
+import argparse
 import http.client
 import json
 import os
 import socket
 import sys
+import tomllib
 from pathlib import Path
 from typing import Final
+from urllib.parse import urlencode
+
+from ..config.units import parse_duration_s
 
 QUESTIONS: Final = ("healthz", "readyz")
 TIMEOUT_S: Final = 5.0
@@ -35,7 +41,7 @@ class _Connection(http.client.HTTPConnection):
 
 
 def ask(path: Path, question: str) -> str:
-    """What is wrong, "" when nothing is."""
+    """Request a path; return the reason for a failure, or "" on success."""
     connection = _Connection(path)
     try:
         connection.request("GET", f"/{question}")
@@ -53,13 +59,31 @@ def ask(path: Path, question: str) -> str:
         return f"{path}: answers {answer.status}"
 
 
-def main(arguments: list[str]) -> int:
-    """Ask; returns the exit code."""
-    if len(arguments) != 1 or arguments[0] not in QUESTIONS:
-        print(f"usage: probe {'|'.join(QUESTIONS)}", file=sys.stderr)  # noqa: T201 -- a program of its own
-        return 2
+def _socket() -> Path:
+    if given := os.environ.get("PATCHSWARM_SOCKET"):
+        return Path(given)
     home = Path(os.environ.get("PATCHSWARM_HOME", "~/.patchswarm")).expanduser()
-    problem = ask(home / "patchswarm.sock", arguments[0])
+    try:
+        config = tomllib.loads((home / "config.toml").read_text(encoding="utf-8-sig"))
+        return home / Path(config["local"]["socket"]).expanduser()
+    except (OSError, ValueError, KeyError, TypeError):
+        return home / "patchswarm.sock"
+
+
+def main(arguments: list[str]) -> int:
+    """Run the probe and return its exit code."""
+    parser = argparse.ArgumentParser(prog="probe", usage="probe healthz|readyz [options]")
+    parser.add_argument("question", choices=QUESTIONS)
+    parser.add_argument("--stream", action="append", default=[], metavar="NAME", help="a required stream; repeatable")
+    parser.add_argument("--max-lag", type=int, metavar="VERSIONS", help="tolerated lag in versions")
+    parser.add_argument("--max-lag-time", type=parse_duration_s, metavar="DURATION", help="tolerated lag, such as 2min")
+    try:
+        given = parser.parse_args(arguments)
+    except SystemExit as stop:
+        return int(stop.code or 0)
+    limits = {"stream": ",".join(given.stream) or None, "max_lag": given.max_lag, "max_lag_s": given.max_lag_time}
+    query = urlencode({key: value for key, value in limits.items() if value is not None})
+    problem = ask(_socket(), f"{given.question}?{query}".rstrip("?"))
     if problem:
         print(problem, file=sys.stderr)  # noqa: T201
     return 1 if problem else 0
