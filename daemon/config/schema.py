@@ -287,6 +287,14 @@ class Limits(Section, frozen=True):
             "'auto': on the head one for each core; elsewhere a quarter of the cores, two at least."
         ),
     ] = "auto"
+    congestion: Annotated[
+        str,
+        msgspec.Meta(pattern=r"^[a-z0-9_]{1,15}$"),
+        _doc(
+            "TCP congestion control of data connections. 'auto': cubic, and bbr while a path loses packets; "
+            "'system': the kernel's default; or the name of an algorithm."
+        ),
+    ] = "auto"
 
     def threads_of(self, cores: int, *, is_head: bool) -> int:
         """`threads` as a number, for a daemon that may run on so many cores. The others are left to the engine."""
