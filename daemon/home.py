@@ -25,7 +25,9 @@ from .runtime.file_lock import alone
 FORMAT: Final = 1
 _FORMAT_LINE: Final = "patchswarm home "
 TOKENS: Final = ("token", "token-publish", "token-admin")
-_OWN_NAMES: Final = {"config.toml", "keys", "invites", "lock", *TOKENS}
+RESTORED: Final = "restored"
+"""Marks a home that was restored from a backup and has not published since."""
+_OWN_NAMES: Final = {"config.toml", "keys", "invites", "lock", "group-token", RESTORED, *TOKENS}
 _VOLUME_NAMES: Final = {"lost+found", ".snapshot", ".snapshots", ".zfs"}
 """Entries that file systems create at the root of an empty volume."""
 

@@ -10,6 +10,8 @@ from typing import Any, Final
 
 import click
 
+from ..errors import BadInputError
+
 ShowProgress = Callable[[str, int, int], None]
 """Called with a stage's name, bytes done and bytes in all (0 when not known)."""
 
@@ -46,6 +48,15 @@ def print_columns(headers: Sequence[str], rows: Sequence[Sequence[str]]) -> None
     click.echo(click.style(line(headers), bold=True))
     for row in rows:
         click.echo(line(row))
+
+
+def confirm(question: str, *, yes: bool) -> None:
+    """Ask before a destructive action, unless `yes` is set. Raises BadInputError without a terminal."""
+    if yes:
+        return
+    if not sys.stdin.isatty():
+        raise BadInputError("this command asks for confirmation, but standard input is not a terminal: pass --yes")
+    click.confirm(question, abort=True, err=True)
 
 
 def is_watched(*, quiet: bool) -> bool:

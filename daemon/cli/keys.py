@@ -1,4 +1,4 @@
-"""Commands that speak for the cluster's CA: `revoke`, `issuer` and `publisher adopt | rotate`."""
+"""Commands that need the CA's key or an issuing key: `revoke`, `issuer`, `publisher adopt` and `publisher rotate`."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ ca_dir = click.option(
     "--ca-dir",
     metavar="DIR",
     type=click.Path(path_type=Path),
-    help="Folder with the CA's key, where it is not in the home.",
+    help="Directory with the CA's key, if it is not in the home.",
 )
 
 
@@ -27,10 +27,10 @@ ca_dir = click.option(
 @ca_dir
 @options.json
 def revoke(*, node: str, home: Home, ca_dir: Path | None, as_json: bool) -> None:
-    """Put a node out of the cluster, for ever.
+    """Revoke a node or an issuing key permanently.
 
-    NODE is its id, or the first 8 digits at least where a peer of that id is known; of an issuing key, the whole id.
-    All nodes hang up on it within seconds. On the head, or wherever an issuing key or the CA's key is.
+    NODE is a node ID, 8 or more leading digits of a known node's ID, or the full ID of an issuing key.
+    All nodes disconnect from it within seconds. Run this on an issuer, or pass --ca-dir.
     """
     from ..pki import revocation
     from ..pki.identity import Identity
@@ -41,13 +41,13 @@ def revoke(*, node: str, home: Home, ca_dir: Path | None, as_json: bool) -> None
     if name == own.node_id:
         raise BadInputError("this is the node itself: run the command on another one with an issuing key")
     data = revocation.revocation(own, name, ca_dir)
-    told = _spread(home, "revocation", data)
+    told = distribute(home, "revocation", data)
     if as_json:
         console.print_json({"node": name.hex(), "daemon_told": told})
         return
     click.echo(f"node {name.hex()} is revoked")
     if not told:
-        click.echo("no daemon runs on this home: it spreads the word once it does", err=True)
+        click.echo("no daemon runs on this home: it distributes the revocation when it starts", err=True)
 
 
 @click.command()
@@ -55,9 +55,10 @@ def revoke(*, node: str, home: Home, ca_dir: Path | None, as_json: bool) -> None
 @ca_dir
 @options.json
 def issuer(*, home: Home, ca_dir: Path | None, as_json: bool) -> None:
-    """Let this node enrol, renew and revoke others.
+    """Let this node enroll, renew and revoke other nodes.
 
-    Has the CA certify an issuing key of this home, or a new one for the one that ends. Restart the daemon afterwards.
+    Creates or replaces this home's issuing key. The node then accepts reusable tokens while the head is down.
+    Stop the daemon first.
     """
     import datetime as dt
 
@@ -73,12 +74,12 @@ def issuer(*, home: Home, ca_dir: Path | None, as_json: bool) -> None:
     if as_json:
         console.print_json({"issuing_key": key.hex(), "not_after": issuing.not_after.timestamp()})
         return
-    click.echo(f"issuing key {key.hex()} holds until {issuing.not_after:%Y-%m-%d}; start the daemon")
+    click.echo(f"issuing key {key.hex()} is valid until {issuing.not_after:%Y-%m-%d}; start the daemon")
 
 
 @click.group()
 def publisher() -> None:
-    """Say who publishes a stream. The daemon must be stopped meanwhile."""
+    """Change a stream's publisher. Stop the daemon first."""
 
 
 @publisher.command()
@@ -87,17 +88,29 @@ def publisher() -> None:
 @ca_dir
 @options.json
 def adopt(*, stream: str, home: Home, ca_dir: Path | None, as_json: bool) -> None:
-    """Let this node publish STREAM, in a new epoch: after its head was lost, or to begin it while the CA is offline.
+    """Make this node the publisher of STREAM, in a new epoch.
 
-    It goes on from the newest version that it has.
+    Use it after losing the head, or to create a stream while the CA is offline.
+    Publishing continues from the latest version on this node.
     """
+    import difflib
+
     from ..pki import rotation
     from ..pki.identity import Identity
+    from ..pki.stored import logged_gossip
 
     home.check()
     with home.lock():
         own = Identity.load(home)
+        known = logged_gossip(own, home).streams
         epoch = rotation.adopt(home, own, own.authority_key(ca_dir), stream)
+    if known and stream not in known:
+        nearest = difflib.get_close_matches(stream, known, cutoff=0)
+        click.echo(
+            f"warning: created {stream} as a new, empty stream; existing streams include {', '.join(nearest)}. "
+            f"If this was a typo, adopt the right one and run 'patchswarm stream delete {stream}'",
+            err=True,
+        )
     if as_json:
         console.print_json({"stream": stream, "epoch": epoch})
         return
@@ -109,9 +122,9 @@ def adopt(*, stream: str, home: Home, ca_dir: Path | None, as_json: bool) -> Non
 @ca_dir
 @options.json
 def rotate(*, home: Home, ca_dir: Path | None, as_json: bool) -> None:
-    """Give this node a new publisher key: after the old one was stolen.
+    """Replace this node's publisher key.
 
-    All its streams go on in a new epoch, whatever was published under the old key.
+    Its streams continue in a new epoch, which supersedes everything signed with the old key.
     """
     from ..pki import rotation
     from ..pki.identity import Identity
@@ -124,7 +137,7 @@ def rotate(*, home: Home, ca_dir: Path | None, as_json: bool) -> None:
         console.print_json({"streams": streams})
         return
     for stream, epoch in streams.items():
-        click.echo(f"stream {stream} goes on in epoch {epoch}")
+        click.echo(f"stream {stream} continues in epoch {epoch}")
     click.echo("the publisher key is new; start the daemon")
 
 
@@ -134,17 +147,17 @@ def _node(home: Home, text: str) -> bytes:
 
     digits = text.lower()
     if len(digits) > 64 or len(digits) < _MIN_PREFIX or set(digits) - set("0123456789abcdef"):
-        raise BadInputError(f"{text!r} is no node's id: give its 64 hex digits, or the first {_MIN_PREFIX} at least")
+        raise BadInputError(f"{text!r} is not a node ID: give its 64 hex digits, or the first {_MIN_PREFIX} at least")
     if len(digits) == 64:
         return bytes.fromhex(digits)
     found = [name for name in revocation.known_nodes(home) if name.hex().startswith(digits)]
     if len(found) != 1:
-        state = f"{len(found)} nodes have ids that begin so" if found else "no node that is known here begins so"
+        state = f"{len(found)} node IDs have this prefix" if found else "no known node ID has this prefix"
         raise BadInputError(f"{text}: {state}; give all 64 digits, 'patchswarm peers --json' shows them")
     return found[0]
 
 
-def _spread(home: Home, kind: Literal["stream", "revocation"], data: bytes) -> bool:
+def distribute(home: Home, kind: Literal["stream", "revocation"], data: bytes) -> bool:
     """Give a signed object to this home's daemon, or to its catalog when none runs. Whether one does."""
     from ..api.routes import admin as local
     from ..config.schema import Config

@@ -94,6 +94,14 @@ def _home_argument(_ctx: click.Context, _parameter: click.Parameter, value: str)
     return Home.at(value)
 
 
+def site(_ctx: click.Context, _parameter: click.Parameter, value: str) -> str:
+    """Read a site name as UTF-8, also under an ASCII locale."""
+    try:
+        return value.encode(errors="surrogateescape").decode()
+    except UnicodeError:
+        raise click.BadParameter("the name is not valid UTF-8") from None
+
+
 def stream_argument(_ctx: click.Context, parameter: click.Parameter, value: str) -> str:
     """Check a stream's name."""
     from ...protocol.errors import MessageError

@@ -1,4 +1,4 @@
-"""Commands that work on a home: `init`, `join`, `invite` and `daemon`."""
+"""The `init`, `join`, `invite`, `leave` and `daemon` commands."""
 
 from __future__ import annotations
 
@@ -10,31 +10,46 @@ import click
 
 from ..errors import BadInputError
 from ..home import Home
-from . import completers, console, options
+from . import completers, console, keys, options
 
 if TYPE_CHECKING:
     from ..config.schema import Config
 
+_socket = click.option(
+    "--socket",
+    metavar="PATH",
+    type=click.Path(path_type=Path),
+    help="Unix socket of the local API.  [default: in the home]",
+)
+
 
 @click.command()
 @options.home
-@click.option("--site", required=True, help="Where this node is, for example us-east/provider-a.")
 @click.option(
-    "--listen", required=True, metavar="HOST:PORT", callback=options.addresses, help="Where to accept other nodes."
+    "--site", required=True, callback=options.site, help="This node's location, for example us-east/provider-a."
+)
+@click.option(
+    "--listen",
+    required=True,
+    type=options.LISTEN,
+    metavar="HOST:PORT",
+    callback=options.addresses,
+    help="Address for peer connections.",
 )
 @click.option(
     "--advertise",
     multiple=True,
     metavar="HOST:PORT",
     callback=options.addresses,
-    help="Where others reach this node, when that is not the listen address; may be given again.",
+    help="Address that peers dial, if it is not the listen address; repeatable.",
 )
 @click.option(
     "--ca-dir",
     metavar="DIR",
     type=click.Path(path_type=Path),
-    help="Keep the CA's key here and not in the home; it can be taken away then.",
+    help="Write the CA's key here instead of the home, to keep it offline.",
 )
+@_socket
 @options.slot_dir
 @options.model_size
 @options.json
@@ -45,85 +60,111 @@ def init(
     listen: str,
     advertise: tuple[str, ...],
     ca_dir: Path | None,
+    socket: Path | None,
     slot_dir: Path | None,
     model_bytes: int,
     as_json: bool,
 ) -> None:
-    """Make a new cluster and its head.
+    """Create a cluster and its head node.
 
-    The head enrols other nodes, and publishes.
+    The head enrolls other nodes and publishes weights.
     """
     from ..pki import identity
 
-    storage = _storage(home, slot_dir, model_bytes, more_slots=1)
-    config = identity.init(home, site=site, listen=listen, advertise=advertise, storage=storage, ca_dir=ca_dir)
+    storage = _storage(home, slot_dir, model_bytes, is_head=True)
+    config = identity.init(
+        home, site=site, listen=listen, advertise=advertise, storage=storage, local=_local(socket), ca_dir=ca_dir
+    )
     _introduce(home, identity.Identity.load(home).node_id, config, as_json=as_json)
 
 
 @click.command()
 @click.argument("token", envvar=f"{options.ENVIRONMENT_PREFIX}_JOIN_TOKEN")
-@options.home
-@click.option("--site", required=True, help="Where this node is, for example eu-west/provider-b.")
 @click.option(
-    "--listen",
+    "--address",
+    multiple=True,
     metavar="HOST:PORT",
     callback=options.addresses,
-    help="Where to accept other nodes; '' for nowhere.  [default: every interface, port 7340]",
+    help="An issuer to try before those in the token, such as a head that has moved; repeatable.",
+)
+@options.home
+@click.option(
+    "--site", required=True, callback=options.site, help="This node's location, for example eu-west/provider-b."
+)
+@click.option(
+    "--listen",
+    type=options.LISTEN,
+    metavar="HOST:PORT",
+    callback=options.addresses,
+    help="Address for peer connections; '' to only dial out.  [default: every interface, port 7340]",
 )
 @click.option(
     "--advertise",
     multiple=True,
     metavar="HOST:PORT",
     callback=options.addresses,
-    help="Where others reach this node; may be given again.  "
+    help="Address that peers dial; repeatable.  "
     "[default: the listen address, or for every interface the one that reaches the head]",
 )
+@_socket
 @options.slot_dir
 @options.model_size
 @options.json
 def join(
     *,
     token: str,
+    address: tuple[str, ...],
     home: Home,
     site: str,
     listen: str | None,
     advertise: tuple[str, ...],
+    socket: Path | None,
     slot_dir: Path | None,
     model_bytes: int,
     as_json: bool,
 ) -> None:
-    """Enrol this host in a cluster.
+    """Enroll this host in a cluster.
 
-    TOKEN is the line that 'patchswarm invite' printed on the head; '-' reads it from standard input.
+    TOKEN is the output of 'patchswarm invite'; '-' reads it from standard input.
     """
     import asyncio
 
-    from ..pki import enrollment
+    from ..pki import enrollment, offline_record
 
     if token == "-":  # noqa: S105 -- the usual name of standard input
         token = sys.stdin.read(65536)
-    storage = _storage(home, slot_dir, model_bytes, more_slots=0)
+    storage = _storage(home, slot_dir, model_bytes, is_head=False)
     with console.steps(quiet=as_json) as told:
         joining = enrollment.join(
-            token, home, site=site, listen=listen, advertise=advertise, storage=storage, told=told
+            token,
+            home,
+            site=site,
+            listen=listen,
+            advertise=advertise,
+            storage=storage,
+            local=_local(socket),
+            addresses=address,
+            told=told,
         )
         joined = asyncio.run(joining)
+        asyncio.run(offline_record.announce_enrolled(home, joined))
     _introduce(home, joined.node_id, joined.config, as_json=as_json)
 
 
-def _storage(home: Home, slot_dir: Path | None, model_bytes: int, *, more_slots: int) -> dict[str, object]:
-    """The storage settings of a new home. Raises BadInputError when models of that size will not fit on this host."""
+def _storage(home: Home, slot_dir: Path | None, model_bytes: int, *, is_head: bool) -> dict[str, object]:
+    """Return the storage settings of a new home. Raises BadInputError if the model does not fit."""
     from ..config.schema import Storage
+    from ..config.sizing import choose_slots
 
-    chosen = Storage() if slot_dir is None else Storage(slot_dir=slot_dir.absolute())
-    if model_bytes:
-        from ...storage.slots.root import check_fit
+    directory = slot_dir.expanduser().absolute() if slot_dir else home.root / Storage().slot_dir
+    settings: dict[str, object] = {"slot_dir": directory} if slot_dir else {}
+    if model_bytes and choose_slots(directory, home.root, model_bytes, is_head=is_head) == 1:
+        settings["slots"] = 1
+    return settings
 
-        slots = min(chosen.slots + more_slots, 4)
-        problems = check_fit(home.root / chosen.slot_dir, home.root, model_bytes, slots, chosen.memory_limit)
-        if problems:
-            raise BadInputError("; ".join(problems))
-    return {} if slot_dir is None else {"slot_dir": str(chosen.slot_dir)}
+
+def _local(socket: Path | None) -> dict[str, object]:
+    return {"socket": socket.expanduser().absolute()} if socket else {}
 
 
 def _introduce(home: Home, node_id: bytes, config: Config, *, as_json: bool) -> None:
@@ -137,10 +178,13 @@ def _introduce(home: Home, node_id: bytes, config: Config, *, as_json: bool) -> 
                 "listen": config.node.listen,
                 "addresses": config.node.addresses,
                 "seeds": config.node.seeds,
+                "slots": config.storage.slots,
             }
         )
         return
-    click.echo(f"node {node_id.hex()} of site {config.node.site} lives in {home.root}")
+    click.echo(f"node {node_id.hex()} of site {console.printable(config.node.site)} created in {home.root}")
+    if config.storage.slots == 1:
+        click.echo("set storage.slots = 1, because two slots do not fit; updates are applied in place")
     if config.node.addresses:
         click.echo(f"others reach it at {', '.join(config.node.addresses)}")
     else:
@@ -150,19 +194,16 @@ def _introduce(home: Home, node_id: bytes, config: Config, *, as_json: bool) -> 
 
 @click.command()
 @options.home
-@click.option(
-    "--ttl", "ttl_s", default="24h", metavar="DURATION", callback=options.seconds, help="How long the invite holds."
-)
+@click.option("--ttl", "ttl_s", default="24h", type=options.DURATION, help="How long the token is valid.")
 @click.option("--uses", default=1, type=click.IntRange(1, 100_000), help="How many nodes may join with it.")
 @click.option("--list", "listing", is_flag=True, help="Show the invites instead of making one.")
-@click.option(
-    "--withdraw", metavar="ID", shell_complete=completers.invites, help="Withdraw an invite instead of making one."
-)
+@click.option("--withdraw", metavar="ID", shell_complete=completers.invites, help="Withdraw an invite, by ID or token.")
 @options.json
 def invite(*, home: Home, ttl_s: float, uses: int, listing: bool, withdraw: str | None, as_json: bool) -> None:
-    """Print a token with which a new node can join.
+    """Print a token for new nodes to join with.
 
-    On the head. Its daemon need not run now, but must when the new node joins.
+    Run this on the head or another issuer. A single-use token needs this node's daemon when the host joins.
+    A reusable token (--uses 2 or more) works at any issuer.
     """
     import time
 
@@ -170,18 +211,20 @@ def invite(*, home: Home, ttl_s: float, uses: int, listing: bool, withdraw: str 
     from ..config.units import format_duration
     from ..pki import enrollment, invites
     from ..pki.identity import Identity
+    from ..pki.issuers import invite_key_id
+    from ..pki.stored import logged_gossip
 
     home.check()
     if withdraw is not None:
-        if not invites.withdraw(home.invites, withdraw):
-            raise BadInputError(f"no invite {withdraw!r} here; 'patchswarm invite --list' shows them")
+        withdraw = _withdraw(home, withdraw)
         if as_json:
             console.print_json({"withdrawn": withdraw})
         else:
             click.echo(f"invite {withdraw} is withdrawn")
         return
     if listing:
-        held, now_s = invites.listing(home.invites), time.time()
+        members, now_s = logged_gossip(Identity.load(home), home).members, time.time()
+        held = [i for i in invites.listing(home.invites) if not members.is_revoked(invite_key_id(bytes.fromhex(i.id)))]
         if as_json:
             console.print_json(
                 {"invites": [{"id": i.id, "expires_s": i.expires_s, "uses_left": i.uses_left} for i in held]}
@@ -191,7 +234,7 @@ def invite(*, home: Home, ttl_s: float, uses: int, listing: bool, withdraw: str 
             (i.id, format_duration(i.expires_s - now_s) if i.expires_s > now_s else "expired", str(i.uses_left))
             for i in held
         ]
-        console.print_columns(("INVITE", "HOLDS", "USES LEFT"), rows)
+        console.print_columns(("INVITE", "EXPIRES IN", "USES LEFT"), rows)
         return
     token = enrollment.invite(home, Identity.load(home), Config.load(home), ttl_s=ttl_s, uses=uses)
     if as_json:
@@ -200,6 +243,50 @@ def invite(*, home: Home, ttl_s: float, uses: int, listing: bool, withdraw: str 
     click.echo(token)
     if sys.stderr.isatty():
         click.echo(f"on the new host, within {format_duration(ttl_s)}: patchswarm join TOKEN --site SITE", err=True)
+
+
+def _withdraw(home: Home, text: str) -> str:
+    """Withdraw an invite here and, if it is reusable, at every issuer. Returns its ID."""
+    from ...protocol.wire.enrollment import TokenError, decode_token
+    from ..pki import invites, issuers, revocation
+    from ..pki.identity import Identity
+
+    held = next((each for each in invites.listing(home.invites) if each.id == text), None)
+    try:
+        invite_id = bytes.fromhex(held.id) if held else decode_token(text).invite
+    except TokenError:
+        raise BadInputError(
+            f"no invite {text[:32]!r} here; give its token, or see 'patchswarm invite --list'"
+        ) from None
+    if held is None or held.uses_left + len(held.spent_by) > 1:
+        signed = revocation.revocation(Identity.load(home), issuers.invite_key_id(invite_id), None)
+        if not keys.distribute(home, "revocation", signed):
+            click.echo("warning: other issuers accept the token until this node's daemon runs again", err=True)
+    invites.withdraw(home.invites, invite_id.hex())
+    return invite_id.hex()
+
+
+@click.command()
+@options.home
+@click.option("--yes", "-y", is_flag=True, help="Do not ask for confirmation.")
+@click.option("--force", is_flag=True, help="Leave despite active leases, or a CA or publisher key in the home.")
+@options.json
+def leave(*, home: Home, yes: bool, force: bool, as_json: bool) -> None:
+    """Remove this host from the cluster.
+
+    Stops the daemon, tells the other nodes, and deletes the node's keys, state and weights. The head need not be up.
+    """
+    from .. import decommission
+
+    decommission.check(home, force=force)
+    console.confirm(f"Leave the cluster and delete the keys and weights of {home.root}?", yes=yes)
+    node_id, announced = decommission.leave(home, force=force)
+    if not announced:
+        click.echo("warning: no other node could be told; they list this one as offline for a day", err=True)
+    if as_json:
+        console.print_json({"node": node_id.hex(), "announced": announced})
+    else:
+        click.echo(f"node {node_id.hex()} left the cluster; its keys and weights are deleted")
 
 
 @click.command()

@@ -8,6 +8,7 @@ from ...storage.files import Files
 from ...storage.slots.root import check_fit
 from ..errors import BadInputError
 from .schema import Storage
+from .units import format_size
 
 
 def choose_slots(slot_dir: Path, home: Path, model_bytes: int, *, is_head: bool, files: Files | None = None) -> int:
@@ -18,6 +19,15 @@ def choose_slots(slot_dir: Path, home: Path, model_bytes: int, *, is_head: bool,
     for storage in (Storage(), Storage(slots=1)):
         copies = storage.slots + is_head
         problems = check_fit(slot_dir, home, model_bytes, copies, storage.memory_limit, files)
+        problems = problems or _check_free(slot_dir, home, model_bytes, copies, files or Files())
         if not problems:
             return storage.slots
-    raise BadInputError("; ".join(problems), remedy="choose another --slot-dir or --home, or a larger host")
+    raise BadInputError("; ".join(problems), remedy="choose another --slot-dir or --home, or raise the memory limit")
+
+
+def _check_free(slot_dir: Path, home: Path, model_bytes: int, copies: int, files: Files) -> list[str]:
+    """Check the space that is free now, which the slots share with the chunks if both are on one file system."""
+    slots, chunks = (next(each for each in (path, *path.parents) if each.exists()) for path in (slot_dir, home))
+    need = copies * model_bytes + (model_bytes * 5 // 4 if slots.stat().st_dev == chunks.stat().st_dev else 0)
+    free = files.free_bytes(slots)
+    return [f"{slot_dir} has {format_size(free)} free, but this model needs {format_size(need)}"] if need > free else []

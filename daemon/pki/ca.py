@@ -1,9 +1,7 @@
-"""The cluster's certificate authority: an Ed25519 key, its certificate, and what it issues to nodes.
+"""The cluster's certificate authority (Ed25519) and what it issues.
 
-Each node gets two things that say the same: an X.509 certificate, for TLS, and a signed membership, which
-travels in its node record so that peers it never met can check it. Both end on the same second.
-
-The CA may be offline: it then certifies an issuing key, an intermediate certificate and a signed `Issuer` record.
+A node gets an X.509 certificate for TLS and a signed membership for its node record; both expire together. The CA
+can delegate to an issuing key, which has an intermediate certificate and a signed `Issuer` record.
 """
 
 from __future__ import annotations
@@ -60,10 +58,10 @@ class Issuing:
         return self.certificate.not_valid_after_utc
 
     def issue(
-        self, node_key: bytes, now: dt.datetime, validity: dt.timedelta = NODE_VALIDITY
+        self, node_key: bytes, now: dt.datetime, validity: dt.timedelta = NODE_VALIDITY, invite: bytes = b""
     ) -> tuple[list[x509.Certificate], bytes]:
         """Certificates, the node's own first, and signed membership for this raw 32-byte public key."""
-        certificate, membership = issue(self.key, self.certificate, node_key, now, validity, self.record)
+        certificate, membership = issue(self.key, self.certificate, node_key, now, validity, self.record, invite=invite)
         return ([certificate, self.certificate] if self.record else [certificate]), membership
 
 
@@ -113,6 +111,8 @@ def issue(
     now: dt.datetime,
     validity: dt.timedelta = NODE_VALIDITY,
     record: bytes = b"",
+    *,
+    invite: bytes = b"",
 ) -> tuple[x509.Certificate, bytes]:
     """Certificate and signed membership for the node with this raw 32-byte public key.
 
@@ -137,8 +137,8 @@ def issue(
     )
     not_after = int(certificate.not_valid_after_utc.timestamp())
     if record:
-        return certificate, sign(IssuedMembership(node_key, not_after, record), authority_key)
-    return certificate, sign(Membership(node_key=node_key, not_after=not_after), authority_key)
+        return certificate, sign(IssuedMembership(node_key, not_after, record, invite), authority_key)
+    return certificate, sign(Membership(node_key=node_key, not_after=not_after, invite=invite), authority_key)
 
 
 def to_der(certificates: Sequence[x509.Certificate]) -> bytes:
@@ -175,7 +175,7 @@ def check_chain(certificates: Sequence[x509.Certificate], ca: x509.Certificate) 
         for certificate, issuer in zip(certificates, [*certificates[1:], ca], strict=True):
             certificate.verify_directly_issued_by(issuer)
     except (TypeError, InvalidSignature):
-        raise ValueError("a certificate is not by the one that should have issued it") from None
+        raise ValueError("the certificate chain does not verify") from None
 
 
 def public_key_of(certificate: x509.Certificate) -> bytes:

@@ -1,6 +1,6 @@
-"""Enrolment over the wire: the issuer's side of `protocol.join`, and the joiner's.
+"""Both sides of the enrollment exchange defined in `protocol.wire.enrollment`.
 
-The issuer talks to strangers here, so it reads one short frame, within a time limit, and answers once.
+The joiner is not authenticated, so the issuer reads one short frame within a time limit and answers once.
 """
 
 from __future__ import annotations
@@ -21,12 +21,14 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from ...protocol.errors import MessageError, ProtocolError
-from ...protocol.gossip.membership import verify_membership
+from ...protocol.gossip.membership import Members, verify_membership
 from ...protocol.ids import digest, short
 from ...protocol.wire.enrollment import (
     MAX_INTRODUCTIONS,
+    MAX_JOIN_BYTES,
     Authority,
     Enrol,
+    Grant,
     Introduction,
     JoinMessage,
     Possession,
@@ -53,8 +55,11 @@ from ..errors import BadInputError, DaemonError, RefusedError, UnreachableError
 from ..home import Home
 from ..net import tls
 from ..net import tls as secured
-from . import ca, identity, invites
+from ..net.known_peers import store_peers
+from . import ca, identity, invites, issuers
 from .identity import Identity
+from .issuers import ClusterView
+from .stored import logged_gossip
 
 EXCHANGE_TIMEOUT_S: Final = 10.0
 """Longest that either side waits for the other to finish the exchange."""
@@ -68,14 +73,18 @@ _OUT_OF_TIME: Final = {9, 10}  # OpenSSL's X509_V_ERR_CERT_NOT_YET_VALID and X50
 
 _log: Final = structlog.get_logger(__name__)
 
-_SEE: Final = "see whether the head's daemon is ready, and its port open"
+_SEE: Final = "check that the issuer's daemon runs and its port is open, or pass --address if it has moved"
 _REFUSALS: Final[dict[Reason, str]] = {
     Reason.MALFORMED: "the head could not read the request; run the same patchswarm version at both ends",
     Reason.NOT_ISSUER: "the node at this address cannot enrol others; make the token on the head",
-    Reason.UNKNOWN: "the head does not know this token, of another cluster or withdrawn; make a new one on the head",
+    Reason.UNKNOWN: "the token is unknown or was withdrawn; make a new one on the head",
     Reason.EXPIRED: "the token has expired; make a new one with 'patchswarm invite' on the head",
     Reason.USED: "the token was used already; make a new one with 'patchswarm invite' on the head",
 }
+
+
+class _TokenRefusedError(RefusedError):
+    """An issuer refused the token itself, so no other issuer is asked."""
 
 
 def _utc_now() -> dt.datetime:
@@ -84,14 +93,16 @@ def _utc_now() -> dt.datetime:
 
 @dataclass(frozen=True)
 class Issuer:
-    """What answering joiners takes. `seeds` are the addresses that a new node is told to dial."""
+    """Answers enrollment requests. `seeds` are the addresses that a new node is told to dial."""
 
     identity: Identity
     invites: Path
     seeds: tuple[str, ...]
     now: Callable[[], dt.datetime] = _utc_now
     introduce: Callable[[], list[tuple[ObjectKind, bytes]]] = list
-    """What a new member is told of besides: signed objects, in the order in which it can believe them."""
+    """Returns the signed records that a new member gets, in an order in which they verify."""
+    cluster: ClusterView | None = None
+    """Set by a running daemon."""
 
     @classmethod
     def of(cls, home: Home, identity: Identity, config: Config) -> Issuer:
@@ -114,11 +125,21 @@ class Issuer:
         if proof != meant or ca.is_weak(node_key):
             return Refusal(Reason.MALFORMED)
         now = self.now()
+        members = self.cluster.members if self.cluster else Members(own.ca_public_key)
+        if not issuers.is_issuer(issuers.proof_of(own), own.node_id, members):
+            return Refusal(Reason.NOT_ISSUER)
+        if members.is_revoked(issuers.invite_key_id(request.invite)):
+            return Refusal(Reason.UNKNOWN)
+        if request.grant:
+            grant = issuers.verified(request.grant, Grant, members)
+            if grant is None or (grant.invite, grant.secret_digest) != (request.invite, digest(request.secret)):
+                return Refusal(Reason.UNKNOWN)
+            invites.adopt(self.invites, grant, now_s=now.timestamp())
         try:
             invites.redeem(self.invites, request.invite, request.secret, ca.node_id(node_key), now_s=now.timestamp())
         except invites.InviteRefusedError as error:
             return Refusal(error.reason)
-        certificates, membership = own.issuing.issue(node_key, now)
+        certificates, membership = own.issuing.issue(node_key, now, invite=request.invite)
         _log.info("node enrolled", node=short(ca.node_id(node_key)), invite=request.invite.hex())
         return Welcome(ca.to_der(certificates), membership, self.seeds)
 
@@ -132,8 +153,16 @@ def invite(home: Home, own: Identity, config: Config, *, ttl_s: float, uses: int
             f"{home.config}: this node has no address that a new node could dial; "
             'set node.advertise = ["HOST:PORT"], restart its daemon, and invite again'
         )
-    made, secret = invites.create(home.invites, ttl_s=ttl_s, uses=uses, now_s=_utc_now().timestamp())
-    return encode_token(Token(digest(own.ca_der), own.node_id, made, secret, config.node.addresses))
+    now_s = _utc_now().timestamp()
+    made, secret = invites.create(home.invites, ttl_s=ttl_s, uses=uses, now_s=now_s)
+    home.return_to_owner()
+    addresses, grant = config.node.addresses, b""
+    if uses > 1:  # only one node can guarantee a single use
+        not_after = int(min(now_s + ttl_s, own.issuing.not_after.timestamp()))
+        grant = sign(Grant(made, digest(secret), not_after, uses, own.issuing.record), own.issuing.key)
+        others = issuers.issuer_addresses(logged_gossip(own, home), own.node_id)
+        addresses = tuple(dict.fromkeys((*addresses, *others)))[:8]
+    return encode_token(Token(digest(own.ca_der), own.node_id, made, secret, addresses, grant))
 
 
 async def serve_join(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, issuer: Issuer) -> None:
@@ -144,10 +173,12 @@ async def serve_join(reader: asyncio.StreamReader, writer: asyncio.StreamWriter,
     challenge = secrets.token_bytes(32)
     try:
         async with asyncio.timeout(EXCHANGE_TIMEOUT_S):
-            await _send(writer, Authority(issuer.identity.ca_der, challenge))
+            await _send(writer, Authority(issuer.identity.ca_der, challenge, issuers.proof_of(issuer.identity)))
             request = await _receive(reader)
-            if request is not None:  # else it only came for the certificate
-                answer = await asyncio.to_thread(issuer.answer, request, challenge)
+            if isinstance(request, Introduction) and issuer.cluster and issuer.cluster.accept_unlisted(request.data):
+                await _send(writer, request)
+            elif request is not None:  # else it only came for the certificate
+                answer = await _answer(issuer, request, challenge)
                 await _send(writer, answer)
                 if isinstance(answer, Welcome):
                     for kind, data in issuer.introduce()[:MAX_INTRODUCTIONS]:
@@ -159,9 +190,30 @@ async def serve_join(reader: asyncio.StreamReader, writer: asyncio.StreamWriter,
     except (ProtocolError, OSError, TimeoutError) as error:
         _log.info("join attempt failed", why=str(error) or type(error).__name__)
     except DaemonError as error:
-        _log.error("cannot answer a joiner", why=str(error))
+        _log.error("could not answer an enrollment request", why=str(error))
     finally:
         writer.transport.abort()  # does nothing when it is closed
+
+
+async def _answer(issuer: Issuer, request: JoinMessage, challenge: bytes) -> Welcome | Refusal:
+    if issuer.cluster is not None:
+        await issuer.cluster.count_uses()
+    answer = await asyncio.to_thread(issuer.answer, request, challenge)
+    if isinstance(answer, Welcome) and issuer.cluster is not None:
+        peers = issuer.cluster.peer_addresses(MAX_JOIN_BYTES - len(encode_join(answer)))
+        return Welcome(answer.certificate, answer.membership, answer.seeds, peers)
+    return answer
+
+
+async def deliver_record(own: Identity, address: str, record: bytes) -> bool:
+    """Send this node's unlisted record to the member at `address`; return whether it was accepted."""
+    message = Introduction(ObjectKind.NODE, record)
+    try:
+        async with _exchange(address, tls.joiner_context(own.ca_der)) as (reader, writer, _):
+            await _send(writer, message)
+            return await _receive(reader) == message
+    except DaemonError:
+        return False
 
 
 @dataclass(frozen=True)
@@ -182,86 +234,89 @@ async def join(
     listen: str | None = None,
     advertise: tuple[str, ...] = (),
     storage: Mapping[str, object] | None = None,
+    local: Mapping[str, object] | None = None,
+    addresses: tuple[str, ...] = (),
     told: Callable[[str], object] = lambda _step: None,
 ) -> Joined:
-    """Enrol with a token and write the new home; on any failure nothing of it is left. `told` hears of each step.
+    """Enroll with a token and write the new home. Raises DaemonError, and then leaves no files.
 
-    `listen` None means every interface on the default port. Without `advertise`, a wildcard is advertised as
-    the address from which this host reached the issuer. `storage` are settings of that section.
-    Raises DaemonError, one clear line.
+    `addresses` are issuers to try before those in the token. `listen` None means every interface on the default port.
+    Without `advertise`, a wildcard is advertised as the local address that reached the issuer. `storage` and `local`
+    are config sections. `told` receives progress messages.
     """
     try:
         token = decode_token(text)
     except TokenError as error:
         raise BadInputError(str(error)) from None
-    with home.making():
-        joined, introductions = await _join(token, home, site, listen, advertise, storage or {}, told)
-    await asyncio.to_thread(_remember, home, introductions)
-    return joined
-
-
-def _remember(home: Home, introductions: list[Introduction]) -> None:
-    """Have the daemon find in its catalog what this node was told of; it verifies everything that it finds there."""
-    kinds: dict[ObjectKind, type[Signable]] = {ObjectKind.STREAM: StreamRecord, ObjectKind.MIRROR: MirrorRecord}
-    with contextlib.suppress(StorageError):  # gossip brings it as well
-        catalog = Catalog(home.catalog)
-        try:
-            known = [each for each in introductions if each.kind in kinds]
-            catalog.put_objects([(each.kind, object_digest(each.data, kinds[each.kind]), each.data) for each in known])
-        finally:
-            catalog.close()
-
-
-async def _join(
-    token: Token,
-    home: Home,
-    site: str,
-    listen: str | None,
-    advertise: tuple[str, ...],
-    storage: Mapping[str, object],
-    told: Callable[[str], object],
-) -> tuple[Joined, list[Introduction]]:
-    settings: dict[str, object] = {"site": site}
+    node: dict[str, object] = {"site": site}
     if listen is not None:
-        settings["listen"] = listen
+        node["listen"] = listen
     if advertise:
-        settings["advertise"] = advertise
-    config = configuration.write(
-        home, {"node": settings, "storage": storage}
-    )  # first: what is wrong in it must not cost the invite
+        node["advertise"] = advertise
+    settings = {"node": node, "storage": storage or {}, "local": local or {}}
     node_key = Ed25519PrivateKey.generate()
-    address, ca_certificate = await _find_issuer(token, told)
-    told(f"enrolling at {address}")
-    welcome, introductions, own_host = await _enrol(token, address, ca_certificate, node_key)
-    certificates = check_issued(
-        welcome.certificate, welcome.membership, node_key.public_key().public_bytes_raw(), ca_certificate
-    )
-    identity.write_member(home, node_key, certificates, welcome.membership, ca_certificate)
-    if config.node.listen and not config.node.addresses:
-        settings["advertise"] = (format_host(own_host),)  # the port is that of node.listen
-    settings["seeds"] = welcome.seeds or token.addresses
-    config = configuration.write(home, {"node": settings, "storage": storage})
-    return Joined(ca.node_id(node_key.public_key().public_bytes_raw()), config, address), introductions
+    public_key = node_key.public_key().public_bytes_raw()
+    with home.making():
+        config = configuration.write(home, settings)  # first, so that an invalid setting does not use up the invite
+        done = await _enroll_anywhere(token, (*addresses, *token.addresses), node_key, told)
+        welcome = done.welcome
+        certificates = check_issued(welcome.certificate, welcome.membership, public_key, done.ca_certificate)
+        identity.write_member(home, node_key, certificates, welcome.membership, done.ca_certificate)
+        if config.node.listen and not config.node.addresses:
+            node["advertise"] = (format_host(done.own_host),)  # the port is that of node.listen
+        node["seeds"] = tuple(dict.fromkeys((done.address, *welcome.seeds)))
+        config = configuration.write(home, settings)
+    await asyncio.to_thread(_remember, home, done)
+    return Joined(ca.node_id(public_key), config, done.address)
 
 
-async def _find_issuer(token: Token, told: Callable[[str], object]) -> tuple[str, x509.Certificate]:
-    """The first address of the token that answers, and the CA's certificate, checked against the token."""
-    failures = []
-    for address in token.addresses:
-        told(f"looking for the head at {address}")
+@dataclass(frozen=True)
+class _Enrolled:
+    address: str
+    ca_certificate: x509.Certificate
+    welcome: Welcome
+    introductions: list[Introduction]
+    own_host: str
+
+
+def _remember(home: Home, done: _Enrolled) -> None:
+    """Store the peers and records that the issuer sent. The daemon verifies the records when it starts."""
+    kinds: dict[ObjectKind, type[Signable]] = {ObjectKind.STREAM: StreamRecord, ObjectKind.MIRROR: MirrorRecord}
+    with contextlib.suppress(StorageError), contextlib.closing(Catalog(home.catalog)) as catalog:  # gossip has them too
+        known = [each for each in done.introductions if each.kind in kinds]
+        catalog.put_objects([(each.kind, object_digest(each.data, kinds[each.kind]), each.data) for each in known])
+        store_peers(catalog, done.welcome.peers)
+    home.return_to_owner()
+
+
+async def _enroll_anywhere(
+    token: Token, addresses: tuple[str, ...], node_key: Ed25519PrivateKey, told: Callable[[str], object]
+) -> _Enrolled:
+    """Enroll at the first address where one of the cluster's issuers answers."""
+    failures: list[DaemonError] = []
+    for address in dict.fromkeys(addresses):
         try:
-            async with _exchange(address, tls.joiner_context(None)) as (_, _, greeting):
-                pass
-        except UnreachableError as error:
-            failures.append(str(error.args[0]))
-            continue
+            told(f"looking for an issuer at {address}")
+            ca_certificate = await _fetch_ca(token, address)
+            told(f"enrolling at {address}")
+            return _Enrolled(address, ca_certificate, *await _enrol(token, address, ca_certificate, node_key))
+        except _TokenRefusedError:
+            raise
+        except (UnreachableError, RefusedError) as error:
+            failures.append(error)
+    if all(isinstance(each, UnreachableError) for each in failures):
+        raise UnreachableError("; ".join(each.args[0] for each in failures), remedy=_SEE)
+    raise RefusedError("; ".join(each.args[0] for each in failures), remedy=failures[-1].remedy)
+
+
+async def _fetch_ca(token: Token, address: str) -> x509.Certificate:
+    """Fetch the CA's certificate and check it against the token."""
+    async with _exchange(address, tls.joiner_context(None)) as (_, _, greeting):
         if digest(greeting.certificate) != token.authority:
             raise RefusedError(
-                f"{address}: belongs to another cluster than the token; "
-                "see whether the address is still the head's, or get a new invite"
+                f"{address}: belongs to another cluster than the token; pass --address, or get a new invite"
             )
-        return address, x509.load_der_x509_certificate(greeting.certificate)
-    raise UnreachableError("; ".join(failures), remedy=_SEE)
+        return x509.load_der_x509_certificate(greeting.certificate)
 
 
 async def _enrol(
@@ -272,20 +327,25 @@ async def _enrol(
     A connection that breaks is tried again: the issuer answers the same key again without spending the invite.
     """
     context = tls.joiner_context(ca_certificate.public_bytes(Encoding.DER))
+    members = Members(ca.public_key_of(ca_certificate))
+    members.unix_s = int(_utc_now().timestamp())
     for left in reversed(range(_ATTEMPTS)):
         try:
             async with _exchange(address, context) as (reader, writer, greeting):
-                if ca.node_id(tls.peer_node_key(writer.get_extra_info("ssl_object"))) != token.issuer:
+                node = ca.node_id(tls.peer_node_key(writer.get_extra_info("ssl_object")))
+                if node != token.issuer and not (
+                    token.grant and issuers.is_issuer(greeting.issuer_proof, node, members)
+                ):
+                    why = "nor another issuer" if token.grant else "and no other accepts a single-use or older token"
                     raise RefusedError(
-                        f"{address}: is not the node that made the token; "
-                        "see whether the address is still the head's, or get a new invite"
+                        f"{address}: is not the node that made the token, {why}; pass --address, or get a new invite"
                     )
                 public_key = node_key.public_key().public_bytes_raw()
-                possession = Possession(greeting.challenge, token.authority, token.issuer, token.invite, public_key)
-                await _send(writer, Enrol(token.invite, token.secret, sign(possession, node_key)))
+                possession = Possession(greeting.challenge, token.authority, node, token.invite, public_key)
+                await _send(writer, Enrol(token.invite, token.secret, sign(possession, node_key), token.grant))
                 answers = await _receive_all(reader)
                 if not answers:
-                    raise ConnectionResetError("it hung up without an answer")
+                    raise ConnectionResetError("the connection closed without an answer")
                 own_host = str(writer.get_extra_info("sockname")[0])
         except UnreachableError:
             if not left:
@@ -295,7 +355,7 @@ async def _enrol(
         if isinstance(answer, Welcome):
             return answer, [each for each in answers if isinstance(each, Introduction)], own_host
         reason = answer.reason if isinstance(answer, Refusal) else Reason.MALFORMED
-        raise RefusedError(_REFUSALS[reason])
+        raise (RefusedError if reason is Reason.NOT_ISSUER else _TokenRefusedError)(_REFUSALS[reason])
     raise AssertionError("unreachable")
 
 
@@ -332,9 +392,11 @@ async def _exchange(
     except TimeoutError:
         raise UnreachableError(f"{address}: no answer within {EXCHANGE_TIMEOUT_S:.0f} s", remedy=_SEE) from None
     except ssl.SSLCertVerificationError as error:
-        step = "set both clocks right" if error.verify_code in _OUT_OF_TIME else "get a new invite from its head"
+        step = (
+            "check the clocks of both hosts" if error.verify_code in _OUT_OF_TIME else "get a new invite from its head"
+        )
         raise RefusedError(
-            f"{address}: its certificate does not hold in the token's cluster: {error.verify_message}", remedy=step
+            f"{address}: its certificate is not valid in the token's cluster: {error.verify_message}", remedy=step
         ) from None
     except (ssl.SSLError, ProtocolError):
         raise UnreachableError(f"{address}: does not answer like a patchswarm head", remedy=_SEE) from None

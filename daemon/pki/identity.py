@@ -1,6 +1,6 @@
-"""Who a node is: its key, its certificate, its cluster's CA; made by `init`, read back at every start.
+"""Create and load a node's identity: its key, its certificate and the cluster's CA.
 
-`ca.key` and `publisher.key` are on the head only; with an offline CA, `issuer.*` stands there in place of `ca.key`.
+Only the head has `ca.key` and `publisher.key`. Other issuers, and a head with an offline CA, have `issuer.*`.
 """
 
 from __future__ import annotations
@@ -39,14 +39,14 @@ ISSUER_RECORD: Final = "issuer"
 
 @dataclass(frozen=True)
 class Identity:
-    """A node's keys and what the CA says of them. `ca_key` and `publisher_key` are None where they are not held."""
+    """A node's keys and certificates. Keys that this node does not hold are None."""
 
     node_id: bytes
     node_key: Ed25519PrivateKey = field(repr=False)
     certificates: tuple[x509.Certificate, ...]
     """This node's, and that of the issuing key that signed it, if the CA did not itself."""
     membership: bytes
-    """Signed membership of this node; see `protocol.members`."""
+    """Signed membership of this node; see `protocol.gossip.membership`."""
     ca_certificate: x509.Certificate
     ca_public_key: bytes
     ca_key: Ed25519PrivateKey | None = field(repr=False)
@@ -132,7 +132,7 @@ class Identity:
             member = verify_membership(self.membership, self.ca_public_key)
         except (ValueError, ProtocolError):
             raise HomeError(
-                f"{self.keys}: the certificate or membership is not by {CA_CERTIFICATE} beside it; "
+                f"{self.keys}: the certificate or membership is not signed by {CA_CERTIFICATE} beside it; "
                 "restore the keys from one backup"
             ) from None
         if member.node_key != self.node_public_key:
@@ -164,7 +164,7 @@ class Identity:
         if now < self.certificate.not_valid_before_utc:
             raise HomeError(
                 f"{self.keys / NODE_CERTIFICATE}: begins on {self.certificate.not_valid_before_utc:%Y-%m-%d}; "
-                "set this host's clock right"
+                "correct this host's clock"
             )
 
 
@@ -175,12 +175,13 @@ def init(
     listen: str,
     advertise: tuple[str, ...] = (),
     storage: Mapping[str, object] | None = None,
+    local: Mapping[str, object] | None = None,
     ca_dir: Path | None = None,
     now: dt.datetime | None = None,
 ) -> Config:
     """Make a new cluster and the home of its first node, the head. Raises DaemonError, leaving nothing.
 
-    `storage` are settings of that section. With `ca_dir` the CA's key goes there and not into the home, which gets
+    `storage` and `local` are config sections. With `ca_dir` the CA's key goes there and not into the home, which gets
     an issuing key instead.
     """
     now = now or dt.datetime.now(dt.UTC)
@@ -190,7 +191,7 @@ def init(
     if advertise:
         settings["advertise"] = advertise
     with home.making():
-        config = configuration.write(home, {"node": settings, "storage": storage or {}})
+        config = configuration.write(home, {"node": settings, "storage": storage or {}, "local": local or {}})
         ca_key, ca_certificate = ca.make_authority(now)
         if ca_dir is None:
             issuing = ca.Issuing(ca_key, ca_certificate)
@@ -235,7 +236,30 @@ def write_member(
     write_private(home.keys / CA_CERTIFICATE, ca.to_pem([ca_certificate]))
     write_membership(home.keys, certificates, membership)
     for name in TOKENS:
-        write_private(home.root / name, f"{secrets.token_urlsafe(32)}\n".encode())
+        write_token(home.root / name)
+
+
+def write_token(path: Path) -> None:
+    """Write a new bearer token for the local API."""
+    write_private(path, f"{secrets.token_urlsafe(32)}\n".encode())
+
+
+def load_for_start(home: Home, now: dt.datetime) -> Identity:
+    """Load a valid identity. An issuer whose certificate has expired or is not valid yet issues itself a new one.
+
+    Raises HomeError.
+    """
+    own = Identity.load(home)
+    if own.issuing and not _is_valid(own.certificate, now) and _is_valid(own.issuing.certificate, now):
+        with home.lock():
+            write_membership(home.keys, *own.issuing.issue(own.node_public_key, now))
+        own = Identity.load(home)
+    own.check_valid(now)
+    return own
+
+
+def _is_valid(certificate: x509.Certificate, now: dt.datetime) -> bool:
+    return certificate.not_valid_before_utc <= now < certificate.not_valid_after_utc
 
 
 def write_membership(keys: Path, certificates: Sequence[x509.Certificate], membership: bytes) -> None:

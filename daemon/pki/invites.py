@@ -1,8 +1,7 @@
-"""Invites: one small file each, so that `invite` works beside a running daemon and a crash forgets nothing.
+"""Store invites as one file each, so that `invite` works beside a running daemon.
 
-A file holds the digest of the secret, never the secret. An invite is spent, durably, before the certificate
-it buys is sent; the same key asking again with the same invite gets its answer again and spends nothing, so a
-lost answer does not lose the invite.
+`ID.json` holds the secret's hash, never the secret. A use is durable before the certificate is sent, and a retry with
+the same key costs none. `ID.uses` lists the nodes that gossip shows to have used the invite, at any issuer.
 """
 
 from __future__ import annotations
@@ -12,17 +11,18 @@ import fcntl
 import hmac
 import os
 import secrets
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 import msgspec
 
 from ...protocol.ids import digest
-from ...protocol.wire.enrollment import Reason
+from ...protocol.wire.enrollment import Grant, Reason
 from ..errors import HomeError, reason
-from ..home import write_private
+from ..home import sync_folder, write_private
 
 _KEEP_S = 7 * 86400.0  # a dead invite is kept so long, to tell "expired" from "unknown"
+_KEEP_USES_S = 366 * 86400.0  # for an invite whose expiry this node never saw
 
 
 class Invite(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -53,6 +53,10 @@ def create(folder: Path, *, ttl_s: float, uses: int, now_s: float) -> tuple[byte
         for old in _all(folder):
             if now_s > old.expires_s + _KEEP_S:
                 _path(folder, old.id).unlink(missing_ok=True)
+                _path(folder, old.id).with_suffix(".uses").unlink(missing_ok=True)
+        for path in folder.glob("*.uses"):
+            if now_s > path.stat().st_mtime + _KEEP_USES_S and not path.with_suffix(".json").exists():
+                path.unlink()
         _write(
             folder,
             Invite(
@@ -64,6 +68,23 @@ def create(folder: Path, *, ttl_s: float, uses: int, now_s: float) -> tuple[byte
             ),
         )
     return invite, secret
+
+
+def adopt(folder: Path, grant: Grant, *, now_s: float) -> None:
+    """Store the invite of a verified grant, unless it is known already or was withdrawn here."""
+    with _lock(folder):
+        path = _path(folder, grant.invite.hex())
+        if not path.exists() and not path.with_suffix(".withdrawn").exists():
+            _write(folder, Invite(grant.invite.hex(), grant.secret_digest.hex(), now_s, grant.not_after, grant.uses))
+
+
+def record_uses(folder: Path, invite: bytes, nodes: Iterable[bytes]) -> None:
+    """Count nodes that enrolled with an invite, which this node need not know yet."""
+    with _lock(folder):
+        path = _path(folder, invite.hex())
+        held, known = _read(path), _uses(path)
+        if new := {node.hex() for node in nodes} - known - set(held.spent_by if held else ()):
+            write_private(path.with_suffix(".uses"), "\n".join(sorted(known | new)).encode(), inherit_owner=True)
 
 
 def redeem(folder: Path, invite: bytes, secret: bytes, node_id: bytes, *, now_s: float) -> None:
@@ -91,12 +112,13 @@ def listing(folder: Path) -> list[Invite]:
 
 
 def withdraw(folder: Path, invite_id: str) -> bool:
-    """Forget an invite; whether there was one."""
+    """Withdraw an invite on this node; return whether it existed."""
     with _lock(folder):
         path = _path(folder, invite_id)
         if not invite_id.isalnum() or not path.exists():
             return False
-        path.unlink()
+        path.replace(path.with_suffix(".withdrawn"))
+        sync_folder(folder)
         return True
 
 
@@ -104,6 +126,7 @@ def withdraw(folder: Path, invite_id: str) -> bool:
 def _lock(folder: Path) -> Iterator[None]:
     """One change at a time, between the daemon's threads and the command line."""
     try:
+        folder.mkdir(mode=0o700, exist_ok=True)
         handle = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     except OSError as error:
         raise HomeError(f"{folder}: cannot open it: {reason(error)}") from None
@@ -124,12 +147,22 @@ def _all(folder: Path) -> list[Invite]:
 
 def _read(path: Path) -> Invite | None:
     try:
-        return msgspec.json.decode(path.read_bytes(), type=Invite)
+        held = msgspec.json.decode(path.read_bytes(), type=Invite)
+        elsewhere = sorted(_uses(path) - set(held.spent_by))
+        uses_left = max(0, held.uses_left - len(elsewhere))
+        return msgspec.structs.replace(held, uses_left=uses_left, spent_by=(*held.spent_by, *elsewhere))
     except FileNotFoundError:
         return None
     except (OSError, msgspec.DecodeError) as error:
         raise HomeError(f"{path}: cannot read this invite: {error}; delete it") from None
 
 
+def _uses(path: Path) -> set[str]:
+    try:
+        return set(path.with_suffix(".uses").read_text(encoding="ascii", errors="replace").split())
+    except FileNotFoundError:
+        return set()
+
+
 def _write(folder: Path, invite: Invite) -> None:
-    write_private(_path(folder, invite.id), msgspec.json.encode(invite))
+    write_private(_path(folder, invite.id), msgspec.json.encode(invite), inherit_owner=True)

@@ -1,4 +1,4 @@
-"""Key and certificate files: PEM, for the owner only, whole or not there."""
+"""Read and write PEM keys and certificates, with mode 0600."""
 
 from __future__ import annotations
 

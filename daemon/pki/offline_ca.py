@@ -1,4 +1,4 @@
-"""The CA's key away from the nodes: a folder of its own, on a stick or another machine, opened for one command."""
+"""Keep the CA's key in a directory outside any home, needed only while a command uses it."""
 
 from __future__ import annotations
 

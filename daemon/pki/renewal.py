@@ -1,13 +1,14 @@
-"""Standing: whether this node is still a member. Renews its certificate, and those of others where it may.
+"""Renew this node's certificate and, on an issuer, those of other nodes.
 
-Once 3/5 of its life are over a node asks every peer for a new certificate, until one that issues answers: the head, or
-whoever holds an issuing key. While none can be reached the node goes on as it is, and says so; at its end it is out.
+After 60% of the certificate's lifetime a node asks its peers for a new one, and dials an issuer if none is among them.
+Without an issuer it keeps running and reports a problem until the certificate expires.
 """
 
 from __future__ import annotations
 
 import asyncio
 import datetime as dt
+import secrets
 import ssl
 import time
 from collections.abc import Callable, Iterable, Sequence
@@ -24,7 +25,7 @@ from ...protocol.wire.messages import Message, Renew, Renewed
 from ..errors import DaemonError
 from ..net import tls
 from ..net.node_record import OwnRecord
-from . import ca, identity
+from . import ca, identity, issuers
 from .enrollment import check_issued
 from .identity import Identity
 
@@ -44,9 +45,10 @@ Tell = Callable[[int, Message], None]
 
 
 class CertificateRenewal:
-    """The node's own membership.
+    """Keeps the node's membership valid and detects copies of its home.
 
-    `say_record` signs the node's record again; `contexts` are those that show its certificate.
+    `say_record` signs the node record again, `contexts` are the TLS contexts that present the certificate, and `dial`
+    opens a control connection.
     """
 
     def __init__(
@@ -57,12 +59,17 @@ class CertificateRenewal:
         contexts: Sequence[ssl.SSLContext],
         tell: Tell,
         say_record: Callable[[], None],
+        *,
+        dial: Callable[[str], None] = lambda _address: None,
     ) -> None:
         self._own = own
         self._swarm = swarm
         self._record = record
         self._contexts = contexts
         self._tell = tell
+        self._dial = dial
+        self._asked: set[int] = set()
+        self.is_head = own.publisher_key is not None
         self._say_record = say_record
         self._certificate = own.certificate
         self._asked_s = 0.0
@@ -81,7 +88,7 @@ class CertificateRenewal:
             self._swarm.tell_time(int(now.timestamp()), time.monotonic())
             if time.monotonic() - self.said_s > REFRESH_S:
                 self._say_record()
-            if self._life(now) >= RENEW_AT:
+            if not 0 <= self._life(now) < RENEW_AT:
                 try:
                     await self._renew(now)
                 except DaemonError as error:
@@ -92,7 +99,7 @@ class CertificateRenewal:
         """What is wrong with this node's membership, one line each."""
         now = dt.datetime.now(dt.UTC)
         if self._swarm.gossip.members.is_revoked(self._swarm.node):
-            yield "this node was revoked: no other talks to it; make a new home and join again to come back"
+            yield "this node was revoked: run 'patchswarm leave', then join again"
         if self.is_copied:
             yield (
                 "another daemon runs with this node's keys, from a copy of its home: neither publishes; stop one, "
@@ -101,7 +108,7 @@ class CertificateRenewal:
         elif self._rivals:
             yield (
                 "this home is older than what the fleet knew of its node: it was restored from a backup, or its clock "
-                "went back; what it signed since then it does not know"
+                "went back; it must fetch what it signed since then from peers"
             )
         left = self._certificate.not_valid_after_utc - now
         if left <= dt.timedelta(0):
@@ -114,7 +121,7 @@ class CertificateRenewal:
         issuing = self._own.issuing
         if issuing is not None and issuing.record and issuing.not_after - now < ca.NODE_VALIDITY:
             yield (
-                f"the issuing key ends on {issuing.not_after:%Y-%m-%d}, and with it what it issues: "
+                f"the issuing key ends on {issuing.not_after:%Y-%m-%d}, as do the certificates it issued: "
                 "run 'patchswarm issuer --ca-dir DIR' on the head"
             )
 
@@ -139,7 +146,7 @@ class CertificateRenewal:
             self.is_copied = True
             _log.error("another daemon runs with the keys of this node: neither publishes")
         else:
-            _log.warning("the fleet knows a later life of this node: was its home restored, or copied?")
+            _log.warning("peers hold a newer record for this node ID: was its home restored, or copied?")
         self._rivals.add(incarnation)
         self._record.outdo(serial)
         self._say_record()
@@ -147,17 +154,35 @@ class CertificateRenewal:
     # -- ours -----------------------------------------------------------------------------------------------
 
     async def _renew(self, now: dt.datetime) -> None:
-        if self._own.issuing is not None:
+        if self._own.issuing is not None and self._can_issue(now):
             certificates, membership = self._own.issuing.issue(self._own.node_public_key, now)
-            if certificates[0].not_valid_after_utc > self._certificate.not_valid_after_utc + dt.timedelta(hours=1):
+            if self._is_better(certificates[0], dt.timedelta(hours=1)):
                 await self._take(certificates, membership)
-            return
-        if time.monotonic() - self._asked_s < ASK_EVERY_S and self._asked_s:
-            return
+                return
         peers = list(self._swarm.connected())
-        for link in peers:
+        if time.monotonic() - self._asked_s >= ASK_EVERY_S or not self._asked_s:
             self._asked_s = time.monotonic()
-            self._tell(link.number, Renew())
+            self._asked.clear()
+            # In a large fleet most nodes have no issuer among their neighbors.
+            addresses = issuers.issuer_addresses(self._swarm.gossip, self._swarm.node)
+            linked = {address for link in peers if link.record for address in link.record.addresses}
+            if addresses and linked.isdisjoint(addresses):
+                self._dial(secrets.choice(addresses))
+        for link in peers:
+            if link.number not in self._asked:
+                self._asked.add(link.number)
+                self._tell(link.number, Renew())
+
+    def _can_issue(self, now: dt.datetime) -> bool:
+        issuing = self._own.issuing
+        return issuing is not None and issuing.certificate.not_valid_before_utc <= now < issuing.not_after
+
+    def _is_better(self, certificate: x509.Certificate, margin: dt.timedelta) -> bool:
+        """Return whether a certificate is valid now, and outlasts ours or replaces one from a clock that ran ahead."""
+        now = dt.datetime.now(dt.UTC)
+        if not certificate.not_valid_before_utc <= now < certificate.not_valid_after_utc:
+            return False
+        return self._life(now) < 0 or certificate.not_valid_after_utc > self._certificate.not_valid_after_utc + margin
 
     async def renewed(self, message: Renewed) -> None:
         """Take a new certificate that a peer sent, if it is one and lasts longer than what is held."""
@@ -166,7 +191,7 @@ class CertificateRenewal:
             certificates = check_issued(
                 message.certificate, message.membership, own.node_public_key, own.ca_certificate
             )
-            if certificates[0].not_valid_after_utc > self._certificate.not_valid_after_utc:
+            if self._is_better(certificates[0], dt.timedelta(0)):
                 await self._take(certificates, message.membership)
         except DaemonError as error:
             _log.warning("certificate not renewed", reason=str(error))
@@ -189,9 +214,13 @@ class CertificateRenewal:
         if link is None or link.record is None or self._own.issuing is None:
             return
         self._issued = {node: at for node, at in self._issued.items() if now_s - at < ISSUE_EVERY_S}
-        if link.node in self._issued or not self._swarm.gossip.is_member(link.node):
+        if (
+            not self._can_issue(dt.datetime.now(dt.UTC))
+            or link.node in self._issued
+            or not self._swarm.gossip.is_member(link.node)
+        ):
             return
         self._issued[link.node] = now_s
         certificates, membership = self._own.issuing.issue(link.node_key, dt.datetime.now(dt.UTC))
-        _log.info("certificate issued again", node=short(link.node))
+        _log.info("renewed a peer's certificate", node=short(link.node))
         self._tell(number, Renewed(ca.to_der(certificates), membership))

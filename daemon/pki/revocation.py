@@ -1,4 +1,4 @@
-"""Governing: what is signed with the CA's key, or with an issuing key, and put into a home's catalog."""
+"""Sign revocations, and store them while the daemon is stopped."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from ...protocol.wire.messages import ObjectKind
 from ...protocol.wire.signatures import Signable, object_digest, sign
 from ..home import Home
 from .identity import Identity
-from .stored import open_catalog, stored_gossip
+from .stored import logged_gossip, open_catalog
 
 _KINDS: Final[dict[str, tuple[ObjectKind, type[Signable]]]] = {
     "stream": (ObjectKind.STREAM, StreamRecord),
@@ -28,9 +28,7 @@ def revocation(own: Identity, key_id: bytes, ca_dir: Path | None) -> bytes:
 
 def known_nodes(home: Home) -> list[bytes]:
     """Ids of the nodes that the catalog knows."""
-    own = Identity.load(home)
-    with open_catalog(home) as catalog:
-        return list(stored_gossip(own, catalog).nodes)
+    return list(logged_gossip(Identity.load(home), home).nodes)
 
 
 def keep(home: Home, kind: str, data: bytes) -> None:

@@ -6,6 +6,7 @@ from typing import Final
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
+from ...protocol.gossip.state import MAX_STREAMS
 from ...protocol.wire.manifest import StreamRecord
 from ...protocol.wire.messages import ObjectKind
 from ...protocol.wire.signatures import object_digest, sign
@@ -21,13 +22,17 @@ _NEXT_KEY: Final = f"{PUBLISHER_KEY}.next"
 
 def adopt(home: Home, own: Identity, ca_key: Ed25519PrivateKey, stream: str) -> int:
     """Bind a stream to this home's publisher key, made now if there is none; the epoch from which it holds."""
-    key = own.publisher_key
-    if key is None:
-        key = Ed25519PrivateKey.generate()
-        write_key(home.keys / PUBLISHER_KEY, key)
     with open_catalog(home) as catalog:
-        record = stored_gossip(own, catalog).streams.get(stream)
-        epoch = record.epoch + 1 if record else 1
+        gossip = stored_gossip(own, catalog)
+        if stream not in gossip.streams and len(gossip.streams) >= MAX_STREAMS:
+            raise RefusedError(
+                f"the cluster has {MAX_STREAMS} streams, the limit; run 'patchswarm stream delete' first"
+            )
+        key = own.publisher_key
+        if key is None:
+            key = Ed25519PrivateKey.generate()
+            write_key(home.keys / PUBLISHER_KEY, key)
+        epoch = gossip.next_epoch(stream)
         _bind(catalog, ca_key, {stream: epoch}, key)
     return epoch
 

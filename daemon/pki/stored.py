@@ -1,15 +1,17 @@
-"""Read the signed records in a home while its daemon is stopped."""
+"""Read the signed records in a home without asking its daemon."""
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 from ...protocol.errors import ProtocolError
 from ...protocol.gossip.state import Gossip
 from ...protocol.wire.messages import ObjectKind
-from ...storage.catalog.database import Catalog
+from ...storage.catalog.database import Catalog, log_path
+from ...storage.catalog.signed_log import SignedLog
 from ...storage.errors import StorageError
+from ...storage.files import Files
 from ..errors import HomeError
 from ..home import Home
 from .identity import Identity
@@ -17,11 +19,24 @@ from .identity import Identity
 
 def stored_gossip(own: Identity, catalog: Catalog) -> Gossip:
     """What the catalog holds, verified."""
+    return _verified(own, ((kind, data) for kind, _, data in catalog.objects()))
+
+
+def logged_gossip(own: Identity, home: Home) -> Gossip:
+    """Return the verified records in the signed log. This only reads, so the daemon may be running."""
+    try:
+        entries = SignedLog(log_path(home.catalog), Files()).read()
+    except StorageError as error:
+        raise HomeError(str(error)) from None
+    return _verified(own, ((entry.what, entry.data) for entry in entries.values()))
+
+
+def _verified(own: Identity, objects: Iterable[tuple[int, bytes]]) -> Gossip:
     gossip = Gossip(own.ca_public_key)
-    for kind, _, data in sorted(catalog.objects(), key=lambda item: item[0]):
-        if kind in (ObjectKind.STREAM, ObjectKind.NODE):
-            with contextlib.suppress(ProtocolError):  # the daemon tells of damaged ones
-                gossip.learn(kind, data)
+    for kind, data in sorted(objects, key=lambda item: item[0]):
+        if kind in (ObjectKind.STREAM, ObjectKind.NODE, ObjectKind.REVOCATION):
+            with contextlib.suppress(ProtocolError):  # the daemon reports damaged records
+                gossip.learn(ObjectKind(kind), data)
     return gossip
 
 

@@ -1,17 +1,20 @@
-"""Joining: the one-line token, and the four messages by which a new node gets its certificate.
+"""The invite token and the messages that give a new node its certificate.
 
-    joiner                                     issuer (a node that holds the CA's key)
+    joiner                                     issuer (holds the CA's key or an issuing key)
       TLS, server not verified     ────────►
                                    ◄────────   Authority: CA certificate
       checks it against the token, closes
-      TLS, server verified: under that CA, and the very node that the token names
-                                   ◄────────   Authority: CA certificate, fresh challenge
+      TLS, server verified under that CA
+                                   ◄────────   Authority: fresh challenge, IssuerProof
       Enrol: invite, secret, proof ────────►
-                                   ◄────────   Welcome, or Refusal
-                                   ◄────────   after a Welcome: Introductions, until the end
+                                   ◄────────   Welcome or Refusal
+                                   ◄────────   after a Welcome: Introductions
 
-The secret therefore only ever reaches the node that made it. The proof is a signature by the joiner's new key
-over the challenge and both ends, so nobody gets a certificate for a key that is not theirs.
+The secret goes only to the node that created the token or, for a reusable token, to a node that proves it is an issuer.
+The joiner signs the challenge and both identities with its new key, so it cannot enroll a key that it does not hold.
+
+A member whose daemon is stopped may send its unlisted node record as an Introduction instead of Enrol. Any node echoes
+it once it has verified and accepted the record.
 """
 
 from __future__ import annotations
@@ -24,15 +27,15 @@ from typing import Annotated, ClassVar, Final
 import msgspec
 
 from ..errors import MessageError, ProtocolError
-from ..ids import Digest, Key, digest
-from .manifest import Address
+from ..ids import Counter, Digest, Key, digest
+from .manifest import Address, IssuerBytes
 from .messages import ObjectKind
 from .serialization import pack, unpack, unpack_as
 
 TOKEN_VERSION: Final = 1
-MAX_INTRODUCTIONS: Final = 128
+MAX_INTRODUCTIONS: Final = 512
 MAX_JOIN_BYTES: Final = 4096
-"""Longest message of this exchange; it is spoken with strangers."""
+"""Longest message of this exchange; the sender is not authenticated."""
 
 _TOKEN_PREFIX: Final = "patchswarm"  # noqa: S105 -- what every token begins with
 _CHECKSUM_BYTES: Final = 4
@@ -42,13 +45,35 @@ Certificate = Annotated[bytes, msgspec.Meta(min_length=1, max_length=2048)]
 
 InviteId = Annotated[bytes, msgspec.Meta(min_length=8, max_length=8)]
 
+SignedStatement = Annotated[bytes, msgspec.Meta(max_length=512)]
+"""A signed Grant or IssuerProof, or empty."""
+
+
+class Grant(msgspec.Struct, frozen=True, array_like=True):
+    """A reusable invite that any issuer can verify. Signed by the CA, or by the key in `issuer`."""
+
+    domain: ClassVar[bytes] = b"patchswarm grant 1\0"
+    invite: InviteId
+    secret_digest: Digest
+    not_after: Counter
+    uses: Counter
+    issuer: IssuerBytes
+
+
+class IssuerProof(msgspec.Struct, frozen=True, array_like=True):
+    """States that a node holds the signing key. Signed by the CA, or by the key in `issuer`."""
+
+    domain: ClassVar[bytes] = b"patchswarm issuer proof 1\0"
+    node: Digest
+    issuer: IssuerBytes
+
 
 class TokenError(ProtocolError):
     """A text that is no token, or one that was damaged on its way."""
 
 
-class Token(msgspec.Struct, frozen=True, array_like=True):
-    """What a joiner must know: whom to ask, how to know them, and the secret that lets it in."""
+class Token(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
+    """Where to enroll, how to authenticate the issuer, and the invite's secret."""
 
     authority: Digest
     """Digest of the CA's certificate."""
@@ -57,6 +82,7 @@ class Token(msgspec.Struct, frozen=True, array_like=True):
     invite: InviteId
     secret: Key
     addresses: Annotated[tuple[Address, ...], msgspec.Meta(min_length=1, max_length=8)]
+    grant: SignedStatement = b""
 
 
 def encode_token(token: Token) -> str:
@@ -112,27 +138,31 @@ class Reason(IntEnum):
     USED = 4
 
 
-class Authority(msgspec.Struct, frozen=True, array_like=True, tag=0):
-    """First word of the issuer."""
+class Authority(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, tag=0):
+    """The issuer's first message."""
 
     certificate: Certificate
     challenge: Key
+    issuer_proof: SignedStatement = b""
 
 
-class Enrol(msgspec.Struct, frozen=True, array_like=True, tag=1):
+class Enrol(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, tag=1):
     """The joiner's request: the invite it spends, and its signed `Possession`."""
 
     invite: InviteId
     secret: Key
     proof: Annotated[bytes, msgspec.Meta(min_length=65, max_length=512)]
+    grant: SignedStatement = b""
 
 
-class Welcome(msgspec.Struct, frozen=True, array_like=True, tag=2):
+class Welcome(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, tag=2):
     """The joiner is a member: its certificate, its signed Membership, and whom to dial."""
 
     certificate: Certificate
     membership: Annotated[bytes, msgspec.Meta(min_length=65, max_length=512)]
     seeds: Annotated[tuple[Address, ...], msgspec.Meta(max_length=16)]
+    peers: Annotated[tuple[Address, ...], msgspec.Meta(max_length=32)] = ()
+    """Addresses that other members advertise. Unlike seeds, they are subject to the dial policy."""
 
 
 class Refusal(msgspec.Struct, frozen=True, array_like=True, tag=3):
@@ -142,7 +172,7 @@ class Refusal(msgspec.Struct, frozen=True, array_like=True, tag=3):
 
 
 class Introduction(msgspec.Struct, frozen=True, array_like=True, tag=4):
-    """A signed object that lets a new member find a stream in a mirror, though it never reaches another node."""
+    """A signed object: a stream or mirror record for a new member, or a stopped member's node record."""
 
     kind: ObjectKind
     data: Annotated[bytes, msgspec.Meta(min_length=65, max_length=1024)]

@@ -70,8 +70,8 @@ def test_rotate_raises_every_epoch_of_the_old_key(head):
     for stream in ("qwen", "llama"):
         run(head.home, "publisher", "adopt", stream)
     said = run(head.home, "publisher", "rotate")
-    assert "stream qwen goes on in epoch 2" in said
-    assert "stream llama goes on in epoch 2" in said
+    assert "stream qwen continues in epoch 2" in said
+    assert "stream llama continues in epoch 2" in said
     key = Identity.load(head.home).publisher_key.public_key().public_bytes_raw()
     assert {record.publisher for record in gossip_of(head.home).streams.values()} == {key}
 

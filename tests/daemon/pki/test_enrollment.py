@@ -232,7 +232,7 @@ async def test_a_withdrawn_token_is_refused(head, home):
     token = invite(head)
     assert invites.withdraw(head.home.invites, decode_token(token).invite.hex())
     async with serving(head):
-        assert "does not know this token, of another cluster or withdrawn" in await refused(token, home)
+        assert "unknown or was withdrawn" in await refused(token, home)
 
 
 async def test_a_token_of_another_cluster_is_refused_before_anything_is_sent(head, home, tmp_path):
@@ -254,7 +254,7 @@ async def test_another_member_at_the_heads_address_never_sees_the_secret(head, h
 async def test_an_outsider_that_shows_the_true_ca_certificate_never_sees_the_secret(head, home, tmp_path):
     outsider = make_head(tmp_path / "outsider").identity
     async with eavesdropping(head, outsider) as heard:
-        assert "its certificate does not hold in the token's cluster" in await refused(invite(head), home)
+        assert "its certificate is not valid in the token's cluster" in await refused(invite(head), home)
         assert await heard.get() == b""
         assert heard.empty()
 
@@ -279,7 +279,9 @@ async def test_what_is_no_token_costs_no_connection(home, text):
 async def test_a_head_that_is_down_is_named(head, home):
     message = await refused(invite(head), home, UnreachableError)
     assert message.startswith(f"{head.config.node.listen}: ")
-    assert message.endswith("see whether the head's daemon is ready, and its port open")
+    assert message.endswith(
+        "check that the issuer's daemon runs and its port is open, or pass --address if it has moved"
+    )
 
 
 async def test_a_head_that_speaks_something_else_is_named(head, home):
@@ -433,7 +435,7 @@ def test_a_message_out_of_turn_is_refused(head, message):
 def test_an_invite_is_spent_before_the_certificate_exists(head, monkeypatch):
     asking = Asking(head)
 
-    def crash(*_args):
+    def crash(*_args, **_options):
         raise SystemError("the power goes out")
 
     monkeypatch.setattr(ca, "issue", crash)
@@ -517,7 +519,7 @@ async def test_an_issuer_that_cannot_write_hangs_up_and_lives_on(head, home):
     path.write_bytes(b"torn")
     with structlog.testing.capture_logs() as logged:
         async with serving(head):
-            assert "hung up without an answer" in await refused(token, home, UnreachableError)
+            assert "closed without an answer" in await refused(token, home, UnreachableError)
             path.write_bytes(good)
             await enrollment.join(token, home, site="b")
     told = [entry for entry in logged if entry["log_level"] == "error"]
@@ -527,7 +529,7 @@ async def test_an_issuer_that_cannot_write_hangs_up_and_lives_on(head, home):
 async def test_a_head_out_of_time_points_at_the_clocks(tmp_path, home):
     head = make_head(tmp_path / "old", now=UTC_NOW - dt.timedelta(days=91))
     async with serving(head):
-        assert (await refused(invite(head), home)).endswith("certificate has expired; set both clocks right")
+        assert (await refused(invite(head), home)).endswith("certificate has expired; check the clocks of both hosts")
 
 
 async def test_no_secret_is_logged(head, home, capsys):

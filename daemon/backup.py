@@ -1,0 +1,116 @@
+"""Back up and restore what peers cannot replace: keys, tokens, invites, configuration and signed records.
+
+A backup is a gzipped tar archive with paths relative to the home. It is not encrypted.
+"""
+
+from __future__ import annotations
+
+import datetime as dt
+import gzip
+import io
+import re
+import tarfile
+import zlib
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Final
+
+from .config import schema
+from .config.schema import Config
+from .config.toml import load_tables, read_text, to_toml
+from .errors import BadInputError, reason
+from .home import FORMAT, RESTORED, TOKENS, Home, write_private
+from .pki.identity import Identity, load_for_start, write_token
+from .pki.stored import open_catalog
+
+MAX_BYTES: Final = 1 << 30
+_FILES: Final = ("format", "config.toml", "catalog.signed", "group-token", *TOKENS)
+_REQUIRED: Final = ("format", "config.toml", "keys/node.key", "keys/node.crt", "keys/ca.crt", "keys/membership")
+
+
+def create(home: Home) -> bytes:
+    """Return the backup of a home, whose daemon may be running. Raises HomeError if the home is damaged."""
+    home.check()
+    Identity.load(home)
+    buffer = io.BytesIO()
+    with tarfile.open(fileobj=buffer, mode="w:gz") as archive:
+        for path in (*(home.root / name for name in _FILES), *home.keys.glob("*"), *home.invites.glob("*")):
+            entry = tarfile.TarInfo(str(path.relative_to(home.root)))
+            if _belongs(entry.name) and path.is_file():
+                data = path.read_bytes()
+                entry.size, entry.mode, entry.mtime = len(data), 0o600, int(path.stat().st_mtime)
+                archive.addfile(entry, io.BytesIO(data))
+    return buffer.getvalue()
+
+
+def omitted(home: Home) -> list[Path]:
+    """Return the token files that config.toml moved to other paths, which a backup does not include."""
+    config = Config.load(home)
+    local = config.local
+    paths = (local.token_file, local.publish_token_file, local.admin_token_file, config.gateway.group_token_file)
+    return [path for path in paths if path.exists() and not (path.parent == home.root and path.name in _FILES)]
+
+
+def restore(source: Path, home: Home, changes: Mapping[str, Mapping[str, object]]) -> Identity:
+    """Create a home from a backup, with `changes` ({section: {key: value}}) applied to its configuration.
+
+    Raises DaemonError if the archive is invalid or the directory is in use, and then leaves no files.
+    """
+    files = _read(source)
+    if files.pop("format").strip() != f"patchswarm home {FORMAT}".encode():
+        raise BadInputError(f"{source}: the backup has another home format; use the patchswarm that wrote it")
+    # These are written after the checks: a failed restore removes only the files that `init` would write.
+    last = {name: files.pop(name) for name in ("group-token", "catalog.signed") if name in files}
+    with home.making():
+        write_token(home.root / TOKENS[0])  # archives made by hand may have none
+        for name, data in files.items():
+            write_private(home.root / name, data)
+        if any(changes.values()):
+            _change_config(home, changes)
+        Config.load(home)
+        own = Identity.load(home)
+        if own.issuing is None:
+            own.check_valid(dt.datetime.now(dt.UTC))
+        for name, data in {RESTORED: b"", **last}.items():
+            write_private(home.root / name, data)
+    with home.lock(), open_catalog(home):
+        pass  # opening fills the catalog from the signed log
+    return load_for_start(home, dt.datetime.now(dt.UTC))
+
+
+def _belongs(name: str) -> bool:
+    return name in _FILES or re.fullmatch(r"(keys|invites)/\w[\w.-]*", name) is not None
+
+
+def _read(source: Path) -> dict[str, bytes]:
+    files = {}
+    try:
+        with gzip.open(source) as compressed:
+            data = compressed.read(MAX_BYTES + 1)  # reading to the end verifies the checksum
+        if len(data) > MAX_BYTES:
+            raise BadInputError(f"{source}: too large for a backup; give a file from 'patchswarm backup'")
+        with tarfile.open(fileobj=io.BytesIO(data), mode="r:") as archive:
+            for entry in archive:
+                name = entry.name.removeprefix("./")
+                if entry.isfile() and not entry.issparse() and _belongs(name):
+                    files[name] = data[entry.offset_data : entry.offset_data + entry.size]
+                elif not entry.isdir():
+                    raise BadInputError(f"{source}: unexpected entry {name!r}; give a file from 'patchswarm backup'")
+    except (gzip.BadGzipFile, tarfile.TarError, EOFError, zlib.error):
+        raise BadInputError(f"{source}: damaged, or not a backup; give a file from 'patchswarm backup'") from None
+    except OSError as error:
+        raise BadInputError(f"{source}: cannot read it: {reason(error)}") from None
+    if missing := [name for name in _REQUIRED if name not in files]:
+        raise BadInputError(f"{source}: the backup has no {missing[0]}; use another one")
+    return files
+
+
+def _change_config(home: Home, changes: Mapping[str, Mapping[str, object]]) -> None:
+    Config.load(home)
+    tables = load_tables(read_text(home.config), str(home.config))
+    for section, values in changes.items():
+        tables.setdefault(section, {}).update(values)
+    text = schema.render(tables)
+    for name, table in tables.get("stream", {}).items():
+        text += f"\n[stream.{to_toml(name)}]\n" + "".join(f"{key} = {to_toml(each)}\n" for key, each in table.items())
+    write_private(home.config, text.encode())
