@@ -133,7 +133,7 @@ def _print_peers(peers: list[PeerStatus], *, with_strikes: bool = False) -> None
         (
             p.node[:10],
             p.site or "-",
-            "yes" if p.connected else "no",
+            "yes" if p.connected else "no" if p.online else "offline",
             f"{p.rtt_ms:.1f}" if p.rtt_ms is not None else "-",
             f"{format_size(p.up_bytes_per_s)}/s",
             f"{format_size(p.down_bytes_per_s)}/s",

@@ -85,7 +85,7 @@ class CertificateRenewal:
         """Look after all of this until cancelled."""
         while True:
             now = dt.datetime.now(dt.UTC)
-            self._swarm.tell_time(int(now.timestamp()), time.monotonic())
+            self._swarm.tell_time(int(time.time()), time.monotonic())
             if time.monotonic() - self.said_s > REFRESH_S:
                 self._say_record()
             if not 0 <= self._life(now) < RENEW_AT:
