@@ -1,13 +1,14 @@
-"""Congestion: which of the kernel's congestion controls the lanes to one site use.
+"""Select the TCP congestion control of data connections, and read the kernel's connection statistics.
 
-They begin with the one that takes loss for congestion (cubic): it leaves the buffers of a clean path half empty, where
-BBR (version 1, in Linux) drops a tenth of what it sends and recovers for seconds. On a path that loses packets while
-its queues are empty cubic collapses, and BBR holds its rate: there the lanes change to it.
+`limits.congestion` is `system`, an algorithm's name, or `auto`. With `auto`, connections start on CUBIC, because BBR v1
+overruns the buffers of a clean path. They switch to BBR when packets are lost without queueing delay, because CUBIC
+reads such loss as congestion.
 """
 
 from __future__ import annotations
 
 import contextlib
+import errno
 import math
 import socket
 import struct
@@ -16,8 +17,17 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final
 
-CAREFUL: Final = b"cubic"
-STUBBORN: Final = b"bbr"
+import structlog
+
+_log: Final = structlog.get_logger(__name__)
+
+_REFUSALS: Final = {
+    errno.ENOENT: "it is not available; check the name, or run 'modprobe tcp_{name}'",
+    errno.EPERM: "add it to the sysctl net.ipv4.tcp_allowed_congestion_control, or set limits.congestion = 'system'",
+}
+
+CUBIC: Final = b"cubic"
+BBR: Final = b"bbr"
 
 SHORT_SHARE: Final = 0.2
 """A queue that makes a round trip longer by less than this share is short: it drops nothing."""
@@ -41,9 +51,6 @@ STANDS_ROUNDS: Final = 2.0
 
 IDLE_BYTES: Final = 1000
 """A lane over which no more has arrived carries probes alone, too few to show the queue that others' chunks make."""
-
-CROWDED_S: Final = 2.0
-"""For so long after one connection has met a queue, it explains what others lose: timers repeat that late."""
 
 LOSSY_S: Final = 600.0
 """How long a lossy path is taken to be one."""
@@ -119,12 +126,11 @@ class Reading:
 
 
 class Uplink:
-    """What all lanes of this host share.
+    """The congestion state that all data connections of this host share.
 
-    When one path is known to lose packets, the lanes to all other places change with those of that one: cubic starves
-    beside BBR, and they meet on this host's own link. After LOSSY_S it has to be seen again. `found(site)` is called
-    when it is seen here, on the path to a site: hosts beside this one, and those there, meet on the same links.
-    `strayed(node)` is called for what may have been chance, so that both ends of a lane count it.
+    They switch together, since CUBIC starves beside BBR on the host's own link. `found(site)` reports a lossy path, so
+    that the hosts at both ends switch too. `strayed(node)` reports a single non-congestion loss to the receiver.
+    `setting` is `limits.congestion`.
     """
 
     def __init__(
@@ -132,30 +138,40 @@ class Uplink:
         found: Callable[[str], None],
         clock: Callable[[], float] = time.monotonic,
         strayed: Callable[[bytes], None] = lambda _: None,
+        setting: str = "auto",
     ) -> None:
         self._found = found
         self.strayed = strayed
         self.clock = clock
-        self.is_quiet = True
-        """Whether no chunk was asked for yet, here or by others: links are seldom full, and weak signs count."""
+        self.setting = setting
+        self._refused: dict[bytes, str] = {}  # algorithm -> why the kernel refused it
         self._lossy_until_s = -math.inf
-        self._crowded_until_s = -math.inf
         self._paths: dict[str, Path] = {}
         self._witnesses: dict[bytes, tuple[float, Path]] = {}  # node to when, and where, it was seen last
 
     @property
     def is_lossy(self) -> bool:
         """Whether some path from here loses packets that no queue explains, as far as was seen or heard of late."""
-        return self.clock() < self._lossy_until_s
+        return self.setting == "auto" and self.clock() < self._lossy_until_s
 
-    @property
-    def is_crowded(self) -> bool:
-        """Whether a link was full of late: a connection that says little loses packets there unawares."""
-        return self.clock() < self._crowded_until_s
+    def select(self, connection: socket.socket, algorithm: bytes) -> None:
+        """Set a connection's algorithm. If the kernel refuses, log that once and keep the current one."""
+        try:
+            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, algorithm)
+        except OSError as error:
+            if error.errno == errno.EBADF or algorithm in self._refused:  # EBADF: the connection has just closed
+                return
+            name = algorithm.decode()
+            why = _REFUSALS.get(error.errno or 0, str(error)).format(name=name)
+            self._refused[algorithm] = f"the kernel refused TCP congestion control '{name}': {why}"
+            _log.warning("the kernel refused a TCP congestion control", algorithm=name, reason=why)
+        else:
+            self._refused.pop(algorithm, None)
 
-    def met_queue(self) -> None:
-        """Note that a connection to another place has just met a queue that is not short."""
-        self._crowded_until_s = self.clock() + CROWDED_S
+    def problems(self) -> list[str]:
+        """Return the kernel's refusal of the configured algorithm, or of BBR while a path is lossy."""
+        needed = BBR if self.is_lossy else self.setting.encode()
+        return [self._refused[needed]] if needed in self._refused else []
 
     def path_to(self, site: str, node: bytes) -> Congestion:
         """What is known of the path to a node at a site; where the site has no name, nothing yet."""
@@ -206,7 +222,7 @@ class Path:
 
 
 class Congestion:
-    """The congestion control of the lanes to one node."""
+    """Loss detection and algorithm choice for the data connections to one node."""
 
     def __init__(self, uplink: Uplink, path: Path, node: bytes) -> None:
         self.uplink = uplink
@@ -223,9 +239,12 @@ class Congestion:
         self._lost(is_stray=True)
 
     def choose(self, connection: socket.socket) -> bool:
-        """Set the control of a connection; where the kernel has not got it, it keeps its own. Whether it bears loss."""
+        """Set the algorithm of a connection. Returns whether `auto` chose the one for lossy paths."""
         lossy = self.uplink.is_lossy
-        _control(connection, STUBBORN if lossy else CAREFUL)
+        if self.uplink.setting == "auto":
+            self.uplink.select(connection, BBR if lossy else CUBIC)
+        elif self.uplink.setting != "system":
+            self.uplink.select(connection, self.uplink.setting.encode())
         return lossy
 
     def begin_anew(self, connection: socket.socket) -> None:
@@ -234,8 +253,8 @@ class Congestion:
         Ten seconds after that BBR next to stops for a fifth of a second, to see it again: not in the middle of a
         version.
         """
-        for control in (CAREFUL, STUBBORN):
-            _control(connection, control)
+        for control in (CUBIC, BBR):
+            self.uplink.select(connection, control)
 
     def look(self, before: Reading, now: Reading) -> Reading:
         """Take two readings of one connection. Returns the one to hold the next against, a fraction of a second later.
@@ -247,8 +266,6 @@ class Congestion:
             path.nodes.add(self._node)
         resent = now.resent - before.resent
         is_answered = now.acked_bytes > before.acked_bytes
-        if is_answered and not now.is_near and not now.queue_is_short:
-            self.uplink.met_queue()
         if resent < 0:  # it was not lost, but late
             path.stray = max(path.stray + resent, 0)
             path.losses = max(path.losses + resent, path.stray)
@@ -261,11 +278,7 @@ class Congestion:
             return now
         if now.packets and not is_answered:
             return before
-        if self.uplink.is_quiet:
-            # Round trips of a new connection are thought to differ by half of the first one: no sign of a queue.
-            was_short = before.queue_is_short and not self.uplink.is_crowded
-        else:
-            was_short = before.queue_was_short and now.acked_bytes - before.acked_bytes > IDLE_BYTES
+        was_short = before.queue_was_short and now.acked_bytes - before.acked_bytes > IDLE_BYTES
         is_stray = was_short and now.queue_was_short and resent <= MOST_STRAY
         if is_stray and not self.uplink.has_told(path):
             self._stands_at_s = self.uplink.clock() + STANDS_ROUNDS * now.rtt_s
@@ -308,11 +321,6 @@ def read(connection: socket.socket) -> Reading | None:
         sent_packets=sent,
         limited_s=(there_us + here_us) / 1e6,
     )
-
-
-def _control(connection: socket.socket, control: bytes) -> None:
-    with contextlib.suppress(OSError, AttributeError):
-        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, control)
 
 
 def limit_rate(connection: socket.socket, rate: int) -> None:

@@ -19,7 +19,6 @@ from ...protocol.wire.messages import Lane as LaneOffer
 from .data_connection import DataConnection
 from .peer import Peer
 from .priority import TrafficPriority
-from .tcp_tuning import Restraint
 
 _log: Final = structlog.get_logger(__name__)
 
@@ -42,10 +41,9 @@ Seconds, but for the last: milliseconds in which sent bytes must be acknowledged
 
 
 class ConnectionPool:
-    """Lanes of all peers, at most `limit` each.
+    """The data connections of all peers, at most `limit` each.
 
-    `make(peer, codec)` makes the protocol object of one lane; `opened(lane)` is called with the first one of each peer,
-    and where packets get lost with the second.
+    `make(peer, codec)` creates a connection's protocol object, and `opened(connection)` is called once it is up.
     """
 
     def __init__(
@@ -113,8 +111,7 @@ class ConnectionPool:
 
     def _up(self, peer: Peer, lane: DataConnection) -> None:
         peer.lane_up(lane)
-        if len(peer.lanes) <= (2 if lane.path_is_lossy else 1):  # others are opened because chunks wait
-            self._opened(lane)
+        self._opened(lane)
 
     def _claim(self, preamble: bytes) -> tuple[Peer, bytes]:
         """The offer that a preamble answers, which ends with it. Raises FrameError."""
@@ -134,12 +131,11 @@ class ConnectionPool:
 
 
 class ConnectionMonitor:
-    """Looks at all lanes of `lanes()`, ten times a second while anything leaves over them."""
+    """Polls TCP statistics of `lanes()` ten times a second while any of them is sending."""
 
     def __init__(self, lanes: Callable[[], Iterable[DataConnection]], precedence: TrafficPriority) -> None:
         self._lanes = lanes
         self._sent = asyncio.Event()
-        self._restraint = Restraint()
         self._precedence = precedence
 
     def sent(self) -> None:
@@ -157,7 +153,6 @@ class ConnectionMonitor:
                 lanes = list(self._lanes())
                 sending = sum(lane.watch() for lane in lanes) > 0
                 now_s = time.monotonic()
-                self._restraint.look(lanes, now_s)
                 self._precedence.look(lanes, now_s)
 
 

@@ -55,11 +55,10 @@ It also has to hold far more than is let gather: a full buffer with less in it t
 
 
 class DataConnection(asyncio.BufferedProtocol):
-    """Receives headers and bodies without copying; `send` waits for the peer to read, and for what is sent already.
+    """One data connection. Receives into per-chunk buffers; `send` applies backpressure.
 
-    `congestion` is what is known of the path. `expected(name)` gives the size of a chunk that was asked for, or None;
-    `received(lane, name, body)` takes each whole body, not verified yet; `closed(lane)` is called once, whatever ended
-    the lane; `lossy()` when the path to another place turns out to lose packets.
+    `expected(name)` returns the size of a requested chunk, or None. `received(connection, name, body)` gets each
+    unverified body. `closed(connection)` is called once, and `lossy()` when a WAN path turns out to lose packets.
     """
 
     def __init__(
@@ -91,8 +90,7 @@ class DataConnection(asyncio.BufferedProtocol):
         self._queued_at_s = -math.inf  # when a queue was seen last on the path
         self._capped_at_s = -math.inf
         self._bears_loss = False
-        self._padding_left = MAX_PADDING_BYTES  # that the peer may still send
-        self._carries_padding = False
+        self._padding_left = MAX_PADDING_BYTES  # peers of revision 0 pad new connections
         self._probes_left = 0
         self._turn = asyncio.Lock()
         self._writable = asyncio.Event()
@@ -214,10 +212,9 @@ class DataConnection(asyncio.BufferedProtocol):
         return not self.is_fresh and (self.has_more or time.monotonic() - self._sent_at_s < SENDING_S)
 
     @property
-    def lossy_reading(self) -> Reading | None:
-        """What the kernel said last, where chunks are sent to another place and packets get lost on the way."""
-        now = self._reading
-        return now if now is not None and self._bears_loss and not now.is_near and not self._carries_padding else None
+    def is_contended(self) -> bool:
+        """Whether its data queues for bandwidth: on a WAN path, or in the socket on a local one."""
+        return self.is_full if self._reading is None or self._reading.is_near else self.path_is_full
 
     def pace(self, rate: int) -> None:
         """Have the kernel send no more than so many bytes per second."""
@@ -253,8 +250,6 @@ class DataConnection(asyncio.BufferedProtocol):
         """Send a chunk, to the last byte that the kernel takes. Returns False when the lane has gone."""
         self.is_fresh = False
         async with self._turn:
-            if self._carries_padding:
-                self._carries_padding, self._reading = False, None  # its rate says nothing of that of chunks
             self._probes_left = MAX_PROBES
             self.began_at_s = time.monotonic()
             if self._bears_loss and time.monotonic() - self._sent_at_s > PAUSE_S:
@@ -268,15 +263,6 @@ class DataConnection(asyncio.BufferedProtocol):
                 return os.sendfile(self._out.fileno(), chunk.descriptor, offset, chunk.size - offset)
 
             return await self._hand_over(HEADER_BYTES, begin) and await self._hand_over(chunk.size, go_on)
-
-    async def pad(self, size: int) -> bool:
-        """Send bytes that the peer throws away. Returns False when the lane has gone, or carries chunks by now."""
-        async with self._turn:
-            if not self.is_fresh:
-                return False
-            self._carries_padding = True
-            padding = self._codec.header(PADDING, size) + bytes(size)
-            return await self._hand_over(len(padding), lambda offset: self._out.send(memoryview(padding)[offset:]))
 
     def read(self) -> Reading | None:
         """What the kernel says of the connection, None when it is gone."""
@@ -322,7 +308,7 @@ class DataConnection(asyncio.BufferedProtocol):
         self._reading, self._read_at_s = read(self._out), time.monotonic()
         if before is not None and self._reading is not None:
             self._judged = self._congestion.look(self._judged or before, self._reading)
-            if not self._reading.is_near and not self._carries_padding:
+            if not self._reading.is_near:
                 passed_s = max(self._read_at_s - since_s, 1e-3)
                 hold_little(self._out, (self._reading.acked_bytes - before.acked_bytes) / passed_s)
                 if not self._reading.queue_is_short:

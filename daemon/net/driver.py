@@ -127,7 +127,6 @@ class SwarmDriver:
                 self._restore()
                 self._tasks.create_task(self._tick())
                 self._tasks.create_task(self.contacts.lane_watch.run())
-                self._tasks.create_task(self.contacts.warming.run())
                 self._tasks.create_task(self.standing.run())
                 self._tasks.create_task(self._ledger.run())
                 if listening is not None:
@@ -189,6 +188,10 @@ class SwarmDriver:
     def site(self) -> str:
         """The site that this node says it is at."""
         return self._record.site
+
+    def problems(self) -> list[str]:
+        """Return what keeps this node from connecting, downloading or using its TCP settings."""
+        return [*self.doors.problems(), *self.view.problems(), *self.contacts.uplink.problems()]
 
     def add_page(self, signed: bytes) -> None:
         """Give the fleet an index page made here."""

@@ -31,7 +31,6 @@ from .congestion import Reading, read, unshared
 from .data_connection import DataConnection
 from .pool_size import PoolSizer
 from .stats import Meter
-from .tcp_tuning import Nudging
 from .uploader import PeerUploader, Source
 
 _log: Final = structlog.get_logger(__name__)
@@ -109,7 +108,6 @@ class Peer:
         self._allowance = MessageLimit(time.monotonic())
         self._came_bytes = 0  # over TLS, and over lanes that are gone
         self._closed = asyncio.Event()
-        self._nudging = Nudging(self.read, lambda: self._write(Nudge()))
 
     @property
     def remote(self) -> tuple[str, int]:
@@ -158,8 +156,6 @@ class Peer:
             return
         self._allowance.answered(message, time.monotonic())
         self._write(message)
-        if self.congestion.uplink.is_lossy:
-            self._nudging.said()
         if self._writer.transport.get_write_buffer_size() > MAX_QUEUED_BYTES:
             _log.warning("send queue overflowed, closing the connection", peer=self.number)
             self.close()
@@ -247,7 +243,7 @@ class Peer:
             case Stray():
                 self._owner.packet_strayed(self)
             case Nudge():
-                pass  # it has done what it is for
+                pass  # an empty message that peers of revision 0 send on lossy paths
             case Renew() | Renewed():
                 self._owner.renewal(self, message)
             case Piece():

@@ -14,7 +14,7 @@ from ...protocol.errors import ProtocolError
 from ...protocol.swarm.core import Swarm
 from ...protocol.swarm.effects import Hangup, Send, Serve, ServeBlock, Withdraw
 from ...protocol.wire.data_frames import DataFrameCodec
-from ...protocol.wire.messages import BlockPiece, Bye, Lossy, Message, Renew, Renewed, Request, Stray
+from ...protocol.wire.messages import BlockPiece, Bye, Lossy, Message, Renew, Renewed, Stray
 from ...protocol.wire.messages import Lane as LaneOffer
 from ...storage.chunk_store import ChunkFile, ChunkStore
 from ..config.schema import Config
@@ -27,8 +27,8 @@ from .peer import Peer
 from .priority import TrafficPriority
 from .receiver import ChunkStored, Receiver
 from .stats import Scope, TransferStats
-from .tcp_tuning import Warming, scout
 from .tls import Streams
+from .uploader import Recipient
 
 LEAVE_S: Final = 2.0
 """How long a peer has to take what is being sent to it: after that it is asked for again, elsewhere."""
@@ -82,10 +82,9 @@ class Peers:
         self.intake = Receiver(swarm, self.traffic, self.tally, local, spawn, carry_out)
         precedence = TrafficPriority()
         self.blocks = BlockTransferDriver(swarm, self.traffic, precedence, carry_out, time.monotonic)
-        self.uplink = Uplink(self._tell_lossy, strayed=self._tell_stray)
+        self.uplink = Uplink(self._tell_lossy, strayed=self._tell_stray, setting=config.limits.congestion)
         self.lane_watch = ConnectionMonitor(self.lanes, precedence)
-        self.warming = Warming(self.traffic.may_leave)
-        self.lane_desk = ConnectionPool(config.limits.lanes, self._lane, self._warm)
+        self.lane_desk = ConnectionPool(config.limits.lanes, self._lane, lambda _: self.lane_watch.sent())
         self._swarm = swarm
         self._carry_out = carry_out
         self._spawn = spawn
@@ -135,10 +134,8 @@ class Peers:
             return
         match effect:
             case Send(_, message):
-                self.uplink.is_quiet &= not isinstance(message, Request)
                 peer.send(message)
             case Serve(_, request, name, secure):
-                self.uplink.is_quiet = False
                 peer.sending.serve(request, name, secure=secure)
             case Withdraw(_, request):
                 peer.sending.withdraw(request)
@@ -169,7 +166,6 @@ class Peers:
             link = self._swarm.links[peer.number]
             peer.congestion = self.uplink.path_to(link.site, link.node)
             self.lane_desk.offer(peer)
-            self._spawn(scout(peer.read, peer.congestion, self.lane_watch.sent))  # idle lanes prepare for loss, too
         self._carry_out()
 
     def renewal(self, peer: Peer, message: Renew | Renewed) -> None:
@@ -241,11 +237,6 @@ class Peers:
             lossy=peer.add_second_lane,
         )
 
-    def _warm(self, lane: DataConnection) -> None:
-        """Warm the first lane to a peer, and see how it fares: a path that loses packets is known before any chunk."""
-        self.warming.add(lane)
-        self.lane_watch.sent()
-
     def lanes(self) -> list[DataConnection]:
         """Every open lane."""
         return [lane for peer in self.peers.values() for lane in peer.lanes]
@@ -268,7 +259,7 @@ class Peers:
         """Sealed bytes of a chunk once the upload limit lets it go; None when it is gone."""
         return await self.traffic.load(name)
 
-    def gives_way(self, peer: Peer, name: bytes) -> bool:
+    def gives_way(self, peer: Recipient, name: bytes) -> bool:
         """Whether a chunk is of a whole model, for a peer that has no version of the stream yet."""
         link = self._swarm.links.get(peer.number)
         record = self._swarm.gossip.nodes.get(link.node) if link else None
@@ -276,17 +267,17 @@ class Peers:
         places = self._swarm.fetch.stock.places(name)
         return not any(series.source or series.stream in held for series, _ in places)
 
-    def chunk_left(self, peer: Peer, name: bytes) -> None:
+    def chunk_left(self, peer: Recipient, name: bytes) -> None:
         """A chunk was handed to the network for a peer, or could not be."""
         self.lane_watch.sent()
         self._swarm.chunk_served(peer.number, name, time.monotonic())
         asyncio.get_running_loop().call_soon(self._carry_out)  # not here: this may be part of doing what the core wants
 
-    def count_sent(self, peer: Peer, size_bytes: int) -> None:
+    def count_sent(self, peer: Recipient, size_bytes: int) -> None:
         """Bytes of a chunk leave for a peer."""
         self.tally.sent_bytes[self._scope(peer)] += size_bytes
 
-    def _scope(self, peer: Peer) -> Scope:
+    def _scope(self, peer: Recipient) -> Scope:
         """Whether a peer is of this node's own site, as far as it says."""
         link = self._swarm.links.get(peer.number)
         record = link.record if link else None

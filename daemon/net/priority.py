@@ -1,7 +1,7 @@
-"""Precedence: what a newcomer fetches gives way to the steps that the others wait for.
+"""Throttle uploads to joining hosts while they compete with an incremental patch.
 
-A host that has no version of a stream yet takes all of the model, for minutes. Meanwhile a step would share this host's
-links with that, and everyone's next version would come late.
+A joining host downloads the whole model, for minutes, over the links that carry everyone's next version. It is slowed
+only while a patch is actually queueing, so it gets all the bandwidth that patches leave unused.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ BLOCK_RATE: Final = 2_000_000
 
 
 class TrafficPriority:
-    """Slows lanes down that carry what gives way, as long as others carry what does not."""
+    """Paces low-priority connections while a high-priority one is short of bandwidth."""
 
     def __init__(self) -> None:
         self._is_taken = False
@@ -36,7 +36,9 @@ class TrafficPriority:
     def look(self, lanes: Iterable[DataConnection], now_s: float) -> None:
         """See what leaves, ten times a second while anything does."""
         busy = [lane for lane in lanes if lane.is_sending]
-        self._is_taken = any(not lane.slow_rate and now_s - lane.began_at_s < SLOW_S for lane in busy)
+        self._is_taken = any(
+            not lane.slow_rate and lane.is_contended and now_s - lane.began_at_s < SLOW_S for lane in busy
+        )
         slowed = {lane for lane in busy if lane.slow_rate} if self._is_taken else set()
         for lane in slowed:
             lane.pace(lane.slow_rate)

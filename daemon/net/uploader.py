@@ -7,15 +7,13 @@ import contextlib
 import time
 from collections import deque
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import Any, Final, Protocol
 
-from ...protocol.wire.messages import PIECE_BYTES, Piece, Reason, Reject
+from ...protocol.wire.messages import PIECE_BYTES, Message, Piece, Reason, Reject
 from ...storage.chunk_store import ChunkFile
 from .data_connection import DataConnection
 from .priority import CHUNK_S, LEAST_RATE
-
-if TYPE_CHECKING:
-    from .peer import Peer
+from .stats import Meter
 
 LANE_WAIT_S: Final = 2.0
 """How long chunks wait for a lane before they go over TLS."""
@@ -27,6 +25,20 @@ MAX_SERVING: Final = 4096
 """Requests of one peer that may wait, over lanes and over TLS each."""
 
 
+class Recipient(Protocol):
+    """The peer that chunks are sent to."""
+
+    number: int
+    lanes: list[DataConnection]
+    upload: Meter
+
+    def send(self, message: Message) -> None:
+        """Queue a control message."""
+
+    async def drained(self) -> None:
+        """Wait until the control connection has room."""
+
+
 class Source(Protocol):
     """Where the chunks come from, and who hears that they leave."""
 
@@ -36,20 +48,20 @@ class Source(Protocol):
     async def load(self, name: bytes) -> bytes | None:
         """Sealed bytes of a chunk once the upload limit lets it go; None when it is gone."""
 
-    def gives_way(self, peer: Peer, name: bytes) -> bool:
+    def gives_way(self, peer: Recipient, name: bytes) -> bool:
         """Whether a chunk goes on slowly while others wait for theirs."""
 
-    def chunk_left(self, peer: Peer, name: bytes) -> None:
+    def chunk_left(self, peer: Recipient, name: bytes) -> None:
         """A chunk was handed to the network for a peer, or could not be."""
 
-    def count_sent(self, peer: Peer, size_bytes: int) -> None:
+    def count_sent(self, peer: Recipient, size_bytes: int) -> None:
         """Bytes of a chunk leave for a peer."""
 
 
 class PeerUploader:
     """One peer's upload queues. The three `run_*` methods drain them as tasks of that peer."""
 
-    def __init__(self, source: Source, peer: Peer) -> None:
+    def __init__(self, source: Source, peer: Recipient) -> None:
         self._source = source
         self._peer = peer
         self._began_s = time.monotonic()

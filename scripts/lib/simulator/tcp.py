@@ -7,7 +7,6 @@ from dataclasses import dataclass
 from typing import Final
 
 from patchswarm.daemon.config.schema import Limits
-from patchswarm.daemon.net.tcp_tuning import WARM_BYTES
 
 SEGMENT_BYTES: Final = 1448
 _LANES: Final = Limits().lanes
@@ -34,16 +33,6 @@ class Tcp:
     def standing_queue(self) -> float:
         """Part of a full link's buffer that is filled: cubic fills it and falls back by 0.3, BBR keeps little."""
         return 0.25 if self.bbr else 0.8
-
-    @property
-    def warming_rounds(self) -> int:
-        """Round trips for which a new lane to another place carries padding (daemon/net/tcp_tuning.py)."""
-        return max(math.ceil(math.log2(WARM_BYTES / self.first_window)), 0)
-
-    @property
-    def warm_window(self) -> float:
-        """Window after these."""
-        return math.ldexp(self.first_window, self.warming_rounds)
 
     def loss_limit(self, rtt_s: float, loss: float) -> float:
         """Bytes per second that a flow can hold at a packet loss rate.

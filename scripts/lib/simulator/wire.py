@@ -8,7 +8,6 @@ from __future__ import annotations
 from collections import deque
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from patchswarm.daemon.net.congestion import NEAR_S
 from patchswarm.protocol.wire.messages import Message, Reason, Reject
 
 from .network import Lane, Path
@@ -129,18 +128,6 @@ class Wire:
             end.lane.cap = TRICKLE_RATE
         end.lane.block(blocked=self.cut)
         self._hand_over(end)
-        if end.path.rtt_s >= NEAR_S:
-            rounds = self.world.network.tcp.warming_rounds
-            self.world.clock.at(self.world.clock.now_s + rounds * end.path.rtt_s, self._warmed, end)
-
-    def _warmed(self, end: End) -> None:
-        """Padding has widened the window of a lane to another place, unless chunks were sent meanwhile."""
-        lane, tcp = end.lane, self.world.network.tcp
-        if self.open and lane is not None and not lane.queue and not lane.gone:
-            lane.window = tcp.warm_window
-            padding = int(tcp.warm_window - tcp.first_window)
-            end.node.tally.control_sent += padding
-            self.world.network.take_control(end.path.links, padding)
 
     def look_at(self, receiver: Node) -> bool:
         """Let the node learn, when it gets there, how much of what is sent to it has left by now.

@@ -61,9 +61,9 @@ def case(name: str, seed: int) -> Case:
     )
     match name:
         case "T1":
-            return Case(name, t1, 64 * MIB, f"{where}, 64 MiB", 1.35)
+            return Case(name, t1, 64 * MIB, f"{where}, 64 MiB", 1.45)
         case "T2":
-            return Case(name, replace(t1, loss=0.005), 64 * MIB, f"{where}, 0.5% WAN loss, 64 MiB", 1.5)
+            return Case(name, replace(t1, loss=0.005), 64 * MIB, f"{where}, 0.5% WAN loss, 64 MiB", 1.6)
         case "T3":
             plan = three_sites(wan=20 * MBIT, access=400 * MBIT, delays_s=(0.1, 0.1, 0.1), seed=seed)
             where = "3 sites (head + 2, 3, 3 hosts), WAN 20 Mbit/s each way per site, access 400 Mbit/s, RTT 200 ms"

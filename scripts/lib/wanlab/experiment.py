@@ -20,7 +20,7 @@ from .swarm import Swarm, Watch, sha256_of_files
 
 STEP_S = 0.5
 _SETTLE_S = 4.0
-"""After all are connected, before the publish: round trips are measured, lanes are opened and warmed, one by one."""
+"""After all are connected, before the publish: round trips are measured, and data connections are opened."""
 
 _COPIES = 3
 """Of a version on each host: chunks, the slot and its twin."""

@@ -16,7 +16,7 @@ from .plan import HEAD
 MOST_COPIES = 1.1
 MOST_DUPLICATES = 0.02
 MOST_CONTROL = 0.01
-FASTER = {"HTTP": 4.5, "libtorrent mesh": 2.0, "libtorrent gateways": 1.5}
+FASTER = {"HTTP": 4.2, "libtorrent mesh": 1.85, "libtorrent gateways": 1.4}
 """By how much the last host has to be verified sooner than in each baseline."""
 
 

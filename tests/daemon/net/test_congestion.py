@@ -8,14 +8,17 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from patchswarm.daemon.net.congestion import CROWDED_S, LEAST_STRAY, LOSSY_S, STANDS_ROUNDS, Reading, Uplink, read
+from patchswarm.daemon.net.congestion import LEAST_STRAY, LOSSY_S, STANDS_ROUNDS, Reading, Uplink, read
 
 LEAST_S = 0.1
 
 
 def seen(congestion, *looks, least_s=LEAST_S, deviation_s=0.0):
     """Readings of one connection: pairs of the queue in seconds and how many packets were sent again."""
-    readings = [Reading(least_s + queue_s, least_s, resent, deviation_s=deviation_s) for queue_s, resent in looks]
+    readings = [
+        Reading(least_s + queue_s, least_s, resent, 9000 * at, deviation_s=deviation_s)
+        for at, (queue_s, resent) in enumerate(looks)
+    ]
     return judged(congestion, *readings)
 
 
@@ -77,12 +80,7 @@ def full_for_a_moment(congestion):
     return congestion.uplink.is_lossy
 
 
-def test_what_a_new_connection_loses_counts_although_its_round_trips_are_thought_to_differ(congestion):
-    assert full_for_a_moment(congestion)
-
-
-def test_once_chunks_are_asked_for_round_trips_that_differed_tell_of_a_queue(congestion):
-    congestion.uplink.is_quiet = False
+def test_round_trips_that_differed_tell_of_a_queue(congestion):
     assert not full_for_a_moment(congestion)
 
 
@@ -90,22 +88,8 @@ def meets_queue(congestion, *, acked_bytes=9000, least_s=LEAST_S):
     judged(congestion, Reading(least_s, least_s, 0), Reading(least_s + 0.06, least_s, 0, acked_bytes))
 
 
-def test_a_queue_that_padding_meets_explains_for_a_while_what_other_connections_lose(here):
-    meets_queue(here.to("far", b"padded"))
-    assert not loses(here.to("elsewhere"))
-    here.now_s = CROWDED_S
-    assert loses(here.to("elsewhere"))
-
-
-@pytest.mark.parametrize("how", [{"acked_bytes": 0}, {"least_s": 0.001}], ids=["long ago", "within the site"])
-def test_other_queues_explain_nothing(here, how):
-    meets_queue(here.to("far", b"padded"), **how)
-    assert loses(here.to("elsewhere"))
-
-
 @pytest.mark.parametrize(("arrives_bytes", "is_lossy"), [(20_000, True), (244, False)], ids=["chunks", "probes"])
 def test_beside_chunks_that_fill_one_path_a_lane_counts_that_carries_some_itself(here, arrives_bytes, is_lossy):
-    here.uplink.is_quiet = False
     meets_queue(here.to("far", b"busy"))
     readings = (Reading(LEAST_S, LEAST_S, look, look * arrives_bytes) for look in range(LEAST_STRAY + 1))
     assert judged(here.to("elsewhere"), *readings) == is_lossy
@@ -289,3 +273,24 @@ def test_a_queue_is_told_from_an_idle_path_but_not_within_a_site():
     assert not Reading(0.25, 0.2, 0).queue_is_short
     assert not Reading(0.25, 0.2, 0).is_near
     assert Reading(0.002, 0.0002, 0).is_near
+
+
+@pytest.mark.parametrize("setting", ["system", "reno"])
+def test_the_operators_choice_holds_on_a_lossy_path(setting):
+    uplink = Uplink(lambda _: None, setting=setting)
+    uplink.bear_loss()
+    with socket.socket() as connection:
+        expected = control_of(connection) if setting == "system" else setting
+        assert not uplink.path_to("far", b"one").choose(connection)
+        assert control_of(connection) == expected
+    assert uplink.problems() == []
+
+
+def test_an_algorithm_that_the_kernel_refuses_is_reported():
+    uplink = Uplink(lambda _: None, setting="nosuch")
+    with socket.socket() as connection:
+        default = control_of(connection)
+        uplink.path_to("far", b"one").choose(connection)
+        assert control_of(connection) == default
+    (problem,) = uplink.problems()
+    assert "refused TCP congestion control 'nosuch': it is not available" in problem

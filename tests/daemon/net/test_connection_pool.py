@@ -211,28 +211,6 @@ async def test_a_path_that_loses_packets_gets_a_second_lane_and_one_within_a_sit
     await until(lambda: len(lanes_of(member)) == 2)
 
 
-async def test_the_first_lane_is_warmed_and_where_packets_get_lost_the_second_too(head, member, monkeypatch):
-    monkeypatch.setattr(congestion, "NEAR_S", 0.0)
-    warmed = []
-    (peer,) = head.fleet.contacts.peers.values()
-    monkeypatch.setattr(head.fleet.contacts.warming, "add", warmed.append)
-
-    async def one_more():
-        count = len(peer.lanes)
-        head.fleet.contacts.lane_desk.offer(peer)
-        await until(lambda: len(peer.lanes) == count + 1)
-
-    await one_more()
-    assert warmed == []
-    peer.lanes[1].close()
-    await until(lambda: len(peer.lanes) == 1)
-    head.fleet.contacts.uplink.bear_loss()
-    await one_more()
-    assert warmed == peer.lanes[1:]
-    await one_more()
-    assert warmed == peer.lanes[1:2]
-
-
 async def test_where_both_ends_find_that_packets_get_lost_there_are_two_lanes_not_three(head, member, monkeypatch):
     monkeypatch.setattr(congestion, "NEAR_S", 0.0)
     for contacts in (head.fleet.contacts, member.fleet.contacts):
@@ -323,7 +301,7 @@ async def test_a_lane_knows_when_its_buffers_hold_it_back(
 async def test_lanes_are_watched_as_long_as_anything_leaves_and_not_for_ever(monkeypatch):
     monkeypatch.setattr(lanes_module, "LOOK_S", 0.001)
     looks = []
-    lane = SimpleNamespace(watch=lambda: looks.append(1) or len(looks) % 5 != 0, lossy_reading=None, is_sending=False)
+    lane = SimpleNamespace(watch=lambda: looks.append(1) or len(looks) % 5 != 0, is_sending=False)
     watch = ConnectionMonitor(lambda: [lane], TrafficPriority())
     running = asyncio.create_task(watch.run())
     await asyncio.sleep(0.02)

@@ -228,20 +228,25 @@ async def slowly(ends, data, part, pause_s=0.001):
         await asyncio.sleep(pause_s)
 
 
+async def pad(connection, size):
+    """Send padding as a peer of revision 0 does."""
+    frame = connection._codec.header(module.PADDING, size) + bytes(size)
+    await connection._hand_over(len(frame), lambda offset: connection._out.send(frame[offset:]))
+
+
 async def test_padding_is_thrown_away_and_chunks_arrive_whole_behind_it(ends):
     data = sealed(1)
     assert ends.near.is_fresh
-    assert await ends.near.pad(MAX_PADDING_BYTES)
+    await pad(ends.near, MAX_PADDING_BYTES)
     assert await ends.near.send(digest(data), chunk_file(data))
     assert await ends.next() == (digest(data), data)
     assert ends.came.empty()
     assert not ends.near.is_fresh
-    assert not await ends.near.pad(1)
 
 
 async def test_a_few_bytes_follow_a_chunk_of_which_some_may_be_missing(ends, monkeypatch):
     monkeypatch.setattr(module, "read", lambda _: Reading(0.1, 0.1, 0, is_under_way=True))
-    assert await ends.near.pad(MAX_PADDING_BYTES)
+    await pad(ends.near, MAX_PADDING_BYTES)
     for data in map(sealed, range(3)):
         assert await ends.near.send(digest(data), chunk_file(data))
         assert await ends.next() == (digest(data), data)
@@ -283,8 +288,8 @@ async def test_nothing_follows_a_chunk_that_is_there_or_still_leaves(ends, monke
 @pytest.mark.parametrize("size", [0, MAX_PADDING_BYTES])
 async def test_more_padding_than_may_be_sent_or_none_at_all_closes_the_lane(ends, size):
     ends.far._expected = lambda _: None
-    await ends.near.pad(1)
-    await ends.near.pad(size)
+    await pad(ends.near, 1)
+    await pad(ends.near, size)
     async with asyncio.timeout(10):
         await ends.far.gone.wait()
     assert ends.came.empty()

@@ -10,9 +10,7 @@ from support.chunk_files import chunk_file, contents
 
 from patchswarm.daemon.net import peer as module
 from patchswarm.daemon.net import uploader
-from patchswarm.daemon.net.congestion import Reading
 from patchswarm.daemon.net.peer import Peer
-from patchswarm.daemon.net.tcp_tuning import NUDGE_S
 from patchswarm.protocol.errors import MessageError
 from patchswarm.protocol.ids import digest
 from patchswarm.protocol.swarm import message_limit
@@ -420,13 +418,7 @@ async def test_the_side_that_dialled_asks_for_lanes_where_the_other_offers_them(
     await wire.close()
 
 
-async def test_words_are_followed_by_empty_ones_only_where_packets_get_lost(wire, monkeypatch):
-    monkeypatch.setattr(module, "read", lambda _: Reading(0.1, 0.1, 0, packets=100))
-    wire.peer.send(Pong(1))
-    await asyncio.sleep(3 * NUDGE_S)
-    wire.peer.congestion.uplink.bear_loss()
-    wire.peer.send(Pong(2))
-    assert [await wire.hear() for _ in range(4)] == [Pong(1), Pong(2), Nudge(), Nudge()]
+async def test_the_empty_messages_of_older_peers_are_ignored(wire):
     wire.say(Nudge(), Widen())
     assert await wire.owner.offers.get() is wire.peer
     assert wire.owner.messages.empty()

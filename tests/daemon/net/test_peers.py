@@ -7,8 +7,6 @@ import pytest
 
 from patchswarm.daemon.config.schema import Config
 from patchswarm.daemon.net.peers import Peers
-from patchswarm.protocol.swarm.effects import Send, Serve
-from patchswarm.protocol.wire.messages import Nudge, Request
 from patchswarm.storage.chunk_store import ChunkStore
 
 
@@ -31,15 +29,6 @@ async def test_who_waits_for_a_turn_gets_the_chunk_as_soon_as_another_copy_has_l
     assert done == [(3, b"chunk"), "carried out"]
 
 
-@pytest.mark.parametrize("effect", [Send(3, Request(1, bytes(32))), Serve(3, 1, bytes(32), secure=False)])
-def test_links_are_quiet_until_a_chunk_is_asked_for_here_or_by_a_peer(contacts, effect):
-    contacts.peers[3] = SimpleNamespace(send=lambda _: None, sending=SimpleNamespace(serve=lambda *_, secure: None))
-    contacts.carry_out(Send(3, Nudge()))
-    assert contacts.uplink.is_quiet
-    contacts.carry_out(effect)
-    assert not contacts.uplink.is_quiet
-
-
 @pytest.mark.parametrize(
     ("source", "held", "gives_way"),
     [(b"", (), True), (b"", ("other",), True), (b"", ("qwen",), False), (b"parent", (), False)],
@@ -49,7 +38,7 @@ def test_a_whole_model_gives_way_when_it_is_for_a_newcomer(contacts, source, hel
     core, peer = contacts._swarm, SimpleNamespace(number=3)
     core.links = {3: SimpleNamespace(node=b"node")}
     core.gossip = SimpleNamespace(
-        nodes={b"node": SimpleNamespace(heads=[SimpleNamespace(stream=stream) for stream in held])}
+        nodes={b"node": SimpleNamespace(all_heads=[SimpleNamespace(stream=stream) for stream in held])}
     )
     series = SimpleNamespace(source=source, stream="qwen")
     core.fetch = SimpleNamespace(stock=SimpleNamespace(places=lambda _: [(series, 0)]))

@@ -10,6 +10,8 @@ from patchswarm.daemon.net.priority import BLOCK_RATE, SLOW_S, TrafficPriority
 class Sender:
     """A lane, and the rates it was limited to."""
 
+    is_contended = True
+
     def __init__(self, slow_rate=0):
         self.slow_rate, self.is_sending, self.began_at_s, self.limits = slow_rate, True, 0.0, []
 
@@ -53,3 +55,10 @@ async def test_blocks_give_way_to_steps_alone(precedence, slow_rate):
     began_s = time.monotonic()
     await precedence.give_way(BLOCK_RATE // 20)
     assert (time.monotonic() - began_s >= 0.05) == (slow_rate == 0)
+
+
+def test_a_joiner_keeps_the_bandwidth_that_a_step_does_not_need(precedence):
+    model, step = Sender(500_000), Sender()
+    step.is_contended = False
+    precedence.look([model, step], 0.1)
+    assert model.limits == []
