@@ -36,16 +36,24 @@ class FleetBackend(Protocol):
         """Wait until a quorum has a version. Raises BarrierTimeoutError."""
         ...
 
+    def published(self, stream: str, version: tuple[int, int], duration_s: float) -> None:
+        """Record how long the publish of (epoch, version) took on this node."""
+        ...
+
     def register(self, name: str, registration: Registration | None) -> None:
         """Register a local gateway, or remove it with None."""
         ...
 
 
+class _Node(Protocol):
+    hosts: FleetBackend
+
+
 class FleetEndpoints:
     """The fleet endpoints. Registering needs the publish right, because routers send requests to the address."""
 
-    def __init__(self, backend: FleetBackend) -> None:
-        self._backend = backend
+    def __init__(self, node: _Node) -> None:
+        self._node = node
 
     def table(self) -> tuple[Endpoint[Any, Any], ...]:
         """Return the endpoints."""
@@ -95,17 +103,19 @@ class FleetEndpoints:
         )
 
     async def _status(self, call: Call[Nothing, Nothing]) -> FleetStatus:
-        return await self._backend.status(call.stream)
+        return await self._node.hosts.status(call.stream)
 
     async def _barrier(self, call: Call[BarrierQuery, Nothing]) -> BarrierResult:
         try:
             quorum = Quorum.parse(call.query.hosts)
         except ValueError as error:
             raise InvalidRequestError(f"hosts: {error}", remedy="") from None
-        return await self._backend.barrier(call.stream, call.query.version, quorum, call.query.until, call.query.wait)
+        return await self._node.hosts.barrier(
+            call.stream, call.query.version, quorum, call.query.until, call.query.wait
+        )
 
     async def _register(self, call: Call[Nothing, Registration]) -> None:
-        self._backend.register(call.name, call.body)
+        self._node.hosts.register(call.name, call.body)
 
     async def _remove(self, call: Call[Nothing, Nothing]) -> None:
-        self._backend.register(call.name, None)
+        self._node.hosts.register(call.name, None)

@@ -1,0 +1,94 @@
+"""`patchswarm route`."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+from typing import Any, Final
+
+import click
+
+from ..config.units import parse_address
+from ..errors import BadInputError
+from ..home import Home
+from . import options
+from .connect import config_of
+
+_FILE: Final = click.Path(exists=True, dir_okay=False, resolve_path=True, path_type=Path)
+
+
+@click.command()
+@options.stream
+@click.option("--listen", type=options.LISTEN, default="127.0.0.1:8100", help="The endpoint's address.")
+@click.option(
+    "--max-lag",
+    type=click.IntRange(min=0),
+    default=1,
+    metavar="N",
+    help="Leave out gateways more than N versions behind the freshest one.",
+)
+@click.option("--balance", type=click.Choice(["roundrobin", "leastconn"]), default="roundrobin", help="Balancing rule.")
+@click.option("--session-header", default="X-Session-Id", metavar="NAME", help="Equal values stay on one gateway.")
+@click.option(
+    "--retry-buffer", "retry_buffer_bytes", type=options.SIZE, default="1MiB", help="Largest retried request."
+)
+@click.option("--ca-file", type=_FILE, help="CA of the gateways' certificates. Gateways without TLS are then left out.")
+@click.option("--tls-cert", type=_FILE, help="PEM certificate chain: serve the endpoint over TLS.")
+@click.option("--tls-key", type=_FILE, help="Its key, if that is a separate file.")
+@click.option(
+    "--haproxy-socket",
+    type=click.Path(resolve_path=True, path_type=Path),
+    help="Manage the HAProxy with this admin socket instead of starting one.",
+)
+@click.option("--print-config", is_flag=True, help="Print haproxy.cfg for your own HAProxy and exit.")
+@options.home
+@options.socket
+@click.option("--json", "as_json", is_flag=True, help="Log in JSON on a terminal too.")
+def route(
+    *,
+    stream: str,
+    listen: str,
+    max_lag: int,
+    haproxy_socket: Path | None,
+    print_config: bool,
+    home: Home,
+    socket: Path | None,
+    as_json: bool,
+    **settings: Any,
+) -> None:
+    """Serve all of a stream's gateways at one address, through HAProxy.
+
+    Keeps HAProxy's server list equal to the gateways that are ready and fresh enough. A request that meets a lagging
+    or dead host is retried on another.
+    """
+    import asyncio
+
+    from ..config.schema import Config
+    from ..gateway.access import server_tls
+    from ..net.dial_policy import DialPolicy
+    from ..route import main
+    from ..route.haproxy import RouterConfig
+    from ..telemetry import logs
+
+    try:
+        router = RouterConfig(listen=parse_address(listen), **settings)
+    except ValueError as error:
+        raise BadInputError(f"--listen: {error}") from None
+    if not re.fullmatch(r"[A-Za-z0-9_-]+", router.session_header):
+        raise BadInputError(f"--session-header: {router.session_header!r} is not a header name; use X-Session-Id")
+    if not 2**14 <= router.retry_buffer_bytes <= 2**27:
+        raise BadInputError("--retry-buffer is out of range: give 16KiB to 128MiB")
+    server_tls(str(router.tls_cert or ""), str(router.tls_key or ""))
+    if print_config:
+        if router.tls_key:
+            raise BadInputError("--print-config takes no --tls-key: put the key in the certificate's file")
+        click.echo(router.render(haproxy_socket or Path("/run/haproxy/admin.sock")), nl=False)
+        return
+    if haproxy_socket:
+        source = click.get_current_context().get_parameter_source
+        if any(source(name) is click.core.ParameterSource.COMMANDLINE for name in {"listen", *settings} - {"ca_file"}):
+            raise BadInputError("your own HAProxy's settings come from its haproxy.cfg: give them to --print-config")
+    config = config_of(home) if socket is None or home.is_initialised() else Config()
+    logs.configure(config.log.level, "json" if as_json else config.log.format)
+    allows = DialPolicy(config.node).allows
+    asyncio.run(main.route(socket or config.local.socket, stream, router, haproxy_socket, allows, max_lag))

@@ -1,0 +1,111 @@
+"""Expose a gateway to other sites and to routers: bearer token, TLS and a retryable status."""
+
+from __future__ import annotations
+
+import hmac
+import os
+import ssl
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Final
+
+from aiohttp import web
+from aiohttp.typedefs import Handler, Middleware
+
+from ..config.units import format_address
+from ..errors import ConfigError, reason
+from .errors import UnauthorizedError, WeightVersionNotReadyError
+
+TOKEN_VARIABLE: Final = "PATCHSWARM_GATEWAY_TOKEN"  # noqa: S105 -- its name
+ATTEMPTS_HEADER: Final = "X-Patchswarm-Attempts"
+"""Set by a router that tries a request this many times. Each attempt gets that share of the wait, and fails as 503."""
+STATUS_HEADER: Final = "X-Patchswarm-Status"
+"""The status that a retryable one replaced."""
+
+_MIN_TOKEN: Final = 16
+
+
+@dataclass(frozen=True, kw_only=True)
+class Access:
+    """How clients reach a gateway. `advertise` is a URL or HOST:PORT, and defaults to the listen address."""
+
+    advertise: str = ""
+    token: str = field(default="", repr=False)
+    tls: ssl.SSLContext | None = None
+    not_ready_status: int = 409
+
+    def url(self, host: str, port: int) -> str:
+        """Return the URL to advertise for a gateway that listens on `host` and `port`."""
+        address = self.advertise.rstrip("/") or format_address(host, port)
+        if "://" in address:
+            return address
+        if ":" not in address.rpartition("]")[2]:
+            address += f":{port}"
+        return f"{'https' if self.tls else 'http'}://{address}"
+
+    def middleware(self) -> Middleware:
+        """Return a middleware that checks the token and makes "version not ready" retryable."""
+
+        @web.middleware
+        async def guard(request: web.Request, handler: Handler) -> web.StreamResponse:
+            is_probe = request.path == "/health" and request.method in {"GET", "HEAD"}
+            if self.token and not is_probe and not _has_token(request, self.token):
+                refusal = UnauthorizedError("send the gateway's token as 'Authorization: Bearer TOKEN'")
+                return web.json_response(refusal.body, status=401, headers={"WWW-Authenticate": "Bearer"})
+            try:
+                return await handler(request)
+            except WeightVersionNotReadyError as error:
+                status = 503 if attempts(request) > 1 else self.not_ready_status
+                if status == error.status:
+                    raise
+                headers = error.headers | {STATUS_HEADER: str(error.status)}
+                return web.json_response(error.body, status=status, headers=headers)
+
+        return guard
+
+
+def attempts(request: web.Request) -> int:
+    """Return how many times a router tries this request; 1 without a router."""
+    text = request.headers.get(ATTEMPTS_HEADER, "")
+    return max(int(text), 1) if text.isdecimal() and len(text) < 4 else 1
+
+
+def _has_token(request: web.Request, token: str) -> bool:
+    """X-Api-Key is what Anthropic clients send. It also leaves Authorization free for an engine's own key."""
+    scheme, _, bearer = request.headers.get("Authorization", "").partition(" ")
+    given = (bearer.strip() if scheme.lower() == "bearer" else "", request.headers.get("X-Api-Key", ""))
+    return any(hmac.compare_digest(each.encode(errors="replace"), token.encode()) for each in given)
+
+
+def read_token(file: str) -> str:
+    """Read the token from a file or the environment; "" if neither is set. Raises ConfigError."""
+    try:
+        text = Path(file).expanduser().read_text("utf-8-sig", "replace") if file else os.environ.get(TOKEN_VARIABLE)
+    except OSError as error:
+        raise ConfigError(f"{file}: cannot read the gateway's token: {reason(error)}") from None
+    if text is None:
+        return ""
+    token = text.strip()
+    if len(token) < _MIN_TOKEN or not (token.isascii() and token.isprintable()):
+        raise ConfigError(
+            f"{file or TOKEN_VARIABLE}: the token must be one line of at least {_MIN_TOKEN} ASCII characters",
+            remedy="make one with 'openssl rand -hex 32'",
+        )
+    return token
+
+
+def server_tls(certificate: str, key: str) -> ssl.SSLContext | None:
+    """Load a PEM certificate chain and its key, which may be in the same file. Raises ConfigError."""
+    if not certificate:
+        if key:
+            raise ConfigError("a TLS key needs its certificate: give --tls-cert")
+        return None
+    context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
+    try:
+        context.load_cert_chain(Path(certificate).expanduser(), Path(key or certificate).expanduser(), password="")
+    except OSError as error:
+        raise ConfigError(
+            f"cannot load the TLS certificate {certificate} with the key in {key or certificate}: {error.strerror}",
+            remedy="give PEM files that belong together, with an unencrypted key",
+        ) from None
+    return context

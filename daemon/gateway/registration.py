@@ -1,0 +1,58 @@
+"""Tell the local daemon what the engine serves, for the fleet barrier and the router."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable
+from typing import Final
+
+import structlog
+
+from ..local.aio_client import AsyncClient
+from ..local.errors import LocalError
+from ..local.fleet import Registration, ServedVersion
+from .status import Status
+
+_log: Final = structlog.get_logger(__name__)
+
+RENEW_S: Final = 1.0
+
+
+def registration(status: Status, url: str) -> Registration:
+    """Describe a gateway to the daemon."""
+    methods = {(move.stream, move.version): move.method for move in status.moves}
+    streams: dict[str, ServedVersion | None] = dict.fromkeys(each.stream for each in status.streams)
+    for each in status.streams:
+        if each.applied is not None:
+            method = methods.get((each.stream, each.applied.version), "")
+            streams[each.stream] = ServedVersion(epoch=each.applied.epoch, version=each.applied.version, method=method)
+    problem = "; ".join(status.reasons)[:1000]
+    return Registration(url=url, streams=streams, problem=problem, worker=status.engine == "none")
+
+
+async def keep_registered(
+    client: AsyncClient, url: str, status: Callable[[], Status], changes: Callable[[], asyncio.Event] = asyncio.Event
+) -> None:
+    """Register after every change and once a second; deregister when cancelled.
+
+    `changes()` returns an event that is set at the next change. A failure is logged once and never stops the gateway.
+    """
+    name, failure = url.partition("://")[2].replace("/", "_"), ""
+    try:
+        while True:
+            changed = changes()
+            try:
+                await client.register_gateway(name, registration(status(), url))
+                failure = ""
+            except LocalError as error:
+                if failure != error.slug:
+                    _log.warning("cannot report this gateway to the fleet", reason=str(error))
+                failure = error.slug
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(RENEW_S):
+                    await changed.wait()
+    finally:
+        with contextlib.suppress(LocalError, TimeoutError):  # the registration then expires
+            async with asyncio.timeout(RENEW_S):
+                await client.register_gateway(name, None)

@@ -1,0 +1,140 @@
+"""Answer slime's and prime-rl's weight update calls by waiting until the engine serves that version.
+
+Both tell each engine to pause, load a folder and resume. Behind a gateway the weights arrive through the stream,
+labelled with the folder's name, so none of these calls reaches the engine.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import re
+from collections.abc import Mapping
+from pathlib import PurePosixPath
+from typing import Final
+
+import msgspec
+from aiohttp import web
+
+from ..local.errors import LocalError
+from .admission import AdmissionGate
+from .errors import EngineUnavailableError, GatewayError, InvalidRequestError
+from .follower import Follower
+from .version_policy import Applied
+
+_ACKNOWLEDGED: Final = ("/pause_generation", "/continue_generation", "/flush_cache", "/pause", "/resume")
+_UPDATES: Final = ("/pull_weights", "/update_weights_from_disk", "/update_weights", "/load_lora_adapter")
+_SLIME: Final = "weight_v"
+_PRIME: Final = "step_"
+
+
+class UpdateTimeoutError(GatewayError):
+    """The version that an update call names was not served in time."""
+
+    remedy = "check that the trainer's hook or 'patchswarm watch' publishes to this stream"
+    status = 503
+    retry_after_s = 1
+
+
+class _Call(msgspec.Struct):
+    """The fields that name a version: slime's first, then prime-rl's."""
+
+    target_version: int | None = None
+    weight_version: int | str | None = None
+    model_path: str | None = None
+    weight_dir: str | None = None
+    lora_path: str | None = None
+    lora_name: str = ""
+
+    @property
+    def label(self) -> str:
+        version = self.weight_version if self.target_version is None else self.target_version
+        if version is not None:
+            return _SLIME + str(version).zfill(6) if str(version).isdecimal() else str(version)
+        return PurePosixPath(self.model_path or self.weight_dir or self.lora_path or "").name
+
+
+class UpdateCalls:
+    """The routes of `--update-calls wait`. `followers` maps adapter names to followers, with "" for the model."""
+
+    def __init__(self, gate: AdmissionGate, followers: Mapping[str, Follower], timeout_s: float) -> None:
+        self._gate = gate
+        self._followers = followers
+        self._timeout_s = timeout_s
+        self._answered: dict[str, tuple[str, Applied]] = {}  # stream -> the last label asked for, and what served it
+
+    def add_routes(self, router: web.UrlDispatcher) -> None:
+        """Add the routes. Call this before adding the proxy's catch-all route."""
+        for path in _ACKNOWLEDGED:
+            router.add_post(path, self._acknowledge)
+        for path in _UPDATES:
+            router.add_post(path, self._update)
+        router.add_get("/flush_cache", self._acknowledge)
+        router.add_get("/get_weight_version", self._trainer_version)
+
+    async def _acknowledge(self, _request: web.Request) -> web.Response:
+        message = "nothing to do: the gateway pauses the engine and separates its caches at each update"
+        return web.json_response({"success": True, "status": "ok", "message": message})
+
+    async def _trainer_version(self, _request: web.Request) -> web.Response:
+        applied = self._gate.applied(self._follower("").target.stream)
+        if applied is None:
+            raise EngineUnavailableError("the engine has no confirmed weights")
+        number = _step(applied.label, _SLIME)
+        return web.json_response({"weight_version": str(applied.version if number is None else number)})
+
+    async def _update(self, request: web.Request) -> web.Response:
+        try:
+            call = msgspec.json.decode(await request.read(), type=_Call)
+        except msgspec.DecodeError as error:
+            raise InvalidRequestError(f"{request.path}: {error}") from None
+        if not call.label:
+            raise InvalidRequestError(
+                f"{request.path} names no version or folder", remedy="use the trainer's disk or filesystem transport"
+            )
+        applied = await self._wait(self._follower(call.lora_name), call.label)
+        message = f"serving {applied.label}"
+        return web.json_response({"success": True, "status": "ok", "message": message, "version": applied.version})
+
+    def _follower(self, adapter: str) -> Follower:
+        if adapter not in self._followers:
+            flag = f"--lora {adapter[:80]}=STREAM" if adapter else "--stream"
+            raise InvalidRequestError(
+                "this gateway follows no stream for these weights", remedy=f"start it with {flag}"
+            )
+        return self._followers[adapter]
+
+    async def _wait(self, follower: Follower, label: str) -> Applied:
+        stream = follower.target.stream
+        with contextlib.suppress(LocalError):  # the stream may not exist yet
+            await follower.look()
+        # Labels repeat when a run restarts, so nothing older than the latest version can answer a call.
+        latest = follower.head or (0, 0)
+        applied = None
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(self._timeout_s):
+                while True:
+                    changed, applied = self._gate.changes(), self._gate.applied(stream)
+                    is_current = applied is not None and applied.order >= latest and not self._gate.blocked
+                    if applied and is_current and self._answers(stream, label, applied, is_new=applied.order > latest):
+                        self._answered[stream] = label, applied
+                        return applied
+                    await changed.wait()
+        has = f"version {applied.version}, labelled {applied.label!r}" if applied else "no confirmed weights"
+        raise UpdateTimeoutError(f"{label[:80]!r} is not served after {self._timeout_s:g} s: the engine has {has}")
+
+    def _answers(self, stream: str, label: str, applied: Applied, *, is_new: bool) -> bool:
+        """prime-rl's trainer runs ahead of its calls, so a later step counts, unless it may be an earlier run's."""
+        last = self._answered.get(stream)
+        if applied.label == label or last == (label, applied):
+            return True
+        wanted, served = _step(label, _PRIME), _step(applied.label, _PRIME)
+        if wanted is None or served is None or served < wanted:
+            return False
+        previous = _step(last[0], _PRIME) if last else None
+        return is_new or (previous is not None and previous < wanted)
+
+
+def _step(label: str, prefix: str) -> int | None:
+    match = re.fullmatch(prefix + "([0-9]{1,18})", label)
+    return int(match[1]) if match else None

@@ -1,0 +1,1 @@
+"""Keep a router's server list equal to the fleet's usable gateways."""

@@ -1,0 +1,45 @@
+import pytest
+
+from patchswarm.protocol.gossip.barrier import Quorum, tally
+from patchswarm.protocol.gossip.fleet_table import HostState, Source
+from patchswarm.protocol.wire.reports import GatewayReport, Role, StreamReport
+
+ALL = Quorum.parse("all")
+
+
+def host(*serving, role=Role.ROLLOUT, online=True, source=Source.REPORT):
+    report = StreamReport("s", role, (2, 5), tuple(GatewayReport("", each) for each in serving))
+    return HostState(b"", "", None, report, source, online, 0.0)
+
+
+@pytest.mark.parametrize(
+    ("text", "hosts", "required"),
+    [("ALL", 7, 7), ("90%", 10, 9), ("90 %", 11, 10), ("7%", 100, 7), ("99.5%", 1000, 995), ("3", 2, 3), ("all", 0, 1)],
+)
+def test_a_quorum_rounds_up_and_is_never_zero(text, hosts, required):
+    assert Quorum.parse(text).of(hosts) == required
+
+
+@pytest.mark.parametrize("text", ["", "0", "0%", "101%", "-1", "0.9", "nan%", "most"])
+def test_other_quorums_are_refused(text):
+    with pytest.raises(ValueError, match="90%"):
+        Quorum.parse(text)
+
+
+@pytest.mark.parametrize(
+    ("hosts", "committed", "serving"),
+    [
+        ([host((2, 6))], True, True),
+        ([host((1, 9))], True, False),
+        ([host((2, 5), (2, 4))], True, False),
+        ([host((2, 5), None)], True, False),
+        ([host((2, 5)), host()], True, False),
+        ([host((2, 5)), host(role=Role.WORKER), host(role=Role.PUBLISHER), host(online=False)], True, True),
+        ([host((2, 5), role=Role.PUBLISHER)], True, True),
+        ([host(role=Role.PUBLISHER), host((2, 5), online=False)], False, False),
+        ([host(source=Source.PENDING)], False, False),
+    ],
+)
+def test_who_counts(hosts, committed, serving):
+    assert tally(hosts, (2, 5), ALL, "committed").met == committed
+    assert tally(hosts, (2, 5), ALL, "serving").met == serving
