@@ -1,4 +1,4 @@
-"""`patchswarm gateway`: the home's [gateway] section, with what the command line says instead."""
+"""Define `patchswarm gateway`."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from typing import Any
 
 import click
 
+from ..config.units import listen_address
 from ..errors import BadInputError
 from ..home import Home
 from . import completers
@@ -15,15 +16,31 @@ _ENGINES = ("sglang", "vllm", "openai", "none")
 
 
 @click.command("gateway")
-@click.option("--engine", type=click.Choice(_ENGINES), help="What stands behind it; 'none' on a group's other hosts.")
-@click.option("--engine-url", "engine_urls", multiple=True, metavar="URL", help="Where the engine answers.")
+@click.option("--engine", type=click.Choice(_ENGINES), help="Engine type; 'none' on a group's other hosts.")
+@click.option("--engine-url", "engine_urls", multiple=True, metavar="URL", help="The engine's base URL.")
 @click.option("--stream", metavar="NAME", shell_complete=completers.streams, help="The stream of the model's weights.")
-@click.option("--lora", "loras", multiple=True, metavar="NAME=STREAM", help="An adapter; may be given again.")
-@click.option("--listen", metavar="HOST:PORT", help="Where to answer.")
-@click.option("--commit-mode", type=click.Choice(["in_place", "quiesce"]), help="Which requests a move waits for.")
+@click.option(
+    "--lora", "loras", multiple=True, metavar="NAME=STREAM", help="A LoRA adapter and its stream; repeatable."
+)
+@click.option("--listen", metavar="HOST:PORT", help="Address to listen on.")
+@click.option(
+    "--update",
+    type=click.Choice(["auto", "delta", "full"]),
+    help="auto (default): apply deltas if the engine has the plugin. delta: require the plugin. full: always reload.",
+)
+@click.option(
+    "--engine-key-file",
+    metavar="FILE",
+    help="File with the engine's admin or API key. Default: $PATCHSWARM_ENGINE_KEY.",
+)
+@click.option(
+    "--commit-mode",
+    type=click.Choice(["in_place", "quiesce"]),
+    help="Drain conflicting requests (in_place) or all (quiesce) before an update.",
+)
 @click.option("--group", multiple=True, metavar="HOST:PORT", help="Gateway on another host of the engine; repeatable.")
 @click.option("--group-token", "group_token_file", metavar="FILE", help="File with the secret that a group shares.")
-@click.option("--reload-path", metavar="PATH", help="Where an engine of kind 'openai' is told of new weights.")
+@click.option("--reload-path", metavar="PATH", help="The reload route of an 'openai' engine.")
 @click.option(
     "--home",
     envvar="PATCHSWARM_HOME",
@@ -39,15 +56,16 @@ _ENGINES = ("sglang", "vllm", "openai", "none")
     show_envvar=True,
     metavar="PATH",
     type=click.Path(path_type=Path),
-    help="The daemon's socket, when it is not the home's.",
+    help="The daemon's socket. Default: from config.toml.",
 )
 @click.option("--json", "as_json", is_flag=True, help="Log in JSON on a terminal too.")
 def gateway(
     *, engine_urls: tuple[str, ...], loras: tuple[str, ...], home: str, socket: Path | None, as_json: bool, **given: Any
 ) -> None:
-    """Stand before an inference engine and keep it at the newest weights.
+    """Run a version-aware proxy in front of an inference engine.
 
-    Needs the daemon on this host. What is not given comes from the [gateway] section of the home's config.toml.
+    Keeps the engine on the latest weights. Needs the daemon on this host. Options override the [gateway] section of
+    config.toml.
     """
     import msgspec
 
@@ -63,11 +81,12 @@ def gateway(
     section = msgspec.structs.asdict(config.gateway)
     section |= {name: value for name, value in given.items() if value not in {None, ()}}
     section |= {"engine_url": engine_urls[0]} if engine_urls else {}
+    section["listen"] = listen_address(section["listen"])
     section |= {"loras": loras} if loras else {}
     try:
         settings = msgspec.convert(section, Gateway, dec_hook=_as_given)
     except msgspec.ValidationError as error:
-        raise BadInputError(f"gateway: {error}", remedy="see 'patchswarm gateway --help' for what it takes") from None
+        raise BadInputError(f"gateway: {error}", remedy="see 'patchswarm gateway --help'") from None
     run(settings, socket or config.local.socket, config.log, "json" if as_json else None)
 
 

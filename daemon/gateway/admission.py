@@ -1,7 +1,7 @@
-"""The gate: which requests are let through to the engine, and with what weights each of them began.
+"""Admit requests to the engine and record the version that each one started with.
 
-A move closes it: whoever comes waits, those whom the new version would break are drained, and the label moves
-before it opens again. All of it happens on one event loop, and an open gate costs a request no wait.
+An update closes the gate: new requests wait, conflicting requests are drained, and the served version changes before
+the gate reopens. Everything runs on one event loop.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 
 class Drain(Enum):
-    """Whom a move waits for."""
+    """Which requests an update waits for."""
 
     BROKEN = auto()
     """Requests that the new version would break."""
@@ -37,7 +37,7 @@ Patience = Callable[[Constraint, Applied | None], float]
 
 @dataclass(eq=False, slots=True)
 class Admission:
-    """One request inside: the stream whose weights it asked for, what it accepts, what it began with."""
+    """A running request, with its stream, constraint and starting version."""
 
     stream: str
     constraint: Constraint
@@ -48,7 +48,7 @@ class Admission:
 
 
 class AdmissionGate:
-    """Who is in, what is applied, and whether anyone may enter. The mover alone changes what is applied."""
+    """Tracks running requests and served versions. Only the updater changes the versions."""
 
     def __init__(self) -> None:
         self._applied: dict[str, Applied] = {}
@@ -57,6 +57,8 @@ class AdmissionGate:
         self._closed = False
         self._blocked = ""
         self._changed = asyncio.Event()
+        self.unsalted = False
+        """Whether the engine may have cached a prefix without a version key since the last flush."""
         self.wanted = asyncio.Event()
         """Set when a request begins to wait for other weights than are applied."""
 
@@ -83,7 +85,7 @@ class AdmissionGate:
         return [constraint for name, constraint in self._waiting if name == stream]
 
     def changed(self) -> None:
-        """Let those who wait look again."""
+        """Wake the waiting requests."""
         self._changed.set()
         self._changed = asyncio.Event()
 
@@ -158,9 +160,9 @@ class AdmissionGate:
     async def closed(
         self, stream: str, order: Order, drain: Drain, *, drain_s: float, cut: GatewayError
     ) -> AsyncIterator[None]:
-        """Closed for a move of `stream` to `order`, with those gone whom `drain` names.
+        """Close the gate for an update of `stream` to `order`, and wait for the requests that `drain` selects.
 
-        Whoever has not ended after `drain_s` seconds is cut, and answers with `cut`.
+        Requests still running after `drain_s` seconds are cancelled with the error `cut`.
         """
         assert not self._closed, "one move at a time"
         self._closed = True
@@ -181,7 +183,7 @@ class AdmissionGate:
             await self._wait(left_s)
 
     def cut_all(self, why: GatewayError) -> None:
-        """End every request inside: its answer can not be vouched for any more."""
+        """Cancel every running request, because its version can no longer be guaranteed."""
         self._cut(list(self._inside), why)
 
     def _cut(self, those: list[Admission], why: GatewayError) -> None:
@@ -202,7 +204,7 @@ class AdmissionGate:
         self.changed()
 
     def block(self, why: str) -> None:
-        """Let nobody in and say why, until this is called with ""."""
+        """Refuse all requests with this reason, until called with ""."""
         self._blocked = why
         self.changed()
 

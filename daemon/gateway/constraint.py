@@ -1,9 +1,7 @@
-"""Which weights a request accepts: `weight_version` in its body, or headers that say the same.
+"""Parse the version constraint in a request's body or headers.
 
-    {"weight_version": {"min_version": 7, "max_version": 9, "wait_s": 20}}
-    X-Weight-Version-Min: 7
-
-Pure: everything that is decided about a constraint follows from `first_from`.
+{"weight_version": {"min_version": 7, "max_version": 9, "wait_s": 20}}
+X-Weight-Version-Min: 7
 """
 
 from __future__ import annotations
@@ -33,7 +31,7 @@ HEADERS: Final = {
 
 
 class Constraint(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Every field that is given must hold. `wait_s`: how long the caller waits for it, seconds."""
+    """The versions that a request accepts. All given fields must hold; `wait_s` limits the wait for them."""
 
     min_version: Number | None = None
     exact_version: Number | None = None

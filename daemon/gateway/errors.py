@@ -1,7 +1,6 @@
-"""What the gateway answers when it does not pass a request on, and what can go wrong with an engine.
+"""Define the gateway's error responses.
 
-The bodies follow the contract that rollout clients know: a flat object for WeightVersionNotReady, everything else
-under "error", as OpenAI's clients read it.
+WeightVersionNotReady is a flat object, as rollout clients expect. The others are under "error", as in OpenAI's API.
 """
 
 from __future__ import annotations
@@ -12,7 +11,7 @@ from ..errors import DaemonError, Exit
 
 
 class GatewayError(DaemonError):
-    """A request that is answered by the gateway itself. The class's name without "Error" is its stable `type`."""
+    """An error response from the gateway. Its stable `type` is the class name without "Error"."""
 
     exit = Exit.REFUSED
     status: ClassVar[int] = 500
@@ -52,7 +51,7 @@ class InvalidConstraintError(GatewayError):
 class ContradictoryConstraintError(GatewayError):
     """No version whatever satisfies the request."""
 
-    remedy = "leave out what contradicts the rest"
+    remedy = "remove the conflicting field"
     status = 400
     exit = Exit.BAD_INPUT
 
@@ -60,7 +59,7 @@ class ContradictoryConstraintError(GatewayError):
 class InvalidRequestError(GatewayError):
     """The request itself is malformed."""
 
-    remedy = "send what the engine's API takes"
+    remedy = "check the request against the engine's API"
     status = 400
     exit = Exit.BAD_INPUT
 
@@ -81,7 +80,7 @@ class UnauthorizedError(GatewayError):
 class WeightVersionNotReadyError(GatewayError):
     """The engine does not have acceptable weights, and did not get them in time."""
 
-    remedy = "ask again in a moment, or accept other versions"
+    remedy = "try again shortly, or accept other versions"
     status = 409
     retry_after_s = 1
 
@@ -112,21 +111,21 @@ class WeightVersionNotReadyError(GatewayError):
 class EngineUnavailableError(GatewayError):
     """The engine does not answer, or its weights are not known."""
 
-    remedy = "see the engine's log, and ask again"
+    remedy = "see the engine's log, and try again"
     status = 503
     retry_after_s = 1
 
 
 class WeightVersionMovedError(GatewayError):
-    """The request was cut: it held the engine back from a version that it does not accept for longer than allowed."""
+    """The request was cancelled by a weight update."""
 
-    remedy = "ask again"
+    remedy = "try again"
     status = 503
     retry_after_s = 1
 
 
 class EngineGarbageError(GatewayError):
-    """The engine answered something that it should not."""
+    """The engine sent an invalid response."""
 
     remedy = "see the engine's log"
     status = 502
@@ -134,7 +133,7 @@ class EngineGarbageError(GatewayError):
 
 
 class WeightVersionMismatchError(EngineGarbageError):
-    """The engine says that it answered with other weights than it was given."""
+    """The engine labelled a response with an unexpected version."""
 
 
 class GroupNotReadyError(DaemonError):

@@ -1,4 +1,4 @@
-"""A follower: what the local daemon holds of one stream, and what it knows to be on its way."""
+"""Track which versions of a stream the local daemon holds or is fetching."""
 
 from __future__ import annotations
 
@@ -29,13 +29,13 @@ class Target:
 
 
 class Follower:
-    """Follows one stream. `status` is the daemon's last word on it, `held` the versions that it can lease out."""
+    """Polls one stream. `status` is the latest status, and `held` lists the versions that can be leased."""
 
     def __init__(self, client: AsyncClient, target: Target, changed: Callable[[], None]) -> None:
         self.target = target
         self.status: StreamStatus | None = None
         self.held: list[VersionInfo] = []
-        self.failure = "the daemon has not been asked yet"
+        self.failure = "the daemon has not been contacted yet"
         """Why the daemon's word is missing or old, or ""."""
         self._client = client
         self._changed = changed
@@ -92,7 +92,7 @@ class Follower:
         return next((each for each in self.held if (each.epoch, each.version) == order), None)
 
     def on_its_way(self) -> dict[str, Any] | None:
-        """The version in the making, for those who are told to wait."""
+        """Return the version that is being fetched, with its progress."""
         status = self.status
         if status is None or status.head is None or self.head == self.current:
             return None

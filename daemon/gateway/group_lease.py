@@ -1,13 +1,13 @@
-"""Holding a version on every host of a group: an engine that is spread over several loads one path on all of them.
+"""Lease a version on every host of a multi-host engine, which loads the same path on all of them.
 
-The gateway beside the engine leads. Each other host runs a gateway without an engine, which leases the version from
-its own daemon when the leader asks:
+The gateway at the engine's HTTP port is the leader. Each other host runs a gateway without an engine, which leases
+the version from its own daemon on request:
 
-    POST   /patchswarm/holds           Hold -> Held     as soon as its daemon has committed the version
+    POST   /patchswarm/holds           Hold -> Held     once its daemon has committed the version
     PUT    /patchswarm/holds/{hold}    Renewal -> Held
     DELETE /patchswarm/holds/{hold}
 
-with `Authorization: Bearer TOKEN`, the content of the group's token file. A hold that is not renewed ends by itself.
+Requests carry the group's bearer token. A hold expires unless it is renewed.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ class Held(msgspec.Struct, frozen=True):
 
 
 class Group:
-    """The other hosts of the engine, from the leader's side. Without any, a version is held by a lease here alone."""
+    """The leader's client for the other hosts. Without members, it takes only the local lease."""
 
     def __init__(self, client: AsyncClient, members: Sequence[str] = (), token: str = "") -> None:
         self._client = client
@@ -89,7 +89,7 @@ class Group:
         async with contextlib.AsyncExitStack() as stack:
             lease = await stack.enter_async_context(self._client.lease(version.stream, version.version, TTL_S))
             if lease.info.manifest != version.manifest:
-                raise GroupNotReadyError(f"version {version.version} of {version.stream} became another one here")
+                raise GroupNotReadyError(f"version {version.version} of {version.stream} was replaced on this host")
             remotes = [RemoteHold(self._open_session, member, version, str(lease.path)) for member in self._members]
             # Entered one after the other, asked all at once: what one of them refuses, none of them keeps.
             for remote in remotes:
@@ -183,9 +183,9 @@ class RemoteHold:
         except TimeoutError:
             raise GroupNotReadyError(f"{what}, did not answer within {timeout_s:g} s") from None
         except (aiohttp.ClientError, OSError) as error:
-            raise GroupNotReadyError(f"{what}, cannot be asked ({error})") from None
+            raise GroupNotReadyError(f"{what}, is unreachable ({error})") from None
         except msgspec.DecodeError as error:
-            raise GroupNotReadyError(f"{what}, answered something unexpected ({error})") from None
+            raise GroupNotReadyError(f"{what}, sent an invalid response ({error})") from None
 
 
 class HoldBook:

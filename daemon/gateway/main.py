@@ -1,8 +1,9 @@
-"""One run of a gateway, in a process of its own or beside the daemon: from the configuration to answers."""
+"""Configure and run a gateway, in its own process or inside the daemon."""
 
 from __future__ import annotations
 
 import asyncio
+import os
 import signal
 from pathlib import Path
 
@@ -20,7 +21,7 @@ _log = structlog.get_logger(__name__)
 
 
 def configured(section: Gateway, socket: Path | str) -> GatewayConfig:
-    """What the [gateway] section says. Raises ConfigError."""
+    """Build the settings from the [gateway] section. Raises ConfigError."""
     if not section.listen:
         raise ConfigError("the gateway needs an address: give --listen, or gateway.listen in config.toml")
     grouped = bool(section.group) or section.engine == "none"
@@ -45,7 +46,22 @@ def configured(section: Gateway, socket: Path | str) -> GatewayConfig:
         reload_path=section.reload_path,
         group=section.group,
         token=token,
+        update=section.update,
+        engine_keys=_engine_keys(section.engine_key_file),
     )
+
+
+def _engine_keys(file: str) -> tuple[str, ...]:
+    """Read whitespace-separated keys from a file or the environment. Errors never quote a key."""
+    source = file or "PATCHSWARM_ENGINE_KEY"
+    try:
+        text = Path(file).expanduser().read_text("utf-8-sig", "replace") if file else os.environ.get(source, "")
+    except OSError as error:
+        raise ConfigError(f"{source}: cannot read the engine key: {reason(error)}") from None
+    keys = tuple(text.split())
+    if (file and not keys) or not all(key.isascii() and key.isprintable() for key in keys):
+        raise ConfigError(f"{source}: the engine key is empty or not printable ASCII", remedy="write one key per line")
+    return keys
 
 
 async def keep_gateway(config: GatewayConfig) -> None:

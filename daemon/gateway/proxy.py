@@ -1,4 +1,4 @@
-"""The proxy: passes requests to the engine and answers back as they come, and says which weights made them."""
+"""Forward requests to the engine and label responses with the version that produced them."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import contextlib
 import time
 from collections.abc import Callable, Coroutine
 from typing import Any, Final, Self
+from urllib.parse import quote
 
 import aiohttp
 import msgspec
@@ -16,29 +17,32 @@ from aiohttp import web
 from multidict import CIMultiDict
 
 from ..local.engines.base import Engine, EngineError
+from ..local.engines.routes import GENERATION, Kind
 from ..local.errors import LocalError
 from .admission import Admission, AdmissionGate
-from .constraint import Constraint, parse
+from .constraint import Constraint
 from .errors import (
     EngineUnavailableError,
     GatewayError,
-    InvalidRequestError,
+    InvalidConstraintError,
     RouteBlockedError,
     WeightVersionMismatchError,
     WeightVersionNotReadyError,
 )
 from .follower import Follower
 from .request import HOP_HEADERS, ProxiedRequest
+from .request_body import find_constraint, is_upload, parse_body
 from .response_stamp import Mark, Members, StreamStamper, assemble, members, stamp
 from .updater import Updater
 from .version_policy import Applied, has_passed, patience_s
 
 _log: Final = structlog.get_logger(__name__)
 
-VERSIONED_ROUTES: Final = frozenset({"/generate", "/v1/completions", "/v1/chat/completions"})
-"""Routes whose bodies name the weights they accept, and whose answers name the weights that made them. On any other
-route headers do both."""
+VERSIONED_ROUTES: Final = frozenset(GENERATION.split())
+"""The generation routes that all engines share. `engines.routes` has each engine's full table."""
 
+_INFO_S: Final = 30.0
+_NAMING_ROUTES: Final = ("/v1/models", "/v1/responses", "/model_info", "/get_model_info")
 _KEEP_ALIVE_S: Final = 4.0
 """Less than the 5 s after which uvicorn, under both engines, closes an idle connection: a request that meets the
 closing is one that failed for no reason."""
@@ -47,7 +51,7 @@ _SAFE: Final = frozenset({"GET", "HEAD", "OPTIONS"})
 
 
 class Proxy:
-    """Everything that is not the gateway's own goes through `handle`. Enter its context first."""
+    """Handles every route that is not the gateway's own. Use it as an async context manager."""
 
     def __init__(
         self,
@@ -87,19 +91,21 @@ class Proxy:
 
     async def handle(self, request: web.Request) -> web.StreamResponse:
         """Answer one request. Raises GatewayError for what is answered here."""
-        if request.path.rstrip("/") in self._engine.blocked_routes:
-            raise RouteBlockedError(f"{request.path[:200]} changes the engine's weights: the gateway does that itself")
-        if request.method in _SAFE:
-            return await self._forward(ProxiedRequest(request, request.content if request.body_exists else None))
+        kind = self._engine.routes.kind(request.path)
+        if kind is Kind.BLOCKED:
+            raise RouteBlockedError(f"{request.path[:200]} controls the engine: only the gateway may call it")
+        runs_model = kind in {Kind.SALTED, Kind.UNSALTED}
         body: Members | None = None
-        if request.path in VERSIONED_ROUTES:
-            data = await request.read()
-            body = _object(data)
-            exchange = ProxiedRequest(request, data, versioned=body is not None)
-        else:
+        if not request.body_exists or (is_upload(request) and not runs_model):
             exchange = ProxiedRequest(request, request.content if request.body_exists else None)
-        constraint = parse((body or {}).get("weight_version"), request.headers)
-        follower = self._follower(body)
+        else:
+            data = await request.read()
+            body = parse_body(data, strict=runs_model)
+            exchange = ProxiedRequest(request, data, versioned=runs_model and body is not None)
+        constraint = find_constraint(request, body or {})
+        if request.method in _SAFE and constraint.is_empty and not runs_model:
+            return await self._forward(exchange)
+        follower = self._follower(body or {}, constraint)
         stream = follower.target.stream if follower else ""
         try:
             exchange.admission = await self._gate.enter(
@@ -108,12 +114,7 @@ class Proxy:
         except TimeoutError:
             raise await self._refusal(constraint, follower) from None
         try:
-            if body is not None:
-                exchange.sent = self._engine.prepare(
-                    {name: value for name, value in body.items() if name != "weight_version"},
-                    self._gate.all_applied() if follower else [],
-                )
-                exchange.body = assemble(exchange.sent)
+            self._rewrite(exchange, body, kind)
             return await self._forward(exchange)
         except asyncio.CancelledError:
             exchange.broken = True
@@ -132,14 +133,47 @@ class Proxy:
                 # It may run on in the engine: it is out only when it has been ended there.
                 self._spawn(self._abort(exchange.sent, exchange.admission))
 
-    def _follower(self, body: Members | None) -> Follower | None:
-        """The stream that a request's weights are of: its adapter's when it names one, else the model's."""
-        if body is not None:
-            for field in ("model", "lora_path"):
-                name = _text(body.get(field))
-                if name is not None and name in self._followers:
-                    return self._followers[name]
-        return self._followers.get("")
+    async def engine_info(self, request: web.Request) -> Members:
+        """Return the engine's /server_info, or {} if it is unavailable.
+
+        The request carries the client's credentials, never the gateway's key: the response may contain secrets.
+        """
+        assert self._session is not None
+        if self._mover.engine_failure:
+            return {}
+        headers = ProxiedRequest(request, b"", versioned=True).request_headers()
+        url = yarl.URL(self._url + request.raw_path, encoded=True)
+        with contextlib.suppress(aiohttp.ClientError, TimeoutError, msgspec.DecodeError):
+            async with asyncio.timeout(_INFO_S), self._session.get(url, headers=headers) as response:
+                if response.status == 200:
+                    return members(await response.read()) or {}
+        return {}
+
+    def _rewrite(self, exchange: ProxiedRequest, body: Members | None, kind: Kind | None) -> None:
+        """Remove the constraint from an admitted request, and key its cached prefixes by the weights."""
+        weights = self._gate.all_applied()
+        constrained = body is not None and body.pop("weight_version", None) is not None
+        if body is not None and kind is Kind.SALTED:
+            path = exchange.request.path.rstrip("/")
+            exchange.sent = self._engine.prepare(body, weights if exchange.stream else [], path)
+            exchange.body = assemble(exchange.sent)
+            # /invocations also serves embeddings, which take no cache key.
+            if weights and (path != "/invocations" or "messages" in body or "prompt" in body):
+                return
+        elif body is not None and constrained:
+            exchange.body = assemble(body)
+        if kind is not Kind.PASSIVE:
+            self._gate.unsalted = True
+
+    def _follower(self, body: Members, constraint: Constraint) -> Follower | None:
+        """Return the follower of the adapter that a request selects, or of the base model."""
+        base = self._followers.get("")
+        found = {self._followers.get(name, base) for name in self._engine.adapters(body)}
+        if len(found) == 1:
+            return found.pop()
+        if not constraint.is_empty:
+            raise InvalidConstraintError("a batch with a version constraint must use one adapter, or none")
+        return base
 
     async def _abort(self, sent: Members, admission: Admission) -> None:
         try:
@@ -166,15 +200,15 @@ class Proxy:
         passed = has_passed(constraint, None if applied is None else applied.order, follower.head if follower else None)
         on_its_way = None if follower is None or passed else follower.on_its_way()
         if passed:
-            why = "that has passed, and versions do not come back"
+            why = "that version has been superseded"
         elif follower is None:
             why = "this gateway follows no stream for it"
         elif not self._engine.loads:
-            why = "this engine cannot be moved; name its reload path"
+            why = "this engine cannot be updated without --reload-path"
         elif self._mover.failure:
-            why = f"the last move failed: {self._mover.failure}"
+            why = f"the last update failed: {self._mover.failure}"
         elif on_its_way is not None:
-            why = f"version {on_its_way['version']} is on its way"
+            why = f"version {on_its_way['version']} is being fetched"
         else:
             why = "nothing newer has been announced"
         start = 0 if applied is None or passed else applied.version + 1
@@ -191,11 +225,16 @@ class Proxy:
     async def _forward(self, exchange: ProxiedRequest) -> web.StreamResponse:
         assert self._session is not None, "enter the proxy's context first"
         request = exchange.request
+        path = request.raw_path
+        if self._engine.renamed and request.path.startswith(_NAMING_ROUTES):
+            original, current = exchange.renamed = self._engine.renamed
+            if request.path == f"/v1/models/{original}":
+                path = f"/v1/models/{quote(current)}"
         try:
             with exchange.listening(self._read_timeout_s):
                 async with self._session.request(
                     request.method,
-                    yarl.URL(self._url + request.raw_path, encoded=True),
+                    yarl.URL(self._url + path, encoded=True),
                     headers=exchange.request_headers(),
                     data=exchange.body,
                     allow_redirects=False,
@@ -203,10 +242,10 @@ class Proxy:
                     return await self._answer(exchange, upstream)
         except (aiohttp.ClientError, TimeoutError) as error:
             if exchange.client_has_gone:
-                raise ConnectionResetError("the client has gone") from None
+                raise ConnectionResetError("the client disconnected") from None
             self._mover.mistrust(f"a connection to it failed ({type(error).__name__})")
             return await exchange.refuse(
-                EngineUnavailableError(f"the engine does not answer ({str(error) or type(error).__name__})")
+                EngineUnavailableError(f"the engine is not responding ({str(error) or type(error).__name__})")
             )
 
     async def _answer(self, exchange: ProxiedRequest, upstream: aiohttp.ClientResponse) -> web.StreamResponse:
@@ -217,8 +256,10 @@ class Proxy:
             and exchange.start is not None
             and "Content-Encoding" not in upstream.headers
         )
-        if stamped and kind == "application/json":
-            body = stamp(await upstream.read(), lambda label: self._judge(exchange, label))
+        if (stamped or exchange.renamed) and upstream.status == 200 and kind == "application/json":
+            body = exchange.restore_name(await upstream.read())
+            if stamped:
+                body = stamp(body, lambda label: self._judge(exchange, label))
             return web.Response(status=200, body=body, headers=self._response_headers(exchange, upstream, ended=True))
         response = web.StreamResponse(
             status=upstream.status, reason=upstream.reason, headers=self._response_headers(exchange, upstream)
@@ -246,7 +287,7 @@ class Proxy:
                 exchange.heard_s = time.monotonic()
                 events = stamper.feed(chunk)
                 if events:
-                    await response.write(events)
+                    await response.write(exchange.restore_name(events))
             if rest := stamper.rest():
                 await response.write(rest)
         except GatewayError as error:
@@ -266,7 +307,7 @@ class Proxy:
             return Mark(start.version, start.version)
         if label.isdecimal() and min(start.version, now.version) <= int(label) <= max(start.version, now.version):
             return Mark(start.version, int(label))
-        why = f"the engine says that version {label[:40]!r} made this answer, but it was given version {now.version}"
+        why = f"the engine labelled a response with version {label[:40]!r}, expected {now.version}"
         self._mover.mistrust(why)
         raise WeightVersionMismatchError(why)
 
@@ -282,16 +323,3 @@ class Proxy:
                 now = self._gate.applied(exchange.stream) or exchange.start
                 headers["X-Weight-Version-End"] = str(now.version)
         return headers
-
-
-def _object(data: bytes) -> Members | None:
-    """The request's JSON object; None for any other JSON, which the engine will refuse better than we can."""
-    try:
-        return members(data)
-    except msgspec.DecodeError as error:
-        raise InvalidRequestError(f"the body is not JSON ({error})") from None
-
-
-def _text(value: msgspec.Raw | None) -> str | None:
-    text = None if value is None else msgspec.json.decode(value)
-    return text if isinstance(text, str) else None

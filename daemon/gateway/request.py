@@ -1,9 +1,10 @@
-"""One request on its way through the gateway, and how it ends when the engine does not end it."""
+"""Track one proxied request, including its timeout and error response."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import re
 import time
 from collections.abc import Iterator
 from typing import Any, Final
@@ -35,7 +36,7 @@ _NOT_SENT: Final = HOP_HEADERS | {"host", "content-length", "expect"}
 
 
 class ProxiedRequest:
-    """One request on its way through: what came in, what is sent, what is answered."""
+    """The client's request, the body sent to the engine, and the response so far."""
 
     def __init__(self, request: web.Request, body: Any, *, versioned: bool = False) -> None:
         self.request = request
@@ -46,6 +47,8 @@ class ProxiedRequest:
         self.admission: Admission | None = None
         self.response: web.StreamResponse | None = None
         """The answer, once its head has gone out."""
+        self.renamed: tuple[str, str] | None = None
+        """The original and the current model name, if the response must get the original back."""
         self.broken = False
         """Whether it ended otherwise than by the engine's last word."""
         self.heard_s = time.monotonic()
@@ -64,13 +67,23 @@ class ProxiedRequest:
     def request_headers(self) -> CIMultiDict[str]:
         """The caller's headers, without those that belong to its connection."""
         # A compressed answer could not be written into.
-        dropped = _NOT_SENT | {"accept-encoding"} if self.versioned else _NOT_SENT
+        dropped = _NOT_SENT | {"accept-encoding"} if self.versioned or self.renamed else _NOT_SENT
         headers = CIMultiDict(
             (name, value) for name, value in self.request.headers.items() if name.lower() not in dropped
         )
+        if isinstance(self.body, bytes) and headers.get("Content-Encoding", "").lower() in {"gzip", "deflate"}:
+            del headers["Content-Encoding"]  # aiohttp has decompressed the body
         if not isinstance(self.body, bytes) and (length := self.request.headers.get("Content-Length")) is not None:
             headers["Content-Length"] = length
         return headers
+
+    def restore_name(self, data: bytes) -> bytes:
+        """Put the original served model name back into a JSON body or event."""
+        if self.renamed is None:
+            return data
+        original, current = (msgspec.json.encode(name)[:-1] for name in self.renamed)
+        pattern = rb'("(?:model|id|root|parent|served_model_name)":\s*)' + re.escape(current) + rb'(?=[":])'
+        return re.sub(pattern, lambda match: match[1] + original, data)
 
     @contextlib.contextmanager
     def listening(self, silence_s: float) -> Iterator[None]:
@@ -99,7 +112,7 @@ class ProxiedRequest:
         except asyncio.CancelledError:
             if not silent or task.uncancel():
                 raise
-            raise TimeoutError(f"nothing for {silence_s:g} s") from None
+            raise TimeoutError(f"no data for {silence_s:g} s") from None
         finally:
             timer.cancel()
 

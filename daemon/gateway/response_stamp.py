@@ -1,12 +1,7 @@
-"""Writing into an answer which weights made it: fields are added, every other value keeps its bytes. Pure.
+"""Add version fields to JSON responses and server-sent events.
 
-An answer of SGLang's own routes has them in its `meta_info`, any other at the top level. Values are never read as
-numbers: each is cut out of the answer as it stands (msgspec.Raw) and put back.
-
-Cutting JSON that is none: objects and lists with NaN and Infinity in them, as Python's own writer puts them.
-
-Engines answer with such logarithms of probabilities. The strict way is in C and takes what is JSON (see `stamp`); this
-one is for the rest.
+The fields go into `meta_info` on SGLang's native routes and at the top level elsewhere. Other values keep their exact
+bytes, including the NaN and Infinity that engines emit for logprobs.
 """
 
 from __future__ import annotations
@@ -116,7 +111,7 @@ def stamp(body: bytes | msgspec.Raw, judge: Judge) -> bytes:
             return bytes(body)
         return assemble(_stamped(answer, judge))
     except msgspec.DecodeError as error:
-        raise EngineGarbageError(f"the engine answered something that is not JSON ({error})") from None
+        raise EngineGarbageError(f"the engine's response is not JSON ({error})") from None
 
 
 def _stamped(answer: Members, judge: Judge) -> Members:
@@ -125,6 +120,8 @@ def _stamped(answer: Members, judge: Judge) -> Members:
         mark = judge(_label(meta.get("weight_version")))
         return answer | {"meta_info": msgspec.Raw(assemble(meta | _fields(mark)))}
     metadata = members(answer["metadata"]) if "metadata" in answer else None
+    if _label(answer.get("object")) == "response":
+        metadata = None  # the Responses API echoes the client's own metadata
     mark = judge(_label((metadata or {}).get("weight_version")))
     return answer | _fields(mark)
 
@@ -146,17 +143,17 @@ def _starts(data: bytes | msgspec.Raw, bracket: bytes) -> bool:
     return bytes(memoryview(data)[:64]).lstrip().startswith(bracket)
 
 
-_LAST: Final = re.compile(rb'"finish_reason":(?!\s*null)|"choices":\s*\[\s*\]')
+_LAST: Final = re.compile(
+    rb'"finish_reason":(?!\s*null)|"choices":\s*\[\s*\]'
+    rb'|"type":\s*"(?:response\.(?:completed|incomplete|failed)|message_delta)"'
+)
 """What an event that ends an answer, or sums it up, has and others have not. Inside a string its quotes would be
 escaped, so text that the model wrote never matches."""
 _BOUNDARY: Final = re.compile(rb"(\r?\n\r?\n)")
 
 
 class StreamStamper:
-    """Passes server-sent events on as they come, and writes the marks into those that end an answer.
-
-    All it holds back is an event that has not come in whole.
-    """
+    """Labels the final events of a stream. Buffers only an incomplete event."""
 
     def __init__(self, judge: Judge) -> None:
         self._judge = judge

@@ -1,4 +1,4 @@
-"""One gateway, assembled: followers, mover, gate and proxy before one engine; or a host of an engine's group."""
+"""Assemble the gateway's HTTP server, for an engine or for a member of a multi-host group."""
 
 from __future__ import annotations
 
@@ -32,7 +32,9 @@ from .errors import (
 )
 from .follower import Follower, Target
 from .group_lease import PATH, Group, Hold, HoldBook, Renewal
+from .loader import Loader, UpdateMode
 from .proxy import Proxy
+from .response_stamp import assemble, encode, members
 from .status import Status
 from .updater import WATCH_S, Updater
 from .version_policy import Staleness
@@ -49,7 +51,7 @@ _MIN_TOKEN: Final = 16
 
 @dataclass(frozen=True, kw_only=True)
 class GatewayConfig:
-    """What one gateway does."""
+    """Settings of one gateway. See the [gateway] section of config.toml."""
 
     engine: EngineKind
     """"none": a host of an engine's group that has no engine of its own to talk to."""
@@ -76,6 +78,9 @@ class GatewayConfig:
     token: str = ""
     """What the hosts of a group know each other by."""
     watch_s: float = WATCH_S
+    update: UpdateMode = "auto"
+    engine_keys: tuple[str, ...] = field(default=(), repr=False)
+    """Bearer tokens for the gateway's own calls to the engine."""
 
     def check(self) -> None:
         """Raise ConfigError for what cannot be."""
@@ -90,13 +95,15 @@ class GatewayConfig:
         streams = [*self.adapters.values(), *([self.stream] if self.stream else [])]
         if len(set(streams)) != len(streams):
             raise ConfigError("give each stream once: it is either the model's weights or one adapter")
+        if self.engine == "openai" and self.update == "delta":
+            raise ConfigError("--update delta needs vllm or sglang: use --update auto")
         if self.engine == "openai" and self.adapters:
-            raise ConfigError("an engine of kind 'openai' cannot be given adapters: leave them out")
+            raise ConfigError("an engine of kind 'openai' does not support adapters: leave them out")
 
 
 @dataclass(frozen=True)
 class RunningGateway:
-    """A gateway that answers."""
+    """A listening gateway's address and status."""
 
     address: tuple[str, int]
     """Host and port really taken."""
@@ -130,7 +137,10 @@ async def _leader(
     group = await stack.enter_async_context(Group(client, config.group, config.token))
     tasks = await stack.enter_async_context(_tasks())
     gate = AdmissionGate()
-    mover = Updater(engine, gate, group, quiesce=config.quiesce, drain_s=config.drain_s, watch_s=config.watch_s)
+    loader = Loader(engine, config.update, config.socket, config.load_timeout_s)
+    mover = Updater(
+        engine, gate, group, quiesce=config.quiesce, drain_s=config.drain_s, watch_s=config.watch_s, loader=loader
+    )
     targets = [Target(config.stream)] if config.stream else []
     targets += [Target(stream, name) for name, stream in sorted(config.adapters.items())]
     followers = {target.adapter: Follower(client, target, mover.wake) for target in targets}
@@ -154,8 +164,14 @@ async def _leader(
     def status() -> Status:
         return Status.of(config.engine, config.engine_url, config.quiesce, gate, mover, config.staleness)
 
+    async def verify(_request: web.Request) -> web.StreamResponse:
+        version, replies = await mover.verify(config.stream)
+        ranks = [{"checked": r.checked, "unchecked": r.repacked, "mismatched": r.mismatched} for r in replies]
+        return web.json_response({"version": version, "match": not any(r.mismatched for r in replies), "ranks": ranks})
+
     app = _app(config)
-    _add_status(app, status)
+    _add_status(app, status, proxy)
+    app.router.add_post("/patchswarm/verify", verify)
     app.router.add_route("*", "/{path:.*}", proxy.handle)
     return app, status
 
@@ -163,11 +179,16 @@ async def _leader(
 def _engine(config: GatewayConfig) -> Engine:
     match config.engine:
         case "sglang":
-            return SglangEngine(config.engine_url, load_timeout_s=config.load_timeout_s)
+            return SglangEngine(config.engine_url, load_timeout_s=config.load_timeout_s, keys=config.engine_keys)
         case "vllm":
-            return VllmEngine(config.engine_url, load_timeout_s=config.load_timeout_s)
+            return VllmEngine(config.engine_url, load_timeout_s=config.load_timeout_s, keys=config.engine_keys)
         case _:
-            return OpenAiEngine(config.engine_url, load_timeout_s=config.load_timeout_s, reload_path=config.reload_path)
+            return OpenAiEngine(
+                config.engine_url,
+                load_timeout_s=config.load_timeout_s,
+                keys=config.engine_keys,
+                reload_path=config.reload_path,
+            )
 
 
 class _Stop(Exception):  # noqa: N818 -- it ends tasks, nothing has failed
@@ -262,16 +283,21 @@ async def _answer_errors(request: web.Request, handler: Handler) -> web.StreamRe
         return web.Response(status=413, body=msgspec.json.encode(problem.body), content_type="application/json")
 
 
-def _add_status(app: web.Application, status: Callable[[], Status]) -> None:
+def _add_status(app: web.Application, status: Callable[[], Status], proxy: Proxy | None = None) -> None:
     async def health(_request: web.Request) -> web.StreamResponse:
         now = status()
         return web.json_response({"ready": now.ready, "reasons": now.reasons}, status=200 if now.ready else 503)
 
-    async def server_info(_request: web.Request) -> web.StreamResponse:
+    async def own_status(_request: web.Request) -> web.StreamResponse:
         return _json(status())
+
+    async def server_info(request: web.Request) -> web.StreamResponse:
+        fields = await proxy.engine_info(request) if proxy else {}
+        return web.Response(body=assemble(fields | (members(encode(status())) or {})), content_type="application/json")
 
     app.router.add_get("/health", health)
     app.router.add_get("/server_info", server_info)
+    app.router.add_get("/patchswarm/status", own_status)
 
 
 def _json(value: msgspec.Struct, status: int = 200) -> web.Response:

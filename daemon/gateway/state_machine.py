@@ -1,4 +1,4 @@
-"""The state machine of an engine and its weights: every transition in one literal table. Pure."""
+"""Define the states and transitions of a weight update."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ MOVING: Final = frozenset({State.PAUSING, State.LOADING, State.RESUMING})
 
 
 class Machine:
-    """One machine's state."""
+    """Holds the current update state."""
 
     def __init__(self) -> None:
         self.state = State.IDLE

@@ -1,7 +1,8 @@
-"""What a gateway says of itself: the body of GET /server_info, and why it is not ready."""
+"""Report the gateway's status and readiness."""
 
 from __future__ import annotations
 
+from dataclasses import asdict
 from typing import Any, Self
 
 import msgspec
@@ -41,7 +42,7 @@ class StreamInfo(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class MoveInfo(msgspec.Struct, frozen=True):
-    """One move, seconds in each part of it."""
+    """One weight update, with the seconds spent in each phase."""
 
     stream: str
     version: int
@@ -49,10 +50,14 @@ class MoveInfo(msgspec.Struct, frozen=True):
     held_s: float
     drained_s: float
     paused_s: float
+    method: str = "full"
+    """"delta", "full" or "adapter"."""
+    reason: str = ""
+    prepared_s: float = 0.0
 
 
 class Status(msgspec.Struct, frozen=True, kw_only=True):
-    """Answer of GET /server_info."""
+    """The body of GET /patchswarm/status. GET /server_info adds the engine's fields."""
 
     ready: bool
     reasons: list[str]
@@ -60,6 +65,7 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
     engine_url: str = ""
     state: str = "idle"
     commit_mode: str = ""
+    update: str = ""
     applied: AppliedInfo | None = None
     """Of the model's own weights."""
     target: int | None = None
@@ -80,7 +86,7 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
         for follower, info in zip(mover.followers, streams, strict=True):
             reasons += _reasons(follower, info, staleness)
         if mover.failure and (reasons or mover.machine.state == "error"):
-            reasons.append(f"the last move failed: {mover.failure}")
+            reasons.append(f"the last update failed: {mover.failure}")
         return cls(
             ready=not reasons,
             reasons=reasons,
@@ -88,12 +94,13 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
             engine_url=engine_url,
             state=mover.machine.state.value,
             commit_mode="quiesce" if quiesce else "in_place",
+            update=mover.loader.mode,
             applied=next((info.applied for info in streams if not info.adapter), None),
             target=mover.target.version if mover.target else None,
             active_requests=gate.active,
             last_error=mover.failure or None,
             streams=streams,
-            moves=[MoveInfo(m.stream, m.version, m.loads, m.held_s, m.drained_s, m.paused_s) for m in mover.moves],
+            moves=[MoveInfo(**asdict(report)) for report in mover.moves],
         )
 
     @classmethod
@@ -127,5 +134,5 @@ def _reasons(follower: Follower, info: StreamInfo, staleness: Staleness) -> list
     if stale is not None:
         return [f"{name}: {stale}"]
     if follower.failure and (staleness.versions or staleness.seconds):
-        return [f"{name}: how far behind it is cannot be told: {follower.failure}"]
+        return [f"{name}: its lag is unknown: {follower.failure}"]
     return []

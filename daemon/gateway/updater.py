@@ -1,9 +1,8 @@
-"""The mover: brings the engine to the newest weights, one move at a time, and keeps watch over what it holds.
+"""Update the engine to the latest version, and monitor which version it holds.
 
-A move: every host of the group holds the version; the gate closes and drains; the engine is paused, given the weights,
-asked what it has; only when it confirms does the label move; it is resumed, and the gate opens. A load that fails is
-tried again, then once in full; then the engine's weights are unknown, nobody is let in, and the move is tried again
-later.
+An update leases the version on every host, stages the delta, drains conflicting requests, pauses the engine, loads,
+checks and resumes. The served version changes only after the check. A failed delta or load is followed by a full
+reload, then by one that also aborts requests. If that fails too, requests are refused until a later retry succeeds.
 """
 
 from __future__ import annotations
@@ -12,7 +11,7 @@ import asyncio
 import contextlib
 import time
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 import structlog
@@ -20,12 +19,14 @@ import structlog
 from ..errors import DaemonError
 from ..local.aio_client import AsyncLease
 from ..local.engines.base import Engine, EngineAnswerError, EngineError, EngineGoneError, Load, Running
-from ..local.errors import LocalError
+from ..local.engines.plugin_protocol import Reply
+from ..local.errors import LocalError, UnknownVersionError
 from ..local.schemas import VersionInfo
 from .admission import AdmissionGate, Drain
 from .errors import EngineUnavailableError, GroupNotReadyError, WeightVersionMovedError
 from .follower import Follower, Target
 from .group_lease import Group
+from .loader import Loader, Plan, VersionRefusedError
 from .state_machine import MOVING, Event, Machine, State
 from .version_policy import Applied, Order, next_version
 
@@ -42,7 +43,7 @@ MAX_RETRY_S: Final = 60.0
 
 @dataclass(frozen=True, slots=True)
 class UpdateReport:
-    """One move, seconds in each part of it. `paused_s` is what requests see: from closed gate to open gate."""
+    """One update, with the seconds spent in each phase. `paused_s` runs from the drain's end to the resume."""
 
     stream: str
     version: int
@@ -50,10 +51,13 @@ class UpdateReport:
     held_s: float
     drained_s: float
     paused_s: float
+    method: str = "full"
+    reason: str = ""
+    prepared_s: float = 0.0
 
 
 class Updater:
-    """Drives one engine. `run` is its task; followers call `wake` when there is news."""
+    """Runs one engine's updates, one at a time. `run` is its task; followers call `wake` on changes."""
 
     def __init__(
         self,
@@ -64,17 +68,19 @@ class Updater:
         quiesce: bool,
         drain_s: float,
         watch_s: float = WATCH_S,
+        loader: Loader | None = None,
     ) -> None:
         self.machine = Machine()
         self.target: VersionInfo | None = None
         """The version that is moved to, or tried."""
         self.failure = ""
-        """Why the last move failed, until one succeeds."""
-        self.engine_failure = "the engine has not been asked yet"
+        """Why the last update failed, until one succeeds."""
+        self.engine_failure = "the engine has not been checked yet"
         """Why the engine does not answer, or ""."""
         self.moves: list[UpdateReport] = []
         """The last ones, newest last."""
         self.followers: Sequence[Follower] = ()
+        self.loader = loader or Loader(engine)
         self._engine = engine
         self._gate = gate
         self._group = group
@@ -86,7 +92,10 @@ class Updater:
         self._busy = asyncio.Lock()
         """Held while the engine is moved, or asked what it holds: the two must not see each other half done."""
         self._lost = ""
-        self._paths: dict[str, str] = {}
+        self._paths: dict[str, str | None] = {}
+        """The path that the engine should report: that of its last full load."""
+        self._refused: set[str] = set()
+        """Manifests that the engine cannot load. They are tried again after it restarts."""
         self._unproven: set[str] = set()
         self._retry_at_s = 0.0
         self._retry_s = RETRY_S
@@ -150,7 +159,7 @@ class Updater:
             return None
         stream = follower.target.stream
         applied = self._gate.applied(stream)
-        held: list[Order] = [(each.epoch, each.version) for each in follower.held]
+        held: list[Order] = [(each.epoch, each.version) for each in follower.held if each.manifest not in self._refused]
         order = next_version(None if applied is None else applied.order, held, self._gate.waiting(stream))
         return None if order is None else follower.find(order)
 
@@ -174,6 +183,7 @@ class Updater:
                 self.engine_failure = str(error)
             self._settle()
             if before != self.engine_failure:
+                self._refused.clear()
                 self._news.set()
 
     async def _compare(self, follower: Follower, running: Running) -> None:
@@ -185,17 +195,42 @@ class Updater:
         path = self._paths[stream]
         if running.label != str(applied.version) or running.path not in {None, path}:
             # It was started anew, or somebody else moved it. Its adapters are gone with the weights.
-            self._lose(f"the engine says that it has version {running.label!r}, not {applied.version}")
+            self._lose(f"the engine reports version {running.label!r}, not {applied.version}")
 
     async def _adopt(self, follower: Follower, running: Running) -> None:
-        """Take over an engine that a gateway before this one had moved, when label and path both say so."""
-        if running.path is None or self._lost or self.machine.state is State.ERROR:
+        """Adopt an engine that an earlier gateway updated, if the plugin or the path confirms its label."""
+        if self._lost or self.machine.state is State.ERROR:
             return
         for held in follower.held:
-            if held.path == running.path and str(held.version) == running.label:
-                await self._engine.resume()  # that gateway may have ended before it could
-                self._applied(held, held.path, proven=held.proven)
+            if str(held.version) != running.label:
+                continue
+            confirmed = await self.loader.holds(held.manifest)
+            if confirmed or (confirmed is None and held.path == running.path):
+                await self._engine.resume()  # that gateway may have stopped during the pause
+                self._gate.unsalted = True
+                self._applied(held, (await self._engine.running()).path, proven=held.proven)
                 return
+
+    async def verify(self, stream: str) -> tuple[int, list[Reply]]:
+        """Compare all of the engine's parameters with its version, and schedule a full reload if they differ.
+
+        Returns the version and each worker's result. Raises EngineUnavailableError if they cannot be compared.
+        """
+        async with self._busy:
+            applied = self._gate.applied(stream)
+            held = (each for follower in self.followers for each in follower.held)
+            version = next((each for each in held if applied and each.manifest == applied.manifest), None)
+            if version is None:
+                raise EngineUnavailableError("cannot verify: the engine serves no version that this host holds")
+            try:
+                async with self._group.holding(version) as lease:
+                    replies = await self.loader.verify(str(lease.path))
+            except (EngineError, GroupNotReadyError, LocalError) as error:
+                raise EngineUnavailableError(f"cannot verify: {error}") from None
+            if mismatched := [name for reply in replies for name in reply.mismatched]:
+                self._lose(f"tensor {mismatched[0]!r} in the engine differs from version {version.version}")
+                self._news.set()
+            return version.version, replies
 
     def _check_proofs(self) -> None:
         """Forget a version that the daemon took back before it was proven: a block of it was wrong."""
@@ -211,13 +246,13 @@ class Updater:
                 self._forget(follower.target, f"version {applied.version} of {stream} was withdrawn")
 
     def mistrust(self, why: str) -> None:
-        """Let nobody in until the engine has been asked again: an answer named other weights, or a connection broke."""
+        """Refuse requests until the engine has been checked again, after a wrong label or a broken connection."""
         if self.machine.state not in MOVING:
             self.engine_failure = why
             self._settle()
             self._suspicion.set()
 
-    def _applied(self, version: VersionInfo, path: str, *, proven: bool) -> None:
+    def _applied(self, version: VersionInfo, path: str | None, *, proven: bool) -> None:
         """The engine has these weights: the label moves."""
         self._paths[version.stream] = path
         (self._unproven.discard if proven else self._unproven.add)(version.stream)
@@ -232,9 +267,9 @@ class Updater:
             self._lose(why)
 
     def _lose(self, why: str) -> None:
-        """Nobody knows what the engine holds: nothing that it says may go out under a label."""
+        """Stop serving, because the engine's weights are unknown."""
         _log.warning("weights unknown", engine=self._engine.name, reason=why)
-        self._lost = f"{why}; the weights are loaded again before anything is served"
+        self._lost = f"{why}; requests are refused until the weights are reloaded"
         self._settle()
         self._gate.forget(*(follower.target.stream for follower in self.followers))
         self._gate.cut_all(EngineUnavailableError(why))
@@ -253,64 +288,81 @@ class Updater:
         self.target = version
         try:
             await self._move(follower.target, version)
+        except VersionRefusedError as error:
+            self.failure = f"{error}; {error.remedy}"
+            self._refused.add(version.manifest)
+            _log.error("version refused", stream=version.stream, version=version.version, reason=self.failure)
         except (EngineError, GroupNotReadyError, LocalError) as error:
-            self.failure = str(error)
+            repeated, self.failure = self.failure == str(error), str(error)
+            if isinstance(error, UnknownVersionError):
+                return  # a newer version overwrote it, and should not wait for a retry delay
             self._retry_at_s = time.monotonic() + self._retry_s
             if self.machine.state is State.ERROR:
                 self._retry_s = min(2 * self._retry_s, MAX_RETRY_S)
-                _log.warning("move failed", stream=version.stream, version=version.version, reason=self.failure)
+            if self.machine.state is State.ERROR or not repeated:
+                _log.warning("update failed", stream=version.stream, version=version.version, reason=self.failure)
         else:
             self.failure, self._retry_s = "", RETRY_S
             self.target = None
 
     async def _move(self, target: Target, version: VersionInfo) -> None:
-        if target.adapter:
-            drain = Drain.STREAM  # it is taken out before it is put in again: nothing may run on it
-        else:
-            drain = Drain.ALL if self._quiesce or not self._engine.pauses else Drain.BROKEN
         began_s = time.monotonic()
         async with contextlib.AsyncExitStack() as holds:
             lease = await holds.enter_async_context(self._group.holding(version))
             async with self._busy:
                 held_s = time.monotonic()
+                before = self._gate.applied(version.stream)
+                load = Load(version.stream, str(lease.path), _identity(version), before, target.adapter)
+                plan = await self.loader.plan(load, version.size_bytes)
+                prepared_s = time.monotonic()
                 self.machine.take(Event.HELD)
-                cut = WeightVersionMovedError(f"the engine moves to version {version.version}; ask again")
-                order = (version.epoch, version.version)
-                async with self._gate.closed(version.stream, order, drain, drain_s=self._drain_s, cut=cut):
+                cut = WeightVersionMovedError(f"the engine is updating to version {version.version}; retry")
+                drain = self._drain(target)
+                async with self._gate.closed(version.stream, load.applied.order, drain, drain_s=self._drain_s, cut=cut):
                     drained_s = time.monotonic()
-                    loads = await self._swap(target, version, lease, holds, idle=drain is Drain.ALL)
-        done_s = time.monotonic()
+                    load = replace(load, idle=self._gate.active == 0)
+                    await self._pause(idle=drain is Drain.ALL, keep_cache=plan.keep_cache)
+                    plan, loads = await self._load(target, load, plan, lease, holds)
+                    self._lost = self._lost if target.adapter else ""
+                    path = self._paths[version.stream] if plan.method == "delta" else load.path
+                    self._applied(version, path, proven=lease.proven)
+                    await self._resume(version)
+                    self._settle()
         report = UpdateReport(
-            version.stream, version.version, loads, held_s - began_s, drained_s - held_s, done_s - drained_s
+            version.stream,
+            version.version,
+            loads,
+            held_s=held_s - began_s,
+            prepared_s=prepared_s - held_s,
+            drained_s=drained_s - prepared_s,
+            paused_s=time.monotonic() - drained_s,
+            method=plan.method,
+            reason=plan.reason,
         )
         self.moves = [*self.moves[-15:], report]
-        _log.info("moved", stream=version.stream, version=version.version, paused_s=round(report.paused_s, 3))
-
-    async def _swap(
-        self, target: Target, version: VersionInfo, lease: AsyncLease, holds: contextlib.AsyncExitStack, *, idle: bool
-    ) -> int:
-        """Behind the closed gate: other weights for the engine, and their label; attempts that the load took."""
-        before = self._gate.applied(version.stream)
-        load = Load(
-            version.stream,
-            str(lease.path),
-            _identity(version),
-            before,
-            target.adapter,
-            idle=self._gate.active == 0,
+        _log.info(
+            "moved",
+            stream=version.stream,
+            version=version.version,
+            method=plan.method,
+            reason=plan.reason,
+            paused_s=round(report.paused_s, 3),
         )
-        await self._pause(idle=idle)
-        loads = await self._load(target, load, lease, holds)
-        self._lost = self._lost if target.adapter else ""
-        self._applied(version, load.path, proven=lease.proven)
-        await self._resume(version)
-        self._settle()
-        return loads
 
-    async def _pause(self, *, idle: bool) -> None:
-        """Pause, or leave the engine as it was: it still has the weights that it had."""
+    def _drain(self, target: Target) -> Drain:
+        if self._gate.unsalted:
+            return Drain.ALL  # the cache can only be flushed when the engine is idle
+        if target.adapter:
+            return Drain.STREAM  # the adapter is unloaded first
+        return Drain.ALL if self._quiesce or not self._engine.pauses else Drain.BROKEN
+
+    async def _pause(self, *, idle: bool, keep_cache: bool) -> None:
+        """Pause the engine. On failure it keeps serving its current weights."""
         try:
-            await self._engine.pause(idle=idle)
+            if self._gate.unsalted:
+                await self._engine.flush()
+                self._gate.unsalted = False
+            await self._engine.pause(idle=idle, keep_cache=keep_cache)
         except EngineError:
             self.machine.take(Event.FAILED)
             with contextlib.suppress(EngineError):  # the first error is the one to tell
@@ -318,10 +370,12 @@ class Updater:
             raise
         self.machine.take(Event.PAUSED)
 
-    async def _load(self, target: Target, load: Load, lease: AsyncLease, holds: contextlib.AsyncExitStack) -> int:
-        """Load until the engine confirms, and give the holds back; attempts that it took.
+    async def _load(
+        self, target: Target, load: Load, plan: Plan, lease: AsyncLease, holds: contextlib.AsyncExitStack
+    ) -> tuple[Plan, int]:
+        """Load until the engine confirms, then release the leases. Return the final plan and the attempts made.
 
-        Only when a hold is given back is it known that it lasted, and that what was loaded was the version.
+        Only a successful release proves that the files did not change during the load.
         """
         failure: DaemonError = EngineAnswerError("never tried")
         for attempt, full in enumerate(LOADS, start=1):
@@ -329,11 +383,17 @@ class Updater:
                 self.machine.take(Event.RETRY)
                 _log.warning("load failed", version=load.applied.version, attempt=attempt - 1, reason=str(failure))
             if full:  # it ends what is in the engine, and no half an answer goes out as a whole one
-                self._gate.cut_all(WeightVersionMovedError(f"loading version {load.applied.version} failed; ask again"))
+                self._gate.cut_all(WeightVersionMovedError(f"loading version {load.applied.version} failed; retry"))
             try:
                 lease.check()
-                await self._engine.load(load, full=full)
-                await self._engine.confirm(load)
+                if plan.method != "delta":
+                    await self.loader.reload(load, reset=full)
+                elif attempt == 1:
+                    await self.loader.apply_delta(load, plan)
+                else:  # some ranks may have applied it, so the engine stays paused until all have reloaded
+                    plan = Plan("full", f"the delta failed: {failure}")
+                    await self._engine.pause(idle=False)
+                    await self.loader.reload(load, reset=full)
             except EngineGoneError as error:
                 failure = error
                 break  # there is nobody to load anything into
@@ -346,7 +406,7 @@ class Updater:
                     failure = error
                     break  # the bytes may have changed while they were read
                 self.machine.take(Event.CONFIRMED)
-                return attempt
+                return plan, attempt
         await self._give_up(target, load, failure)
         raise failure
 

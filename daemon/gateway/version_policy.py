@@ -1,4 +1,4 @@
-"""Which version comes next, how long a request waits for it, and when a node is too far behind. Pure."""
+"""Decide which version to load next, how long a request waits, and when a host is too stale."""
 
 from __future__ import annotations
 

@@ -1,13 +1,11 @@
-"""Deltas applied in place: to tensors of torch on any device or to arrays of numpy, whole or one rank's share.
+"""Apply a delta in place to torch tensors or NumPy arrays, whole or sharded.
 
-What is written are bits: tensors are seen as integers of their width, so NaN payloads and -0.0 arrive as they are.
-Everything is checked before the first element is written.
-
-Which part of a tensor one rank of a tensor-parallel engine holds, and where a changed element lies in it.
+Values are written as integers, so NaN payloads and -0.0 survive. All checks run before the first write.
 """
 
 from __future__ import annotations
 
+import functools
 import os
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -18,7 +16,6 @@ from typing import TYPE_CHECKING, Any, Final
 import numpy as np
 from numpy.typing import NDArray
 
-from ...protocol.codec.bits import kernel
 from ..errors import BadInputError
 from .delta import Changed, Delta
 from .tensors import NUMPY, TORCH, storage_shape
@@ -114,17 +111,26 @@ def apply_delta(
     base: Mapping[str, NDArray[Any]] | None = None,
     threads: int | None = None,
 ) -> int:
-    """Write `delta` over the tensors of `state_dict`, which hold the version that it leads from; elements written.
+    """Update tensors in place from `delta.start` to `delta.version`.
 
-    With `world` ranks, `shard_dims` has for each tensor that is sharded the dimension along which it is, in equal
-    shares; the others are whole on every rank. `ignore_missing`: tensors that `state_dict` lacks are another rank's.
-    With `base`, the tensors of `delta.start` (`Client.tensors` gives them), some of what is about to be overwritten is
-    held against them first; without, another version in the tensors is not noticed. On a CPU up to 4 `threads` share
-    the work. Raises BadInputError, nothing written, for a tensor that is missing, has another dtype or shape, or does
-    not hold what `base` does.
+    Args:
+        state_dict: Torch tensors on any device, or NumPy arrays, by checkpoint name.
+        delta: The result of `Client.delta`.
+        rank: This process's tensor-parallel rank.
+        world: The number of ranks.
+        shard_dims: The dimension along which each sharded tensor is split equally. Others are replicated.
+        ignore_missing: Skip changed tensors that `state_dict` lacks.
+        base: The tensors of `delta.start`, from `Client.tensors`. If given, a sample of the old values is checked.
+        threads: CPU threads to use. The default is at most 4.
+
+    Returns:
+        The number of elements written.
+
+    Raises:
+        BadInputError: A tensor is missing, has another dtype or shape, or differs from `base`. Nothing was written.
     """
     if not 0 <= rank < world:
-        raise BadInputError(f"rank {rank} of {world}: give a rank from 0 on, below the world")
+        raise BadInputError(f"rank {rank} of {world}: use a rank from 0 to world - 1")
     writes = []
     for name, changed in delta.items():
         target = state_dict.get(name)
@@ -182,7 +188,7 @@ def _as_integers(changed: Changed, target: Any, shard: Shard | None) -> Any:
     width = changed.values.itemsize
     if isinstance(target, np.ndarray):
         if not target.flags.writeable:
-            raise BadInputError(f"tensor {changed.name!r} cannot be written to: hand in one whose memory is its own")
+            raise BadInputError(f"tensor {changed.name!r} cannot be written to: pass a writable array")
         return target.view(f"u{width}") if target.ndim else target.reshape(1).view(f"u{width}")
     import torch
 
@@ -220,13 +226,20 @@ def _put(write: _Write, part: slice) -> int:
             shift = span[0]
     target: NDArray[Any] = write.target
     if target.flags.c_contiguous:
-        _scatter(target.reshape(-1), places, values, shift)
+        _compiled_scatter()(target.reshape(-1), places, values, shift)
     else:
         target[np.unravel_index(places.astype(np.int64) - shift, target.shape)] = values
     return int(values.size)
 
 
-@kernel
+@functools.cache
+def _compiled_scatter() -> Any:
+    """Import numba on first use, so that importing `apply_delta` stays fast."""
+    from ...protocol.codec.bits import kernel
+
+    return kernel(_scatter)
+
+
 def _scatter(target: Any, places: Any, values: Any, shift: Any) -> None:
     """target[places - shift] = values; the places were checked."""
     for k in range(places.size):

@@ -1,4 +1,4 @@
-"""A delta as its reader holds it: changed positions and new values by tensor, over the bytes that came."""
+"""Parse a delta into changed indices and new values per tensor, without copying."""
 
 from __future__ import annotations
 
@@ -66,12 +66,12 @@ class Changed:
 
 
 class Delta(Mapping[str, Changed]):
-    """The tensors that changed, by name. Raises LocalError for bytes that are no delta."""
+    """Maps the names of changed tensors to their changes. Raises LocalError if `raw` is not a valid delta."""
 
     def __init__(self, raw: NDArray[np.uint8]) -> None:
         start = 8 + int.from_bytes(raw[:8].tobytes(), "little") if raw.size >= 8 else raw.size + 1
         if start > raw.size:
-            raise LocalError("the daemon sent a delta without a whole header", remedy="ask again")
+            raise LocalError("the daemon sent a delta with a truncated header", remedy="try again")
         header = _decoded(raw[8:start].tobytes(), dict[str, msgspec.Raw])
         self._words = _decoded(bytes(header.pop("__metadata__", b"{}")), dict[str, str])
         if self._words.get("format") != FORMAT:
@@ -85,7 +85,7 @@ class Delta(Mapping[str, Changed]):
     def _read(self, name: str, dtype: str, shape: tuple[int, ...], entries: dict[str, _Entry]) -> Changed:
         indices, values = entries.get(f"{name}.indices"), entries.get(f"{name}.values")
         if indices is None or values is None or (dtype not in WIDTHS and dtype not in _BITS):
-            raise LocalError(f"the daemon sent a delta that does not say what changes in {name!r}")
+            raise LocalError(f"the daemon sent a delta without indices or values for {name!r}")
         changed = Changed(
             name,
             dtype,
@@ -99,13 +99,13 @@ class Delta(Mapping[str, Changed]):
         count = changed.size_bytes if changed.bytewise else prod(shape)
         rising = places.size == 0 or (places[0] >= 0 and places[-1] < count and bool(np.all(places[1:] > places[:-1])))
         if places.size != changed.values.size or not rising:
-            raise LocalError(f"the daemon sent a delta that changes {name!r} at places that it does not have")
+            raise LocalError(f"the daemon sent a delta with invalid indices for {name!r}")
         return changed
 
     def _array(self, entry: _Entry, dtype: str) -> NDArray[Any]:
         first, last = entry.data_offsets
         if not dtype or not 0 <= first <= last <= self.body.size or (last - first) % np.dtype(dtype).itemsize:
-            raise LocalError(f"the daemon sent a delta whose header does not fit its bytes ({entry})")
+            raise LocalError(f"the daemon sent a delta with invalid offsets ({entry})")
         return self.body[first:last].view(dtype)
 
     def __getitem__(self, name: str) -> Changed:
@@ -156,7 +156,7 @@ class Delta(Mapping[str, Changed]):
 def buffer_for(size_bytes: int | None) -> NDArray[np.uint8]:
     """Memory for a delta of this size, aligned. Raises LocalError when the daemon did not say the size."""
     if size_bytes is None:
-        raise LocalError("the daemon sent a delta without its length", remedy="see whether it is of this version")
+        raise LocalError("the daemon sent a delta without its length", remedy="check the daemon's version")
     return np.empty(size_bytes, np.uint8)
 
 
@@ -164,7 +164,7 @@ def whole(buffer: NDArray[np.uint8], left_bytes: int) -> Delta:
     """The delta in a buffer that `left_bytes` are missing from. Raises ConnectionLostError for a part of one."""
     if left_bytes:
         raise ConnectionLostError(
-            f"{buffer.size - left_bytes} of {buffer.size} bytes of a delta came", remedy="ask again"
+            f"{buffer.size - left_bytes} of {buffer.size} bytes of a delta arrived", remedy="try again"
         )
     return Delta(buffer)
 

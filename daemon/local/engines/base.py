@@ -1,8 +1,10 @@
-"""What a driver is, and the HTTP exchanges that all of them are made of."""
+"""Define the engine driver interface and its HTTP client."""
 
 from __future__ import annotations
 
 import asyncio
+import hashlib
+from collections.abc import Collection
 from dataclasses import dataclass
 from types import TracebackType
 from typing import Any, Final, Protocol, Self
@@ -11,27 +13,33 @@ import aiohttp
 import msgspec
 
 from ...errors import DaemonError, Exit, UnreachableError
+from ...gateway.errors import InvalidRequestError
 from ...gateway.response_stamp import Members
 from ...gateway.version_policy import Applied
+from .plugin_protocol import Command, Reply
+from .routes import Routes
 
 CONTROL_S: Final = 30.0
 """Longest wait for an answer to a command that moves no weights."""
 PROBE_S: Final = 5.0
 MAX_ANSWER_BYTES: Final = 4 * 1024 * 1024
 MAX_SAID: Final = 300
+MAX_SALT: Final = 128
+"""The longest `cache_salt` that vLLM accepts."""
+NO_PLUGIN: Final = "the engine does not have the patchswarm plugin"
 
 
 class EngineError(DaemonError):
-    """The engine did not do as it was told."""
+    """An engine command failed."""
 
     remedy = "see the engine's log"
     exit = Exit.REFUSED
 
 
 class EngineGoneError(EngineError, UnreachableError):
-    """Nobody answers at the engine's address, or the connection broke."""
+    """The engine is unreachable, or the connection broke."""
 
-    remedy = "see whether the engine runs, and at this address"
+    remedy = "check that the engine is running at this address"
     exit = Exit.NOT_RUNNING
 
 
@@ -47,10 +55,11 @@ class EngineRefusedError(EngineError):
     def __init__(self, message: str, status: int) -> None:
         super().__init__(message)
         self.status = status
+        self.unauthorized = status in {401, 403}
 
 
 class EngineAnswerError(EngineError):
-    """The engine answered something that it should not, or holds other weights than it was given."""
+    """The engine sent an invalid response or reported the wrong weights."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,7 +80,7 @@ class Load:
 
 @dataclass(frozen=True, slots=True)
 class Running:
-    """What an engine says that it runs. None where it does not say."""
+    """The version label and path that an engine reports, or None if it does not."""
 
     label: str | None
     path: str | None
@@ -81,33 +90,57 @@ class Engine(Protocol):
     """One running engine. Every method raises EngineError."""
 
     name: str
+    routes: Routes
     blocked_routes: frozenset[str]
-    """Paths that change weights or stop generation: only the gateway may use them."""
+    """Paths that change weights or stop generation. Only the gateway may call them."""
     loads: bool
-    """Whether it can be told to load weights at all."""
+    """Whether the engine can load new weights."""
     pauses: bool
-    """Whether requests can stay in it while weights change."""
+    """Whether requests can stay in the engine during an update."""
+    renamed: tuple[str, str] | None
+    """The original and the current served model name, if a reload has changed it."""
 
-    async def pause(self, *, idle: bool) -> None:
-        """Generate no more until `resume`; requests in it stay. `idle`: there should be none, wait for the last."""
+    async def pause(self, *, idle: bool, keep_cache: bool = False) -> None:
+        """Stop generating. `idle`: requests were drained. `keep_cache`: running requests need no new prefill."""
+
+    async def flush(self) -> None:
+        """Empty the prefix cache of an idle engine."""
 
     async def load(self, load: Load, *, full: bool) -> None:
-        """Load weights. `full`: with nothing kept of what was before, as after a failed load."""
+        """Load a whole version. `full` also aborts running requests and clears caches."""
 
     async def confirm(self, load: Load) -> None:
-        """Raise EngineAnswerError unless the engine says that it has these weights."""
+        """Raise EngineAnswerError unless the engine reports these weights."""
+
+    async def set_version(self, version: int) -> None:
+        """Set the version that the engine reports."""
 
     async def resume(self) -> None:
-        """Generate again."""
+        """Resume generation."""
 
     async def running(self) -> Running:
-        """What it runs now."""
+        """Return the version and path that the engine reports."""
+
+    async def base_model(self) -> str:
+        """Return the folder or repository that the engine started with, or "" if unknown."""
+
+    async def probe_plugin(self) -> str:
+        """Warm up the plugin and return "", or return why it cannot be used."""
+
+    async def call_plugin(self, command: Command) -> list[Reply]:
+        """Run a command on every worker. Raises EngineAnswerError if one of them fails."""
+
+    async def reload_problem(self, tensors: Collection[str]) -> str:
+        """Return why reloading these tensors without the plugin would corrupt the model, or ""."""
 
     async def abort(self, request: Members) -> None:
-        """End the request with this body, whose connection is closed already."""
+        """Abort the request with this body, whose connection is already closed."""
 
-    def prepare(self, request: Members, weights: list[Applied]) -> Members:
-        """The request as the engine gets it: with an id to abort it by, and with prefixes kept apart by weights."""
+    def prepare(self, request: Members, weights: list[Applied], path: str = "") -> Members:
+        """Return the request with an ID to abort it by, and a prefix cache key for these weights."""
+
+    def adapters(self, request: Members) -> set[str]:
+        """Return the names that a request may select a LoRA adapter by, one for each distinct batch item."""
 
     async def __aenter__(self) -> Self: ...
 
@@ -117,20 +150,60 @@ class Engine(Protocol):
 
 
 def cache_key(weights: list[Applied], own: str | None) -> str:
-    """Whatever was cached under other weights, or by another tenant, has another key."""
+    """Combine the weights' identity with the client's own key, in at most MAX_SALT characters."""
     versions = ".".join(f"{each.epoch}.{each.version}.{each.manifest[:8]}" for each in weights)
-    return f"wv{versions};{own or ''}"
+    key = f"wv{versions};{own or ''}"
+    return key if len(key) <= MAX_SALT else f"wv{hashlib.sha256(key.encode()).hexdigest()}"
+
+
+def member(request: Members, name: str) -> Any:
+    """Decode one field of a request, or return None if it is absent. Raises InvalidRequestError."""
+    try:
+        return msgspec.json.decode(request[name]) if name in request else None
+    except (msgspec.DecodeError, UnicodeDecodeError) as error:
+        raise InvalidRequestError(f"{name}: {error}") from None
+
+
+def checked_replies(results: object) -> list[Reply]:
+    """Decode the workers' replies. Raises EngineAnswerError if there are none or one is a failure."""
+    try:
+        replies = msgspec.convert(results, list[Reply])
+    except msgspec.ValidationError as error:
+        raise EngineAnswerError(f"the plugin sent an invalid reply ({error})") from None
+    if not replies:
+        raise EngineAnswerError("no worker replied")
+    for rank, reply in enumerate(replies):
+        if reply.error:
+            raise EngineAnswerError(f"rank {rank}: {reply.error}")
+    return replies
 
 
 class HttpEngine:
-    """An engine at an address: one session, timeouts on everything, every failure an EngineError."""
+    """Base class of the drivers: an HTTP client with timeouts that raises EngineError.
+
+    `keys` are bearer tokens for the gateway's own calls. They are tried in turn, because SGLang accepts only its
+    admin key on some routes and only its API key on others.
+    """
 
     name = "engine"
+    renamed: tuple[str, str] | None = None
+    key_hint = "pass the engine's key with --engine-key-file or $PATCHSWARM_ENGINE_KEY"
 
-    def __init__(self, url: str, *, load_timeout_s: float) -> None:
+    def __init__(self, url: str, *, load_timeout_s: float, keys: tuple[str, ...] = ()) -> None:
         self._url = url.rstrip("/")
         self._load_timeout_s = load_timeout_s
+        self._keys = keys
+        self._accepted: dict[str, str] = {}
         self._session: aiohttp.ClientSession | None = None
+
+    async def reload_problem(self, tensors: Collection[str]) -> str:
+        """Return "": by default, a reload is correct."""
+        del tensors
+        return ""
+
+    def adapters(self, request: Members) -> set[str]:
+        """Return the request's `model`."""
+        return {str(member(request, "model") or "")}
 
     async def __aenter__(self) -> Self:
         # Each command has its own connection: one that the engine closed meanwhile is no failed load.
@@ -144,11 +217,35 @@ class HttpEngine:
         await self._session.close()
 
     async def call(self, method: str, path: str, body: object = None, *, timeout_s: float = CONTROL_S) -> Any:
-        """One exchange: the answer's JSON, or its text when it is none. Raises EngineError for anything but 2xx."""
+        """Send one request and return its JSON or text. Raises EngineError for any status but 2xx."""
+        for key in sorted(self._keys, key=lambda key: key != self._accepted.get(path)) or [""]:
+            try:
+                answer = await self._send(method, path, body, key, timeout_s)
+            except EngineRefusedError as error:
+                if not error.unauthorized:
+                    raise
+                refusal = error
+            else:
+                self._accepted[path] = key
+                return answer
+        raise EngineRefusedError(f"{refusal}; {self.key_hint}", refusal.status)
+
+    async def optional_table(self, method: str, path: str, body: object = None) -> dict[str, Any]:
+        """Like `table`, but return {} if this engine does not support the call."""
+        try:
+            return await self.table(method, path, body, timeout_s=self._load_timeout_s)
+        except EngineRefusedError as error:
+            if error.unauthorized:
+                raise
+            return {}
+
+    async def _send(self, method: str, path: str, body: object, key: str, timeout_s: float) -> Any:
         assert self._session is not None, "enter the engine's context first"
         what = f"{self.name} at {self._url}: {method} {path.partition('?')[0]}"
         data = None if body is None else msgspec.json.encode(body)
         headers = {} if data is None else {"Content-Type": "application/json"}
+        if key:
+            headers["Authorization"] = f"Bearer {key}"
         try:
             async with (
                 asyncio.timeout(timeout_s),
@@ -166,6 +263,8 @@ class HttpEngine:
         except (aiohttp.ClientError, OSError) as error:
             raise EngineGoneError(f"{what}: no answer ({error})") from None
         if not 200 <= response.status < 300:
+            for secret in self._keys:
+                answer = answer.replace(secret.encode(), b"[key]")
             said = " ".join(answer.decode(errors="replace").split())[:MAX_SAID]
             raise EngineRefusedError(f"{what} answered {response.status}: {said or 'no reason'}", response.status)
         try:

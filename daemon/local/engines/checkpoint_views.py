@@ -1,8 +1,6 @@
-"""An engine's parameters as its checkpoint names them: fused ones by their parts, sharded ones by their share.
+"""Find checkpoint tensors by name in a model that has no `load_weights` method to trace.
 
-SGLang and vLLM hold `q_proj`, `k_proj` and `v_proj` as rows of one `qkv_proj`, and `gate_proj` and `up_proj` of one
-`gate_up_proj`; with tensor parallelism each rank has its share of the rows or columns. What was turned into something
-else after loading (transposed, repacked, quantised) fits no checkpoint tensor any more, and is refused.
+Supports fused `qkv_proj` and `gate_up_proj` parameters and equal tensor-parallel shards. Anything else is refused.
 """
 
 from __future__ import annotations
@@ -25,7 +23,7 @@ FUSED: Final[dict[str, tuple[str, ...]]] = {
 
 @dataclass(frozen=True)
 class Views:
-    """Tensors of one rank by their checkpoint's names, and along which dimension those are sharded that are."""
+    """One rank's tensors by checkpoint name, and the dimension along which each is sharded."""
 
     tensors: dict[str, Any] = field(default_factory=dict)
     shard_dims: dict[str, int] = field(default_factory=dict)

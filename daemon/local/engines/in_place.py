@@ -1,9 +1,4 @@
-"""Bringing a model in an engine's worker from one version to another in place: what the engines' hooks share.
-
-The worker asks the daemon of its own host for the delta and writes it over the parameters where they are. Before the
-first element is written, names, dtypes and shapes of everything that changes are checked, and a sample of the old
-values: a worker that holds another version than is said is refused, not spoiled.
-"""
+"""Apply a delta to a worker's model in one call, for callers that update an engine without the gateway."""
 
 from __future__ import annotations
 
@@ -13,13 +8,16 @@ from typing import Any
 import msgspec
 import torch
 
+from ...errors import BadInputError
 from ..applying import apply_delta
 from ..client import Client
+from ..delta import Delta
 from .checkpoint_views import checkpoint_views
+from .weight_map import Checkpoint, WeightMap
 
 
 class Move(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """One move of a model: of which stream, from which version to which, and where the daemon answers."""
+    """An update: the stream, the old and new version, and the daemon's address."""
 
     stream: str
     start: int
@@ -30,15 +28,18 @@ class Move(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
 
 
 def move_in_place(model: torch.nn.Module, move: Move, *, rank: int, world: int, partial: bool = False) -> int:
-    """Write over a model's parameters what changes between two versions; elements written on this rank.
+    """Fetch a delta from the daemon, apply it to a model, and return the number of elements written.
 
-    The version `move.start` must be held by the daemon (lease it while the engine has it). `partial`: other ranks have
-    other layers, so a tensor that is missing here is theirs. Raises LocalError when there is no such delta, and
-    BadInputError when the model cannot take it; either way nothing was written, and a full load helps.
+    The daemon must still hold `move.start`, which the old values are checked against. A model with `load_weights` is
+    traced. For other models, `rank` and `world` select the shard, and `partial` skips other pipeline stages' layers.
+
+    Raises LocalError if there is no such delta, and BadInputError if it does not fit. The model is then unchanged.
     """
     client = Client(None if move.socket is None else _address(move.socket), token=move.token)
     with client.tensors(move.stream, move.start) as base:
         delta = client.delta(move.stream, move.start, move.end)
+        if hasattr(model, "load_weights"):
+            return _apply_traced(model, {name: base.torch(name) for name in base}, delta)
         parameters: dict[str, Any] = dict(model.named_parameters(remove_duplicate=False))
         parameters |= dict(model.named_buffers(remove_duplicate=False))
         shapes = {name: tuple(base[name].shape) for name in base}
@@ -53,6 +54,24 @@ def move_in_place(model: torch.nn.Module, move: Move, *, rank: int, world: int, 
             ignore_missing=partial,
             base=base,
         )
+
+
+def _apply_traced(model: torch.nn.Module, base: Checkpoint, delta: Delta) -> int:
+    """Apply a delta where the model's own loaders put each tensor."""
+    weights = WeightMap(model, base)
+    weights.calibrate(base)
+    if unusable := weights.repacked.intersection(delta):
+        raise BadInputError(
+            f"tensor {min(unusable)!r} is repacked or does not hold version {delta.start}: load in full"
+        )
+    for elements in weights.translate(delta, base):
+        if not elements.match():
+            raise BadInputError(f"tensor {elements.tensor!r} does not hold version {delta.start}: load in full")
+    writes = weights.translate(delta)
+    with torch.inference_mode():
+        for elements in writes:
+            elements.write()
+    return sum(elements.indices.numel() for elements in writes)
 
 
 def _address(text: str) -> Path | str:

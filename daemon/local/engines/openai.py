@@ -1,7 +1,7 @@
-"""Any other server with OpenAI's routes: told of new weights at one path of its own, when it has one.
+"""Drive a generic OpenAI-compatible server through an optional reload route.
 
-`POST {reload_path}` {"model_path", "weight_version"} -> {"weight_version"}, answered when the weights are loaded.
-Without such a path the engine cannot be moved: requests pass, and those that ask for a version are refused.
+`POST {reload_path}` takes {"model_path", "weight_version"} and returns {"weight_version"} after loading. Without that
+route, requests are forwarded and version constraints are refused.
 """
 
 from __future__ import annotations
@@ -10,7 +10,9 @@ import contextlib
 
 from ...gateway.response_stamp import Members
 from ...gateway.version_policy import Applied
-from .base import PROBE_S, EngineAnswerError, EngineRefusedError, HttpEngine, Load, Running
+from .base import NO_PLUGIN, PROBE_S, EngineAnswerError, EngineRefusedError, HttpEngine, Load, Running
+from .plugin_protocol import Command, Reply
+from .routes import GENERATION, Routes
 
 
 class OpenAiEngine(HttpEngine):
@@ -19,14 +21,15 @@ class OpenAiEngine(HttpEngine):
     name = "openai"
     pauses = False
 
-    def __init__(self, url: str, *, load_timeout_s: float, reload_path: str = "") -> None:
-        super().__init__(url, load_timeout_s=load_timeout_s)
+    def __init__(self, url: str, *, load_timeout_s: float, reload_path: str = "", keys: tuple[str, ...] = ()) -> None:
+        super().__init__(url, load_timeout_s=load_timeout_s, keys=keys)
         self._reload_path = reload_path
         self._label: str | None = None
         self.loads = bool(reload_path)
-        self.blocked_routes = frozenset({reload_path} if reload_path else ())
+        self.routes = Routes(blocked=reload_path, salted=GENERATION)
+        self.blocked_routes = self.routes.blocked
 
-    async def pause(self, *, idle: bool) -> None:
+    async def pause(self, *, idle: bool, keep_cache: bool = False) -> None:
         """It cannot be paused: the gateway lets requests end first."""
 
     async def resume(self) -> None:
@@ -38,7 +41,7 @@ class OpenAiEngine(HttpEngine):
         self._label = None
         if load.adapter:
             raise EngineAnswerError(
-                "an engine of kind 'openai' cannot be given adapters",
+                "an engine of kind 'openai' does not support adapters",
                 remedy="leave them out, or serve them with sglang or vllm",
             )
         body = {"model_path": load.path, "weight_version": str(load.applied.version)}
@@ -50,7 +53,7 @@ class OpenAiEngine(HttpEngine):
         """The answer to the load must have named the version."""
         if self._label != str(load.applied.version):
             raise EngineAnswerError(
-                f"the engine says that it has version {self._label!r} after loading version {load.applied.version}"
+                f"the engine reports version {self._label!r} after loading version {load.applied.version}"
             )
 
     async def running(self) -> Running:
@@ -59,10 +62,30 @@ class OpenAiEngine(HttpEngine):
             await self.call("GET", "/v1/models", timeout_s=PROBE_S)
         return Running(self._label, None)
 
+    async def flush(self) -> None:
+        """Do nothing: the reload route must clear the server's caches."""
+
+    async def set_version(self, version: int) -> None:
+        """Remember the version, since the server has no route for it."""
+        self._label = str(version)
+
+    async def base_model(self) -> str:
+        """Return "": the API does not expose it."""
+        return ""
+
+    async def probe_plugin(self) -> str:
+        """Report that there is no plugin for this kind of server."""
+        return NO_PLUGIN
+
+    async def call_plugin(self, command: Command) -> list[Reply]:
+        """Raise EngineAnswerError."""
+        del command
+        raise EngineAnswerError(NO_PLUGIN)
+
     async def abort(self, request: Members) -> None:
         """Closing the connection is all that can be done."""
 
-    def prepare(self, request: Members, weights: list[Applied]) -> Members:
+    def prepare(self, request: Members, weights: list[Applied], path: str = "") -> Members:
         """Nothing is added that an unknown server might refuse."""
-        del weights
+        del weights, path
         return request

@@ -1,7 +1,4 @@
-"""SGLang: weights are loaded from the leased directory, and read back from /model_info.
-
-Endpoints and fields are those of `sglang/srt/entrypoints/http_server.py` and `managers/io_struct.py`.
-"""
+"""Drive SGLang through the routes in `sglang/srt/entrypoints/http_server.py`. Updates need its admin key."""
 
 from __future__ import annotations
 
@@ -11,9 +8,23 @@ from typing import Final
 
 import msgspec
 
+from ...gateway.errors import InvalidRequestError
 from ...gateway.response_stamp import Members, encode
 from ...gateway.version_policy import Applied
-from .base import PROBE_S, EngineAnswerError, EngineRefusedError, HttpEngine, Load, Running, cache_key
+from .base import (
+    NO_PLUGIN,
+    PROBE_S,
+    EngineAnswerError,
+    EngineRefusedError,
+    HttpEngine,
+    Load,
+    Running,
+    cache_key,
+    checked_replies,
+    member,
+)
+from .plugin_protocol import METHOD, Command, Describe, Reply
+from .routes import SGLANG
 
 FLUSH_S: Final = 10.0
 
@@ -24,30 +35,15 @@ class SglangEngine(HttpEngine):
     name = "sglang"
     loads = True
     pauses = True
-    blocked_routes = frozenset(
-        {
-            "/update_weights_from_disk",
-            "/update_weights_from_tensor",
-            "/update_weights_from_distributed",
-            "/update_weights_from_ipc",
-            "/update_weight_version",
-            "/init_weights_update_group",
-            "/destroy_weights_update_group",
-            "/pull_weights",
-            "/pause_generation",
-            "/continue_generation",
-            "/release_memory_occupation",
-            "/resume_memory_occupation",
-            "/load_lora_adapter",
-            "/load_lora_adapter_from_tensors",
-            "/unload_lora_adapter",
-            "/set_internal_state",
-        }
-    )
+    routes = SGLANG
+    blocked_routes = SGLANG.blocked
+    key_hint = f"start SGLang with --admin-api-key, and {HttpEngine.key_hint} (both keys if it also has --api-key)"
+    _served_name = ""
+    _loaded_adapters: frozenset[str] = frozenset()
 
-    async def pause(self, *, idle: bool) -> None:
+    async def pause(self, *, idle: bool, keep_cache: bool = False) -> None:
         """Requests stay in the scheduler with their caches: `in_place` is the only mode that loses nothing."""
-        del idle  # the gateway has drained what it had to
+        del idle, keep_cache
         await self.table("POST", "/pause_generation", {"mode": "in_place"})
 
     async def resume(self) -> None:
@@ -57,9 +53,10 @@ class SglangEngine(HttpEngine):
     async def load(self, load: Load, *, full: bool) -> None:
         """POST /update_weights_from_disk, or an adapter under its name."""
         if load.adapter:
+            self._loaded_adapters |= {load.adapter}
             await self._load_adapter(load)
             return
-        # flush_cache asserts that nothing runs, and would take the engine down otherwise. Prefixes are kept apart
+        # flush_cache fails while requests run. Cached prefixes are kept apart
         # by extra_key; the flush below only gives their memory back.
         body = {
             "model_path": load.path,
@@ -74,12 +71,44 @@ class SglangEngine(HttpEngine):
         if answer.get("success") is not True:
             raise EngineAnswerError(f"sglang did not load {load.path}: {answer.get('message', answer)}")
         if load.idle or full:
-            await self._flush()
+            with contextlib.suppress(EngineRefusedError):  # requests that bypass the gateway are running
+                await self.flush()
 
-    async def _flush(self) -> None:
-        # It is refused while something runs that did not come through the gateway: the keys keep prefixes apart.
-        with contextlib.suppress(EngineRefusedError):
-            await self.call("POST", f"/flush_cache?timeout={FLUSH_S:g}", timeout_s=FLUSH_S + PROBE_S)
+    async def flush(self) -> None:
+        """POST /flush_cache."""
+        await self.call("POST", f"/flush_cache?timeout={FLUSH_S:g}", timeout_s=FLUSH_S + PROBE_S)
+
+    async def set_version(self, version: int) -> None:
+        """POST /update_weight_version."""
+        await self.table("POST", "/update_weight_version", {"new_version": str(version), "abort_all_requests": False})
+
+    async def base_model(self) -> str:
+        """Read the launch arguments, and remember the served model name from them."""
+        arguments = await self.optional_table("GET", "/server_info")
+        self._served_name = str(arguments.get("served_model_name") or "")
+        return str(arguments.get("model_path") or "")
+
+    async def probe_plugin(self) -> str:
+        """Send a command. Without the plugin, SGLang rejects the unknown action."""
+        try:
+            await self.call_plugin(Describe())
+        except EngineRefusedError as error:
+            if error.unauthorized:
+                raise
+            return NO_PLUGIN
+        except EngineAnswerError as error:
+            return str(error)
+        return ""
+
+    async def call_plugin(self, command: Command) -> list[Reply]:
+        """Send the command through /weights_checker; see `sglang_plugin`."""
+        body = {"action": METHOD, "names": [msgspec.json.encode(command).decode()]}
+        answer = await self.table("POST", "/weights_checker", body, timeout_s=self._load_timeout_s)
+        try:
+            replicas = [msgspec.json.decode(part, type=list) for part in str(answer.get("message")).split("|")]
+        except msgspec.DecodeError:
+            raise EngineAnswerError(NO_PLUGIN) from None
+        return checked_replies([reply for replica in replicas for reply in replica])
 
     async def _load_adapter(self, load: Load) -> None:
         """A duplicate name is rejected, so what has the name goes first; nothing runs on it (see the gate)."""
@@ -103,10 +132,10 @@ class SglangEngine(HttpEngine):
         running = await self.running()
         if running.label != str(load.applied.version):
             raise EngineAnswerError(
-                f"sglang says that it has version {running.label!r} after loading version {load.applied.version}"
+                f"sglang reports version {running.label!r} after loading version {load.applied.version}"
             )
         if running.path is not None and running.path != load.path:
-            raise EngineAnswerError(f"sglang says that its weights are from {running.path}, not from {load.path}")
+            raise EngineAnswerError(f"sglang reports weights from {running.path}, not from {load.path}")
 
     async def running(self) -> Running:
         """GET /model_info, or what it was called before."""
@@ -116,21 +145,49 @@ class SglangEngine(HttpEngine):
             if error.status != 404:
                 raise
             info = await self.table("GET", "/get_model_info", timeout_s=PROBE_S)
+        name = str(info.get("served_model_name") or self._served_name)
+        self.renamed = (self._served_name, name) if self._served_name not in {"", name} else None
         label, path = info.get("weight_version"), info.get("model_path")
         return Running(label if isinstance(label, str) else None, path if isinstance(path, str) else None)
 
     async def abort(self, request: Members) -> None:
         """POST /abort_request: closing the connection alone does not end a request that has not been answered yet."""
-        rid = msgspec.json.decode(request["rid"])
-        for each in rid if isinstance(rid, list) else [rid]:
-            await self.call("POST", "/abort_request", {"rid": each}, timeout_s=PROBE_S)
+        if rid := member(request, "rid") or member(request, "request_id"):
+            for each in rid if isinstance(rid, list) else [rid]:
+                await self.call("POST", "/abort_request", {"rid": each}, timeout_s=PROBE_S)
 
-    def prepare(self, request: Members, weights: list[Applied]) -> Members:
-        """Set `rid` where it is missing, and prefix `extra_key`, one or many, with the weights."""
-        rid = msgspec.json.decode(request["rid"]) if "rid" in request else None
-        changed = dict(request) if rid else request | {"rid": encode(uuid.uuid4().hex)}
+    def prepare(self, request: Members, weights: list[Applied], path: str = "") -> Members:
+        """Set a request ID if there is none, and add the weights to the route's cache key."""
+        changed = request | self._select_adapter(request, path)
+        if path == "/v1/responses":
+            changed.setdefault("request_id", encode(f"resp_{uuid.uuid4().hex}"))
+            model = str(member(request, "model"))
+            if self.renamed and f"{model}:".startswith(f"{self.renamed[0]}:"):  # only this route checks the name
+                changed["model"] = encode(model.replace(*self.renamed, 1))
+        elif path != "/v1/messages" and not member(request, "rid"):
+            changed["rid"] = encode(uuid.uuid4().hex)
         if weights:
-            own = msgspec.json.decode(request["extra_key"]) if "extra_key" in request else None
+            field = "cache_salt" if path == "/v1/messages" else "extra_key"
+            own = member(request, field)
             keys = [cache_key(weights, each) for each in own] if isinstance(own, list) else cache_key(weights, own)
-            changed["extra_key"] = encode(keys)
+            changed[field] = encode(keys)
         return changed
+
+    def _select_adapter(self, request: Members, path: str) -> Members:
+        """Name the adapter in the field that this route reads. SGLang would otherwise use the base model."""
+        adapter, *others = self.adapters(request)
+        if others or adapter not in self._loaded_adapters:
+            return {}
+        if path == "/v1/responses":
+            raise InvalidRequestError("SGLang ignores LoRA adapters on /v1/responses: use /v1/chat/completions")
+        if path == "/v1/messages":
+            return {"model": encode(f"base:{adapter}")}
+        return {"lora_path": encode(adapter)}
+
+    def adapters(self, request: Members) -> set[str]:
+        """Follow SGLang's precedence: `model="base:adapter"`, then `lora_path`, then the model's name."""
+        model = str(member(request, "model") or "")
+        if adapter := model.removeprefix(self._served_name).partition(":")[2].strip():
+            return {adapter}
+        paths = member(request, "lora_path") or model
+        return {str(each or "") for each in (paths if isinstance(paths, list) else [paths])}

@@ -1,14 +1,14 @@
-"""SGLang's custom weight loader: each worker takes the delta from its host's daemon and writes it over its parameters.
+"""Apply deltas through SGLang's custom weight loader, without the gateway.
 
-Start the server with `--custom-weight-loader patchswarm.daemon.local.engines.sglang_loader.load`, and send
-POST /update_weights_from_tensor the body that `request` makes. What is sent is a few words; the weights come from the
-daemon. The contract is that of `update_weights_from_tensor` in `managers/io_struct.py`: the loader is called with the
-model and the named tensors of the request, and what it raises ends the request.
+Start SGLang with `--custom-weight-loader patchswarm.daemon.local.engines.sglang_loader.load`. Send the body from
+`request` to /update_weights_from_tensor, between /begin_weight_update and /end_weight_update. `sglang_plugin` turns
+the loader's exceptions into failed requests. docs/engines.md has the whole sequence.
 """
 
 from __future__ import annotations
 
 import base64
+import contextlib
 import importlib
 import pickle
 from collections.abc import Iterable
@@ -54,7 +54,9 @@ def load(model: torch.nn.Module, named_tensors: Iterable[tuple[str, torch.Tensor
     try:
         move = msgspec.json.decode(tensors[NAME].cpu().numpy().tobytes(), type=Move)
     except msgspec.DecodeError as error:
-        raise BadInputError(f"the loader was sent no move: {error}", remedy="call it through the gateway") from None
+        raise BadInputError(
+            f"the loader received an invalid request: {error}", remedy="use sglang_loader.request"
+        ) from None
     rank, world = _place()
     move_in_place(model, move, rank=rank, world=world)
 
@@ -64,8 +66,10 @@ def _place() -> tuple[int, int]:
 
     A worker of several that took itself for the only one would be refused, since no shape fits.
     """
-    try:
+    with contextlib.suppress(ImportError, AttributeError):
+        context = importlib.import_module("sglang.srt.runtime_context").get_parallel()
+        return context.tp_rank, context.tp_size
+    with contextlib.suppress(ImportError):  # before SGLang 1.0
         parallel = importlib.import_module("sglang.srt.distributed")
-    except ImportError:
-        return 0, 1
-    return parallel.get_tensor_model_parallel_rank(), parallel.get_tensor_model_parallel_world_size()
+        return parallel.get_tensor_model_parallel_rank(), parallel.get_tensor_model_parallel_world_size()
+    return 0, 1

@@ -1,16 +1,31 @@
-"""vLLM: weights are reloaded in every worker from the leased directory; needs VLLM_SERVER_DEV_MODE=1.
+"""Drive vLLM through the routes in `vllm/entrypoints/rl/online/api_router.py` and /collective_rpc.
 
-Endpoints and fields are those of `vllm/entrypoints/serve/dev/rlhf/api_router.py`, `…/dev/rpc` and `…/lora`. Adapters
-need VLLM_ALLOW_RUNTIME_LORA_UPDATING=True.
+Needs VLLM_SERVER_DEV_MODE=1, and VLLM_ALLOW_RUNTIME_LORA_UPDATING=True for adapters.
 """
 
 from __future__ import annotations
+
+import contextlib
+from collections.abc import Collection
 
 import msgspec
 
 from ...gateway.response_stamp import Members, encode
 from ...gateway.version_policy import Applied
-from .base import PROBE_S, EngineAnswerError, EngineRefusedError, HttpEngine, Load, Running, cache_key
+from .base import (
+    NO_PLUGIN,
+    PROBE_S,
+    EngineAnswerError,
+    EngineRefusedError,
+    HttpEngine,
+    Load,
+    Running,
+    cache_key,
+    checked_replies,
+    member,
+)
+from .plugin_protocol import METHOD, Command, Describe, Reload, Reply
+from .routes import VLLM
 
 
 class VllmEngine(HttpEngine):
@@ -19,30 +34,16 @@ class VllmEngine(HttpEngine):
     name = "vllm"
     loads = True
     pauses = True
-    blocked_routes = frozenset(
-        {
-            "/pause",
-            "/resume",
-            "/init_weight_transfer_engine",
-            "/start_weight_update",
-            "/update_weights",
-            "/finish_weight_update",
-            "/update_weight_version",
-            "/weight_checker",
-            "/collective_rpc",
-            "/sleep",
-            "/wake_up",
-            "/v1/load_lora_adapter",
-            "/v1/unload_lora_adapter",
-        }
-    )
+    routes = VLLM
+    blocked_routes = VLLM.blocked
+    _has_plugin = False
 
-    async def pause(self, *, idle: bool) -> None:
-        """`keep` freezes requests where they are; `wait` ends them first, when there should be none."""
-        path = f"/pause?mode={'wait' if idle else 'keep'}"
+    async def pause(self, *, idle: bool, keep_cache: bool = False) -> None:
+        """Pause. By default vLLM clears its caches, so running requests are prefilled again afterwards."""
+        path = f"/pause?mode={'wait' if idle else 'keep'}" + ("&clear_cache=false" if keep_cache else "")
         await self.table("POST", path, timeout_s=self._load_timeout_s)
         if (await self.table("GET", "/is_paused", timeout_s=PROBE_S)).get("is_paused") is not True:
-            raise EngineAnswerError("vllm says that it is not paused after it was paused")
+            raise EngineAnswerError("vllm did not pause")
 
     async def resume(self) -> None:
         """POST /resume."""
@@ -60,15 +61,11 @@ class VllmEngine(HttpEngine):
                 body["load_inplace"] = True  # a gateway before this one had loaded it
                 await self.call("POST", "/v1/load_lora_adapter", body, timeout_s=self._load_timeout_s)
             return
-        answer = await self.table(
-            "POST",
-            "/collective_rpc",
-            {"method": "reload_weights", "kwargs": {"weights_path": load.path, "is_checkpoint_format": True}},
-            timeout_s=self._load_timeout_s,
-        )
-        if not isinstance(answer.get("results"), list) or not answer["results"]:
-            raise EngineAnswerError(f"vllm named no worker that reloaded its weights: {answer}")
-        await self.table("POST", "/update_weight_version", {"new_version": str(load.applied.version)})
+        if self._has_plugin:
+            await self.call_plugin(Reload(load.path))
+        else:
+            await self._rpc("reload_weights", weights_path=load.path, is_checkpoint_format=True)
+        await self.set_version(load.applied.version)
         # Prefixes are kept apart by cache_salt; this gives their memory back, or does not while requests hold it.
         await self.call("POST", "/reset_prefix_cache" + ("?reset_running_requests=true" if full else ""))
 
@@ -81,7 +78,7 @@ class VllmEngine(HttpEngine):
             return
         label = (await self.running()).label
         if label != str(load.applied.version):
-            raise EngineAnswerError(f"vllm says that it has version {label!r} after loading {load.applied.version}")
+            raise EngineAnswerError(f"vllm reports version {label!r} after loading {load.applied.version}")
 
     async def running(self) -> Running:
         """GET /weight_info. It names no path."""
@@ -91,9 +88,57 @@ class VllmEngine(HttpEngine):
     async def abort(self, request: Members) -> None:
         """Closing the connection is how vLLM is told."""
 
-    def prepare(self, request: Members, weights: list[Applied]) -> Members:
-        """Prefix `cache_salt` with the weights."""
+    def prepare(self, request: Members, weights: list[Applied], path: str = "") -> Members:
+        """Add the weights to `cache_salt`."""
+        del path
         if not weights:
             return request
-        own = msgspec.json.decode(request["cache_salt"]) if "cache_salt" in request else None
-        return request | {"cache_salt": encode(cache_key(weights, own))}
+        return request | {"cache_salt": encode(cache_key(weights, member(request, "cache_salt")))}
+
+    async def flush(self) -> None:
+        """POST /reset_prefix_cache."""
+        await self.call("POST", "/reset_prefix_cache?reset_running_requests=true")
+
+    async def set_version(self, version: int) -> None:
+        """POST /update_weight_version."""
+        await self.table("POST", "/update_weight_version", {"new_version": str(version)})
+
+    async def base_model(self) -> str:
+        """Return the first model's `root` in /v1/models, which reloads do not change."""
+        with contextlib.suppress(EngineRefusedError, LookupError, TypeError):  # only /v1 needs the API key
+            return str((await self.table("GET", "/v1/models"))["data"][0]["root"])
+        return ""
+
+    async def probe_plugin(self) -> str:
+        """List the workers' methods first: calling a missing one leaves vLLM's reply queues out of step."""
+        self._has_plugin = False
+        workers = (await self.optional_table("POST", "/collective_rpc", {"method": "__dir__"})).get("results")
+        if not workers or not all(isinstance(methods, list) and METHOD in methods for methods in workers):
+            return NO_PLUGIN
+        if (await self.table("GET", "/get_world_size")).get("world_size") != len(workers):
+            return "with data parallelism, vLLM returns the replies of only one replica"
+        try:
+            await self.call_plugin(Describe())
+        except EngineAnswerError as error:
+            return str(error)
+        self._has_plugin = True
+        return ""
+
+    async def call_plugin(self, command: Command) -> list[Reply]:
+        """Send the command through /collective_rpc."""
+        return checked_replies(await self._rpc(METHOD, message=msgspec.json.encode(command).decode()))
+
+    async def reload_problem(self, tensors: Collection[str]) -> str:
+        """Detect unquantized experts on a CPU, which vLLM does not repack after a reload."""
+        if any(".experts." in name for name in tensors):
+            config = str((await self.optional_table("GET", "/server_info")).get("vllm_config"))
+            if "device_config=cpu" in config and "quantization=None" in config:
+                return "without the plugin, vLLM corrupts MoE experts when it reloads them on a CPU"
+        return ""
+
+    async def _rpc(self, method: str, **kwargs: object) -> list[object]:
+        body = {"method": method, "kwargs": kwargs}
+        results = (await self.table("POST", "/collective_rpc", body, timeout_s=self._load_timeout_s)).get("results")
+        if not isinstance(results, list) or not results:
+            raise EngineAnswerError(f"no vllm worker replied to {method}")
+        return results

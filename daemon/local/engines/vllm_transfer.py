@@ -1,14 +1,7 @@
-"""vLLM's weight transfer: a backend whose workers take the delta from their host's daemon and apply it in place.
+"""Apply deltas through vLLM's weight transfer API, without the gateway.
 
-`vllm serve … --weight-transfer-config '{"backend": "patchswarm"}'`; the backend is there wherever this package is
-installed beside vLLM, which calls `register` as a plugin. Then, as with every backend of `weight_transfer/base.py`:
-
-    POST /init_weight_transfer_engine {"init_info": {"stream": "qwen"}}
-    POST /start_weight_update
-    POST /update_weights {"update_info": {"start": 6, "end": 7}}
-    POST /finish_weight_update
-
-Nothing of a version is applied when any worker refuses, except by those that had begun already: load in full then.
+Start vLLM with `--weight-transfer-config '{"backend": "patchswarm"}'`; docs/engines.md lists the calls. If one rank
+refuses a delta, others may have applied it, so reload in full before resuming.
 """
 
 from __future__ import annotations
@@ -51,7 +44,7 @@ class UpdateInfo(WeightTransferUpdateInfo):
 
 
 class DeltaTransferEngine(WeightTransferEngine[InitInfo, UpdateInfo]):
-    """One worker's end of it."""
+    """The backend in one worker. It fetches deltas from the local daemon."""
 
     init_info_cls = InitInfo
     update_info_cls = UpdateInfo

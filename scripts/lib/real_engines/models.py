@@ -67,6 +67,33 @@ def write_step(source: Path, folder: Path, *, seed: int, fraction: float = 0.02)
     return write_variant(source, folder, tensors)
 
 
+def write_fp8(source: Path, folder: Path) -> Path:
+    """Copy a checkpoint with its projections quantized to FP8, with one scale per tensor."""
+    tensors = read_tensors(source)
+    for name in [name for name in tensors if "_proj." in name]:
+        scale = tensors[name].float().abs().max() / torch.finfo(torch.float8_e4m3fn).max
+        tensors |= {name: (tensors[name].float() / scale).to(torch.float8_e4m3fn), f"{name}_scale": scale}
+    config = write_variant(source, folder, tensors) / "config.json"
+    scheme = {"quant_method": "fp8", "activation_scheme": "dynamic"}
+    config.write_text(json.dumps(json.loads(config.read_text()) | {"quantization_config": scheme}))
+    return folder
+
+
+def write_adapter(folder: Path, *, seed: int) -> Path:
+    """Write a rank-8 LoRA adapter for `o_proj`, in PEFT's format."""
+    random = torch.Generator().manual_seed(seed)
+    tensors = {}
+    for layer in range(LAYERS):
+        for part, shape in (("A", (8, HIDDEN)), ("B", (HIDDEN, 8))):
+            name = f"base_model.model.model.layers.{layer}.self_attn.o_proj.lora_{part}.weight"
+            tensors[name] = (0.2 * torch.randn(shape, generator=random)).bfloat16()
+    folder.mkdir(parents=True)
+    save_file(tensors, folder / "adapter_model.safetensors")
+    config = {"peft_type": "LORA", "r": 8, "lora_alpha": 8, "target_modules": ["o_proj"], "bias": "none"}
+    (folder / "adapter_config.json").write_text(json.dumps(config))
+    return folder
+
+
 def read_tensors(folder: Path) -> dict[str, torch.Tensor]:
     """Read a single-file checkpoint."""
     return load_file(folder / "model.safetensors")

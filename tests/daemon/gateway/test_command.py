@@ -156,7 +156,7 @@ def home(tmp_path):
         ),
         (
             ["--listen", "127.0.0.1:0", "--engine-url", "http://a:1", "--engine", "openai", "--lora", "poet=a"],
-            "cannot be given adapters",
+            "does not support adapters",
             Exit.HOME,
         ),
     ],

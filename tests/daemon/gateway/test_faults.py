@@ -177,7 +177,7 @@ async def test_an_engine_that_hangs_in_an_answer_is_given_up_when_it_has_been_si
     answer = await gateway.generate(rid="r", stream=stream)
     error = answer.events()[-1] if stream else answer.json()
     assert error["error"]["type"] == "EngineUnavailable"
-    assert "nothing for 0.2 s" in error["error"]["message"]
+    assert "no data for 0.2 s" in error["error"]["message"]
     await sglang.until(lambda: "r" in sglang.aborted)
 
 
@@ -253,20 +253,6 @@ async def test_without_the_daemon_what_is_applied_is_served_on(tmp_path, sglang)
         assert (await gateway.generate(weight_version={"min_version": 2, "wait_s": 0})).status == 409
     finally:
         await opened.__aexit__(None, None, None)
-
-
-async def test_flushing_with_something_running_would_take_the_engine_down(sglang):
-    """Of the contract: why the gateway never asks a load to flush."""
-    import aiohttp
-
-    async with aiohttp.ClientSession() as session:
-        await sglang.allow(0)
-        asked = asyncio.create_task(session.post(sglang.url + "/generate", json={"text": "a", "rid": "r"}))
-        await sglang.until(lambda: sglang.running)
-        with pytest.raises(aiohttp.ClientError):
-            await session.post(sglang.url + LOAD, json={"model_path": "/x"})
-        with pytest.raises(aiohttp.ClientError):
-            await asked
 
 
 async def test_an_engine_that_answers_garbage_when_asked_what_it_holds_is_not_trusted(gateway, sglang):

@@ -65,4 +65,4 @@ async def test_without_such_a_path_requests_pass_and_versions_are_refused(open_g
     assert "weight_version_end" not in (await gateway.generate("/v1/completions")).json()
     answer = await gateway.generate("/v1/completions", weight_version={"min_version": 1})
     assert answer.status == 409
-    assert "cannot be moved" in answer.json()["message"]
+    assert "cannot be updated" in answer.json()["message"]

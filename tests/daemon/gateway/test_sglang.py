@@ -120,7 +120,7 @@ async def test_a_request_that_loses_its_patience_is_told_what_is_on_its_way(gate
     problem = answer.json()
     assert (problem["type"], problem["target_version"], problem["applied"]) == ("WeightVersionNotReady", 3, 1)
     assert problem["on_its_way"]["version"] == 3
-    assert "version 3 is on its way" in problem["message"]
+    assert "version 3 is being fetched" in problem["message"]
 
 
 async def test_a_version_that_was_never_announced_is_not_waited_for_long(gateway):
@@ -135,7 +135,7 @@ async def test_a_version_that_has_passed_is_refused_at_once_and_for_good(gateway
     answer = await gateway.generate(weight_version={"exact_version": 3, "wait_s": 60})
     assert answer.status == 409
     assert "Retry-After" not in answer.headers
-    assert "has passed" in answer.json()["message"]
+    assert "superseded" in answer.json()["message"]
 
 
 async def test_a_request_for_a_version_that_the_newest_would_pass_by_gets_it_first(gateway, node):
@@ -290,7 +290,7 @@ async def test_a_gateway_that_starts_anew_takes_the_engine_as_it_is(gateway, ope
 
 async def test_before_any_version_requests_pass_without_a_label(open_gateway, node, sglang):
     gateway = await open_gateway(sglang)
-    await gateway.until(lambda s: "asked" not in str(s.reasons))
+    await gateway.until(lambda s: "checked yet" not in str(s.reasons))
     answer = await gateway.generate()
     assert answer.status == 200
     assert "weight_version_start" not in answer.json()["meta_info"]

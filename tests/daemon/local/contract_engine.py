@@ -32,7 +32,8 @@ class ContractEngine:
     ends_with_connection = True
     """Whether a request ends when its connection is closed."""
 
-    def __init__(self) -> None:
+    def __init__(self, model: Path | str = "/boot", key: str = "") -> None:
+        self.model, self.key = model, key
         self.faults: dict[str, list[str]] = {}
         """What goes wrong next, by route: "refuse", "garbage", "hang", "die", and what the servers add."""
         self.calls: list[tuple[str, Any]] = []
@@ -51,7 +52,10 @@ class ContractEngine:
     def _boot(self) -> None:
         self.weights = 0
         self.label = self.boot_label
-        self.path = "/boot"
+        self.path = str(self.model)
+        self.served_name = "model"
+        self.cache: dict[str, int] = {}
+        """The weights that each cached prefix was computed with."""
         self.paused = False
         self.running: dict[str, int] = {}
         """Tokens made so far, by request."""
@@ -64,7 +68,7 @@ class ContractEngine:
     async def start(self) -> None:
         """Start, or start anew on the same port with the weights it boots with."""
         self._boot()
-        app = web.Application(client_max_size=2**30)
+        app = web.Application(client_max_size=2**30, middlewares=[self._authorize])
         self.routes(app)
         self._runner = web.AppRunner(
             app, handler_cancellation=self.ends_with_connection, shutdown_timeout=0.01, access_log=None
@@ -92,6 +96,32 @@ class ContractEngine:
 
     def routes(self, app: web.Application) -> None:
         raise NotImplementedError
+
+    def needs_key(self, path: str) -> bool:
+        raise NotImplementedError
+
+    @web.middleware
+    async def _authorize(self, request: web.Request, handler: Any) -> web.StreamResponse:
+        if self.key and self.needs_key(request.path) and request.headers.get("Authorization") != f"Bearer {self.key}":
+            return web.json_response({"error": "Unauthorized"}, status=401)
+        return await handler(request)
+
+    def cached(self, result: str, key_field: str = "", last_event: dict[str, Any] | None = None) -> Any:
+        """Return a handler whose `result` field names the weights of its prefix, which is cached by `key_field`."""
+
+        async def handle(request: web.Request) -> web.StreamResponse:
+            body = await request.json()
+            self.remember(request, body)
+            if request.path == "/v1/responses" and body["model"] != self.served_name:
+                return web.json_response({"error": {"message": "The model does not exist"}}, status=404)
+            weights = self.cache.setdefault(f"{request.path} {body.get(key_field)}", self.weights)
+            if not body.get("stream"):
+                return web.json_response({"model": body.get("model"), result: [{"content": weights}]})
+            response = await self.sse(request)
+            await self.event(response, last_event or {"choices": [{"finish_reason": "length"}]})
+            return response
+
+        return handle
 
     async def until(self, condition: Any) -> None:
         async with self.changed, asyncio.timeout(20):

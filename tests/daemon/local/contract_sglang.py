@@ -1,11 +1,5 @@
-"""A contract server for SGLang: behaves as `http_server.py` and `io_struct.py` document it, field by field, errors too.
+"""A stand-in for SGLang with fault injection. tests/engines/test_contract.py runs against it and the real engine."""
 
-It is not SGLang. What it keeps to: routes, methods, names and types of fields, defaults, status codes, what is
-answered to what, the label and the path that /model_info gives after a load, that a duplicate adapter is rejected, that
-`flush_cache` with something running takes the server down, and that requests stay in the scheduler while it is paused.
-"""
-
-import asyncio
 import json
 from typing import Any
 
@@ -36,6 +30,17 @@ class ContractSglang(ContractEngine):
         app.router.add_post("/unload_lora_adapter", self.unload_lora_adapter)
         app.router.add_get("/v1/models", self.models)
         app.router.add_route("*", "/echo/{rest:.*}", self.echo)
+        app.router.add_get("/server_info", self.server_info)
+        app.router.add_post("/invocations", self.cached("choices", "extra_key"))
+        app.router.add_post("/v1/responses", self.cached("output", "extra_key", {"type": "response.incomplete"}))
+        app.router.add_post("/v1/messages", self.cached("content", "cache_salt", {"type": "message_delta"}))
+        app.router.add_post("/v1/score", self.cached("scores"))
+
+    def needs_key(self, path: str) -> bool:
+        return any(word in path for word in ("_generation", "weight", "lora", "abort", "flush"))
+
+    async def server_info(self, _request: web.Request) -> web.StreamResponse:
+        return web.json_response({"model_path": str(self.model), "served_model_name": "model", "tp_size": 1})
 
     # -- control ------------------------------------------------------------------------------------------------
 
@@ -56,14 +61,13 @@ class ContractSglang(ContractEngine):
             await self.tell()
             await self.until(lambda: not self.running)
         if body.get("flush_cache", True) and self.running:
-            asyncio.get_running_loop().create_task(self.stop())  # AssertionError in the scheduler
-            await asyncio.Event().wait()
+            return self._outcome(False, "The cache was not flushed because requests are still running.", status=400)
         if fault == "refuse":
             message = "Failed to update weights: shapes differ. Rolling back to original weights."
             return self._outcome(False, message, status=400)
         if fault != "label_only":
             self.weights = read_weights(body["model_path"])
-            self.path = body["model_path"]
+            self.path = self.served_name = body["model_path"]
         if body.get("weight_version") is not None and fault != "no_label":
             self.label = "someone else's" if fault == "other_version" else body["weight_version"]
         if not body.get("keep_pause", False):
@@ -121,6 +125,7 @@ class ContractSglang(ContractEngine):
         self.calls.append((request.path, dict(request.query)))
         if self.running:
             return web.Response(status=400, text="Flush cache failed.\n")
+        self.cache.clear()
         return web.Response(text="Cache flushed.\n")
 
     async def model_info(self, request: web.Request) -> web.StreamResponse:
@@ -130,6 +135,7 @@ class ContractSglang(ContractEngine):
         return web.json_response(
             {
                 "model_path": self.path,
+                "served_model_name": self.served_name,
                 "tokenizer_path": "/boot",
                 "is_generation": True,
                 "preferred_sampling_params": None,
@@ -159,7 +165,7 @@ class ContractSglang(ContractEngine):
         return web.json_response({"success": True, "error_message": None, "loaded_adapters": dict(self.adapters)})
 
     async def models(self, _request: web.Request) -> web.StreamResponse:
-        cards = [{"id": "model", "object": "model", "root": "model", "parent": None}]
+        cards = [{"id": self.served_name, "object": "model", "root": self.served_name, "parent": None}]
         if self.adapters_listed:
             cards += [{"id": k, "object": "model", "root": v, "parent": "model"} for k, v in self.adapters.items()]
         return web.json_response({"object": "list", "data": cards})

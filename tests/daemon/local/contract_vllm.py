@@ -1,21 +1,21 @@
-"""A contract server for vLLM in dev mode: behaves as its `rlhf`, `rpc`, `cache` and `lora` routers document, errors
-too.
-
-It is not vLLM. What it keeps to: routes, methods, names and defaults of fields and query parameters, status codes and
-error bodies, that a label set by nobody is null, that an adapter is replaced only `load_inplace`, and that /pause with
-`wait` answers when the last request has ended, with `keep` at once.
-"""
+"""A stand-in for vLLM with fault injection. tests/engines/test_contract.py runs against it and the real engine."""
 
 import json
 from typing import Any
 
+import msgspec
 from aiohttp import web
 from daemon.local.contract_engine import ContractEngine, read_weights
+
+from patchswarm.daemon.local.engines.plugin_protocol import METHOD
 
 
 class ContractVllm(ContractEngine):
     kind = "vllm"
     boot_label = None
+    replicas = 1
+    workers = ()
+    """The plugin's workers for two ranks, if the test installs them."""
 
     def routes(self, app: web.Application) -> None:
         app.router.add_post("/pause", self.pause)
@@ -28,6 +28,21 @@ class ContractVllm(ContractEngine):
         app.router.add_post("/v1/load_lora_adapter", self.load_lora_adapter)
         app.router.add_get("/v1/models", self.models)
         app.router.add_post("/v1/completions", self.completions)
+        app.router.add_get("/server_info", self.server_info)
+        app.router.add_get("/get_world_size", self.world_size)
+        for path in ("/v1/chat/completions", "/invocations", "/inference/v1/generate"):
+            app.router.add_post(path, self.cached("choices", "cache_salt"))
+        app.router.add_post("/v1/responses", self.cached("output", "cache_salt", {"type": "response.incomplete"}))
+        app.router.add_post("/v1/messages", self.cached("content", "cache_salt", {"type": "message_delta"}))
+
+    def needs_key(self, path: str) -> bool:
+        return path.startswith(("/v1", "/inference"))
+
+    async def server_info(self, _request: web.Request) -> web.StreamResponse:
+        return web.json_response({"vllm_config": "quantization=None, device_config=cpu"})
+
+    async def world_size(self, _request: web.Request) -> web.StreamResponse:
+        return web.json_response({"world_size": 2 * self.replicas})
 
     async def _body(self, request: web.Request) -> dict[str, Any]:
         body = json.loads(await request.text() or "{}")
@@ -66,6 +81,11 @@ class ContractVllm(ContractEngine):
 
     async def collective_rpc(self, request: web.Request) -> web.StreamResponse:
         body = await self._body(request)
+        if body.get("method") == "__dir__":
+            return web.json_response({"results": [["worker", METHOD] if self.workers else ["worker"]] * 2})
+        if body.get("method") == METHOD:
+            replies = [worker.handle(**body["kwargs"]) for worker in self.workers]
+            return web.json_response({"results": msgspec.to_builtins(replies)})
         if body.get("method") is None:
             return web.json_response({"detail": "Missing 'method' in request body"}, status=400)
         fault = await self.fault(request.path)
@@ -109,7 +129,7 @@ class ContractVllm(ContractEngine):
         return web.Response(text=f"Success: LoRA adapter '{name}' added successfully.")
 
     async def models(self, _request: web.Request) -> web.StreamResponse:
-        cards = [{"id": "model", "object": "model", "root": "/boot", "parent": None}]
+        cards = [{"id": "model", "object": "model", "root": str(self.model), "parent": None}]
         cards += [{"id": k, "object": "model", "root": v, "parent": "model"} for k, v in self.adapters.items()]
         return web.json_response({"object": "list", "data": cards})
 
@@ -118,6 +138,8 @@ class ContractVllm(ContractEngine):
         self.remember(request, body)
         if body.get("cache_salt") == "":
             return self._error("Parameter 'cache_salt' must be a non-empty string if provided.")
+        if len(body.get("cache_salt", "")) > 128:
+            return self._error("Parameter 'cache_salt' must be at most 128 characters")
         rid = f"cmpl-{len(self.generated)}"
         count = body.get("max_tokens", 16)
         adapter = self.adapters.get(body.get("model", ""))

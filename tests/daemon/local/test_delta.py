@@ -57,7 +57,7 @@ def test_what_cannot_be_had_is_the_services_own_error(offering):
 
 def test_a_part_of_a_delta_is_no_delta():
     raw = np.frombuffer(delta_bytes(BEFORE, AFTER), np.uint8)
-    with pytest.raises(ConnectionLostError, match="of a delta came"):
+    with pytest.raises(ConnectionLostError, match="of a delta arrived"):
         whole(raw, 5)
     for size in (0, 4, 20, raw.size - 1):
         with pytest.raises(LocalError):
@@ -98,7 +98,7 @@ def test_places_that_do_not_rise_are_refused():
     raw = delta_bytes(BEFORE, {**AFTER, "w": ("F32", (4, 2), b"\x01" * 32)})
     broken = raw.replace(np.array([2, 3], "<i4").tobytes(), np.array([3, 3], "<i4").tobytes())
     assert broken != raw
-    with pytest.raises(LocalError, match="at places that it does not have"):
+    with pytest.raises(LocalError, match="with invalid indices"):
         Delta(np.frombuffer(broken, np.uint8))
 
 

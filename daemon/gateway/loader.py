@@ -1,0 +1,166 @@
+"""Choose between a delta and a full reload, carry it out, and check what the engine holds."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+import uuid
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final, Literal
+
+from ..errors import BadInputError
+from ..local.connection import default_socket
+from ..local.engines import tensor_names
+from ..local.engines.base import Engine, EngineAnswerError, EngineError, EngineRefusedError, Load
+from ..local.engines.plugin_protocol import Commit, Describe, Inspect, Loaded, Reply, Stage, Verify
+
+UpdateMode = Literal["auto", "delta", "full"]
+
+_MAX_DELTA_SHARE: Final = 0.25
+"""In `auto` mode, a delta above this share of the checkpoint's size costs more than a reload."""
+_SMALL_DELTA_BYTES: Final = 1 << 20
+_POLL_S: Final = 0.01
+
+
+class VersionRefusedError(EngineError):
+    """The engine cannot serve a version correctly. It keeps its current weights."""
+
+    remedy = "publish tensors with the names and shapes of the checkpoint that the engine started with"
+
+
+@dataclass(frozen=True, slots=True)
+class Plan:
+    """How a version is loaded, and why."""
+
+    method: Literal["delta", "full", "adapter"]
+    reason: str = ""
+    reload: bool = False
+    """The delta also reloads repacked tensors."""
+    keep_cache: bool = False
+    """Running requests can keep their KV cache."""
+
+
+class Loader:
+    """Loads versions into one engine. The updater decides when, and pauses the engine. Methods raise EngineError."""
+
+    def __init__(
+        self, engine: Engine, mode: UpdateMode = "auto", socket: Path | str | None = None, timeout_s: float = 600.0
+    ) -> None:
+        self.mode = mode
+        self._engine = engine
+        self._socket = str(socket if "://" in str(socket) else Path(socket or default_socket()).absolute())
+        self._timeout_s = timeout_s
+        self._no_plugin = "the engine has not been checked yet"
+        self._base: tensor_names.Shapes = {}
+        self._loaded: tensor_names.Shapes = {}
+
+    async def holds(self, manifest: str) -> bool | None:
+        """Return whether every worker holds a version, or None if there is no plugin to ask."""
+        await self._probe()
+        if self._no_plugin:
+            return None
+        return all(reply.manifest == manifest for reply in await self._engine.call_plugin(Describe()))
+
+    async def plan(self, load: Load, size_bytes: int) -> Plan:
+        """Do all that is possible before the pause. Raises VersionRefusedError for a version that must not load."""
+        if load.adapter:
+            return Plan("adapter")
+        if load.before is None:
+            await self._probe()
+        if self._no_plugin and self.mode == "delta":
+            remedy = "install patchswarm in the engine's environment, or use --update auto"
+            raise VersionRefusedError(f"--update delta is not possible: {self._no_plugin}", remedy=remedy)
+        if self.mode == "full":
+            reason = "--update full"
+        elif self._no_plugin:
+            reason = self._no_plugin
+        elif load.before is None:
+            reason = "the engine holds no known version"
+        else:
+            try:
+                return await self._stage(load, size_bytes)
+            except (EngineAnswerError, EngineRefusedError) as error:
+                reason = f"the delta is not available: {error}"
+        await self._check(load)
+        return Plan("full", reason)
+
+    async def apply_delta(self, load: Load, plan: Plan) -> None:
+        """Apply the staged delta, and label the engine once every worker has checked a sample."""
+        await self._engine.call_plugin(Commit(load.applied.manifest, plan.reload))
+        await self._engine.set_version(load.applied.version)
+        if (label := (await self._engine.running()).label) != str(load.applied.version):
+            raise EngineAnswerError(f"the engine reports version {label!r} after the delta to {load.applied.version}")
+
+    async def reload(self, load: Load, *, reset: bool) -> None:
+        """Load a whole version or adapter. `reset` also aborts running requests and clears caches."""
+        await self._engine.load(load, full=reset)
+        await self._engine.confirm(load)
+        if not (load.adapter or self._no_plugin):
+            await self._engine.call_plugin(Loaded(load.path, load.applied.manifest))
+
+    async def verify(self, path: str) -> list[Reply]:
+        """Compare every worker's parameters with a checkpoint folder."""
+        if self._no_plugin:
+            raise EngineAnswerError(self._no_plugin)
+        return await self._engine.call_plugin(Verify(path))
+
+    async def _probe(self) -> None:
+        """Examine an engine that may have restarted."""
+        self._no_plugin = await self._engine.probe_plugin()
+        self._base = {}
+        if not ((await self._engine.running()).label or "").isdecimal():
+            self._loaded = {}
+        if model := await self._engine.base_model():
+            with contextlib.suppress(BadInputError):  # the engine's files may be in another container
+                self._base = await asyncio.to_thread(_shapes, tensor_names.model_folder(model))
+
+    async def _stage(self, load: Load, size_bytes: int) -> Plan:
+        assert load.before is not None
+        command = Stage(
+            attempt=uuid.uuid4().hex,
+            socket=self._socket,
+            stream=load.stream,
+            start=load.before.version,
+            start_manifest=load.before.manifest,
+            end=load.applied.version,
+            manifest=load.applied.manifest,
+            path=load.path,
+            max_bytes=None if self.mode == "delta" else max(_SMALL_DELTA_BYTES, int(size_bytes * _MAX_DELTA_SHARE)),
+        )
+        began_s = time.monotonic()
+        while True:
+            replies = await self._engine.call_plugin(command)
+            if not any(reply.pending for reply in replies):
+                break
+            waited_s = time.monotonic() - began_s
+            if waited_s > self._timeout_s:
+                raise EngineAnswerError(f"the workers did not prepare it within {self._timeout_s:g} s")
+            await asyncio.sleep(_POLL_S + waited_s / 20)  # an RPC that waited would stop generation
+        if repacked := max(reply.repacked for reply in replies):
+            return Plan("delta", f"{repacked} tensors that the engine repacks are reloaded", reload=True)
+        return Plan("delta", "the engine has the plugin", keep_cache=all(reply.text_only for reply in replies))
+
+    async def _check(self, load: Load) -> None:
+        if self._engine.name == "openai":
+            return  # its own reload route decides what it accepts
+        refused = f"version {load.applied.version} cannot be loaded"
+        try:
+            shapes = await asyncio.to_thread(_shapes, Path(load.path))
+            replies = [] if self._no_plugin else await self._engine.call_plugin(Inspect(load.path))
+        except (BadInputError, EngineAnswerError) as error:
+            raise VersionRefusedError(f"{refused}: {error}") from None
+        complete = bool(replies) and all(reply.complete for reply in replies)
+        if not complete and (problem := tensor_names.find_problem(shapes, self._base, self._loaded)):
+            raise VersionRefusedError(f"{refused}: {problem}")
+        if self._no_plugin and (problem := await self._engine.reload_problem(shapes)):
+            raise VersionRefusedError(f"{refused}: {problem}", remedy="install patchswarm in the engine's environment")
+        self._loaded = shapes
+
+
+def _shapes(folder: Path) -> tensor_names.Shapes:
+    shapes = tensor_names.read_shapes(folder)
+    if tensor_names.has_tied_embeddings(folder):
+        shapes.pop("lm_head.weight", None)
+    return shapes

@@ -1,0 +1,212 @@
+"""Find where an engine's weight loaders put each checkpoint tensor.
+
+`trace` runs the model's own `load_weights` on tensors without data and records each copy instead of performing it.
+That covers fused projections, experts, padding and sharding without a table of names. A changed element can then be
+written straight to its place, so an update costs time in proportion to the delta. (vLLM's
+`load_checkpoint_weight_patches` expands each patch to a dense tensor, which costs a pass over the model.)
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import re
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+from math import prod
+from typing import Any, Final, NamedTuple
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch.utils._python_dispatch import TorchDispatchMode
+from torch.utils._pytree import tree_leaves
+
+Indices = NDArray[np.int64]
+_MAX_PASSES: Final = 64
+
+
+class Axis(NamedTuple):
+    """One dimension of a copy. Strides count elements."""
+
+    source_stride: int
+    size: int
+    target_stride: int
+
+
+@dataclass(frozen=True, slots=True)
+class Placement:
+    """A strided region of a checkpoint tensor and its place in a parameter."""
+
+    tensor: str
+    parameter: str
+    source_offset: int
+    target_offset: int
+    """Elements from the parameter's first element."""
+    axes: tuple[Axis, ...]
+    """Sorted by descending source stride."""
+
+    @property
+    def size(self) -> int:
+        """Number of elements."""
+        return prod(axis.size for axis in self.axes)
+
+    def locate(self, indices: NDArray[Any]) -> tuple[Indices, Indices]:
+        """Map sorted flat checkpoint indices. Return the positions of those in the region, and their targets."""
+        last = self.source_offset + sum((axis.size - 1) * axis.source_stride for axis in self.axes)
+        begin = int(indices.searchsorted(indices.dtype.type(self.source_offset)))
+        end = int(indices.searchsorted(indices.dtype.type(last), "right"))
+        rest = indices[begin:end].astype(np.int64) - self.source_offset
+        targets, inside = np.full_like(rest, self.target_offset), np.ones(rest.size, bool)
+        for axis in self.axes:
+            coordinate, rest = np.divmod(rest, axis.source_stride)
+            inside &= coordinate < axis.size
+            targets += coordinate * axis.target_stride
+        chosen = np.flatnonzero(inside & (rest == 0))
+        return chosen + begin, targets[chosen]
+
+    def elements(self, ordinals: Indices) -> tuple[Indices, Indices]:
+        """Return the source and target indices of the region's elements, which are numbered from 0 to `size`."""
+        sources, targets = np.full_like(ordinals, self.source_offset), np.full_like(ordinals, self.target_offset)
+        for axis in reversed(self.axes):
+            ordinals, coordinate = np.divmod(ordinals, axis.size)
+            sources += coordinate * axis.source_stride
+            targets += coordinate * axis.target_stride
+        return sources, targets
+
+
+@dataclass
+class Trace:
+    """What a model's loaders do with one checkpoint layout."""
+
+    placements: list[Placement] = field(default_factory=list)
+    opaque: set[str] = field(default_factory=set)
+    """Checkpoint tensors that the loaders transform or reject."""
+    derived: set[str] = field(default_factory=set)
+    """Parameters that the loaders compute with, besides copying into them."""
+    unfilled: set[str] = field(default_factory=set)
+    """Parameters that the placements do not cover. Scalars are exempt: engines add optional scales."""
+
+
+def model_tensors(model: torch.nn.Module) -> dict[str, torch.Tensor]:
+    """Return parameters and buffers by name. A tied parameter appears once."""
+    return dict(itertools.chain(model.named_parameters(), model.named_buffers()))
+
+
+def extent(tensor: torch.Tensor) -> int:
+    """Return the number of storage elements from a tensor's first element to its last."""
+    steps = zip(tensor.shape, tensor.stride(), strict=True)
+    return 1 + sum((size - 1) * stride for size, stride in steps) if tensor.numel() else 0
+
+
+def trace(model: Any, checkpoint: Mapping[str, torch.Tensor]) -> Trace:
+    """Trace `model.load_weights`. Reads only the checkpoint's shapes and dtypes, and leaves the model unchanged."""
+    # Tensors that differ only in their layer or expert number fail alike, so one pass excludes them all.
+    patterns = {name: re.sub(r"\.\d+\.", ".", name) for name in checkpoint}
+    excluded: set[str] = set()
+    for _ in range(_MAX_PASSES):
+        recorder = _Recorder(model, {name: checkpoint[name] for name in checkpoint if patterns[name] not in excluded})
+        try:
+            with _restored(model), torch.no_grad(), recorder:
+                for _name in model.load_weights(recorder.feed()) or ():  # some loaders are generators
+                    pass
+        except Exception:  # any failure means that this tensor is not loaded by plain copies
+            if not recorder.suspects:
+                break
+            excluded |= {patterns[name] for name in recorder.suspects}
+        else:
+            return Trace(
+                recorder.placements,
+                {name for name in checkpoint if patterns[name] in excluded},
+                recorder.derived & {placement.parameter for placement in recorder.placements},
+                {name for name, p in model.named_parameters() if p.numel() > max(1, recorder.filled.get(name, 0))},
+            )
+    return Trace(opaque=set(checkpoint), unfilled=set(dict(model.named_parameters())))
+
+
+class _Recorder(TorchDispatchMode):
+    """Record copies from checkpoint tensors into the model, and skip every in-place operation."""
+
+    def __init__(self, model: torch.nn.Module, checkpoint: Mapping[str, torch.Tensor]) -> None:
+        super().__init__()  # type: ignore[no-untyped-call]
+        self.placements: list[Placement] = []
+        self.derived: set[str] = set()
+        self.filled: dict[str, int] = {}
+        self.suspects: list[str] = []
+        """The checkpoint tensors that the loader handled last."""
+        self._inputs = {name: torch.empty(t.shape, dtype=t.dtype, device="meta") for name, t in checkpoint.items()}
+        self._sources = {_storage(tensor): name for name, tensor in self._inputs.items()}
+        self._targets: dict[int, dict[str, torch.Tensor]] = {}
+        for name, tensor in model_tensors(model).items():
+            self._targets.setdefault(_storage(tensor), {})[name] = tensor.detach()
+
+    def feed(self) -> Iterator[tuple[str, torch.Tensor]]:
+        for name, tensor in self._inputs.items():
+            self.suspects = [name]
+            yield name, tensor
+        self.suspects = []
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        kwargs = kwargs or {}
+        operation = func.overloadpacket.__name__
+        tensors = [leaf for leaf in tree_leaves((args, kwargs)) if isinstance(leaf, torch.Tensor)]
+        sources = [self._sources[key] for key in map(_storage, tensors) if key in self._sources]
+        self.suspects = sources or self.suspects
+        if func.is_view:
+            return func(*args, **kwargs)
+        if sources and operation == "copy_":
+            self._record(args[0], args[1])
+            return args[0]
+        if sources and operation in {"clone", "_to_copy"} and kwargs.get("dtype") in {None, args[0].dtype}:
+            return args[0].detach()
+        if any(tensor.is_meta for tensor in tensors):
+            raise NotImplementedError(f"the loader applies {operation}")
+        for name in (name for tensor in tensors for name in self._targets.get(_storage(tensor), ())):
+            if operation in {"fill_", "zero_"}:  # padding
+                self.filled[name] = self.filled.get(name, 0) + args[0].numel()
+            else:
+                self.derived.add(name)
+        if func._schema.is_mutable:  # noqa: SLF001 -- torch has no public accessor
+            return kwargs.get("out", args[0])
+        return func(*args, **kwargs)
+
+    def _record(self, target: torch.Tensor, source: torch.Tensor) -> None:
+        if not target.numel():
+            return
+        tensor = self._sources[_storage(source)]
+        strides = source.expand(target.shape).stride()
+        axes = sorted((a for a in map(Axis, strides, target.shape, target.stride()) if a.size > 1), reverse=True)
+        inner = 0
+        for axis in reversed(axes):
+            if axis.source_stride <= inner:
+                raise NotImplementedError("the loader repeats elements")
+            inner += (axis.size - 1) * axis.source_stride
+        for name, parameter in self._targets.get(_storage(target), {}).items():
+            offset = int(target.storage_offset() - parameter.storage_offset())
+            same_types = target.dtype == parameter.dtype and source.dtype == self._inputs[tensor].dtype
+            if same_types and 0 <= offset <= extent(parameter) - extent(target):
+                self.placements.append(Placement(tensor, name, int(source.storage_offset()), offset, tuple(axes)))
+                self.filled[name] = self.filled.get(name, 0) + target.numel()
+                return
+        raise NotImplementedError("the loader copies to a temporary tensor")
+
+
+def _storage(tensor: torch.Tensor) -> int:
+    return int(tensor.untyped_storage()._cdata)  # noqa: SLF001 -- meta tensors have no address to identify them
+
+
+@contextlib.contextmanager
+def _restored(model: torch.nn.Module) -> Iterator[None]:
+    """Undo what a loader assigns: module attributes, entries of their dictionaries, and `parameter.data`."""
+    tables = [vars(module) for module in model.modules()]
+    tables += [value for table in tables for value in table.values() if type(value) is dict]
+    saved = [(table, dict(table)) for table in tables]
+    data = [(tensor, tensor.data) for tensor in model.parameters()]
+    try:
+        yield
+    finally:
+        for table, entries in saved:
+            table.clear()
+            table.update(entries)
+        for tensor, original in data:
+            tensor.data = original

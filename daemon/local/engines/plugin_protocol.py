@@ -1,0 +1,83 @@
+"""Define the messages between the gateway and the plugin in an engine's workers."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+METHOD: Final = "patchswarm_v1"
+"""The RPC's name. An incompatible change needs a new name, so that a gateway treats the other plugin as absent."""
+
+
+class Describe(msgspec.Struct, frozen=True, tag=True):
+    """Report which version the worker holds."""
+
+
+class Inspect(msgspec.Struct, frozen=True, tag=True):
+    """Find where the engine would load a checkpoint's tensors, without changing the model."""
+
+    path: str
+
+
+class Reload(msgspec.Struct, frozen=True, tag=True):
+    """Load a whole checkpoint through the engine's loader."""
+
+    path: str
+
+
+class Loaded(msgspec.Struct, frozen=True, tag=True):
+    """Check the model after a full load, and record its version."""
+
+    path: str
+    manifest: str
+
+
+class Stage(msgspec.Struct, frozen=True, tag=True, kw_only=True):
+    """Prepare a delta in the background. The gateway repeats this message while the reply is `pending`."""
+
+    attempt: str
+    """Identifies one update, so that a retry does not get an earlier failure."""
+    socket: str
+    stream: str
+    start: int
+    start_manifest: str
+    end: int
+    manifest: str
+    path: str
+    max_bytes: int | None = None
+
+
+class Commit(msgspec.Struct, frozen=True, tag=True):
+    """Apply the staged delta. The engine must be paused."""
+
+    manifest: str
+    reload: bool
+    """Reload the repacked tensors too. All ranks get the same value, because loaders may use collectives."""
+
+
+class Verify(msgspec.Struct, frozen=True, tag=True):
+    """Compare every element that the worker holds with a checkpoint."""
+
+    path: str
+
+
+Command = Describe | Inspect | Reload | Loaded | Stage | Commit | Verify
+
+
+class Reply(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
+    """One worker's reply. Failures are replies, because an exception in a worker can stop the engine."""
+
+    error: str = ""
+    manifest: str = ""
+    """The version that the worker holds, or "" if unknown."""
+    pending: bool = False
+    complete: bool = False
+    """The inspected checkpoint fills every parameter."""
+    text_only: bool = False
+    """The model has no encoder cache that an update must clear."""
+    checked: int = 0
+    """Number of tensors compared."""
+    repacked: int = 0
+    """Number of tensors that the engine transforms after loading. They are reloaded, and cannot be compared."""
+    mismatched: tuple[str, ...] = ()

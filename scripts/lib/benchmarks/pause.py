@@ -1,0 +1,154 @@
+"""Compare the gateway's delta pause with vLLM's own full reload of the same version, step by step."""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import contextlib
+import os
+import statistics
+import sys
+import tempfile
+import time
+import uuid
+from pathlib import Path
+from typing import Any
+
+from huggingface_hub import snapshot_download
+from local_fleet import LocalFleet, Node, termination_as_exit
+from real_engines.install import VERSIONS, device, install
+from real_engines.launch import ROOT, RealEngine, isolate
+from targets import Target, close
+
+from patchswarm.daemon.gateway.server import GatewayConfig, RunningGateway, serve_gateway
+from patchswarm.daemon.gateway.status import MoveInfo
+from patchswarm.daemon.gateway.version_policy import Applied
+from patchswarm.daemon.local.engines.base import Load
+from patchswarm.daemon.local.engines.vllm import VllmEngine
+
+STREAM = "policy"
+TOKENS = 32
+
+
+def train(base: str, root: Path, steps: int) -> tuple[list[tuple[Path, float]], int]:
+    """Take AdamW steps on FP32 masters. Return each BF16 checkpoint with its changed share, and the largest tensor."""
+    import torch
+    from safetensors.torch import save_file
+    from transformers import AutoModelForCausalLM, AutoTokenizer
+
+    model = AutoModelForCausalLM.from_pretrained(base, dtype=torch.float32)
+    text = AutoTokenizer.from_pretrained(base)((ROOT / "LICENSE").read_text(), return_tensors="pt").input_ids
+    batches = text.split(TOKENS, dim=1)
+    optimizer = torch.optim.AdamW(model.parameters(), lr=1e-6, weight_decay=0, fused=True)
+    checkpoints = []
+    previous: dict[str, torch.Tensor] = {}
+    for step in range(steps + 1):
+        if step:
+            batch = batches[step % (len(batches) - 1)]
+            model(batch, labels=batch).loss.backward()
+            optimizer.step()
+            optimizer.zero_grad()
+        tensors = {name: tensor.detach().bfloat16() for name, tensor in model.named_parameters()}
+        changed = sum(int(torch.count_nonzero(tensors[name] != old)) for name, old in previous.items())
+        folder = root / f"step{step}"
+        model.config.save_pretrained(folder)
+        save_file(tensors, folder / "model.safetensors")
+        checkpoints.append((folder, changed / model.num_parameters()))
+        previous = tensors
+    return checkpoints, max(tensor.nbytes for tensor in previous.values())
+
+
+async def update(head: Node, gateway: RunningGateway, folder: Path) -> MoveInfo:
+    version = (await asyncio.to_thread(head.client.publish, folder, stream=STREAM)).version
+    async with asyncio.timeout(600):
+        while not (moves := gateway.status().moves) or moves[-1].version != version:  # noqa: ASYNC110 -- no event
+            await asyncio.sleep(0.05)
+    if version > 1 and moves[-1].method != "delta":
+        raise RuntimeError(f"version {version} was not loaded as a delta: {moves[-1].reason}")
+    return moves[-1]
+
+
+async def logprobs(driver: VllmEngine) -> Any:
+    body = {"prompt": "The capital of France is", "max_tokens": 4, "temperature": 0, "logprobs": 5}
+    answer = await driver.table("POST", "/v1/completions", body | {"cache_salt": uuid.uuid4().hex}, timeout_s=600)
+    return answer["choices"][0]["logprobs"]
+
+
+async def reload_s(head: Node, driver: VllmEngine) -> float:
+    """Time vLLM's own reload from the slot. This driver never uses the plugin, so our checks are not counted."""
+    with head.client.lease(STREAM) as lease:
+        began_s = time.monotonic()
+        await driver.pause(idle=False)
+        await driver.load(Load(STREAM, str(lease.path), Applied(0, lease.version, ""), None), full=False)
+        await driver.resume()
+        return time.monotonic() - began_s
+
+
+async def memory_growth(engine: RealEngine, work: asyncio.Task[MoveInfo]) -> int:
+    """Return the peak growth of the engine's anonymous memory during `work`, sampled every 2 ms."""
+    assert engine.process is not None
+    files = []
+    for pid in filter(str.isdecimal, os.listdir("/proc")):  # noqa: PTH208 -- only the names are needed
+        with contextlib.suppress(ProcessLookupError):
+            if os.getpgid(int(pid)) == engine.process.pid:
+                files.append(Path(f"/proc/{pid}/statm"))
+    samples = []
+    while not work.done():
+        samples.append(sum(int(row[1]) - int(row[2]) for row in (file.read_text().split() for file in files)))
+        await asyncio.sleep(0.002)
+    await work
+    return (max(samples) - samples[0]) * os.sysconf("SC_PAGE_SIZE")
+
+
+async def measure(
+    head: Node, engine: RealEngine, steps: list[tuple[Path, float]]
+) -> tuple[list[dict[str, float]], int]:
+    socket = head.home / "patchswarm.sock"
+    config = GatewayConfig(engine="vllm", engine_url=engine.url, listen=("127.0.0.1", 0), socket=socket, stream=STREAM)
+    rows = []
+    async with serve_gateway(config) as gateway, VllmEngine(engine.url, load_timeout_s=600) as driver:
+        await update(head, gateway, steps[0][0])
+        for folder, changed in steps[1:-1]:
+            report = await update(head, gateway, folder)
+            patched = await logprobs(driver)
+            full_s = await reload_s(head, driver)
+            if await logprobs(driver) != patched:
+                raise RuntimeError(f"version {report.version}: the delta and the reload give different logprobs")
+            row = {"changed_percent": 100 * changed, "prepared_s": report.prepared_s}
+            rows.append(row | {"delta_pause_s": report.paused_s, "full_pause_s": full_s})
+            print("  ".join(f"{name} {value:.3f}" for name, value in rows[-1].items()), flush=True)
+        # Memory gets its own step, because sampling would disturb the timings.
+        return rows, await memory_growth(engine, asyncio.create_task(update(head, gateway, steps[-1][0])))
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser("scripts/bench_pause", description=__doc__)
+    parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct")
+    parser.add_argument("--steps", type=int, default=7)
+    parser.add_argument("--json", type=Path)
+    options = parser.parse_args()
+    if options.steps < 1:
+        parser.error("--steps must be at least 1")
+    install("vllm")
+    base = options.model
+    if not Path(base).is_dir():
+        base = snapshot_download(base, allow_patterns=["*.safetensors", "*config.json", "*.index.json", "tokenizer*"])
+    isolate()
+    with termination_as_exit(), tempfile.TemporaryDirectory(prefix="ps-") as scratch:
+        root = Path(scratch)
+        steps, tensor_bytes = train(base, root, options.steps + 1)
+        with LocalFleet(root) as fleet, RealEngine("vllm", Path(base), root / "engine") as engine:
+            rows, growth = asyncio.run(measure(fleet.add_head(), engine, steps))
+    delta_s, full_s = (statistics.median(row[name] for row in rows) for name in ("delta_pause_s", "full_pause_s"))
+    print(f"vLLM {VERSIONS['vllm']} on {device()}: median pause {delta_s:.3f} s by delta, {full_s:.3f} s in full")
+    targets = [
+        Target("delta pause / full pause", delta_s / full_s, 0.25, unit="x"),
+        Target("largest step", max(row["changed_percent"] for row in rows), 0.3, unit="%"),
+        Target("extra host memory, against the largest tensor", growth / 1e6, tensor_bytes / 1e6, unit=" MB"),
+    ]
+    print(*targets, sep="\n")
+    return close({"model": options.model, "device": device(), "steps": rows}, targets, options.json)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,142 @@
+"""Delta updates in real vLLM and SGLang. Run them with scripts/test_engines."""
+
+import base64
+import pickle
+
+import pytest
+import torch
+from daemon.single import head_of
+from real_engines import models
+
+from patchswarm.daemon.local.engines import routes, sglang_loader
+
+
+async def verify(rig):
+    return (await rig.ask("/patchswarm/verify", {})).json()
+
+
+async def sglang_update(rig, body):
+    assert (await rig.ask_engine("/begin_weight_update", {})).status == 200
+    answer = await rig.ask_engine("/update_weights_from_tensor", body)
+    assert (await rig.ask_engine("/end_weight_update", {})).status == 200
+    return answer
+
+
+async def corrupt(rig):
+    """Change the engine's weights without changing its label."""
+    if rig.engine.kind == "vllm":
+        body = {"method": "reload_weights", "kwargs": {"weights_path": str(rig.checkpoints.other)}}
+        answer = await rig.ask_engine("/collective_rpc", body)
+    else:
+        tensors = base64.b64encode(pickle.dumps([("model.norm.weight", torch.ones(models.HIDDEN))])).decode()
+        answer = await sglang_update(rig, {"serialized_named_tensors": [tensors], "flush_cache": False})
+    assert answer.status == 200, answer.body
+
+
+class TestLayouts:
+    SETUPS = ("dense", "lora", "moe", "fp8", "tp2")
+
+    @pytest.fixture
+    async def head(self, root):
+        async with head_of(root, slots=5) as running:
+            yield running
+
+    async def test_deltas_equal_a_fresh_engine(self, rig, setup):
+        first = await rig.output(1)
+        assert first != rig.fresh
+        for checkpoint in (rig.checkpoints.middle, rig.checkpoints.final):
+            await rig.head.node.service.lease("qwen", None, 600)
+            report = await rig.update(checkpoint)
+            assert (report.method, report.loads) == ("delta", 1), report
+        assert await rig.output(3) == rig.fresh
+        result = await verify(rig)
+        print(setup, report, result)
+        assert result["match"]
+        assert len(result["ranks"]) == (2 if "tp2" in setup else 1)
+        for rank in result["ranks"]:
+            assert rank["checked"] + rank["unchecked"] == len(models.read_tensors(rig.checkpoints.final))
+            assert rank["unchecked"] == 0 or setup.endswith(("moe", "fp8"))
+        await rig.update(rig.checkpoints.first)
+        assert await rig.output(4) == first  # so the full reload of version 1 was right too
+
+
+class TestPlugin:
+    SETUPS = ("dense",)
+
+    async def test_every_route_is_classified(self, rig):
+        paths = (await rig.ask_engine("/openapi.json")).json()["paths"]
+        table = routes.VLLM if rig.engine.kind == "vllm" else routes.SGLANG
+        assert "/update_weight_version" in paths
+        assert [path for path in paths if table.kind(path) is None] == []
+
+    async def test_a_delta_onto_wrong_weights_ends_in_a_full_reload(self, rig):
+        await corrupt(rig)
+        report = await rig.update(rig.checkpoints.final)
+        assert (report.method, report.loads) == ("full", 2), report
+        assert "differs from the checkpoint after the delta" in report.reason
+        assert await rig.output(2) == rig.fresh
+
+    async def test_verify_finds_and_repairs_wrong_weights(self, rig):
+        before = await rig.output(1)
+        await corrupt(rig)
+        assert not (await verify(rig))["match"]
+        await rig.until(lambda status: len(status.moves) == 2)
+        assert await rig.output(1) == before
+
+    async def test_a_running_request_continues_through_a_delta(self, rig):
+        body = {"model": "model", "prompt": "Go", "max_tokens": 1000, "n": 4, "ignore_eos": True, "stream": True}
+        headers = {"Authorization": f"Bearer {rig.engine.key}"}
+        async with rig.gateway.session.post(f"{rig.gateway.url}/v1/completions", json=body, headers=headers) as stream:
+            await stream.content.readline()
+            assert (await rig.update(rig.checkpoints.final)).method == "delta"
+            rest = await stream.content.read()
+        assert b'"weight_version_start":1,"weight_version_end":2' in rest
+        assert rest.count(b'"finish_reason":"length"') == 4
+        assert await rig.output(2) == rig.fresh
+
+    async def test_the_recipe_without_a_gateway_survives_a_repeated_delta(self, rig):
+        await rig.restart_gateway(engine="openai")  # leaves the engine alone
+        await rig.head.node.service.lease("qwen", 1, 600)
+        await rig.head.publish("qwen", rig.checkpoints.final)
+        socket = str(rig.head.config.local.socket)
+        if rig.engine.kind == "vllm":
+            update = {"update_info": {"start": 1, "end": 2}}
+            for path, body in [
+                ("/init_weight_transfer_engine", {"init_info": {"stream": "qwen", "socket": socket}}),
+                ("/pause?mode=keep", {}),
+                ("/start_weight_update", {}),
+                ("/update_weights", update),
+                ("/finish_weight_update", {"weight_version": "2"}),
+                ("/resume", {}),
+                ("/start_weight_update", {}),
+            ]:
+                assert (await rig.ask_engine(path, body)).status == 200, path
+            repeated = await rig.ask_engine("/update_weights", update)
+        else:
+            update = sglang_loader.request("qwen", 1, 2, socket=socket)
+            assert (await sglang_update(rig, update)).status == 200
+            repeated = await sglang_update(rig, update)
+        assert repeated.status >= 400
+        label = await rig.ask_engine("/weight_info" if rig.engine.kind == "vllm" else "/model_info")
+        assert label.json()["weight_version"] == "2"
+        assert await rig.output(None) == rig.fresh
+
+
+class TestAdapters:
+    SETUPS = ("vllm-dense", "sglang-lora")
+
+    async def test_an_adapter_has_its_own_versions_and_survives_base_updates(self, rig, tmp_path):
+        one, two = (models.write_adapter(tmp_path / str(seed), seed=seed) for seed in (1, 2))
+        await rig.restart_gateway(adapters={"poet": "poems"})
+        assert (await rig.update(one, "poems")).method == "adapter"
+        first = await rig.output(1, model="poet")
+        assert first != await rig.output(1)
+        await rig.update(two, "poems")
+        second = await rig.output(2, model="poet" if rig.engine.kind == "vllm" else "model:poet")
+        assert second != first
+        assert (await rig.update(rig.checkpoints.final)).method == "delta"
+        assert await rig.output(2) == rig.fresh
+        assert await rig.output(2, model="poet") not in (second, rig.fresh)
+        await rig.update(rig.checkpoints.first)
+        await rig.update(one, "poems")
+        assert await rig.output(3, model="poet") == first
