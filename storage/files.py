@@ -6,7 +6,7 @@ I/O; its commits pass through `Files.commit` so that they too are a point where 
 """
 
 # These are the system calls themselves, one to a method.
-# ruff: noqa: PTH102, PTH105, PTH106, PTH108, PTH112, PTH116
+# ruff: noqa: PTH101, PTH102, PTH105, PTH106, PTH108, PTH112, PTH116
 
 from __future__ import annotations
 
@@ -113,6 +113,18 @@ class Files:
     def stat(self, path: Path) -> os.stat_result:
         """Size, times and kind of what is at `path`, symlinks followed."""
         return os.stat(path)
+
+    def lstat(self, path: AnyPath) -> os.stat_result:
+        """Like `stat`, but describes a symlink itself."""
+        return os.lstat(path)
+
+    def chmod(self, path: AnyPath, mode: int) -> None:
+        """Set permission bits."""
+        os.chmod(path, mode)
+
+    def set_mtime(self, path: AnyPath, time_ns: int) -> None:
+        """Set the access and modification times, without following a symlink."""
+        os.utime(path, ns=(time_ns, time_ns), follow_symlinks=False)
 
     def fstat(self, fd: int) -> os.stat_result:
         """Size, times and kind of an open file."""
@@ -260,13 +272,24 @@ def remove_file(files: Files, path: AnyPath) -> None:
         return
 
 
-def remove_tree(files: Files, path: Path) -> None:
-    """Remove a folder of our own with all below it, following no symlinks; no error when it is gone."""
+def mode_of(files: Files, path: AnyPath) -> int:
+    """Return the type and permission bits of `path` without following a symlink, or 0 if nothing is there."""
     try:
-        entries = files.entries(path)
-    except FileNotFoundError:
+        return files.lstat(path).st_mode
+    except (FileNotFoundError, NotADirectoryError):
+        return 0
+
+
+def remove_tree(files: Files, path: Path) -> None:
+    """Remove whatever is at `path`, read-only folders included. Follows no symlinks."""
+    mode = mode_of(files, path)
+    if not stat_bits.S_ISDIR(mode):
+        if mode:
+            remove_file(files, path)
         return
-    for entry in entries:
+    if ~mode & stat_bits.S_IRWXU:
+        files.chmod(path, stat_bits.S_IRWXU)
+    for entry in files.entries(path):
         if entry.is_folder:
             remove_tree(files, path / entry.name)
         else:

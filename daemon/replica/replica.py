@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -28,12 +28,13 @@ from ...storage.errors import (
     ChunkMissingError,
     ProofFailedError,
     SlotDamagedError,
+    SlotGoneError,
     SlotsBusyError,
     StorageError,
 )
-from ...storage.slots.manager import Slot, StreamSlots
+from ...storage.slots.manager import Lease, Slot, StreamSlots
 from ..net.driver import SwarmDriver
-from ..runtime.threads import finish
+from ..runtime.threads import finish, hand_over
 from .builder import AT_A_TIME, VersionBuilder
 from .fault_check import FaultCheck
 from .local_base import LocalBase
@@ -49,6 +50,21 @@ PROOF_WAIT_S: Final = 10.0
 
 DISK_BYTES_PER_S: Final = 1e9
 """On a disk, steps are so far apart by default that the whole model could be written in between at this rate."""
+
+LEASE_WAIT_S: Final = 20.0
+"""How long a lease request waits for a slot that is being updated in place, verified or repaired."""
+
+READ_WINDOW_S: Final = 0.1
+"""A single slot keeps each version for at least this long, so that a reader who waited for it can lease it."""
+
+VERIFY_BYTES_PER_S: Final = 200e6
+"""A publish waits for its parent's verification as long as that takes at this rate, and then sends a snapshot."""
+
+AUDIT_S: Final = 10.0
+"""How often idle slots are checked for foreign changes. Every lease and every update checks them too."""
+
+AUDIT_FILES_PER_S: Final = 2000
+"""Limits the periodic check for foreign changes to about 1% of a core."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,6 +121,10 @@ class Replica:
         self._changed = asyncio.Event()
         self._committed_at: dict[bytes, float] = {}
         self.readers = Readers()
+        self._disk_pause_until_s = 0.0
+        self._next_audit_s = time.monotonic() + AUDIT_S
+        self._lease_problem = ""
+        slots.on_modified = partial(hand_over, self._loop, self._modified)
 
     @property
     def store(self) -> ChunkStore:
@@ -137,10 +157,68 @@ class Replica:
     def look_after_slots(self) -> list[Slot]:
         """End leases that ran out, and forget slots that somebody removed, which are returned. Called in a thread."""
         self.slots.expire(time.time())
-        return self.slots.forget_vanished()
+        gone = self.slots.forget_vanished()
+        if time.monotonic() >= self._next_audit_s:
+            files = sum(len(slot.layout.files) for slot in self.slots.slots())
+            self._next_audit_s = time.monotonic() + max(AUDIT_S, files / AUDIT_FILES_PER_S)
+            self.slots.audit()
+        return gone
+
+    def _modified(self, detail: str) -> None:
+        _log.warning("slot modified by another process", stream=self.stream, reason=detail)
+        self.report(detail)
+        self.lost()
+
+    async def lease_when_served(self, take: Callable[[], Awaitable[Lease]]) -> Lease:
+        """Return `take()`, retrying while the newest version is being updated in place, verified or repaired.
+
+        Raises SlotGoneError if the version is not here, or is still unavailable after LEASE_WAIT_S.
+        """
+        self.in_use()
+        deadline_s = time.monotonic() + LEASE_WAIT_S
+        while True:
+            changed, was_unavailable = self._changed, self._is_unavailable()
+            try:
+                lease = await take()
+            except SlotGoneError:
+                if not (was_unavailable or self._is_unavailable()) or time.monotonic() >= deadline_s:
+                    raise
+                await _wait_briefly(changed)
+            else:
+                self._report_lease_problem()
+                return lease
+
+    async def verified(self) -> None:
+        """Wait until foreign changes to the newest version are repaired, if they can be. Hold no lock meanwhile."""
+        self.slots_looked_after(await asyncio.to_thread(self.slots.forget_vanished))
+        await asyncio.to_thread(self.slots.audit)
+        size = max((slot.layout.size for slot in self.slots.slots()), default=0)
+        deadline_s = time.monotonic() + LEASE_WAIT_S + size / VERIFY_BYTES_PER_S
+        while self._is_unavailable() and time.monotonic() < deadline_s:
+            await _wait_briefly(self._changed)
+
+    def in_use(self) -> None:
+        """Note that a reader wants this stream, so that the next version is not delayed to spare the disk."""
+        if self._disk_pause_until_s:
+            self._disk_pause_until_s = 0.0
+            self._wake.set()
+
+    def _is_unavailable(self) -> bool:
+        if self.current() is not None:
+            return False
+        return self.slots.is_updating_in_place or any(slot.suspect or slot.withdrawn for slot in self.slots.slots())
+
+    def _report_lease_problem(self) -> None:
+        before, self._lease_problem = self._lease_problem, self.slots.problem
+        if self._lease_problem and (self._lease_problem != before or self.failure is None):
+            _log.warning("cannot save leases", stream=self.stream, reason=self._lease_problem)
+            self.report(self._lease_problem)
+        elif not self._lease_problem and self.failure is not None and self.failure.detail == before:
+            self.failure = None
 
     def slots_looked_after(self, gone: Sequence[Slot]) -> None:
         """Go on with work that waited for a lease to end or for a slot."""
+        self._report_lease_problem()
         if gone:
             _log.error("slots vanished", stream=self.stream, paths=[str(slot.path) for slot in gone])
             self.report(f"{', '.join(str(slot.path) for slot in gone)} was removed: made again")
@@ -275,7 +353,7 @@ class Replica:
 
     def _may_begin(self, current: Slot | None) -> bool:
         """Whether a version may be begun before it is complete: readers of an only slot would have to wait for it."""
-        if self.slots.count < 2 or self._rested_at_s > time.monotonic() or self.compares_base:
+        if self.slots.count < 2 or self._pause_left_s() > 0 or self.compares_base:
             return False
         if self.failure is not None:
             return False  # until a version is committed again, one step at a time
@@ -304,11 +382,14 @@ class Replica:
         start = route[0].source
         if start and self.slots.find(start) is None and any(s.manifest == start for s in self.slots.slots()):
             return False  # its start is being verified or mended: `checked` wakes us
-        wait_s = self._rested_at_s - time.monotonic()
+        wait_s = self._pause_left_s()
         if wait_s > 0:
             self._loop.call_later(wait_s, self._wake.set)  # by then the route may be longer: all of it in one go
             return False
         return True
+
+    def _pause_left_s(self) -> float:
+        return max(self._rested_at_s, self._disk_pause_until_s) - time.monotonic()
 
     async def _try(self, work: Callable[[], Awaitable[None]]) -> bool:
         """Do a piece of work. Returns False when it is to be tried again, which is then arranged."""
@@ -380,8 +461,10 @@ class Replica:
         self._committed_at.setdefault(slot.manifest, time.time())
         held = {each.manifest for each in self.slots.slots()}
         self._committed_at = {manifest: at for manifest, at in self._committed_at.items() if manifest in held}
-        pause_s = self._min_interval_s
-        self._rested_at_s = time.monotonic() + (slot.layout.size / DISK_BYTES_PER_S if pause_s is None else pause_s)
+        now_s = time.monotonic()
+        self._rested_at_s = now_s + max(self._min_interval_s or 0.0, READ_WINDOW_S if self.slots.count == 1 else 0.0)
+        if self._min_interval_s is None:
+            self._disk_pause_until_s = now_s + slot.layout.size / DISK_BYTES_PER_S
         self._hold()
         self._fleet.set_head(_head(slot))
         self._notify()
@@ -432,6 +515,13 @@ class Replica:
         self.readers.cut_off(manifest)
         self._hold()
         self._notify()
+
+
+async def _wait_briefly(event: asyncio.Event) -> None:
+    """Wait for `event`, but not for long: an aborted update restores its slot without a notification."""
+    with suppress(TimeoutError):
+        async with asyncio.timeout(BUSY_RETRY_S):
+            await event.wait()
 
 
 def _head(slot: Slot) -> Head:

@@ -75,7 +75,8 @@ class Scrubber:
         self.set_pace(every_s=every_s, share=share)
         self._lock = asyncio.Lock()
         began_s = time.monotonic()
-        self._due_s: dict[tuple[bytes, bool], float] = {}  # slots that were checked, or could not be: when next
+        self._due_s: dict[tuple[bytes, bool], float] = {}  # slots that passed: when next
+        self._retry_s: dict[tuple[bytes, bool], float] = {}  # slots whose last check did not finish: when next
         self._last_s = {False: began_s, True: began_s}  # the last whole check of a committed version, of a twin
         self._without_lists_s: dict[bytes, float] = {}
         self.checking: Checking | None = None
@@ -105,6 +106,10 @@ class Scrubber:
         Without, they are mended afterwards.
         """
         async with self._lock:
+            if self._replica.slots.is_updating_in_place:
+                async with self._replica.building_lock:
+                    pass  # until then there is no slot to check
+            self._replica.slots_looked_after(await asyncio.to_thread(self._replica.slots.forget_vanished))
             slots = self._replica.slots.slots()
             self.checking = Checking(0, sum(slot.layout.size for slot in slots))
             try:
@@ -119,17 +124,26 @@ class Scrubber:
         slots = self._replica.slots.slots()
         keys = {_key(slot) for slot in slots}
         self._due_s = {key: due_s for key, due_s in self._due_s.items() if key in keys}
+        self._retry_s = {key: due_s for key, due_s in self._retry_s.items() if key in keys}
+        self._without_lists_s = {
+            name: at_s for name, at_s in self._without_lists_s.items() if any(name == key[0] for key in keys)
+        }
         order = sorted(slots, key=lambda slot: (self._due(slot), not slot.suspect, slot.twin, -slot.version))
         return (order[0], self._due(order[0])) if order else (None, 0.0)
 
     def _due(self, slot: Slot) -> float:
-        if slot.suspect or slot.withdrawn or not (slot.proven or slot.twin):
-            return self._due_s.get(_key(slot), 0.0)
+        if _key(slot) in self._retry_s or slot.suspect or slot.withdrawn or not (slot.proven or slot.twin):
+            return self._retry_s.get(_key(slot), 0.0)
         # A twin changes with each step: what counts is when one was last seen to be whole.
         return self._due_s.get(_key(slot), self._last_s[slot.twin] + self._every_s)
 
     def _later(self, slot: Slot, wait_s: float) -> None:
-        self._due_s[_key(slot)] = time.monotonic() + wait_s
+        self._retry_s[_key(slot)] = time.monotonic() + wait_s
+
+    def _passed(self, slot: Slot) -> None:
+        self._retry_s.pop(_key(slot), None)
+        self._last_s[slot.twin] = time.monotonic()
+        self._due_s[_key(slot)] = time.monotonic() + self._every_s
 
     # -- checking -------------------------------------------------------------------------------------------
 
@@ -155,6 +169,7 @@ class Scrubber:
             yield
 
     async def _check_now(self, slot: Slot, blocks: int, *, mend: bool, urgent: bool) -> Checked:
+        bad: list[int] = []
         try:
             digests = await self._replica.lists.digests_of(slot.manifest)
             if digests is None:
@@ -167,11 +182,11 @@ class Scrubber:
                 bad = await self._verify(slot, digests, urgent=True)
             left = await self._found(slot, bad, digests, mend=mend)
         except (SlotGoneError, SlotsBusyError, VerifyStoppedError) as error:
-            return Checked(slot, blocks, 0, 0, str(error))  # it made way for a newer version, or is being read
+            return Checked(slot, blocks, len(bad), len(bad), str(error))  # replaced by a newer version, or being read
         except (StorageError, ProtocolError, OSError) as error:
             _log.warning("check failed", stream=slot.stream, version=slot.version, reason=str(error))
             self._replica.report(f"version {slot.version} could not be checked or mended: {error}")
-            return Checked(slot, blocks, 0, 0, str(error))
+            return Checked(slot, blocks, len(bad), len(bad), str(error))
         return Checked(slot, blocks, len(bad), left)
 
     async def _without_lists(self, slot: Slot, blocks: int) -> Checked:
@@ -213,11 +228,10 @@ class Scrubber:
         """Act on what a check found; returns how many wrong blocks are left."""
         replica = self._replica
         if not bad:
-            self._last_s[slot.twin] = time.monotonic()
-            if slot.suspect or slot.withdrawn or not slot.proven:
+            if slot.suspect or slot.withdrawn or not slot.proven or slot not in replica.slots.slots():
                 await asyncio.to_thread(replica.slots.mark_proven, slot)
                 replica.checked()
-            self._later(slot, self._every_s)
+            self._passed(slot)
             return 0
         _log.error("wrong blocks", stream=slot.stream, version=slot.version, twin=slot.twin, blocks=bad[:8])
         replica.report(f"version {slot.version} had {len(bad)} wrong blocks in {slot.path}: withdrawn, being mended")
@@ -232,9 +246,9 @@ class Scrubber:
     async def _mend(self, slot: Slot, bad: list[int], digests: bytes) -> int:
         replica = self._replica
         async with replica.quietly():
-            await asyncio.to_thread(self._vouch, slot, digests)
             left = await asyncio.to_thread(replica.slots.repair, slot, bad, digests)
             left = await self._from_others(slot, left, digests)
+            left = left or await self._verify(slot, digests, urgent=True)
             if left:
                 # Nobody has the bytes: what is here is of no use, and the version comes again by a route.
                 await asyncio.to_thread(replica.slots.drop, slot)
@@ -247,17 +261,9 @@ class Scrubber:
             return len(left)
         _log.warning("mended", stream=slot.stream, version=slot.version, blocks=len(bad))
         replica.report(f"version {slot.version} had {len(bad)} wrong blocks in {slot.path}: mended")
-        self._last_s[slot.twin] = time.monotonic()
-        self._later(slot, self._every_s)
+        self._passed(slot)
         replica.checked()
         return 0
-
-    def _vouch(self, slot: Slot, digests: bytes) -> None:
-        """After a reboot the twin is unproven too: see whether it may serve as a source."""
-        slots = self._replica.slots
-        for other in [each for each in slots.slots() if each.manifest == slot.manifest and each.twin != slot.twin]:
-            if other.suspect and not other.withdrawn and not slots.verify_slot(other, digests):
-                slots.mark_proven(other)
 
     async def _from_others(self, slot: Slot, left: list[int], digests: bytes) -> list[int]:
         """Mend blocks with bytes of other nodes; returns those that could not be had."""

@@ -100,7 +100,7 @@ class DeltaCache:
             finish = self._end(replica, begin, end)
             kept = self._kept.get(replica.stream)
             if kept is None or kept.manifests != (begin.manifest, finish.manifest) or not kept.good:
-                self._forget(replica.stream)
+                self.forget(replica.stream)
                 kept = self._kept[replica.stream] = await self._make(replica, begin, finish)
             descriptor = os.dup(kept.file.fileno())
         voided = replica.readers.watch(finish.manifest)
@@ -124,9 +124,10 @@ class DeltaCache:
     def close(self) -> None:
         """Forget all."""
         for stream in list(self._kept):
-            self._forget(stream)
+            self.forget(stream)
 
-    def _forget(self, stream: str) -> None:
+    def forget(self, stream: str) -> None:
+        """Drop a stream's cached delta."""
         kept = self._kept.pop(stream, None)
         if kept is not None:
             kept.close()

@@ -6,12 +6,12 @@ may cut one short all the same: who reads has the file's size looked at first, a
 
 from __future__ import annotations
 
-import mmap
+import os
 import threading
 from collections import OrderedDict
 from collections.abc import Iterable
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final
 
 import numpy as np
 import numpy.typing as npt
@@ -19,20 +19,13 @@ import numpy.typing as npt
 from ...protocol.errors import CodecError
 from ...protocol.wire.layout import Layout
 from ..errors import SlotDamagedError
-from ..files import Files
+from ..files import Files, is_regular
+from ..memory_map import map_array
 
-MAPPED_FILES: Final = 128
-"""Mappings that one slot keeps at most, each with a descriptor. One that is let go lives on while a view of it does."""
-
-MAPPED_BYTES: Final = 64 << 30
-"""Bytes that one slot keeps mapped at most: the kernel's tables for them take a 512th of that."""
+MAPPED_FILES: Final = 4096
+"""Mappings cached per slot, of the 65,530 that Linux allows a process. Further files are mapped on demand."""
 
 Bytes = npt.NDArray[np.uint8]
-
-
-class _Mapped(NamedTuple):
-    file: mmap.mmap | None  # None for an empty one, which cannot be mapped
-    data: Bytes
 
 
 class RegionTable:
@@ -71,8 +64,8 @@ class MappedFiles:
         self._writable = writable
         self._table: RegionTable | None = None
         self._lock = threading.Lock()
-        self._maps: OrderedDict[int, _Mapped] = OrderedDict()
-        self._mapped_bytes = 0
+        self._maps: OrderedDict[int, Bytes] = OrderedDict()
+        self._inodes: dict[int, int] = {}
 
     @property
     def table(self) -> RegionTable:
@@ -98,7 +91,7 @@ class MappedFiles:
     def resolve(self, number: int, offset: int, size: int) -> Bytes:
         """The same, to be written when the files are ours to write; `check` afterwards whether they still are whole."""
         file, at = self.table.place(number, offset, size)
-        return self._map(file).data[at : at + size]
+        return self.writable(file)[at : at + size]
 
     def write(self, file: int, offset: int, size: int, data: bytes) -> None:
         """Write `size` bytes into a file that is ours to write."""
@@ -110,67 +103,67 @@ class MappedFiles:
         before = {file.path: number for number, file in enumerate(self.layout.files)}
         with self._lock:
             for number in kept:
-                mapped = self._maps.pop(before[layout.files[number].path], None)
-                if mapped is not None:
-                    made._remember(number, mapped)
+                was = before[layout.files[number].path]
+                if was in self._maps and was in self._inodes:
+                    made._maps[number], made._inodes[number] = self._maps[was], self._inodes[was]
         self.close()
         return made
 
     def check(self) -> None:
-        """Raise SlotDamagedError unless each file is there under its name, in its size."""
-        for number, file in enumerate(self.layout.files):
-            try:
-                found = self._files.stat(self._path(number)).st_size
-            except (FileNotFoundError, NotADirectoryError):
-                raise self._missing(number) from None
-            if found != file.size:
-                raise self._cut_short(number, found)
+        """Raise SlotDamagedError unless each path names a regular file of the right size, and the one we mapped."""
+        for number in range(len(self.layout.files)):
+            self._check_path(number)
 
     def close(self) -> None:
-        """Let go of all mappings that no view holds."""
+        """Drop all cached mappings, so that the next access opens each file by path."""
         with self._lock:
             self._maps.clear()
-            self._mapped_bytes = 0
+            self._inodes.clear()
+
+    def writable(self, file: int) -> Bytes:
+        """Return a whole file for writing. Call `check` afterwards."""
+        with self._lock:
+            data = self._maps.get(file)
+            if data is None:
+                data = self._maps[file] = self._open(file)
+                if len(self._maps) > MAPPED_FILES:
+                    self._maps.popitem(last=False)
+            return data
 
     def _whole(self, file: int) -> Bytes:
-        """A file that has not been cut short since it was mapped."""
-        mapped = self._map(file)
-        if mapped.file is not None and (found := mapped.file.size()) != len(mapped.data):
-            raise self._cut_short(file, found)
-        return mapped.data
+        self._check_path(file)
+        return self.writable(file)
 
-    def _map(self, file: int) -> _Mapped:
-        with self._lock:
-            mapped = self._maps.get(file)
-            if mapped is None:
-                mapped = self._open(file)
-                self._remember(file, mapped)
-            else:
-                self._maps.move_to_end(file)
-            return mapped
+    def _check_path(self, file: int) -> None:
+        try:
+            found = self._files.lstat(f"{self.directory}/{self.layout.files[file].path}")
+        except (FileNotFoundError, NotADirectoryError):
+            raise self._missing(file) from None
+        self._check_identity(file, found)
 
-    def _remember(self, file: int, mapped: _Mapped) -> None:
-        self._maps[file] = mapped
-        self._mapped_bytes += len(mapped.data)
-        while len(self._maps) > 1 and (len(self._maps) > MAPPED_FILES or self._mapped_bytes > MAPPED_BYTES):
-            self._mapped_bytes -= len(self._maps.popitem(last=False)[1].data)
+    def _check_identity(self, file: int, found: os.stat_result) -> None:
+        if is_regular(found) and found.st_size != self.layout.files[file].size:
+            raise self._cut_short(file, found.st_size)
+        if not is_regular(found) or self._inodes.get(file, found.st_ino) != found.st_ino:
+            raise SlotDamagedError(f"{self._path(file)} was replaced by another process: the slot is damaged")
 
-    def _open(self, file: int) -> _Mapped:
+    def _open(self, file: int) -> Bytes:
         size = self.layout.files[file].size
         if size == 0:
-            return _Mapped(None, np.empty(0, np.uint8))
+            return np.empty(0, np.uint8)
         path = self._path(file)
         try:
-            self._files.stat(path)  # opening for writing would make it
+            self._check_path(file)  # opening for writing would create the file, or follow a symlink
             fd = self._files.open_write(path) if self._writable else self._files.open_read(path)
         except FileNotFoundError:
             raise self._missing(file) from None
+        except PermissionError:
+            raise SlotDamagedError(f"{path} has the wrong owner or permissions: the slot is damaged") from None
         try:
-            found = self._files.fstat(fd).st_size
-            if found != size:
-                raise self._cut_short(file, found)
-            mapped = self._files.map(fd, size, writable=self._writable)
-            return _Mapped(mapped, np.frombuffer(mapped, np.uint8))
+            found = self._files.fstat(fd)
+            self._check_identity(file, found)
+            self._inodes[file] = found.st_ino
+            return map_array(fd, size, writable=self._writable)
         finally:
             self._files.close(fd)
 

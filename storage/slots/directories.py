@@ -17,8 +17,11 @@ name is only how readers find it. Every step below may be the last one before a 
 
 from __future__ import annotations
 
+import os
 import re
+import stat
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -28,12 +31,14 @@ import msgspec
 from ...protocol.wire.layout import Layout
 from ..checkpoint.mapped_files import MappedFiles
 from ..errors import HomeError, NoSpaceError, SlotStateError, StorageError
-from ..files import Files, exists, make_folders, remove_file, remove_tree
+from ..files import Files, make_folders, mode_of, remove_file, remove_tree
+from .integrity import SlotTree
 from .journal import WHOLE, read_journal
 from .relayout import renew_inodes, restore, undo
 from .state import (
-    FRESH_NAME,
+    BACKUP_NAME,
     JOURNAL_NAME,
+    LAYOUT_NAME,
     STATE_NAME,
     Phase,
     SlotState,
@@ -47,16 +52,19 @@ _BUILDING: Final = ".building"
 _BESIDE: Final = ".building-beside"
 _TWIN: Final = ".twin-"
 _TRASH: Final = ".trash-"
+_FOREIGN: Final = ".foreign-"
 _OURS: Final = re.compile(r"v[0-9]+|\.twin-[0-9]+|\.building(-beside)?")
 
 
 @dataclass(slots=True, eq=False)
 class Directory:
-    """One slot directory. `suspect`: written before the machine's last boot and not verified since."""
+    """One slot directory. `suspect`: not verified since a reboot or a change by another process."""
 
     state: SlotState
     suspect: bool
     mapped: MappedFiles
+    verified: bytes = b""
+    """The fingerprint at the start of the latest verification."""
 
     @property
     def path(self) -> Path:
@@ -96,13 +104,15 @@ class Directories:
         self._files = files
         self._threads = threads
         self._trash: list[tuple[Path, MappedFiles | None]] = []
+        self._new_file: os.stat_result | None = None
 
-    def open(self) -> None:
+    def open(self, *, ours: bool = False) -> None:
         """Read what is there; finish, undo or drop what a crash left half-done, if that is needed to serve.
 
         A spare that was being written is left in `pending`: bringing it back may take long, and nobody waits for it.
 
-        Raises HomeError for a directory that is not ours, of another stream, or of a later format.
+        Raises HomeError for a slot of a later format. A foreign directory with a slot's name raises it too, unless the
+        stream's folder is known to be `ours`.
         """
         make_folders(self._files, self.root)
         self.all, self.pending = [], []
@@ -112,39 +122,53 @@ class Directories:
             if entry.name.startswith(_TRASH):
                 self._trash.append((path, None))
             elif entry.is_folder and _OURS.fullmatch(entry.name):
-                found = self._load(path)
+                found = self._load(path, ours=ours)
                 if found is not None:
                     in_use = not entry.name.startswith(_BUILDING) and found.state.phase in (Phase.READY, Phase.TWIN)
                     (self.all if in_use else half_done).append(found)
+        self._restore_names()
+        for found in self.all:
+            self.audit(found)
         for found in half_done:
             if found.state.phase is Phase.BUILDING and found.state.manifest and not found.suspect:
                 self.pending.append(found)
             else:
                 self.give_back(found)
         for found in self.all:
-            remove_file(self._files, found.path / JOURNAL_NAME)
-            remove_tree(self._files, found.path / FRESH_NAME)
+            self.audit(found)
+            with suppress(PermissionError):  # the next lease or update deals with it
+                self.tree(found).remove_strays()
         self.empty_trash()
 
-    def _load(self, path: Path) -> Directory | None:
+    def _load(self, path: Path, *, ours: bool) -> Directory | None:
         try:
+            if not stat.S_ISREG(mode_of(self._files, path / STATE_NAME)):
+                if not ours and path.name.startswith("v"):
+                    raise HomeError(f"{path} is not a patchswarm slot: move it away, or set another slot_dir")
+                self._vacate(path)
+                return None
             state = read_state(self._files, path)
             if state.stream != self._stream:
-                raise HomeError(f"{path} belongs to stream {state.stream!r}, not {self._stream!r}: move it back")
+                if not ours:
+                    raise HomeError(f"{path} belongs to stream {state.stream!r}, not {self._stream!r}: move it back")
+                self._to_trash(path)
+                return None
             layout = read_layout(self._files, path, state.layout)
-        except FileNotFoundError:
-            if path.name.startswith("v"):
-                raise HomeError(f"{path} is not a slot of ours: move it away, or set another slot_dir") from None
+        except (SlotStateError, PermissionError):
             self._to_trash(path)
             return None
-        except SlotStateError:
-            self._to_trash(path)
-            return None
-        found = Directory(state, state.boot != self.boot, self._mapped(path, layout))
-        settled = found.state.phase in (Phase.READY, Phase.TWIN) and not path.name.startswith(_BUILDING)
-        if settled and path != self._named(found):
-            raise HomeError(f"{path} holds version {state.version}: rename it back to {self._named(found).name}")
-        return found
+        return Directory(state, state.boot != self.boot, self._mapped(path, layout))
+
+    def _restore_names(self) -> None:
+        """Rename slots back that another process renamed or swapped, and drop duplicates."""
+        misnamed = [each for each in self.all if each.path != self._named(each)]
+        for each in misnamed:
+            self._rename(each, self._unused(_TRASH))
+        for each in misnamed:
+            if any(other.path == self._named(each) for other in self.all):
+                self.drop(each)
+            else:
+                self._name(each)
 
     # looking
 
@@ -162,7 +186,33 @@ class Directories:
         return [each for each in self.all if not self._is_there(each)]
 
     def _is_there(self, found: Directory) -> bool:
-        return exists(self._files, found.path / STATE_NAME)
+        if not stat.S_ISDIR(mode_of(self._files, found.path)):
+            return False
+        try:
+            return stat.S_ISREG(mode_of(self._files, found.path / STATE_NAME))
+        except PermissionError:
+            return True  # its fingerprint differs, and verification resets the mode
+
+    def tree(self, found: Directory) -> SlotTree:
+        """Return the tree that a directory should contain."""
+        return SlotTree(self._files, found.path, found.layout)
+
+    def audit(self, found: Directory) -> bool:
+        """Mark a directory as suspect if another process has changed it. Returns True if that is news."""
+        if not found.is_whole or self.tree(found).fingerprint() == found.state.fingerprint:
+            return False
+        found.suspect = True
+        return True
+
+    def normalize(self, tree: SlotTree, keep: Sequence[str] = ()) -> list[str]:
+        """Remove stray entries, except `keep`, and reset permissions. Returns the paths that were removed."""
+        removed = tree.remove_strays(keep)
+        if self._new_file is None:
+            with suppress(OSError):  # a full disk must not block verification
+                self._new_file = tree.probe()
+        if self._new_file is not None:
+            tree.reset_modes(self._new_file)
+        return removed
 
     # changing
 
@@ -196,14 +246,20 @@ class Directories:
 
     def settle(self, found: Directory, state: SlotState, mapped: MappedFiles) -> None:
         """What is being built now holds `state`, in files as `mapped`: say so in its state file, then name it."""
-        remove_tree(self._files, found.path / FRESH_NAME)
+        if found.state.phase in (Phase.BUILDING, Phase.UNDO):
+            tree = SlotTree(self._files, found.path, mapped.layout)
+            self.normalize(tree, keep=(JOURNAL_NAME, BACKUP_NAME))
+            tree.touch()
+            state = msgspec.structs.replace(state, fingerprint=tree.fingerprint())
         root = found.state.layout if mapped.layout == found.layout else mapped.layout.root()
         if root != found.state.layout:
             write_layout(self._files, found.path, mapped.layout)
         state = msgspec.structs.replace(state, layout=root)
         write_state(self._files, found.path, state)
         found.state, found.mapped, found.suspect = state, mapped, state.boot != self.boot
+        found.verified = b""
         remove_file(self._files, found.path / JOURNAL_NAME)
+        self._to_trash(found.path / BACKUP_NAME)
         self._name(found)
 
     def give_back(self, found: Directory) -> None:
@@ -220,6 +276,11 @@ class Directories:
         try:
             if not self._is_there(found):
                 return None
+            if state.phase in (Phase.BUILDING, Phase.UNDO):
+                # The journal lists our own writes only, so the result has to be verified again.
+                state = msgspec.structs.replace(state, proven=False)
+                found.mapped.close()
+                self.normalize(self.tree(found), keep=(JOURNAL_NAME, BACKUP_NAME))
             if state.phase is Phase.UNDO:
                 undo(self._files, found.path, read_journal(found.path / JOURNAL_NAME, self._files))
                 return msgspec.structs.replace(state, phase=Phase.READY)
@@ -251,7 +312,7 @@ class Directories:
             self.settle(found, state, found.mapped)
         except (NoSpaceError, OSError):
             # It may be the only version here. What stands on the disk comes to the same at the next opening.
-            found.state = state
+            found.state = msgspec.structs.replace(state, fingerprint=self.tree(found).fingerprint())
             self._name(found)
 
     def renew_inodes(self, found: Directory, numbers: Iterable[int]) -> None:
@@ -264,7 +325,8 @@ class Directories:
     def restate(self, found: Directory, state: SlotState) -> None:
         """Replace a directory's state in place. Raises NoSpaceError, and then it holds until the process ends."""
         found.state, found.suspect = state, state.boot != self.boot  # holds even where it cannot be written
-        write_state(self._files, found.path, state)
+        if self._is_there(found):
+            write_state(self._files, found.path, state)
 
     def drop(self, found: Directory) -> None:
         """Take a directory away; its space is free after `empty_trash`."""
@@ -276,18 +338,19 @@ class Directories:
 
         What the system refuses to remove stays for the next time: it is no reason to fail a commit.
         """
+        stuck: list[tuple[Path, MappedFiles | None]] = []
         while self._trash:
             try:
                 path, mapped = self._trash.pop()
             except IndexError:  # another thread took it
-                return
+                break
             if mapped:
                 mapped.close()
             try:
                 remove_tree(self._files, path)
             except OSError:
-                self._trash.append((path, None))
-                return
+                stuck.append((path, None))
+        self._trash.extend(stuck)
 
     def _name(self, found: Directory) -> None:
         """Give a directory the name that its state asks for; one of the same name makes way."""
@@ -295,6 +358,7 @@ class Directories:
         for other in [each for each in self.all if each.path == path and each is not found]:
             self.drop(other)
         if found.path != path:
+            self._vacate(path)
             self._rename(found, path)
         if found not in self.all:
             self.all.append(found)
@@ -308,18 +372,30 @@ class Directories:
 
     def _building_path(self, name: str = _BUILDING) -> Path:
         path = self.root / name
-        if exists(self._files, path):
-            self._to_trash(path)
+        self._to_trash(path)
         return path
 
     def _mapped(self, path: Path, layout: Layout) -> MappedFiles:
         return MappedFiles(path, layout, self._files, writable=True)
 
+    def _vacate(self, path: Path) -> None:
+        """Free a name that a slot needs. Remains of a slot are deleted; anything else is only renamed."""
+        mode = mode_of(self._files, path)
+        if not mode:
+            return
+        if path.name.startswith(".") or (stat.S_ISDIR(mode) and mode_of(self._files, path / LAYOUT_NAME)):
+            self._to_trash(path)
+        else:
+            self._files.rename(path, self._unused(_FOREIGN))
+
     def _to_trash(self, path: Path, mapped: MappedFiles | None = None) -> None:
-        if not exists(self._files, path):
-            return  # somebody else removed it
+        if mode_of(self._files, path):
+            trash = self._unused(_TRASH)
+            self._files.rename(path, trash)
+            self._trash.append((trash, mapped))
+
+    def _unused(self, prefix: str) -> Path:
         number = 0
-        while exists(self._files, trash := self.root / f"{_TRASH}{number}"):
+        while mode_of(self._files, path := self.root / f"{prefix}{number}"):
             number += 1
-        self._files.rename(path, trash)
-        self._trash.append((trash, mapped))
+        return path

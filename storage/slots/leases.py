@@ -7,7 +7,6 @@ inodes are never written again. The taint is kept with the lease until the slot 
 from __future__ import annotations
 
 import secrets
-from contextlib import suppress
 from dataclasses import dataclass, replace
 from enum import IntEnum
 from typing import Final
@@ -51,7 +50,11 @@ class LeaseBook:
         self._boot = boot
         self._leases: dict[str, Held] = {}
         rows = catalog.leases(stream)
-        catalog.drop_leases(row.id for row in rows if row.boot != boot)  # their readers died with the machine
+        self._stored = {row.id for row in rows}
+        self._unsaved = {row.id for row in rows if row.boot != boot}  # their readers died with the machine
+        self.problem = ""
+        """Why the catalog is out of date, if it is."""
+        self._save()
         for row in rows:
             if row.boot == boot:
                 state = LeaseState(row.state & 3)
@@ -83,6 +86,7 @@ class LeaseBook:
 
     def expire(self, now: float) -> None:
         """Mark what ran out; forget what ended long ago and holds nothing back."""
+        self._save()
         for held in list(self._leases.values()):
             if held.state is LeaseState.HELD and held.expires_at < now:
                 self._keep(replace(held, state=LeaseState.EXPIRED))
@@ -98,15 +102,13 @@ class LeaseBook:
         """The slot under a lease became another version with its holder's consent."""
         held = self._leases.get(id)
         if held is not None and held.state is LeaseState.HELD:
-            # Where it is not written now, its next renewal writes it.
-            self._keep_here(replace(held, epoch=epoch, version=version, manifest=manifest))
+            self._keep(replace(held, epoch=epoch, version=version, manifest=manifest))
 
     def void(self, epoch: int, version: int) -> None:
         """End all leases on a version that must not be read any more."""
         for held in self._on(epoch, version):
             if held.state is LeaseState.HELD:
-                # Nobody may read on because the catalog cannot be written.
-                self._keep_here(replace(held, state=LeaseState.VOIDED))
+                self._keep(replace(held, state=LeaseState.VOIDED))
 
     def slot_gone(self, epoch: int, version: int, *, but: str = "") -> None:
         """The version's inodes were unlinked: what was held on them is over, `but` for one lease."""
@@ -114,8 +116,7 @@ class LeaseBook:
             if held.id == but:
                 continue
             state = LeaseState.VOIDED if held.state is LeaseState.HELD else held.state
-            # Where it is not written, opening compares leases with slots, and comes to the same end.
-            self._keep_here(replace(held, state=state, on_slot=False))
+            self._keep(replace(held, state=state, on_slot=False))
 
     def orders(self) -> set[tuple[int, int]]:
         """(epoch, version) of every slot that leases refer to."""
@@ -150,28 +151,45 @@ class LeaseBook:
             raise _gone(held)
         return held
 
-    def _keep(self, held: Held) -> None:
-        if held.durable:
-            state = int(held.state) + (0 if held.on_slot else 4)
-            self._catalog.put_lease(
-                LeaseRow(
-                    held.id, self._stream, held.epoch, held.version, held.manifest, held.expires_at, state, self._boot
-                )
-            )
-        self._leases[held.id] = held
+    def taint(self, epoch: int, version: int, manifest: bytes) -> None:
+        """Record that an unknown reader may have a version's files mapped."""
+        self._keep(Held(secrets.token_hex(12), epoch, version, manifest, 0.0, LeaseState.EXPIRED, True, True))
 
-    def _keep_here(self, held: Held) -> None:
-        """Keep it in memory in any case, and in the catalog where that can be written."""
+    def clear(self) -> None:
+        """Forget every lease."""
+        self._drop(list(self._leases))
+
+    def _keep(self, held: Held) -> None:
         self._leases[held.id] = held
-        with suppress(StorageError):
-            self._keep(held)
+        if held.durable:
+            self._unsaved.add(held.id)
+            self._save()
 
     def _drop(self, ids: list[str]) -> None:
-        durable = [id_ for id_ in ids if self._leases[id_].durable]
+        durable = [id_ for id_ in ids if self._leases.pop(id_).durable]
+        self._unsaved.update(durable)
+        self._unsaved.difference_update(id_ for id_ in durable if id_ not in self._stored)
         if durable:
-            self._catalog.drop_leases(durable)
-        for id_ in ids:
-            del self._leases[id_]
+            self._save()
+
+    def _save(self) -> None:
+        """Write changed leases to the catalog. If that fails they hold in memory, and `expire` tries again."""
+        try:
+            for id_ in list(self._unsaved):
+                held = self._leases.get(id_)
+                if held is None:
+                    self._catalog.drop_leases([id_])
+                    self._stored.discard(id_)
+                else:
+                    state = int(held.state) + (0 if held.on_slot else 4)
+                    version = held.epoch, held.version, held.manifest
+                    self._catalog.put_lease(LeaseRow(id_, self._stream, *version, held.expires_at, state, self._boot))
+                    self._stored.add(id_)
+                self._unsaved.remove(id_)
+        except StorageError as error:
+            self.problem = f"leases are kept in memory only: {error}"
+        else:
+            self.problem = ""
 
 
 def _gone(held: Held) -> LeaseGoneError:

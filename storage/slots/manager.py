@@ -13,13 +13,13 @@ from ...protocol.wire.layout import Layout
 from ..catalog.database import Catalog
 from ..checkpoint.mapped_files import MappedFiles
 from ..errors import NotNewerError, SlotDamagedError, SlotGoneError, SlotsBusyError, StorageError
-from ..files import Files, exists
+from ..files import Files, make_folders, remove_file, remove_tree
 from ..space import SetAside, Space
 from ..verify import DIGEST_BYTES, good_block
 from .directories import Directory
 from .journal import Journal
 from .relayout import ByteSource, Plan, make_anew, plan, reshape
-from .state import JOURNAL_NAME, Phase
+from .state import JOURNAL_NAME, STATE_NAME, Phase
 from .table import Lease, Slot, SlotTable, shown
 from .writer import SlotWriter
 
@@ -51,6 +51,12 @@ class StreamSlots(SlotTable):
         space = space or Space(self._files, margin_bytes=0)
         self._next = SetAside(space, directory, f"the next version of {stream}")
         """Space for the version that `begin` is making files for, or that it will."""
+
+    @property
+    def is_updating_in_place(self) -> bool:
+        """Whether the only slot is being written, so that no version can be read for the moment."""
+        building = self._building
+        return building is not None and building.keep_old
 
     def set_aside(self, version_bytes: int) -> None:
         """Keep space for a next version of so many bytes, until the next `begin` takes it; 0 gives it back.
@@ -108,31 +114,69 @@ class StreamSlots(SlotTable):
             self._check_space(plan(spare.layout, layout, same_bytes=True), 0)
             self._start(spare, spare.mapped, Phase.BUILDING)
             return lambda building: building.advance(layout), None
+        if not found.is_whole:
+            raise SlotDamagedError(f"{found.path} has to be verified or repaired before a version is built from it")
         if self.count == 1 and found.layout == layout:
             self._check_exclusive(found, exclusive)
             tainted = self._is_tainted(found)
             self._start(found, found.mapped, Phase.UNDO)
             self._exclusive = exclusive
-            return (self._free_of_readers if tainted else lambda _: None), None
+            return partial(self._unshare, tainted=tainted), None
         fill = self._choose_copy(layout, found.mapped, found)
         self._pins[found] += 1
         return fill, found
 
     def _drop_damaged(self) -> None:
-        """Somebody may have removed a file of a spare, or cut it short: others are made faster than it is mended."""
-        for each in [each for each in self._directories.all if self._is_free(each)]:
-            try:
-                each.mapped.check()
-            except SlotDamagedError:
+        """Drop spares that another process has changed: copying a good slot is as fast as verifying them."""
+        for each in self._directories.vanished():
+            self._drop(each)
+            self.on_modified(f"{each.path} was removed by another process")
+        make_folders(self._files, self.directory)
+        self._promote_twin()
+        for each in list(self._directories.all):
+            self._audit(each)
+            if self._is_free(each) and (not each.is_whole or self._directories.tree(each).hard_linked()):
                 self._drop(each)
+            elif each.is_whole and not self._is_held(each):
+                self._inspect(each)
 
-    def _free_of_readers(self, building: SlotWriter) -> None:
-        """A reader that lost its lease may still have the only slot mapped: write other inodes than those."""
+    def _unshare(self, building: SlotWriter, *, tainted: bool) -> None:
+        """Give the only slot new inodes where a hard link, or a reader that lost its lease, would see our writes."""
         found = self._taken(building)
-        self._directories.renew_inodes(found, range(len(found.layout.files)))
-        building.mapped = found.mapped
+        shared = range(len(found.layout.files)) if tainted else self._directories.tree(found).hard_linked()
+        if shared:
+            self._directories.renew_inodes(found, shared)
+            building.mapped = found.mapped
+        if tainted:
+            with self._lock:
+                self._book.slot_gone(*found.order, but=self._exclusive)
+
+    def adopt(self, layout: Layout, directory: Path) -> SlotWriter:
+        """Begin a version with the files of `layout` under `directory`, which are moved instead of copied.
+
+        They must be fully allocated and on the slots' file system. The caller verifies them. Raises as `begin` does.
+        """
+        building = self.begin(Layout(()), None)
+        try:
+            building.adopt(layout, directory)
+        except BaseException:
+            building.abort()
+            raise
+        return building
+
+    def destroy(self) -> None:
+        """Remove the stream's folder, leases and reservations. The high-water mark stays. Safe to repeat."""
+        if self._building is not None:
+            remove_file(self._files, self._building.directory / STATE_NAME)  # so that the abort restores nothing
+            self._building.abort()
         with self._lock:
-            self._book.slot_gone(*found.order, but=self._exclusive)
+            for each in list(self._directories.all):
+                self._drop(each)
+            self._directories.pending.clear()
+            self._book.clear()
+            self._next.give_back()
+        self._directories.empty_trash()
+        remove_tree(self._files, self.directory)
 
     def move_building(self, building: SlotWriter, layout: Layout) -> None:
         """Let a building in the only slot go on in a directory of its own, of another layout."""
@@ -211,7 +255,7 @@ class StreamSlots(SlotTable):
 
     def _check_exclusive(self, found: Directory, exclusive: str) -> None:
         others = [each for each in self._book.holders(*found.order) if each != exclusive]
-        if others or self._pins[found]:
+        if others or self._pins[found] or self._retained[found]:
             raise SlotsBusyError(
                 f"{found.path} is the only slot of {self.stream} and is being read: "
                 "wait for its leases to end, or raise slots"
@@ -318,6 +362,8 @@ class StreamSlots(SlotTable):
     def _give_back(self, found: Directory) -> None:
         """End a building without a version, without keeping anyone waiting for the copying."""
         with self._lock:
+            for each in self._directories.holding(found.state.manifest):
+                self._audit(each)
             good = [] if found.suspect else self._directories.holding(found.state.manifest)
             for each in good:
                 self._pins[each] += 1
@@ -360,7 +406,9 @@ class StreamSlots(SlotTable):
         """
         with self._lock:
             found = self._to_repair(slot)
-            others = [each for each in self._directories.holding(slot.manifest) if each is not found]
+            # A damaged copy helps too: each block is hashed before it is used.
+            others = [each for each in self._directories.all if each.state.manifest == slot.manifest]
+            others.remove(found)
             tainted = self._is_tainted(found)
             for each in (found, *others):
                 self._pins[each] += 1
@@ -377,10 +425,11 @@ class StreamSlots(SlotTable):
         """
         with self._lock:
             found = self._to_repair(slot)
-            for file in found.layout.files:
-                path = found.path / file.path
-                if not exists(self._files, path) or self._files.stat(path).st_size != file.size:
-                    make_anew(self._files, path, file.size)
+            for number, file in enumerate(found.layout.files):
+                try:
+                    found.mapped.view(number, 0, 0)
+                except SlotDamagedError:
+                    make_anew(self._files, found.path / file.path, file.size)
 
     def _to_repair(self, slot: Slot) -> Directory:
         """A slot that nobody reads and that is not served. Under the lock. Raises SlotsBusyError, StorageError."""
@@ -389,6 +438,10 @@ class StreamSlots(SlotTable):
             raise StorageError(f"{found.path} is being served: withdraw it before it is repaired")
         if self._is_held(found):
             raise SlotsBusyError(f"{found.path} is being read: wait for its leases to end")
+        if found in self._directories.vanished():
+            raise SlotGoneError(f"{found.path} was removed by another process")
+        self._directories.normalize(self._directories.tree(found))
+        found.verified = b""
         found.mapped.close()  # what is mapped may not be what stands under the names any more
         return found
 
@@ -404,7 +457,7 @@ class StreamSlots(SlotTable):
     ) -> list[int]:
         blocks = list(found.layout.blocks())
         sources = [partial(_block, other, blocks) for other in others] + ([fetch] if fetch else [])
-        renewed: set[int] = set()
+        shared = set(range(len(found.layout.files)) if tainted else self._directories.tree(found).hard_linked())
         left = []
         for number in bad:
             data = good_block(digests[DIGEST_BYTES * number :][:DIGEST_BYTES], number, sources)
@@ -412,9 +465,9 @@ class StreamSlots(SlotTable):
                 left.append(number)
                 continue
             file, offset, size = blocks[number]
-            if tainted and file not in renewed:
+            if file in shared:
                 self._directories.renew_inodes(found, [file])
-                renewed.add(file)
+                shared.remove(file)
             found.mapped.write(file, offset, size, data)
         return left
 

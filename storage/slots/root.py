@@ -117,6 +117,14 @@ def decode_marker(data: bytes, path: Path) -> Marker:
         raise HomeError(f"{path} is damaged: remove it if the slots are yours") from None
 
 
+def slot_count(slots: int, *, is_head: bool) -> int:
+    """Return how many copies of a model a node keeps with `storage.slots = slots`.
+
+    A head node keeps one more as the base of cumulative patches, unless it is limited to a single slot.
+    """
+    return min(slots + 1, 4) if is_head and slots > 1 else slots
+
+
 def check_fit(
     slot_dir: Path, home: Path, model_bytes: int, slots: int, memory_limit_bytes: int, files: Files | None = None
 ) -> list[str]:

@@ -25,13 +25,16 @@ from ...protocol.wire.layout import MAX_LAYOUT_BYTES, Layout, decode_layout
 from ...protocol.wire.manifest import Label
 from ...protocol.wire.serialization import pack, unpack_as
 from ..errors import HomeError, SlotStateError
-from ..files import Files, read_file, write_file
+from ..files import Files, is_regular, read_file, write_file
 
 STATE_NAME: Final = ".patchswarm-slot"
 LAYOUT_NAME: Final = ".patchswarm-layout"
 JOURNAL_NAME: Final = ".patchswarm-journal"
 FRESH_NAME: Final = ".patchswarm-fresh"
 """Folder inside a slot for files that are being made for a new layout."""
+
+BACKUP_NAME: Final = ".patchswarm-backup"
+"""Folder inside a slot for the files that an in-place update has replaced, until it is committed."""
 
 MAGIC: Final = b"PSSLOT"
 FORMAT: Final = 1
@@ -47,7 +50,7 @@ class Phase(IntEnum):
     UNDO = 3  # being written, and the journal holds the old bytes
 
 
-class SlotState(msgspec.Struct, frozen=True, array_like=True):
+class SlotState(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     """What a slot holds. While it is written, the version it held before (no manifest: nothing of use)."""
 
     phase: Phase
@@ -64,6 +67,8 @@ class SlotState(msgspec.Struct, frozen=True, array_like=True):
     """The whole digest table was checked."""
     withdrawn: bool
     """A block was found that is not the trainer's: not to be served until repaired."""
+    fingerprint: MaybeDigest = b""
+    """`SlotTree.fingerprint` when the contents were last written or verified. The first release wrote none."""
 
 
 def encode_state(state: SlotState) -> bytes:
@@ -114,6 +119,8 @@ def read_layout(files: Files, directory: Path, root: bytes) -> Layout:
     """A slot's layout, which must have this root. Raises SlotStateError."""
     path = directory / LAYOUT_NAME
     try:
+        if not is_regular(files.lstat(path)):
+            raise SlotStateError(f"{path} is not a regular file: the slot cannot be trusted")
         data = read_file(files, path, limit=MAX_LAYOUT_BYTES)
         if digest(data) != root:
             raise SlotStateError(f"{path} is torn: the slot cannot be trusted")

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import os
+import stat
 import threading
 from collections import Counter as Tally
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Final
 
 import msgspec
 
@@ -16,12 +18,15 @@ from ...protocol.ids import check_stream_name
 from ...protocol.wire.layout import Layout
 from ..catalog.database import Catalog, Mark
 from ..checkpoint.mapped_files import MappedFiles
-from ..errors import SlotGoneError, SlotsBusyError, StorageError, VerifyStoppedError
-from ..files import Files, make_folders
+from ..errors import NoSpaceError, SlotDamagedError, SlotGoneError, SlotsBusyError, StorageError, VerifyStoppedError
+from ..files import Files, make_folders, mode_of
 from ..verify import RUN_BLOCKS, checked_blocks, compare_blocks, hashers
 from .directories import Directories, Directory
 from .leases import Held, LeaseBook
-from .state import Phase
+from .state import Phase, write_layout
+
+QUICK_AUDIT_FILES: Final = 512
+"""A slot of up to this many files is checked for foreign changes on every HTTP read, in about a millisecond."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,7 +47,7 @@ class Slot:
     withdrawn: bool
     """Holds a wrong block: not served until repaired."""
     suspect: bool
-    """Written before the machine's last boot: not served until `verify_slot` and `mark_proven`."""
+    """Written before the last boot, or changed by another process: not served until it is verified again."""
 
     @property
     def order(self) -> tuple[int, int]:
@@ -89,10 +94,14 @@ class SlotTable:
         self._directories = Directories(directory, stream, self._files, self._threads)
         self._book = LeaseBook(stream, catalog, self._directories.boot)
         self._pins: Tally[Directory] = Tally()
+        self._retained: Tally[Directory] = Tally()  # by `pin`: unlike a read in progress, it yields to a repair
         self._glances = 0  # runs of blocks that verifications are reading now
         self._choosing = 0  # callers that are about to take a slot: no verification begins another run
         self._calm = threading.Condition(self._lock)
         self._mark: Mark | None = None
+        self._flagged: set[Directory] = set()  # see `_flag_unsaved_leases`
+        self.on_modified: Callable[[str], object] = lambda _detail: None
+        """Called from any thread, with the lock held, when a change by another process is found."""
 
     def open(self) -> None:
         """Read what is there and finish, undo or drop what a crash left half-done.
@@ -100,15 +109,51 @@ class SlotTable:
         Raises HomeError for a directory that is not ours or of a later format.
         """
         with self._lock:
-            self._directories.open()
-            self._promote_twin()
             self._mark = self._catalog.mark(self.stream)
-            self._raise_mark_if_due()
+            self._directories.open(ours=self._mark is not None)
+            self._promote_twin()
+            with suppress(StorageError):  # `expire` tries again
+                self._raise_mark_if_due()
+            for each in self._directories.all:
+                if mode_of(self._files, each.path) & stat.S_ISVTX:
+                    self._book.taint(*each.order, each.state.manifest)
+                    self._flagged.add(each)
             present = {each.order for each in self._directories.all if each.is_ready}
             for order in self._book.orders() - present:
                 self._book.slot_gone(*order)
             self._collect()
         self._directories.empty_trash()
+
+    # changes by other processes
+
+    def audit(self) -> None:
+        """Stop serving slots that another process has changed, until they are verified again. Reads no contents."""
+        for each in list(self._directories.all):
+            # Without the lock first: it takes one system call for each file.
+            if each.is_whole and self._directories.tree(each).fingerprint() != each.state.fingerprint:
+                with self._lock:
+                    if each in self._directories.all:
+                        self._audit(each)
+
+    def _audit(self, found: Directory) -> None:
+        if self._directories.audit(found):
+            self.on_modified(f"{found.path} was modified by another process")
+
+    def _inspect(self, found: Directory) -> None:
+        """Audit a slot and remove extra files from it. A slot whose extra files cannot be removed is dropped."""
+        self._audit(found)
+        tree = self._directories.tree(found)
+        if found in self._directories.vanished():
+            return
+        try:
+            removed = tree.remove_strays() if found.is_whole else self._directories.normalize(tree)
+        except PermissionError as error:
+            self._drop(found)
+            found.suspect = True
+            self.on_modified(f"{found.path} was dropped because it holds files of another user: {error}")
+            return
+        if removed:
+            self.on_modified(f"removed {len(removed)} unpublished entries from {found.path}, such as {removed[0]!r}")
 
     # looking
 
@@ -149,15 +194,14 @@ class SlotTable:
         Raises SlotGoneError.
         """
         with self._lock:
-            self._pins[self._get(slot)] += 1
+            self._retained[self._get(slot)] += 1
 
     def unpin(self, slot: Slot) -> None:
         """Take one pin off; no error when the slot is gone."""
-        try:
-            found = self._get(slot)
-        except SlotGoneError:
-            return
-        self._unpin(found)
+        with self._lock, suppress(SlotGoneError):
+            self._retained -= Tally([self._get(slot)])
+            self._collect()
+        self._directories.empty_trash()
 
     def _unpin(self, found: Directory) -> None:
         with self._lock:
@@ -180,6 +224,11 @@ class SlotTable:
         blocks = checked_blocks(slot.layout, digests)
         bad = []
         with self._glance(slot) as mapped:
+            with self._lock:
+                found = self._get(slot)
+                self._inspect(found)
+                fingerprint = self._directories.tree(found).fingerprint()
+            mapped.close()  # read what a reader would open now, not a cached mapping
             mapped.check()
         with hashers(threads) as spread:
             for first in range(0, len(blocks), RUN_BLOCKS * threads):
@@ -188,6 +237,7 @@ class SlotTable:
                     bad += compare_blocks(mapped, blocks, digests, first, last, spread)
                 if pace and not pace(sum(size for _, _, size in blocks[first:last])):
                     raise VerifyStoppedError(f"verification of {slot.path} was stopped before its end")
+        found.verified = fingerprint
         return bad
 
     @contextmanager
@@ -218,7 +268,17 @@ class SlotTable:
 
     def mark_proven(self, slot: Slot) -> Slot:
         """Record that a slot's whole digest table was checked; it may be served again if it could not be."""
-        return self._restate(slot, proven=True, withdrawn=False, boot=self._directories.boot)
+        with self._lock:
+            found = self._get(slot)
+            if found in self._directories.vanished():
+                raise SlotDamagedError(f"{found.path} was removed or replaced by another process")
+            fingerprint, found.verified = found.verified or self._directories.tree(found).fingerprint(), b""
+            if not found.is_whole:
+                with suppress(NoSpaceError):
+                    write_layout(self._files, found.path, found.layout)
+            self._restate(slot, proven=True, withdrawn=False, boot=self._directories.boot, fingerprint=fingerprint)
+            self._audit(found)  # it may have changed while it was hashed
+            return shown(found)
 
     def withdraw(self, slot: Slot) -> Slot:
         """Stop serving a slot in which a wrong block was found, and void the leases on it."""
@@ -261,11 +321,13 @@ class SlotTable:
             if (newest is None or each.order > newest.order) and not self._is_held(each):
                 state = msgspec.structs.replace(each.state, phase=Phase.READY)
                 self._directories.settle(each, state, each.mapped)
+                self._audit(each)
 
     def _restate(self, slot: Slot, **changes: object) -> Slot:
         with self._lock:
             found = self._get(slot)
-            self._directories.restate(found, msgspec.structs.replace(found.state, **changes))
+            with suppress(NoSpaceError):  # the new state holds in memory
+                self._directories.restate(found, msgspec.structs.replace(found.state, **changes))
             return shown(found)
 
     def _get(self, slot: Slot) -> Directory:
@@ -306,11 +368,32 @@ class SlotTable:
             else:
                 found = [each for each in self._directories.all if each.state.version == version]
             for each in sorted(found, key=lambda each: each.order, reverse=True):
+                if self._servable(each) and (durable or len(each.layout.files) <= QUICK_AUDIT_FILES):
+                    self._inspect(each)
                 if self._servable(each):
                     held = self._book.grant(*each.order, each.state.manifest, now + ttl_s, durable=durable)
+                    self._flag_unsaved_leases()
                     return _lease(held, each)
             name = "a version" if version is None else f"version {version}"
             raise SlotGoneError(f"{self.stream} does not serve {name} now: ask for its current one")
+
+    @property
+    def problem(self) -> str:
+        """Why leases cannot be saved now; empty if they can."""
+        return self._book.problem
+
+    def _flag_unsaved_leases(self) -> None:
+        """Set the sticky bit, which needs no free space, on slots that are leased while the catalog is unwritable.
+
+        A restart forgets such leases. The bit tells it not to overwrite files that their readers have mapped.
+        """
+        leased = self._book.orders() if self._book.problem else set()
+        wanted = {each for each in self._directories.all if each.is_ready and each.order in leased}
+        for each in wanted ^ self._flagged:
+            with suppress(OSError):
+                mode = stat.S_IMODE(self._files.lstat(each.path).st_mode) & ~stat.S_ISVTX
+                self._files.chmod(each.path, mode | (stat.S_ISVTX if each in wanted else 0))
+        self._flagged = wanted
 
     def lease_count(self) -> int:
         """Leases that hold a slot now."""
@@ -322,7 +405,12 @@ class SlotTable:
         if not self._lock.acquire(blocking=False):
             return None
         try:
-            return None if durable and self._catalog.is_busy else self.lease(version, ttl_s, now, durable=durable)
+            large = any(len(each.layout.files) > QUICK_AUDIT_FILES for each in self._directories.all)
+            return (
+                None
+                if durable and (large or self._catalog.is_busy)
+                else self.lease(version, ttl_s, now, durable=durable)
+            )
         finally:
             self._lock.release()
 
@@ -345,12 +433,16 @@ class SlotTable:
     def expire(self, now: float) -> None:
         """End the leases that ran out by `now`, and retire their slots: unlinked once not current, never rewritten."""
         with self._lock:
-            self._raise_mark_if_due()
+            with suppress(NoSpaceError):
+                self._raise_mark_if_due()
             self._book.expire(now)
+            self._flag_unsaved_leases()
             self._collect()
         self._directories.empty_trash()
 
     def _is_held(self, found: Directory) -> bool:
+        if self._retained[found] and not found.state.withdrawn:
+            return True
         return self._pins[found] > 0 or (found.is_ready and self._book.is_held(*found.order))
 
     def _is_tainted(self, found: Directory) -> bool:
@@ -374,7 +466,7 @@ class SlotTable:
         if found.is_ready:
             self._book.slot_gone(*found.order)
         self._directories.drop(found)
-        del self._pins[found]
+        del self._pins[found], self._retained[found]
 
 
 def shown(found: Directory) -> Slot:
@@ -388,7 +480,7 @@ def shown(found: Directory) -> Slot:
         state.manifest,
         state.label,
         found.layout,
-        state.proven,
+        state.proven and not found.suspect,
         state.phase is Phase.TWIN,
         state.withdrawn,
         found.suspect,

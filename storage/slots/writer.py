@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from itertools import pairwise
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 import numpy as np
 
@@ -23,15 +23,32 @@ from ...protocol.errors import BaseMismatchError, CodecError
 from ...protocol.wire.layout import BLOCK_BYTES, Layout
 from ..checkpoint.mapped_files import Bytes, MappedFiles
 from ..errors import StorageError
-from ..files import Files
+from ..files import Files, make_folders
 from ..verify import block_digest, block_digests
 from .journal import Journal, Touched, difference
 from .relayout import plan, reshape
 from .state import JOURNAL_NAME
+from .table import Slot
 
-if TYPE_CHECKING:
-    from .manager import StreamSlots
-    from .table import Slot
+
+class SlotOwner(Protocol):
+    """What a writer needs from the slot manager that created it."""
+
+    def move_building(self, building: SlotWriter, layout: Layout) -> None:
+        """Continue an in-place update in a new directory with another layout."""
+
+    def commit_building(
+        self, building: SlotWriter, epoch: int, version: int, manifest: bytes, label: str, *, proven: bool
+    ) -> Slot:
+        """Make the writer's directory the current version."""
+
+    def commit_twin(
+        self, building: SlotWriter, epoch: int, version: int, manifest: bytes, label: str, *, proven: bool
+    ) -> Slot:
+        """Make the writer's directory the standby slot."""
+
+    def abort_building(self, building: SlotWriter) -> None:
+        """Roll the writer's directory back, or drop it."""
 
 
 class SettledBlocks:
@@ -98,7 +115,7 @@ class SlotWriter:
     `apply` may run in several threads at once for different chunks; everything else waits for them to finish.
     """
 
-    def __init__(self, slots: StreamSlots, mapped: MappedFiles, files: Files, threads: int, *, keep_old: bool) -> None:
+    def __init__(self, slots: SlotOwner, mapped: MappedFiles, files: Files, threads: int, *, keep_old: bool) -> None:
         self.mapped = mapped
         self.keep_old = keep_old
         self.journal = Journal(mapped.directory / JOURNAL_NAME, files)
@@ -226,6 +243,15 @@ class SlotWriter:
             if layout != self.layout:
                 self.mapped = self.mapped.relaid(layout, change.kept)
                 self._settled = SettledBlocks(layout)
+
+    def adopt(self, layout: Layout, directory: Path) -> None:
+        """Move the files of `layout` from `directory` into this writer, which must have none yet."""
+        with self._alone():
+            for file in layout.files:
+                make_folders(self._files, (self.directory / file.path).parent)
+                self._files.rename(directory / file.path, self.directory / file.path)
+            self.mapped = self.mapped.relaid(layout, ())
+            self._settled = SettledBlocks(layout)
 
     def digests(self, threads: int | None = None) -> bytes:
         """BLAKE3 of each 4 MiB block, 32 bytes each, in the order of `Layout.blocks`."""

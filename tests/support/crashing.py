@@ -13,6 +13,7 @@ import random
 import threading
 from collections.abc import Callable
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 from patchswarm.storage.files import AnyPath, Files
@@ -139,6 +140,7 @@ class PowerLossFiles(FaultyFiles):
         self._stash = stash
         self._stash.mkdir(parents=True, exist_ok=True)
         self._kept: dict[int, Path] = {}  # inode to a second name, so that contents outlive an unlink
+        self._ctimes: dict[int, int] = {}
         self._synced: dict[int, bytes] = {}  # inode to contents as last synced
         self._names: list[Callable[[], None]] = []  # how to undo each unsynced change of names, oldest first
 
@@ -146,6 +148,7 @@ class PowerLossFiles(FaultyFiles):
         inode = path.stat().st_ino
         if inode not in self._kept:
             second = self._stash / str(inode)
+            self._ctimes[inode] = path.stat().st_ctime_ns
             os.link(path, second)
             self._kept[inode] = second
             self._synced[inode] = b"" if new else path.read_bytes()
@@ -159,6 +162,14 @@ class PowerLossFiles(FaultyFiles):
         if new:
             self._names.append(lambda: path.unlink(missing_ok=True))
         return fd
+
+    def lstat(self, path: AnyPath) -> Any:
+        """Hide the traces of this class's own hard links."""
+        found = FaultyFiles.lstat(self, path)
+        fields = {name: getattr(found, name) for name in dir(found) if name.startswith("st_")}
+        if found.st_ino in self._ctimes:
+            fields |= {"st_nlink": 1, "st_ctime_ns": self._ctimes[found.st_ino]}
+        return SimpleNamespace(**fields)
 
     def sync(self, fd: int) -> None:
         FaultyFiles.sync(self, fd)

@@ -17,6 +17,7 @@ from patchswarm.daemon.replica import builder, replica
 from patchswarm.protocol.swarm.effects import Dropped, StreamKnown
 from patchswarm.storage.errors import CatalogError, SlotsBusyError
 from patchswarm.storage.patch.sources import Parent
+from patchswarm.storage.slots.directories import Directories
 from patchswarm.storage.slots.manager import StreamSlots
 
 STREAM = "qwen"
@@ -164,8 +165,9 @@ async def test_a_transition_that_contradicts_a_whole_base_is_marked_bad_and_not_
 ):
     await travels(head, member, root, 0)
     await twin_made(head, 1)
-    (parent,) = [slot for slot in slots_of(head, 1) if not slot.twin]
-    spoil(parent.path / "model-00001.safetensors")
+    monkeypatch.setattr(Directories, "audit", lambda *_: False)
+    for parent in slots_of(head, 1):
+        spoil(parent.path / "model-00001.safetensors")
     # A head that does not check its parent.
     monkeypatch.setattr(version_encoder, "Parent", lambda files, digests, checks: Parent(files, b""))
     rebuilds, rebuild = [], builder.VersionBuilder.rebuild

@@ -85,7 +85,8 @@ async def mended(single, directory):
 
 
 @pytest.mark.parametrize("harm", ["removed", "cut short"])
-async def test_a_slot_that_loses_a_file_under_a_running_daemon_is_mended(root, tmp_path, harm):
+async def test_a_slot_that_loses_a_file_under_a_running_daemon_is_mended(root, tmp_path, harm, monkeypatch):
+    monkeypatch.setattr("patchswarm.daemon.replica.replica.AUDIT_S", 3600)
     directory = write(tmp_path / "1", model())
     async with head_of(root, verify_every_s=3600) as head:
         await head.publish(STREAM, directory)
@@ -99,7 +100,8 @@ async def test_a_slot_that_loses_a_file_under_a_running_daemon_is_mended(root, t
 
 
 @pytest.mark.parametrize("harm", ["removed", "cut short"])
-async def test_a_slot_that_has_lost_a_file_is_mended(root, tmp_path, harm):
+async def test_a_slot_that_has_lost_a_file_is_mended(root, tmp_path, harm, monkeypatch):
+    monkeypatch.setattr("patchswarm.daemon.replica.replica.AUDIT_S", 3600)
     directory = write(tmp_path / "1", model())
     async with head_of(root, verify_every_s=3600) as head:
         await head.publish(STREAM, directory)
@@ -108,5 +110,4 @@ async def test_a_slot_that_has_lost_a_file_is_mended(root, tmp_path, harm):
             await until(lambda: len(member.node.replicas[STREAM].slots.slots()) == 2)
         harmed(slot, harm)
         async with Single(member.home, member.config).running() as again:
-            await again.committed(STREAM, 1)
-            assert await mended(again, directory)
+            assert files_of((await again.committed(STREAM, 1)).path) == files_of(directory)

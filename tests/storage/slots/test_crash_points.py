@@ -11,6 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 
 import minilm
+import msgspec
 import numpy as np
 import pytest
 from support.crashing import FaultyFiles, PowerLossFiles, Stopped
@@ -27,6 +28,8 @@ from patchswarm.storage.errors import ChunkCorruptError, ChunkMissingError, Stor
 from patchswarm.storage.files import Files
 from patchswarm.storage.retention import sweep
 from patchswarm.storage.slots import writer as building_module
+from patchswarm.storage.slots.integrity import SlotTree
+from patchswarm.storage.slots.state import read_layout, read_state, write_state
 from patchswarm.storage.verify import block_digests
 
 ELEMENTS = 3000
@@ -260,7 +263,13 @@ def beginnings(root):
 
 def copy_of(folder, target):
     shutil.rmtree(target, ignore_errors=True)
-    return Path(shutil.copytree(folder, target, symlinks=True))
+    shutil.copytree(folder, target, symlinks=True)
+    files = Files()
+    for slot in (target / "slots" / "qwen").iterdir():  # the copy stands for the original, despite its new inodes
+        state = read_state(files, slot)
+        tree = SlotTree(files, slot, read_layout(files, slot, state.layout))
+        write_state(files, slot, msgspec.structs.replace(state, fingerprint=tree.fingerprint()))
+    return target
 
 
 everywhere = pytest.mark.parametrize(

@@ -515,20 +515,20 @@ def test_a_torn_state_file_drops_the_slot(stream):
 @pytest.mark.parametrize("name", ["v1", "v12"])
 def test_a_foreign_directory_is_said_and_left_alone(stream, name):
     write_tree(stream.slots.directory / name, {"precious": b"data"})
-    with pytest.raises(HomeError, match="not a slot of ours"):
+    with pytest.raises(HomeError, match="not a patchswarm slot"):
         stream.reopen()
     assert (stream.slots.directory / name / "precious").exists()
 
 
-def test_a_slot_of_another_stream_is_said(stream):
+def test_a_slot_of_another_stream_is_not_served(stream):
     stream.commit(None, 1)
     stream.slots.directory.rename(stream.root / "slots" / "llama")
     (stream.root / "slots" / "llama").rename(stream.slots.directory)
     path = stream.slots.directory / "v1" / ".patchswarm-slot"
     state = msgspec.structs.replace(read_state(Files(), path.parent), stream="llama")
     path.write_bytes(encode_state(state))
-    with pytest.raises(HomeError, match="llama"):
-        stream.reopen()
+    assert stream.reopen().slots() == []
+    assert stream.holds(stream.commit(None, 2), 2)
 
 
 class Full(Files):
@@ -575,12 +575,11 @@ def test_a_base_that_differs_is_refused_by_name(stream, tmp_path):
         verify_base(base, source.layout, digests, manifest_of(1))
 
 
-def test_a_renamed_slot_is_said_and_left_alone(stream):
+def test_a_renamed_slot_gets_its_name_back(stream):
     slot = stream.commit(None, 1)
     slot.path.rename(slot.path.with_name("v7"))
-    with pytest.raises(HomeError, match="rename it back to v1"):
-        stream.reopen()
-    assert read_tree(slot.path.with_name("v7")) == stream.trees[1]
+    assert stream.holds(stream.reopen().current(), 1)
+    assert names(stream) == ["v1"]
 
 
 def test_slots_that_vanish_under_a_running_daemon_are_forgotten_and_made_again(stream):
@@ -668,8 +667,7 @@ def test_a_commit_stands_even_when_the_catalog_cannot_be_written_and_its_mark_fo
     slot = building.commit(1, 1, manifest_of(1), "", proven=True)
     assert stream.slots.current() == slot
     assert stream.catalog.mark("qwen") is None
-    with pytest.raises(NoSpaceError):
-        stream.slots.expire(0)
+    stream.slots.expire(0)
     files.full = False
     stream.slots.expire(0)
     assert stream.catalog.mark("qwen") == (1, 1, manifest_of(1))

@@ -89,8 +89,8 @@ def test_the_twin_is_mended_from_the_committed_slot(stream):
 def test_a_reader_of_the_withdrawn_version_keeps_what_it_has_mapped(stream):
     stream.twin(1, 2)
     slot = stream.slots.current()
-    flip(slot)
     lease = stream.slots.lease(None, 60, 0)
+    flip(slot)
     seen = np.memmap(slot.path / "model-00001.safetensors", np.uint8, "r")
     before = bytes(seen)
     bad = stream.slots.verify_slot(slot, digests(stream, 2))
