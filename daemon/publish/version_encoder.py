@@ -243,7 +243,7 @@ class VersionEncoder:
 
     def _opening(self) -> tuple[Opening, list[Signed]]:
         """The opening, and what announces it."""
-        draft, node, nodes = self._draft, self._desk.fleet.node, self._desk.fleet.swarm.gossip.lively()
+        draft, node, nodes = self._draft, self._desk.fleet.node, self._desk.fleet.swarm.presence.assignable()
         assert self._layout is not None
         opening = Opening(
             draft.stream,
