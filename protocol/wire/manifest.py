@@ -236,7 +236,7 @@ class TransitionPart(msgspec.Struct, frozen=True, array_like=True):
         return self.layout, self.digests, self.index
 
 
-class Transition(msgspec.Struct, frozen=True, array_like=True):
+class Transition(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     """How to get from one manifest (or from nothing) to another. Can be added at any later time."""
 
     domain: ClassVar[bytes] = b"patchswarm transition 1\0"
@@ -248,6 +248,8 @@ class Transition(msgspec.Struct, frozen=True, array_like=True):
     target: Digest
     attempt: Attempt
     parts: Annotated[tuple[TransitionPart, ...], msgspec.Meta(min_length=1, max_length=64)]
+    checksums: MaybeDigest = b""
+    """BLAKE3 of the XXH3-128 checksums of the target's blocks, in order, or empty. Faster to verify than digests."""
 
 
 class MirrorRecord(msgspec.Struct, frozen=True, array_like=True):
