@@ -59,6 +59,8 @@ def _smallest(info: inspect.Type) -> Any:
             return next(iter(cls))
         case inspect.IntType(ge=low):
             return low or 0
+        case inspect.BoolType():
+            return False
         case inspect.StrType(pattern=pattern):
             return "a" if pattern else ""
         case inspect.BytesType(min_length=low):

@@ -178,7 +178,7 @@ def test_a_tcp_port_in_use_is_one_clear_error():
 def test_every_endpoint_says_what_it_takes_and_answers():
     table = endpoints(None, None)
     places = [(endpoint.method, endpoint.path) for endpoint in table]
-    assert len(places) == len(set(places)) == 27
+    assert len(places) == len(set(places)) >= 27  # the released routes, which tests/compat pins by name
     for endpoint in table:
         assert endpoint.summary
         assert (

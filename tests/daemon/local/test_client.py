@@ -287,7 +287,7 @@ def test_pull_does_not_touch_what_is_there(api, client, tmp_path, what):
     else:
         (tmp_path / "plain").write_text("mine")
         out.symlink_to(tmp_path / "plain")
-    with pytest.raises(BadInputError, match="choose another place"):
+    with pytest.raises(BadInputError, match="choose another path"):
         client.pull(STREAM, out)
     assert api.service.leases == {}
 
@@ -383,7 +383,7 @@ def someone_answering(path, text):
 
 @pytest.mark.parametrize("text", [b"", b"HTTP/1.1 200 OK\r\nContent-Length: 10\r\n\r\n{", b"gibberish\r\n\r\n"])
 def test_a_daemon_that_goes_away_in_mid_answer_is_one_clear_error(tmp_path, text):
-    with someone_answering(tmp_path / "s", text), pytest.raises(ConnectionLostError, match="went away"):
+    with someone_answering(tmp_path / "s", text), pytest.raises(ConnectionLostError, match="disconnected"):
         Client(tmp_path / "s").streams()
 
 

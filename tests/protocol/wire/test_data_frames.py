@@ -78,14 +78,14 @@ def test_a_replayed_header_is_recognised(ends):
     one, other = ends
     header = one.header(NAME, 1000)
     other.open_header(header)
-    with pytest.raises(FrameError, match="header 0 came where 1 was due"):
+    with pytest.raises(FrameError, match="frame 0 came where 1 was due"):
         other.open_header(header)
 
 
 def test_a_header_that_was_left_out_or_moved_is_recognised(ends):
     one, other = ends
     _, second = one.header(NAME, 1000), one.header(NAME, 1000)
-    with pytest.raises(FrameError, match="header 1 came where 0 was due"):
+    with pytest.raises(FrameError, match="frame 1 came where 0 was due"):
         other.open_header(second)
 
 

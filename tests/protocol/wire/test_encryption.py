@@ -141,7 +141,7 @@ def test_a_list_that_says_the_wrong_size_is_refused():
 
 
 def test_a_list_over_the_limit_is_refused_unread():
-    with pytest.raises(SealError, match="list of 268435457 bytes is over the limit"):
+    with pytest.raises(SealError, match="blob of 268435457 bytes is over the limit"):
         open_blob(BlobRef(bytes(32), 256 * 2**20 + 1, KEY, ()), [])
 
 
