@@ -23,6 +23,7 @@ from ..home import TOKENS
 from ..pki.identity import Identity
 from ..replica.replica import Replica
 from .context import PublishContext, signed
+from .restore_guard import wait_for_peers
 from .snapshots import base_setting
 from .version_encoder import Draft, Published, VersionEncoder
 
@@ -72,6 +73,7 @@ class Publisher:
         stream may have, and StorageError for a directory that cannot be published or a disk that is full.
         """
         check_stream_name(stream)
+        await wait_for_peers(self._desk.fleet.swarm, self._identity.keys.parent)
         if self._desk.fleet.standing.is_copied:
             raise RefusedError(
                 "another daemon runs with the keys of this node, from a copy of its home, and what both publish would "
