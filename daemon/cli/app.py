@@ -15,6 +15,7 @@ from . import fleet, inspect, keys, publish, pull, rollback, setup, status, stre
 from .completion import completion
 from .gateway import gateway
 from .options import ENVIRONMENT_PREFIX
+from .route import route
 from .watch import watch
 from .write_deltas import write_deltas
 
@@ -90,6 +91,7 @@ for _command in (
     status.peers,
     inspect.inspect,
     gateway,
+    route,
     write_deltas,
     completion,
 ):

@@ -250,6 +250,23 @@ class Gateway(Section, frozen=True):
     engine_key_file: Annotated[
         str, _doc("File with the engine's admin or API key, relative to the home; '' uses $PATCHSWARM_ENGINE_KEY.")
     ] = ""
+    advertise: Annotated[
+        str,
+        msgspec.Meta(max_length=180, pattern=r"^((https?://)?([A-Za-z0-9_.-]+|\[[0-9a-fA-F:.]+\])(:[0-9]{1,5})?/?)?$"),
+        _doc("URL, HOST:PORT or HOST at which routers reach the gateway; '' derives it from the listen address."),
+    ] = ""
+    token_file: Annotated[
+        str, _doc("File with the token that clients must send; '' uses $PATCHSWARM_GATEWAY_TOKEN, if it is set.")
+    ] = ""
+    tls_cert: Annotated[str, _doc("PEM certificate chain; '' serves plain HTTP.")] = ""
+    tls_key: Annotated[str, _doc("The certificate's key, if that is a separate file.")] = ""
+    not_ready_status: Annotated[
+        int, msgspec.Meta(ge=400, le=599), _doc("HTTP status for an unmet version constraint; most routers retry 503.")
+    ] = 409
+    update_calls: Annotated[
+        Literal["refuse", "wait"],
+        _doc("'wait' answers slime's and prime-rl's update calls once the engine serves that version."),
+    ] = "refuse"
 
     def __post_init__(self) -> None:
         if self.listen and not self.listen.endswith(":0"):
@@ -401,7 +418,11 @@ def _resolve(config: Config, root: Path) -> Config:
         ),
         gateway=replace(
             config.gateway,
-            engine_key_file=config.gateway.engine_key_file and str(absolute(Path(config.gateway.engine_key_file))),
+            **{
+                name: str(absolute(Path(file)))
+                for name in ("engine_key_file", "token_file", "tls_cert", "tls_key")
+                if (file := getattr(config.gateway, name))
+            },
             group_token_file=absolute(config.gateway.group_token_file),
         ),
         stream={
