@@ -15,6 +15,8 @@ from typing import TYPE_CHECKING, Final, TypeVar
 import click
 from click.shell_completion import CompletionItem
 
+from .console import printable
+
 if TYPE_CHECKING:
     from ..home import Home
     from ..local.client import Client
@@ -37,7 +39,9 @@ def versions(ctx: click.Context, _parameter: click.Parameter, begun: str) -> Off
     stream = ctx.params.get("stream")
     if not stream:
         return []
-    return _asked(ctx, begun, lambda client: ((str(v.version), v.label) for v in client.versions(stream) if v.path))
+    return _asked(
+        ctx, begun, lambda client: ((str(v.version), printable(v.label)) for v in client.versions(stream) if v.path)
+    )
 
 
 def labels(ctx: click.Context, _parameter: click.Parameter, begun: str) -> Offer:
@@ -56,7 +60,7 @@ def labels(ctx: click.Context, _parameter: click.Parameter, begun: str) -> Offer
 
 def nodes(ctx: click.Context, _parameter: click.Parameter, begun: str) -> Offer:
     """Ids of the other nodes, with their sites."""
-    return _asked(ctx, begun.lower(), lambda client: ((p.node, p.site) for p in client.peers()))
+    return _asked(ctx, begun.lower(), lambda client: ((p.node, printable(p.site)) for p in client.peers()))
 
 
 def invites(ctx: click.Context, _parameter: click.Parameter, begun: str) -> Offer:
@@ -98,11 +102,10 @@ def _client(ctx: click.Context) -> Client:
 
     socket = ctx.params.get("socket")
     if socket is None:
-        from ..config.schema import Config
+        from .connect import socket_of
 
         home = _home(ctx)
-        home.check()
-        socket = Config.load(home).local.socket
+        socket = socket_of(home, None)
     return Client(socket, timeout_s=ANSWER_S)
 
 

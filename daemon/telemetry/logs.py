@@ -39,11 +39,12 @@ def configure(level: str, style: LogFormat, stream: TextIO | None = None) -> Non
     last: list[Processor]
     if human:
         last = [
+            _escape,
             structlog.dev.ConsoleRenderer(
                 colors=out.isatty(),
                 pad_event_to=28,
                 exception_formatter=structlog.dev.plain_traceback,  # the default prints locals, secrets among them
-            )
+            ),
         ]
     else:
         last = [
@@ -82,6 +83,14 @@ def _clean(_logger: WrappedLogger, _method: str, event: EventDict) -> EventDict:
         elif isinstance(value, PurePath):
             event[name] = str(value)
     return event
+
+
+def _escape(_logger: WrappedLogger, _method: str, event: EventDict) -> EventDict:
+    """Keep control characters in labels, sites and peers' messages from reaching the terminal."""
+    return {
+        name: repr(value)[1:-1] if isinstance(value, str) and not value.isprintable() else value
+        for name, value in event.items()
+    }
 
 
 def _to_json(event: EventDict, **_: Any) -> str:
