@@ -13,9 +13,11 @@ from typing import TYPE_CHECKING, Final
 import structlog
 
 from .config.schema import Config
+from .config.toml import suspicious_values
 from .errors import InUseError
+from .group_access import grant_group_access
 from .home import Home
-from .pki.identity import Identity
+from .pki.identity import load_for_start
 from .systemd import ServiceManager
 from .telemetry import logs
 from .telemetry.logs import LogFormat
@@ -35,10 +37,12 @@ def run(home: Home, log_format: LogFormat | None = None) -> None:
     """
     home.check()
     config = Config.load(home)
-    identity = Identity.load(home)
-    identity.check_valid(dt.datetime.now(dt.UTC))
+    identity = load_for_start(home, dt.datetime.now(dt.UTC))
     with home.lock():
         logs.configure(config.log.level, log_format or config.log.format)
+        for warning in suspicious_values(home.config):
+            structlog.get_logger().warning("check config.toml", reason=warning)
+        grant_group_access(home, config)
         import uvloop
 
         from .node import serve

@@ -23,6 +23,7 @@ from ..local.schemas import (
     StreamStatus,
     VersionInfo,
 )
+from .readiness_query import ReadinessQuery
 from .routes.admin import AdminBackend
 from .routes.events import EventBackend
 
@@ -167,7 +168,7 @@ class LocalService(AdminBackend, EventBackend, Protocol):
         """The other nodes this one knows."""
         ...
 
-    def ready(self) -> Readiness:
+    def ready(self, query: ReadinessQuery | None = None) -> Readiness:
         """Whether this node serves current weights."""
         ...
 

@@ -11,8 +11,9 @@ from typing import Any
 import click
 
 from ..errors import DaemonError, Exit, reason, table
-from . import fleet, inspect, keys, publish, pull, rollback, setup, status, streams, verify
+from . import backup, fleet, inspect, keys, publish, pull, rollback, setup, status, streams, verify
 from .completion import completion
+from .console import printable
 from .gateway import gateway
 from .options import ENVIRONMENT_PREFIX
 from .route import route
@@ -34,7 +35,7 @@ class _Commands(click.Group):
             if os.environ.get("PATCHSWARM_DEBUG"):
                 raise
             message, code = _explain(error)
-            click.echo(f"error: {message}", err=True)
+            click.echo(f"error: {printable(message)}", err=True)
             ctx.exit(code)
 
 
@@ -72,7 +73,10 @@ for _command in (
     setup.init,
     setup.invite,
     setup.join,
+    setup.leave,
     setup.daemon,
+    backup.backup,
+    backup.restore,
     keys.revoke,
     keys.issuer,
     keys.publisher,

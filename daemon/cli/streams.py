@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import sys
 from pathlib import Path
 
 import click
 
-from ..errors import BadInputError
 from ..home import Home
 from . import completers, console, keys, options
 from .connect import client_of
@@ -73,7 +71,7 @@ def delete(*, name: str, yes: bool, ca_dir: Path | None, as_json: bool, home: Ho
     if cluster.outdated_nodes:
         nodes = ", ".join(node[:10] for node in cluster.outdated_nodes)
         click.echo(f"warning: these nodes keep the stream until they are upgraded: {nodes}", err=True)
-    _confirm(f"Delete {name} with all its versions and pins on every node? This cannot be undone.", yes=yes)
+    console.confirm(f"Delete {name} with all its versions and pins on every node? This cannot be undone.", yes=yes)
     if any(each.stream == name and each.state is StreamState.PUBLISHING for each in client.streams()):
         raise PublishBusyError(f"a publish to {name} is in progress", remedy="stop its trainer first")
     # Older nodes read the record as a change of publisher, so it names a key that nobody holds.
@@ -95,17 +93,9 @@ def delete(*, name: str, yes: bool, ca_dir: Path | None, as_json: bool, home: Ho
 def free(*, name: str, yes: bool, as_json: bool, home: Home, socket: Path | None) -> None:
     """Delete this node's slots, chunks and pins of a stream that it no longer follows."""
     client = client_of(home, socket)
-    _confirm(f"Delete this node's slots, chunks and pins of {name}?", yes=yes)
+    console.confirm(f"Delete this node's slots, chunks and pins of {name}?", yes=yes)
     client.free_stream(name)
     if as_json:
         console.print_json({"stream": name, "stored": False})
     else:
         click.echo(f"freed stream {name} on this node")
-
-
-def _confirm(question: str, *, yes: bool) -> None:
-    if yes:
-        return
-    if not sys.stdin.isatty():
-        raise BadInputError("this command asks for confirmation, but standard input is not a terminal: pass --yes")
-    click.confirm(question, abort=True, err=True)

@@ -7,7 +7,6 @@ descriptions the comments of the file that `init` and `join` write.
 from __future__ import annotations
 
 import ipaddress
-import tomllib
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Annotated, Any, Final, Literal, get_type_hints
@@ -16,10 +15,10 @@ import msgspec
 
 from ...protocol.errors import MessageError
 from ...protocol.ids import check_stream_name, check_stream_pattern, matches_stream
-from ..errors import BadInputError, ConfigError, reason
+from ..errors import BadInputError, ConfigError
 from ..home import Home, write_private
 from ..mirror.url import check_url
-from .toml import convert, keys_of, refuse_unknown, to_toml
+from .toml import convert, keys_of, load_tables, read_text, refuse_unknown, to_toml
 from .units import Rate, Size, is_wildcard, parse_address, with_port
 
 DEFAULT_PORT: Final = 7340
@@ -364,22 +363,13 @@ class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     @classmethod
     def load(cls, home: Home) -> Config:
         """The configuration of `home`. Raises ConfigError naming file and key."""
-        try:
-            text = home.config.read_text()
-        except OSError as error:
-            raise ConfigError(f"{home.config}: cannot read it: {reason(error)}") from None
-        except UnicodeDecodeError:
-            raise ConfigError(f"{home.config}: not UTF-8 text: write it anew") from None
-        return cls.parse(text, home)
+        return cls.parse(read_text(home.config), home)
 
     @classmethod
     def parse(cls, text: str, home: Home) -> Config:
         """The configuration that TOML `text` gives to `home`. Raises ConfigError naming file and key."""
         where = str(home.config)
-        try:
-            raw = tomllib.loads(text)
-        except tomllib.TOMLDecodeError as error:
-            raise ConfigError(f"{where}: not TOML: {error}; correct it") from None
+        raw = load_tables(text, where)
         _check_version(raw.pop("config_version", VERSION), where)  # files of the first days do not say
         sections = _sections()
         refuse_unknown(raw, [*sections, "stream"], where, "")

@@ -280,10 +280,16 @@ class AsyncClient:
         """The node itself, and what is wrong with it."""
         return await self._connection.ask(calls.node())
 
-    async def ready(self) -> Readiness:
-        """Whether the node serves current weights, and if not, why."""
+    async def ready(
+        self, streams: Sequence[str] = (), *, max_lag: int | None = None, max_lag_s: float | None = None
+    ) -> Readiness:
+        """Return whether the node holds current weights, with the reasons if not.
+
+        `streams` are the required streams (default: every followed stream that has a version). `max_lag` and
+        `max_lag_s` tolerate a lag in versions and seconds.
+        """
         try:
-            return await self._connection.ask(calls.ready())
+            return await self._connection.ask(calls.ready(streams, max_lag, max_lag_s))
         except NotReadyError as error:
             return calls.unready(error)
 

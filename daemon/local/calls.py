@@ -152,9 +152,13 @@ def node() -> ApiCall[NodeStatus]:
     return ApiCall("GET", "/v1/node", NodeStatus)
 
 
-def ready() -> ApiCall[Readiness]:
+def ready(
+    streams: Sequence[str] = (), max_lag: int | None = None, max_lag_s: float | None = None
+) -> ApiCall[Readiness]:
     """Whether the node serves current weights."""
-    return ApiCall("GET", "/readyz", Readiness)
+    names = streams if isinstance(streams, str) else ",".join(streams)
+    query = {"stream": names or None, "max_lag": max_lag, "max_lag_s": max_lag_s}
+    return ApiCall("GET", "/readyz", Readiness, {key: value for key, value in query.items() if value is not None})
 
 
 def unready(error: NotReadyError) -> Readiness:

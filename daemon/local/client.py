@@ -314,10 +314,16 @@ class Client:
         """Return the node's identity and its current problems."""
         return self._ask(calls.node())
 
-    def ready(self) -> Readiness:
-        """Whether the node serves current weights, and if not, why."""
+    def ready(
+        self, streams: Sequence[str] = (), *, max_lag: int | None = None, max_lag_s: float | None = None
+    ) -> Readiness:
+        """Return whether the node holds current weights, with the reasons if not.
+
+        `streams` are the required streams (default: every followed stream that has a version). `max_lag` and
+        `max_lag_s` tolerate a lag in versions and seconds.
+        """
         try:
-            return self._ask(calls.ready())
+            return self._ask(calls.ready(streams, max_lag, max_lag_s))
         except NotReadyError as error:
             return calls.unready(error)
 

@@ -1,1 +1,1 @@
-"""Mirrors: a store outside the fleet that the publisher fills, and that nodes read when no peer can help."""
+"""An object store or directory that the publisher fills and nodes read when no peer has a chunk."""

@@ -18,6 +18,7 @@ from ...protocol.wire.messages import ObjectKind
 from ...storage.errors import LeaseGoneError, SlotGoneError, UnknownLeaseError
 from ...storage.slots.manager import Lease, Slot
 from ..api.backend import HistoryBackend, LifecycleBackend, OpenDelta, OpenVersion
+from ..api.readiness_query import ReadinessQuery
 from ..api.routes.events import ChunkMap, PatchContents, PatchInfo
 from ..errors import ConflictError, NotRisingError, RefusedError
 from ..local.errors import (
@@ -57,6 +58,7 @@ from ..telemetry.metrics import Metrics
 from ..telemetry.timeline import Timelines
 from .delta_cache import DeltaCache
 from .patch_info import PatchInspector
+from .readiness import readiness
 from .views import known_version, lease_info, peer_statuses, publish_result, slot_check, version_info
 
 HTTP_LEASE_S: Final = 24 * 3600.0
@@ -385,24 +387,13 @@ class NodeService:
                 remedy="have it signed by this cluster's CA, or an issuing key",
             ) from None
 
-    def ready(self) -> Readiness:
-        """Whether this node serves current weights."""
-        reasons = [reason for stream in self._live_streams() if (reason := self._unready(stream))]
-        return Readiness(not reasons, reasons)
+    def ready(self, query: ReadinessQuery | None = None) -> Readiness:
+        """Return whether this node holds the weights that `query` requires."""
+        return readiness(self.streams(), query or ReadinessQuery(), is_head=self._fleet.standing.is_head)
 
     def close(self) -> None:
         """Let go of what is kept for readers."""
         self._deltas.close()
-
-    def _unready(self, stream: str) -> str | None:
-        status, unchecked = self.status(stream), self._replicas[stream].unchecked()
-        if unchecked is not None:
-            return f"stream {stream}: version {unchecked.version} is being verified after a reboot"
-        if status.state is StreamState.CURRENT or status.publisher:
-            return None
-        if status.current is None:
-            return f"stream {stream}: nothing committed yet"
-        return f"stream {stream}: {status.state}, {status.lag} versions behind" if status.lag > 0 else None
 
     def _live_streams(self) -> list[str]:
         return sorted(stream for stream in self._replicas if not self._fleet.swarm.gossip.is_deleted(stream))

@@ -95,7 +95,9 @@ def peer_statuses(fleet: SwarmDriver) -> list[PeerStatus]:
     """The other nodes, the connected ones first, by site."""
     swarm = fleet.swarm
     links = {link.node: link for link in swarm.connected()}
-    others = [(node, record) for node, record in swarm.gossip.nodes.items() if node != swarm.node]
+    others = [
+        (node, record) for node, record in swarm.gossip.nodes.items() if node != swarm.node and not record.unlisted
+    ]
     return sorted(
         (_peer_status(fleet, node, record, links.get(node)) for node, record in others),
         key=lambda peer: (not peer.connected, peer.site, peer.node),

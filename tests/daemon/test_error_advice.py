@@ -40,7 +40,7 @@ PASSED_ON = {
     "pki/stored.py: str(error)",  # storage's
     "cli/inspect.py: str(error)",
     "node.py: str(error)",
-    "cli/setup.py: '; '.join(problems)",  # storage.slot_dir.check_fit's
+    "config/toml.py: {where}: {path}.{key}: {error}",  # from config.units
     "config/schema.py: {where}: stream.{name}: {error}",  # protocol.ids.check_stream_name's
     "cli/options.py: {parameter.opts[0]}: {error}",  # the same
     "local/engines/vllm_transfer.py: _NOT_INITIALISED",

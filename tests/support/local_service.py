@@ -307,7 +307,7 @@ class MemoryService:
     def metrics(self) -> bytes:
         return b"patchswarm_peers 1.0\n"
 
-    def ready(self) -> Readiness:
+    def ready(self, _query=None) -> Readiness:
         return Readiness(ready=not self.reasons, reasons=self.reasons)
 
     @asynccontextmanager

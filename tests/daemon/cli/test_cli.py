@@ -34,7 +34,7 @@ from patchswarm.protocol.wire.enrollment import decode_token
 def test_init_makes_a_home_and_says_what_to_do_next(run, tmp_path):
     home, listen = tmp_path / "new", f"127.0.0.1:{free_port()}"
     result = run("init", "--site", "us-east/a", "--listen", listen, home=home)
-    assert result.stdout.splitlines()[0].endswith(f"of site us-east/a lives in {home}")
+    assert result.stdout.splitlines()[0].endswith(f"of site us-east/a created in {home}")
     assert f"others reach it at {listen}" in result.stdout
     assert f"start it: patchswarm daemon --home {home}" in result.stdout
     assert Config.load(Home.at(home)).node.site == "us-east/a"
@@ -137,7 +137,9 @@ def test_join_takes_the_token_where_it_is_safest(run, tmp_path, monkeypatch, how
         run("join", "-", *tail, input="the-token\n", **options)
     else:
         run("join", *tail, env={"PATCHSWARM_JOIN_TOKEN": "the-token"}, **options)
-    assert seen == [("the-token", {"site": "b", "listen": "", "advertise": (), "storage": {}})]
+    assert seen == [
+        ("the-token", {"site": "b", "listen": "", "advertise": (), "storage": {}, "local": {}, "addresses": ()})
+    ]
 
 
 # -- publish, pull, status, versions, peers --------------------------------------------------------------------------
