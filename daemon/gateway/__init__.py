@@ -1,1 +1,1 @@
-"""A version-aware proxy in front of an inference engine."""
+"""A version-aware proxy that keeps an inference engine on the latest weights."""

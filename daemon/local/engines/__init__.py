@@ -1,1 +1,1 @@
-"""Drivers: how each inference engine is paused, given new weights, asked what it holds, and resumed."""
+"""Drivers that control inference engines, and the plugins that run in their workers."""
