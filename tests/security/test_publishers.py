@@ -83,7 +83,7 @@ async def test_a_stolen_publisher_key_is_useless_after_a_rotation_even_if_it_pub
     for said in forged_version(stolen, LAST):
         head.fleet.publish(*said)
     await until(lambda: (member.fleet.swarm.gossip.head("qwen") or 0) and _newest(member) == (1, LAST))
-    with pytest.raises(RefusedError, match="the last there is: if it was not you"):
+    with pytest.raises(RefusedError, match="the maximum: unless you published it"):
         await head.publish("qwen", second)
 
     await head.stop()
