@@ -263,6 +263,10 @@ class SwarmDriver:
 
     # -- effects --------------------------------------------------------------------------------------------
 
+    def flush(self) -> None:
+        """Run the effects of a direct call into `swarm`."""
+        self._carry_out()
+
     def _carry_out(self) -> None:
         """Do what the core wants done. Called after every call into it."""
         for effect in self.swarm.effects():

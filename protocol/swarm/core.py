@@ -15,6 +15,7 @@ from ..gossip.anti_entropy import AntiEntropy
 from ..gossip.clock_skew import ClockSkew
 from ..gossip.dialer import Dialer
 from ..gossip.presence import Presence
+from ..gossip.report_tree import ReportTree
 from ..gossip.state import Gossip, Learned
 from ..gossip.topology import FULL_MESH, Topology, label_of
 from ..ids import digest, matches_stream, short
@@ -38,7 +39,9 @@ from ..wire.messages import (
     Pong,
     Pull,
     Reject,
+    Report,
     Request,
+    Subscribe,
     Summary,
 )
 from ..wire.signatures import peek
@@ -109,6 +112,7 @@ class Swarm:
         self._spread = AntiEntropy(
             self.gossip, self.links, self._effects.append, self._learned, self.fetch.outdated, self.follows, rng
         )
+        self.reports = ReportTree(self.gossip, self.links, self._effects.append, self.node)
         self._dialer = Dialer(settings.seeds, rng)
         self._topology = Topology(self.gossip, self.node)
         self.conducts = PeerScores()
@@ -131,7 +135,7 @@ class Swarm:
 
     def wake_s(self) -> float:
         """When `tick` wants to be called, at the latest."""
-        return min(self.fetch.due_s(), self._next_tick_s)
+        return min(self.fetch.due_s(), self.reports.due_s, self._next_tick_s)
 
     # -- this node ------------------------------------------------------------------------------------------
 
@@ -178,6 +182,7 @@ class Swarm:
         if link.record is not None:
             self.presence.lost(link.node)
         self._spread.lost(link)
+        self.reports.lost(link, now_s)
         self.fetch.lost(link, now_s)
         self.blocks.lost(link, now_s)
 
@@ -214,6 +219,8 @@ class Swarm:
                 self._spread.receive(link, message, now_s)
             case BlockRequest() | BlockReject():
                 self.blocks.receive(link, message, now_s)
+            case Subscribe() | Report():
+                self.reports.receive(link, message, now_s)
             case Hello():
                 raise MessageError("second hello")
             case _:
@@ -261,6 +268,7 @@ class Swarm:
                 return
         self._ping(link, now_s)
         self._spread.greet(link, now_s)
+        self.reports.greet(link)
         self.fetch.stock.greet(link)
         self.fetch.request(now_s)
 
@@ -360,6 +368,8 @@ class Swarm:
         self._now_s = now_s
         if self.fetch.due_s() <= now_s:
             self.fetch.act(now_s)
+        if self.reports.due_s <= now_s:
+            self.reports.begin_round(now_s)
         if now_s < self._next_tick_s:
             return
         self._next_tick_s = now_s + TICK_S
@@ -375,6 +385,7 @@ class Swarm:
         self._spread.tick(now_s)
         self.fetch.tick(now_s)
         self.blocks.tick(now_s)
+        self.reports.tick(now_s)
         self._find_site()
         self._tend_links(now_s)
 
