@@ -44,11 +44,13 @@ from ...storage.errors import ChunkCorruptError, ChunkMissingError, StorageError
 from ..config.schema import Config
 from ..pki.enrollment import Issuer
 from ..pki.identity import Identity
+from ..pki.issuers import ClusterView
 from ..pki.renewal import CertificateRenewal
 from .chunk_io import Kept
 from .dial_policy import DialPolicy
 from .gossip_store import GossipStore
 from .handshake import Handshaker
+from .known_peers import stored_peers
 from .listener import Listener
 from .node_record import OwnRecord, remembered
 from .peers import LEAVE_S, Peers
@@ -86,7 +88,7 @@ class SwarmDriver:
             identity.node_public_key,
             identity.ca_public_key,
             config.node.site,
-            (*config.node.seeds, *remembered(catalog)),
+            (*config.node.seeds, *remembered(catalog), *stored_peers(catalog)),
             config.streams.follow,
             config.storage.memory_limit // 2,
         )
@@ -101,10 +103,17 @@ class SwarmDriver:
         client_tls = identity.client_tls()
         self._record = OwnRecord(identity, catalog, config.node.site, config.node.addresses)
         self.standing = CertificateRenewal(
-            identity, self.swarm, self._record, (self._server_tls, client_tls), self.contacts.tell, self._say_record
+            identity,
+            self.swarm,
+            self._record,
+            (self._server_tls, client_tls),
+            self.contacts.tell,
+            self._say_record,
+            dial=lambda address: self._do(Dial(address)),
         )
         self._record_due: asyncio.TimerHandle | None = None
-        issuer = replace(issuer, introduce=self.swarm.gossip.introductions)
+        self._cluster = ClusterView(identity, issuer.invites, self.swarm.gossip, self.publish)
+        issuer = replace(issuer, introduce=self.swarm.gossip.introductions, cluster=self._cluster)
         self.doors = Handshaker(
             self.swarm, issuer, client_tls, DialPolicy(config.node), self.contacts.meet, self._dial_failed
         )
@@ -128,6 +137,7 @@ class SwarmDriver:
                 self._tasks.create_task(self._tick())
                 self._tasks.create_task(self.contacts.lane_watch.run())
                 self._tasks.create_task(self.standing.run())
+                self._tasks.create_task(self._cluster.run())
                 self._tasks.create_task(self._ledger.run())
                 if listening is not None:
                     accepting = Listener(listening, self._server_tls, self.doors.accept, self.contacts.lane_desk.accept)

@@ -15,6 +15,7 @@ from ...protocol.wire.messages import ObjectKind
 from ...protocol.wire.signatures import peek, sign
 from ...storage.catalog.database import Catalog
 from ..pki.identity import Identity
+from ..pki.issuers import proof_of
 
 _SERIAL: Final = "node serial"
 _SERIALS_PER_START: Final = 1 << SERIAL_BITS
@@ -42,6 +43,7 @@ class OwnRecord:
 
     def __init__(self, identity: Identity, catalog: Catalog, site: str, addresses: tuple[str, ...]) -> None:
         self._identity = identity
+        self._issuer_proof = proof_of(identity)
         self._incarnation = secrets.token_bytes(16)
         self._addresses = addresses
         self._heads: dict[str, Head] = {}
@@ -89,6 +91,7 @@ class OwnRecord:
             REVISION,
             more_heads=heads[_MAX_HEADS:],
             stopped=self.stopped,
+            issuer_proof=self._issuer_proof,
         )
         return sign(record, own.node_key)
 
