@@ -1,20 +1,21 @@
-"""Sets of ordinals: as a bitmap held in one Python integer, and as the ranges that HAVE and CLAIM carry."""
+"""Represent sets of chunk indexes as integer bitmaps, and convert them to and from ranges.
+
+Integers make set algebra one C call, but each operation copies the whole bitmap, so a loop over single bits is
+quadratic. The functions here take linear time; use them instead of such loops.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
-from typing import Final
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Final, TypeVar
+
+from bitarray import bitarray
+from bitarray.util import count_n, intervals
+
+K = TypeVar("K")
 
 EVERYTHING: Final = -1
 """Bitmap with every bit set."""
-
-
-def bits_of(ordinals: Iterable[int]) -> int:
-    """Bitmap with a one at each ordinal."""
-    bitmap = 0
-    for ordinal in ordinals:
-        bitmap |= 1 << ordinal
-    return bitmap
 
 
 def mask(first: int, last: int) -> int:
@@ -41,24 +42,52 @@ def bits_of_ranges(ranges: Sequence[tuple[int, int]]) -> int:
     return int.from_bytes(bits, "little")
 
 
+def bits_of(ordinals: Iterable[int]) -> int:
+    """Return the bitmap with these bits set."""
+    listed = list(ordinals)
+    if not listed:
+        return 0
+    bits = bitarray(max(listed) + 1, endian="little")
+    bits[listed] = 1
+    return int.from_bytes(bits.tobytes(), "little")
+
+
 def iterate(bitmap: int) -> Iterator[int]:
-    """Ordinals in a bitmap, rising."""
-    while bitmap:
-        low = bitmap & -bitmap
-        yield low.bit_length() - 1
-        bitmap ^= low
+    """Iterate over the set bits in ascending order."""
+    return _array(bitmap).search(1) if bitmap else iter(())
 
 
 def to_ranges(bitmap: int) -> list[tuple[int, int]]:
-    """(first, last) ranges of a bitmap, rising, not touching."""
-    ranges: list[tuple[int, int]] = []
-    at = 0
-    while bitmap:
-        zeros = (bitmap & -bitmap).bit_length() - 1
-        bitmap >>= zeros
-        at += zeros
-        ones = (~bitmap & (bitmap + 1)).bit_length() - 1
-        ranges.append((at, at + ones - 1))
-        bitmap >>= ones
-        at += ones
-    return ranges
+    """Return the runs of set bits as ascending, inclusive (first, last) ranges."""
+    return [(start, stop - 1) for value, start, stop in intervals(_array(bitmap)) if value] if bitmap else []
+
+
+def nth(bitmap: int, index: int) -> int:
+    """Return the position of the set bit with this index, counted from 0. Raises ValueError if there is none."""
+    return count_n(_array(bitmap), index + 1) - 1
+
+
+def lowest(bitmap: int, count: int) -> int:
+    """Return the bitmap with only its `count` lowest set bits."""
+    return bitmap if bitmap.bit_count() <= count else bitmap & mask(0, nth(bitmap, count - 1))
+
+
+def partition(bitmap: int, key: Callable[[int], K], period: int) -> dict[K, int]:
+    """Split a bitmap by `key(position)`, which repeats with `period`. Calls `key` at most `period` times."""
+    is_tiled = bitmap.bit_count() > period
+    groups: dict[K, list[int]] = {}
+    for position in range(period) if is_tiled else iterate(bitmap):
+        groups.setdefault(key(position), []).append(position)
+    parts: dict[K, int] = {}
+    for value, positions in groups.items():
+        bits, width = bits_of(positions), period
+        while is_tiled and width < bitmap.bit_length():
+            bits |= bits << width
+            width *= 2
+        if bits := bits & bitmap:
+            parts[value] = bits
+    return parts
+
+
+def _array(bitmap: int) -> bitarray:
+    return bitarray(buffer=bitmap.to_bytes((bitmap.bit_length() + 7) // 8, "little"), endian="little")

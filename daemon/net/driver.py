@@ -7,7 +7,7 @@ import random
 import secrets
 import socket
 import time
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterable
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from typing import Final
@@ -122,6 +122,7 @@ class SwarmDriver:
         self._wakes_s = 0.0  # when the core is called next without being asked
         self._tasks = asyncio.TaskGroup()
         self._leaving = False
+        self._slicing = asyncio.Lock()
 
     # -- life -----------------------------------------------------------------------------------------------
 
@@ -342,15 +343,25 @@ class SwarmDriver:
             try:
                 pieces = [await asyncio.to_thread(self._store.get, name) for name, _ in part.index.chunks]
                 data = await asyncio.to_thread(open_blob, part.index, pieces)
-                self.swarm.fetch.index_known(attempt, number, data, self._now())
+                await self._in_slices(self.swarm.fetch.load_index(attempt, number, data, self._now()))
             except (ChunkMissingError, ChunkCorruptError) as error:
                 _log.warning("chunk index is missing from the store", stream=series.stream, reason=str(error))
                 self.rescan(series.stream)
                 return
             except (StorageError, ProtocolError, OSError) as error:
                 _log.error("could not read a chunk index", stream=series.stream, reason=str(error))
+                series.is_evicted = not isinstance(error, ProtocolError)  # read again while the patch is wanted
                 return
+        self.swarm.fetch.request(self._now())
         self._carry_out()
+
+    async def _in_slices(self, slices: Iterator[None]) -> None:
+        """Run at most one slice per turn of the event loop, however many indexes load at once after a restart."""
+        while True:
+            async with self._slicing:
+                if next(slices, "done"):
+                    return
+                await asyncio.sleep(0)
 
     def _dial_failed(self, address: str) -> None:
         self.swarm.dial_failed(address, self._now())

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from ...protocol.ids import short
 from ...protocol.swarm.core import Swarm
 from ...protocol.swarm.patch_state import PatchState
-from ...protocol.wire.manifest import Manifest, Subject, Transition
+from ...protocol.wire.manifest import Manifest, Route, Subject, Transition
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,6 +79,26 @@ class View:
         """Attempts that the route to the head goes over."""
         following = self._swarm.fetch.routing.following.get(stream)
         return frozenset(leg.attempt for leg in (following.route or ())) if following else frozenset()
+
+    def needed_by_joiners(self, stream: str) -> set[bytes]:
+        """Return the publish ids of the chains that connected peers have begun and not yet committed.
+
+        A newer snapshot makes such a chain redundant, but deleting it would throw those peers back to the start.
+        """
+        gossip, needed = self._swarm.gossip, set()
+        for node, begun in self._swarm.fetch.serving.bootstraps.items():
+            if stream not in begun or node not in gossip.nodes:
+                continue
+            start = begun[stream].epoch, begun[stream].version
+            if all(
+                head.stream != stream or (head.epoch, head.version) < start for head in gossip.nodes[node].all_heads
+            ):
+                steps = (each for each in gossip.routes(stream) if each.kind is Route.STEP)
+                needed |= {
+                    begun[stream].attempt,
+                    *(each.attempt for each in steps if (each.epoch, each.version) > start),
+                }
+        return needed
 
     def is_usable(self, stream: str, route: Iterable[Transition]) -> bool:
         """Whether no leg of a route was found bad."""

@@ -284,7 +284,7 @@ class ChainPlanner:
             expected = int(series.opening.size * _FIRST_STEP_SHARE)
         else:
             expected = sum(part.size for part in newest.parts)
-        return missing + max(expected - sum(size for _, size in series.chunks.values()), 0)
+        return missing + max(expected - series.named_bytes, 0)
 
     def _version_bytes(self, series: PatchState) -> int:
         """Size of the version that a series leads to, 0 while that is not known."""

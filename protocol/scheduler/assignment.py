@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Container, Iterable, Mapping
-from math import gcd
+from math import gcd, lcm
 from typing import Final
 
 from ..ids import digest
@@ -206,6 +206,20 @@ class Assignment:
     def is_border(self) -> bool:
         """Whether this node brings chunks into its site."""
         return self.me in self.borders
+
+    @property
+    def column_period(self) -> int:
+        """The number of chunks after which `column` repeats."""
+        return self._period_among(self.columns)
+
+    @property
+    def bringer_period(self) -> int:
+        """The number of chunks after which `bringer` repeats."""
+        counts = {len(self._roster[index].borders) or 1 for index in self._owners}
+        return lcm(self.period, *(self._period_among(count) for count in counts))
+
+    def _period_among(self, columns: int) -> int:
+        return self.period * columns if columns <= MANY_BORDERS else EXIT_ROUNDS * columns - self._exits
 
     def owns_any(self, site: str) -> bool:
         """Whether a site owns chunks."""

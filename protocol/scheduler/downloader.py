@@ -6,7 +6,7 @@ Every request ends exactly once: with its chunk, a reject, or the loss of its co
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Final
 
 from ..chain.planner import ChainPlanner
@@ -137,10 +137,16 @@ class Downloader:
 
     def index_known(self, attempt: bytes, part: int, data: bytes, now_s: float) -> None:
         """Take the opened index blob of one part of a transition."""
-        series = self.stock.add_index(attempt, part, data, now_s)
+        for _ in self.load_index(attempt, part, data, now_s):
+            pass
+        self.request(now_s)
+
+    def load_index(self, attempt: bytes, part: int, data: bytes, now_s: float) -> Iterator[None]:
+        """Load an index blob in slices, so that the caller can run other work between them."""
+        series = self.stock.series.get(attempt)
         if series is not None:
+            yield from self.stock.load_index(series, part, data, now_s)
             self.routing.plan_soon(series.stream, now_s)
-            self.request(now_s)
 
     def stored(self, name: bytes, now_s: float) -> None:
         """Note a verified chunk that is now in the store: offer it, and see what is complete."""
@@ -316,11 +322,12 @@ class Downloader:
         self.plans.tidy(self._is_over)
         for stream in self.routing.following:
             self.routing.plan(stream)
+        self.stock.trim(self.routing.wanted())
         self.request(now_s)
 
     def _is_over(self, attempt: bytes) -> bool:
         series = self.stock.series.get(attempt)
-        return series is None or series.complete()
+        return series is None or series.complete() or series.is_evicted
 
     def due_s(self) -> float:
         """When `act` should be called next; infinity when nothing is to be done."""

@@ -12,14 +12,14 @@ import operator
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Final, NamedTuple
 
-from ..bitmap import bits_of, iterate
+from ..bitmap import bits_of, iterate, nth
 from ..rng import Rng
 from ..swarm.effects import Effect, Send
 from ..swarm.patch_state import PatchState
 from ..swarm.peer import PeerState, PendingRequest
 from ..wire.messages import META_ORDINAL, Cancel
 from .assignment import Assignment
-from .picker import Plan, Plans
+from .picker import HORIZON, Plan, Plans
 
 ENDGAME_S: Final = 0.5
 """For so long nothing has come from other sites when the last chunks are taken from those they were dealt to."""
@@ -121,15 +121,15 @@ def _late_one_of_slowest(plan: Plan, free: int, chance: Rng, now_s: float, held:
             spared = 0
         if theirs.bit_count() > (spared if spares else 0) and left_s > most_s:
             slowest, most_s = theirs, left_s
-    later = list(iterate(slowest))[slowest.bit_count() // 2 :]
-    return later[chance.randrange(len(later))] if later else None
+    count = slowest.bit_count()
+    return nth(slowest, count // 2 + chance.randrange(count - count // 2)) if count else None
 
 
 def _in_turn(plan: Plan, dealing: Assignment, ordinals: Iterable[int], border: bytes, now_s: float) -> list[int]:
     """What it is this node's turn to bring in instead of another border: no two of its mates begin with the same."""
     return [
         ordinal
-        for ordinal in ordinals
+        for ordinal in itertools.islice(ordinals, HORIZON)
         if now_s - plan.slow_s.setdefault(ordinal, now_s) >= HELP_S * dealing.turn(ordinal, border)
     ]
 
@@ -184,7 +184,7 @@ def _part_of_slow(plan: Plan, dealing: Assignment, free: int, now_s: float) -> l
         spared = 0 if SLOW * rate < own_rate else max(LEFT_TO_OWNER, math.ceil(rate * spared_s))
         if left.bit_count() > spared:
             part += _in_turn(plan, dealing, itertools.islice(iterate(left), spared, None), border, now_s)
-    return part
+    return part[:HORIZON]
 
 
 class _Queued(NamedTuple):

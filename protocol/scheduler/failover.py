@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 
-from ..bitmap import bits_of
+from ..bitmap import bits_of, lowest
 from ..swarm.effects import Effect
 from ..swarm.inventory import ChunkInventory
 from ..swarm.patch_state import ChunkSet, PatchState
@@ -12,7 +12,7 @@ from ..swarm.peer import PeerState, PendingRequest
 from ..swarm.uploader import Uploader
 from ..wire.messages import META_ORDINAL, RELEASED, Claim
 from .endgame import RequestRebalancer, relieve
-from .picker import BLOB_PATIENCE_S, CLAIM_S, Plan, Plans
+from .picker import BLOB_PATIENCE_S, CLAIM_S, HORIZON, Plan, Plans
 from .requests import Requester
 
 
@@ -42,6 +42,7 @@ class Failover:
     def step_in(self, series: PatchState, alive: frozenset[bytes], now_s: float) -> None:
         """See what this node should bring in instead of others, and say so to the site."""
         data, meta = self._plans.of(series, alive, now_s)
+        data.prune(series.have.data)
         missing = series.missing_data() & ~series.asked.data
         # A seed in this site is asked for what is dealt here only: what a silent mate leaves undone is there to take.
         near, far = self._asking.offered(series, data, seeds=False)
@@ -83,7 +84,7 @@ class Failover:
             return False
         plan, chunks = plans[0], ChunkSet()
         chunks.add_ranges(claim.ranges)
-        bits = chunks.data & plan.dealt
+        bits = lowest(chunks.data & plan.dealt, 2 * HORIZON)
         if link.site != self._site():
             return not released and self._stolen(link, series, plan, bits)
         taken = plan.taken

@@ -11,11 +11,14 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
-from ..bitmap import EVERYTHING, bits_of, iterate
+from ..bitmap import EVERYTHING, bits_of, iterate, lowest, partition
 from ..gossip.state import Gossip
 from ..swarm.patch_state import PatchState
 from ..swarm.peer import HOPE_S, PeerState
 from .assignment import Assignment
+
+HORIZON: Final = 2048
+"""Chunks that one decision looks at individually. Bounds its time, and keeps a claim in one frame."""
 
 LEAST_PATIENCE_S: Final = 3.0
 FIRST_PATIENCE_S: Final = 5.0
@@ -118,15 +121,14 @@ class Plan:
         if not self.dealt:
             self.columns = [0] * dealing.columns
         new = named & ~self.dealt
-        for ordinal in iterate(new):
-            self.columns[dealing.column(ordinal)] |= 1 << ordinal
-            if dealing.rank(ordinal, alive) == 0:
-                self.mine |= 1 << ordinal
-            if dealing.site_rank(ordinal) == 0:
-                self.owned |= 1 << ordinal
-            bringer = dealing.bringer(ordinal)
+        for column, bits in partition(new, dealing.column, dealing.column_period).items():
+            self.columns[column] |= bits
+            if dealing.rank(bits.bit_length() - 1, alive) == 0:
+                self.mine |= bits
+        self.owned |= partition(new, dealing.site_rank, dealing.period).get(0, 0)
+        for bringer, bits in partition(new, dealing.bringer, dealing.bringer_period).items():
             if bringer is not None:
-                self.brought[bringer] = self.brought.get(bringer, 0) | 1 << ordinal
+                self.brought[bringer] = self.brought.get(bringer, 0) | bits
         self.dealt |= new
 
     def is_exit(self, node: bytes) -> bool:
@@ -195,7 +197,7 @@ class Plan:
         soon: dict[bytes, int] = {}
         if dealing is None:
             return soon
-        for ordinal in iterate(ordinals):
+        for ordinal in iterate(lowest(ordinals, HORIZON)):
             border = dealing.partner(ordinal, node)
             if border != node and now_s - self.hoped_s.setdefault(ordinal, now_s) < HOPE_S:
                 soon[border] = soon.get(border, 0) | 1 << ordinal
@@ -248,15 +250,17 @@ class Plan:
         if dealing is None:
             return
         now_s = until_s - CLAIM_S
+        granted = []
         for ordinal in iterate(ordinals & self.dealt):
             if self._is_spent(ordinal) or (dealing.me < by and self._own_claim_stands(ordinal, now_s)):
                 continue
             self._end_claim(ordinal, now_s)
-            self.taken &= ~(1 << ordinal)
-            self.mine &= ~(1 << ordinal)
+            granted.append(ordinal)
             self.claims[ordinal] = self.claims.get(ordinal, 0.0) + 1
             self.claimed[ordinal] = until_s
             self.claimed_by[ordinal] = by
+        self.taken &= ~bits_of(granted)
+        self.mine &= ~bits_of(granted)
 
     def given_back(self, ordinals: int, by: bytes, now_s: float) -> None:
         """Return what a mate had claimed to whom it was dealt."""
@@ -286,7 +290,7 @@ class Plan:
         return self.claims.get(ordinal, 0.0) + 1 > MAX_CLAIMS
 
     def _own_claim_stands(self, ordinal: int, now_s: float) -> bool:
-        return bool(self.taken >> ordinal & 1) and now_s < self.taken_s[ordinal] + CLAIM_S
+        return now_s < self.taken_s.get(ordinal, -math.inf) + CLAIM_S and bool(self.taken >> ordinal & 1)
 
     def release(self, ordinal: int) -> bool:
         """Hand back a chunk that was taken over from another border. Returns whether it was."""
@@ -321,18 +325,24 @@ class Plan:
         late_owners = [self._owner_late(dealing, turn, wait_s, now_s) for turn in range(dealing.period)]
         if not any(late_borders) and not any(late_owners):
             return
-        for ordinal in iterate(missing & self.dealt & ~(self.mine & self.owned)):
-            if self.is_to_come(ordinal, now_s):
-                continue
-            bit = 1 << ordinal
-            if not self.mine & bit:
-                if not late_borders[dealing.column(ordinal)]:
-                    continue
-                self._note_failure(dealing, ordinal, trusted)
-                self.take_over(bit, now_s)
-                yield ordinal
-            if not self.owned & bit and not offered & bit and late_owners[ordinal % dealing.period]:
-                self.owned |= bit
+        missing = lowest(missing & self.dealt, HORIZON) & ~(self.mine & self.owned)
+        missing &= ~bits_of(ordinal for ordinal, until_s in self.claimed.items() if until_s > now_s)
+        late = sum(column for column, is_late in zip(self.columns, late_borders, strict=False) if is_late)
+        taken = missing & late & ~self.mine
+        for ordinal in iterate(taken):
+            self._note_failure(dealing, ordinal, trusted)
+        self.take_over(taken, now_s)
+        unowned = missing & self.mine & ~(self.owned | offered)
+        self.owned |= bits_of(ordinal for ordinal in iterate(unowned) if late_owners[ordinal % dealing.period])
+        yield from iterate(taken)
+
+    def prune(self, stored: int) -> None:
+        """Drop the per-chunk records of stored chunks once there are many, so that scanning them stays cheap."""
+        if len(self.claims) + len(self.refused) > 2 * HORIZON:
+            for ordinal in iterate(bits_of([*self.claims, *self.refused]) & stored):
+                for table in (self.claims, self.claimed, self.refused):
+                    table.pop(ordinal, None)
+                self.claimed_by.pop(ordinal, None)
 
     def _wait_s(self) -> float:
         """How long someone is silent before the next rank steps in.

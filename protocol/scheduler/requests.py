@@ -7,7 +7,7 @@ import operator
 from collections.abc import Callable, Mapping
 from typing import Final
 
-from ..bitmap import bits_of, iterate
+from ..bitmap import bits_of, iterate, lowest
 from ..chain.planner import ChainPlanner
 from ..rng import Rng
 from ..swarm.effects import Effect, Send
@@ -16,7 +16,7 @@ from ..swarm.peer import HOPE_S, PeerState
 from ..swarm.uploader import Uploader
 from ..wire.messages import META_ORDINAL, Claim, Request
 from .endgame import BEGINS_S, steal
-from .picker import Plan, Plans
+from .picker import HORIZON, Plan, Plans
 from .prefetch import Prefetcher
 
 SLOW_MATE_S: Final = 0.25
@@ -212,7 +212,7 @@ class Requester:
         mates = [other.node for other in self._links.values() if other.site == link.site and not other.is_doubtful]
         others = sorted({*mates, plan.dealing.me} - {link.node, *plan.seeds})
         place = others.index(plan.dealing.me)
-        turns = {ordinal: (ordinal - place) % len(others) for ordinal in iterate(bits)}
+        turns = {ordinal: (ordinal - place) % len(others) for ordinal in iterate(lowest(bits, HORIZON))}
         first = bits_of(ordinal for ordinal, turn in turns.items() if not turn)
         left = bits_of(
             ordinal

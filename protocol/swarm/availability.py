@@ -41,6 +41,11 @@ class Availability:
             self._said_bytes -= self._said.pop(next(iter(self._said))).size_bytes()
         return ChunkSet(known.data & ~data, known.meta & ~meta)
 
+    def forget(self, attempt: bytes) -> None:
+        """Drop what the peer advertised of a patch that is gone."""
+        if attempt in self._said:
+            self._said_bytes -= self._said.pop(attempt).size_bytes()
+
     def said(self, attempt: bytes) -> ChunkSet | None:
         """All that the peer has said it has of a series, None where it has said nothing."""
         return self._said.get(attempt)

@@ -10,11 +10,11 @@ from __future__ import annotations
 from collections.abc import Callable, Container, Iterator
 from functools import cache
 
-from ..bitmap import EVERYTHING, iterate
+from ..bitmap import EVERYTHING, iterate, lowest
 from ..gossip.state import Gossip
 from ..gossip.topology import SMALL_SITE, by_site, hubs_of, ring_of
 from ..scheduler.assignment import MANY_BORDERS
-from ..scheduler.picker import Plans
+from ..scheduler.picker import HORIZON, Plans
 from .patch_state import PatchState
 
 
@@ -68,7 +68,7 @@ class HaveFanout:
         borders = plan.active.borders if plan.active is not None else ()
         roots = [root for root in self._roots if root not in borders] or self._roots  # borders pass on enough
         found: dict[bytes, int] = {}
-        for ordinal in iterate(new):
+        for ordinal in iterate(lowest(new, HORIZON)):  # the delayed HAVE covers the rest
             root = roots[ordinal % len(roots)]
             told = [*self._below(root, self._node, linked)]
             if plan.fetched >> ordinal & 1:  # this node brought it in: the other borders decide by that, too

@@ -7,7 +7,7 @@ page gets it again from its remote neighbors. Pages that overtake their publish 
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -18,6 +18,9 @@ from .peer import PeerState
 
 EARLY_BYTES: Final = 256 * 1024
 """Kept of one peer; the oldest go first."""
+
+CATCH_UP_PAGES: Final = 512
+"""Earlier pages sent to a new peer per second. All pages of a terabyte snapshot would overflow its send queue."""
 
 TOLD: Final = 2
 """Nodes of each other site to which the maker of a page sends it: one may be about to fail."""
@@ -83,6 +86,23 @@ class IndexRelay:
         self._emit = emit
         self._site = site
         self._passed: deque[_Passed] = deque()
+        self._backlog: dict[int, deque[bytes]] = {}  # signed pages by connection
+
+    def catch_up(self, link: PeerState, unfinished: Iterable[PatchState]) -> None:
+        """Start sending a new peer the pages of patches that are still being encoded."""
+        self._backlog[link.number] = deque(page for series in unfinished for page in series.signed_pages())
+        self._send_backlog(link.number)
+
+    def lost(self, link: PeerState) -> None:
+        """Drop the backlog of a closed connection."""
+        self._backlog.pop(link.number, None)
+
+    def _send_backlog(self, number: int) -> None:
+        pages = self._backlog[number]
+        for _ in range(min(len(pages), CATCH_UP_PAGES)):
+            self._emit(Send(number, Page(pages.popleft())))
+        if not pages:
+            del self._backlog[number]
 
     def pass_on(self, series: PatchState, first: int, signed: bytes, origin: int, now_s: float) -> None:
         """Pass on a page, which names chunks from `first` on. It was made here (`origin` -1), or came over a link."""
@@ -103,6 +123,8 @@ class IndexRelay:
 
     def tick(self, now_s: float) -> None:
         """Once a second: see to those that a page has not reached."""
+        for number in list(self._backlog):
+            self._send_backlog(number)
         while self._passed and now_s - self._passed[0].since_s >= UNHEARD_S:
             page = self._passed.popleft()
             if page.series.transition is not None:

@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import contextlib
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Final
 
+from ..bitmap import bits_of
 from ..errors import MessageError, ProtocolError
 from ..gossip.state import Gossip
 from ..ids import short
 from ..wire.manifest import IndexPage, Opening, Transition
-from ..wire.messages import META_ORDINAL, Have, Page
+from ..wire.messages import META_ORDINAL, Have
 from ..wire.signatures import peek, verify
+from .chunk_map import ChunkMap
 from .effects import Dropped, Effect, IndexHere, Send
 from .have_fanout import HaveFanout
 from .index_relay import EarlyPages, IndexRelay
@@ -51,7 +53,7 @@ class ChunkInventory:
         self._site = site
         self.paging = IndexRelay(links, emit, site)
         self.series: dict[bytes, PatchState] = {}
-        self._places: dict[bytes, list[tuple[PatchState, int]]] = {}  # chunk name -> where it belongs
+        self._places = ChunkMap()
         self._unsaid: dict[bytes, ChunkSet] = {}  # HAVEs waiting to be said together, by attempt
         self._have_due_s = math.inf
         self._told_s = -math.inf  # when HAVEs were sent last
@@ -98,6 +100,7 @@ class ChunkInventory:
     def lost(self, link: PeerState) -> None:
         """Let go of what a link that is gone has said too early."""
         self._early.lost(link.number)
+        self.paging.lost(link)
 
     def add_index(self, attempt: bytes, part: int, data: bytes, now_s: float) -> PatchState | None:
         """Take the opened index blob of one part of a transition."""
@@ -107,12 +110,39 @@ class ChunkInventory:
             self._enter(series, now_s)
         return series
 
+    def load_index(self, series: PatchState, part: int, data: bytes, now_s: float) -> Iterator[None]:
+        """Do what `add_index` does, yielding after each slice. Stops if the patch is dropped meanwhile."""
+        for _ in series.load_index(part, data):
+            if self.series.get(series.attempt) is not series:
+                return
+            self._enter(series, now_s)
+            yield
+
+    def trim(self, wanted: Sequence[PatchState]) -> None:
+        """Evict the chunk tables of patches that are neither stored nor `wanted`, and reload those wanted again.
+
+        Patch records stay in gossip for 1,024 versions, far longer than their chunks are retained.
+        """
+        for series in wanted:
+            if series.is_evicted:
+                self._check_lists(series)
+        keep = {series.attempt for series in wanted}
+        for series in self.series.values():
+            if not series.named or series.have.data or series.asked.data or series.awaited or series.attempt in keep:
+                continue
+            latest = self._gossip.head(series.stream)
+            if series.transition is not None and latest is not None and series.version < (latest.epoch, latest.version):
+                self._places.remove(series, series.chunks.items())
+                series.evict()
+
     def stored(self, name: bytes, now_s: float) -> list[tuple[PatchState, int]]:
         """Note a verified chunk in the store, and offer it. Returns where it was missing: (series, ordinal)."""
-        new = [place for place in self._places.get(name, ()) if place[1] not in place[0].have]
+        new = [place for place in self._places.get(name) if place[1] not in place[0].have]
         for series, ordinal in new:
             series.have.add(ordinal)
-            self._offer(series, ordinal, now_s)
+            chunk = ChunkSet()
+            chunk.add(ordinal)
+            self._offer(series, chunk, now_s)
             if ordinal >= META_ORDINAL:
                 self._check_lists(series)
             self._tell_makers_of_whole(series)
@@ -120,25 +150,20 @@ class ChunkInventory:
 
     def places(self, name: bytes) -> list[tuple[PatchState, int]]:
         """Where a chunk belongs: (series, ordinal)."""
-        return self._places.get(name, [])
+        return self._places.get(name)
 
     def attempts_of(self, name: bytes) -> list[bytes]:
         """Attempts that the chunk belongs to: more than one when lists are alike."""
-        return [series.attempt for series, _ in self._places.get(name, ())]
+        return [series.attempt for series, _ in self._places.get(name)]
 
     def streams_of(self, name: bytes) -> set[str]:
         """Streams that the chunk belongs to."""
-        return {series.stream for series, _ in self._places.get(name, ())}
+        return {series.stream for series, _ in self._places.get(name)}
 
     def whole_with(self, stream: str, names: frozenset[bytes]) -> list[bytes]:
         """Attempts of a stream that are whole here, some of these chunks being theirs."""
-        return [
-            series.attempt
-            for series in self.series.values()
-            if series.stream == stream
-            and series.complete()
-            and any(name in names for name, _ in (*series.meta, *series.chunks.values()))
-        ]
+        hit = {series.attempt: series for name in names for series, _ in self._places.get(name)}
+        return [attempt for attempt, series in hit.items() if series.stream == stream and series.complete()]
 
     def is_named(self, name: bytes) -> bool:
         """Whether any series has the chunk: one that came for an attempt dropped meanwhile is of no use."""
@@ -146,17 +171,15 @@ class ChunkInventory:
 
     def is_missing(self, name: bytes) -> bool:
         """Whether any series still lacks the chunk."""
-        return any(ordinal not in series.have for series, ordinal in self._places.get(name, ()))
+        return any(ordinal not in series.have for series, ordinal in self._places.get(name))
 
     def lacking(self, name: bytes) -> list[tuple[PatchState, int]]:
         """Where a chunk is missing: (series, ordinal)."""
-        return [(series, ordinal) for series, ordinal in self._places.get(name, ()) if ordinal not in series.have]
+        return [(series, ordinal) for series, ordinal in self._places.get(name) if ordinal not in series.have]
 
     def missing_size(self, name: bytes) -> int | None:
         """Sealed size of a chunk that some series lacks, None for any other."""
-        sizes = (
-            series.entry(ordinal)[1] for series, ordinal in self._places.get(name, ()) if ordinal not in series.have
-        )
+        sizes = (series.entry(ordinal)[1] for series, ordinal in self._places.get(name) if ordinal not in series.have)
         return next(sizes, None)
 
     def exits(self, series: PatchState, site: str) -> frozenset[bytes]:
@@ -189,12 +212,9 @@ class ChunkInventory:
         self._unsaid.pop(attempt, None)
         self._unsaid_later.pop(attempt, None)
         self._unsaid_new.pop(attempt, None)
-        for name, _ in [*series.meta, *series.chunks.values()]:
-            places = [place for place in self._places.get(name, ()) if place[0] is not series]
-            if places:
-                self._places[name] = places
-            else:
-                self._places.pop(name, None)
+        self._places.forget(series)
+        for link in self._links.values():
+            link.offers.forget(attempt)
         return series
 
     def void(self, stream: str, version: tuple[int, int], attempt: bytes) -> None:
@@ -219,10 +239,7 @@ class ChunkInventory:
 
     def greet(self, link: PeerState) -> None:
         """Tell a new peer what is here, and the pages of what is being made."""
-        for series in self.series.values():
-            if series.transition is None:
-                for signed in series.signed_pages():
-                    self._emit(Send(link.number, Page(signed)))
+        self.paging.catch_up(link, [series for series in self.series.values() if series.transition is None])
         self._say_all(link, {})
 
     def due_s(self) -> float:
@@ -277,11 +294,11 @@ class ChunkInventory:
                 for message in _haves(series.attempt, series.have):
                     self._emit(Send(link.number, message))
 
-    def _offer(self, series: PatchState, ordinal: int, now_s: float) -> None:
-        self._unsaid.setdefault(series.attempt, ChunkSet()).add(ordinal)
-        brought = ordinal < META_ORDINAL and self._telling.brought(series) >> ordinal & 1
+    def _offer(self, series: PatchState, chunks: ChunkSet, now_s: float) -> None:
+        for unsaid in (self._unsaid, self._unsaid_new):
+            unsaid.setdefault(series.attempt, ChunkSet()).update(chunks)
+        brought = self._telling.brought(series) & chunks.data
         self._have_due_s = min(self._have_due_s, now_s if brought else max(now_s, self._told_s + HAVE_DELAY_S))
-        self._unsaid_new.setdefault(series.attempt, ChunkSet()).add(ordinal)
         self._later_due_s = min(self._later_due_s, now_s + LATER_S)
 
     def _say_all(self, link: PeerState, known: dict[tuple[bytes, int, int], list[Have]]) -> None:
@@ -308,15 +325,23 @@ class ChunkInventory:
 
     def _enter(self, series: PatchState, now_s: float) -> None:
         """Enter newly named chunks in the table by name, and offer those that are stored already."""
+        stored = []
         for ordinal in series.take_unplaced():
             name, _ = series.entry(ordinal)
-            self._places.setdefault(name, []).append((series, ordinal))
+            self._places.add(series, ordinal, name)
             if self._has(name):
-                series.have.add(ordinal)
-                self._offer(series, ordinal, now_s)
+                stored.append(ordinal)
+        if stored:
+            chunks = ChunkSet(
+                bits_of(ordinal for ordinal in stored if ordinal < META_ORDINAL),
+                bits_of(ordinal - META_ORDINAL for ordinal in stored if ordinal >= META_ORDINAL),
+            )
+            series.have.update(chunks)
+            self._offer(series, chunks, now_s)
 
     def _check_lists(self, series: PatchState) -> None:
         if series.transition is not None and not series.missing_meta():
+            series.is_evicted = False
             self._emit(IndexHere(series.attempt))
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 from collections import Counter
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
@@ -75,7 +76,7 @@ class MirrorFallback:
         for series, lists, data in self._unoffered(now_s):
             if series.attempt not in self._held.get(series.stream, ()):
                 continue
-            for ordinal in (*(each + META_ORDINAL for each in iterate(lists)), *self._shuffled(data)):
+            for ordinal in itertools.chain((each + META_ORDINAL for each in iterate(lists)), self._shuffled(data)):
                 name, size = series.entry(ordinal)
                 if name in self._failed_until_s or ordinal in series.asked:
                     continue

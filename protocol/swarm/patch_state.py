@@ -10,10 +10,10 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
-from ..bitmap import bits_of_ranges, iterate, mask, to_ranges
+from ..bitmap import bits_of, bits_of_ranges, iterate, mask, to_ranges
 from ..errors import MessageError
 from ..ids import digest, short
-from ..wire.encryption import index_entries
+from ..wire.encryption import INDEX_ENTRY, index_entries
 from ..wire.manifest import BlobRef, IndexPage, Opening, Transition
 from ..wire.messages import META_ORDINAL
 
@@ -21,6 +21,9 @@ MAX_CHUNKS: Final = 2**20
 """Most chunks of one transition: 4 TB at 4 MiB. Bounds the bitmaps that a peer can make us hold."""
 
 MAX_META: Final = 4096
+
+INDEX_SLICE: Final = 8192
+"""Index entries that are loaded in one turn of the event loop."""
 
 
 @dataclass(slots=True)
@@ -36,6 +39,11 @@ class ChunkSet:
             self.meta |= 1 << (ordinal - META_ORDINAL)
         else:
             self.data |= 1 << ordinal
+
+    def update(self, other: ChunkSet) -> None:
+        """Include all chunks of another set."""
+        self.data |= other.data
+        self.meta |= other.meta
 
     def remove(self, ordinal: int) -> None:
         """Exclude one ordinal."""
@@ -115,6 +123,10 @@ class PatchState:
     _placed: ChunkSet = field(default_factory=ChunkSet)
     _expected: int | None = None
     _borders: Mapping[str, frozenset[bytes]] = field(default_factory=dict)  # by site, as the opening deals
+    is_evicted: bool = False  # the chunk table was freed; the index blob restores it
+    named_bytes: int = 0  # size of all named data chunks
+    _counted: int = 0  # bitmap of the stored chunks that `_counted_bytes` covers
+    _counted_bytes: int = 0
 
     def describe(self, of: Opening | Transition) -> None:
         """Take the blob references of an opening or transition of this attempt."""
@@ -128,6 +140,7 @@ class PatchState:
                 raise MessageError(f"patch {short(self.attempt)} has {end} chunks, over the limit of {MAX_CHUNKS}")
             self.transition = of
             self._expected = _all_of(of)
+            self.pages.clear()  # the index blob supersedes them
         else:
             self.opening = of
             self._borders = {entry.site: frozenset(entry.borders) for entry in of.roster}
@@ -144,13 +157,26 @@ class PatchState:
         return True
 
     def add_index(self, part: int, data: bytes) -> None:
-        """Take the index blob of one part: every name is final then. Raises MessageError for a wrong one."""
+        """Load the index blob of one part at once. Raises MessageError for a wrong one."""
+        for _ in self.load_index(part, data):
+            pass
+
+    def load_index(self, part: int, data: bytes) -> Iterator[None]:
+        """Load the index blob of one part, yielding after each slice. Raises MessageError for a wrong one."""
         assert self.transition is not None
-        place = self.transition.parts[part]
-        entries = index_entries(data)
-        if digest(data) != place.index.root or len(entries) != place.count:
+        place, width = self.transition.parts[part], INDEX_ENTRY.size
+        if digest(data) != place.index.root or len(data) != place.count * width:
             raise MessageError(f"index of patch {short(self.attempt)} does not match its patch record")
-        self._name(place.first, entries)
+        for at in range(0, place.count, INDEX_SLICE):
+            self._name(place.first + at, index_entries(data[at * width : (at + INDEX_SLICE) * width]))
+            yield
+
+    def evict(self) -> None:
+        """Free the chunk table and the roster of a finished patch of which no data chunk is stored."""
+        self.chunks, self.opening, self._borders = {}, None, {}
+        self.named = self.named_bytes = self.crossed = self._counted = self._counted_bytes = 0
+        self._placed.data = self.given_up.data = 0
+        self.is_evicted = True
 
     def _name(self, first: int, entries: list[tuple[bytes, int]]) -> None:
         if first + len(entries) > MAX_CHUNKS:
@@ -159,7 +185,20 @@ class PatchState:
             if self.chunks.setdefault(ordinal, entry) != entry:
                 raise MessageError(f"chunk {ordinal} of patch {short(self.attempt)} has two names")
         if entries:
-            self.named |= mask(first, first + len(entries) - 1)
+            new = mask(first, first + len(entries) - 1) & ~self.named
+            self.named |= new
+            self.named_bytes += self._size_of(new)
+
+    def _size_of(self, ordinals: int) -> int:
+        return sum(self.chunks[ordinal][1] for ordinal in iterate(ordinals))
+
+    def stored_bytes(self) -> int:
+        """Return the size of the stored data chunks. Visits only those that changed since the last call."""
+        stored = self.named & self.have.data
+        if stored != self._counted:
+            self._counted_bytes += self._size_of(stored & ~self._counted) - self._size_of(self._counted & ~stored)
+            self._counted = stored
+        return self._counted_bytes
 
     def spares(self, node: bytes, site: str) -> bool:
         """Whether others bring the chunks into a node's site, by the opening's roster."""
@@ -178,9 +217,7 @@ class PatchState:
         for index in iterate(self.have.meta):
             if not has(self.meta[index][0]):
                 self.have.remove(index + META_ORDINAL)
-        for ordinal in iterate(self.have.data):
-            if not has(self.chunks[ordinal][0]):
-                self.have.remove(ordinal)
+        self.have.data = bits_of(ordinal for ordinal in iterate(self.have.data) if has(self.chunks[ordinal][0]))
 
     def entry(self, ordinal: int) -> tuple[bytes, int]:
         """(name, sealed size) of the chunk with this number."""
@@ -232,11 +269,8 @@ class PatchState:
     def missing_bytes(self) -> int:
         """Sealed bytes still to fetch. For a series without its index, an estimate from the transition record."""
         meta = sum(self.meta[index][1] for index in iterate(self.missing_meta()))
-        if self.transition is None:
-            return meta + sum(self.chunks[ordinal][1] for ordinal in iterate(self.missing_data()))
-        total = sum(part.size for part in self.transition.parts)
-        held = sum(self.chunks[ordinal][1] for ordinal in iterate(self.named & self.have.data))
-        return meta + max(total - held, 0)
+        total = self.named_bytes if self.transition is None else sum(part.size for part in self.transition.parts)
+        return meta + max(total - self.stored_bytes(), 0)
 
     def signed_pages(self) -> Iterator[bytes]:
         """Pages received so far, for a peer that joins in mid-publish."""

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from ..bitmap import bits_of
+from ..wire.manifest import Route, Transition
 from ..wire.messages import META_ORDINAL, Reason, Reject, Request
 from .effects import Effect, Send, Serve, Withdraw
 from .egress_dedup import EgressDedup
@@ -62,6 +63,8 @@ class Uploader:
         self._copies: dict[bytes, list[bytes]] = {}  # chunk name -> nodes it is being sent to
         self._waiting: dict[bytes, list[_Waiting]] = {}  # chunk name -> requests that wait for it, or for their turn
         self._stopping = False
+        self.bootstraps: dict[bytes, dict[str, Transition]] = {}
+        """By peer and stream: the snapshot or cumulative patch that it last downloaded from here."""
 
     @property
     def idle(self) -> bool:
@@ -151,6 +154,7 @@ class Uploader:
 
     def lost(self, link: PeerState, now_s: float) -> None:
         """Forget what a link that is gone had asked for."""
+        self.bootstraps.pop(link.node, None)
         for name in list(self._waiting):
             left = [each for each in self._waiting[name] if each.link != link.number]
             if left:
@@ -168,6 +172,9 @@ class Uploader:
             self.refused(name)
 
     def _send(self, link: PeerState, request: Request, now_s: float) -> None:
+        for series, ordinal in self._stock.places(request.name)[:1]:
+            if ordinal < META_ORDINAL and series.transition is not None and series.transition.kind is not Route.STEP:
+                self.bootstraps.setdefault(link.node, {})[series.stream] = series.transition
         self.crossings.sent(link, request.name, now_s)
         self._copies.setdefault(request.name, []).append(link.node)
         self._emit(Serve(link.number, request.request, request.name, request.secure))

@@ -41,7 +41,11 @@ class Site:
             attempt=bytes(16), opening=opening, transition=None, named=(1 << CHUNKS) - 1, named_meta=0
         )
         gossip = SimpleNamespace(
-            nodes=self.nodes, moves=1, sites_of=lambda _: frozenset({home}), publishers=lambda: frozenset({SEED})
+            nodes=self.nodes,
+            running=lambda: self.nodes,
+            moves=1,
+            sites_of=lambda _: frozenset({home}),
+            publishers=lambda: frozenset({SEED}),
         )
         self.links = {
             number: PeerState(number, bytes(32), node, True, 0.0, 0.0) for number, node in enumerate(self.nodes)

@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 from support.versions import Publisher
 
 from patchswarm.protocol.bitmap import to_ranges
-from patchswarm.protocol.errors import MessageError, SealError
+from patchswarm.protocol.errors import MessageError
 from patchswarm.protocol.ids import digest
 from patchswarm.protocol.swarm.patch_state import MAX_CHUNKS, MAX_META, ChunkSet, PatchState
 from patchswarm.protocol.wire.encryption import INDEX_ENTRY, open_blob
@@ -48,7 +48,7 @@ def test_names_come_page_by_page_and_the_index_says_the_same(series, made):
     series.add_index(0, index_of(made))
     assert [series.entry(ordinal)[0] for ordinal in range(10)] == list(made.chunks)
     assert to_ranges(series.expected()) == [(0, 9)]
-    assert list(series.signed_pages()) == made.pages
+    assert list(series.signed_pages()) == [], "the index supersedes the pages"
 
 
 def test_an_index_alone_names_everything(series, made):
@@ -88,7 +88,7 @@ def test_a_page_and_an_index_that_name_one_chunk_differently_contradict(series, 
     other = Publisher(seed=1).version(1, node=NODE, chunks=10, page=4)
     series.describe(made.transition)
     series.add_page(*page_of(other, 1))
-    with pytest.raises(MessageError, match=r"chunk 4 of attempt .* has two names"):
+    with pytest.raises(MessageError, match=r"chunk 4 of patch .* has two names"):
         series.add_index(0, index_of(made))
 
 
@@ -105,7 +105,7 @@ def test_another_index_than_the_transition_names_is_refused(series, made, wrong)
 
 def test_a_torn_index_is_refused(series, made):
     series.describe(made.transition)
-    with pytest.raises(SealError):
+    with pytest.raises(MessageError, match="does not match"):
         series.add_index(0, index_of(made)[:-1])
 
 

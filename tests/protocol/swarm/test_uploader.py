@@ -24,7 +24,7 @@ class Desk:
         for number, link in self.links.items():
             link.path.goodput = number * 1e6
         self.serving = Uploader(
-            SimpleNamespace(places=lambda _: [(None, 0)], exits=lambda *_: frozenset()),
+            SimpleNamespace(places=lambda _: [(SimpleNamespace(transition=None), 0)], exits=lambda *_: frozenset()),
             self.links,
             self.effects.append,
             self.store.__contains__,
