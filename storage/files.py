@@ -20,6 +20,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from .cgroup import memory_limit_bytes
 from .errors import NoSpaceError
 
 _BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
@@ -141,8 +142,9 @@ class Files:
         return found.f_blocks * found.f_frsize
 
     def memory_bytes(self) -> int:
-        """Bytes of memory that this machine has."""
-        return os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+        """Return the machine's memory, or this process's cgroup limit if that is lower."""
+        physical = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+        return min(physical, memory_limit_bytes() or physical)
 
     def is_in_memory(self, path: Path) -> bool:
         """Whether `path` is on tmpfs or ramfs."""
