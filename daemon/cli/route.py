@@ -73,7 +73,7 @@ def route(
     try:
         router = RouterConfig(listen=parse_address(listen), **settings)
     except ValueError as error:
-        raise BadInputError(f"--listen: {error}") from None
+        raise BadInputError(f"--listen: {error}", remedy="give HOST:PORT") from None
     if not re.fullmatch(r"[A-Za-z0-9_-]+", router.session_header):
         raise BadInputError(f"--session-header: {router.session_header!r} is not a header name; use X-Session-Id")
     if not 2**14 <= router.retry_buffer_bytes <= 2**27:

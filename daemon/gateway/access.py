@@ -7,11 +7,12 @@ import os
 import ssl
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Final
+from typing import Final, Self
 
 from aiohttp import web
 from aiohttp.typedefs import Handler, Middleware
 
+from ..config.schema import Gateway
 from ..config.units import format_address
 from ..errors import ConfigError, reason
 from .errors import UnauthorizedError, WeightVersionNotReadyError
@@ -33,6 +34,20 @@ class Access:
     token: str = field(default="", repr=False)
     tls: ssl.SSLContext | None = None
     not_ready_status: int = 409
+
+    @classmethod
+    def of(cls, section: Gateway) -> Self:
+        """Load the token and certificate that the configuration names. Raises ConfigError."""
+        if section.engine == "none":
+            if section.token_file or section.tls_cert or section.tls_key:
+                raise ConfigError("--engine none serves only its group: use --group-token, without --token-file or TLS")
+            return cls()
+        return cls(
+            advertise=section.advertise,
+            token=read_token(section.token_file),
+            tls=server_tls(section.tls_cert, section.tls_key),
+            not_ready_status=section.not_ready_status,
+        )
 
     def url(self, host: str, port: int) -> str:
         """Return the URL to advertise for a gateway that listens on `host` and `port`."""

@@ -12,6 +12,7 @@ import structlog
 from ..local.aio_client import AsyncClient
 from ..local.errors import LocalError
 from ..local.fleet import Registration, ServedVersion
+from .admission import AdmissionGate
 from .status import Status
 
 _log: Final = structlog.get_logger(__name__)
@@ -19,31 +20,29 @@ _log: Final = structlog.get_logger(__name__)
 RENEW_S: Final = 1.0
 
 
-def registration(status: Status, url: str) -> Registration:
-    """Describe a gateway to the daemon."""
+def registration(status: Status, url: str, *, blocked: bool) -> Registration:
+    """Describe a gateway to the daemon. One that is blocked, as by a dead engine, serves nothing."""
     methods = {(move.stream, move.version): move.method for move in status.moves}
     streams: dict[str, ServedVersion | None] = dict.fromkeys(each.stream for each in status.streams)
     for each in status.streams:
-        if each.applied is not None:
+        if each.applied is not None and not blocked:
             method = methods.get((each.stream, each.applied.version), "")
             streams[each.stream] = ServedVersion(epoch=each.applied.epoch, version=each.applied.version, method=method)
     problem = "; ".join(status.reasons)[:1000]
     return Registration(url=url, streams=streams, problem=problem, worker=status.engine == "none")
 
 
-async def keep_registered(
-    client: AsyncClient, url: str, status: Callable[[], Status], changes: Callable[[], asyncio.Event] = asyncio.Event
-) -> None:
+async def keep_registered(client: AsyncClient, url: str, status: Callable[[], Status], gate: AdmissionGate) -> None:
     """Register after every change and once a second; deregister when cancelled.
 
-    `changes()` returns an event that is set at the next change. A failure is logged once and never stops the gateway.
+    A failure is logged once and never stops the gateway.
     """
     name, failure = url.partition("://")[2].replace("/", "_"), ""
     try:
         while True:
-            changed = changes()
+            changed = gate.changes()
             try:
-                await client.register_gateway(name, registration(status(), url))
+                await client.register_gateway(name, registration(status(), url, blocked=bool(gate.blocked)))
                 failure = ""
             except LocalError as error:
                 if failure != error.slug:
