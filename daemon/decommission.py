@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Final
 
 from ..storage.slots.root import HOME_KEY, MARKER_NAME, home_of
+from ..storage.slots.state import STATE_NAME
 from .config.schema import Config
 from .errors import InUseError, RefusedError
 from .home import RESTORED, TOKENS, Home
@@ -55,9 +56,15 @@ def leave(home: Home, *, force: bool) -> tuple[bytes, bool]:
         announced = asyncio.run(announce_left(home, own, config))
         _delete_slots(home, own, config.storage.slot_dir)
         # In this order an interrupted run leaves either a home that can leave again or a directory that can join.
-        for path in (home.chunks, home.root / "pins", home.root / "patchswarm.sock", *home.root.glob("catalog.*")):
+        for path in (
+            home.chunks,
+            home.root / "pins",
+            home.root / "watch",
+            home.root / "patchswarm.sock",
+            *home.root.glob("catalog.*"),
+        ):
             _delete(path)
-        for name in ("format", "keys", "invites", "config.toml", RESTORED, *TOKENS, "lock"):
+        for name in ("format", "group-token", "keys", "invites", "config.toml", RESTORED, *TOKENS, "lock"):
             _delete(home.root / name)
     return own.node_id, announced
 
@@ -96,18 +103,16 @@ def _delete_slots(home: Home, own: Identity, slot_dir: Path) -> None:
     if home_id is None or home_of(slot_dir) != home_id:
         return
     for name in (*gossip.streams, *gossip.deleted):
-        if _holds_slots(slot_dir / name):
-            _delete(slot_dir / name)
+        for path in list((slot_dir / name).glob("*")):
+            if path.name.startswith((".building", ".trash-", ".patchswarm")) or (path / STATE_NAME).exists():
+                _delete(path)
+        with contextlib.suppress(OSError):
+            (slot_dir / name).rmdir()
     for name in (".staging", MARKER_NAME):
         _delete(slot_dir / name)
     if slot_dir.parent == home.root:
         with contextlib.suppress(OSError):
             slot_dir.rmdir()
-
-
-def _holds_slots(path: Path) -> bool:
-    """Tell a stream's directory from the operator's checkpoint of the same name, which has visible files."""
-    return path.is_dir() and all(each.name.startswith(".") or not each.is_file() for each in path.iterdir())
 
 
 def _delete(path: Path) -> None:

@@ -72,6 +72,16 @@ def size(ctx: click.Context, parameter: click.Parameter, value: str | None) -> i
     return size_bytes
 
 
+def name_environment_variables(group: click.Group, prefix: str = ENVIRONMENT_PREFIX) -> None:
+    """Let PATCHSWARM_<COMMAND>_<FLAG> set each option. By itself, click uses the Python name."""
+    for name, command in group.commands.items():
+        if isinstance(command, click.Group):
+            name_environment_variables(command, f"{prefix}_{name}")
+        for option in command.params:
+            if isinstance(option, click.Option) and option.envvar is None:
+                option.envvar = f"{prefix}_{name}_{max(option.opts, key=len).lstrip('-')}".upper().replace("-", "_")
+
+
 def addresses(_ctx: click.Context, _parameter: click.Parameter, value: Any) -> Any:
     """Validate a HOST:PORT option, single or repeated."""
     for address in value if isinstance(value, tuple) else (value,) if value else ():

@@ -255,9 +255,7 @@ def _withdraw(home: Home, text: str) -> str:
     try:
         invite_id = bytes.fromhex(held.id) if held else decode_token(text).invite
     except TokenError:
-        raise BadInputError(
-            f"no invite {text[:32]!r} here; give its token, or see 'patchswarm invite --list'"
-        ) from None
+        raise BadInputError(f"no invite {text[:32]!r} here; 'patchswarm invite --list' shows them") from None
     if held is None or held.uses_left + len(held.spent_by) > 1:
         signed = revocation.revocation(Identity.load(home), issuers.invite_key_id(invite_id), None)
         if not keys.distribute(home, "revocation", signed):

@@ -84,6 +84,7 @@ def versions(*, stream: str, label: str | None, as_json: bool, home: Home, socke
     if as_json:
         console.print_json({"versions": known})
         return
+    pinned = ["PINNED"] if any(v.pinned for v in known) else []
     rows = [
         (
             str(v.version),
@@ -92,11 +93,11 @@ def versions(*, stream: str, label: str | None, as_json: bool, home: Home, socke
             time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(v.committed_at)) if v.committed_at else "-",
             ("proven" if v.proven else "unproven") if v.path else "not held",
             v.manifest[:10],
-            "yes" if v.pinned else "-",
+            *("yes" if v.pinned else "-" for _ in pinned),
         )
         for v in known
     ]
-    console.print_columns(("VERSION", "LABEL", "SIZE", "COMMITTED", "STATE", "MANIFEST", "PINNED"), rows)
+    console.print_columns(("VERSION", "LABEL", "SIZE", "COMMITTED", "STATE", "MANIFEST", *pinned), rows)
 
 
 def _print_streams(streams: list[StreamStatus]) -> None:

@@ -171,11 +171,11 @@ def test_two_makings_do_not_mix(home):
 def test_a_home_of_someone_else_is_refused(open_folder):
     home = Home.at(open_folder / "home")
     make(home)
-    with as_a_stranger(), pytest.raises(HomeError, match="cannot look into it: Permission denied; run as its owner"):
+    with as_a_stranger(), pytest.raises(HomeError, match="cannot open the home: Permission denied; run as its owner"):
         home.check()
     home.root.chmod(0o755)
     with as_a_stranger():
-        with pytest.raises(HomeError, match="no right to write this home; run as its owner"):
+        with pytest.raises(HomeError, match="needs write access to the home; run as its owner"):
             home.check()
         with pytest.raises(HomeError, match="lock: cannot open it: Permission denied"), home.lock():
             pytest.fail("locked a home of someone else")

@@ -1,4 +1,4 @@
-"""Endpoints about the node itself: peers, liveness, readiness."""
+"""The peer list, and the liveness and readiness endpoints."""
 
 from __future__ import annotations
 
@@ -7,11 +7,12 @@ from typing import Any
 from ...local.errors import NotReadyError
 from ...local.schemas import Health, PeerList, Readiness
 from ..backend import LocalService
+from ..readiness_query import ReadinessQuery
 from ..router import Call, Endpoint, Nothing
 
 
 class NodeEndpoints:
-    """The node as a whole."""
+    """Endpoints about the node rather than one stream."""
 
     def __init__(self, service: LocalService) -> None:
         self._service = service
@@ -19,16 +20,14 @@ class NodeEndpoints:
     def table(self) -> tuple[Endpoint[Any, Any], ...]:
         """The endpoints."""
         return (
-            Endpoint(
-                "GET", "/v1/peers", "The other nodes, as this one sees them", self.peers, Nothing, Nothing, PeerList
-            ),
-            Endpoint("GET", "/healthz", "Whether the daemon lives", self.healthz, Nothing, Nothing, Health),
+            Endpoint("GET", "/v1/peers", "List the other nodes", self.peers, Nothing, Nothing, PeerList),
+            Endpoint("GET", "/healthz", "Liveness check", self.healthz, Nothing, Nothing, Health),
             Endpoint(
                 "GET",
                 "/readyz",
                 "Whether this node serves current weights",
                 self.readyz,
-                Nothing,
+                ReadinessQuery,
                 Nothing,
                 Readiness,
                 problems=(NotReadyError,),
@@ -40,12 +39,12 @@ class NodeEndpoints:
         return PeerList(self._service.peers())
 
     async def healthz(self, _call: Call[Nothing, Nothing]) -> Health:
-        """GET /healthz. That it answers is the whole of it."""
+        """GET /healthz: succeeds while the event loop runs."""
         return Health(ok=True)
 
-    async def readyz(self, _call: Call[Nothing, Nothing]) -> Readiness:
+    async def readyz(self, call: Call[ReadinessQuery, Nothing]) -> Readiness:
         """GET /readyz. 503 with the reasons when not."""
-        readiness = self._service.ready()
+        readiness = self._service.ready(call.query)
         if not readiness.ready:
             raise NotReadyError("not ready: " + "; ".join(readiness.reasons), reasons=readiness.reasons)
         return readiness

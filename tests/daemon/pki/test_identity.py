@@ -69,7 +69,7 @@ def test_a_missing_file_is_named(head, name):
         ("publisher.key", "not an Ed25519 private key in PEM"),
         ("node.crt", "not a certificate in PEM"),
         ("ca.crt", "not a certificate in PEM"),
-        ("membership", r"not by ca\.crt"),
+        ("membership", r"not signed by ca\.crt"),
     ],
 )
 @pytest.mark.parametrize(
@@ -87,7 +87,7 @@ def test_a_damaged_file_is_named(head, name, message, content):
     [
         ("node.key", r"node\.crt: is not the certificate of node\.key"),
         ("ca.key", r"ca\.key: is not the key of ca\.crt"),
-        ("membership", r"not by ca\.crt"),
+        ("membership", r"not signed by ca\.crt"),
     ],
 )
 def test_files_mixed_from_two_homes_are_noticed(head, tmp_path, name, message):
