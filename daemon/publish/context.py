@@ -1,4 +1,4 @@
-"""Desk: what every maker of versions and transitions works with, and how what they signed goes out."""
+"""Bundle the services that publishing needs, and store and announce signed records."""
 
 from __future__ import annotations
 
@@ -11,8 +11,9 @@ from ...protocol.codec.chunk import CodecOptions
 from ...protocol.wire.encryption import seal_blob
 from ...protocol.wire.manifest import BlobRef
 from ...protocol.wire.messages import ObjectKind
+from ...protocol.wire.serialization import pack, unpack_as
 from ...protocol.wire.signatures import Signable, object_digest, sign
-from ...storage.catalog.database import Catalog
+from ...storage.catalog.database import Catalog, Mark
 from ...storage.chunk_store import ChunkStore
 from ..net.driver import SwarmDriver
 
@@ -22,7 +23,7 @@ Signed = tuple[ObjectKind, bytes, bytes]
 
 @dataclass(frozen=True, slots=True)
 class PublishContext:
-    """What making versions takes."""
+    """The swarm, storage and limits shared by everything that makes versions and patches."""
 
     fleet: SwarmDriver
     store: ChunkStore
@@ -32,17 +33,34 @@ class PublishContext:
     threads: int
 
     def announce(self, objects: list[Signed]) -> None:
-        """Make signed objects durable, then give them to the fleet."""
+        """Make signed records durable, then gossip them."""
         self.catalog.put_objects(objects)
         for kind, _, data in objects:
             self.fleet.publish(kind, data)
 
-    def keep_blob(self, data: bytes) -> BlobRef:
-        """Seal a list under a fresh key and store its chunks, durably."""
+    def keep_blob(self, data: bytes, *, sync: bool = True) -> BlobRef:
+        """Encrypt a metadata blob under a fresh key and store its chunks; with `sync`, durably."""
         ref, pieces = seal_blob(data, secrets.token_bytes(32))
         for (name, _), piece in zip(ref.chunks, pieces, strict=True):
-            self.store.put(name, piece, sync=True)
+            self.store.put(name, piece, sync=sync)
         return ref
+
+    def mark(self, stream: str) -> Mark | None:
+        """Return the latest version that this node committed, with or without a slot."""
+        signing, committed = (self._stored_mark(f"{stage}/{stream}") for stage in ("signing", "signed"))
+        if signing is not None and signing.manifest in self.fleet.swarm.gossip.manifests:
+            committed = signing
+        return max(filter(None, (self.catalog.mark(stream), committed)), default=None)
+
+    def commit_without_slot(self, stream: str, mark: Mark, objects: list[Signed]) -> None:
+        """Make a version's signed records durable, so that even after a crash this node knows them as its own."""
+        self.catalog.put(f"signing/{stream}", pack(tuple(mark)))
+        self.catalog.put_objects(objects)
+        self.catalog.put(f"signed/{stream}", pack(tuple(mark)))
+
+    def _stored_mark(self, key: str) -> Mark | None:
+        data = self.catalog.get(key)
+        return unpack_as(data, Mark) if data else None
 
 
 def signed(kind: ObjectKind, value: Signable, key: Ed25519PrivateKey) -> Signed:

@@ -1,4 +1,4 @@
-"""Beacons: the head says every few seconds which version is the newest: so all others can tell quiet from frozen."""
+"""Announce each stream's latest version periodically, so that hosts can tell an idle trainer from a partition."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _log: Final = structlog.get_logger(__name__)
 
 
 class Heartbeat:
-    """Signs a beacon for each stream that this node publishes. `run` is its task."""
+    """Signs a heartbeat for each stream that this node publishes. `run` is its task."""
 
     def __init__(self, publisher: Publisher, fleet: SwarmDriver, key: Ed25519PrivateKey) -> None:
         self._publisher = publisher
@@ -30,16 +30,16 @@ class Heartbeat:
         self._key = key
 
     async def run(self) -> None:
-        """Go on until cancelled."""
+        """Send heartbeats until cancelled."""
         while True:
             try:
                 self.say(int(time.time()))
-            except (StorageError, OSError) as error:  # a catalog that cannot be read just now ends no daemon
-                _log.warning("beacon not said", reason=str(error))
+            except (StorageError, OSError) as error:  # an unreadable catalog must not stop the daemon
+                _log.warning("could not send a heartbeat", reason=str(error))
             await asyncio.sleep(EVERY_S)
 
     def say(self, unix_s: int) -> None:
-        """Say it once."""
+        """Send one heartbeat per stream."""
         if self._fleet.standing.is_copied:
             return
         gossip = self._fleet.swarm.gossip
@@ -49,6 +49,6 @@ class Heartbeat:
                 continue
             made = self._publisher.newest_made(stream)
             if made is not None and made < (head.epoch, head.version):
-                continue  # somebody else's: not to be confirmed
+                continue  # someone else signed it with this key
             beacon = Beacon(stream, head.epoch, head.version, head.digest, unix_s)
             self._fleet.publish(ObjectKind.BEACON, sign(beacon, self._key))

@@ -1,4 +1,4 @@
-"""Pages: what a publish has made so far, listed in signed pages as it goes, so that peers fetch while it encodes."""
+"""List finished chunks in signed index pages, so that peers download a patch while it is being encoded."""
 
 from __future__ import annotations
 
@@ -15,15 +15,11 @@ from ..net.driver import SwarmDriver
 
 FIRST_DELAY_S: Final = 0.01
 LAST_DELAY_S: Final = 0.2
-"""The first chunks are named at once, for all links are idle. Later pages gather more, up to so long: every node passes
-each page on to all its peers."""
+"""The first page leaves quickly because the network is idle. Later ones wait longer, since every node forwards each."""
 
 
 class IndexPages:
-    """Lists finished chunks in signed pages: a page goes out when it is full, or a while after its first entry.
-
-    When it is not `streamed` all of them wait for `flush`.
-    """
+    """Sends a page when it is full, or shortly after its first entry. Unless `streamed`, pages wait for `flush`."""
 
     def __init__(self, opening: Opening, key: Ed25519PrivateKey, fleet: SwarmDriver, *, streamed: bool) -> None:
         self._opening = opening
@@ -36,7 +32,7 @@ class IndexPages:
         self._open = streamed
 
     def add(self, made: StoredChunk) -> None:
-        """A chunk is in the store."""
+        """List a stored chunk."""
         self._waiting[made.ordinal] = made
         if not self._open:
             return
@@ -47,13 +43,13 @@ class IndexPages:
             self._delay_s = min(2 * self._delay_s, LAST_DELAY_S)
 
     def close(self) -> None:
-        """No page goes out by itself any more."""
+        """Stop sending pages automatically."""
         self._open = False
         if self._timer is not None:
             self._timer.cancel()
 
     def flush(self) -> None:
-        """Send every chunk that follows without a gap on what has been sent."""
+        """List the waiting chunks up to the first gap in their indexes."""
         self._timer = None
         ready: list[StoredChunk] = []
         while (made := self._waiting.pop(self._next, None)) is not None:

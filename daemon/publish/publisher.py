@@ -1,11 +1,13 @@
-"""Publisher: who may publish what under which number, one version of a stream at a time."""
+"""Authorise and number the versions that the head publishes, one per stream at a time."""
 
 from __future__ import annotations
 
 import asyncio
 import os
 import secrets
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -30,13 +32,24 @@ from .version_encoder import Draft, Published, VersionEncoder
 _FIRST_VERSION: Final = 1
 _LAST_VERSION: Final = 2**63 - 1
 _RUN_UP: Final = 2**62
-"""No trainer gets this far: beyond it a stolen key has counted, and a new epoch begins at 1 again."""
+"""Only a stolen key counts this far. The next epoch then starts again at version 1."""
+
+
+@dataclass(frozen=True, slots=True)
+class Reservation:
+    """The right to publish one version."""
+
+    stream: str
+    version: int
+    key: Ed25519PrivateKey
+    open_stream: Callable[[], int]
+    """Creates the stream if it is new, and returns its epoch."""
 
 
 class Publisher:
-    """Publishes on the head.
+    """Publishes versions on the head.
 
-    `replica` gives a stream's replica, made when the stream is new; `make_way` ends background work on its slots.
+    `replica` returns a stream's replica, creating it if needed. `make_way` stops background work on its slots.
     """
 
     def __init__(
@@ -52,12 +65,12 @@ class Publisher:
         self._make_way = make_way
         self._busy: set[str] = set()
         self._checks: dict[str, tuple[bytes, bytes]] = {}
-        """By stream: the version that was made last, and its blocks' checks (see `storage.trust`)."""
+        """Per stream, the manifest digest and block checksums of the version that was published last."""
 
     async def publish(
         self,
         stream: str,
-        directory: Path,
+        directory: Path | Source,
         progress: Callable[[int, int], None],
         *,
         version: int | None = None,
@@ -66,28 +79,17 @@ class Publisher:
         streamed: bool = True,
         check: Callable[[Source], None] | None = None,
     ) -> Published:
-        """Publish one directory, calling `progress(done_bytes, total_bytes)` now and then.
+        """Publish a directory or an open source, calling `progress(done_bytes, total_bytes)` along the way.
 
-        With `register_only` the hosts have the bytes already, and nothing is sent; unless `streamed` nobody hears of
-        the version before all of it is encoded. Raises RefusedError, ConflictError, MessageError for a name that no
-        stream may have, and StorageError for a directory that cannot be published or a disk that is full.
+        With `register_only` the hosts already have the bytes, and none are sent. Unless `streamed`, the version is
+        announced only when fully encoded. `check` may reject the source by raising.
+
+        Raises RefusedError, ConflictError, MessageError for an invalid stream name, and StorageError for an invalid
+        checkpoint or a full disk.
         """
-        check_stream_name(stream)
-        await wait_for_peers(self._desk.fleet.swarm, self._identity.keys.parent)
-        if self._desk.fleet.standing.is_copied:
-            raise RefusedError(
-                "another daemon runs with the keys of this node, from a copy of its home, and what both publish would "
-                "contradict: stop one, delete its home, and restart the other"
-            )
-        key = self._publisher_key(stream)
-        if not self._desk.fleet.swarm.follows(stream):
-            raise RefusedError(f"this node does not follow stream {stream}: add it to streams.follow in config.toml")
-        if stream in self._busy:
-            raise ConflictError(f"a publish to stream {stream} is under way: wait for it to end")
-        self._busy.add(stream)
-        try:
-            number = self._next_version(stream, version)
-            source = await asyncio.to_thread(scan, directory)
+        async with self.reserve(stream, version) as reserved:
+            key, number = reserved.key, reserved.version
+            source = directory if isinstance(directory, Source) else await asyncio.to_thread(scan, directory)
             with source:
                 await asyncio.to_thread(self._check_source, source)
                 if check is not None:
@@ -111,10 +113,31 @@ class Publisher:
                     making = VersionEncoder(self._desk, draft, replica, key, progress, partial(self._make_way, stream))
                     made = await making.run(register_only=register_only)
                     self._checks[stream] = made.slot.manifest, made.checks
-            if register_only:
-                # Skips from the base are made later, from these files.
+            if register_only and not isinstance(directory, Source):
+                # Cumulative patches from the base are made later, from these files.
                 self._desk.catalog.put(base_setting(made.slot.manifest), os.fsencode(directory))
             return made
+
+    @asynccontextmanager
+    async def reserve(self, stream: str, version: int | None = None) -> AsyncIterator[Reservation]:
+        """Hold the sole right to publish the next version. Raises RefusedError, ConflictError, MessageError."""
+        check_stream_name(stream)
+        await wait_for_peers(self._desk.fleet.swarm, self._identity.keys.parent)
+        if self._desk.fleet.standing.is_copied:
+            raise RefusedError(
+                "another daemon runs with the keys of this node, from a copy of its home, so their versions could "
+                "conflict: stop one, delete its home, and restart the other"
+            )
+        key = self._publisher_key(stream)
+        if not self._desk.fleet.swarm.follows(stream):
+            raise RefusedError(f"this node does not follow stream {stream}: add it to streams.follow in config.toml")
+        if stream in self._busy:
+            raise ConflictError(f"a publish to stream {stream} is in progress: wait for it to finish")
+        self._busy.add(stream)
+        try:
+            yield Reservation(
+                stream, self._next_version(stream, version), key, partial(self._begin_stream, stream, key)
+            )
         finally:
             self._busy.discard(stream)
 
@@ -125,7 +148,7 @@ class Publisher:
         inodes = {(found.st_dev, found.st_ino) for path in secret if path.exists() for found in (path.stat(),)}
         if inodes & source.inodes():
             raise RefusedError(
-                f"{source.directory}: holds keys or tokens of this node, which are not to be published: "
+                f"{source.directory}: holds keys or tokens of this node, which must not be published: "
                 "give the checkpoint a directory of its own"
             )
 
@@ -135,12 +158,18 @@ class Publisher:
         record = self._desk.fleet.swarm.gossip.streams.get(stream)
         return key is not None and record is not None and record.publisher == key.public_key().public_bytes_raw()
 
-    def newest_made(self, stream: str) -> tuple[int, int] | None:
-        """(epoch, version) of the newest version that was published here, if this node publishes the stream.
+    def is_head_of(self, stream: str) -> bool:
+        """Return whether this node publishes the stream, or would create it."""
+        if stream in self._desk.fleet.swarm.gossip.streams:
+            return self.owns(stream)
+        return self._identity.publisher_key is not None
 
-        None in an epoch that has no version yet, and while a publish ends.
+    def newest_made(self, stream: str) -> tuple[int, int] | None:
+        """Return the (epoch, version) that this node published last.
+
+        The result is None during a publish, in an epoch without versions, and for another node's stream.
         """
-        record, mark = self._desk.fleet.swarm.gossip.streams.get(stream), self._desk.catalog.mark(stream)
+        record, mark = self._desk.fleet.swarm.gossip.streams.get(stream), self._desk.mark(stream)
         if record is None or stream in self._busy or not self.owns(stream):
             return None
         head = self._desk.fleet.swarm.gossip.head_header(stream)
@@ -153,7 +182,7 @@ class Publisher:
         return stream in self._busy
 
     def holds_back(self, stream: str) -> bool:
-        """Whether background work on a stream has to wait: it is not ours, or a publish is under way."""
+        """Return whether background snapshots must wait: during a publish, or on a sharded or foreign stream."""
         return stream in self._busy or not self.owns(stream)
 
     def _publisher_key(self, stream: str) -> Ed25519PrivateKey:
@@ -171,66 +200,67 @@ class Publisher:
             )
         if record is None and self._identity.ca_key is None:
             raise RefusedError(
-                f"stream {stream} is new, and the cluster's CA key, which begins it, is not in this home: stop the "
+                f"stream {stream} is new, and the cluster's CA key, which creates it, is not in this home: stop the "
                 f"daemon, run 'patchswarm publisher adopt {stream} --ca-dir DIR', and start it again"
             )
         if record is not None and record.publisher != key.public_key().public_bytes_raw():
             raise RefusedError(
-                f"stream {stream} belongs to another publisher key than this node's since epoch {record.epoch}; "
+                f"stream {stream} has another publisher key since epoch {record.epoch}; "
                 "'patchswarm publisher adopt' takes it over when its head is lost"
             )
         return key
 
     def _next_version(self, stream: str, asked: int | None) -> int:
         head = self._desk.fleet.swarm.gossip.head(stream)
-        mark = self._desk.catalog.mark(stream)
+        mark = self._desk.mark(stream)
         record = self._desk.fleet.swarm.gossip.streams.get(stream)
         reached = max((each.epoch for each in (mark, head) if each is not None), default=0)
         if self._desk.fleet.swarm.gossip.is_deleted(stream) or (record is not None and 0 < reached < record.epoch):
             return self._first_of_epoch(stream, asked)
         if mark is not None and (head is None or (head.epoch, head.version) < (mark.epoch, mark.version)):
             raise RefusedError(
-                f"version {mark.version} of {stream} was committed here, but what was signed for it is not known any "
-                "more (a rebuilt catalog?): let this node reach another one that has it, then publish again"
+                f"version {mark.version} of {stream} was committed here, but its manifest is missing "
+                "(was the catalog rebuilt?): connect this node to a peer that has it, then publish again"
             )
         newest = head.version if head else _FIRST_VERSION - 1
         if newest >= _LAST_VERSION:
             raise RefusedError(
-                f"stream {stream} has reached version {newest}, the last there is: if it was not you, the publisher "
-                "key is stolen; 'patchswarm publisher rotate' begins a new epoch"
+                f"stream {stream} has reached version {newest}, the maximum: unless you published it, "
+                "the publisher key is stolen; 'patchswarm publisher rotate' starts a new epoch"
             )
         if asked is None:
             return newest + 1
         if head is not None and asked <= newest:
             raise NotRisingError(
-                f"version {asked} of {stream} does not rise: the newest is {newest}; name a higher one, or none to "
-                f"take {newest + 1}",
+                f"version {asked} of {stream} is not above the latest, {newest}: give a higher one, or none to "
+                f"get {newest + 1}",
                 newest,
             )
         return asked
 
     def _first_of_epoch(self, stream: str, asked: int | None) -> int:
-        """The number of the first version of a new epoch: it goes on from what there was, unless that was run up."""
+        """Return a new epoch's first version, which continues the numbering unless a stolen key exhausted it."""
         if asked is not None:
             return asked
-        before = (self._desk.catalog.mark(stream), self._desk.fleet.swarm.gossip.head(stream))
+        before = (self._desk.mark(stream), self._desk.fleet.swarm.gossip.head(stream))
         return max((each.version for each in before if each and each.version < _RUN_UP), default=_FIRST_VERSION - 1) + 1
 
-    def _begin_stream(self, stream: str, key: Ed25519PrivateKey) -> None:
-        """Have the CA bind a new stream's name to our key."""
+    def _begin_stream(self, stream: str, key: Ed25519PrivateKey) -> int:
+        """Have the CA bind a new stream's name to this node's key. Return the stream's epoch."""
         if stream not in self._desk.fleet.swarm.gossip.streams:
             assert self._identity.ca_key is not None
             record = StreamRecord(
                 stream, self._desk.fleet.swarm.gossip.next_epoch(stream), key.public_key().public_bytes_raw()
             )
             self._desk.announce([signed(ObjectKind.STREAM, record, self._identity.ca_key)])
+        return self._desk.fleet.swarm.gossip.streams[stream].epoch
 
     def _checks_of(self, stream: str, parent: Slot | None) -> bytes:
         made, checks = self._checks.get(stream, (b"", b""))
         return checks if parent is not None and parent.manifest == made else b""
 
     def _parent(self, stream: str, replica: Replica) -> Slot | None:
-        """The slot that holds the newest version, or None: then the next one goes out whole."""
+        """Return the slot with the latest version. Without one, the next version is a snapshot."""
         head = self._desk.fleet.swarm.gossip.head_digest(stream)
         slot = None if head is None else replica.slots.find(head)
         record = self._desk.fleet.swarm.gossip.streams.get(stream)
@@ -239,5 +269,5 @@ class Publisher:
         if slot is None and here is not None and record is not None and deleted < here.epoch < record.epoch:
             known = self._desk.fleet.swarm.gossip.head(stream)
             if known is None or known.epoch < record.epoch:
-                slot = here  # a new epoch goes on from what is here, whatever the last one came to
+                slot = here  # a new epoch continues from the local version, whatever the old key signed later
         return None if slot is None or slot.withdrawn or slot.suspect else slot

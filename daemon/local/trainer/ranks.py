@@ -1,7 +1,7 @@
-"""Versions that several ranks write: each its own files, one of them puts the version together.
+"""Assemble a checkpoint from the files that several ranks stage in a shared directory.
 
-A rank says that it is done by a file, written last, that names what it has written. Whoever commits waits for all of
-them, so a rank that died leaves nothing published, and an error that names it.
+Each rank writes a marker last, which lists its files. The commit waits for all markers, so a dead rank causes an error
+that names it, and no version.
 """
 
 from __future__ import annotations
@@ -21,17 +21,17 @@ DONE_NAME: Final = "done.json"
 INDEX_NAME: Final = "model.safetensors.index.json"
 FORMAT: Final = 1
 _LOOK_AGAIN_S: Final = 0.1
-"""Between two looks for the ranks' files: they may come from other hosts, over a file system without events."""
+"""Markers are polled, because a network file system sends no events."""
 
 
 def default_attempt() -> str:
-    """What tells one start of a trainer from the next on all its ranks: torchrun's run and restart, if it runs here."""
+    """Return torchrun's run ID and restart count, which separate one start of a job from the next."""
     run, restart = os.environ.get("TORCHELASTIC_RUN_ID", ""), os.environ.get("TORCHELASTIC_RESTART_COUNT", "")
     return f"{run}/{restart}" if run else ""
 
 
 def mark_done(folder: Path, world: int, written: Sequence[Written]) -> None:
-    """Say in a rank's folder that its files are whole."""
+    """Write the marker that says a rank's files are complete."""
     files = {each.path.name: {name: _encoded(spec) for name, spec in each.specs.items()} for each in written}
     text = json.dumps({"format": FORMAT, "world": world, "files": files})
     making = folder / f".{DONE_NAME}"
@@ -73,13 +73,22 @@ def assemble(written: Sequence[Written], folder: Path) -> None:
     total = len(used)
     index: dict[str, str] = {}
     for number, each in enumerate(used, 1):
-        name = "model.safetensors" if total == 1 else f"model-{number:05}-of-{total:05}.safetensors"
+        name = shard_name(number, total)
         each.path.rename(folder / name)
         index |= dict.fromkeys(each.specs, name)
     if total > 1:
         size = sum(spec.size_bytes for each in used for spec in each.specs.values())
-        document = {"metadata": {"total_size": size}, "weight_map": index}
-        (folder / INDEX_NAME).write_text(json.dumps(document, indent=2) + "\n", encoding="utf-8")
+        (folder / INDEX_NAME).write_bytes(shard_index(index, size))
+
+
+def shard_name(number: int, total: int, stem: str = "model") -> str:
+    """Return Hugging Face's name for a weight file. `number` counts from 1."""
+    return f"{stem}.safetensors" if total == 1 else f"{stem}-{number:05}-of-{total:05}.safetensors"
+
+
+def shard_index(weight_map: Mapping[str, str], size_bytes: int) -> bytes:
+    """Return the index that maps each tensor to its file."""
+    return json.dumps({"metadata": {"total_size": size_bytes}, "weight_map": weight_map}, indent=2).encode() + b"\n"
 
 
 def specs_of(written: Sequence[Written]) -> dict[str, Spec]:
