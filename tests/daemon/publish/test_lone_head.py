@@ -108,5 +108,5 @@ async def test_without_the_log_as_well_it_publishes_nothing_under_a_number_that_
     (config.storage.slot_dir / ".patchswarm-home").unlink()
     async with restarted(home, config) as again:
         again.node.replica(STREAM)
-        with pytest.raises(RefusedError, match="not known any more"):
+        with pytest.raises(RefusedError, match="its manifest is missing"):
             await published(again, root, 1)
