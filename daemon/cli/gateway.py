@@ -33,6 +33,16 @@ _ENGINES = ("sglang", "vllm", "openai", "none")
     metavar="FILE",
     help="File with the engine's admin or API key. Default: $PATCHSWARM_ENGINE_KEY.",
 )
+@click.option("--advertise", metavar="URL", help="Where routers reach this gateway. Default: from --listen.")
+@click.option("--token-file", metavar="FILE", help="Token that clients must send. Default: $PATCHSWARM_GATEWAY_TOKEN.")
+@click.option("--tls-cert", metavar="FILE", help="PEM certificate chain: serve over TLS.")
+@click.option("--tls-key", metavar="FILE", help="Its key, if that is a separate file.")
+@click.option("--not-ready-status", type=int, metavar="CODE", help="Status for an unmet constraint. Default: 409.")
+@click.option(
+    "--update-calls",
+    type=click.Choice(["refuse", "wait"]),
+    help="wait: answer slime's and prime-rl's update calls once that version is served. Default: refuse.",
+)
 @click.option(
     "--commit-mode",
     type=click.Choice(["in_place", "quiesce"]),

@@ -84,6 +84,10 @@ class AdmissionGate:
         """What requests wait for that the applied weights do not give."""
         return [constraint for name, constraint in self._waiting if name == stream]
 
+    def changes(self) -> asyncio.Event:
+        """Return an event that is set at the next change."""
+        return self._changed
+
     def changed(self) -> None:
         """Wake the waiting requests."""
         self._changed.set()

@@ -14,6 +14,7 @@ from ..config.units import format_address
 from ..errors import ConfigError, reason
 from ..runtime import allocator
 from ..telemetry import logs
+from .access import Access
 from .server import GatewayConfig, listen_address, serve_gateway
 from .version_policy import Staleness
 
@@ -47,6 +48,8 @@ def configured(section: Gateway, socket: Path | str) -> GatewayConfig:
         group=section.group,
         token=token,
         update=section.update,
+        access=Access.of(section),
+        wait_on_update_calls=section.update_calls == "wait",
         engine_keys=_engine_keys(section.engine_key_file),
     )
 

@@ -19,6 +19,7 @@ from multidict import CIMultiDict
 from ..local.engines.base import Engine, EngineError
 from ..local.engines.routes import GENERATION, Kind
 from ..local.errors import LocalError
+from .access import attempts
 from .admission import Admission, AdmissionGate
 from .constraint import Constraint
 from .errors import (
@@ -109,7 +110,7 @@ class Proxy:
         stream = follower.target.stream if follower else ""
         try:
             exchange.admission = await self._gate.enter(
-                stream, constraint, lambda asked, applied: self._patience(asked, applied, follower)
+                stream, constraint, lambda asked, applied: self._patience(asked, applied, follower) / attempts(request)
             )
         except TimeoutError:
             raise await self._refusal(constraint, follower) from None

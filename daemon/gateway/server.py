@@ -22,6 +22,7 @@ from ..local.engines.openai import OpenAiEngine
 from ..local.engines.sglang import SglangEngine
 from ..local.engines.vllm import VllmEngine
 from ..local.errors import LocalError
+from .access import Access
 from .admission import AdmissionGate
 from .errors import (
     EngineUnavailableError,
@@ -34,8 +35,10 @@ from .follower import Follower, Target
 from .group_lease import PATH, Group, Hold, HoldBook, Renewal
 from .loader import Loader, UpdateMode
 from .proxy import Proxy
+from .registration import keep_registered
 from .response_stamp import assemble, encode, members
 from .status import Status
+from .update_calls import UpdateCalls
 from .updater import WATCH_S, Updater
 from .version_policy import Staleness
 
@@ -81,6 +84,8 @@ class GatewayConfig:
     update: UpdateMode = "auto"
     engine_keys: tuple[str, ...] = field(default=(), repr=False)
     """Bearer tokens for the gateway's own calls to the engine."""
+    access: Access = field(default_factory=Access)
+    wait_on_update_calls: bool = False
 
     def check(self) -> None:
         """Raise ConfigError for what cannot be."""
@@ -117,26 +122,28 @@ async def serve_gateway(config: GatewayConfig) -> AsyncIterator[RunningGateway]:
     async with contextlib.AsyncExitStack() as stack:
         listener = stack.enter_context(_listen(*config.listen))
         client = await stack.enter_async_context(AsyncClient(config.socket))
+        gate = AdmissionGate()
         if config.engine == "none":
             book = HoldBook(client)
             stack.push_async_callback(book.close)
             app, status = _member(config, book)
         else:
-            app, status = await _leader(config, client, stack)
+            app, status = await _leader(config, client, gate, stack)
         runner = web.AppRunner(app, handler_cancellation=True, access_log=None, shutdown_timeout=_SHUTDOWN_S)
         await runner.setup()
         stack.push_async_callback(runner.cleanup)
-        await web.SockSite(runner, listener, backlog=_BACKLOG).start()
+        await web.SockSite(runner, listener, backlog=_BACKLOG, ssl_context=config.access.tls).start()
+        url = config.access.url(*listener.getsockname()[:2])
+        (await stack.enter_async_context(_tasks())).create_task(keep_registered(client, url, status, gate))
         yield RunningGateway(listener.getsockname()[:2], status)
 
 
 async def _leader(
-    config: GatewayConfig, client: AsyncClient, stack: contextlib.AsyncExitStack
+    config: GatewayConfig, client: AsyncClient, gate: AdmissionGate, stack: contextlib.AsyncExitStack
 ) -> tuple[web.Application, Callable[[], Status]]:
     engine = await stack.enter_async_context(_engine(config))
     group = await stack.enter_async_context(Group(client, config.group, config.token))
     tasks = await stack.enter_async_context(_tasks())
-    gate = AdmissionGate()
     loader = Loader(engine, config.update, config.socket, config.load_timeout_s)
     mover = Updater(
         engine, gate, group, quiesce=config.quiesce, drain_s=config.drain_s, watch_s=config.watch_s, loader=loader
@@ -172,6 +179,8 @@ async def _leader(
     app = _app(config)
     _add_status(app, status, proxy)
     app.router.add_post("/patchswarm/verify", verify)
+    if config.wait_on_update_calls:
+        UpdateCalls(gate, followers, config.load_timeout_s).add_routes(app.router)
     app.router.add_route("*", "/{path:.*}", proxy.handle)
     return app, status
 
@@ -268,7 +277,9 @@ async def _read(request: web.Request, kind: type[T]) -> T:
 
 
 def _app(config: GatewayConfig) -> web.Application:
-    return web.Application(middlewares=[_answer_errors], client_max_size=config.body_limit_bytes)
+    return web.Application(
+        middlewares=[_answer_errors, config.access.middleware()], client_max_size=config.body_limit_bytes
+    )
 
 
 @web.middleware

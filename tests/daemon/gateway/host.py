@@ -6,6 +6,7 @@ import json
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import aiohttp
@@ -36,6 +37,8 @@ class MemoryDaemon:
 
     def __init__(self, slots: Path) -> None:
         self.slots = slots
+        self.registered = {}
+        self.hosts = SimpleNamespace(register=self.registered.__setitem__)
         self.books: dict[str, Book] = {}
         self.leases: dict[str, LeaseInfo] = {}
         self.ended: set[str] = set()
@@ -51,6 +54,7 @@ class MemoryDaemon:
         weights: int | None = None,
         proven: bool = True,
         keep: bool = True,
+        label: str = "",
     ) -> None:
         """Commit a version; `keep`: older ones can be leased still."""
         path = self.slots / stream / f"v{version}"
@@ -59,7 +63,7 @@ class MemoryDaemon:
             stream=stream,
             epoch=epoch,
             version=version,
-            label=f"step {version}",
+            label=label or f"step {version}",
             manifest=digest(f"{stream} {epoch} {version}".encode()).hex(),
             size_bytes=1,
             proven=proven,
