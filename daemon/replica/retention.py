@@ -167,6 +167,8 @@ class Retention:
         pinned = view.planned(stream) | replica.needed() | self._protected.keys()
         if self._publisher:
             pinned |= entry_routes(known, head)
+            if limits is self._limits:  # not when the disk is full
+                pinned |= view.needed_by_joiners(stream)
         gone = surplus(here, limits, pinned=pinned, since=since, now=now)
         if self._publisher and gone:
             needed = rollback_chains(known, here, gone, limits)
@@ -208,5 +210,5 @@ class Retention:
         return (
             bool(following)
             and all(each.route == () for each in following)
-            and all(each.named == each.expected() for each in series)
+            and all(each.is_evicted or each.named == each.expected() for each in series)
         )

@@ -368,8 +368,7 @@ class NodeService:
             certificate_ends_at=fleet.standing.ends_at,
             problems=[
                 *fleet.standing.problems(),
-                *fleet.doors.problems(),
-                *fleet.view.problems(),
+                *fleet.problems(),
                 *self._watch.problems(self._replicas),
                 *self._mirror_problems(),
                 *self.lifecycle.problems(),
