@@ -55,13 +55,15 @@ from .replica.reservations import Reservations
 from .replica.retention import Retention
 from .replica.scrubber import Scrubber
 from .runtime import allocator
+from .service.fleet_service import FleetService
 from .service.node_service import NodeService
 from .service.patch_info import PatchInspector
 from .service.stream_lifecycle import StreamLifecycle
 from .systemd import ServiceManager, attend
+from .telemetry.fleet_metrics import FleetCollector
 from .telemetry.metrics import Metrics
 from .telemetry.recorder import TimelineRecorder
-from .telemetry.timeline import Timelines
+from .telemetry.timeline import TimelineEvent, Timelines
 
 _log: Final = structlog.get_logger(__name__)
 
@@ -164,7 +166,14 @@ class Node:
                 report=self._report,
             )
         metrics = Metrics(self.fleet, self.replicas)
-        lives = Timelines(metrics.observe)
+
+        def observe(stream: str, event: TimelineEvent, since_s: float) -> None:
+            metrics.observe(stream, event, since_s)
+            hosts.changed(stream)
+
+        lives = Timelines(observe)
+        hosts = FleetService(self.fleet, identity, config.node, self.replicas, lives, self.publisher.owns)
+        metrics.add(FleetCollector(hosts.owned))
         self._witness = TimelineRecorder(self.fleet, lives)
         self.service = NodeService(
             self.fleet,
@@ -182,6 +191,7 @@ class Node:
         self._history = History(self.service, self.replicas, self.fleet.swarm.gossip, builder, pins)
         self._lifecycle = StreamLifecycle(self, desk, pins)
         self.service.history, self.service.lifecycle = self._history, self._lifecycle
+        self.service.hosts = hosts
         self._stream_tasks: dict[str, list[asyncio.Task[None]]] = {}
         self._tasks = asyncio.TaskGroup()
 

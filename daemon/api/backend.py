@@ -26,6 +26,7 @@ from ..local.schemas import (
 from .readiness_query import ReadinessQuery
 from .routes.admin import AdminBackend
 from .routes.events import EventBackend
+from .routes.fleet import FleetBackend
 
 
 @dataclass(frozen=True)
@@ -96,6 +97,7 @@ class LocalService(AdminBackend, EventBackend, Protocol):
     the API maps them too.
     """
 
+    hosts: FleetBackend
     history: HistoryBackend
     lifecycle: LifecycleBackend
 

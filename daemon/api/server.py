@@ -24,6 +24,7 @@ from .routes.admin import AdminEndpoints
 from .routes.deltas import DeltaEndpoint
 from .routes.events import EventEndpoints
 from .routes.files import FileEndpoints
+from .routes.fleet import FleetEndpoints
 from .routes.health import NodeEndpoints
 from .routes.history import HistoryEndpoints
 from .routes.lifecycle import LifecycleEndpoints
@@ -176,6 +177,7 @@ def endpoints(service: LocalService, sender: FileSender) -> tuple[Endpoint[Any, 
     table = (
         *StreamEndpoints(service).table(),
         *PublishEndpoint(service).table(),
+        *FleetEndpoints(service).table(),
         *HistoryEndpoints(service).table(),
         *LifecycleEndpoints(service).table(),
         *FileEndpoints(service, sender).table(),

@@ -20,6 +20,7 @@ from ...storage.slots.manager import Lease, Slot
 from ..api.backend import HistoryBackend, LifecycleBackend, OpenDelta, OpenVersion
 from ..api.readiness_query import ReadinessQuery
 from ..api.routes.events import ChunkMap, PatchContents, PatchInfo
+from ..api.routes.fleet import FleetBackend
 from ..errors import ConflictError, NotRisingError, RefusedError
 from ..local.errors import (
     InvalidRequestError,
@@ -68,6 +69,7 @@ HTTP_LEASE_S: Final = 24 * 3600.0
 class NodeService:
     """Implements `api.backend.LocalService`. The node attaches the parts below after it has built them."""
 
+    hosts: FleetBackend
     history: HistoryBackend
     lifecycle: LifecycleBackend
 
@@ -216,6 +218,7 @@ class NodeService:
         def relay(done_bytes: int, total_bytes: int) -> None:
             progress(PublishProgress(stage="encode", done_bytes=done_bytes, total_bytes=total_bytes))
 
+        start_s = time.monotonic()
         try:
             made = await self._publisher.publish(
                 stream,
@@ -232,6 +235,7 @@ class NodeService:
             raise VersionNotRisingError(str(error), remedy="", newest=error.newest) from None
         except ConflictError as error:
             raise PublishBusyError(str(error), remedy="") from None
+        self.hosts.published(stream, made.slot.order, time.monotonic() - start_s)
         return publish_result(made)
 
     async def lease(self, stream: str, version: int | None, ttl_s: float, group: Sequence[str] = ()) -> LeaseInfo:
