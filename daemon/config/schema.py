@@ -165,6 +165,9 @@ class Stream(Section, frozen=True):
         msgspec.Meta(ge=0, le=512),
         _doc("On the head: versions between snapshots; 0 makes one only when the patch chain grows long."),
     ] = 0
+    keep_replica: Annotated[
+        bool, _doc("On a trainer node of a sharded stream: also keep whole versions, for an engine on this host.")
+    ] = False
 
 
 class Local(Section, frozen=True):

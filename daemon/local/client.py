@@ -62,6 +62,8 @@ class Client:
 
     def __init__(self, socket: Path | str | None = None, *, token: str = "", timeout_s: float = 30.0) -> None:
         self._address = DaemonAddress(default_socket() if socket is None else socket, token)
+        self.socket = self._address.path
+        """The daemon's unix socket, or None if it is reached over TCP."""
         self._timeout_s = timeout_s
 
     def streams(self) -> list[StreamStatus]:

@@ -124,6 +124,8 @@ class StreamState(StrEnum):
     BEHIND = "behind"
     """A newer head is known, and nothing can be done towards it now; `last_error` may say why."""
     ERROR = "error"
+    SEEDING = "seeding"
+    """A trainer node of a sharded stream: it seeds its own part and holds no whole version."""
 
 
 class Progress(msgspec.Struct, frozen=True, kw_only=True):

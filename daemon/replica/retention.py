@@ -165,12 +165,14 @@ class Retention:
         before = self._since.get(stream, {})
         since = self._since[stream] = {each.attempt: before.get(each.attempt, now) for each in here}
         pinned = view.planned(stream) | replica.needed() | self._protected.keys()
-        if self._publisher:
+        # Each trainer node is the origin of its own parts.
+        is_origin = self._publisher or any(part.node == self._fleet.node for each in known for part in each.parts)
+        if is_origin:
             pinned |= entry_routes(known, head)
             if limits is self._limits:  # not when the disk is full
                 pinned |= view.needed_by_joiners(stream)
         gone = surplus(here, limits, pinned=pinned, since=since, now=now)
-        if self._publisher and gone:
+        if is_origin and gone:
             needed = rollback_chains(known, here, gone, limits)
             gone = [each for each in gone if each.attempt not in needed]
         if not gone:

@@ -123,6 +123,8 @@ class NodeRecord(msgspec.Struct, frozen=True, array_like=True, omit_defaults=Tru
     """A signed `IssuerProof` if the node can enroll others."""
     unlisted: bool = False
     """With `stopped`: the node has left the cluster, or has enrolled and never started. Peer lists omit it."""
+    seeding: Annotated[tuple[StreamName, ...], msgspec.Meta(max_length=256)] = ()
+    """The streams of which this trainer node only seeds its own part. It downloads and relays none of their chunks."""
 
     @property
     def all_heads(self) -> tuple[Head, ...]:
