@@ -1,4 +1,4 @@
-"""How still a model is: which elements of a tensor changed, by how much, and the size that no codec goes below.
+"""Measure update sparsity: which elements of a tensor changed, by how much, and the entropy bound of a patch.
 
 The bound is an empirical entropy: for each tensor and each exponent of the old value (integers: each old value) the
 bits that say which elements changed, and for each exponent the bits that say the step in ULP order. No table, header

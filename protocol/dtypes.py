@@ -1,4 +1,4 @@
-"""Element kinds: how the codec looks at the bytes of a region.
+"""Element kinds: how the codec interprets the bytes of a region.
 
 A kind fixes the element's width and the order in which values are neighbours. The numbers are part of the
 chunk and layout formats and never change meaning.

@@ -1,8 +1,8 @@
-"""Where to cut old values into bands: counts per level from a sample, then the best cuts by dynamic programming.
+"""Choose the bands of old values, and the code table for a record, by estimated entropy.
 
-Small values move far more often than large ones (one rounding step is a larger part of an update), so the rate of
-change falls by half per exponent. Cuts are the ones that minimise the entropy of "which elements of each band
-changed".
+Small weights change far more often than large ones, because an update is more likely to cross a rounding boundary:
+the rate halves with each exponent. Dynamic programming over a sample finds the cuts that minimise the entropy of the
+change mask.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from .ulp import LEVELS
 SAMPLE_WINDOW: Final = 1024  # elements looked at in a row
 MOST_TABLES: Final = 3  # per element kind and call
 TABLE_BITS: Final = 200  # what one more band costs in its table, roughly
+_ESCAPE_BITS: Final = 18.0  # what a symbol without a code costs, roughly
 
 
 @kernel
@@ -33,11 +34,11 @@ def sample_levels(
     bits = np.int64(-1) if size == 8 else (np.int64(1) << np.int64(8 * size)) - np.int64(1)
     for base in range(phase * SAMPLE_WINDOW, n, stride * SAMPLE_WINDOW):
         for i in range(base, min(n, base + SAMPLE_WINDOW)):
-            value = old[i]
+            value = old[np.uint64(i)]
             key = (np.int64(value & mask) - np.int64(low)) & bits
             level = np.int64(np.uint64(key) >> np.uint64(level_shift)) & 255
             present[level] += 1
-            if value != new[i]:
+            if value != new[np.uint64(i)]:
                 changed[level] += 1
 
 
@@ -136,3 +137,37 @@ def plan_cuts(present: NDArray[np.int64], changed: NDArray[np.int64], elements: 
     cuts = np.empty(bands, np.int64)
     found = best_cuts(present * scale, changed * scale, bands, cuts)
     return np.concatenate([np.zeros(1, np.uint8), cuts[:found].astype(np.uint8)])
+
+
+@kernel
+def symbol_costs(gaps: Any, steps: Any, costs: Any) -> None:
+    """Fill `costs` (bands * 192,) float64 with each symbol's bits in a table made for these histograms.
+
+    `gaps` is (bands, 64) and `steps` (bands, 128), both int64.
+    """
+    at = 0
+    for counts in (gaps, steps):
+        for c in range(counts.shape[0]):
+            total = 0
+            for i in range(counts.shape[1]):
+                total += counts[c, i]
+            for i in range(counts.shape[1]):
+                costs[at] = np.log2(total / counts[c, i]) if counts[c, i] else _ESCAPE_BITS
+                at += 1
+
+
+@kernel
+def cheapest_table(gaps: Any, steps: Any, costs: Any, table_bits: Any) -> Any:
+    """Return the row of `costs` that codes these histograms in the fewest bits, or -1 if a new table is cheaper."""
+    own = np.empty(costs.shape[1], np.float64)
+    symbol_costs(gaps, steps, own)
+    best, least = -1, float(table_bits)
+    for table in range(costs.shape[0]):
+        excess, at = 0.0, 0
+        for counts in (gaps, steps):
+            for count in counts.flat:
+                excess += count * (costs[table, at] - own[at])
+                at += 1
+        if excess < least:
+            best, least = table, excess
+    return best

@@ -1,24 +1,22 @@
-"""Bit-level building blocks of the kernels: 64 elements as one machine word of flags, and looking into such words.
+"""Compiler decorators and SIMD intrinsics for the kernels, which handle 64 elements as one 64-bit mask.
 
-The intrinsics are written in LLVM's generic vector form (compare 64 lanes, read the flags as one integer), so every
-target compiles them with its own widest instructions and all give the same bytes. One names a processor's own
-instruction, `select64`, and has a portable twin that gives the same answers.
+The intrinsics use LLVM's generic vectors, so each target compiles them to its widest instructions and all produce the
+same bytes. Only `select64` uses a specific instruction (PDEP), and it has a portable fallback.
 """
 
 # ruff: noqa: ARG001 - numba calls an intrinsic with arguments of which it only needs the types
 from __future__ import annotations
 
-import hashlib
-from importlib.resources import files
 from typing import Any
 
 import numpy as np
-from llvmlite import binding, ir  # type: ignore[import-untyped]
+from llvmlite import ir  # type: ignore[import-untyped]
 from numba import njit, types
 from numba.core import cgutils as numba_cgutils
-from numba.core import config as numba_config
 from numba.core.caching import FunctionCache as NumbaCache
 from numba.extending import intrinsic as numba_intrinsic
+
+from .kernel_cache import KernelCache, has_fast_pdep
 
 LANES = 64  # elements per word of flags
 
@@ -26,35 +24,25 @@ LANES = 64  # elements per word of flags
 intrinsic: Any = numba_intrinsic
 cgutils: Any = numba_cgutils
 FunctionCache: Any = NumbaCache
-_CONFIG: Any = numba_config
 helper: Any = njit(nogil=True, inline="always")
 
 _I64 = ir.IntType(64)
 
 
-def _digest_of_sources() -> str:
-    """Of every file that a kernel may take code from."""
-    digest = hashlib.sha256()
-    for source in sorted(files(__package__).iterdir(), key=lambda each: each.name):
-        if source.name.endswith(".py"):
-            digest.update(source.read_bytes())
-    return digest.hexdigest()
-
-
-_SOURCES = _digest_of_sources()
-
-
-class _KernelCache(FunctionCache):  # type: ignore[misc, unused-ignore]
-    """Machine code on disk that is outdated once any file of this package changes: numba's own looks at one only."""
-
-    def _index_key(self, sig: Any, codegen: Any) -> Any:
-        return (*super()._index_key(sig, codegen), _SOURCES)
-
-
 def kernel(function: Any) -> Any:
-    """Decorator of a function to be compiled, without the interpreter's lock, and kept on disk."""
-    dispatcher: Any = njit(nogil=True)(function)
-    dispatcher._cache = _KernelCache(function)  # noqa: SLF001 - what njit(cache=True) does, with our cache
+    """Compile a function so that it runs without the GIL, and cache it on disk if it belongs to patchswarm."""
+    return _compile(function)
+
+
+def leaf_kernel(function: Any) -> Any:
+    """Like `kernel`, for a function that allocates nothing: it skips the atomic reference counting of its arrays."""
+    return _compile(function, _nrt=False)
+
+
+def _compile(function: Any, **options: Any) -> Any:
+    dispatcher: Any = njit(nogil=True, no_cfunc_wrapper=True, **options)(function)
+    if function.__module__.startswith("patchswarm."):
+        dispatcher._cache = KernelCache(function)  # noqa: SLF001 - what njit(cache=True) does, with our cache
     return dispatcher
 
 
@@ -310,12 +298,5 @@ def select64_deposit(word: Any, rank: Any) -> Any:
     return np.uint64(lowest_bit(_deposit(np.uint64(1) << rank, word)))
 
 
-def can_deposit() -> bool:
-    """True when kernels are compiled for this very processor and it has a fast PDEP (the first two Zens have not)."""
-    if _CONFIG.CPU_NAME is not None or _CONFIG.CPU_FEATURES is not None:
-        return False
-    slow = binding.get_host_cpu_name() in {"znver1", "znver2"}
-    return bool(binding.get_host_cpu_features().get("bmi2", False)) and not slow
-
-
+can_deposit = has_fast_pdep
 select64: Any = select64_deposit if can_deposit() else select64_portable

@@ -1,9 +1,8 @@
-"""The bit streams of a sparse record: events of band 0, then of band 1 and so on, each a Huffman code and raw bits.
+"""Write and read the two bit streams of a sparse record.
 
-Events go to two streams in turn: where an event starts is known only once the one before it in its stream has been
-looked up, so a processor works on both at once.
-Bits fill bytes from the low end. After a code come the gap's raw bits, then the step's; after the escape code six bits
-of gap bucket and the step class first.
+Events (changed elements) are ordered by band and alternate between the streams, so that the CPU can overlap two table
+lookups. Bits fill each byte from the low end. An event is a Huffman code, the gap's raw bits and the step's raw bits.
+The escape code is followed first by the gap bucket and the step class.
 """
 
 from __future__ import annotations
@@ -34,15 +33,15 @@ def write_events(counts: Any, gaps: Any, steps: Any, codes: Any, class_bits: Any
     other_held = np.uint64(0)
     other_bits = np.int64(0)
     other_at = middle
-    j = 0
+    j = np.uint64(0)
     for c in range(counts.size):
         for _ in range(counts[c]):
             gap = np.int64(gaps[j])
             step = (np.int64(steps[j]) << away) >> away
-            j += 1
+            j += one
             bucket = gap_bucket(gap)
             kind = step_class(step)
-            code = np.int64(codes[c, bucket * STEP_CLASSES + kind])
+            code = np.int64(codes[c, np.uint64(bucket * STEP_CLASSES + kind)])
             nb = bucket >> 1
             nv = kind >> 1
             raw_gap = np.uint64(gap + 2) & ((one << np.uint64(nb)) - one)

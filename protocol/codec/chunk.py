@@ -1,11 +1,12 @@
-"""The codec's public surface: spans in, self-contained chunks out, and chunks applied in place.
+"""The codec's public API: encode spans into chunks, and decode or apply chunks.
 
-A chunk needs no neighbour: it carries its own code tables and says which ranges of which regions it writes. How its
-bytes are laid out stands in `record`; how changed elements become symbols in `scan`, `stream` and `tables`.
+A chunk is self-contained: it carries its code tables and names the ranges that it writes. See docs/chunk-format.md.
 """
 
 from __future__ import annotations
 
+from .builder import ChunkBuilder
+from .changes import RecordChanges, decode_records
 from .compose import RegionEvents, chunk_events, compose
 from .decode import AppliedChunk, Resolve, apply_chunk, covered_ranges
 from .encode import encode_spans
@@ -14,8 +15,10 @@ from .spans import CodecOptions, EncodedChunk, Span
 
 __all__ = [
     "AppliedChunk",
+    "ChunkBuilder",
     "CodecOptions",
     "EncodedChunk",
+    "RecordChanges",
     "RegionEvents",
     "Resolve",
     "Span",
@@ -23,6 +26,7 @@ __all__ = [
     "chunk_events",
     "compose",
     "covered_ranges",
+    "decode_records",
     "encode_spans",
     "warm_up",
 ]

@@ -1,4 +1,4 @@
-"""Changes as plain lists of positions, and several transitions of one region made into one."""
+"""List a chunk's changes as positions and values, and merge the changes of consecutive patches."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 
 from ..dtypes import BITS, Kind
 from ..errors import BaseMismatchError
-from .decode import BandTable, dense_values, locate, ready_table
+from .decode import decode_sparse, dense_values
 from .pieces import Resolve, slot_pieces
 from .record import SPARSE, Reader, Segment
 from .ulp import order_of
@@ -40,21 +40,18 @@ def chunk_events(data: bytes | bytearray | memoryview, resolve: Resolve) -> list
     """
     reader = Reader(data)
     tables = reader.tables()
-    ready: dict[int, BandTable] = {}
     parts: dict[tuple[int, Kind], list[RegionEvents]] = {}
     while not reader.done:
         record = reader.record(tables)
         order = order_of(record.kind)
         pieces = slot_pieces(record.segments, resolve, order)
         if record.type == SPARSE:
-            if record.table not in ready:
-                ready[record.table] = ready_table(tables[record.table])
-            found = locate(record, ready[record.table], pieces, write=False)
+            found = decode_sparse(record, tables[record.table], pieces, write=False)
             for piece, first, last in zip(pieces, found.marks, found.marks[1:], strict=False):
                 chosen = np.concatenate([np.arange(a, b) for a, b in zip(first, last, strict=True)])
                 chosen = chosen[np.argsort(found.places[chosen], kind="stable")]
                 events = found.places[chosen], found.olds[chosen], found.news[chosen]
-                for part in _by_segment(piece.segments, record.kind, *events):
+                for part in events_by_segment(piece.segments, record.kind, *events):
                     parts.setdefault((part.region, part.kind), []).append(part)
         else:
             values = dense_values(record, pieces)
@@ -63,21 +60,21 @@ def chunk_events(data: bytes | bytearray | memoryview, resolve: Resolve) -> list
                 new = values[at : at + piece.values.size]
                 at += piece.values.size
                 places = np.flatnonzero(new != piece.values)
-                for part in _by_segment(piece.segments, record.kind, places, piece.values[places], new[places]):
+                for part in events_by_segment(piece.segments, record.kind, places, piece.values[places], new[places]):
                     parts.setdefault((part.region, part.kind), []).append(part)
     return [_join(parts[key]) for key in sorted(parts)]
 
 
-def _by_segment(
+def events_by_segment(
     segments: tuple[Segment, ...], kind: Kind, places: NDArray[Any], old: NDArray[Any], new: NDArray[Any]
 ) -> Iterator[RegionEvents]:
     """Events of a piece, sorted by place, handed to the segments they lie in."""
     start = first = 0
     for segment in segments:
         count = segment.size * 8 // BITS[kind]
-        last = int(np.searchsorted(places, start + count))
+        last = int(places.searchsorted(places.dtype.type(start + count)))
         if last > first:
-            positions = places[first:last].astype(np.int64) - start + segment.offset * 8 // BITS[kind]
+            positions = np.add(places[first:last], segment.offset * 8 // BITS[kind] - start, dtype=np.int64)
             yield RegionEvents(segment.region, kind, positions, old[first:last], new[first:last])
         start, first = start + count, last
 

@@ -1,9 +1,10 @@
-"""Chunks to bytes in place. Every record is checked in full before it writes its first byte."""
+"""Apply chunks in place. A record that fails its checksums leaves the bytes as they were."""
 
 from __future__ import annotations
 
 from collections.abc import Container
 from dataclasses import dataclass
+from functools import lru_cache
 from typing import Any
 
 import numpy as np
@@ -55,6 +56,7 @@ class Found:
     marks: list[NDArray[np.int64]]
 
 
+@lru_cache(maxsize=128)
 def ready_table(table: Table) -> BandTable:
     """Build the look-up tables of `table`."""
     entries = np.empty((len(table.bands), 4096), np.uint32)
@@ -76,9 +78,7 @@ def locate(record: Record, table: BandTable, pieces: list[SlotPiece], *, write: 
         raise CodecError(f"a record of {elements} elements names {total} changes")
     counts = np.array(record.counts, np.int64)
     size = len(record.payload)
-    stream = np.empty(size + 32, np.uint8)
-    stream[:size] = np.frombuffer(record.payload, np.uint8)
-    stream[size:] = 0
+    stream = np.frombuffer(bytearray().join((record.payload, bytes(32))), np.uint8)
     ranks = np.empty(total, np.uint32)
     steps = np.empty(total, order.dtype)
     class_bits = order.step_bits.bit_length()
@@ -86,7 +86,7 @@ def locate(record: Record, table: BandTable, pieces: list[SlotPiece], *, write: 
         raise CodecError("a record's streams do not decode")
     news = np.empty(total, order.dtype)
     seen = np.zeros(counts.size, np.int64)
-    ends = np.cumsum(counts)
+    ends = counts.cumsum()
     cursor = ends - counts
     found = Found(ranks, steps, news, [cursor.copy()])
     nowhere = np.empty(0, order.dtype)
@@ -100,7 +100,7 @@ def locate(record: Record, table: BandTable, pieces: list[SlotPiece], *, write: 
                 order.flip, order.step_shift, seen, cursor, ends, ranks, steps, news,
             )  # fmt: skip
         found.marks.append(cursor.copy())
-    problem = _verify(record, found, complete=np.array_equal(cursor, ends))
+    problem = _verify(record, found, complete=cursor.tobytes() == ends.tobytes())
     if problem is None:
         return found
     if write:
@@ -108,14 +108,32 @@ def locate(record: Record, table: BandTable, pieces: list[SlotPiece], *, write: 
     raise problem
 
 
+def decode_sparse(record: Record, table: Table, pieces: list[SlotPiece], *, write: bool) -> Found:
+    """Run `locate`; with `write`, also copy the gathered pieces that changed back to the slot."""
+    ready = ready_table(table)
+    found = locate(record, ready, pieces, write=write)
+    for piece, first, last in zip(pieces, found.marks, found.marks[1:], strict=False):
+        if write and piece.gathered and np.any(last > first):
+            put_elements(piece, piece.target, ready.order)
+    return found
+
+
+def write_dense(pieces: list[SlotPiece], values: NDArray[Any], order: Order) -> None:
+    """Write all elements `values` (n,) of a dense record to its pieces."""
+    at = 0
+    for piece in pieces:
+        put_elements(piece, values[at : at + piece.values.size], order)
+        at += piece.values.size
+
+
 def _verify(record: Record, found: Found, *, complete: bool) -> CodecError | None:
     """What is wrong with the events that were found, if anything."""
     if not complete:
         return BaseMismatchError("a record names elements that the base does not have")
     if check_of(found.olds) != record.check_old:
-        return BaseMismatchError("the old values a record was made against are not the base's")
+        return BaseMismatchError("a record was encoded against a different base")
     if check_of(found.news) != record.check_new:
-        return CodecError("a record's new values do not match its check")
+        return CodecError("a record's new values do not match its checksum")
     return None
 
 
@@ -132,10 +150,10 @@ def dense_values(record: Record, pieces: list[SlotPiece]) -> NDArray[Any]:
     if record.type == STEPS and pieces:
         old = pieces[0].values if len(pieces) == 1 else np.concatenate([piece.values for piece in pieces])
         if check_of(old) != record.check_old:
-            raise BaseMismatchError("the old values a record was made against are not the base's")
+            raise BaseMismatchError("a record was encoded against a different base")
     values = decode_dense(record, old)
     if check_of(values) != record.check_new:
-        raise CodecError("a record's new values do not match its check")
+        raise CodecError("a record's new values do not match its checksum")
     return values
 
 
@@ -149,7 +167,6 @@ def apply_chunk(
     """
     reader = Reader(data)
     tables = reader.tables()
-    ready: dict[int, BandTable] = {}
     done = AppliedChunk()
     while not reader.done:
         record = reader.record(tables)
@@ -158,20 +175,10 @@ def apply_chunk(
         order = order_of(record.kind)
         pieces = slot_pieces(record.segments, resolve, order)
         if record.type == SPARSE:
-            if record.table not in ready:
-                ready[record.table] = ready_table(tables[record.table])
-            found = locate(record, ready[record.table], pieces, write=True)
-            for piece, first, last in zip(pieces, found.marks, found.marks[1:], strict=False):
-                if piece.gathered and np.any(last > first):
-                    put_elements(piece, piece.target, order)
-            done.changed += found.places.size
+            done.changed += decode_sparse(record, tables[record.table], pieces, write=True).places.size
         else:
             values = dense_values(record, pieces)
-            at = 0
-            for piece in pieces:
-                part = values[at : at + piece.values.size]
-                at += piece.values.size
-                put_elements(piece, part, order)
+            write_dense(pieces, values, order)
             done.changed += values.size
         done.elements += record.size * 8 // BITS[record.kind]
         done.raw_bytes += record.size

@@ -1,4 +1,4 @@
-"""Regions that changed too much for positions to pay, and regions without a parent: byte planes, compressed.
+"""Encode dense records as compressed byte planes, for ranges that have no parent or changed too much for positions.
 
 STEPS planes hold the zigzagged ULP differences to the parent, VALUES planes the values themselves (floats rotated by
 one bit, so that the exponent fills a byte of its own). Plane b holds byte b of every element. Each is compressed by
@@ -196,7 +196,7 @@ def _expand(body: memoryview, method: int, size: int) -> NDArray[np.uint8]:
         elif method == LZ4:
             out = lz4.block.decompress(bytes(body), uncompressed_size=size)
         else:
-            raise CodecError(f"no plane method has number {method}")
+            raise CodecError(f"unknown plane method {method}")
     except (zstandard.ZstdError, lz4.block.LZ4BlockError, ValueError, MemoryError) as error:
         raise CodecError(f"a plane does not decompress: {error}") from error
     if len(out) != size:

@@ -1,6 +1,6 @@
-"""Spans to chunks: plan the bands from a sample, find the events, build the tables, pack records into chunks.
+"""Encode spans as records: choose bands from a sample, find the changed elements, and entropy-code them.
 
-Spans gathered into drafts of records, and drafts cut in two where a record came out too large.
+A record that would not fit a chunk is split in half.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from .bitstream import write_events
 from .dense import choose_dense, encode_dense, total_size
 from .huffman import ESCAPE, GAP_BUCKETS, STEP_CLASSES, BandWeights, build_encoder, quantise
 from .pieces import SMALL, SpanPiece, elements_of
-from .record import SPARSE, Segment, Table, check_of, varint, write_header, write_segments, write_table
+from .record import MAX_TABLES, SPARSE, Segment, Table, check_of, varint, write_header, write_segments, write_table
 from .scan import arrange, scan_bands, scan_plain
 from .spans import CodecOptions, EncodedChunk, Span
 from .ulp import LEVELS, Order, order_of
@@ -28,6 +28,7 @@ _SAMPLE_SHARE: Final = 256  # one element in so many is looked at to place the b
 _SAMPLE_LEAST: Final = 1 << 16  # but so many at least
 _ALWAYS_SPARSE: Final = 0.04  # share of changed elements up to which no other way is considered
 _NEVER_SPARSE: Final = 0.25
+_HEADER_BYTES: Final = 8
 _OVERHEAD: Final = 64  # bytes a record may be larger than what it covers
 
 
@@ -66,7 +67,7 @@ def drafts_of(spans: Sequence[Span], kind: Kind, limit: int) -> list[Draft]:
 
     for whole in spans:
         for span in _parts(whole, limit):
-            if span.new.size < SMALL and span.old is not None and np.array_equal(span.old, span.new):
+            if span.new.size < SMALL and span.old is not None and span.old.tobytes() == span.new.tobytes():
                 continue
             if size + span.new.size > limit:
                 close()
@@ -151,11 +152,11 @@ class _Events:
 
 
 @dataclass(frozen=True, slots=True)
-class _Coded:
+class EncodedRecord:
     """A finished record; that of a sparse one lacks its type and table number until it is put into a chunk."""
 
-    table: int | None
-    body: Sequence[bytes | memoryview]  # parts to be joined
+    table: bytes | None
+    body: bytes
     elements: int
     changed: int
     raw_bytes: int
@@ -164,7 +165,7 @@ class _Coded:
     @property
     def size(self) -> int:
         """Bytes in a chunk, at most."""
-        return total_size(self.body) + 3
+        return len(self.body) + 3
 
 
 def encode_spans(spans: Sequence[Span], options: CodecOptions, max_size: int) -> list[EncodedChunk]:
@@ -173,68 +174,53 @@ def encode_spans(spans: Sequence[Span], options: CodecOptions, max_size: int) ->
     Unchanged spans leave no trace; the result is empty when nothing changed. `max_size` is 32 KiB to 4 MiB; input may
     be tens of MiB. Spans may come in any order and must not overlap.
     """
+    records: list[EncodedRecord] = []
+    for (kind, incremental), members in group_spans(spans).items():
+        encoder = KindEncoder(kind, options, max_size)
+        records += encoder.encode_changes(members) if incremental else encoder.encode_full(members)
+    return [pack_chunk(group) for group in split_into_chunks(records, max_size)]
+
+
+def group_spans(spans: Iterable[Span]) -> dict[tuple[Kind, bool], list[Span]]:
+    """Group the non-empty spans by kind and by whether they have old bytes."""
     groups: dict[tuple[Kind, bool], list[Span]] = {}
     for span in spans:
         if span.new.size:
             groups.setdefault((span.kind, span.old is not None), []).append(span)
-    tables: list[bytes] = []
-    coded: list[_Coded] = []
-    for (kind, with_old), members in groups.items():
-        encoder = _Group(kind, options, max_size)
-        if with_old:
-            added, records = encoder.encode_changes(members, len(tables))
-            tables += added
-            coded += records
-        else:
-            coded += encoder.encode_full(members)
-    return _pack(coded, tables, max_size)
+    return groups
 
 
-def _pack(coded: Iterable[_Coded], tables: Sequence[bytes], max_size: int) -> list[EncodedChunk]:
-    """Fill chunks in order, each with the tables its own records need."""
-    chunks: list[EncodedChunk] = []
-    inside: list[_Coded] = []
-    used: list[int] = []
+def split_into_chunks(records: Iterable[EncodedRecord], max_size: int) -> list[list[EncodedRecord]]:
+    """Split records, in order, into groups that fit a chunk together with their tables."""
+    groups: list[list[EncodedRecord]] = []
+    tables: set[bytes] = set()
     size = 0
+    for record in records:
+        table = record.table or b""
+        size += record.size + (0 if table in tables else len(table))
+        tables.add(table)
+        if not groups or size > max_size or len(tables) > MAX_TABLES:
+            groups.append([])
+            tables, size = {table}, _HEADER_BYTES + record.size + len(table)
+        groups[-1].append(record)
+    return groups
 
-    def close() -> None:
-        nonlocal size
-        if not inside:
-            return
-        parts: list[bytes | memoryview] = [write_header([tables[index] for index in used])]
-        for record in inside:
-            if record.table is not None:
-                parts += (bytes((SPARSE,)), varint(used.index(record.table)))
-            parts += record.body
-        chunks.append(
-            EncodedChunk(
-                b"".join(parts),
-                sum(record.elements for record in inside),
-                sum(record.changed for record in inside),
-                sum(record.raw_bytes for record in inside),
-                sum(record.payload_bytes for record in inside),
-                len(inside),
-            )
-        )
-        inside.clear()
-        used.clear()
-        size = 0
 
-    for record in coded:
-        new_table = record.table is not None and record.table not in used
-        added = record.size + (len(tables[record.table]) if new_table and record.table is not None else 0)
-        if inside and size + added > max_size:
-            close()
-            new_table = record.table is not None
-            added = record.size + (len(tables[record.table]) if record.table is not None else 0)
-        if not inside:
-            size = 8
-        inside.append(record)
-        if new_table and record.table is not None:
-            used.append(record.table)
-        size += added
-    close()
-    return chunks
+def pack_chunk(records: Sequence[EncodedRecord]) -> EncodedChunk:
+    """Join records and the tables that they use into a chunk."""
+    tables: dict[bytes, int] = {}
+    parts: list[bytes] = []
+    elements = changed = raw_bytes = payload_bytes = 0
+    for record in records:
+        if record.table is not None:
+            parts += (bytes((SPARSE,)), varint(tables.setdefault(record.table, len(tables))))
+        parts.append(record.body)
+        elements += record.elements
+        changed += record.changed
+        raw_bytes += record.raw_bytes
+        payload_bytes += record.payload_bytes
+    data = b"".join((write_header(list(tables)), *parts))
+    return EncodedChunk(data, elements, changed, raw_bytes, payload_bytes, len(records))
 
 
 class _Scratch:
@@ -245,20 +231,15 @@ class _Scratch:
         self.values = np.empty((room, 2), dtype)
 
 
-class _Counts:
+class Histograms:
     """Histograms of a group's events per band: gap buckets and step classes."""
 
     def __init__(self, bands: int) -> None:
         self.gaps = np.zeros((bands, GAP_BUCKETS), np.int64)
         self.steps = np.zeros((bands, STEP_CLASSES), np.int64)
 
-    def add(self, other: _Counts) -> None:
-        """Add another's counts to these."""
-        self.gaps += other.gaps
-        self.steps += other.steps
 
-
-class _Group:
+class KindEncoder:
     """Encodes the spans of one kind: they share a table."""
 
     def __init__(self, kind: Kind, options: CodecOptions, max_size: int) -> None:
@@ -269,56 +250,61 @@ class _Group:
         self.room = max_size - 1024  # for one record; its chunk also has a header and tables
         self.cuts = np.zeros(1, np.uint8)
         self.scratch = _Scratch(4096, self.order.dtype)
+        self.table = b""
         self.codes = np.empty((0, ESCAPE + 1), np.uint32)
 
-    def encode_full(self, spans: Sequence[Span]) -> list[_Coded]:
+    def encode_full(self, spans: Sequence[Span]) -> list[EncodedRecord]:
         """Records for spans without a parent."""
         drafts = drafts_of(spans, self.kind, self.room - _OVERHEAD)
         return [record for draft in drafts for record in self._dense(draft)]
 
-    def encode_changes(self, spans: Sequence[Span], first_table: int) -> tuple[list[bytes], list[_Coded]]:
-        """The tables that records need, to be numbered from `first_table` on, and the records of what changed."""
+    def encode_changes(self, spans: Sequence[Span]) -> list[EncodedRecord]:
+        """Records for what changed in spans with a parent."""
         drafts = drafts_of(spans, self.kind, RECORD_BYTES)
-        if not drafts:
-            return [], []
+        return self._encode_drafts(drafts) if drafts else []
+
+    def _encode_drafts(self, drafts: Sequence[Draft]) -> list[EncodedRecord]:
         present, changed = self._sample(drafts)
         elements = sum(draft.size for draft in drafts) * 8 // BITS[self.kind]
         scale = elements / max(1, int(present.sum()))
-        tables: list[bytes] = []
-        coded: list[_Coded] = []
+        coded: list[EncodedRecord] = []
         for members in alike(present, changed, scale, self.options.bands):
             seen, moved = present[members].sum(axis=0), changed[members].sum(axis=0)
             self.cuts = plan_cuts(seen, moved, int(seen.sum() * scale), self.options.bands)
-            table, records = self._encode_alike([drafts[i] for i in members], first_table + len(tables))
-            tables += [] if table is None else [table]
-            coded += records
-        return tables, coded
+            coded += self._encode_alike([drafts[i] for i in members])
+        return coded
 
-    def _encode_alike(self, drafts: Sequence[Draft], table_index: int) -> tuple[bytes | None, list[_Coded]]:
-        """The table, if any record needs it, and the records of drafts that share the cuts."""
-        counts = _Counts(self.cuts.size)
-        found: list[_Events | _Coded] = []
+    def _encode_alike(self, drafts: Sequence[Draft]) -> list[EncodedRecord]:
+        """Records for drafts that share the cuts and one table."""
+        counts = Histograms(self.cuts.size)
+        found: list[_Events | EncodedRecord] = []
         for draft in drafts:
             events = self._scan(draft, counts)
             if isinstance(events, _Events):
                 found.append(events)
             elif events:
                 found += self._dense_parts(draft)
-        if not any(isinstance(item, _Events) for item in found):
-            return None, [item for item in found if isinstance(item, _Coded)]
-        weights = self._weigh(counts)
-        self.codes = np.empty((self.cuts.size, ESCAPE + 1), np.uint32)
-        for c, band in enumerate(weights):
-            build_encoder(band.gaps, band.steps, self.codes[c])
-        coded: list[_Coded] = []
+        if any(isinstance(item, _Events) for item in found):
+            self.table, self.codes = self._choose_table(counts)
+        coded: list[EncodedRecord] = []
         for item in found:
-            coded += [item] if isinstance(item, _Coded) else self._write(item, table_index)
-        return write_table(Table(self.kind, self.cuts, weights)), coded
+            coded += [item] if isinstance(item, EncodedRecord) else self._write(item)
+        return coded
 
-    def _sample(self, drafts: Sequence[Draft]) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
+    def _choose_table(self, counts: Histograms) -> tuple[bytes, NDArray[np.uint32]]:
+        """The serialised table for these counts, and its codes (bands, 8193)."""
+        weights = self._weigh(counts)
+        codes = np.empty((self.cuts.size, ESCAPE + 1), np.uint32)
+        for c, band in enumerate(weights):
+            build_encoder(band.gaps, band.steps, codes[c])
+        return write_table(Table(self.kind, self.cuts, weights)), codes
+
+    def _sample(
+        self, drafts: Sequence[Draft], least: int = _SAMPLE_LEAST
+    ) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
         """Elements and changed elements per draft and level (drafts, 256), sampled; notes each draft's density."""
         elements = sum(piece.new.size for draft in drafts for piece in draft.pieces)
-        stride = max(1, min(_SAMPLE_SHARE, elements // _SAMPLE_LEAST))
+        stride = max(1, min(_SAMPLE_SHARE, elements // least))
         present = np.zeros((len(drafts), LEVELS), np.int64)
         changed = np.zeros((len(drafts), LEVELS), np.int64)
         order = self.order
@@ -332,24 +318,24 @@ class _Group:
             draft.density = int(changed[i].sum()) / max(1, int(present[i].sum()))
         return present, changed
 
-    def _scan(self, draft: Draft, counts: _Counts) -> _Events | bool:
+    def _scan(self, draft: Draft, counts: Histograms) -> _Events | bool:
         """The draft's events; False when nothing changed, True when it should be encoded densely."""
         if draft.density > _ALWAYS_SPARSE and choose_dense(draft.pieces, self.kind, self.options):
             return True
         order = self.order
         elements = draft.size * 8 // BITS[self.kind]
-        most = int(elements * _NEVER_SPARSE) + 256
-        room = min(most, int(elements * draft.density * 2) + 4096)
-        while True:
+        most = max(int(elements * _NEVER_SPARSE) + 256, 4096)
+        # Pages of the scratch that no event reaches are never touched, so its size costs nothing.
+        rooms = [most] if draft.density > _ALWAYS_SPARSE else [min(most, int(elements * _ALWAYS_SPARSE) + 4096), most]
+        for room in rooms:
             if self.scratch.marks.size < room:
                 self.scratch = _Scratch(room, order.dtype)
             scratch = self.scratch
-            found, segments = self._scan_pieces(draft, scratch)
+            found, segments = self._scan_pieces(draft, scratch.marks[:room], scratch.values)
             if found >= 0:
                 break
-            if room >= most:
+            if room == most or choose_dense(draft.pieces, self.kind, self.options):
                 return True
-            room = min(most, 4 * room)
         if not found:
             return False
         number = np.empty(self.cuts.size, np.int64)
@@ -361,7 +347,7 @@ class _Group:
         )  # fmt: skip
         return _Events(draft, tuple(segments), number, gaps, steps, check_of(olds), check_of(news))
 
-    def _scan_pieces(self, draft: Draft, scratch: _Scratch) -> tuple[int, list[Segment]]:
+    def _scan_pieces(self, draft: Draft, marks: NDArray[np.uint32], values: NDArray[Any]) -> tuple[int, list[Segment]]:
         """How many events the draft has, -1 for more than the scratch holds, and the segments they lie in."""
         order = self.order
         seen = np.zeros((self.cuts.size, 2), np.int64)
@@ -370,11 +356,11 @@ class _Group:
         for piece in draft.pieces:
             before, seen_before = found, seen.copy()
             if self.cuts.size == 1:
-                found = scan_plain(piece.old, piece.new, seen, scratch.marks, scratch.values, found)
+                found = scan_plain(piece.old, piece.new, seen, marks, values, found)
             else:
                 found = scan_bands(
                     piece.old, piece.new, order.key_mask, order.key_low, order.level_shift, self.cuts,
-                    seen, scratch.marks, scratch.values, found,
+                    seen, marks, values, found,
                 )  # fmt: skip
             if found < 0:
                 break
@@ -384,7 +370,7 @@ class _Group:
                 segments += piece.segments
         return found, segments
 
-    def _weigh(self, counts: _Counts) -> tuple[BandWeights, ...]:
+    def _weigh(self, counts: Histograms) -> tuple[BandWeights, ...]:
         weights = []
         for gap_counts, step_counts in zip(counts.gaps, counts.steps, strict=True):
             gaps = np.empty(GAP_BUCKETS, np.uint8)
@@ -394,7 +380,7 @@ class _Group:
             weights.append(BandWeights(gaps, steps))
         return tuple(weights)
 
-    def _write(self, events: _Events, table_index: int) -> list[_Coded]:
+    def _write(self, events: _Events) -> list[EncodedRecord]:
         """One sparse record, or several where one would be too large."""
         found = events.gaps.size
         half = 13 * ((found + 1) // 2) + 16
@@ -418,23 +404,23 @@ class _Group:
         if len(body) + 3 > covered + _OVERHEAD:
             return self._dense_parts(events.draft)
         if len(body) > self.room:
-            return self._rescan(halves(events.draft, self.kind), table_index)
-        return [_Coded(table_index, [body], covered * 8 // BITS[self.kind], found, covered, first + second)]
+            return self._rescan(halves(events.draft, self.kind))
+        return [EncodedRecord(self.table, body, covered * 8 // BITS[self.kind], found, covered, first + second)]
 
-    def _rescan(self, drafts: Sequence[Draft], table_index: int) -> list[_Coded]:
+    def _rescan(self, drafts: Sequence[Draft]) -> list[EncodedRecord]:
         """Scan and write with the tables already made; any event has a code in any table."""
-        coded: list[_Coded] = []
+        coded: list[EncodedRecord] = []
         bands = self.cuts.size
-        counts = _Counts(bands)
+        counts = Histograms(bands)
         for draft in drafts:
             events = self._scan(draft, counts)
             if isinstance(events, _Events):
-                coded += self._write(events, table_index)
+                coded += self._write(events)
             elif events:
                 coded += self._dense_parts(draft)
         return coded
 
-    def _dense_parts(self, draft: Draft) -> list[_Coded]:
+    def _dense_parts(self, draft: Draft) -> list[EncodedRecord]:
         """Dense records of a draft, none larger than a chunk."""
         if draft.size > self.room - 64:
             parts = halves(draft, self.kind)
@@ -442,7 +428,7 @@ class _Group:
                 return [record for half in parts for record in self._dense_parts(half)]
         return self._dense(draft)
 
-    def _dense(self, draft: Draft) -> list[_Coded]:
+    def _dense(self, draft: Draft) -> list[EncodedRecord]:
         body, segments, changed, payload = encode_dense(draft.pieces, self.kind, self.options)
         covered = sum(segment.size for segment in segments)
         if not segments:
@@ -451,4 +437,4 @@ class _Group:
             parts = halves(draft, self.kind)
             if len(parts) > 1:
                 return [record for half in parts for record in self._dense(half)]
-        return [_Coded(None, body, covered * 8 // BITS[self.kind], changed, covered, payload)]
+        return [EncodedRecord(None, b"".join(body), covered * 8 // BITS[self.kind], changed, covered, payload)]

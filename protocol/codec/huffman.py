@@ -1,4 +1,4 @@
-"""Code tables: from counts of gaps and steps to Huffman codes that both ends build alike.
+"""Build identical Huffman codes in the encoder and the decoder from histograms of gaps and steps.
 
 An event is one symbol: (gap bucket, step class). Within a band the two are nearly independent, so a table travels as
 two short rows of weights, not as a code length per pair: sender and receiver multiply them and build the same
@@ -242,7 +242,7 @@ def unpack_weights(data: memoryview, at: int, size: int) -> tuple[NDArray[np.uin
     """Read one row of `size` weights from `data[at:]`; returns it and where it ended. CodecError if it is malformed."""
     row = np.zeros(size, np.uint8)
     if at + 2 > len(data):
-        raise CodecError("a code table is cut short")
+        raise CodecError("a code table is truncated")
     first, count = data[at], data[at + 1]
     if first + count > size:
         raise CodecError(f"a code table names entry {first + count - 1} of {size}")
@@ -253,7 +253,7 @@ def unpack_weights(data: memoryview, at: int, size: int) -> tuple[NDArray[np.uin
         nonlocal half
         index = at + half // 2
         if index >= len(data):
-            raise CodecError("a code table is cut short")
+            raise CodecError("a code table is truncated")
         value = data[index] >> 4 if half % 2 else data[index] & 15
         half += 1
         return value
@@ -266,3 +266,22 @@ def unpack_weights(data: memoryview, at: int, size: int) -> tuple[NDArray[np.uin
             raise CodecError(f"a code table holds weight {previous}")
         row[i] = previous
     return row, at + (half + 1) // 2
+
+
+_SWAP_NIBBLES: Final = bytes((byte & 15) << 4 | byte >> 4 for byte in range(256))
+
+
+def weights_length(data: memoryview, rows: int) -> int:
+    """Return the bytes that `rows` rows of weights take at the start of `data`, without decoding them.
+
+    The result exceeds `len(data)` if they are truncated.
+    """
+    at = 0
+    for _ in range(rows):
+        count = data[at + 1] if at + 1 < len(data) else 0
+        nibbles = bytes(data[at + 2 : at + 2 + 2 * count]).translate(_SWAP_NIBBLES).hex()
+        escape = -3
+        while (escape := nibbles.find("f", escape + 3, count)) >= 0:
+            count += 2
+        at += 2 + (count + 1) // 2
+    return at

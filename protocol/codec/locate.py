@@ -1,9 +1,8 @@
-"""Decoding a sparse record, step two: find the elements that ranks speak of, and move them.
+"""Kernels that turn a sparse record's per-band ranks into positions and write the new values.
 
-Bands and ranks rest on values as they were before the record: a tile is sorted into bands before any of its elements
-is written, and no two events meet in one element. Places come from set bits of a word of flags inside the piece, so no
-content of a stream can lead outside it. Finding a place takes no branch: the word by comparing 64 running counts with
-the rank at once, the bit by `select64`.
+Bands depend on the old values, so a tile is classified before any of its elements is written. Positions come from set
+bits of masks within the piece, so a malformed stream cannot address memory outside it. The lookup is branch-free: one
+vector comparison with 64 prefix counts finds the word, and `select64` finds the bit.
 """
 
 from __future__ import annotations
@@ -133,3 +132,55 @@ def put_values(values: Any, places: Any, put: Any, first: Any, last: Any) -> Non
         place = np.int64(places[j])
         if place < values.size:
             values[place] = put[j]
+
+
+@kernel
+def scatter(target: Any, start: Any, positions: Any, values: Any) -> Any:
+    """Set target[positions[j] - start] = values[j] wherever that lies inside `target`; return how many did."""
+    count = min(positions.size, values.size)
+    written = 0
+    for j in range(count):
+        place = np.uint64(np.int64(positions[j]) - start)
+        if place < np.uint64(target.size):
+            prefetch(target, np.int64(positions[np.uint64(min(j + AHEAD, count - 1))]) - start)
+            target[place] = values[j]
+            written += 1
+    return written
+
+
+@kernel
+def shift_places(places: Any, firsts: Any, lasts: Any, by: Any) -> None:
+    """Add `by` to places[firsts[c] : lasts[c]] for every band c."""
+    for c in range(firsts.size):
+        for j in range(firsts[c], lasts[c]):
+            places[np.uint64(j)] += by
+
+
+@kernel
+def sort_events(
+    positions: Any, old: Any, new: Any, elements: Any, out_positions: Any, out_old: Any, out_new: Any
+) -> Any:
+    """Sort events by position. Return False unless the positions are distinct and below `elements`.
+
+    An event's index is its rank in a bitmap of all positions, which needs no comparisons for the CPU to mispredict.
+    """
+    one = np.uint64(1)
+    bitmap = np.zeros(elements // LANES + 1, np.uint64)
+    before = np.empty(bitmap.size, np.uint32)
+    for j in range(positions.size):
+        position = np.uint64(positions[j])
+        if position >= np.uint64(elements):
+            return False
+        bitmap[position >> np.uint64(6)] |= one << (position & np.uint64(63))
+    total = 0
+    for q in range(bitmap.size):
+        before[q] = total
+        total += popcount(bitmap[q])
+    for j in range(positions.size):
+        position = np.uint64(positions[j])
+        word = position >> np.uint64(6)
+        to = np.uint64(before[word] + popcount(bitmap[word] & ((one << (position & np.uint64(63))) - one)))
+        out_positions[to] = position
+        out_old[to] = old[j]
+        out_new[to] = new[j]
+    return total == positions.size

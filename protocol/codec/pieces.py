@@ -1,8 +1,7 @@
-"""Spans and segments as arrays of elements: the pieces that kernels run over.
+"""Present byte ranges as contiguous element arrays (pieces) for the kernels.
 
-A piece is one stretch of elements in memory. A large span is a piece by itself, seen in place; runs of small ones are
-gathered into one scratch piece, so that ten thousand tiny regions cost a few kernel calls. Gaps run on over the pieces
-of a record, so how a record is cut into pieces never shows in its bytes.
+A large range is used in place. Consecutive small ones are copied into one array, so that thousands of tiny tensors cost
+a few kernel calls. The split into pieces does not affect the encoded bytes.
 """
 
 from __future__ import annotations

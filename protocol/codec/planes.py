@@ -1,4 +1,4 @@
-"""A byte plane's own order-0 Huffman code: exponents of weights repeat in frequency, never in sequence.
+"""Order-0 Huffman coding of a byte plane. Weight exponents have skewed frequencies but no repeated sequences.
 
 A plane is cut into four parts of 8 * ceil(n / 32) bytes (the last ones of what is left), each a stream of its own of
 codes of at most 11 bits, filled from the low end. Four streams because where a code starts is known only once the one

@@ -1,4 +1,4 @@
-"""Compiles every kernel for every element width, so that no transition waits for a compiler."""
+"""Load or compile every kernel for every element width, so that no patch waits for the compiler."""
 
 from __future__ import annotations
 
@@ -53,6 +53,9 @@ def _signatures() -> list[tuple[Any, tuple[Any, ...]]]:
         (planes.fill_looks, (u32, scratch(types.uint64))),
         (planes.read_plane, (u8, i64, i64, scratch(types.uint64), u8, _I64, u8)),
         (bands.best_cuts, (scratch(types.float64), scratch(types.float64), _I64, i64)),
+        (bands.symbol_costs, (pairs, pairs, scratch(types.float64))),
+        (bands.cheapest_table, (pairs, pairs, scratch(types.float64, 2), _I64)),
+        (locate.shift_places, (u32, i64, i64, _I64)),
     ]
     for w in _WIDTHS:
         old, own, table = given(w), scratch(w), scratch(w, 2)
@@ -69,6 +72,8 @@ def _signatures() -> list[tuple[Any, tuple[Any, ...]]]:
                 (old, own, w, w, w, u8, w, _I64, i64, i64, i64, u32, own, own),
             ),
             (locate.put_values, (own, u32, own, _I64, _I64)),
+            (locate.scatter, (own, _I64, given(types.uint32), old)),
+            (locate.sort_events, (given(types.uint32), old, old, _I64, u32, own, own)),
             (dense.fill_planes, (old, _I64, u8)),
             (dense.put_plane, (given(types.uint8), _I64, _I64, own)),
             (dense.zigzag_steps, (old, old, w, _I64, own)),

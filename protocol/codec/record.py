@@ -1,7 +1,7 @@
-"""The bytes of a chunk: header, code tables, records. Reading and writing of everything but the entropy-coded payloads.
+"""Read and write a chunk's framing: header, code tables and records, except their entropy-coded payloads.
 
     chunk  = "PSC" version=1, varint tables, tables, records to the end
-    table  = u8 kind, u8 bands, bands - 1 cut levels u8, per band: gap weights, step weights (tables.pack_weights)
+    table  = u8 kind, u8 bands, bands - 1 cut levels u8, per band: gap weights, step weights (huffman.pack_weights)
     record = u8 type, then
         SPARSE: varint table, segments, bands x varint events, u32 check of old, u32 check of new, varint n, varint m,
                 n bytes, m bytes
@@ -21,6 +21,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import lru_cache
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -29,7 +30,7 @@ from numpy.typing import NDArray
 
 from ..dtypes import Kind, width_bytes
 from ..errors import CodecError
-from .huffman import GAP_BUCKETS, STEP_CLASSES, BandWeights, pack_weights, unpack_weights
+from .huffman import GAP_BUCKETS, STEP_CLASSES, BandWeights, pack_weights, unpack_weights, weights_length
 
 MAGIC: Final = b"PSC"
 VERSION: Final = 1
@@ -58,7 +59,7 @@ class Segment(NamedTuple):
     size: int
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, eq=False)
 class Table:
     """Cuts and weights of the bands of one element kind."""
 
@@ -89,7 +90,7 @@ class Record:
 
 def check_of(values: NDArray[np.generic]) -> int:
     """The 32-bit check of a contiguous array."""
-    return int(xxhash.xxh3_64_intdigest(values.view(np.uint8).data) & 0xFFFFFFFF)
+    return int(xxhash.xxh3_64_intdigest(values.data) & 0xFFFFFFFF)
 
 
 def varint(value: int) -> bytes:
@@ -149,6 +150,11 @@ class Reader:
         """True when no byte is left."""
         return self._at >= len(self._data)
 
+    @property
+    def offset(self) -> int:
+        """The number of bytes consumed."""
+        return self._at
+
     def take(self, size: int) -> memoryview:
         """The next `size` bytes."""
         if size > len(self._data) - self._at:
@@ -159,7 +165,12 @@ class Reader:
 
     def byte(self) -> int:
         """The next byte."""
-        return self.take(1)[0]
+        try:
+            value = self._data[self._at]
+        except IndexError:
+            raise CodecError("chunk ends 1 byte early") from None
+        self._at += 1
+        return value
 
     def u32(self) -> int:
         """The next four bytes as a number."""
@@ -186,7 +197,7 @@ class Reader:
         try:
             return Kind(value)
         except ValueError:
-            raise CodecError(f"no element kind has number {value}") from None
+            raise CodecError(f"unknown element kind {value}") from None
 
     def weights(self, size: int) -> NDArray[np.uint8]:
         """The next row of weights."""
@@ -194,16 +205,15 @@ class Reader:
         return row
 
     def table(self) -> Table:
-        """The next table."""
-        kind = self.kind()
+        """The next table. Equal bytes give the same object while it is cached."""
+        start = self._at
+        self.byte()
         count = self.byte()
         if not 1 <= count <= MAX_BANDS:
             raise CodecError(f"a table has {count} bands")
-        cuts = np.array([0, *self.take(count - 1)], np.uint8)
-        if np.any(cuts[1:] <= cuts[:-1]):
-            raise CodecError("a table's band cuts do not rise")
-        bands = tuple(BandWeights(self.weights(GAP_BUCKETS), self.weights(STEP_CLASSES)) for _ in range(count))
-        return Table(kind, cuts, bands)
+        self.take(count - 1)
+        self.take(weights_length(self._data[self._at :], 2 * count))
+        return _parse_table(bytes(self._data[start : self._at]))
 
     def tables(self) -> tuple[Table, ...]:
         """The chunk's header and tables."""
@@ -211,7 +221,7 @@ class Reader:
             raise CodecError("not a chunk: it does not start with PSC")
         version = self.byte()
         if version != VERSION:
-            raise CodecError(f"chunk format {version} is not known here, only {VERSION}")
+            raise CodecError(f"chunk format {version} is not supported; this release reads format {VERSION}")
         count = self.varint()
         if count > MAX_TABLES:
             raise CodecError(f"a chunk names {count} tables")
@@ -232,7 +242,7 @@ class Reader:
             step = zigzag >> 1 if zigzag & 1 == 0 else -(zigzag >> 1) - 1
             region += step
             if not 0 <= region <= MAX_REGION:
-                raise CodecError(f"no region has number {region}")
+                raise CodecError(f"region number {region} is out of range")
             offset = self.varint() * width if head & 1 else (end if step == 0 else 0)
             if not head & 2:
                 size = self.varint() * width
@@ -262,7 +272,7 @@ class Reader:
             payload = self.take(split + rest)
             return Record(SPARSE, table.kind, segments, index, counts, check_old, check_new, payload, split)
         if kind_of_record not in (RAW, STEPS, VALUES):
-            raise CodecError(f"no record type has number {kind_of_record}")
+            raise CodecError(f"unknown record type {kind_of_record}")
         kind = self.kind()
         segments = self.segments(kind)
         check_old = self.u32() if kind_of_record == STEPS else 0
@@ -277,3 +287,14 @@ class Reader:
             self.byte()
             self.take(self.varint())
         return self._data[start : self._at]
+
+
+@lru_cache(maxsize=256)
+def _parse_table(data: bytes) -> Table:
+    reader = Reader(data)
+    kind, count = reader.kind(), reader.byte()
+    cuts = np.array([0, *reader.take(count - 1)], np.uint8)
+    if np.any(cuts[1:] <= cuts[:-1]):
+        raise CodecError("a table's band cuts are not increasing")
+    bands = tuple(BandWeights(reader.weights(GAP_BUCKETS), reader.weights(STEP_CLASSES)) for _ in range(count))
+    return Table(kind, cuts, bands)

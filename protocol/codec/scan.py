@@ -1,7 +1,7 @@
-"""Encoding, step one: find what changed and how far apart, band by band, in one pass over old and new values.
+"""Kernels that find changed elements (events) and the gaps between them, in one pass over old and new values.
 
-Elements fall into bands by their old value, which both ends know. Gaps are counted in elements of the event's own band,
-so a band of values that hardly ever move costs the others nothing.
+An element's band follows from its old value, which the decoder also has. Gaps count only elements of the event's own
+band, so values that rarely change do not lengthen the gaps of the others.
 """
 
 from __future__ import annotations
@@ -128,9 +128,11 @@ def arrange(
     k = marks.size
     n = counts.size
     size = values.itemsize
-    counts[:] = 0
-    for j in range(k):
-        counts[np.int64(marks[j]) >> BAND_SHIFT] += 1
+    for c in range(n):  # a pass per band vectorises; a histogram would wait for each store
+        count = np.uint32(0)
+        for j in range(k):
+            count = np.uint32(count + np.uint32(np.uint32(marks[j] >> np.uint32(BAND_SHIFT)) == np.uint32(c)))
+        counts[c] = count
     place = np.zeros(n, np.int64)
     for c in range(1, n):
         place[c] = place[c - 1] + counts[c - 1]
@@ -138,8 +140,8 @@ def arrange(
         mark = np.int64(marks[j])
         band = mark >> BAND_SHIFT
         gap = mark & ((1 << BAND_SHIFT) - 1)
-        to = place[band]
-        place[band] = to + 1
+        to = np.uint64(place[band])
+        place[band] += 1
         old = values[j, 0]
         new = values[j, 1]
         step = step_between(old, new, flip, step_shift, size)
@@ -147,8 +149,8 @@ def arrange(
         steps[to] = step
         olds[to] = old
         news[to] = new
-        gap_counts[band, gap_bucket(gap)] += 1
-        step_counts[band, step_class(step)] += 1
+        gap_counts[band, np.uint64(gap_bucket(gap))] += 1
+        step_counts[band, np.uint64(step_class(step))] += 1
 
 
 @helper
@@ -167,7 +169,7 @@ def step_between(old: Any, new: Any, flip: Any, step_shift: Any, size: Any) -> A
 
 @helper
 def gap_bucket(gap: Any) -> Any:
-    """Bucket of a gap below 2^32: see tables."""
+    """Bucket of a gap below 2^32: see `huffman`."""
     s = np.uint64(gap + 2)
     nb = highest_bit(s) - 1
     return 2 * nb + np.int64((s >> np.uint64(nb)) & np.uint64(1))
@@ -175,6 +177,6 @@ def gap_bucket(gap: Any) -> Any:
 
 @helper
 def step_class(step: Any) -> Any:
-    """Class of a step that is not zero: see tables."""
+    """Class of a step that is not zero: see `huffman`."""
     negative = np.int64(step < 0)
     return 2 * highest_bit(np.uint64((step ^ -negative) + negative)) + negative

@@ -1,4 +1,4 @@
-"""What goes into the encoder and what comes out."""
+"""The encoder's inputs, options and output."""
 
 from __future__ import annotations
 

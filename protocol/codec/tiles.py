@@ -1,7 +1,7 @@
-"""Tiles: the bands of a few thousand elements at a time, as words of flags and running counts in the L1 cache.
+"""Classify a tile of 4,096 elements into bands, as bit masks and prefix counts that fit the L1 cache.
 
-Both ends walk a piece tile by tile. An element's level is the top of its old value (a float's exponent); a band is a
-range of levels. How a piece is cut into tiles never shows in a chunk's bytes.
+An element's level is the top bits of its old value (a float's exponent), and a band is a range of levels. The tile size
+does not affect the encoded bytes.
 """
 
 from __future__ import annotations
@@ -10,7 +10,18 @@ from typing import Any, Final
 
 import numpy as np
 
-from .bits import LANES, atleast64, differ64, helper, kernel, level64, lowest_bit, popcount, prefetch64, running_counts
+from .bits import (
+    LANES,
+    atleast64,
+    differ64,
+    helper,
+    leaf_kernel,
+    level64,
+    lowest_bit,
+    popcount,
+    prefetch64,
+    running_counts,
+)
 
 NOWHERE: Final = 65535
 TILE: Final = 4096  # elements; a count of them fits uint16
@@ -34,12 +45,26 @@ def flag_bands(levels: Any, q: Any, cuts: Any, flags: Any) -> None:
     last = cuts.size - 1
     for c in range(last):
         here = atleast64(levels, q * LANES, cuts[c + 1])
-        flags[c * WORDS + q] = above & ~here
+        # `here` is a subset of `above`. Given `above & ~here`, LLVM carries 64 one-bit lanes around the loop, and
+        # without AVX-512 mask registers it moves them one at a time.
+        flags[np.uint64(c * WORDS + q)] = above - here
         above = here
-    flags[last * WORDS + q] = above
+    flags[np.uint64(last * WORDS + q)] = above
 
 
-@kernel
+@helper
+def _flag_four_bands(levels: Any, q: Any, cuts: Any, flags: Any) -> None:
+    """`flag_bands` for the default of four bands, with the three `cuts` as a tuple that stays in registers."""
+    first = atleast64(levels, q * LANES, cuts[0])
+    second = atleast64(levels, q * LANES, cuts[1])
+    third = atleast64(levels, q * LANES, cuts[2])
+    flags[np.uint64(q)] = ~first
+    flags[np.uint64(WORDS + q)] = first - second
+    flags[np.uint64(2 * WORDS + q)] = second - third
+    flags[np.uint64(3 * WORDS + q)] = third
+
+
+@leaf_kernel
 def band_tail(
     values: Any, base: Any, size: Any, mask: Any, low: Any, shift: Any, cuts: Any, levels: Any, flags: Any
 ) -> None:
@@ -58,7 +83,7 @@ def band_tail(
         flags[band * WORDS + start // LANES] |= np.uint64(1) << np.uint64(t - start)
 
 
-@kernel
+@leaf_kernel
 def count_bands(flags: Any, bands: Any, words: Any, counts: Any) -> None:
     """counts[72 c + q] (uint16): elements of band c before word q of a tile of `words` words; 65535 after the last."""
     if words == WORDS:
@@ -77,7 +102,7 @@ def count_bands(flags: Any, bands: Any, words: Any, counts: Any) -> None:
             counts[row + q] = NOWHERE
 
 
-@kernel
+@leaf_kernel
 def band_tile(
     values: Any,
     base: Any,
@@ -98,10 +123,14 @@ def band_tile(
     read-ahead follows a steady stream, not bursts.
     """
     whole = size // LANES
+    three = (cuts[1], cuts[2], cuts[3]) if cuts.size == 4 else (cuts[0], cuts[0], cuts[0])
     for q in range(whole):
         prefetch64(values, base + q * LANES + AHEAD)
         level64(values, base + q * LANES, mask, low, shift, levels, q * LANES)
-        flag_bands(levels, q, cuts, flags)
+        if cuts.size == 4:
+            _flag_four_bands(levels, q, three, flags)
+        else:
+            flag_bands(levels, q, cuts, flags)
     words = whole
     if whole * LANES < size:
         band_tail(values, base, size, mask, low, shift, cuts, levels, flags)
@@ -109,7 +138,7 @@ def band_tile(
     count_bands(flags, cuts.size, words, counts)
 
 
-@kernel
+@leaf_kernel
 def differ_tile(
     old: Any,
     new: Any,
@@ -126,12 +155,16 @@ def differ_tile(
 ) -> None:
     """`band_tile` of `old`, and bit t of words[q] (64,) uint64 where element 64 q + t differs from `new`'s."""
     whole = size // LANES
+    three = (cuts[1], cuts[2], cuts[3]) if cuts.size == 4 else (cuts[0], cuts[0], cuts[0])
     for q in range(whole):
         prefetch64(old, base + q * LANES + AHEAD)
         prefetch64(new, base + q * LANES + AHEAD)
         words[q] = differ64(old, new, base + q * LANES)
         level64(old, base + q * LANES, mask, low, shift, levels, q * LANES)
-        flag_bands(levels, q, cuts, flags)
+        if cuts.size == 4:
+            _flag_four_bands(levels, q, three, flags)
+        else:
+            flag_bands(levels, q, cuts, flags)
     last = whole
     if whole * LANES < size:
         words[whole] = differ_tail(old, new, base, size)
@@ -140,7 +173,7 @@ def differ_tile(
     count_bands(flags, cuts.size, last, counts)
 
 
-@kernel
+@leaf_kernel
 def differ_tail(old: Any, new: Any, base: Any, size: Any) -> Any:
     """Flags of the differing elements of a tile's last, incomplete word."""
     word = np.uint64(0)
@@ -150,7 +183,7 @@ def differ_tail(old: Any, new: Any, base: Any, size: Any) -> Any:
     return word
 
 
-@kernel
+@leaf_kernel
 def list_places(words: Any, count: Any, places: Any) -> Any:
     """Places (4096 + 64,) uint16 of the set bits of words[:count]; returns how many."""
     one = np.uint64(1)

@@ -1,4 +1,4 @@
-"""The order of values: how each element kind maps to integers whose distance is counted in steps (ULPs).
+"""Map each element kind to ordered integers, so that a change is a number of steps (ULPs).
 
 A float's bits, read as sign and magnitude, map to a monotone two's complement integer by flipping the magnitude bits
 of negative values: ``y = x ^ (flip if x has its sign bit else 0)``. The map is its own inverse and a bijection over
@@ -87,7 +87,7 @@ def join_nibbles(elements: Any, out: Any) -> None:
 def frozen(values: NDArray[Any]) -> NDArray[Any]:
     """A read-only view: kernels are compiled for inputs of that one type."""
     out = values.view()
-    out.flags.writeable = False
+    out.setflags(write=False)
     return out
 
 

@@ -1,16 +1,17 @@
-"""Layout: which files a version has, and which typed regions tile each file, byte by byte.
+"""The layout of a version: its files, and the typed regions that cover each file.
 
-A layout is made from a checkpoint directory alone and encodes to the same bytes everywhere, so its BLAKE3
-root says whether two hosts see the same structure. Regions are numbered through all files in order; chunk
-records name them by that number.
+Equal layouts encode to equal bytes, so a BLAKE3 root identifies one. Regions are numbered in order across all files,
+and chunk records refer to them by number.
 """
 
 from __future__ import annotations
 
 import unicodedata
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from enum import IntEnum
-from typing import Annotated, Final
+from functools import cached_property
+from typing import Annotated, Any, Final, TypeVar
+from weakref import WeakValueDictionary
 
 import msgspec
 
@@ -19,12 +20,16 @@ from ..errors import LayoutError, MessageError
 from ..ids import Counter, digest
 from .serialization import pack, unpack_as
 
+T = TypeVar("T")
+
 BLOCK_BYTES: Final = 4 * 1024 * 1024
 """Every file is cut into blocks of 4 MiB, the last one shorter; the digest table has BLAKE3 of each."""
 
 MAX_FILES: Final = 100_000
 MAX_REGIONS: Final = 4_000_000
 MAX_LAYOUT_BYTES: Final = 256 * 1024 * 1024
+MAX_CHECKPOINT_BYTES: Final = 16 << 40
+_KEY_MARK: Final = "#"
 _MAX_PATH_BYTES: Final = 1024
 _MAX_NAME_BYTES: Final = 255
 _MAX_DEPTH: Final = 64
@@ -34,10 +39,10 @@ _RESERVED: Final = {"CON", "PRN", "AUX", "NUL", *(f"COM{n}" for n in range(1, 10
 class Role(IntEnum):
     """What a region is within its file."""
 
-    BLOB = 0  # a whole side file
+    BLOB = 0  # a whole side file, or a tensor of a GGUF or torch file
     HEADER = 1  # a safetensors header with its 8-byte length
     TENSOR = 2
-    GAP = 3  # bytes of a safetensors file that no tensor claims
+    GAP = 3  # bytes of a weight file outside its tensors
 
 
 class Region(msgspec.Struct, frozen=True, array_like=True):
@@ -51,13 +56,24 @@ class Region(msgspec.Struct, frozen=True, array_like=True):
     shape: tuple[int, ...] = ()
 
 
-class File(msgspec.Struct, frozen=True, array_like=True):
+class KeyedRegion(Region, frozen=True):
+    """A region that matches across versions by its name and `key`, whatever its role and file.
+
+    It is encoded as a tensor with the key appended to its dtype, so the first release derives the same matching. A
+    region that is not a safetensors tensor also moves its name there. Names then repeat, which makes that release
+    refuse to build engine deltas from them.
+    """
+
+    key: str = ""
+
+
+class File(msgspec.Struct, frozen=True, array_like=True, dict=True, weakref=True):
     """One file: its path below the version's directory, '/' between parts, and the regions that tile it."""
 
     path: Annotated[str, msgspec.Meta(min_length=1, max_length=_MAX_PATH_BYTES)]
     regions: tuple[Region, ...]
 
-    @property
+    @cached_property
     def size(self) -> int:
         """Bytes of the whole file."""
         return sum(region.size for region in self.regions)
@@ -72,20 +88,31 @@ class Placed(msgspec.Struct, frozen=True, array_like=True):
     region: Region
 
 
-class Layout(msgspec.Struct, frozen=True, array_like=True):
+class Layout(msgspec.Struct, frozen=True, array_like=True, dict=True, weakref=True):
     """All files of a version, sorted by path."""
 
     files: tuple[File, ...]
 
     def encode(self) -> bytes:
         """MessagePack; the same bytes for the same layout."""
-        return pack(self)
+        return self.derived(_encode)
 
     def root(self) -> bytes:
         """BLAKE3 of the encoded layout, 32 bytes."""
-        return digest(self.encode())
+        return self.derived(_root)
 
-    @property
+    def derived(self, compute: Callable[[Layout], T]) -> T:
+        """Return `compute(self)`, cached for this layout's lifetime. Pass a module-level function or class."""
+        if compute not in self._derived:
+            self._derived[compute] = compute(self)
+        value: T = self._derived[compute]
+        return value
+
+    @cached_property
+    def _derived(self) -> dict[object, Any]:
+        return {}
+
+    @cached_property
     def size(self) -> int:
         """Bytes of the whole checkpoint."""
         return sum(file.size for file in self.files)
@@ -108,14 +135,57 @@ class Layout(msgspec.Struct, frozen=True, array_like=True):
                 yield index, offset, min(BLOCK_BYTES, size - offset)
 
 
+_in_memory: Final[WeakValueDictionary[bytes, Layout]] = WeakValueDictionary()
+
+
+def known_layout(root: bytes) -> Layout | None:
+    """Return the validated layout with this root if anything in this process still holds it."""
+    return _in_memory.get(root)
+
+
+def intern_layout(layout: Layout) -> Layout:
+    """Validate a layout and return the one object shared by all equal layouts. Raises LayoutError."""
+    if (known := known_layout(layout.root())) is not None:
+        return known
+    check_layout(layout)
+    if len(layout.encode()) > MAX_LAYOUT_BYTES:
+        raise LayoutError(f"the names and shapes of its tensors take more than {MAX_LAYOUT_BYTES} bytes")
+    return _in_memory.setdefault(layout.root(), layout)
+
+
 def decode_layout(data: bytes) -> Layout:
-    """The layout in `data`, checked. Raises LayoutError for one that no node may write to its disk."""
+    """Decode and validate a layout, or return the equal one in memory. Raises LayoutError."""
+    if (known := known_layout(digest(data))) is not None:
+        return known
     try:
         layout = unpack_as(data, Layout, limit=MAX_LAYOUT_BYTES)
     except MessageError as error:
         raise LayoutError(f"layout does not decode: {error}") from None
-    check_layout(layout)
-    return layout
+    return intern_layout(Layout(tuple(File(file.path, tuple(map(_from_wire, file.regions))) for file in layout.files)))
+
+
+def _encode(layout: Layout) -> bytes:
+    return pack([[(file.path, list(map(_to_wire, file.regions))) for file in layout.files]])
+
+
+def _root(layout: Layout) -> bytes:
+    return digest(layout.encode())
+
+
+def _to_wire(region: Region) -> Region:
+    if not isinstance(region, KeyedRegion):
+        return region
+    name, dtype = (region.name, region.dtype) if region.role is Role.TENSOR else ("", region.name)
+    return Region(Role.TENSOR, region.kind, region.size, name, dtype + _KEY_MARK + region.key, region.shape)
+
+
+def _from_wire(region: Region) -> Region:
+    if _KEY_MARK not in region.dtype or region.role is not Role.TENSOR:
+        return region
+    rest, _, key = region.dtype.rpartition(_KEY_MARK)
+    if region.name:
+        return KeyedRegion(Role.TENSOR, region.kind, region.size, region.name, rest, region.shape, key)
+    return KeyedRegion(Role.BLOB, region.kind, region.size, rest, "", region.shape, key)
 
 
 def check_layout(layout: Layout) -> None:
@@ -168,14 +238,14 @@ def check_path(path: str) -> None:
 
 
 def match_regions(old: Layout, new: Layout) -> list[int]:
-    """For each region of `new`, the number of the region of `old` it is compared with, or -1 for none.
+    """Return, for each region of `new`, the number of its base region in `old`, or -1 if it has none.
 
-    Both ends compute this from the two layouts alone. Tensors match by name, dtype and size, wherever they
-    stand; other regions by path and place in the file's sequence of non-tensors, and size. A reshaped tensor
-    keeps its neighbourhood of values, so its shape does not matter.
+    Encoder and decoder each compute this, so the rule is part of the patch format and must not change. Tensors match by
+    name, dtype, size and key, in any file and shape. Other regions match by path, size and position among their file's
+    non-tensors.
     """
     if old == new:
-        return [placed.number for placed in new.placed()]
+        return list(range(sum(len(file.regions) for file in new.files)))
     table: dict[tuple[object, ...], int] = {}
     for key, placed in _keys(old):
         table.setdefault(key, placed.number)
@@ -187,7 +257,7 @@ def _keys(layout: Layout) -> Iterator[tuple[tuple[object, ...], Placed]]:
     for placed in layout.placed():
         if placed.file != file:
             file, nth = placed.file, 0
-        region = placed.region
+        region = _to_wire(placed.region)
         if region.role is Role.TENSOR:
             yield (region.name, region.dtype, region.kind, region.size), placed
         else:

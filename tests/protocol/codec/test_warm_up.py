@@ -9,7 +9,16 @@ import numpy as np
 from support.codec import Slot, changed_copy, random_bytes
 
 from patchswarm.protocol.codec import bands, bitstream, dense, huffman, locate, planes, scan
-from patchswarm.protocol.codec.chunk import CodecOptions, Span, apply_chunk, chunk_events, encode_spans, warm_up
+from patchswarm.protocol.codec.chunk import (
+    ChunkBuilder,
+    CodecOptions,
+    Span,
+    apply_chunk,
+    chunk_events,
+    decode_records,
+    encode_spans,
+    warm_up,
+)
 from patchswarm.protocol.dtypes import Kind
 
 
@@ -40,7 +49,13 @@ def test_every_kind_and_record_runs_on_what_warm_up_compiled():
                 slot = Slot({0: old.copy(), 1: old[:64].copy(), 2: np.zeros_like(old)})
                 for chunk in encode_spans(spans, CodecOptions(bands=count), 1 << 20):
                     chunk_events(chunk.data, slot.resolve)
+                    changes = list(decode_records(chunk.data, slot.resolve, write=False))
                     apply_chunk(chunk.data, slot.resolve)
+                    for each in changes:
+                        each.sorted().apply(slot.resolve)
+                builder = ChunkBuilder(CodecOptions(bands=count), 1 << 20)
+                builder.add(spans)
+                builder.add(spans)
     assert specialisations() == before
 
 
