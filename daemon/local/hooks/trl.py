@@ -17,6 +17,9 @@ from ..trainer.model_export import is_partitioned
 from ..trainer.publisher import Publisher
 from ..trainer.side_files import base_directory
 from .settings import publisher_for
+from .trl_rollout import FleetRollout, RolloutError
+
+__all__ = ["FleetRollout", "PatchswarmCallback", "RolloutError"]
 
 
 class PatchswarmCallback:

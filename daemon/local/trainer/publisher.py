@@ -20,6 +20,7 @@ from typing import Any, Final
 
 from ...errors import BadInputError
 from ..client import Client
+from ..fleet import BarrierResult, FleetStatus, Until
 from ..schemas import PublishProgress, PublishResult
 from . import collective, ranks, staging
 from .arrays import PIECE_BYTES, Cast, Reader, Spec
@@ -240,6 +241,25 @@ class Publisher:
             self._pending = None
             pending.result()
         return None if self.last is None else self.last.version
+
+    def wait_fleet(
+        self,
+        version: int | None = None,
+        *,
+        hosts: int | str = "all",
+        until: Until = "serving",
+        timeout_s: float | None = 60.0,
+    ) -> BarrierResult:
+        """Wait until enough hosts have a version, as `Client.wait_fleet`. Raises BarrierTimeoutError.
+
+        The default version is the last one that this object published, including a background publish.
+        """
+        wanted = self.flush() if version is None else version
+        return self.client.wait_fleet(self.stream, wanted, hosts=hosts, until=until, timeout_s=timeout_s)
+
+    def fleet(self) -> FleetStatus:
+        """List the version that each host has committed and serves."""
+        return self.client.fleet(self.stream)
 
     def use_base_of(self, model: Any) -> None:
         """Take `dtype="auto"` from the checkpoint that `model` was loaded from, for saved checkpoints too."""
