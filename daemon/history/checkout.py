@@ -17,7 +17,7 @@ from ...storage.checkpoint.base import BaseSource, verify_base
 from ...storage.errors import SlotGoneError
 from ...storage.files import Files
 from ...storage.pins import Checkout, VersionId
-from ...storage.slots.manager import StreamSlots
+from ...storage.slots.manager import Slot, StreamSlots
 from ...storage.space import Space
 from ..config.schema import Config, Stream
 from ..local.errors import UnknownVersionError
@@ -52,12 +52,13 @@ class CheckoutBuilder:
             StorageError: There is no space, or the result does not match the signed hashes.
 
         """
-        while True:
-            with contextlib.suppress(SlotGoneError):  # the slot that the chain starts from moved on: plan again
-                return await self._attempt(replica, wanted, scratch)
-
-    async def _attempt(self, replica: Replica, wanted: VersionId, scratch: Path) -> Checkout:
         slots = {slot.manifest: slot for slot in replica.slots.slots() if slot.proven and not slot.twin}
+        try:
+            return await self._build(replica, slots, wanted, scratch)
+        except SlotGoneError:  # the slot that the chain starts from took a newer version meanwhile
+            return await self._build(replica, {}, wanted, scratch)
+
+    async def _build(self, replica: Replica, slots: dict[bytes, Slot], wanted: VersionId, scratch: Path) -> Checkout:
         starts = self._bases(wanted.stream) | {name: slot.path for name, slot in slots.items()}
         chain = self._fleet.swarm.fetch.routing.obtainable_chain(wanted.stream, frozenset(starts), wanted.manifest)
         manifest = self._fleet.view.manifest(wanted.manifest)
