@@ -161,7 +161,7 @@ ALIASES: Final = {
     "daemon.local_base": _to("daemon.replica.local_base"),
     "daemon.locking": _to("daemon.runtime.file_lock"),
     "daemon.logs": _to("daemon.telemetry.logs"),
-    "daemon.making": _to("daemon.publish.version_encoder", Making="VersionEncoder"),
+    "daemon.making": _to("daemon.publish.version_encoder", "daemon.publish.chunk_sizing", Making="VersionEncoder"),
     "daemon.manager": _to("daemon.systemd"),
     "daemon.membership": _to("daemon.cli.setup"),
     "daemon.memory": _to("daemon.runtime.allocator"),
