@@ -18,6 +18,7 @@ from .errors import InUseError
 from .group_access import grant_group_access
 from .home import Home
 from .pki.identity import load_for_start
+from .runtime.descriptors import raise_open_file_limit
 from .systemd import ServiceManager
 from .telemetry import logs
 from .telemetry.logs import LogFormat
@@ -47,6 +48,7 @@ def run(home: Home, log_format: LogFormat | None = None) -> None:
 
         from .node import serve
 
+        raise_open_file_limit()
         sys.setswitchinterval(SWITCH_S)
         manager = ServiceManager.of(os.environ)
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -38,6 +38,8 @@ class OpenVersion:
     info: VersionInfo
     voided: threading.Event = field(default_factory=threading.Event)
     """Set when the hold is lost because the version was withdrawn: a transfer is then cut, not finished."""
+    digests: Callable[[], Awaitable[bytes | None]] | None = None
+    """Reads the version's signed digest table."""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -54,6 +54,9 @@ def verify(*, stream: str, repair: bool, as_json: bool, home: Home, socket: Path
     wrong = sum(slot.left for slot in slots)
     if wrong:
         raise DamagedError(f"{wrong} blocks of {stream} are damaged and not repaired yet; see 'patchswarm status'")
+    newest = max(slots, key=lambda slot: (not slot.twin, slot.epoch, slot.version), default=None)
+    if newest is not None and newest.problem:
+        raise DamagedError(f"version {newest.version} of {stream} could not be verified: {newest.problem}")
 
 
 @contextlib.contextmanager

@@ -113,7 +113,7 @@ class Storage(Section, frozen=True):
     ] = 0.0
     verify: Annotated[
         Literal["background", "full"],
-        _doc("When the full digest table is checked: 'background' after commit, 'full' before it."),
+        _doc("What verifies a version before its commit: 'background' signed checksums, 'full' BLAKE3 hashes."),
     ] = "background"
     verify_every_s: Annotated[Seconds, _doc("Each slot is checked in full again at least this often, in seconds.")] = (
         3600.0
@@ -127,7 +127,7 @@ class Storage(Section, frozen=True):
         Seconds | Literal["auto"],
         _doc(
             "Minimum time between two commits of one stream, in seconds; versions in between are applied in one go. "
-            "'auto': none in RAM, on a disk what writing the model at 1 GB/s takes."
+            "'auto': on a disk and while nobody reads the stream, the time to write the model at 1 GB/s."
         ),
     ] = "auto"
 

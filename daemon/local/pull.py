@@ -14,10 +14,11 @@ from pathlib import Path
 from typing import IO, Final
 
 from ...protocol.errors import LayoutError
+from ...protocol.wire.file_digest import FileHasher
 from ...protocol.wire.layout import check_path
 from ..errors import BadInputError, reason
 from .connection import DaemonAddress, read_json, stream_path
-from .errors import ConnectionLostError, LocalError
+from .errors import ConnectionLostError, LocalError, StorageFailedError
 from .schemas import FileList, LeaseInfo, VersionInfo
 
 Progress = Callable[[int, int], None]
@@ -43,7 +44,7 @@ def pull_files(
         writer = _Writer(folder, sum(file.size_bytes for file in listing.files), progress)
         for file in listing.files:
             with address.exchange("GET", stream_path(*root, _checked(file.path)), timeout_s=timeout_s) as response:
-                writer.copy(file.path, file.size_bytes, response)
+                writer.copy(file.path, file.size_bytes, response, file.digest)
     return listing.version
 
 
@@ -132,15 +133,23 @@ class _Writer:
         self._progress = progress
         self.done_bytes = 0
 
-    def copy(self, path: str, size_bytes: int, source: IO[bytes] | HTTPResponse) -> None:
+    def copy(self, path: str, size_bytes: int, source: IO[bytes] | HTTPResponse, digest: str = "") -> None:
         target, before = self._folder / path, self.done_bytes
         target.parent.mkdir(parents=True, exist_ok=True)
+        hasher = FileHasher()
         with target.open("xb") as output:
             while piece := source.read(_BUFFER_BYTES):
                 self.done_bytes += output.write(piece)
+                if digest:
+                    hasher.update(piece)
                 if self._progress is not None:
                     self._progress(self.done_bytes, self._total_bytes)
         _check_size(path, self.done_bytes - before, size_bytes)
+        if digest and hasher.hexdigest() != digest:
+            raise StorageFailedError(
+                f"{path}: the daemon's copy differs from the published file",
+                remedy="run 'patchswarm verify --repair', then pull again",
+            )
 
 
 def _check_size(what: str, received_bytes: int, expected_bytes: int) -> None:

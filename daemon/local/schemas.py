@@ -301,6 +301,8 @@ class FileInfo(msgspec.Struct, frozen=True, kw_only=True):
 
     path: str
     size_bytes: int
+    digest: str = ""
+    """BLAKE3, in hex, of the signed BLAKE3 hashes of the file's 4 MiB blocks. Empty if the node lacks them."""
 
 
 class FileList(msgspec.Struct, frozen=True, kw_only=True):

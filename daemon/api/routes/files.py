@@ -12,6 +12,7 @@ from typing import Annotated, Any, Final
 import msgspec
 from aiohttp import web
 
+from ....protocol.wire.file_digest import file_digests
 from ....protocol.wire.layout import Layout, Role
 from ...local.errors import (
     AmbiguousTensorError,
@@ -131,7 +132,11 @@ class FileEndpoints:
         """GET …/files."""
         async with self._service.open_version(call.stream, call.version) as opened:
             index = await self._index(opened)
-            files = [FileInfo(path=path, size_bytes=size) for path, size in index.files.items()]
+            table = await opened.digests() if opened.digests else None
+            digests = file_digests(opened.layout, table) if table else {}
+            files = [
+                FileInfo(path=path, size_bytes=size, digest=digests.get(path, "")) for path, size in index.files.items()
+            ]
             return FileList(version=opened.info, files=files)
 
     async def file(self, call: Call[Nothing, Nothing]) -> web.StreamResponse:
@@ -212,7 +217,7 @@ class FileEndpoints:
 def _open(opened: OpenVersion, path: str, least_bytes: int) -> Iterator[int]:
     """A descriptor of one of the version's files. Raises StorageFailedError when the slot does not have it whole."""
     try:
-        descriptor = os.open(opened.path / path, os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW)
+        descriptor = os.open(opened.path / path, os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW | os.O_NONBLOCK)
     except OSError as error:
         raise StorageFailedError(f"{opened.path / path}: {error.strerror}", remedy=_DAMAGED) from None
     try:
