@@ -96,6 +96,7 @@ class Publisher:
                     await asyncio.to_thread(check, source)
                 self._begin_stream(stream, key)
                 replica = self._replica(stream)
+                await replica.verified()
                 async with replica.building_lock:
                     parent = self._parent(stream, replica)
                     draft = Draft(
