@@ -37,8 +37,8 @@ from ..config.schema import Stream
 from ..replica.patch_reader import read_digests, read_layout
 from ..replica.replica import Replica
 from ..runtime.threads import finish
+from .chunk_sizing import MIN_JOB_BYTES
 from .context import PublishContext, Signed, signed
-from .version_encoder import MIN_JOB_BYTES
 
 _log: Final = structlog.get_logger(__name__)
 
