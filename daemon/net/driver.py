@@ -265,7 +265,16 @@ class SwarmDriver:
         self._record.drop_head(stream)
         self._say_record()
 
+    def set_seeding(self, stream: str, *, seeding: bool) -> None:
+        """Switch between following a stream and only seeding this node's own parts of it."""
+        routing = self.swarm.fetch.routing
+        if seeding != (stream in routing.seeding):
+            routing.seeding ^= {stream}
+            routing.discard_plan(stream)
+            self._say_record()
+
     def _say_record(self) -> None:
+        self._record.seeding = tuple(sorted(self.swarm.fetch.routing.seeding))
         self._record_due = None
         self.standing.said_s = self._now()
         self.swarm.tell_time(int(time.time()), self._now())  # the record is checked against this time

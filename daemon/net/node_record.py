@@ -49,6 +49,7 @@ class OwnRecord:
         self._heads: dict[str, Head] = {}
         self.site = site
         self.stopped = False
+        self.seeding: tuple[str, ...] = ()
         self.membership = identity.membership
         """Replaced when the certificate is renewed."""
         last = int.from_bytes(catalog.get(_SERIAL) or b"", "big")
@@ -78,7 +79,7 @@ class OwnRecord:
         """The signed NodeRecord, newer than every one before."""
         self._serial = _serial_after(self._serial)
         self._clock_offset_s = time.time() - time.monotonic()
-        heads = tuple(self._heads[stream] for stream in sorted(self._heads))[:MAX_STREAMS]
+        heads = tuple(self._heads[stream] for stream in sorted(self._heads) if stream not in self.seeding)[:MAX_STREAMS]
         own = self._identity
         record = NodeRecord(
             own.node_public_key,
@@ -92,6 +93,7 @@ class OwnRecord:
             more_heads=heads[_MAX_HEADS:],
             stopped=self.stopped,
             issuer_proof=self._issuer_proof,
+            seeding=self.seeding,
         )
         return sign(record, own.node_key)
 

@@ -62,6 +62,8 @@ class View:
 
     def lag(self, stream: str, current: tuple[int, int] | None) -> Lag:
         """How far (epoch, version) `current`, None for nothing, is behind the newest announced version."""
+        if stream in self._swarm.fetch.routing.seeding:
+            return Lag(0, 0.0)
         newer = {
             (header.epoch, header.version)
             for header in self._swarm.gossip.headers(stream)
@@ -120,6 +122,8 @@ class View:
 
         It starts from the version `current`, or from nothing when that is empty.
         """
+        if stream in self._swarm.fetch.routing.seeding:
+            return None
         table = self._swarm.fetch.stock.series
         following = self._swarm.fetch.routing.following.get(stream)
         if following is not None and following.route:
@@ -145,6 +149,8 @@ class View:
     def has_chunks(self, transition: Transition) -> bool:
         """Whether any chunk of a transition is here."""
         series = self._swarm.fetch.stock.series.get(transition.attempt)
+        if series is not None and len(transition.parts) > 1 and self._is_ours(series) and not series.missing_meta():
+            return True  # this node's own part may be empty
         return series is not None and bool(series.have.data)
 
     def sites(self) -> int:

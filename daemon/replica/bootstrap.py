@@ -61,6 +61,8 @@ class Bootstrap:
         """Whether nothing is here, and every way in is closed or costs more than the whole version."""
         replica, stream = self._replica, self._replica.stream
         head = self._fleet.swarm.gossip.head(stream)
+        if stream in self._fleet.swarm.fetch.routing.seeding:
+            return False
         if head is None or replica.slots.slots() or replica.rebuilding is not None or replica.compares_base:
             return False
         cost = self._fleet.view.way_in_bytes(stream)

@@ -69,6 +69,8 @@ class ChainPlanner:
         come of a stream, and then build a version of so many; (stream, 0, 0) when nothing is to come any more."""
         self.mirrored: dict[str, frozenset[bytes]] = {}
         """By stream, attempts that can be had of a mirror, every chunk of them."""
+        self.seeding: set[str] = set()
+        """Streams of which this trainer node wants no version, only the metadata that names its own chunks."""
         self.following: dict[str, FollowedStream] = {}
         self._stale: dict[str, float] = {}  # stream -> since when its plan is out of date
 
@@ -129,7 +131,7 @@ class ChainPlanner:
         """Plan the route of one stream anew."""
         following = self.following.get(stream)
         target = self._gossip.head_digest(stream)
-        if following is None or target is None:
+        if following is None or target is None or stream in self.seeding:
             return
         following.route = self._route(following, target)
         announced = following.announced or ()
@@ -257,7 +259,7 @@ class ChainPlanner:
             for series in self._series.values()
             if series.transition is None and series.stream == following.stream
         ]
-        if making:
+        if making and following.stream not in self.seeding:
             targets = following.held.union(leg.target for leg in route)
             wanted += [series for series in making if not series.source or series.source in targets]
         return wanted
@@ -295,7 +297,7 @@ class ChainPlanner:
 
     def wanted_lists(self) -> list[PatchState]:
         """Series of which only the blobs are wanted: to compare a local base with, or to fetch a version in blocks."""
-        return [
+        return [series for stream in self.seeding for series in self._unlisted_since_snapshot(stream)] + [
             series
             for following in self.following.values()
             if following.lists_first or following.lists_of
@@ -307,6 +309,13 @@ class ChainPlanner:
                 or (following.lists_first and series.transition.kind in (Route.FULL, Route.BASE))
             )
         ]
+
+    def _unlisted_since_snapshot(self, stream: str) -> list[PatchState]:
+        """Return the multi-part patches that lack metadata here, except old ones that retention may have deleted."""
+        patches = [each for each in self._gossip.routes(stream) if len(each.parts) > 1 and each.attempt in self._series]
+        first = max(((each.epoch, each.version) for each in patches if each.kind is Route.FULL), default=(0, 0))
+        states = (self._series[each.attempt] for each in patches)
+        return [state for state in states if state.version >= first and state.missing_meta()]
 
     def unavailable(self, stream: str) -> tuple[PatchState, int] | None:
         """Return the first planned patch with chunks that neither a peer nor the mirror offers, and their count."""

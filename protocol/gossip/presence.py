@@ -47,13 +47,14 @@ class Presence:
         connected = self._connected()
         return {node: record for node, record in self._gossip.nodes.items() if self._is_online(node, record, connected)}
 
-    def assignable(self) -> dict[bytes, NodeRecord]:
-        """Return the members that may be assigned chunks of a version published here.
+    def assignable(self, stream: str = "") -> dict[bytes, NodeRecord]:
+        """Return the members that may be assigned chunks of a version of `stream` published here.
 
         Everyone waits for an assigned node, so this needs a connection wherever the topology provides for one: to the
         node itself in a full mesh, and to its site in a larger fleet. A node that is left out still gets the version.
         """
-        online, reached = self.online(), {self._me, *self._connected()}
+        online = {node: each for node, each in self.online().items() if node == self._me or stream not in each.seeding}
+        reached = {self._me, *self._connected()}
         is_dialable = self._me in online and bool(online[self._me].addresses)
         if len(self._gossip.running()) <= FULL_MESH:
             return {
