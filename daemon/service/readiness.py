@@ -26,7 +26,7 @@ def _problem(status: StreamStatus | None, query: ReadinessQuery) -> str | None:
         return "unknown, or not followed by this node"
     if status.state is StreamState.VERIFYING:
         return "the local copy is being verified after a reboot"
-    if status.state is StreamState.PUBLISHING and status.head is not None:
+    if status.state in (StreamState.PUBLISHING, StreamState.SEEDING) and status.head is not None:
         return None
     if status.current is None:
         return "nothing committed yet"
