@@ -15,7 +15,7 @@ from . import backup, fleet, inspect, keys, publish, pull, rollback, setup, stat
 from .completion import completion
 from .console import printable
 from .gateway import gateway
-from .options import ENVIRONMENT_PREFIX
+from .options import ENVIRONMENT_PREFIX, name_environment_variables
 from .route import route
 from .watch import watch
 from .write_deltas import write_deltas
@@ -100,3 +100,4 @@ for _command in (
     completion,
 ):
     main.add_command(_command)
+name_environment_variables(main)
