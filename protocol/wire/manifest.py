@@ -125,6 +125,8 @@ class NodeRecord(msgspec.Struct, frozen=True, array_like=True, omit_defaults=Tru
     """With `stopped`: the node has left the cluster, or has enrolled and never started. Peer lists omit it."""
     seeding: Annotated[tuple[StreamName, ...], msgspec.Meta(max_length=256)] = ()
     """The streams of which this trainer node only seeds its own part. It downloads and relays none of their chunks."""
+    follow: Annotated[tuple[Label, ...], msgspec.Meta(max_length=32)] = ("*",)
+    """Globs of the streams that the node downloads; the default also stands for a list that is too long."""
 
     @property
     def all_heads(self) -> tuple[Head, ...]:
