@@ -1,13 +1,10 @@
-"""What can go wrong on disk: one small hierarchy for the whole storage floor.
-
-Each message names the file, version or chunk, and says what to do about it.
-"""
+"""Exceptions of the storage layer. Each message names the file, version or chunk, and a remedy."""
 
 from __future__ import annotations
 
 
 class StorageError(Exception):
-    """Root of everything this floor raises on purpose."""
+    """Base class of the storage layer's errors."""
 
 
 class NotACheckpointError(StorageError):
@@ -59,7 +56,7 @@ class NotNewerError(StorageError):
 
 
 class LoadInFullError(StorageError):
-    """Two versions that no delta leads between: tensors came, went or changed their shape, or too much has changed."""
+    """No delta connects two versions: their tensors differ in name, dtype or shape, or too much has changed."""
 
 
 class NotComparableError(StorageError):

@@ -1,8 +1,7 @@
-"""The one module through which storage reaches the operating system.
+"""Wrap the system calls that durable storage depends on, so that tests can inject faults.
 
-`Files` has the primitives, each one call that can fail on its own; tests subclass it to fail the n-th, to tear
-writes and to forget what was not synced. The functions below are made of primitives only. (SQLite does its own
-I/O; its commits pass through `Files.commit` so that they too are a point where a test may stop the world.)
+Each method of `Files` is one call. Tests subclass it to fail the n-th call, tear writes or lose unsynced data.
+SQLite does its own I/O, but its commits pass through `Files.commit`.
 """
 
 # These are the system calls themselves, one to a method.

@@ -1,7 +1,6 @@
-"""The scrub: everything kept is read again, slowly, so that a flipped bit is found before anybody needs the byte.
+"""Reread chunks and slots at a limited rate to find silent corruption.
 
-A damaged chunk leaves the store. A wrong block of a slot is mended from the slot's twin; where there is none the
-version is withdrawn, and the caller mends it from the swarm.
+A damaged chunk is deleted. A damaged block is repaired from the standby slot, or else its version is withdrawn.
 """
 
 from __future__ import annotations
@@ -46,7 +45,7 @@ def scrub_slots(
 ) -> None:
     """Hold every slot against its digest table (`digests_of(manifest)`, None when it is not here), one thread.
 
-    A version whose blocks were wrong is withdrawn before they are mended and proven again after.
+    A version whose blocks were wrong is withdrawn before they are repaired and proven again after.
     """
 
     def count(size_bytes: int) -> bool:

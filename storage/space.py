@@ -1,4 +1,4 @@
-"""Space: set aside before a download or a rebuild starts, so that two of them never count on the same bytes."""
+"""Reserve disk space before a download or rebuild, so that two of them never count on the same free bytes."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ class Reservation:
 
 
 class Space:
-    """What is set aside, by file system. Thread-safe. `margin_bytes` are never given out: the catalog must go on."""
+    """Reservations by file system. Thread-safe. `margin_bytes` always stay free for the catalog."""
 
     def __init__(self, files: Files | None = None, margin_bytes: int = 16 * 1024 * 1024) -> None:
         self._files = files or Files()
@@ -57,7 +57,7 @@ class Space:
             free = self._free_bytes(folder, device)
             if size_bytes > free:
                 raise NoSpaceError(
-                    f"{folder} has {max(free, 0)} bytes free and {what} needs {size_bytes}: free some, or give it more"
+                    f"{folder} has {max(free, 0)} bytes free and {what} needs {size_bytes}: free some space"
                 )
             self._reserved[device] = self._reserved.get(device, 0) + size_bytes
         return Reservation(self, device, size_bytes)

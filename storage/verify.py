@@ -1,4 +1,4 @@
-"""Holding files against the digest table: BLAKE3 of each 4 MiB block, in parallel."""
+"""Hash a version's 4 MiB blocks in parallel and compare them with its signed digest table."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from types import MappingProxyType
 from typing import Final
 
 import numpy as np
+import xxhash
 from blake3 import blake3
 
 from ..protocol.ids import digest
@@ -34,6 +35,9 @@ Hash = Callable[[Sequence[Block]], list[bytes]]
 Spread = Callable[[Hash, Iterable[Sequence[Block]]], Iterable[list[bytes]]]
 """`map`, over threads or not."""
 
+BlockHash = Callable[[Bytes], bytes]
+"""`block_digest` or `block_checksum`."""
+
 
 def block_digest(data: Bytes) -> bytes:
     """BLAKE3 of contiguous uint8 that come from memory: 32 bytes.
@@ -49,6 +53,13 @@ def block_digest(data: Bytes) -> bytes:
     return hasher.digest()
 
 
+def block_checksum(data: Bytes) -> bytes:
+    """Return XXH3-128 of contiguous uint8: 16 bytes. It detects damage, but not forgery."""
+    hasher = xxhash.xxh3_128()
+    hasher.update(data.data)  # unlike the one-shot function, this releases the GIL
+    return hasher.digest()
+
+
 @contextmanager
 def hashers(threads: int) -> Iterator[Spread]:
     """Threads to hash in; the caller's own when it is one, because handing over costs some percent."""
@@ -59,14 +70,19 @@ def hashers(threads: int) -> Iterator[Spread]:
         yield pool.map
 
 
-def block_digests(source: ByteSource, threads: int, known: Mapping[int, bytes] = MappingProxyType({})) -> bytes:
+def block_digests(
+    source: ByteSource,
+    threads: int,
+    known: Mapping[int, bytes] = MappingProxyType({}),
+    hash_block: BlockHash = block_digest,
+) -> bytes:
     """The digest table of what `source` holds: 32 bytes for each block, in the order of `Layout.blocks`.
 
     Blocks whose digest is `known`, by number, are not read.
     """
     others = (block for number, block in enumerate(source.layout.blocks()) if number not in known)
     with hashers(threads) as spread:
-        found = _digests(source, others, spread)
+        found = _digests(source, others, spread, hash_block)
         return b"".join(known.get(number) or next(found) for number, _ in enumerate(source.layout.blocks()))
 
 
@@ -107,10 +123,12 @@ def good_block(name: bytes, number: int, sources: Iterable[Callable[[int], bytes
     return None
 
 
-def _digests(source: ByteSource, blocks: Iterator[Block], spread: Spread) -> Iterator[bytes]:
+def _digests(
+    source: ByteSource, blocks: Iterator[Block], spread: Spread, hash_block: BlockHash = block_digest
+) -> Iterator[bytes]:
     def hash_run(run: Sequence[Block]) -> list[bytes]:
         # One block at a time: foreign sources read each into memory of its own.
-        return [block_digest(source.read(*block)) for block in run]
+        return [hash_block(source.read(*block)) for block in run]
 
     while runs := [run for _ in range(_LEAD_RUNS) if (run := list(islice(blocks, RUN_BLOCKS)))]:
         for found in spread(hash_run, runs):

@@ -1,12 +1,7 @@
-"""Rebuilding: routes applied to a stream's slots. Blocking: for threads.
+"""Build versions by applying patch chains to a stream's slots. All calls block.
 
-A version is built in the slot behind and committed by rename; the slot that is behind then gets the same route, and
-ends as its twin.
-
-Ahead: the next version applied while its chunks still come in, so that little is left to do when the last one has.
-
-Only a complete route commits what was begun. What comes to nothing is undone: the slot it was written to gets its
-bytes back from its twin. Blocking: for threads.
+`EarlyBuild` applies chunks while the rest are still arriving. `VersionBuilder` completes, verifies and commits the
+version, and then updates the standby slot. An abandoned build is rolled back.
 """
 
 from __future__ import annotations
@@ -14,28 +9,33 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import Final
 
 import structlog
 
 from ...protocol.errors import BaseMismatchError
-from ...protocol.ids import short
+from ...protocol.ids import digest, short
 from ...protocol.wire.encryption import ChunkSealer
-from ...protocol.wire.manifest import Manifest, Opening, Transition
+from ...protocol.wire.manifest import Manifest, Opening, Route, Transition
 from ...storage.checkpoint.base import BaseSource
 from ...storage.chunk_store import ChunkStore
 from ...storage.errors import (
     ChunkCorruptError,
     ChunkMissingError,
+    LoadInFullError,
     ProofFailedError,
     SlotGoneError,
     SlotsBusyError,
     StorageError,
 )
+from ...storage.slots.change_log import ChangeLog
 from ...storage.slots.manager import Slot, StreamSlots
 from ...storage.slots.relayout import ByteSource
 from ...storage.slots.writer import SlotWriter
+from ...storage.verify import BlockHash, block_checksum, block_digest
 from .patch_reader import chunk_readers, read_digests, read_layout
 
 AT_A_TIME: Final = 4
@@ -46,9 +46,11 @@ work."""
 APPLIED_LEGS: Final = 4
 """A twin is copied when the route is longer: each transition looks at the whole model, as copying it does, once."""
 
+PROOF_BYTES: Final = 32 << 20
+"""Unused; kept for programs that import it."""
 
-PROOF_BYTES: Final = 32 * 1024 * 1024
-"""Where no more than this is left to be hashed a version is proven before its commit: some hundredths of a second."""
+REPLAY_RECORDS: Final = 16
+"""Records that one task replays into the standby slot."""
 
 _log: Final = structlog.get_logger(__name__)
 
@@ -65,7 +67,7 @@ class _Begun:
 
 
 class EarlyBuild:
-    """At most one version of one stream, on its way. One call at a time."""
+    """Applies the chunks of one incomplete patch. One call at a time."""
 
     def __init__(self, slots: StreamSlots, store: ChunkStore, threads: int) -> None:
         self._slots = slots
@@ -73,6 +75,8 @@ class EarlyBuild:
         self._threads = threads
         self._begun: _Begun | None = None
         self._refused: bytes = b""
+        self.hash_for: Callable[[Opening | Transition], BlockHash] = lambda _of: block_digest
+        """Chooses the hash that will verify a patch's result."""
 
     @property
     def attempt(self) -> bytes:
@@ -118,11 +122,12 @@ class EarlyBuild:
         """Undo what was begun, if anything."""
         begun, self._begun = self._begun, None
         if begun is not None:
-            _log.info("what was applied ahead is undone", attempt=short(begun.attempt))
+            _log.info("rolling back a partly applied patch", attempt=short(begun.attempt))
             begun.building.abort()
 
     def _begin(self, of: Opening | Transition, source: Slot | None) -> _Begun:
         building = self._slots.begin(read_layout(self._store, of), source)
+        building.hash_with(self.hash_for(of))
         firsts = [part.first for part in of.parts]
         return _Begun(of.attempt, building, firsts, [ChunkSealer(of, part) for part in range(len(of.parts))])
 
@@ -144,9 +149,10 @@ class EarlyBuild:
 
 
 class VersionBuilder:
-    """Builds versions of one stream from what is in the chunk store. One call at a time.
+    """Builds one stream's versions from the chunk store. One call at a time.
 
-    With `verify_first` a version is held against its digest table before it is committed, however long that takes.
+    Every byte is checked before a commit: against the signed checksums, or with BLAKE3 if the patch has none or
+    `verify_first` is set.
     """
 
     def __init__(self, slots: StreamSlots, store: ChunkStore, *, threads: int, verify_first: bool) -> None:
@@ -155,6 +161,8 @@ class VersionBuilder:
         self._threads = threads
         self._verify_first = verify_first
         self.ahead = EarlyBuild(slots, store, threads)
+        self.ahead.hash_for = self._hash_for
+        self._signs_checksums = True  # as the publisher did last time: an announcement does not tell
         self.applying: Transition | None = None
         """The leg that was applied last: the one whose bytes did not fit, after a BaseMismatchError."""
 
@@ -177,10 +185,8 @@ class VersionBuilder:
         building = self._apply(route, *begun)
         try:
             rebuilt()
-            proven = self._verify_first or building.unhashed_bytes() <= PROOF_BYTES
-            if proven:
-                self._prove(building, route[-1])
-            return building.commit(manifest.epoch, manifest.version, route[-1].target, manifest.label, proven=proven)
+            self._prove(building, route[-1])
+            return building.commit(manifest.epoch, manifest.version, route[-1].target, manifest.label, proven=True)
         except BaseException:
             building.abort()
             raise
@@ -196,7 +202,7 @@ class VersionBuilder:
             raise
 
     def twin(self, route: Sequence[Transition], current: Slot) -> None:
-        """Bring the slot behind to the committed version: over a short `route` that serves, else by copying."""
+        """Update the standby slot to the committed version: from the change log, by decoding, or by copying."""
         self.ahead.give_up()
         building = self._advanced(route)
         if building is None:
@@ -215,31 +221,46 @@ class VersionBuilder:
             return slot
         if base is not None and base.manifest == manifest:
             return base
-        raise StorageError(f"version {short(manifest)}, from which the route starts, is not here any more")
+        raise StorageError(f"version {short(manifest)}, the base of the patch chain, is no longer on this host")
 
-    def _apply(self, route: Sequence[Transition], building: SlotWriter, applied: int) -> SlotWriter:
+    def _apply(
+        self, route: Sequence[Transition], building: SlotWriter, applied: int, *, hashing: bool = True
+    ) -> SlotWriter:
         """Apply every chunk of a route save those of its first leg that the bitmap `applied` holds."""
         try:
             for leg in route:
-                building.advance(read_layout(self._store, leg))
-                self._apply_leg(leg, building, applied)
+                if not applied:
+                    building.advance(read_layout(self._store, leg))
+                building.hash_with(self._hash_for(leg))
+                self._apply_leg(leg, building, applied, hashing=hashing and leg is route[-1])
                 applied = 0
         except BaseException:
             building.abort()
             raise
         return building
 
-    def _apply_leg(self, leg: Transition, building: SlotWriter, applied: int) -> None:
+    def _apply_leg(self, leg: Transition, building: SlotWriter, applied: int, *, hashing: bool) -> None:
         self.applying = leg
         with ThreadPoolExecutor(self._threads, thread_name_prefix="apply") as pool:
             # Results are consumed as they come, so that the first failure stops the leg.
-            for _ in pool.map(lambda read: building.apply(read()), chunk_readers(self._store, leg, applied)):
+            for _ in pool.map(
+                lambda read: building.apply(read(), hashing=hashing), chunk_readers(self._store, leg, applied)
+            ):
                 pass
 
+    def _hash_for(self, of: Opening | Transition) -> BlockHash:
+        signed = bool(of.checksums) if isinstance(of, Transition) else self._signs_checksums
+        return block_checksum if signed and not self._verify_first else block_digest
+
     def _prove(self, building: SlotWriter, leg: Transition) -> None:
+        """Check every byte against the signed checksums, or else against the signed BLAKE3 table."""
+        if leg.kind is Route.STEP:
+            self._signs_checksums = bool(leg.checksums)
+        if self._hash_for(leg) is block_checksum and digest(building.checksums(self._threads)) == leg.checksums:
+            return
         if building.digests(self._threads) != read_digests(self._store, leg):
             raise ProofFailedError(
-                f"{leg.stream} version {leg.version} was rebuilt to other bytes than the trainer's: not committed"
+                f"{leg.stream} version {leg.version} does not match its signed hashes after patching: not committed"
             )
 
     def _advanced(self, route: Sequence[Transition]) -> SlotWriter | None:
@@ -248,10 +269,30 @@ class VersionBuilder:
         if behind is None or len(route) > APPLIED_LEGS:
             return None
         try:
-            return self._apply(route, self._slots.begin(read_layout(self._store, route[0]), behind), 0)
+            changes = self._slots.history.since(behind.version, route[-1].target)
+            logs = changes.logs if changes and changes.source.manifest == behind.manifest else ()
+            building = self._slots.begin(logs[0].layout if logs else read_layout(self._store, route[0]), behind)
+            building.recorder.discard()
+            return self._replay(logs, building) if logs else self._apply(route, building, 0, hashing=False)
         except BaseMismatchError as error:
-            _log.warning("the slot behind is damaged", stream=behind.stream, version=behind.version, reason=str(error))
-            self._slots.withdraw(behind)
-        except (ChunkMissingError, ChunkCorruptError, SlotGoneError) as error:
-            _log.info("the slot behind is copied", stream=behind.stream, reason=str(error))
+            _log.warning("standby slot is damaged", stream=behind.stream, version=behind.version, reason=str(error))
+            with suppress(SlotGoneError):  # the abort may have dropped it
+                self._slots.withdraw(behind)
+        except (ChunkMissingError, ChunkCorruptError, SlotGoneError, LoadInFullError) as error:
+            _log.info("copying the standby slot", stream=behind.stream, reason=str(error))
         return None
+
+    def _replay(self, logs: Sequence[ChangeLog], building: SlotWriter) -> SlotWriter:
+        def replay(log: ChangeLog, first: int) -> None:
+            for number in range(first, min(first + REPLAY_RECORDS, len(log))):
+                building.replay(log.record(number))
+
+        try:
+            with ThreadPoolExecutor(self._threads, thread_name_prefix="replay") as pool:
+                for log in logs:
+                    building.advance(log.layout)
+                    list(pool.map(partial(replay, log), range(0, len(log), REPLAY_RECORDS)))
+        except BaseException:
+            building.abort()
+            raise
+        return building

@@ -1,4 +1,4 @@
-"""Judging: what is at fault when a build did not lead to the trainer's bytes: a slot here, or the transition."""
+"""Decide whether a failed build is the fault of a local slot or of the patch."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ from .patch_reader import MetadataReader
 
 
 class FaultCheck:
-    """Of one stream. `withdraw(slot)` stops serving a damaged slot, and is called in a thread.
+    """Assigns blame for one stream's failed builds.
 
-    `mark_bad(attempt)` leaves a transition out of every route.
+    `withdraw(slot)` stops serving a damaged slot and runs in a thread. `mark_bad(attempt)` excludes a patch from plans.
     """
 
     def __init__(

@@ -1,4 +1,4 @@
-"""Local base: weights that the host has already, held against every version until one is the same."""
+"""Find out which published version the host's configured base checkpoint is."""
 
 from __future__ import annotations
 
@@ -60,9 +60,9 @@ class LocalBase:
             self._tried.discard(transition.attempt)  # it says nothing about the base
             raise
         except StorageError as error:
-            _log.info("base does not serve", stream=self._stream, version=transition.version, reason=str(error))
+            _log.info("local base does not match", stream=self._stream, version=transition.version, reason=str(error))
             return False
-        _log.info("base serves", stream=self._stream, version=transition.version, base=str(path))
+        _log.info("local base matches", stream=self._stream, version=transition.version, base=str(path))
         return True
 
     def _verify(self, path: Path, transition: Transition) -> BaseSource:

@@ -1,7 +1,4 @@
-"""Reading a transition from the chunk store: its lists, and its chunks opened one by one. Blocking: for threads.
-
-Lists: the digest table and the layout of each version of a stream, as far as the store has them.
-"""
+"""Read and decrypt a patch's metadata and chunks from the chunk store. The functions block."""
 
 from __future__ import annotations
 
@@ -10,7 +7,7 @@ from collections.abc import Callable, Iterator
 from typing import TypeVar
 
 from ...protocol.wire.encryption import ChunkSealer, index_entries, open_blob
-from ...protocol.wire.layout import Layout, decode_layout
+from ...protocol.wire.layout import Layout, decode_layout, known_layout
 from ...protocol.wire.manifest import BlobRef, Opening, Transition
 from ...storage.chunk_store import ChunkStore
 from ...storage.errors import ChunkCorruptError, ChunkMissingError
@@ -26,7 +23,10 @@ def read_blob(store: ChunkStore, ref: BlobRef) -> bytes:
 
 def read_layout(store: ChunkStore, transition: Opening | Transition) -> Layout:
     """The layout that a transition leads to: that of all its parts, in order. Raises LayoutError too."""
-    layouts = [decode_layout(read_blob(store, part.layout)) for part in transition.parts]
+    layouts = [
+        known_layout(part.layout.root) or decode_layout(read_blob(store, part.layout)) for part in transition.parts
+    ]
+    layouts = [each for each in layouts if each.files]
     return layouts[0] if len(layouts) == 1 else Layout(tuple(file for each in layouts for file in each.files))
 
 
@@ -60,7 +60,7 @@ def _reader(store: ChunkStore, sealer: ChunkSealer, ordinal: int, name: bytes) -
 
 
 class MetadataReader:
-    """Of one stream."""
+    """Reads the digest tables and layouts of one stream's versions, off the event loop."""
 
     def __init__(self, stream: str, view: View, store: ChunkStore) -> None:
         self._stream = stream

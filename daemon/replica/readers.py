@@ -1,4 +1,4 @@
-"""Readers: who reads a version of one stream for the daemon, and is to stop when the version is withdrawn."""
+"""Tell the daemon's own readers of a version when it is withdrawn."""
 
 from __future__ import annotations
 

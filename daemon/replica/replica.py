@@ -1,8 +1,7 @@
-"""Replica: keeps one stream's slots at the version the fleet has, one route after the other.
+"""Keep one stream's slots at the latest version.
 
-A route is handed over when all its chunks are in the store. It is applied to a spare slot, committed by rename,
-and then applied once more to the slot behind (a twin), so that the next step has one transition to apply. What
-lies in the slots is proven and mended by `upkeep`.
+A patch chain is applied to a spare slot, verified and committed by rename. The previous slot then catches up and
+becomes the standby, so that the next step has only one patch to apply. `scrubber` verifies and repairs slots at rest.
 """
 
 from __future__ import annotations
@@ -45,8 +44,9 @@ _log: Final = structlog.get_logger(__name__)
 
 BUSY_RETRY_S: Final = 1.0
 FAILURE_RETRY_S: Final = 5.0
+
 PROOF_WAIT_S: Final = 10.0
-"""A twin that is a copy of the whole version waits so long, at most, for that version to be proven."""
+"""Unused; kept for programs that import it."""
 
 DISK_BYTES_PER_S: Final = 1e9
 """On a disk, steps are so far apart by default that the whole model could be written in between at this rate."""
@@ -60,7 +60,7 @@ READ_WINDOW_S: Final = 0.1
 VERIFY_BYTES_PER_S: Final = 200e6
 """A publish waits for its parent's verification as long as that takes at this rate, and then sends a snapshot."""
 
-AUDIT_S: Final = 10.0
+AUDIT_S: Final = 15.0
 """How often idle slots are checked for foreign changes. Every lease and every update checks them too."""
 
 AUDIT_FILES_PER_S: Final = 2000
@@ -76,9 +76,10 @@ class Failure:
 
 
 class Replica:
-    """One stream on this host. `run` is its task; the rest is called on the event loop.
+    """One stream on this host. `run` is its task; other methods run on the event loop unless they say otherwise.
 
-    `min_interval_s` is the least time between two commits; None: what a disk needs to write the model.
+    `min_interval_s` is the minimum time between commits. None spares a disk: while nobody reads the stream, commits are
+    as far apart as writing the whole model takes.
     """
 
     def __init__(
@@ -100,7 +101,7 @@ class Replica:
         self.failure: Failure | None = None
         self.rebuilding: int | None = None
         self.rebuilt: Callable[[bytes], object] = lambda _manifest: None
-        """Called, on the event loop, when all bytes of a version are in the slot behind and it is not committed yet."""
+        """Called on the event loop when a version is fully written, before it is verified and committed."""
 
         self._fleet = fleet
         self._store = store
@@ -117,6 +118,7 @@ class Replica:
         self._retry: asyncio.TimerHandle | None = None
         self._loop = asyncio.get_running_loop()
         self._wake = asyncio.Event()
+        self._freed = asyncio.Event()
         self._chunks_came = 0
         self._changed = asyncio.Event()
         self._committed_at: dict[bytes, float] = {}
@@ -124,6 +126,7 @@ class Replica:
         self._disk_pause_until_s = 0.0
         self._next_audit_s = time.monotonic() + AUDIT_S
         self._lease_problem = ""
+        slots.use_scratch(Path(store.root).parent)
         slots.on_modified = partial(hand_over, self._loop, self._modified)
 
     @property
@@ -152,6 +155,7 @@ class Replica:
 
     def slot_freed(self) -> None:
         """A reader let go: work that waited for a slot can go on."""
+        self._freed.set()
         self._wake.set()
 
     def look_after_slots(self) -> list[Slot]:
@@ -159,22 +163,33 @@ class Replica:
         self.slots.expire(time.time())
         gone = self.slots.forget_vanished()
         if time.monotonic() >= self._next_audit_s:
-            files = sum(len(slot.layout.files) for slot in self.slots.slots())
-            self._next_audit_s = time.monotonic() + max(AUDIT_S, files / AUDIT_FILES_PER_S)
-            self.slots.audit()
+            self._audit()
         return gone
+
+    async def audit(self) -> None:
+        """Check now whether another process has removed or changed a slot."""
+        self.slots_looked_after(await asyncio.to_thread(self.slots.forget_vanished))
+        await asyncio.to_thread(self._audit)
+
+    def _audit(self) -> None:
+        files = sum(len(slot.layout.files) for slot in self.slots.slots())
+        self._next_audit_s = time.monotonic() + max(AUDIT_S, files / AUDIT_FILES_PER_S)
+        self.slots.audit()
 
     def _modified(self, detail: str) -> None:
         _log.warning("slot modified by another process", stream=self.stream, reason=detail)
         self.report(detail)
         self.lost()
 
-    async def lease_when_served(self, take: Callable[[], Awaitable[Lease]]) -> Lease:
+    async def lease_when_served(self, take: Callable[[], Awaitable[Lease]], *, latest: bool = False) -> Lease:
         """Return `take()`, retrying while the newest version is being updated in place, verified or repaired.
 
-        Raises SlotGoneError if the version is not here, or is still unavailable after LEASE_WAIT_S.
+        A request for the `latest` version lets a waiting update of a single slot go first, or a busy reader could hold
+        it off for ever. Raises SlotGoneError if the version is not here, or is unavailable after LEASE_WAIT_S.
         """
         self.in_use()
+        if latest and self.slots.count == 1 and (self._route or self.rebuilding) and self._pause_left_s() <= 0:
+            await _wait_briefly(self._changed)
         deadline_s = time.monotonic() + LEASE_WAIT_S
         while True:
             changed, was_unavailable = self._changed, self._is_unavailable()
@@ -189,13 +204,19 @@ class Replica:
                 return lease
 
     async def verified(self) -> None:
-        """Wait until foreign changes to the newest version are repaired, if they can be. Hold no lock meanwhile."""
-        self.slots_looked_after(await asyncio.to_thread(self.slots.forget_vanished))
-        await asyncio.to_thread(self.slots.audit)
+        """Wait, for a limited time, until the next version can be built from the newest one. Hold no lock meanwhile.
+
+        Foreign changes have to be repaired first, and the readers of a single slot have to finish.
+        """
+        await self.audit()
         size = max((slot.layout.size for slot in self.slots.slots()), default=0)
         deadline_s = time.monotonic() + LEASE_WAIT_S + size / VERIFY_BYTES_PER_S
         while self._is_unavailable() and time.monotonic() < deadline_s:
             await _wait_briefly(self._changed)
+        deadline_s = time.monotonic() + LEASE_WAIT_S
+        while self.slots.count == 1 and self.slots.lease_count() and time.monotonic() < deadline_s:
+            self._freed.clear()
+            await _wait_briefly(self._freed)
 
     def in_use(self) -> None:
         """Note that a reader wants this stream, so that the next version is not delayed to spare the disk."""
@@ -221,7 +242,7 @@ class Replica:
         self._report_lease_problem()
         if gone:
             _log.error("slots vanished", stream=self.stream, paths=[str(slot.path) for slot in gone])
-            self.report(f"{', '.join(str(slot.path) for slot in gone)} was removed: made again")
+            self.report(f"{', '.join(str(slot.path) for slot in gone)} was removed: rebuilding it")
             self.lost()
         if self._behind or self._route:
             self._wake.set()
@@ -236,7 +257,7 @@ class Replica:
         return frozenset(leg.attempt for leg in (*(self._route or ()), *self._behind))
 
     def checked(self) -> None:
-        """A slot was proven, mended or dropped: say what is held now, and go on with what waited for it."""
+        """A slot was verified, repaired or dropped: say what is held now, and go on with what waited for it."""
         self._hold()
         current = self.current()
         if current is not None:
@@ -253,7 +274,7 @@ class Replica:
     def chunks_lost(self, names: Sequence[bytes]) -> None:
         """Damaged chunks were taken out of the store: fetch again what of them is wanted here."""
         if self._fleet.restore(self.stream, frozenset(names)):
-            self.report(f"{len(names)} chunks in the store were damaged: removed, and fetched again where wanted")
+            self.report(f"{len(names)} chunks in the store were damaged: deleted, and refetched if needed")
 
     def report(self, detail: str) -> None:
         """Put what went wrong where the operator sees it."""
@@ -317,7 +338,7 @@ class Replica:
                 self._route = None
                 if not await self._try(partial(self._follow, route)) and self._route is None:
                     self._route = route if self._can_follow(route) else None
-            if self._behind and self._route is None and not self._waits_for_proof():
+            if self._behind and self._route is None:
                 await self._try(self._make_twin)
             if not self._route and not self._behind:
                 await self._go_ahead()
@@ -333,8 +354,8 @@ class Replica:
                 try:
                     await finish(asyncio.to_thread(ahead.give_up))
                 except (StorageError, OSError) as error:
-                    _log.error("what was applied ahead could not be undone", stream=self.stream, reason=str(error))
-                    self.report(f"what was applied ahead could not be undone: {error}")
+                    _log.error("could not roll back a partly applied patch", stream=self.stream, reason=str(error))
+                    self.report(f"could not roll back a partly applied patch: {error}")
                 return
             lacking = ahead.lacks(series.attempt, series.have.data)
             if not lacking:
@@ -346,7 +367,7 @@ class Replica:
             except SlotsBusyError:
                 pass  # a reader holds the slot: perhaps not when the next chunk comes
             except (StorageError, ProtocolError, OSError) as error:
-                _log.info("not applied ahead", stream=self.stream, version=of.version, reason=str(error))
+                _log.info("could not apply chunks early", stream=self.stream, version=of.version, reason=str(error))
             finally:
                 if ahead.attempt != before:
                     self._hold()  # a slot has other bytes from now on: no route starts from what it held
@@ -381,7 +402,7 @@ class Replica:
         """Whether a route may be built now, or its time comes later."""
         start = route[0].source
         if start and self.slots.find(start) is None and any(s.manifest == start for s in self.slots.slots()):
-            return False  # its start is being verified or mended: `checked` wakes us
+            return False  # its start is being verified or repaired: `checked` wakes us
         wait_s = self._pause_left_s()
         if wait_s > 0:
             self._loop.call_later(wait_s, self._wake.set)  # by then the route may be longer: all of it in one go
@@ -412,7 +433,7 @@ class Replica:
     def _fail(self, error: Exception, retry_s: float) -> None:
         detail = str(error)
         if self.failure is None or self.failure.detail != detail:  # said once, however often it is tried again
-            _log.warning("rebuild put off", stream=self.stream, reason=detail)
+            _log.warning("update postponed", stream=self.stream, reason=detail)
         self.failure = Failure(time.time(), detail)
         if self._retry is not None:
             self._retry.cancel()
@@ -470,7 +491,7 @@ class Replica:
         self._notify()
 
     def make_twin_of(self, route: Sequence[Transition]) -> None:
-        """Bring the slot behind to the committed version when there is time: it was committed by the publisher."""
+        """Bring the standby slot to the committed version when there is time: it was committed by the publisher."""
         self._behind = tuple(route)
         self._wake.set()
 
@@ -480,7 +501,7 @@ class Replica:
         return self._base.source is not None or self._waits_for_base()
 
     async def _make_twin(self) -> None:
-        """Bring the slot behind to the committed version."""
+        """Bring the standby slot to the committed version."""
         route, self._behind = self._behind, ()
         current = self.current()
         if current is None or self.slots.count < 2 or current.manifest != route[-1].target:
@@ -492,17 +513,6 @@ class Replica:
         finally:
             self._hold()  # what the slot held before is not here any more
         self._notify()
-
-    def _waits_for_proof(self) -> bool:
-        """Whether the twin is to wait, which `look_after_slots` sees the end of.
-
-        Who copies the whole version keeps those busy who verify it, and may copy what is damaged. A step that is
-        applied once more is little work, and the next version waits for it.
-        """
-        current = self.current()
-        if current is None or current.proven or self._behind[0].source:
-            return False
-        return 0.0 <= time.time() - (self.committed_at(current) or 0.0) < PROOF_WAIT_S
 
     def withdraw(self, slot: Slot) -> Slot:
         """Stop serving a damaged slot, and cut its readers off. Called in a thread."""

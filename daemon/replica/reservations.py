@@ -1,4 +1,4 @@
-"""Room: before anything is asked for, what is still to come and what building it takes are set aside."""
+"""Reserve space for chunks and slots before a download starts."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ class Reservations:
         """
         aside, slots = self._aside.get(stream), self._slots(stream)
         if aside is None:
-            aside = self._aside[stream] = SetAside(self._space, self._folder, f"what is to come of {stream}")
+            aside = self._aside[stream] = SetAside(self._space, self._folder, f"the download of {stream}")
         try:
             aside.keep(size_bytes)
             if slots is not None:
@@ -44,7 +44,7 @@ class Reservations:
         except (StorageError, OSError) as error:
             aside.give_back()
             if stream not in self.short:  # said once, however often it is asked again
-                _log.warning("nothing is fetched: there is no room", stream=stream, reason=str(error))
+                _log.warning("download postponed: not enough free space", stream=stream, reason=str(error))
             self.short[stream] = str(error)
             return False
         self.short.pop(stream, None)

@@ -1,8 +1,7 @@
-"""Upkeep: every slot of a stream is proven against its digest table, again and again, and mended when it is wrong.
+"""Verify a stream's slots against their signed hashes, and repair them.
 
-A slot from before the last boot is verified before it is served; a new version in the background once it is; every
-slot again within `verify_every_s`. A version with a wrong block is withdrawn at once, then its blocks are mended
-from its twin, or from other nodes; where nobody has them, the slot is dropped and the version is fetched anew.
+A slot is verified after a reboot, after a change by another process, and when it has been idle for `verify_every_s`.
+A damaged version is withdrawn and repaired from the standby slot or from peers. Failing that, it is rebuilt.
 """
 
 from __future__ import annotations
@@ -64,9 +63,9 @@ class Checking:
 
 
 class Scrubber:
-    """The upkeep of one stream's slots. `run` is its task; the rest is called on the event loop.
+    """Verifies and repairs one stream's slots. `run` is its task; everything runs on the event loop.
 
-    `share` of the time, at most, goes into checks that nothing waits for.
+    Routine checks take at most `share` of one thread's time.
     """
 
     def __init__(self, replica: Replica, fetch: FetchBlocks, *, every_s: float, share: float) -> None:
@@ -74,10 +73,8 @@ class Scrubber:
         self._fetch = fetch
         self.set_pace(every_s=every_s, share=share)
         self._lock = asyncio.Lock()
-        began_s = time.monotonic()
-        self._due_s: dict[tuple[bytes, bool], float] = {}  # slots that passed: when next
+        self._checked_s: dict[tuple[bytes, bool], float] = {}  # when each slot was written or last verified
         self._retry_s: dict[tuple[bytes, bool], float] = {}  # slots whose last check did not finish: when next
-        self._last_s = {False: began_s, True: began_s}  # the last whole check of a committed version, of a twin
         self._without_lists_s: dict[bytes, float] = {}
         self.checking: Checking | None = None
         """What is being verified because somebody asked for it, or before it may be served."""
@@ -101,15 +98,15 @@ class Scrubber:
                     await changed.wait()
 
     async def check_all(self, *, mend: bool) -> list[Checked]:
-        """Check every slot now, at full speed. Wrong ones are withdrawn; with `mend` they are mended before this ends.
+        """Check every slot now, at full speed. Damaged ones are withdrawn and, with `mend`, repaired at once.
 
-        Without, they are mended afterwards.
+        Without, they are repaired afterwards.
         """
         async with self._lock:
             if self._replica.slots.is_updating_in_place:
                 async with self._replica.building_lock:
                     pass  # until then there is no slot to check
-            self._replica.slots_looked_after(await asyncio.to_thread(self._replica.slots.forget_vanished))
+            await self._replica.audit()
             slots = self._replica.slots.slots()
             self.checking = Checking(0, sum(slot.layout.size for slot in slots))
             try:
@@ -123,7 +120,8 @@ class Scrubber:
         """The slot to be checked next, and when (monotonic)."""
         slots = self._replica.slots.slots()
         keys = {_key(slot) for slot in slots}
-        self._due_s = {key: due_s for key, due_s in self._due_s.items() if key in keys}
+        # Every commit checks every byte, so only slots that stay unchanged become due.
+        self._checked_s = {key: self._checked_s.get(key, time.monotonic()) for key in keys}
         self._retry_s = {key: due_s for key, due_s in self._retry_s.items() if key in keys}
         self._without_lists_s = {
             name: at_s for name, at_s in self._without_lists_s.items() if any(name == key[0] for key in keys)
@@ -134,16 +132,14 @@ class Scrubber:
     def _due(self, slot: Slot) -> float:
         if _key(slot) in self._retry_s or slot.suspect or slot.withdrawn or not (slot.proven or slot.twin):
             return self._retry_s.get(_key(slot), 0.0)
-        # A twin changes with each step: what counts is when one was last seen to be whole.
-        return self._due_s.get(_key(slot), self._last_s[slot.twin] + self._every_s)
+        return self._checked_s[_key(slot)] + self._every_s
 
     def _later(self, slot: Slot, wait_s: float) -> None:
         self._retry_s[_key(slot)] = time.monotonic() + wait_s
 
     def _passed(self, slot: Slot) -> None:
         self._retry_s.pop(_key(slot), None)
-        self._last_s[slot.twin] = time.monotonic()
-        self._due_s[_key(slot)] = time.monotonic() + self._every_s
+        self._checked_s[_key(slot)] = time.monotonic()
 
     # -- checking -------------------------------------------------------------------------------------------
 
@@ -185,7 +181,7 @@ class Scrubber:
             return Checked(slot, blocks, len(bad), len(bad), str(error))  # replaced by a newer version, or being read
         except (StorageError, ProtocolError, OSError) as error:
             _log.warning("check failed", stream=slot.stream, version=slot.version, reason=str(error))
-            self._replica.report(f"version {slot.version} could not be checked or mended: {error}")
+            self._replica.report(f"version {slot.version} could not be verified or repaired: {error}")
             return Checked(slot, blocks, len(bad), len(bad), str(error))
         return Checked(slot, blocks, len(bad), left)
 
@@ -196,15 +192,15 @@ class Scrubber:
         if (slot.suspect or slot.withdrawn) and time.monotonic() - since_s > LISTS_WAIT_S:
             with contextlib.suppress(SlotsBusyError, SlotGoneError):
                 await asyncio.to_thread(self._replica.slots.drop, slot)
-                _log.warning("slot dropped: nothing to verify it by", stream=slot.stream, version=slot.version)
+                _log.warning("slot dropped: its digest table is missing", stream=slot.stream, version=slot.version)
             self._replica.lost()
-        return Checked(slot, blocks, 0, 0, "its digest table is not here")
+        return Checked(slot, blocks, 0, 0, "its digest table is missing")
 
     async def _refitted(self, slot: Slot, error: SlotDamagedError) -> Slot:
         """A slot that lacks a file, or part of one: withdrawn, with an empty one in its place, which is then mended."""
         replica = self._replica
         _log.error("files lost", stream=slot.stream, version=slot.version, twin=slot.twin, reason=str(error))
-        replica.report(f"version {slot.version} has lost files ({error}): withdrawn, being mended")
+        replica.report(f"version {slot.version} has lost files ({error}): withdrawn for repair")
         damaged = await asyncio.to_thread(replica.withdraw, slot)
         async with replica.quietly():
             await asyncio.to_thread(replica.slots.refit, damaged)
@@ -213,16 +209,10 @@ class Scrubber:
     async def _verify(self, slot: Slot, digests: bytes, *, urgent: bool) -> list[int]:
         """Numbers of wrong blocks. One that nothing waits for goes slowly, in one thread."""
         slots = self._replica.slots
-        # Steps that come faster than a check ends would put it off for ever: once it is overdue, they wait.
-        overdue = time.monotonic() > self._last_s[slot.twin] + 2 * self._every_s
-        share = 1.0 if urgent or overdue or not slot.proven else self._share
-        threads = self._replica.threads if urgent else max(1, self._replica.threads // 2) if not slot.proven else 1
-        with contextlib.ExitStack() as stack:
-            if overdue:
-                slots.pin(slot)
-                stack.callback(slots.unpin, slot)
-            done = self.checking.add if self.checking is not None else None
-            return await in_thread(partial(slots.verify_slot, slot, digests, threads), share, done)
+        share = 1.0 if urgent or not (slot.proven or slot.twin) else self._share
+        threads = self._replica.threads if share == 1.0 else 1
+        done = self.checking.add if self.checking is not None else None
+        return await in_thread(partial(slots.verify_slot, slot, digests, threads), share, done)
 
     async def _found(self, slot: Slot, bad: list[int], digests: bytes, *, mend: bool) -> int:
         """Act on what a check found; returns how many wrong blocks are left."""
@@ -234,7 +224,7 @@ class Scrubber:
             self._passed(slot)
             return 0
         _log.error("wrong blocks", stream=slot.stream, version=slot.version, twin=slot.twin, blocks=bad[:8])
-        replica.report(f"version {slot.version} had {len(bad)} wrong blocks in {slot.path}: withdrawn, being mended")
+        replica.report(f"version {slot.version} had {len(bad)} wrong blocks in {slot.path}: withdrawn for repair")
         damaged = await asyncio.to_thread(replica.withdraw, slot)
         if not mend:
             self._later(slot, 0.0)
@@ -256,17 +246,17 @@ class Scrubber:
                 await asyncio.to_thread(replica.slots.mark_proven, slot)
         if left:
             _log.error("slot dropped", stream=slot.stream, version=slot.version, wrong_blocks=len(left))
-            replica.report(f"version {slot.version} had {len(left)} wrong blocks that no node has: fetched anew")
+            replica.report(f"version {slot.version} had {len(left)} wrong blocks that no peer has: rebuilding it")
             replica.lost()
             return len(left)
-        _log.warning("mended", stream=slot.stream, version=slot.version, blocks=len(bad))
-        replica.report(f"version {slot.version} had {len(bad)} wrong blocks in {slot.path}: mended")
+        _log.warning("slot repaired", stream=slot.stream, version=slot.version, blocks=len(bad))
+        replica.report(f"version {slot.version} had {len(bad)} wrong blocks in {slot.path}: repaired")
         self._passed(slot)
         replica.checked()
         return 0
 
     async def _from_others(self, slot: Slot, left: list[int], digests: bytes) -> list[int]:
-        """Mend blocks with bytes of other nodes; returns those that could not be had."""
+        """Repair blocks with bytes of other nodes; returns those that could not be had."""
         missing = []
         for at in range(0, len(left), MEND_BLOCKS):
             some = left[at : at + MEND_BLOCKS]

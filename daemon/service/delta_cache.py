@@ -1,7 +1,7 @@
-"""Deltas: made once for everyone who asks, from two slots, or from one slot and the transitions that lead on from it.
+"""Produce engine deltas from change logs, from two slots, or from one slot and the patches that follow it.
 
-The last one made in each stream is kept as an unlinked file, because an engine's workers all ask for the same; it goes
-when another is asked for, when a version that it was made from is withdrawn, and with the daemon.
+Each stream's latest delta is kept as an unlinked file, because all workers of an engine request the same one. It is
+dropped when another is requested or one of its versions is withdrawn.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ import threading
 from collections.abc import AsyncIterator, Iterable, Iterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
+from pathlib import Path
 from typing import IO, Final
 
 import structlog
@@ -21,8 +22,9 @@ from ...protocol.chain.shortest_path import plan_route
 from ...protocol.errors import ProtocolError
 from ...protocol.wire.manifest import Manifest, Transition
 from ...storage.checkpoint.mapped_files import MappedFiles
-from ...storage.errors import ChunkCorruptError, ChunkMissingError, StorageError
+from ...storage.errors import ChunkCorruptError, ChunkMissingError, NoSpaceError, SlotGoneError, StorageError
 from ...storage.patch.delta_chain import Leg, compose_legs
+from ...storage.patch.logged_delta import from_logs
 from ...storage.patch.tensor_delta import Work, common_tensors, compare, write_delta
 from ...storage.slots.manager import Slot
 from ..api.backend import OpenDelta
@@ -96,7 +98,9 @@ class DeltaCache:
         Raises UnknownVersionError when the first is not held here or the second not to be had; LoadInFullError.
         """
         async with self._turns.setdefault(replica.stream, asyncio.Lock()):
-            begin = self._start(replica, start)
+            replica.in_use()
+            await self._threads.do(replica.slots.audit)
+            begin = self._start(replica, start, end)
             finish = self._end(replica, begin, end)
             kept = self._kept.get(replica.stream)
             if kept is None or kept.manifests != (begin.manifest, finish.manifest) or not kept.good:
@@ -133,12 +137,15 @@ class DeltaCache:
             kept.close()
 
     @staticmethod
-    def _start(replica: Replica, version: int) -> Slot:
-        found = _slot(replica, version)
+    def _start(replica: Replica, version: int, end: int | None) -> Slot:
+        """Return the first version as its slot holds it, or held it before the logged steps up to `end`."""
+        last = replica.current() if end is None else _slot(replica, end)
+        changes = last and replica.slots.history.since(version, last.manifest)
+        found = _slot(replica, version) or (changes.source if changes else None)
         if found is None:
             raise UnknownVersionError(
                 f"version {version} of {replica.stream} is not held here",
-                remedy="keep a lease on what the engine has until the next version is applied, or load that in full",
+                remedy="keep a lease on the engine's version, or load the new one in full",
             )
         return found
 
@@ -171,26 +178,34 @@ class DeltaCache:
             file = await asyncio.shield(making)
             if any(event.is_set() for _, event in voided):
                 file.close()
-                raise UnavailableError(f"a version of {replica.stream} was withdrawn meanwhile", remedy="ask again")
+                raise UnavailableError(f"a version of {replica.stream} was withdrawn meanwhile", remedy="try again")
             return _Kept(replica, begin, end, file)
         except (ChunkMissingError, ChunkCorruptError) as error:
             raise UnavailableError(
-                f"chunks on the way to version {end.version} are gone ({error})", remedy="ask again"
+                f"chunks needed for version {end.version} are gone ({error})", remedy="try again"
             ) from None
         except ProtocolError as error:
-            raise LoadInFullError(f"a transition to version {end.version} does not fit ({error})") from None
+            raise LoadInFullError(f"a patch to version {end.version} does not fit ({error})") from None
         except asyncio.CancelledError:
             stop.set()
             with contextlib.suppress(Exception):  # the cancellation is what counts now
                 (await making).close()
             raise
         finally:
+            replica.slot_freed()
             for name, event in voided:
                 replica.readers.unwatch(name, event)
 
 
 def _write(replica: Replica, begin: Slot, end: _End, stop: threading.Event) -> IO[bytes]:
-    """Make the delta. Blocking."""
+    """Write the delta in the home, or beside the slots if the home is full. Blocking."""
+    try:
+        return _write_in(replica.store.root.parent, replica, begin, end, stop)
+    except NoSpaceError:
+        return _write_in(replica.slots.directory, replica, begin, end, stop)
+
+
+def _write_in(folder: Path, replica: Replica, begin: Slot, end: _End, stop: threading.Event) -> IO[bytes]:
     words = {
         "format": "patchswarm delta 1",
         "stream": replica.stream,
@@ -201,8 +216,16 @@ def _write(replica: Replica, begin: Slot, end: _End, stop: threading.Event) -> I
         "label": end.label,
     }
     threads = min(replica.threads, THREADS)
-    folder = replica.store.root
+    changes = replica.slots.history.since(begin.version, end.manifest)
     with contextlib.ExitStack() as stack:
+        if changes is not None and changes.source.manifest == begin.manifest and end.slot is not None:
+            new, first = stack.enter_context(replica.slots.hold(end.slot)), None
+            if _slot(replica, begin.version) == begin and replica.slots.is_leased(begin):
+                with contextlib.suppress(SlotGoneError):
+                    first = stack.enter_context(replica.slots.hold(begin))
+            tensors = common_tensors(begin.layout, new.layout)
+            made = write_delta(tensors, _until(from_logs(tensors, changes, first, new), stop), folder, words, threads)
+            return _unless_cut_short(made, new, first or new)
         old = stack.enter_context(replica.slots.hold(begin))
         if end.slot is not None:
             new = stack.enter_context(replica.slots.hold(end.slot))
@@ -212,7 +235,11 @@ def _write(replica: Replica, begin: Slot, end: _End, stop: threading.Event) -> I
         legs = [Leg(read_layout(replica.store, leg), chunk_readers(replica.store, leg)) for leg in end.route]
         tensors = common_tensors(old.layout, legs[-1].layout if legs else old.layout)
         _log.info(
-            "delta along transitions", stream=replica.stream, start=begin.version, end=end.version, legs=len(legs)
+            "computing a delta from patches",
+            stream=replica.stream,
+            start=begin.version,
+            end=end.version,
+            legs=len(legs),
         )
         made = write_delta(tensors, _until(compose_legs(tensors, old, legs), stop), folder, words, threads)
         return _unless_cut_short(made, old)
@@ -232,7 +259,7 @@ def _unless_cut_short(made: IO[bytes], *read: MappedFiles) -> IO[bytes]:
 def _until(works: Iterable[Work], stop: threading.Event) -> Iterator[Work]:
     for work in works:
         if stop.is_set():
-            raise _StoppedError("nobody waits for the delta any more")
+            raise _StoppedError("the delta request was cancelled")
         yield work
 
 

@@ -1,7 +1,7 @@
-"""Crash chaos: a real daemon, killed with SIGKILL at random moments, must never show its reader a wrong byte.
+"""Kill a real daemon at random moments and check that its reader never sees a wrong byte.
 
-A real head publishes without a pause. A reader beside the victim leases whatever the victim serves and hashes every
-file of it against what the trainer wrote, while the victim lives and while it is dead; versions must never go back.
+A head publishes continuously. A reader leases whatever the victim serves and compares every file with what the
+trainer wrote, also while the victim is dead. Versions must never go backwards.
 """
 
 from __future__ import annotations
@@ -110,7 +110,7 @@ class Trainer:
             chosen = self._random.integers(0, tensor.data.size, tensor.data.size // 200)
             tensor.data[chosen] ^= 1
         write_safetensors(directory / "model.safetensors", self._tensors, {"format": "pt"})
-        (directory / "config.json").write_text(json.dumps({"step": version}))
+        (directory / "config.json").write_text(json.dumps({"step": version, "resized": "x" * (version // 3)}))
         self.truth[version] = sums_of(directory)  # before anyone can be given it
         self._head.client.publish(directory, stream=STREAM, version=version)
         self.newest = version
@@ -172,14 +172,14 @@ def sums_of(directory: Path) -> Sums:
     }
 
 
-def run(kills: int, seed: int, root: Path, *, small_tmpfs: bool, say: Console) -> Report:
+def run(kills: int, seed: int, root: Path, *, small_tmpfs: bool, say: Console, slot_count: int = 2) -> Report:
     """Kill a victim so often."""
     report, chance = Report(seed, small_tmpfs), random.Random(seed)  # noqa: S311 - a seed that can be given again
     with contextlib.ExitStack() as stack:
         fleet = stack.enter_context(LocalFleet(root))
         head = fleet.add_head()
         victim = fleet.add("victim", "eu-west/b", start=False)
-        settings = ["verify_every_s = 5"]
+        settings = ["verify_every_s = 5", f"slots = {slot_count}"]
         if small_tmpfs:
             slots = stack.enter_context(small_tmpfs_at(root / "tmpfs"))
             settings.append(f'slot_dir = "{slots}"')
@@ -259,13 +259,14 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("--seed", type=int, default=int.from_bytes(os.urandom(4), "big"))
     parser.add_argument("--json", type=Path, metavar="FILE")
     parser.add_argument("--small-tmpfs", action="store_true")
+    parser.add_argument("--slots", type=int, choices=range(1, 5), default=2, help="slots on the host that is killed")
     asked = parser.parse_args(arguments)
     say = Console(stderr=True)
     say.print(f"chaos_crash: {asked.kills} kills, seed {asked.seed}")
     root = Path(tempfile.mkdtemp(prefix="ps-"))
     try:
         with termination_as_exit():
-            report = run(asked.kills, asked.seed, root, small_tmpfs=asked.small_tmpfs, say=say)
+            report = run(asked.kills, asked.seed, root, small_tmpfs=asked.small_tmpfs, say=say, slot_count=asked.slots)
         if not report.passed:
             say.print((root / "victim.log").read_text()[-4000:])
     finally:

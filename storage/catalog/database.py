@@ -1,7 +1,7 @@
-"""The catalog: signed objects, high-water marks, leases and small settings, in one SQLite database (WAL).
+"""Store signed objects, high-water marks, leases and settings in one SQLite database (WAL).
 
-What is written with `durable` survives a crash of the machine before the call returns. Leases do not need that:
-their readers are processes of this host and die with it. Objects and settings are kept in the signed log as well.
+Durable writes survive a power loss. Leases need not, because their readers die with the host. Objects and settings
+are also written to the signed log.
 """
 
 from __future__ import annotations
@@ -56,10 +56,9 @@ class LeaseRow(NamedTuple):
 
 
 class Catalog:
-    """One open catalog. Thread-safe; every method is one transaction. Raises CatalogError for a damaged file.
+    """An open catalog. Thread-safe; each method is one transaction. Raises CatalogError for a damaged file.
 
-    What the signed log beside it says and the database does not is put in when it is opened. A catalog that is only
-    being filled, to take another's place, has no log.
+    Opening it restores entries that only the signed log has. A replacement under construction has `logged=False`.
     """
 
     def __init__(self, path: Path, files: Files | None = None, *, logged: bool = True) -> None:

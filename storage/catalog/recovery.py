@@ -1,8 +1,7 @@
-"""A damaged or lost catalog, made anew from what can still be read of it and from the files around it.
+"""Rebuild a damaged or lost catalog from its readable rows, the signed log and the slots.
 
-Signed objects are in the signed log too, and they prove themselves and come again from peers. Marks must
-not fall: each is the highest of what the old catalog and the slots' state files say. Leases must not be forgotten
-while their reader lives: where they cannot be read, every slot counts as read by someone who lost the lease.
+A high-water mark becomes the highest that the old catalog or any slot shows. If leases cannot be read, every slot
+is treated as still mapped by a reader.
 """
 
 from __future__ import annotations

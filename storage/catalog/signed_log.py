@@ -1,16 +1,15 @@
-"""The signed log: a second copy of what the catalog must not lose, in a plain file beside it.
+"""Keep a second copy of signed objects and settings in an append-only file beside the catalog.
 
-A publisher that forgot what it signed would use a version number twice. So signed objects and settings are appended
-here first, and a catalog that lacks some, because it was lost, damaged or an old copy of it put back, gets them again.
-The log is what makes them durable: the database beside it is not waited for.
+A publisher that forgot what it signed would reuse a version number. Entries are synced here before they enter the
+catalog, which recovers them if it is lost, damaged or restored from an old backup.
 
     offset  bytes  contents
     0       6      "PSSIGN"
     6       1      format, 1
-    7       ...    entries (see `entries`), each the MessagePack array [what, name, data]
+    7       ...    entries (see `log_records`), each the MessagePack array [what, name, data]
 
 `what` is the kind of a signed object (`name` is its digest), 254 for an object that was forgotten (`data` is empty), or
-255 for a setting (`name` is its key in UTF-8). The last word about a name counts.
+255 for a setting (`name` is its key in UTF-8). The last entry for a name counts.
 """
 
 from __future__ import annotations
@@ -39,7 +38,7 @@ Word = Annotated[int, msgspec.Meta(ge=0, le=255)]
 
 
 class Entry(msgspec.Struct, frozen=True, array_like=True):
-    """One word about an object or a setting."""
+    """One update to an object or a setting."""
 
     what: Word
     name: bytes

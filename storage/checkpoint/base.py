@@ -1,4 +1,4 @@
-"""A local base checkpoint: weights the host has already, verified against a version and never written."""
+"""Read a base checkpoint that the host already has, after verifying it against a signed version."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from .reader import Source, Stamp
 
 
 class BaseSource:
-    """The files of one version as they lie in a foreign directory. A `ByteSource`; close it after use."""
+    """A read-only `ByteSource` for one version's files outside the slots. Close it after use."""
 
     def __init__(self, directory: Path, layout: Layout, manifest: bytes, files: Files) -> None:
         self.directory = directory

@@ -1,7 +1,7 @@
-"""A version's files in one of our own directories, mapped, and found by file or by region number.
+"""Map a slot's files and address them by file or region number.
 
-Only files that we allocated in full are ever mapped for writing, so a store cannot fault for lack of space. Somebody
-may cut one short all the same: who reads has the file's size looked at first, and `cut_files` is for the rest.
+Files are fully allocated before they are mapped, so a store cannot fail for lack of space. Every read first checks
+that the path still names the mapped file at its full size; `sigbus` covers truncation during an access.
 """
 
 from __future__ import annotations
@@ -24,6 +24,9 @@ from ..memory_map import map_array
 
 MAPPED_FILES: Final = 4096
 """Mappings cached per slot, of the 65,530 that Linux allows a process. Further files are mapped on demand."""
+
+MAPPED_BYTES: Final = 64 << 30
+"""Unused; kept for programs that import it."""
 
 Bytes = npt.NDArray[np.uint8]
 
@@ -71,7 +74,7 @@ class MappedFiles:
     def table(self) -> RegionTable:
         """Where each region lies."""
         if self._table is None:
-            self._table = RegionTable(self.layout)
+            self._table = self.layout.derived(RegionTable)
         return self._table
 
     def view(self, file: int, offset: int, size: int) -> Bytes:

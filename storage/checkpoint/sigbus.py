@@ -1,8 +1,7 @@
-"""Mapped files that somebody cuts short: what is gone reads as zeros, instead of ending the process.
+"""Survive the truncation of a mapped file by another process.
 
-Who touches a mapped page behind the end of its file gets SIGBUS. The handler puts an empty page of this process alone
-in that place, and the access is done again. That is all it may do: it runs in any thread, in the middle of anything.
-What comes of the zeros is caught where all damage is, by checksums, digests and the look at a file's size.
+An access beyond the end of the file raises SIGBUS. The handler maps a private zero page there, and the access is
+retried. It can do no more, because it may interrupt any thread. Checksums and size checks then detect the damage.
 """
 
 from __future__ import annotations

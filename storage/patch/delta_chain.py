@@ -1,8 +1,7 @@
-"""Changes along a chain of transitions of which only the first version is here, found without building the others.
+"""Compute a delta along a chain of patches without building the later versions.
 
-A transition decodes only against the bytes it leads from, so each stretch of the first version is copied, every leg is
-applied to the copy, and the result is held against the original: what changed and changed back drops out by itself.
-The copy is a window that moves through the version, about as long as the longest job of a publisher, times the legs.
+A patch decodes only against its parent's bytes. A window of the first version is therefore copied, every patch is
+applied to the copy, and the result is compared with the original. The window slides through the model.
 """
 
 from __future__ import annotations
@@ -106,14 +105,14 @@ class _Window:
         if end <= have:
             return
         if end - self.base > MAX_WINDOW_BYTES:
-            raise LoadInFullError("the changes along the way overlap too far to be put together: load in full")
+            raise LoadInFullError("the patches overlap too much to be combined: load in full")
         self._copy = np.concatenate([self._copy, *self.original(have, end)])
 
     def bytes(self, first: int, size: int) -> Bytes:
         """A part of the copy, to be read and written."""
         begin = first - self.base
         if begin < 0 or begin + size > len(self._copy):
-            raise StorageError(f"a chunk writes bytes {first} to {first + size}, outside of what it says")
+            raise StorageError(f"a chunk writes bytes {first} to {first + size}, outside its declared ranges")
         return self._copy[begin : begin + size]
 
     def original(self, first: int, end: int) -> Iterator[Bytes]:

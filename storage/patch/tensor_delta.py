@@ -1,9 +1,9 @@
-"""Deltas: which elements of which tensors differ between two versions, written as one safetensors file.
+"""Write the elements that changed between two versions as one safetensors file, for an engine to apply.
 
 For each tensor `NAME` that differs: `NAME.indices`, element numbers in row-major order, rising (int32, or int64 where
 the tensor has more than 2^31 - 1 elements), and `NAME.values`, the new elements in the tensor's own dtype. Elements of
 dtypes whose width is no whole number of bytes (F4, F6) are addressed by the byte: indices count bytes, values are U8.
-The file's `__metadata__` has the caller's words and, as JSON under "tensors", dtype and shape of every tensor named.
+The file's `__metadata__` has the caller's metadata and, as JSON under "tensors", dtype and shape of every tensor named.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ import tempfile
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import IO, Any, Final
@@ -71,10 +72,10 @@ class Tensor:
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """Changed elements of one tensor: `positions` (k,) int64, rising; `values` (k,) unsigned, of its width."""
+    """Changed elements of one tensor: `positions` (k,) signed, rising; `values` (k,) unsigned, of its width."""
 
     tensor: int
-    positions: NDArray[np.int64]
+    positions: NDArray[Any]
     values: NDArray[Any]
 
 
@@ -88,6 +89,14 @@ def common_tensors(old: Layout, new: Layout) -> list[Tensor]:
     They may stand in other places and files, and what is no tensor may differ. Raises LoadInFullError when a name,
     dtype or shape does, or when a name is not unique.
     """
+    return list(old.derived(_own_tensors)) if old == new else _matched(old, new)
+
+
+def _own_tensors(layout: Layout) -> list[Tensor]:
+    return _matched(layout, layout)
+
+
+def _matched(old: Layout, new: Layout) -> list[Tensor]:
     before, after = _by_name(old), _by_name(new)
     for name in before.keys() ^ after.keys():
         where = "gone from" if name in before else "new in"
@@ -162,7 +171,8 @@ class _Spools:
 
     def close(self) -> None:
         for spool in self.open.values():
-            spool.close()
+            with suppress(OSError):  # closing flushes, which fails again on a full disk
+                spool.close()
 
 
 def write_delta(

@@ -1,8 +1,8 @@
-"""The slot directories of one stream on disk: what each holds, how they change names, how a crash is undone.
+"""Create, rename and recover a stream's slot directories.
 
-Names under `<slot_dir>/<stream>/`: `v<N>` is a committed version, `.twin-<N>` a hidden copy of one, `.building`
-the one being written, `.trash-…` one being removed. What a directory holds is said by the state file in it; the
-name is only how readers find it. Every step below may be the last one before a crash:
+Under `<slot_dir>/<stream>/`, `v<N>` is a committed version, `.twin-<N>` its standby copy, `.building` the slot being
+written and `.trash-<N>` one being deleted. The state file, not the name, says what a directory holds. A crash may
+follow any step; the right column shows how the next start recovers:
 
     take      rename to .building          state still READY or TWIN: opening renames it back
               state BUILDING or UNDO       journal empty: nothing was touched
@@ -34,7 +34,7 @@ from ..errors import HomeError, NoSpaceError, SlotStateError, StorageError
 from ..files import Files, make_folders, mode_of, remove_file, remove_tree
 from .integrity import SlotTree
 from .journal import WHOLE, read_journal
-from .relayout import renew_inodes, restore, undo
+from .relayout import renew_inodes, restore
 from .state import (
     BACKUP_NAME,
     JOURNAL_NAME,
@@ -47,6 +47,7 @@ from .state import (
     write_layout,
     write_state,
 )
+from .undo import roll_back
 
 _BUILDING: Final = ".building"
 _BESIDE: Final = ".building-beside"
@@ -153,7 +154,8 @@ class Directories:
                     raise HomeError(f"{path} belongs to stream {state.stream!r}, not {self._stream!r}: move it back")
                 self._to_trash(path)
                 return None
-            layout = read_layout(self._files, path, state.layout)
+            relaid = state.phase is Phase.UNDO and mode_of(self._files, path / BACKUP_NAME / LAYOUT_NAME)
+            layout = read_layout(self._files, path / BACKUP_NAME if relaid else path, state.layout)
         except (SlotStateError, PermissionError):
             self._to_trash(path)
             return None
@@ -282,7 +284,7 @@ class Directories:
                 found.mapped.close()
                 self.normalize(self.tree(found), keep=(JOURNAL_NAME, BACKUP_NAME))
             if state.phase is Phase.UNDO:
-                undo(self._files, found.path, read_journal(found.path / JOURNAL_NAME, self._files))
+                roll_back(found.mapped, self._files)
                 return msgspec.structs.replace(state, phase=Phase.READY)
             if state.phase is not Phase.BUILDING:
                 return state  # a crash just before or after it was written: it is what it says
@@ -317,6 +319,7 @@ class Directories:
 
     def renew_inodes(self, found: Directory, numbers: Iterable[int]) -> None:
         """Give files of a directory new inodes, because a reader may have the old ones mapped. Raises NoSpaceError."""
+        found.mapped.close()  # or the old inodes would keep their space
         try:
             renew_inodes(self._files, found.path, found.layout, numbers)
         finally:

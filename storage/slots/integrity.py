@@ -36,6 +36,10 @@ class SlotTree:
         nested = (path.split("/") for path in self._paths if "/" in path)
         self._folders = sorted({"", *("/".join(parts[:depth]) for parts in nested for depth in range(1, len(parts)))})
 
+    def folders(self) -> list[Path]:
+        """Return the directory and its prescribed subfolders."""
+        return [self._directory / folder for folder in self._folders]
+
     def fingerprint(self) -> bytes:
         """Hash the metadata of every prescribed file and folder. Extra entries do not count."""
         folders = [each and (each.st_ino, each.st_mode & ~stat.S_ISVTX) for each in map(self._stat, self._folders)]

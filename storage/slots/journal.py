@@ -1,14 +1,13 @@
-"""The journal of a slot that is being written: which bytes no longer are what its state file says.
+"""Record which bytes of a slot are about to be written, so that an update can be rolled back.
 
-An entry is appended before the bytes it names are touched, so after a crash of the process everything touched is
-listed. (After a crash of the machine nothing is believed without the digest table anyway.) An entry (see `entries`) is
-a MessagePack array of Touched. With an undo journal, it also holds the old bytes where the new ones differ.
+Each entry is a MessagePack array of `Touched`, framed by `log_records`, and precedes the write that it describes.
+The journal is not synced: after a reboot every slot is verified anyway.
 """
 
 from __future__ import annotations
 
 import threading
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -31,7 +30,7 @@ WHOLE: Final = -1
 
 
 class Touched(msgspec.Struct, frozen=True, array_like=True):
-    """`size` bytes of a file from `offset` (or WHOLE). `undo` has the old bytes, see `difference`."""
+    """`size` bytes of a file from `offset`, or WHOLE. An in-place update keeps old values in `undo`."""
 
     path: str
     offset: Counter
@@ -53,6 +52,11 @@ class Journal:
         self._lock = threading.Lock()
         self._fd = files.open_write(path)
         self._end = files.fstat(self._fd).st_size
+
+    @property
+    def size_bytes(self) -> int:
+        """The file's length."""
+        return self._end
 
     def append(self, touched: Sequence[Touched]) -> None:
         """Write one entry; when this returns it survives the process. Raises NoSpaceError."""
@@ -93,13 +97,34 @@ def read_journal(path: Path, files: Files) -> list[Touched]:
         return found
     try:
         for body in whole_entries(partial(_read, files, fd)):
-            try:
-                found.extend(unpack(body, list[Touched], limit=LIMIT))
-            except MessageError as error:
-                raise SlotStateError(f"{path} has an entry that does not decode: {error}") from None
+            found.extend(_decode(body, path))
     finally:
         files.close(fd)
     return found
+
+
+def read_backwards(path: Path, files: Files) -> Iterator[Touched]:
+    """Yield the same entries newest first, holding one in memory at a time."""
+    try:
+        fd = files.open_read(path)
+    except FileNotFoundError:
+        return
+    try:
+        sizes = [len(body) for body in whole_entries(partial(_read, files, fd))]
+        header_bytes = len(framed(b""))
+        end = sum(sizes) + header_bytes * len(sizes)
+        for size in reversed(sizes):
+            yield from reversed(_decode(bytes(_read(files, fd, end - size, size)), path))
+            end -= header_bytes + size
+    finally:
+        files.close(fd)
+
+
+def _decode(body: bytes, path: Path) -> list[Touched]:
+    try:
+        return unpack(body, list[Touched], limit=LIMIT)
+    except MessageError as error:
+        raise SlotStateError(f"{path} has a malformed entry: {error}") from None
 
 
 def _read(files: Files, fd: int, offset: int, size: int) -> bytearray:
@@ -109,7 +134,7 @@ def _read(files: Files, fd: int, offset: int, size: int) -> bytearray:
 
 
 def difference(old: Bytes, new: Bytes) -> bytes:
-    """What takes `new` back to `old`: zstd of count u32, gaps between differing bytes u32 each, old bytes."""
+    """Encode old bytes as the first release did: zstd of a u32 count, u32 gaps, and the bytes."""
     where = np.flatnonzero(old != new)
     gaps = np.diff(where, prepend=0).astype("<u4")
     raw = len(where).to_bytes(4, "little") + gaps.tobytes() + old[where].tobytes()

@@ -1,7 +1,7 @@
-"""Leases: readers' time-limited holds on versions, kept across a restart of the daemon.
+"""Track leases, the time-limited holds that readers have on versions. They survive a restart of the daemon.
 
-A lease that runs out unreleased, or is voided, *taints* its slot: a reader may still have it mapped, so its
-inodes are never written again. The taint is kept with the lease until the slot is unlinked.
+An expired or voided lease *taints* its slot: the reader may still have the files mapped, so those inodes are never
+written again.
 """
 
 from __future__ import annotations
@@ -193,5 +193,5 @@ class LeaseBook:
 
 
 def _gone(held: Held) -> LeaseGoneError:
-    why = "was voided" if held.state is LeaseState.VOIDED else "ran out"
+    why = "was voided" if held.state is LeaseState.VOIDED else "expired"
     return LeaseGoneError(f"lease {held.id} on version {held.version} {why}: take a new one and load again")

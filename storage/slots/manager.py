@@ -1,4 +1,4 @@
-"""Alternating slots: which directory is written next, and how what was built becomes a version."""
+"""Choose the slot to write next, and commit, abort or repair what it holds."""
 
 from __future__ import annotations
 
@@ -12,25 +12,27 @@ import msgspec
 from ...protocol.wire.layout import Layout
 from ..catalog.database import Catalog
 from ..checkpoint.mapped_files import MappedFiles
-from ..errors import NotNewerError, SlotDamagedError, SlotGoneError, SlotsBusyError, StorageError
+from ..errors import NoSpaceError, NotNewerError, SlotDamagedError, SlotGoneError, SlotsBusyError, StorageError
 from ..files import Files, make_folders, remove_file, remove_tree
 from ..space import SetAside, Space
 from ..verify import DIGEST_BYTES, good_block
+from .change_log import ChangeHistory, ChangeRecorder, Changes
 from .directories import Directory
 from .journal import Journal
 from .relayout import ByteSource, Plan, make_anew, plan, reshape
 from .state import JOURNAL_NAME, STATE_NAME, Phase
 from .table import Lease, Slot, SlotTable, shown
+from .write_watch import WriteWatch
 from .writer import SlotWriter
 
 __all__ = ["Lease", "Slot", "StreamSlots"]
 
 
 class StreamSlots(SlotTable):
-    """The slots of one stream on this node. Thread-safe. `open` first.
+    """Manages one stream's slots on this node. Thread-safe. Call `open` first.
 
-    `directory` is `<slot_dir>/<stream>`; `count` (1 to 4) bounds how many versions it holds at once. At most one
-    version is being built at a time.
+    `directory` is `<slot_dir>/<stream>`, and `count` (1 to 4) limits the copies in it.
+    One version is written at a time.
     """
 
     def __init__(
@@ -48,9 +50,29 @@ class StreamSlots(SlotTable):
         self._under: Directory | None = None
         self._recovering = False
         self._exclusive = ""
+        self._source: Slot | None = None  # the version that the writer started from
+        self._scratch: Path | None = None
+        self._watch = WriteWatch()
+        self.history = ChangeHistory()
+        """The changes of recent commits. Empty unless `use_scratch` was called."""
         space = space or Space(self._files, margin_bytes=0)
         self._next = SetAside(space, directory, f"the next version of {stream}")
         """Space for the version that `begin` is making files for, or that it will."""
+
+    def use_scratch(self, folder: Path) -> None:
+        """Keep change logs, and the overflow of a large undo journal, in `folder`. Call it after `open`."""
+        self._scratch = folder.absolute()
+        remove_file(self._files, self._overflow_path(folder))
+
+    def _overflow_path(self, folder: Path) -> Path:
+        return folder / f".undo-{self.stream}"
+
+    def withdraw(self, slot: Slot) -> Slot:
+        """Stop serving a damaged slot and void its leases. Engines that loaded it get no delta from it."""
+        with self._lock:
+            if not slot.twin:
+                self.history.clear()
+            return super().withdraw(slot)
 
     @property
     def is_updating_in_place(self) -> bool:
@@ -59,9 +81,9 @@ class StreamSlots(SlotTable):
         return building is not None and building.keep_old
 
     def set_aside(self, version_bytes: int) -> None:
-        """Keep space for a next version of so many bytes, until the next `begin` takes it; 0 gives it back.
+        """Reserve space for the next version until `begin` uses it; 0 releases it.
 
-        None is needed where a directory that is here will be written, or is being. Raises NoSpaceError.
+        Nothing is reserved if an existing slot will be reused. Raises NoSpaceError.
         """
         with self._lock:
             here = len(self._directories.all) + len(self._directories.pending)
@@ -70,12 +92,11 @@ class StreamSlots(SlotTable):
                 self._next.keep(0 if has_spare else version_bytes)
 
     def begin(self, layout: Layout, source: Slot | ByteSource | None, *, exclusive: str = "") -> SlotWriter:
-        """A directory with files of `layout`, holding what of `source` matches, ready for the transition from it.
+        """Return a writer whose files have `layout` and hold the matching regions of `source`.
 
-        The directory that already holds the bytes of the slot `source` is taken as it is; otherwise an unheld one
-        is filled by copying. A stream with one slot changes its current version in place and keeps the old bytes
-        until the commit; nobody may be reading it but the holder of the lease `exclusive`.
-        Raises SlotsBusyError when every slot is held, NoSpaceError before anything is touched, SlotGoneError.
+        A spare slot that already holds `source` is used as it is; otherwise one is filled by copying. A single slot is
+        updated in place with an undo journal, and only the holder of the lease `exclusive` may be reading it.
+        Raises SlotsBusyError when every slot is in use, NoSpaceError, or SlotGoneError.
         """
         if self._directories.pending:
             self.recover()
@@ -91,7 +112,12 @@ class StreamSlots(SlotTable):
         assert building is not None
         try:
             self._directories.empty_trash()
+            self._source = source if isinstance(source, Slot) else None
+            building.recorder = ChangeRecorder(self._scratch if self._source else None)
+            building.undo.overflow_path = self._scratch and self._overflow_path(self._scratch)
+            building.watch = self._watch
             fill(building)
+            building.advance(layout)
         except BaseException:
             building.abort()
             raise
@@ -107,24 +133,37 @@ class StreamSlots(SlotTable):
         """Take a directory; what is left to do to fill it, and one that is pinned until that is done."""
         self._drop_damaged()
         if not isinstance(source, Slot):
-            return self._choose_copy(layout, source, None), None
+            try:
+                return self._choose_copy(layout, source, None), None
+            except NoSpaceError:
+                only = self._directories.newest()
+                if source is not None or only is None or not only.is_whole or not self._fits_in_place(only, layout):
+                    raise
+                return self._choose_in_place(only, layout, exclusive), None  # a snapshot overwrites every byte
         found = self._get(source)
         spare = self._spare_of(found)
         if spare is not None:
             self._check_space(plan(spare.layout, layout, same_bytes=True), 0)
             self._start(spare, spare.mapped, Phase.BUILDING)
-            return lambda building: building.advance(layout), None
+            return lambda _: None, None
         if not found.is_whole:
             raise SlotDamagedError(f"{found.path} has to be verified or repaired before a version is built from it")
-        if self.count == 1 and found.layout == layout:
-            self._check_exclusive(found, exclusive)
-            tainted = self._is_tainted(found)
-            self._start(found, found.mapped, Phase.UNDO)
-            self._exclusive = exclusive
-            return partial(self._unshare, tainted=tainted), None
+        if self._fits_in_place(found, layout):
+            return self._choose_in_place(found, layout, exclusive), None
         fill = self._choose_copy(layout, found.mapped, found)
         self._pins[found] += 1
         return fill, found
+
+    def _fits_in_place(self, found: Directory, layout: Layout) -> bool:
+        return self.count == 1 and plan(found.layout, layout, same_bytes=True).is_minor
+
+    def _choose_in_place(self, found: Directory, layout: Layout, exclusive: str) -> Callable[[SlotWriter], None]:
+        self._check_exclusive(found, exclusive)
+        self._check_space(plan(found.layout, layout, same_bytes=True), 0)
+        tainted = self._is_tainted(found)
+        self._start(found, found.mapped, Phase.UNDO)
+        self._exclusive = exclusive
+        return partial(self._unshare, tainted=tainted)
 
     def _drop_damaged(self) -> None:
         """Drop spares that another process has changed: copying a good slot is as fast as verifying them."""
@@ -174,12 +213,13 @@ class StreamSlots(SlotTable):
                 self._drop(each)
             self._directories.pending.clear()
             self._book.clear()
+            self.history.clear()
             self._next.give_back()
         self._directories.empty_trash()
         remove_tree(self._files, self.directory)
 
     def move_building(self, building: SlotWriter, layout: Layout) -> None:
-        """Let a building in the only slot go on in a directory of its own, of another layout."""
+        """Roll back an in-place update and continue it in a new directory with another layout."""
         with self._lock:
             old = self._taken(building)
             change = plan(None, layout, same_bytes=False)
@@ -268,7 +308,7 @@ class StreamSlots(SlotTable):
     def commit_building(
         self, building: SlotWriter, epoch: int, version: int, manifest: bytes, label: str, *, proven: bool
     ) -> Slot:
-        """What `SlotWriter.commit` says."""
+        """Implement `SlotWriter.commit`."""
         with self._lock:
             found = self._taken(building)
             self._check_newer(epoch, version, manifest)
@@ -279,6 +319,9 @@ class StreamSlots(SlotTable):
             for other in [each for each in self._directories.all if each.is_ready and each.state.version == version]:
                 self._drop(other)
             self._finish(building, found, Phase.READY, epoch, version, manifest, label, proven=proven)
+            logs = building.recorder.finish()
+            if logs and self._source is not None and found.is_whole:
+                self.history.add(Changes(self._source, manifest, logs))
             if before:
                 self._book.move(self._exclusive, epoch, version, manifest)
                 self._book.slot_gone(*before)
@@ -292,11 +335,13 @@ class StreamSlots(SlotTable):
     def commit_twin(
         self, building: SlotWriter, epoch: int, version: int, manifest: bytes, label: str, *, proven: bool
     ) -> Slot:
-        """What `SlotWriter.commit_twin` says."""
+        """Implement `SlotWriter.commit_twin`."""
         with self._lock:
             found = self._taken(building)
             if not any(each.is_ready for each in self._directories.holding(manifest)):
-                raise SlotGoneError(f"version {version} of {self.stream} is not committed here, so it has no twin")
+                raise SlotGoneError(
+                    f"version {version} of {self.stream} is not committed here, so it cannot have a standby copy"
+                )
             self._finish(building, found, Phase.TWIN, epoch, version, manifest, label, proven=proven)
             self._collect()
         self._directories.empty_trash()
@@ -328,9 +373,12 @@ class StreamSlots(SlotTable):
         )
         self._directories.settle(found, state, building.mapped)
         self._building = self._under = None
+        if self._watch.stop():
+            self._restate(shown(found), fingerprint=b"")
+            self._audit(found)
 
     def abort_building(self, building: SlotWriter) -> None:
-        """What `SlotWriter.abort` says."""
+        """Implement `SlotWriter.abort`."""
         with self._lock:
             if self._building is not building or self._under is None:
                 return
@@ -397,7 +445,7 @@ class StreamSlots(SlotTable):
     def repair(
         self, slot: Slot, bad: Sequence[int], digests: bytes, fetch: Callable[[int], bytes | None] | None = None
     ) -> list[int]:
-        """Mend the blocks `bad` of a slot from another slot with the same manifest, or from `fetch(number)`.
+        """Repair the blocks `bad` of a slot from another slot with the same manifest, or from `fetch(number)`.
 
         Only blocks that hash to the digest table are written, into new inodes where a reader may have the old ones
         mapped. Returns the blocks that nobody had; when there are none, a `verify_slot` over the whole slot and
@@ -419,9 +467,9 @@ class StreamSlots(SlotTable):
                 self._unpin(each)
 
     def refit(self, slot: Slot) -> None:
-        """Make files that are missing, or have another size, anew and empty: their blocks are wrong, to be repaired.
+        """Replace missing, resized or unusable files with zero-filled ones, for `repair` to fill.
 
-        The slot must be a twin, suspect or withdrawn. Raises SlotGoneError, SlotsBusyError, NoSpaceError.
+        The slot must be a standby, suspect or withdrawn. Raises SlotGoneError, SlotsBusyError, NoSpaceError.
         """
         with self._lock:
             found = self._to_repair(slot)

@@ -1,12 +1,9 @@
-"""Making a directory hold the bytes of a version: files laid out anew, matching regions copied, journals undone.
-
-Everything here works on a directory that no reader sees: a slot being built.
-"""
+"""Convert a slot to a new layout, copy matching regions into it, and restore it from another slot."""
 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
@@ -53,6 +50,11 @@ class Plan:
     def is_empty(self) -> bool:
         """Whether nothing has to be done."""
         return not self.fresh and not self.removed
+
+    @property
+    def is_minor(self) -> bool:
+        """Whether at least half of the new version's bytes stay in their files."""
+        return 2 * sum(self.new.files[file].size for file in self.kept) >= self.new.size
 
     def space_bytes(self) -> int:
         """Bytes that must be free to make the fresh files, page by page."""
@@ -112,11 +114,12 @@ def reshape(
     threads: int,
     *,
     overwrite_kept: bool,
+    replacing: Callable[[Sequence[str]], None] | None = None,
 ) -> None:
     """Carry out a plan, filling regions that match one of `source` from there and leaving the others zero.
 
     With `overwrite_kept` the kept files are filled too. Nothing that exists is touched before all space is
-    allocated. Raises NoSpaceError.
+    allocated. `replacing` is called with the paths that are about to be replaced or removed. Raises NoSpaceError.
     """
     fresh = directory / FRESH_NAME
     try:
@@ -133,6 +136,8 @@ def reshape(
             journal.append([Touched(plan.new.files[file].path, 0, WHOLE) for file in plan.kept])
             targets |= {file: directory / plan.new.files[file].path for file in plan.kept}
         copy_regions(files, source, plan.new, targets, threads)
+    if replacing is not None:
+        replacing([*plan.removed, *(plan.new.files[file].path for file in plan.fresh)])
     _swap_in(files, directory, plan, journal)
 
 
@@ -203,7 +208,7 @@ def _copy(files: Files, source: ByteSource, path: Path, offset: int, file: int, 
 
 def _pieces(old: Layout, new: Layout, targets: Mapping[int, Path]) -> Iterator[tuple[Path, int, int, int, int]]:
     """(target, offset, source file, source offset, size): runs of regions that stay together, cut into pieces."""
-    table = RegionTable(old)
+    table = old.derived(RegionTable)
     match = match_regions(old, new)
     at = 0
     for number, file in enumerate(new.files):
@@ -245,6 +250,7 @@ def renew_inodes(files: Files, directory: Path, layout: Layout, numbers: Iterabl
             for piece in _cut(fresh / "copy", number, [(0, layout.files[number].size)]):
                 _copy(files, same, *piece)
             files.rename(fresh / "copy", directory / layout.files[number].path)
+            same.close()  # frees the old inode
     finally:
         remove_tree(files, fresh)
 
@@ -272,7 +278,7 @@ def restore(files: Files, directory: Path, touched: Sequence[Touched], good: Map
             ranges[each.path].append((each.offset, each.size))
     for path, spans in ranges.items():
         if files.stat(directory / path).st_size != good.layout.files[numbers[path]].size:
-            raise SlotDamagedError(f"{directory / path} was cut short: more is gone than was touched")
+            raise SlotDamagedError(f"{directory / path} was truncated and cannot be restored")
         pieces += _cut(directory / path, numbers[path], _merged(spans))
     with ThreadPoolExecutor(threads) as pool:
         for done in [pool.submit(_copy, files, good, *piece) for piece in pieces]:

@@ -1,7 +1,7 @@
-"""The slot directory as a whole: whose it is, whether it lost its contents, and whether a model fits.
+"""Claim the slot directory for a home, and check whether a model fits into it.
 
-A marker file names the home it belongs to, and the home's catalog remembers which marker it saw last. So a tmpfs
-that was remounted, a directory that moved, and one that belongs to another home are told apart.
+A marker file names the home, and the catalog remembers the marker. This distinguishes a remounted tmpfs, a moved
+directory and another home's directory.
 """
 
 from __future__ import annotations
@@ -149,7 +149,7 @@ def check_fit(
     free = files.free_bytes(_there(files, home))
     chunks = model_bytes + model_bytes // 4
     if chunks > free:
-        problems.append(f"{home} has {_gb(free)} free; chunks of a full transition and some steps need {_gb(chunks)}")
+        problems.append(f"{home} has {_gb(free)} free; a snapshot and a few patches need {_gb(chunks)}")
     return problems
 
 

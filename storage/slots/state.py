@@ -1,4 +1,4 @@
-"""The state file of a slot: what the directory holds, and whether that may be served.
+"""Read and write a slot's state file, which names its version and says whether it may be served.
 
     offset  bytes  contents
     0       6      "PSSLOT"
@@ -64,7 +64,7 @@ class SlotState(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True
     boot: Attempt
     """The kernel's boot id when the bytes were written: after another boot, unsynced pages may be lost."""
     proven: bool
-    """The whole digest table was checked."""
+    """Every byte was checked against what the publisher signed."""
     withdrawn: bool
     """A block was found that is not the trainer's: not to be served until repaired."""
     fingerprint: MaybeDigest = b""

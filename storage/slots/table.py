@@ -1,4 +1,4 @@
-"""The slots that a stream has: which is served, who reads what, what is proven, what is retired."""
+"""Track a stream's slots: which one is served, which are leased or pinned, and which need verifying."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ QUICK_AUDIT_FILES: Final = 512
 
 @dataclass(frozen=True, slots=True)
 class Slot:
-    """One materialised version, as it was when asked for."""
+    """An immutable description of one slot."""
 
     path: Path
     stream: str
@@ -41,9 +41,9 @@ class Slot:
     label: str
     layout: Layout
     proven: bool
-    """The whole digest table was checked."""
+    """Every byte was checked against what the publisher signed."""
     twin: bool
-    """A hidden copy, never served."""
+    """The standby copy, which is never served."""
     withdrawn: bool
     """Holds a wrong block: not served until repaired."""
     suspect: bool
@@ -71,7 +71,7 @@ class Lease:
 
 
 class SlotTable:
-    """What `StreamSlots` has beside building. Thread-safe. `open` first."""
+    """The read side of `StreamSlots`: lookup, leases, pins and verification. Thread-safe. Call `open` first."""
 
     def __init__(
         self,
@@ -394,6 +394,11 @@ class SlotTable:
                 mode = stat.S_IMODE(self._files.lstat(each.path).st_mode) & ~stat.S_ISVTX
                 self._files.chmod(each.path, mode | (stat.S_ISVTX if each in wanted else 0))
         self._flagged = wanted
+
+    def is_leased(self, slot: Slot) -> bool:
+        """Whether a reader holds a lease on a slot's version."""
+        with self._lock:
+            return self._book.is_held(*slot.order)
 
     def lease_count(self) -> int:
         """Leases that hold a slot now."""

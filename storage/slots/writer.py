@@ -1,9 +1,7 @@
-"""A slot while it is being written: chunks applied in place, in parallel, until it is committed or given up.
+"""Apply chunks to a slot in parallel, then commit or abort.
 
-Settled blocks: those of a version in the making that nothing is left to be written to, and what they hash to.
-
-They are hashed when their last chunk is applied, with the bytes still in the processor's cache, and while the next
-chunks are on their way.
+Each record is decoded once. While its block is in cache, the changes go to the slot, the undo journal and the
+change log, and the block is hashed.
 """
 
 from __future__ import annotations
@@ -11,24 +9,31 @@ from __future__ import annotations
 import threading
 from bisect import bisect_right
 from collections.abc import Iterator
-from contextlib import contextmanager
-from itertools import pairwise
+from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Protocol
+from typing import Final, Protocol
 
-import numpy as np
-
-from ...protocol.codec.chunk import AppliedChunk, Resolve, apply_chunk, covered_ranges
-from ...protocol.errors import BaseMismatchError, CodecError
+from ...protocol.codec.changes import RecordChanges, decode_records
+from ...protocol.codec.chunk import AppliedChunk
+from ...protocol.codec.record import Segment
+from ...protocol.dtypes import Kind
+from ...protocol.errors import BaseMismatchError
 from ...protocol.wire.layout import BLOCK_BYTES, Layout
 from ..checkpoint.mapped_files import Bytes, MappedFiles
 from ..errors import StorageError
 from ..files import Files, make_folders
-from ..verify import block_digest, block_digests
-from .journal import Journal, Touched, difference
-from .relayout import plan, reshape
+from ..verify import BlockHash, block_checksum, block_digest, block_digests
+from .change_log import ChangeRecorder
+from .integrity import SlotTree
+from .journal import Journal, Touched
+from .relayout import Plan, plan, reshape
 from .state import JOURNAL_NAME
 from .table import Slot
+from .undo import UndoLog
+from .write_watch import WriteWatch
+
+EXTENT_BYTES: Final = 16 * BLOCK_BYTES
+"""The journal lists writes in units of this size, which an abort copies back from another slot."""
 
 
 class SlotOwner(Protocol):
@@ -58,8 +63,8 @@ class SettledBlocks:
     """
 
     def __init__(self, layout: Layout) -> None:
-        self._blocks = list(layout.blocks())
-        self._to_come = [size for _, _, size in self._blocks]
+        self._sizes = [file.size for file in layout.files]
+        self._written: dict[int, int] = {}
         self._firsts: list[int] = []  # number of each file's first block
         first = 0
         for file in layout.files:
@@ -73,9 +78,9 @@ class SettledBlocks:
         settled = []
         with self._lock:
             for number, part in self._parts(file, offset, size):
-                self._to_come[number] -= part
+                self._written[number] = self._written.get(number, 0) + part
                 self._digests.pop(number, None)
-                if not self._to_come[number]:
+                if self._written.get(number) == self.block(number)[2]:
                     settled.append(number)
         return settled
 
@@ -91,12 +96,14 @@ class SettledBlocks:
     def hashed(self, number: int, digest: bytes) -> None:
         """Keep what a settled block hashes to, unless it was written to meanwhile."""
         with self._lock:
-            if not self._to_come[number]:
+            if self._written.get(number) == self.block(number)[2]:
                 self._digests[number] = digest
 
     def block(self, number: int) -> tuple[int, int, int]:
         """(file, offset, size) of a block."""
-        return self._blocks[number]
+        file = bisect_right(self._firsts, number) - 1
+        offset = (number - self._firsts[file]) * BLOCK_BYTES
+        return file, offset, min(BLOCK_BYTES, self._sizes[file] - offset)
 
     def digests(self) -> dict[int, bytes]:
         """BLAKE3 of the settled blocks that were hashed, by number."""
@@ -105,26 +112,30 @@ class SettledBlocks:
 
     def unhashed_bytes(self) -> int:
         """Bytes of all other blocks."""
-        known = self.digests()
-        return sum(size for number, (_, _, size) in enumerate(self._blocks) if number not in known)
+        return sum(self._sizes) - sum(self.block(number)[2] for number in self.digests())
 
 
 class SlotWriter:
-    """One version in the making, from `StreamSlots.begin`. Ends with `commit`, `commit_twin` or `abort`.
+    """Writes one version. `StreamSlots.begin` creates it; `commit`, `commit_twin` or `abort` ends it.
 
-    `apply` may run in several threads at once for different chunks; everything else waits for them to finish.
+    `apply`, `try_apply`, `replay` and `fill` may run in several threads for different ranges.
     """
 
     def __init__(self, slots: SlotOwner, mapped: MappedFiles, files: Files, threads: int, *, keep_old: bool) -> None:
         self.mapped = mapped
         self.keep_old = keep_old
         self.journal = Journal(mapped.directory / JOURNAL_NAME, files)
+        self.undo = UndoLog(self.journal, mapped.layout, files)
+        self.recorder = ChangeRecorder()
+        self.watch = WriteWatch()
         self._slots = slots
         self._files = files
         self._threads = threads
         self._settled = SettledBlocks(mapped.layout)
         self._idle = threading.Condition()
-        self._undoing = threading.Lock()
+        self._hash_block: BlockHash = block_digest
+        self._hashing = False  # writes are counted only once there are hashes that they could invalidate
+        self._journaled: set[tuple[int, int]] = set()
         self._applying = 0
         self._ended = False
         self._broken: str | None = None
@@ -140,70 +151,78 @@ class SlotWriter:
         return self.mapped.layout
 
     def apply(self, contents: bytes | memoryview, *, hashing: bool = False) -> AppliedChunk:
-        """Apply a chunk's contents in place; with `hashing` hash the blocks to which nothing is left to be written.
+        """Apply a chunk in place. With `hashing`, hash each block as soon as it is complete and still in cache.
 
-        Raises CodecError or BaseMismatchError for a chunk that does not fit; after that, and after any other
-        failure on the way, only `abort` is left. Raises NoSpaceError when the journal cannot grow.
+        Raises CodecError or BaseMismatchError for a chunk that does not fit, and NoSpaceError when the journal cannot
+        grow. After any failure only `abort` is allowed.
         """
         with self._working() as mapped:
             return self._apply(mapped, contents, hashing=hashing)
 
     def try_apply(self, contents: bytes | memoryview) -> bool:
-        """The same, but False for a chunk that was made against other bytes than are here: `fill` in the right ones."""
+        """Like `apply`, but return False if the chunk was encoded against other bytes. `fill` can correct them."""
         with self._working() as mapped:
             try:
                 self._apply(mapped, contents)
             except BaseMismatchError:
+                self.recorder.discard()
                 return False
             return True
 
-    def fill(self, region: int, offset: int, data: Bytes) -> None:
-        """Write bytes of a region as they are, where they are known better than the slot holds them."""
+    def replay(self, record: RecordChanges) -> None:
+        """Apply a record that is already decoded, without checking the old values."""
         with self._working() as mapped:
-            if self.keep_old:
-                raise StorageError(f"{self.directory} is the only slot, which changes by chunks alone")
-            self.journal.append([self._touched(mapped, region, offset, len(data))])
-            mapped.resolve(region, offset, len(data))[:] = data
-            self._settled.written(*mapped.table.place(region, offset, len(data)), len(data))
+            self._write(mapped, record)
+            self._note(mapped, record, hashing=False)
+
+    def fill(self, region: int, offset: int, data: Bytes) -> None:
+        """Overwrite a range of a region with `data`."""
+        self.recorder.discard()
+        self.replay(RecordChanges(Kind.BYTES, (Segment(region, offset, len(data)),), None, None, data))
+
+    def hash_with(self, hash_block: BlockHash) -> None:
+        """Choose the hash that `apply` computes; `block_digest` by default. Not while a chunk is being applied."""
+        if hash_block is not self._hash_block:
+            self._hash_block, self._settled = hash_block, SettledBlocks(self.layout)
 
     def _apply(self, mapped: MappedFiles, contents: bytes | memoryview, *, hashing: bool = False) -> AppliedChunk:
-        ranges = covered_ranges(contents)
+        done = AppliedChunk()
+        for record in decode_records(contents, self._resolve, write=not self.keep_old):
+            if self.keep_old:
+                self._write(mapped, record)
+            self._note(mapped, record, hashing=hashing)
+            done.elements += record.elements
+            done.changed += record.changed
+            done.raw_bytes += sum(segment.size for segment in record.segments)
+            done.records += 1
+        return done
+
+    def _write(self, mapped: MappedFiles, record: RecordChanges) -> None:
         if self.keep_old:
-            applied = self._apply_with_undo(mapped, contents, ranges)
-        else:
-            self.journal.append([self._touched(mapped, *each) for each in ranges])
-            applied = apply_chunk(contents, mapped.resolve)
-        for region, offset, size in ranges:
-            for block in self._settled.written(*mapped.table.place(region, offset, size), size):
+            self.undo.save(record, mapped)
+        record.apply(self._resolve)
+
+    def _note(self, mapped: MappedFiles, record: RecordChanges, *, hashing: bool) -> None:
+        """Log a record that has been written, and hash the blocks that it completes."""
+        self.recorder.append(record)
+        self._hashing |= hashing
+        for segment in record.segments if self._hashing else ():
+            for block in self._settled.written(*mapped.table.place(*segment), segment.size):
                 if hashing:
-                    self._settled.hashed(block, block_digest(mapped.view(*self._settled.block(block))))
-        return applied
+                    file, offset, size = self._settled.block(block)
+                    self._settled.hashed(block, self._hash_block(mapped.writable(file)[offset : offset + size]))
 
-    def _apply_with_undo(
-        self, mapped: MappedFiles, contents: bytes | memoryview, ranges: list[tuple[int, int, int]]
-    ) -> AppliedChunk:
-        """Apply to a private copy, keep the old bytes where they differ, then write: the slot has no twin.
-
-        One chunk at a time: each may cover many times its own size, and memory is tight where there is one slot.
-        """
-        with self._undoing:
-            return self._apply_to_copy(mapped, contents, ranges)
-
-    def _apply_to_copy(
-        self, mapped: MappedFiles, contents: bytes | memoryview, ranges: list[tuple[int, int, int]]
-    ) -> AppliedChunk:
-        copies = {each: np.array(mapped.region(*each)) for each in ranges}
-        applied = apply_chunk(contents, _within(copies))
-        self.journal.append(
-            [self._touched(mapped, *each, difference(mapped.region(*each), copy)) for each, copy in copies.items()]
-        )
-        for each, copy in copies.items():
-            mapped.resolve(*each)[:] = copy
-        return applied
-
-    def _touched(self, mapped: MappedFiles, region: int, offset: int, size: int, undo: bytes = b"") -> Touched:
-        file, at = mapped.table.place(region, offset, size)
-        return Touched(self.layout.files[file].path, at, size, undo)
+    def _resolve(self, region: int, offset: int, size: int) -> Bytes:
+        """Return a range for writing, once the journal lists the extents that it lies in."""
+        file, at = self.mapped.table.place(region, offset, size)
+        data = self.mapped.writable(file)
+        for start in () if self.keep_old else range(at - at % EXTENT_BYTES, at + size, EXTENT_BYTES):
+            if (file, start) not in self._journaled:
+                self.journal.append(
+                    [Touched(self.layout.files[file].path, start, min(EXTENT_BYTES, len(data) - start))]
+                )
+                self._journaled.add((file, start))
+        return data[at : at + size]
 
     def view(self, file: int, offset: int, size: int) -> Bytes:
         """Bytes of a file as they are now: uint8, read-only, without a copy."""
@@ -218,31 +237,34 @@ class SlotWriter:
         return self.view(file, offset, size)
 
     def advance(self, layout: Layout) -> None:
-        """Get ready for the next transition of a route, which leads to `layout`.
+        """Prepare for the next patch of a chain, which leads to `layout`.
 
-        The version that the last transition led to is here now; files are made anew only where the layouts differ.
-        A slot that keeps its old bytes for undoing gets them back then, and the building goes on beside it.
-        Raises NoSpaceError, and the building goes on as it was.
+        Only files whose regions differ are recreated. If those are most of the model, an in-place update is rolled
+        back and continues in a new directory. Raises NoSpaceError.
         """
         with self._alone():
-            change = plan(self.layout, layout, same_bytes=True)
-            if not change.is_empty:
-                if self.keep_old:
-                    self._slots.move_building(self, layout)
-                    self._settled = SettledBlocks(layout)
-                    return
-                reshape(
-                    self._files,
-                    self.directory,
-                    change,
-                    self.mapped,
-                    self.journal,
-                    self._threads,
-                    overwrite_kept=False,
-                )
             if layout != self.layout:
-                self.mapped = self.mapped.relaid(layout, change.kept)
-                self._settled = SettledBlocks(layout)
+                self._relayout(plan(self.layout, layout, same_bytes=True))
+                self._journaled.clear()
+            self._settled, self._hashing = SettledBlocks(layout), False
+            self.recorder.begin_patch(layout)
+            self.watch.start(SlotTree(self._files, self.directory, layout).folders())
+
+    def _relayout(self, change: Plan) -> None:
+        if self.keep_old and not change.is_minor:
+            self._slots.move_building(self, change.new)
+            return
+        reshape(
+            self._files,
+            self.directory,
+            change,
+            self.mapped,
+            self.journal,
+            self._threads,
+            overwrite_kept=False,
+            replacing=self.undo.back_up if self.keep_old else None,
+        )
+        self.mapped = self.mapped.relaid(change.new, change.kept)
 
     def adopt(self, layout: Layout, directory: Path) -> None:
         """Move the files of `layout` from `directory` into this writer, which must have none yet."""
@@ -251,11 +273,19 @@ class SlotWriter:
                 make_folders(self._files, (self.directory / file.path).parent)
                 self._files.rename(directory / file.path, self.directory / file.path)
             self.mapped = self.mapped.relaid(layout, ())
-            self._settled = SettledBlocks(layout)
+        self.advance(layout)
 
     def digests(self, threads: int | None = None) -> bytes:
         """BLAKE3 of each 4 MiB block, 32 bytes each, in the order of `Layout.blocks`."""
-        return block_digests(self, threads or self._threads, self._settled.digests())
+        return self._hashes(block_digest, threads)
+
+    def checksums(self, threads: int | None = None) -> bytes:
+        """XXH3-128 of each block, 16 bytes each, in the same order."""
+        return self._hashes(block_checksum, threads)
+
+    def _hashes(self, hash_block: BlockHash, threads: int | None) -> bytes:
+        known = self._settled.digests() if hash_block is self._hash_block else {}
+        return block_digests(self, threads or self._threads, known, hash_block)
 
     def unhashed_bytes(self) -> int:
         """What `digests` has to read."""
@@ -288,12 +318,18 @@ class SlotWriter:
                 return
             self._broken = "it was aborted"
             self._idle.wait_for(lambda: self._applying == 0)
-            self._end()
+            self._ended = True
+            self.journal.close()
+            self.recorder.finish()
             self._slots.abort_building(self)
+            self._end()
 
     def _end(self) -> None:
         self._ended = True
         self.journal.close()
+        self.recorder.finish()
+        with suppress(OSError):  # the next overflow replaces the file
+            self.undo.close()
 
     @contextmanager
     def _working(self) -> Iterator[MappedFiles]:
@@ -323,23 +359,3 @@ class SlotWriter:
             raise StorageError(f"{self.directory} is not being built any more")
         if self._broken:
             raise StorageError(f"{self.directory} can only be aborted: {self._broken}")
-
-
-def _within(copies: dict[tuple[int, int, int], Bytes]) -> Resolve:
-    """A resolver that finds a range inside one of the private `copies`. Raises CodecError for any other."""
-    order = sorted(copies)
-    for before, after in pairwise(order):
-        if before[0] == after[0] and before[1] + before[2] > after[1]:
-            raise CodecError(f"a chunk covers bytes of region {after[0]} from {after[1]} twice")
-
-    def resolve(region: int, offset: int, size: int) -> Bytes:
-        at = bisect_right(order, (region, offset, 2**63)) - 1
-        if at >= 0:
-            key = order[at]
-            if key[0] == region and key[1] <= offset and offset + size <= key[1] + key[2]:
-                return copies[key][offset - key[1] : offset - key[1] + size]
-        raise CodecError(
-            f"a chunk writes bytes {offset} to {offset + size} of region {region}, which it does not cover"
-        )
-
-    return resolve

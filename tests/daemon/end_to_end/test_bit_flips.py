@@ -88,7 +88,7 @@ def test_a_flipped_bit_in_a_replicas_slot_is_mended_from_its_twin(fleet, stream,
     slots = verified(node, stream, "--repair")
     assert [(slot["bad"], slot["left"]) for slot in slots if not slot["twin"]] == [(1, 0)]
     fleet.check(node, stream, 1, files_of(directory))
-    assert "mended" in node.client.status(stream).last_error.detail
+    assert "repaired" in node.client.status(stream).last_error.detail
     fleet.publish(write(tmp_path / "2", stepped(tensors, random)), stream)
 
 

@@ -129,7 +129,7 @@ def test_two_streams_never_count_on_the_same_bytes(own_fleet, stream, tmp_path, 
             fleet.head.publish(directory, name)
         for name, directory in made.items():
             fleet.check(node, name, 1, files_of(directory))
-        assert "there is no room" in node.log.read_text()
+        assert "not enough free space" in node.log.read_text()
         assert "chunk not stored" not in node.log.read_text()
         node.stop()
 
@@ -232,3 +232,25 @@ def other_boot(slots):
         if path.is_dir() and (path / ".patchswarm-slot").exists():
             state = read_state(Files(), path)
             write_state(Files(), path, msgspec.structs.replace(state, boot=bytes(16)))
+
+
+@needs_root
+def test_a_full_home_still_gives_leases_and_deltas_and_names_the_cause(own_fleet, stream, tmp_path, random):
+    fleet, tensors = own_fleet, model()
+    node = fleet.add("node", "eu-west/b", start=False)
+    storage(node, slot_dir=str(tmp_path / "slots"))
+    shutil.move(node.home, tmp_path / "home")
+    with tmpfs(node.home, 48):
+        shutil.copytree(tmp_path / "home", node.home, dirs_exist_ok=True)
+        node.start()
+        fleet.publish(write(tmp_path / "1", tensors), stream)
+        fleet.publish(write(tmp_path / "2", stepped(tensors, random)), stream)
+        fill(node.home / "ballast")
+        with node.client.lease(stream) as lease:
+            assert files_of(lease.path) == files_of(tmp_path / "2")
+            assert "no space left" in node.client.status(stream).last_error.detail
+            assert len(node.client.delta(stream, 1)) > 0
+        (node.home / "ballast").unlink()
+        until(lambda: node.client.status(stream).last_error is None)
+        fleet.publish(write(tmp_path / "3", stepped(tensors, random)), stream)
+        node.stop()

@@ -59,19 +59,12 @@ def spoil(path):
         file.write(data)
 
 
-@pytest.fixture
-def proven_later(monkeypatch):
-    """Versions are committed first, as large ones are that come faster than they are hashed."""
-    monkeypatch.setattr(builder, "PROOF_BYTES", -1)
-
-
-async def test_a_version_is_proven_when_it_is_committed_where_little_is_left_to_be_hashed(head, member, root):
+async def test_a_version_is_proven_when_it_is_committed(head, member, root):
     for steps in (0, 1):
         await travels(head, member, root, steps)
         assert member.node.replicas[STREAM].current().proven
 
 
-@pytest.mark.usefixtures("proven_later")
 async def test_after_a_commit_the_slot_behind_becomes_a_twin_and_the_version_is_proven(head, member, root):
     await travels(head, member, root, 0)
     await travels(head, member, root, 1)
@@ -79,20 +72,6 @@ async def test_after_a_commit_the_slot_behind_becomes_a_twin_and_the_version_is_
     await until(lambda: member.node.replicas[STREAM].current().proven)
     (twin,) = [slot for slot in slots_of(member, 2) if slot.twin]
     assert read_tree(twin.path) == model(1, 1)
-
-
-@pytest.mark.usefixtures("proven_later")
-async def test_a_whole_copy_is_made_of_a_version_that_is_proven(head, member, root, monkeypatch):
-    make, proven = builder.VersionBuilder.twin, []
-
-    def twin(self, route, current):
-        proven.append(current.proven)
-        make(self, route, current)
-
-    monkeypatch.setattr(builder.VersionBuilder, "twin", twin)
-    await travels(head, member, root, 0)
-    await twin_made(member, 1)
-    assert proven == [True, True]  # on the head and on the member
 
 
 async def test_what_a_slot_held_before_it_was_written_is_no_way_to_the_head_any_more(head, member, root):
@@ -117,9 +96,9 @@ async def test_after_many_steps_in_one_go_the_slot_behind_is_copied(head, root, 
         made = await published(head, root, steps)
     applied, apply = [], builder.VersionBuilder._apply
 
-    def spy(self, route, *onto):
+    def spy(self, route, *onto, **options):
         applied.append([leg.version for leg in route])
-        return apply(self, route, *onto)
+        return apply(self, route, *onto, **options)
 
     monkeypatch.setattr(builder.VersionBuilder, "_apply", spy)
     async with Single(home, config).running() as again:
@@ -348,3 +327,18 @@ async def test_when_a_version_was_committed_is_said_or_not_known_but_never_made_
     await travels(head, member, root, 1)
     assert replica.committed_at(first) is None
     assert replica.committed_at(replica.current()) >= first_s
+
+
+async def test_the_pause_that_spares_a_disk_ends_when_an_engine_reads_the_stream(head, member, root, monkeypatch):
+    monkeypatch.setattr(replica, "DISK_BYTES_PER_S", 1.0)
+    of = member.node.replica(STREAM)
+    of._min_interval_s = None  # as on a disk, wherever the test runs
+    await travels(head, member, root, 0)
+    await published(head, root, 1)
+    await until(lambda: of._route)
+    assert of.current().version == 1
+    for version in (1, 2):
+        lease = await member.node.service.lease(STREAM, version, 60)
+        await member.node.service.release(STREAM, lease.lease)
+        await member.committed(STREAM, 2)
+    await travels(head, member, root, 2)

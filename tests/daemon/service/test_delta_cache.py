@@ -14,6 +14,7 @@ from patchswarm.daemon.service import delta_cache
 from patchswarm.protocol.errors import BaseMismatchError
 from patchswarm.storage.errors import LoadInFullError, SlotDamagedError
 from patchswarm.storage.patch.tensor_delta import write_delta
+from patchswarm.storage.slots.writer import SlotWriter
 
 from ..single import head_of, member_of, short_path, until
 
@@ -164,7 +165,7 @@ async def test_who_goes_away_ends_the_work(fleet, monkeypatch):
     publishing, member = await two_held(fleet)
     from patchswarm.daemon.service import delta_cache
 
-    begun, compare = asyncio.Event(), delta_cache.compare
+    begun, compare = asyncio.Event(), delta_cache.from_logs
     loop = asyncio.get_running_loop()
 
     def endless(*given):
@@ -172,7 +173,7 @@ async def test_who_goes_away_ends_the_work(fleet, monkeypatch):
         while True:
             yield next(iter(compare(*given)))
 
-    monkeypatch.setattr(delta_cache, "compare", endless)
+    monkeypatch.setattr(delta_cache, "from_logs", endless)
     reading = asyncio.create_task(read(member, 1, 2))
     await begun.wait()
     reading.cancel()
@@ -197,8 +198,27 @@ async def test_what_no_version_or_no_fitting_transition_leads_to_is_one_clear_er
         yield
 
     monkeypatch.setattr(delta_cache, "compose_legs", not_fitting)
-    with pytest.raises(errors.LoadInFullError, match="a transition to version 3 does not fit"):
+    with pytest.raises(errors.LoadInFullError, match="a patch to version 3 does not fit"):
         await read(member, 2, 3)
     monkeypatch.setattr(member.node.replicas[STREAM], "current", lambda: None)
     with pytest.raises(UnknownVersionError, match="no version that is served now"):
         await read(member, 2, None)
+
+
+@pytest.mark.parametrize("slots", [1, 2])
+async def test_deltas_need_no_lease_and_each_patch_is_decoded_once(slots, monkeypatch):
+    decoded, read_chunk = [], SlotWriter.apply
+    monkeypatch.setattr(
+        SlotWriter, "apply", lambda self, data, **how: decoded.append(bytes(data)) or read_chunk(self, data, **how)
+    )
+    monkeypatch.delattr(delta_cache, "compare")
+    monkeypatch.delattr(delta_cache, "compose_legs")
+    with short_path() as root:
+        async with head_of(root, slots=slots) as head, member_of(head, root) as member:
+            publishing = Publishing(head, root)
+            for _ in range(4):
+                await member.committed(STREAM, await publishing.step())
+            for node in (head, member):
+                for start in (1, 3):
+                    assert leads(await read(node, start, 4), publishing.versions[start - 1], publishing.versions[3])
+    assert len(decoded) == len(set(decoded)) > 0

@@ -40,6 +40,8 @@ TREES = {
     4: resharded(1, 3, elements=ELEMENTS),
     5: model(1, 4, elements=ELEMENTS),
 }
+TREES[6] = {**model(1, 5, elements=ELEMENTS), "config.json": b"{}", "tokenizer": b"now a file", "new/file": b"new"}
+del TREES[6]["tokenizer/vocab.txt"]
 TRANSITIONS = {}
 SAMPLE = 23  # the default run plays about so many points of each scenario
 
@@ -166,6 +168,11 @@ def new_layout(world):
     world.commit(4, 5)
 
 
+def new_side_files(world):
+    world.build(2, 6).abort()
+    world.commit(2, 6)
+
+
 def give_up(world):
     world.build(2, 4).abort()
     world.build(2, 3).abort()
@@ -236,6 +243,7 @@ SCENARIOS = {
     "publish": (prepare_twin, publish, 2),
     "retention": (prepare_behind, keep_few, 2),
     "one slot": (first, step_by_copy, 1),
+    "one slot, new side files": (first, new_side_files, 1),
     "one slot, new layout": (first, new_layout, 1),
 }
 
@@ -409,12 +417,12 @@ def test_killed_in_the_middle_of_a_chunk(root, beginnings, monkeypatch, name, se
     world = World(copy_of(beginnings[name][0], root / "world"), FaultyFiles(), count)
     left = rng.randint(0, 3)
 
-    def torn(contents, resolve):
+    def torn(contents, resolve, *, write):
         nonlocal left
         left -= 1
         ranges = codec.covered_ranges(contents)
         old = {each: np.array(resolve(*each)) for each in ranges}
-        applied = codec.apply_chunk(contents, resolve)
+        yield from codec.decode_records(contents, resolve, write=write)
         if left < 0:
             for each, before in old.items():
                 view = resolve(*each)
@@ -422,9 +430,8 @@ def test_killed_in_the_middle_of_a_chunk(root, beginnings, monkeypatch, name, se
                 view[keep] = before[keep]
             world.stream.files.stopped = True
             raise Stopped
-        return applied
 
-    monkeypatch.setattr(building_module, "apply_chunk", torn)
+    monkeypatch.setattr(building_module, "decode_records", torn)
     with suppress(Stopped):
         play(world)
     monkeypatch.undo()

@@ -4,7 +4,7 @@ import os
 
 import numpy as np
 import pytest
-from support.streams import Stream, manifest_of, model
+from support.streams import Stream, manifest_of, model, resharded
 
 from patchswarm.protocol.errors import BaseMismatchError
 from patchswarm.storage.checkpoint.sigbus import outlive_cut_files
@@ -276,7 +276,7 @@ def test_a_reader_that_lost_its_lease_on_the_only_slot_keeps_what_it_has_mapped(
 
 
 def test_a_new_layout_in_one_slot_stands_beside_the_old_one_until_it_is_committed(single):
-    single.add(4, {**model(1, steps=3), "added.json": b"{}"})
+    single.add(4, resharded(1, 3))
     building = single.build(1, 4)
     assert names(single) == [".building", "v1"]
     building.commit(1, 4, manifest_of(4), "", proven=True)
@@ -300,7 +300,7 @@ def test_after_a_reboot_in_the_middle_the_only_slot_is_undone_and_verified(singl
 
 
 def test_a_route_through_a_change_of_layout_goes_on_beside_the_only_slot(single):
-    single.add(4, {**model(1, steps=3), "added.json": b"{}"})
+    single.add(4, resharded(1, 3))
     for end in ("abort", "commit"):
         building = single.build(1, 2)
         with single.source(4) as source:

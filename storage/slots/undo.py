@@ -1,0 +1,142 @@
+"""Keep what an in-place update overwrites, and restore it after an abort or a crash.
+
+Old values go to the slot's journal before they are overwritten. Beyond a twentieth of the model the journal
+continues in an overflow file, so that a dense step does not need a second copy's worth of RAM. Files that a new
+layout replaces are moved to the slot's backup folder. Restoring may be interrupted and repeated.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final
+
+import msgspec
+import numpy as np
+
+from ...protocol.codec.changes import RecordChanges
+from ...protocol.codec.record import Segment
+from ...protocol.dtypes import Kind, width_bytes
+from ...protocol.wire.layout import BLOCK_BYTES, Layout
+from ..checkpoint.mapped_files import Bytes, MappedFiles
+from ..errors import SlotStateError
+from ..files import Files, exists, make_folders, remove_file
+from .journal import WHOLE, Journal, Touched, read_backwards
+from .relayout import undo
+from .state import BACKUP_NAME, JOURNAL_NAME, LAYOUT_NAME, write_layout
+
+MIN_JOURNAL_BYTES: Final = 1 << 20
+_MODEL_SHARE: Final = 20
+_OLD_VALUES: Final = b"V"
+_CONTINUED: Final = b"C"
+_REPLACED: Final = -1
+
+
+class _OldValues(msgspec.Struct, array_like=True):
+    """Values at `positions`, or everywhere, in `ranges`: (file number before the update, offset, size)."""
+
+    kind: Kind
+    ranges: list[tuple[int, int, int]]
+    positions: memoryview | None
+    values: memoryview
+
+
+class UndoLog:
+    """Saves the old contents of a slot that had `layout` when the update began. The `save` methods are thread-safe."""
+
+    def __init__(self, journal: Journal, layout: Layout, files: Files) -> None:
+        self.overflow_path: Path | None = None
+        self._journal = journal
+        self._overflow: Journal | None = None
+        self._directory = journal.path.parent
+        self._layout = layout
+        self._files = files
+        self._limit_bytes = max(layout.size // _MODEL_SHARE, MIN_JOURNAL_BYTES)
+        self._originals = {file.path: number for number, file in enumerate(layout.files)}
+        self._lock = threading.Lock()
+
+    def save(self, record: RecordChanges, mapped: MappedFiles) -> None:
+        """Save the values that `record` is about to overwrite. Raises NoSpaceError."""
+        if record.positions is None or record.old is None or record.changed > BLOCK_BYTES:
+            for segment in record.segments:
+                self.save_range(segment, mapped)
+        else:
+            ranges = [self._range(segment, mapped) for segment in record.segments]
+            self._append(_OldValues(record.kind, ranges, record.positions.data, record.old.data))
+
+    def save_range(self, segment: Segment, mapped: MappedFiles) -> None:
+        """Save every byte of a range. Raises NoSpaceError."""
+        for at in range(0, segment.size, BLOCK_BYTES):
+            part = Segment(segment.region, segment.offset + at, min(BLOCK_BYTES, segment.size - at))
+            self._append(_OldValues(Kind.BYTES, [self._range(part, mapped)], None, mapped.resolve(*part).data))
+
+    def back_up(self, paths: Sequence[str]) -> None:
+        """Move the original files among `paths` out of the way of a new layout."""
+        backup = self._directory / BACKUP_NAME
+        if not exists(self._files, backup / LAYOUT_NAME):
+            self._files.make_folder(backup)
+            write_layout(self._files, backup, self._layout)
+        for path in paths:
+            if path in self._originals:
+                self._files.rename(self._directory / path, backup / str(self._originals.pop(path)))
+
+    def close(self) -> None:
+        """Delete the overflow file, once the update is committed or rolled back."""
+        if self._overflow is not None:
+            self._overflow.remove()
+
+    def _range(self, segment: Segment, mapped: MappedFiles) -> tuple[int, int, int]:
+        file, offset = mapped.table.place(*segment)
+        return self._originals.get(mapped.layout.files[file].path, _REPLACED), offset, segment.size
+
+    def _append(self, old: _OldValues) -> None:
+        if all(file == _REPLACED for file, _, _ in old.ranges):
+            return
+        data = _OLD_VALUES + msgspec.msgpack.encode(old)
+        with self._lock:
+            if self.overflow_path and not self._overflow and self._journal.size_bytes + len(data) > self._limit_bytes:
+                remove_file(self._files, self.overflow_path)
+                overflow = Journal(self.overflow_path, self._files)
+                try:
+                    self._journal.append([Touched(str(self.overflow_path), 0, 0, _CONTINUED)])
+                except BaseException:
+                    overflow.remove()
+                    raise
+                self._overflow = overflow
+            (self._overflow or self._journal).append([Touched("", 0, 0, data)])
+
+
+def roll_back(mapped: MappedFiles, files: Files) -> None:
+    """Restore a slot to `mapped.layout` and its old bytes. Remove files that this layout lacks first.
+
+    Raises SlotStateError or SlotDamagedError when that is impossible.
+    """
+    backup = mapped.directory / BACKUP_NAME
+    if exists(files, backup):
+        targets = {str(number): file.path for number, file in enumerate(mapped.layout.files)}
+        targets[LAYOUT_NAME] = LAYOUT_NAME
+        for entry in files.entries(backup):
+            if entry.name in targets:
+                target = mapped.directory / targets[entry.name]
+                make_folders(files, target.parent)
+                files.rename(backup / entry.name, target)
+    _undo_journal(mapped.directory / JOURNAL_NAME, mapped, files)
+
+
+def _undo_journal(path: Path, mapped: MappedFiles, files: Files) -> None:
+    def resolve(file: int, offset: int, size: int) -> Bytes:
+        return np.empty(size, np.uint8) if file == _REPLACED else mapped.writable(file)[offset : offset + size]
+
+    for touched in read_backwards(path, files):
+        if touched.undo == _CONTINUED:
+            if not exists(files, Path(touched.path)):
+                raise SlotStateError(f"{touched.path} is missing, so the interrupted update cannot be rolled back")
+            _undo_journal(Path(touched.path), mapped, files)
+        elif touched.undo.startswith(_OLD_VALUES):
+            old = msgspec.msgpack.decode(touched.undo[1:], type=_OldValues)
+            positions = None if old.positions is None else np.frombuffer(old.positions, np.uint32).copy()
+            values = np.frombuffer(old.values, f"u{width_bytes(old.kind)}").copy()
+            RecordChanges(old.kind, tuple(map(Segment._make, old.ranges)), positions, None, values).apply(resolve)
+        elif touched.size != WHOLE:
+            undo(files, mapped.directory, [touched])  # written by the first release

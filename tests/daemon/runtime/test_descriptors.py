@@ -1,0 +1,21 @@
+"""A daemon raises its soft limit on open files, and many shards fit even under a low limit."""
+
+import resource
+
+from support.streams import safetensors_bytes, write_tree
+
+
+def test_three_streams_of_163_shards_under_a_limit_of_1024(own_fleet, tmp_path):
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (1024, hard))
+    try:
+        host = own_fleet.add("node", "eu-west/b")
+    finally:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
+    assert resource.prlimit(host.pid, resource.RLIMIT_NOFILE)[0] == min(hard, 1 << 20)
+    for node in (own_fleet.head, host):
+        resource.prlimit(node.pid, resource.RLIMIT_NOFILE, (1024, 1024))
+    for step in range(3):
+        shards = {f"{n}.safetensors": safetensors_bytes({f"w{n}": ("U8", (2,), bytes((n, step)))}) for n in range(163)}
+        for stream in "abc":
+            own_fleet.publish(write_tree(tmp_path / str(step), shards), stream)  # compares the files on every node

@@ -1,0 +1,165 @@
+"""Whatever another process does to the slots of a head or a host, readers get exactly the published tree.
+
+Two whole daemons run a seeded history of file operations, publishes, leases, restarts and verifications.
+"""
+
+import asyncio
+import contextlib
+import random
+import shutil
+import tempfile
+from pathlib import Path
+
+import pytest
+from daemon.single import Single, head_of, member_of, until
+from support import tampering
+from support.streams import model, resharded, write_tree
+from support.tampering import OPERATIONS, exact_tree
+
+from patchswarm.daemon import maintenance
+from patchswarm.daemon.local.client import Client
+from patchswarm.daemon.local.errors import LocalError, UnknownVersionError
+from patchswarm.daemon.replica import replica, scrubber
+from patchswarm.storage.errors import LeaseGoneError
+
+STREAM = "qwen"
+ELEMENTS = 2000
+
+
+class Fleet:
+    def __init__(self, root, stack, head, host, seed):
+        self.root, self.stack = root, stack
+        self.nodes = {"head": head, "host": host}
+        self.random = random.Random(seed)
+        self.version = 0
+        self.outside = root / "outside"
+        self.outside.mkdir()
+        self.outside_tree = {}
+        self.operations = 0
+
+    def published(self, version):
+        return exact_tree(self.root / "trainer" / str(version))
+
+    async def publish(self):
+        """Publish a step, sometimes with another layout, and compare it on both nodes as soon as it is served."""
+        self.version += 1
+        tree = self.random.choice([model] * 7 + [resharded])(1, self.version, elements=ELEMENTS)
+        tree["state.json"] = b"x" * (2 + self.version // 3)
+        await self.nodes["head"].publish(STREAM, write_tree(self.root / "trainer" / str(self.version), tree))
+        for name, node in self.nodes.items():
+            slot = await node.committed(STREAM, self.version, within_s=90)
+            assert exact_tree(slot.path) == self.published(self.version), name
+        assert exact_tree(self.outside) == self.outside_tree, "files outside the slots were changed"
+
+    @contextlib.asynccontextmanager
+    async def leased(self, name):
+        service = self.nodes[name].node.service
+        lease = await service.lease(STREAM, None, 600)
+        yield lease
+        with contextlib.suppress(LeaseGoneError):
+            await service.release(STREAM, lease.lease)
+
+    @contextlib.asynccontextmanager
+    async def between_steps(self, name):
+        await until(lambda: not self.nodes[name].node.replicas[STREAM].needed(), 90)
+        async with self.nodes[name].node.replicas[STREAM].building_lock:
+            yield
+
+    @contextlib.asynccontextmanager
+    async def stopped(self, name):
+        node = self.nodes[name]
+        await node.stop()
+        yield
+        self.nodes[name] = await self.stack.enter_async_context(Single(node.home, node.config).running())
+        await until(lambda: STREAM in self.nodes[name].node.replicas)
+
+    def tamper(self, operation, slot):
+        files = sorted(path for path in slot.rglob("[!.]*") if path.is_file())
+        file = self.random.choice(files)
+        print(f"after version {self.version}: {operation.__name__} {file}")
+        self.operations += 1
+        with contextlib.suppress(FileNotFoundError, FileExistsError):  # the daemon, or an earlier operation, was first
+            operation(slot, file, self.outside / str(self.operations))
+        self.outside_tree = exact_tree(self.outside)
+
+    async def disturb(self, name, operation):
+        how = self.random.choice([self.between_steps] * 4 + [self.stopped])
+        slots = self.nodes[name].node.replicas[STREAM].slots
+        print(name, how.__name__)
+        async with how(name):
+            paths = [slot.path for slot in slots.slots()]
+            for path in self.random.sample(paths, self.random.randint(1, len(paths))):
+                self.tamper(operation, path)
+        checks = [self.nothing, self.verify, self.pull]
+        await self.random.choice(checks if operation is tampering.store_through_a_mapping else [*checks, self.read])(
+            name
+        )
+
+    async def nothing(self, name):
+        pass
+
+    async def read(self, name):
+        with contextlib.suppress(UnknownVersionError):  # a refusal is truthful too
+            async with self.leased(name) as lease:
+                assert exact_tree(Path(lease.path)) == self.published(lease.version)
+
+    async def verify(self, name):
+        for check in await self.nodes[name].node.service.verify(STREAM, repair=True):
+            if not (check.left or check.problem or check.twin) and check.version == self.version:
+                assert exact_tree(Path(check.path)) == self.published(check.version)
+
+    async def pull(self, name):
+        out = self.root / "pulled"
+        try:
+            info = await asyncio.to_thread(Client(self.nodes[name].config.local.socket).pull, STREAM, out)
+        except LocalError:
+            assert not out.exists()
+        else:
+            assert exact_tree(out) == self.published(info.version)
+            shutil.rmtree(out)
+
+
+@pytest.fixture(autouse=True)
+def quick_retries(monkeypatch):
+    monkeypatch.setattr(replica, "FAILURE_RETRY_S", 0.05)
+    monkeypatch.setattr(replica, "BUSY_RETRY_S", 0.05)
+    monkeypatch.setattr(replica, "READ_WINDOW_S", 0.0)
+    monkeypatch.setattr(replica, "AUDIT_S", 0.2)
+    monkeypatch.setattr(scrubber, "RETRY_S", 0.05)
+    monkeypatch.setattr(maintenance, "LEASE_CHECK_S", 0.2)
+
+
+@contextlib.asynccontextmanager
+async def fleet_of(slots, seed):
+    async with contextlib.AsyncExitStack() as stack:
+        root = Path(stack.enter_context(tempfile.TemporaryDirectory(dir="/dev/shm", prefix="ps-")))
+        head = await stack.enter_async_context(head_of(root, slots=slots))
+        fleet = Fleet(root, stack, head, await stack.enter_async_context(member_of(head, root)), seed)
+        await fleet.publish()
+        yield fleet
+
+
+@pytest.mark.parametrize("slots", [1, 2])
+@pytest.mark.parametrize("name", ["head", "host"])
+async def test_a_file_replaced_under_a_lease_does_not_come_back_in_later_versions(name, slots):
+    async with fleet_of(slots, 0) as fleet:
+        async with fleet.leased(name) as lease:
+            slot = Path(lease.path)
+            tampering.rename_a_copy_over(slot, slot / "model-00001.safetensors", fleet.root / "t")
+        for _ in range(6):
+            await fleet.publish()
+        assert all(step.source for step in fleet.nodes["head"].fleet.swarm.gossip.routes(STREAM) if step.version == 2)
+
+
+@pytest.mark.parametrize("slots", [1, 2])
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 12))])
+async def test_every_version_is_the_published_tree(slots, seed):
+    async with fleet_of(slots, f"{slots} {seed}") as fleet:
+        for operation in fleet.random.sample(OPERATIONS, len(OPERATIONS)):
+            names = fleet.random.sample(["head", "host"], 2)
+            await fleet.disturb(names[0], operation)
+            if fleet.random.random() < 0.5:
+                await fleet.publish()
+            await fleet.disturb(names[1], fleet.random.choice(OPERATIONS))
+            await fleet.publish()
+        await fleet.publish()

@@ -1,0 +1,106 @@
+"""Foreign changes at awkward moments, and slots under tight limits."""
+
+import os
+from pathlib import Path
+
+import msgspec
+import pytest
+from support import tampering
+from support.crashing import FaultyFiles
+from support.streams import Stream, manifest_of, model
+
+from patchswarm.storage.errors import SlotDamagedError, SlotGoneError, SlotsBusyError
+from patchswarm.storage.files import Files
+from patchswarm.storage.slots.state import read_state, write_state
+from patchswarm.storage.verify import block_digests
+
+SHARD = "model-00001.safetensors"
+
+
+@pytest.fixture
+def stream(tmp_path):
+    made = Stream(tmp_path, count=1, files=FaultyFiles())
+    for version in (1, 2):
+        made.add(version, model(1, version))
+    made.commit(None, 1)
+    return made
+
+
+def test_a_write_between_hashing_and_commit_is_not_served(stream):
+    building = stream.build(1, 2)
+    tampering.overwrite(None, building.directory / SHARD, None)
+    assert building.commit(1, 2, manifest_of(2), "", proven=True).suspect
+    assert stream.slots.current() is None
+    assert stream.reopen().current() is None
+
+
+def test_a_file_replaced_during_an_update_is_not_committed(stream):
+    building = stream.build(1, 2)
+    tampering.rename_a_copy_over(None, building.directory / SHARD, stream.root / "t")
+    with pytest.raises(SlotDamagedError, match="replaced by another process"):
+        building.commit(1, 2, manifest_of(2), "", proven=True)
+
+
+def test_a_write_during_verification_does_not_count_as_verified(stream):
+    slot = stream.slots.current()
+    assert stream.slots.verify_slot(slot, block_digests(stream.source(1), 1)) == []
+    tampering.overwrite(None, slot.path / SHARD, None)
+    assert not stream.slots.mark_proven(slot).proven
+
+
+def test_a_harmless_change_keeps_existing_leases(stream):
+    slot, lease = stream.slots.current(), stream.slots.lease(None, 60, 0)
+    os.link(slot.path / SHARD, stream.root / "link")
+    with pytest.raises(SlotGoneError):
+        stream.slots.lease(None, 60, 0)
+    assert stream.slots.verify_slot(slot, block_digests(stream.source(1), 1)) == []
+    stream.slots.mark_proven(slot)
+    stream.slots.release(lease.id)
+    assert stream.holds(stream.commit(1, 2), 2)
+    assert (stream.root / "link").read_bytes() == stream.trees[1][SHARD]
+
+
+def test_a_slot_of_the_first_release_is_verified_before_it_is_served(stream):
+    path = stream.slots.current().path
+    write_state(Files(), path, msgspec.structs.replace(read_state(Files(), path), fingerprint=b""))
+    assert [slot.suspect for slot in stream.reopen().slots()] == [True]
+
+
+@pytest.mark.parametrize("saved", [False, True])
+def test_a_lease_on_a_full_disk_protects_its_reader_across_a_restart(stream, saved):
+    stream.files.how = "full"
+    lease = stream.slots.lease(None, 60, 0)
+    assert "No space left" in stream.slots.problem
+    stream.files.how = "space again"
+    with (lease.path / SHARD).open("rb") as reader:
+        if saved:
+            stream.slots.expire(1)
+            assert not stream.slots.problem
+            stream.reopen()
+            with pytest.raises(SlotsBusyError):
+                stream.commit(1, 2)
+        else:
+            stream.reopen()
+            assert stream.holds(stream.commit(1, 2), 2)
+        assert reader.read() == stream.trees[1][SHARD]
+
+
+def test_mapped_files_hold_no_descriptors(stream):
+    stream.add(3, {f"shard-{number}": b"%d" % number for number in range(163)})
+    slot = stream.commit(None, 3)
+    assert Path("/proc/self/maps").read_text().count(str(slot.path)) == 163
+    assert not [fd for fd in Path("/proc/self/fd").iterdir() if fd.resolve().is_relative_to(slot.path)]
+
+
+def test_adopted_files_are_moved_and_destroy_removes_everything(stream):
+    folder = stream.root / "trainer" / "2"
+    inode = (folder / SHARD).stat().st_ino
+    slot = stream.slots.adopt(stream.source(2).layout, folder).commit(1, 2, manifest_of(2), "", proven=True)
+    assert stream.holds(stream.reopen().current(), 2)
+    assert (slot.path / SHARD).stat().st_ino == inode
+    stream.slots.lease(None, 60, 0)
+    stream.slots.begin(slot.layout, None)
+    for _ in range(2):
+        stream.slots.destroy()
+    assert not stream.slots.directory.exists()
+    assert (stream.catalog.leases("qwen"), stream.catalog.mark("qwen").version) == ([], 2)
