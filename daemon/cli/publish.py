@@ -8,24 +8,25 @@ from pathlib import Path
 import click
 
 from ..home import Home
-from . import console, options
+from . import console, options, publish_options
 from .connect import client_of
 
 
 @click.command()
 @click.argument("directory", metavar="DIR", type=click.Path(path_type=Path))
 @options.stream
-@click.option("--version", "number", type=click.IntRange(0, 2**63 - 1), help="Its number.  [default: the next]")
-@click.option("--label", default="", help="Free text that goes with it, such as the trainer's step.")
-@click.option("--base", is_flag=True, help="The hosts have these bytes already: register them, send nothing.")
-@click.option(
-    "--slime-delta", is_flag=True, help="DIR is one of slime's delta folders: apply it to the newest version."
-)
-@click.option(
-    "--no-stream", is_flag=True, help="Send nothing before all of it is encoded: to see what streaming gains."
-)
+@click.option("--version", "number", type=click.IntRange(0, 2**63 - 1), help="Version number.  [default: the next]")
+@click.option("--label", default="", help="Free text for the version, such as the training step.")
+@click.option("--base", is_flag=True, help="Only register the version: the hosts already have these files.")
+@click.option("--slime-delta", is_flag=True, help="DIR is a slime delta: apply it to the latest version.")
+@click.option("--no-stream", is_flag=True, help="Encode everything before sending. Slower; for comparison.")
+@click.option("--exclude", multiple=True, metavar="GLOB", help="Files or folders to leave out; repeatable.")
+@publish_options.weights_only
+@publish_options.dtype
+@publish_options.keep
+@publish_options.allow_incomplete
 @options.staging
-@click.option("--quiet", "-q", is_flag=True, help="Print the version's number only.")
+@click.option("--quiet", "-q", is_flag=True, help="Print only the version number.")
 @options.json
 @options.home
 @options.socket
@@ -38,6 +39,11 @@ def publish(
     base: bool,
     slime_delta: bool,
     no_stream: bool,
+    exclude: tuple[str, ...],
+    weights_only: bool,
+    dtype: str | None,
+    keep: tuple[str, ...],
+    allow_incomplete: bool,
     staging: Path | None,
     quiet: bool,
     as_json: bool,
@@ -46,10 +52,12 @@ def publish(
 ) -> None:
     """Publish a checkpoint directory as the next version.
 
-    On the head. DIR holds safetensors files and whatever else belongs to the checkpoint.
+    Run this on the head node. Every file in DIR is published unless it is excluded.
     """
     from ..config.units import format_size
-    from ..local.schemas import PublishProgress
+    from ..local.schemas import PublishProgress, PublishResult
+    from ..local.trainer.file_filter import DEFAULT_EXCLUDES
+    from ..local.trainer.saved import SavedCheckpoint
 
     client = client_of(home, socket)
     with console.progress(quiet=quiet or as_json) as show, contextlib.ExitStack() as stack:
@@ -65,21 +73,29 @@ def publish(
         def relay(progress: PublishProgress) -> None:
             show(progress.stage, progress.done_bytes, progress.total_bytes)
 
-        result = client.publish(
-            directory.absolute(),
-            stream=stream,
-            version=number,
-            label=label,
-            base=base,
-            streamed=not no_stream,
-            progress=relay,
-        )
+        def send(path: Path) -> PublishResult:
+            return client.publish(
+                path,
+                stream=stream,
+                version=number,
+                label=label,
+                base=base,
+                streamed=not no_stream,
+                allow_incomplete=allow_incomplete,
+                progress=relay,
+            )
+
+        excluded = (*DEFAULT_EXCLUDES, *exclude) if weights_only else exclude
+        saved = SavedCheckpoint(directory, client, stream, staging, excluded)
+        result = saved.with_dtype(dtype, keep).publish(send, base=base)
+    for warning in () if as_json else result.warnings:
+        click.echo(f"warning: {console.printable(warning)}", err=True)
     if as_json:
         console.print_json(result)
     elif quiet:
         click.echo(result.version)
     else:
-        label = f" ({result.label})" if result.label else ""
+        label = f" ({console.printable(result.label)})" if result.label else ""
         click.echo(f"published {result.stream} version {result.version}{label}")
         click.echo(f"  changed  {result.changed_fraction:.3%} ({result.changed_elements:,} elements)")
         ratio = f"{result.ratio:,.1f}x smaller" if result.patch_bytes else "nothing to send"
@@ -93,4 +109,4 @@ def _refuse_delta(directory: Path) -> None:
     from ..local.trainer.file_filter import is_delta
 
     if is_delta(directory):
-        raise BadInputError(f"{directory} holds slime's changes, not a checkpoint: publish it with --slime-delta")
+        raise BadInputError(f"{directory} is a slime delta, not a checkpoint: publish it with --slime-delta")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -9,7 +10,8 @@ import click
 
 from ..errors import BadInputError
 from ..home import Home
-from . import console, options
+from . import console, options, publish_options
+from .connect import socket_of
 
 if TYPE_CHECKING:
     from ..local.trainer.watcher import Event
@@ -23,39 +25,53 @@ if TYPE_CHECKING:
     "--finished",
     type=click.Choice(["auto", "marker", "index", "settled"]),
     default="auto",
-    help="What tells that a folder is finished; 'auto': the marker, or that it is whole and has not changed.",
+    help="When a complete folder counts as finished. 'auto': it has the marker, or it has settled.",
 )
-@click.option("--marker", default="STABLE", metavar="NAME", help="File that a trainer writes last into a folder.")
+@click.option(
+    "--marker",
+    default="STABLE",
+    metavar="NAME",
+    help="File that the trainer writes last. The default also accepts .finished.",
+)
 @click.option(
     "--settle",
     "settle_s",
     default="10s",
     metavar="DURATION",
     callback=options.seconds,
-    help="How long a folder without a marker must not have changed.",
+    help="How long a folder without a marker must stay unchanged.",
 )
-@click.option(
-    "--poll", "poll_s", default="2s", metavar="DURATION", callback=options.seconds, help="Time between two looks."
-)
+@click.option("--poll", "poll_s", default="2s", metavar="DURATION", callback=options.seconds, help="Polling interval.")
 @click.option("--newest", "newest_only", is_flag=True, help="Skip folders when a newer one is ready.")
 @click.option("--label", default="{name}", metavar="TEXT", help="Label of the versions; {name} and {step} are filled.")
 @click.option(
     "--exclude",
     multiple=True,
     metavar="GLOB",
-    help="Files that are left out; repeatable.  [default: optimizer states and what else only trainers read]",
+    help="Files or folders to leave out; repeatable.  [default: those of --weights-only]",
 )
 @click.option(
-    "--state", metavar="DIR", type=click.Path(path_type=Path), help="Where to remember.  [default: 'watch' in the home]"
+    "--state",
+    metavar="DIR",
+    type=click.Path(path_type=Path),
+    help="State directory.  [default: 'watch' in the home, or in ~/.local/state/patchswarm if the home is read-only]",
+)
+@publish_options.weights_only
+@publish_options.dtype
+@publish_options.keep
+@publish_options.allow_incomplete
+@click.option(
+    "--acknowledge", is_flag=True, help="Write prime-rl's .receiver_ready, for runs without its orchestrator."
 )
 @options.staging
-@click.option("--json", "as_json", is_flag=True, help="One JSON document a line instead of text.")
+@click.option("--json", "as_json", is_flag=True, help="Print one JSON object per line.")
 @options.home
 @options.socket
 def watch(
     *,
     directory: Path,
     exclude: tuple[str, ...],
+    weights_only: bool,
     state: Path | None,
     staging: Path | None,
     as_json: bool,
@@ -63,32 +79,29 @@ def watch(
     socket: Path | None,
     **given: Any,
 ) -> None:
-    """Publish each finished checkpoint folder in DIR as it appears, oldest first.
+    """Publish each finished checkpoint folder in DIR once, oldest first.
 
-    Says what it published and what it skipped, one line each. Ends with 0 on SIGTERM or Ctrl-C; a publish that is
-    under way is abandoned then, and made again by the next start.
+    Prints one line per event. Exits with 0 on SIGTERM or Ctrl-C; an interrupted publish is repeated at the next start.
     """
     from ..local.trainer.file_filter import DEFAULT_EXCLUDES
     from ..local.trainer.watcher import Options, run
 
     if not directory.is_dir():
-        raise BadInputError(f"{directory}: no such directory; name the one in which the trainer makes its folders")
+        raise BadInputError(f"{directory}: no such directory; give the trainer's output directory")
     settings = Options(
         directory=directory.absolute(),
-        exclude=exclude or DEFAULT_EXCLUDES,
+        exclude=(*DEFAULT_EXCLUDES, *exclude) if weights_only or not exclude else exclude,
         staging=staging,
         **given,
     )
-    if socket is None:
-        from ..config.schema import Config
-
-        home.check()
-        socket = Config.load(home).local.socket
-    if state is None:
+    socket = socket_of(home, socket)
+    if state is None and os.access(home.root, os.X_OK) and not os.access(home.root, os.W_OK):  # another user's daemon
+        state = Path(os.environ.get("XDG_STATE_HOME") or "~/.local/state").expanduser() / "patchswarm" / "watch"
+    elif state is None:
         home.check()
         state = home.root / "watch"
     run(settings, socket, state, console.print_json if as_json else _tell)
 
 
 def _tell(event: Event) -> None:
-    click.echo(event.text)
+    click.echo(console.printable(event.text))

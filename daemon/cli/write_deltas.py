@@ -1,4 +1,4 @@
-"""`patchswarm write-deltas`: writes a stream's versions as slime's folders."""
+"""The `write-deltas` command."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ import click
 
 from ..home import Home
 from . import console, options
+from .connect import client_of
 
 if TYPE_CHECKING:
     from ..local.slime.exporter import Folder
@@ -28,7 +29,7 @@ class _EndedError(BaseException):
 
 
 class _Ending:
-    """Whether the process was asked to end. What takes long is broken off for it, the rest is done first."""
+    """Handles SIGTERM and SIGINT: long operations are interrupted, short ones finish first."""
 
     def __init__(self) -> None:
         self._asked = False
@@ -57,19 +58,22 @@ class _Ending:
 @click.command("write-deltas")
 @click.argument("out", metavar="DIR", type=click.Path(path_type=Path))
 @options.stream
-@click.option("--encoding", type=click.Choice(["xor", "overwrite"]), default="xor", help="How changes are written.")
+@click.option("--encoding", type=click.Choice(["xor", "overwrite"]), default="xor", help="Delta encoding.")
 @click.option(
-    "--checksum", type=click.Choice(["xxh3-128", "blake3", "adler32"]), default="xxh3-128", help="Of each new tensor."
+    "--checksum",
+    type=click.Choice(["xxh3-128", "blake3", "adler32"]),
+    default="xxh3-128",
+    help="Checksum algorithm for tensors.",
 )
 @click.option(
     "--full-every",
     default=0,
     metavar="N",
     type=click.IntRange(0),
-    help="A full folder after N deltas, removing what lies before the one before; 0: never, and nothing is removed.",
+    help="Write a full checkpoint after N deltas, and delete folders older than the previous full one. 0: never.",
 )
-@click.option("--once", is_flag=True, help="Write what is there now, and end.")
-@click.option("--json", "as_json", is_flag=True, help="One JSON document a line instead of text.")
+@click.option("--once", is_flag=True, help="Write the current version and exit.")
+@click.option("--json", "as_json", is_flag=True, help="Print one JSON object per line.")
 @options.home
 @options.socket
 def write_deltas(
@@ -84,23 +88,17 @@ def write_deltas(
     home: Home,
     socket: Path | None,
 ) -> None:
-    """Write each new version into DIR as a folder that engines with /pull_weights read, as slime's trainer does.
+    """Export each new version to DIR in slime's format, for engines that use /pull_weights.
 
-    Ends with 0 on SIGTERM or Ctrl-C; the next start goes on where this one ended.
+    Exits with 0 on SIGTERM or Ctrl-C, and resumes at the next start.
     """
-    from ..local.client import Client
     from ..local.errors import ConnectionLostError, LeaseGoneError, NotRunningError, UnknownLeaseError
     from ..local.slime.exporter import Exporter, Options
 
-    if socket is None:
-        from ..config.schema import Config
-
-        home.check()
-        socket = Config.load(home).local.socket
     settings = Options(encoding=encoding, checksum=checksum, full_every=full_every)
     ending = _Ending()
     try:
-        with Exporter(Client(socket), stream, out.absolute(), settings) as follower:
+        with Exporter(client_of(home, socket), stream, out.absolute(), settings) as follower:
             while True:
                 try:
                     with ending.at_once():
@@ -127,6 +125,6 @@ def _said(folder: Folder) -> str:
     from ..local.slime.format import folder_name
 
     if folder.number == 0:
-        return f"version {folder.version} is what the engines were started with: deltas are written from it"
+        return f"version {folder.version} is the engines' base checkpoint: deltas start from it"
     kind = "whole" if folder.full else "as a delta"
     return f"wrote {folder_name(folder.number)} {kind}: version {folder.version}"

@@ -32,6 +32,7 @@ _ZIP_END: Final = b"PK\x05\x06"
 _ZIP_END_BYTES: Final = 22
 _ZIP_COMMENT_BYTES: Final = 65535
 _LFS_POINTER: Final = b"version https://git-lfs"
+_DELTA: Final = "it is a slime delta, which 'patchswarm publish --slime-delta' applies"
 _SHOWN: Final = 3
 
 
@@ -58,9 +59,9 @@ def has_weights(layout: Layout) -> bool:
     return any(is_weights(file.path) for file in layout.files)
 
 
-def find_problem(source: Source) -> str | None:
+def find_problem(source: Source, *, allow_delta: bool = False) -> str | None:
     """Describe the first thing that the checkpoint lacks, or return None. Raises SourceChangedError."""
-    return next(_problems(source), None)
+    return next((each for each in _problems(source) if not (allow_delta and each == _DELTA)), None)
 
 
 def _problems(source: Source) -> Iterator[str]:
@@ -84,8 +85,8 @@ def _problems(source: Source) -> Iterator[str]:
 def _index_problems(layout: Layout, path: str, index: _Index, shards: set[str]) -> Iterator[str]:
     files = {file.path: file for file in layout.files}
     if "delta_encoding" in (index.metadata or {}):
-        yield "it is a slime delta, which 'patchswarm publish --slime-delta' applies"
-    elif absent := shards - files.keys():
+        yield _DELTA
+    if absent := shards - files.keys():
         # A download of "*.json" and "*.safetensors" brings the index of the .bin copy too. Loaders ignore it.
         leftover = absent == shards and ".bin.index" in path and any(name.endswith(".safetensors") for name in files)
         if not leftover:

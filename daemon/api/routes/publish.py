@@ -1,8 +1,9 @@
-"""Endpoint that publishes a checkpoint directory and tells how far it is, line by line."""
+"""Serve the publish endpoint, which streams its progress as NDJSON."""
 
 from __future__ import annotations
 
 import asyncio
+from pathlib import Path
 from typing import Any, Final
 
 import msgspec
@@ -10,6 +11,7 @@ from aiohttp import web
 
 from ....protocol.errors import MessageError
 from ....protocol.ids import check_stream_name
+from ....storage.errors import NotACheckpointError
 from ...local.errors import (
     BadSourceError,
     InvalidRequestError,
@@ -20,11 +22,12 @@ from ...local.errors import (
     UnknownStreamError,
     VersionNotRisingError,
 )
-from ...local.schemas import PublishLine, PublishProgress, PublishRequest
+from ...local.schemas import PublishLine, PublishProgress, PublishRequest, PublishResult
 from ..auth import Right
 from ..backend import LocalService
-from ..problems import told_of
+from ..problems import as_local, told_of
 from ..router import Call, Endpoint, Nothing
+from .publish_advice import explain_unreadable, optimizer_warnings
 from .streams import STREAM
 
 NDJSON: Final = "application/x-ndjson"
@@ -40,7 +43,7 @@ _PROBLEMS: Final = (
 
 
 class PublishEndpoint:
-    """POST …/versions."""
+    """Handles POST /v1/streams/{stream}/versions."""
 
     def __init__(self, service: LocalService) -> None:
         self._service = service
@@ -67,9 +70,10 @@ class PublishEndpoint:
 
         A caller that hangs up cancels the publish.
         """
-        if not call.body.directory.startswith("/"):
+        if not call.body.directory.startswith("/") or "\0" in call.body.directory:
             raise InvalidRequestError(
-                f"body: `directory` must be an absolute path, not {call.body.directory!r}", remedy="give the whole path"
+                f"body: `directory` must be an absolute path, not {call.body.directory!r}",
+                remedy="give an absolute path",
             )
         try:
             check_stream_name(call.stream)
@@ -89,14 +93,25 @@ class PublishEndpoint:
     async def _run(self, call: Call[Nothing, PublishRequest], feed: _Feed) -> None:
         """The publish itself; its end, good or bad, goes into the feed."""
         try:
-            feed.end(PublishLine(result=await self._service.publish(call.stream, call.body, feed.progress)))
+            feed.end(PublishLine(result=await self._publish(call, feed)))
         except Exception as error:  # not swallowed: it is the last thing the caller hears, and a bug is logged whole
             folder = call.body.directory
             feed.end(told_of(error, f"publishing {folder}", "publish failed", stream=call.stream, directory=folder))
 
+    async def _publish(self, call: Call[Nothing, PublishRequest], feed: _Feed) -> PublishResult:
+        directory = Path(call.body.directory)
+        warnings = await asyncio.to_thread(optimizer_warnings, directory)
+        try:
+            result = await self._service.publish(call.stream, call.body, feed.progress)
+        except NotACheckpointError as error:
+            problem = as_local(error)
+            assert isinstance(problem, BadSourceError)
+            raise await asyncio.to_thread(explain_unreadable, problem, directory) from None
+        return msgspec.structs.replace(result, warnings=[*warnings, *result.warnings])
+
 
 class _Feed:
-    """What the caller has not been told yet: the newest progress only, then the end."""
+    """The lines not yet sent: only the latest progress, then the result or problem."""
 
     def __init__(self) -> None:
         self._news = asyncio.Event()

@@ -1,10 +1,4 @@
-"""miles calls slime's post-write hook, with its own clients as engines.
-
-    --update-weight-transfer-mode disk-delta
-    --custom-update-weight-post-write-path patchswarm.daemon.local.hooks.miles.publish_weights
-
-An adapter's folder (LoRA) is published as well, its name being the label: give it a stream of its own.
-"""
+"""Publish from miles, which calls the same hooks as slime with `--update-weight-transfer-mode disk-delta`."""
 
 from __future__ import annotations
 

@@ -1,48 +1,154 @@
-"""OpenRLHF: each Hugging Face checkpoint that its strategy saves becomes a version.
+"""Publish from OpenRLHF: each weight update, or each saved policy checkpoint.
 
-    strategy = get_strategy(args)
-    publish_saves(strategy, "qwen")
+    strategy = publish_updates(get_strategy(args), "qwen")
 
-OpenRLHF has no hook of its own, so `strategy.save_model(model, tokenizer, output_dir, **kwargs)` is wrapped: DeepSpeed
-and FSDP strategies share that signature. Without a change to the script, `patchswarm watch CKPT_PATH --match '*_hf'`
-does the same beside it.
+OpenRLHF has no hooks. Its strategy object travels to every Ray actor, so both functions wrap one of its methods.
 """
 
 from __future__ import annotations
 
+import asyncio
+import importlib
+import time
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, Final
 
+from ...errors import BadInputError
+from ..client import Client
+from ..errors import VersionNotReadyError
+from ..trainer import collective
 from ..trainer.publisher import Publisher
-from .settings import publisher_for
+from .settings import publisher_for, wait_s
 
 ATTRIBUTE: Final = "patchswarm_version"
-"""Where a strategy tells the version that its last save has become."""
+"""The strategy's attribute that holds the latest version published."""
+
+_POLL_S: Final = 0.05
+
+
+def publish_updates(strategy: Any, stream: str | Publisher | None = None, *, dtype: Any = "auto") -> Any:
+    """Replace OpenRLHF's NCCL weight broadcast: the actor publishes, and each vLLM worker loads from its own daemon.
+
+    `stream` defaults to $PATCHSWARM_STREAM. Returns the strategy. An update raises the errors of `Publisher.publish`,
+    or VersionNotReadyError if an engine's host does not get the version within $PATCHSWARM_WAIT_S.
+    """
+    if not isinstance(strategy.setup_distributed, PublishingSetup):
+        strategy.setup_distributed = PublishingSetup(strategy, publisher_for(stream), dtype)
+    return strategy
+
+
+def publish_saves(
+    strategy: Any, stream: str | Publisher | None = None, *, dtype: Any = None, keep: Sequence[str] = ()
+) -> Any:
+    """Publish each model that `strategy` saves, except the critic, with its directory's name as the label.
+
+    `stream` defaults to $PATCHSWARM_STREAM. Returns the strategy. See `Publisher.publish` for the other arguments and
+    for the errors that a save may raise.
+    """
+    if not isinstance(strategy.save_model, PublishingSave):
+        strategy.save_model = PublishingSave(strategy, publisher_for(stream), dtype, keep)
+    return strategy
 
 
 class PublishingSave:
-    """`save_model` of a strategy, and then the publish, on the first rank. A class, so that Ray can send it along."""
+    """A strategy's `save_model` followed by a publish. It is a class so that Ray can pickle it."""
 
-    def __init__(self, strategy: Any, publisher: Publisher) -> None:
+    def __init__(self, strategy: Any, publisher: Publisher, dtype: Any = None, keep: Sequence[str] = ()) -> None:
         self.strategy = strategy
         self.publisher = publisher
         self.save = strategy.save_model
+        self._dtype = dtype
+        self._keep = keep
 
     def __call__(self, model: Any, tokenizer: Any, output_dir: Any, **kwargs: Any) -> None:
-        """Save as before; when that is done on all ranks, publish the directory under its name as label."""
+        """Save on all ranks, then publish on rank 0."""
         self.save(model, tokenizer, output_dir, **kwargs)
-        if self.strategy.is_rank_0():
-            version = self.publisher.publish(Path(output_dir), label=Path(output_dir).name)
+        folder = Path(output_dir)
+        if self.strategy.is_rank_0() and not _is_critic(model, folder):
+            version = self.publisher.publish(folder, label=folder.name, dtype=self._dtype, keep=self._keep)
             setattr(self.strategy, ATTRIBUTE, version)
 
 
-def publish_saves(strategy: Any, stream: str | Publisher | None = None) -> Any:
-    """Have every save of `strategy` published in `stream` (default: $PATCHSWARM_STREAM); returns the strategy.
+class PublishingSetup:
+    """A strategy's `setup_distributed`, which each Ray actor calls first. It replaces the broadcast in that process."""
 
-    `strategy.patchswarm_version` is then the number of the newest version, on the first rank. Doing it twice does no
-    harm. Saves raise what `Publisher.publish` raises.
-    """
-    if isinstance(strategy.save_model, PublishingSave):
-        return strategy
-    strategy.save_model = PublishingSave(strategy, publisher_for(stream))
-    return strategy
+    def __init__(self, strategy: Any, publisher: Publisher, dtype: Any) -> None:
+        self._setup = strategy.setup_distributed
+        self._publisher = publisher
+        self._dtype = dtype
+        self._updates = 0
+
+    def __call__(self, *args: Any, **kwargs: Any) -> None:
+        """Set up torch.distributed as before, and patch the trainer class."""
+        self._setup(*args, **kwargs)
+
+        def broadcast_to_vllm(trainer: Any) -> None:
+            self._update(trainer)
+
+        trainer_class = importlib.import_module("openrlhf.trainer.ray.ppo_actor").ActorPPOTrainer
+        trainer_class.broadcast_to_vllm = broadcast_to_vllm
+        trainer_class._init_vllm_sync_group = lambda *_: None  # noqa: SLF001 -- NCCL need not reach the engines
+
+    def _update(self, trainer: Any) -> None:
+        publisher, model, settings = self._publisher, trainer.actor.model.module, trainer.strategy.args.ds
+        if hasattr(model, "peft_config"):
+            raise BadInputError("OpenRLHF's engines cannot load an adapter: use publish_saves and a gateway")
+        self._updates += 1
+        label = f"update {self._updates}"
+        if settings.zero_stage == 3 or settings.tensor_parallel_size > 1:
+            publisher.use_base_of(model)
+            pairs = _gathered(model, tensor_parallel=settings.tensor_parallel_size > 1)
+            version = collective.on_rank_zero(lambda: publisher.publish(pairs, label=label, dtype=self._dtype), pairs)
+        else:
+            version = publisher.publish_model(model, label=label, dtype=self._dtype)
+        setattr(trainer.strategy, ATTRIBUTE, version)
+        collective.on_rank_zero(lambda: _update_engines(trainer.vllm_engines, publisher.stream, version))
+
+
+def load_version(worker: Any, stream: str, version: int, timeout_s: float) -> None:
+    """Load a version from this host's daemon into a vLLM worker. This runs through `collective_rpc`."""
+    client = Client()
+    if client.wait(stream, version, timeout_s) is None:
+        raise VersionNotReadyError(f"version {version} of {stream!r} did not reach this host within {timeout_s:g} s")
+    with client.tensors(stream, version) as tensors:
+        worker.model_runner.model.load_weights((name, tensors.torch(name)) for name in tensors)
+
+
+def _update_engines(engines: Sequence[Any], stream: str, version: int) -> None:
+    # The engine actors have no method for this, and `__ray_call__` does not await coroutines: start a task and poll it.
+    ray = importlib.import_module("ray")
+    ray.get([engine.__ray_call__.remote(_start_loading, stream, version, wait_s()) for engine in engines])
+    while not all(ray.get([engine.__ray_call__.remote(_has_loaded) for engine in engines])):
+        time.sleep(_POLL_S)
+
+
+def _start_loading(engine: Any, *arguments: Any) -> None:
+    async def load() -> bool:
+        await engine.llm.collective_rpc(load_version, args=arguments)
+        await engine.llm.reset_prefix_cache()
+        return True
+
+    engine.patchswarm_loading = asyncio.create_task(load())
+
+
+def _has_loaded(engine: Any) -> bool:
+    return bool(engine.patchswarm_loading.done() and engine.patchswarm_loading.result())
+
+
+def _gathered(model: Any, *, tensor_parallel: bool) -> Iterator[tuple[str, Any]]:
+    """Yield each parameter while DeepSpeed holds it whole."""
+    deepspeed = importlib.import_module("deepspeed")
+    for name, parameter in model.named_parameters():
+        if tensor_parallel:
+            whole = deepspeed.module_inject.layers.GatherReplacedLayerParams([parameter], model)
+        else:
+            whole = deepspeed.zero.GatheredParameters([parameter])
+        with whole:
+            yield name, parameter.data
+
+
+def _is_critic(model: Any, folder: Path) -> bool:
+    if hasattr(model, "modules"):  # a policy's directory may end in "_critic" too
+        return any(type(module).__name__ == "CriticModel" for module in model.modules())
+    return folder.name.endswith("_critic")

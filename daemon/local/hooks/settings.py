@@ -1,27 +1,30 @@
-"""Where a hook publishes: frameworks call hooks by import path, so arguments or the environment tell them."""
+"""Read a hook's settings from the trainer's arguments or the environment."""
 
 from __future__ import annotations
 
+import contextlib
 import os
-import sys
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
+from ...config.units import parse_duration_s
 from ...errors import BadInputError
 from ..client import Client
+from ..trainer.collective import distributed
 from ..trainer.publisher import Publisher
 from ..trainer.staging import root_of
 
 STREAM: Final = "PATCHSWARM_STREAM"
 REGISTER_BASE: Final = "PATCHSWARM_REGISTER_BASE"
 WAIT_S: Final = "PATCHSWARM_WAIT_S"
+_FALSE: Final = ("", "0", "false", "no", "off")
 _DEFAULT_WAIT_S: Final = 600.0
 
 
 @dataclass(frozen=True)
 class Settings:
-    """A stream, the daemon on this host, and where files are staged."""
+    """The stream, the local daemon and the staging directory of a hook."""
 
     stream: str
     socket: str | None = None
@@ -43,15 +46,14 @@ class Settings:
 
 
 def settings_of(args: Any = None) -> Settings:
-    """What `args` (a trainer's own namespace) or the environment say, `args` first.
+    """Read `args.patchswarm_stream` or $PATCHSWARM_STREAM, and likewise socket, staging and register_base.
 
-    `args.patchswarm_stream` or PATCHSWARM_STREAM, and likewise socket, staging and register_base. Raises BadInputError
-    without a stream.
+    Raises BadInputError if no stream is named.
     """
     stream = getattr(args, "patchswarm_stream", None) or os.environ.get(STREAM)
     if not stream:
         raise BadInputError(
-            f"no stream to publish in: set {STREAM} for the trainer, or patchswarm_stream in its arguments"
+            f"no stream to publish to: set {STREAM} for the trainer, or patchswarm_stream in its arguments"
         )
     staging = getattr(args, "patchswarm_staging", None)
     base = getattr(args, "patchswarm_register_base", None)
@@ -59,25 +61,30 @@ def settings_of(args: Any = None) -> Settings:
         stream=stream,
         socket=getattr(args, "patchswarm_socket", None),
         staging=Path(staging) if staging else None,
-        register_base=os.environ.get(REGISTER_BASE, "") not in ("", "0") if base is None else bool(base),
+        register_base=os.environ.get(REGISTER_BASE, "").lower() not in _FALSE if base is None else bool(base),
     )
 
 
 def publisher_for(stream: str | Publisher | None) -> Publisher:
-    """The publisher itself, one for a stream's name, or one for what the environment says."""
+    """Return the given publisher, or one for a stream's name, or one configured by the environment."""
     if isinstance(stream, Publisher):
         return stream
     return Publisher(stream) if stream else settings_of().publisher()
 
 
 def global_rank() -> int:
-    """The rank of this process among all of the trainer: torch.distributed's where it runs, else $RANK, else 0."""
-    torch = sys.modules.get("torch")
-    if torch is not None and torch.distributed.is_available() and torch.distributed.is_initialized():
-        return int(torch.distributed.get_rank())
+    """Return this process's rank: from torch.distributed, else $RANK, else 0."""
+    if module := distributed():
+        return int(module.get_rank())
     return int(os.environ.get("RANK", "0"))
 
 
 def wait_s() -> float:
-    """How long a hook waits for weights: $PATCHSWARM_WAIT_S, or ten minutes."""
-    return float(os.environ.get(WAIT_S) or _DEFAULT_WAIT_S)
+    """Return how long a hook waits for weights: $PATCHSWARM_WAIT_S, or ten minutes. Raises BadInputError."""
+    text = os.environ.get(WAIT_S) or str(_DEFAULT_WAIT_S)
+    with contextlib.suppress(ValueError):
+        return float(text)
+    try:
+        return parse_duration_s(text)
+    except ValueError as error:
+        raise BadInputError(f"{WAIT_S}: {error}") from None

@@ -1,12 +1,11 @@
-"""Follows a stream and writes each new version as one of slime's folders, so that hosts can go on pulling those.
+"""Export each new version of a stream as a slime weight folder, for engines that use /pull_weights.
 
-    OUT/weight_v000007/       appears whole, by a rename
-    OUT/.patchswarm.json      which version each folder is; written before a folder appears, held by one process
-    OUT/.making-…             a folder in the making, removed at the next start
+    OUT/weight_v000007/       appears atomically, by a rename
+    OUT/.patchswarm.json      each folder's version; written before the folder appears
+    OUT/.making-...           an unfinished folder, removed at the next start
 
-A folder's number is that of the version's label where that is `weight_vNNNNNN`, as slime's own trainer calls it, and
-the version's number otherwise. A delta is written when the version is the one that follows the last folder's and that
-is still held here; anything else is written whole.
+A folder takes its number from a label of the form `weight_vNNNNNN`, otherwise from the version. It is a delta if it
+directly follows the last folder and that version is still on this host. Otherwise it is a full checkpoint.
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ import msgspec
 from ...errors import BadInputError, InUseError, reason
 from ...runtime.file_lock import alone
 from ..client import Client
-from ..errors import LocalError, UnknownVersionError
+from ..errors import LocalError, UnauthorizedError, UnknownVersionError
 from ..lease import Lease
 from .format import ChecksumName, Encoding, folder_name, number_of
 from .writer import write_delta, write_full
@@ -49,6 +48,9 @@ class _State(msgspec.Struct, frozen=True, kw_only=True):
     format: int
     stream: str
     folders: list[Folder] = []
+    socket: str | None = None
+    labelled: bool = True
+    """Whether the last folder's number came from a label. Those repeat in each run; version numbers never do."""
 
 
 @dataclass(frozen=True)
@@ -72,7 +74,7 @@ class Options:
 
 
 class Exporter:
-    """Writes a stream's versions into `out`. A context manager; one at a time for each folder."""
+    """Writes a stream's versions into `out`. Use it as a context manager, which locks the directory."""
 
     def __init__(self, client: Client, stream: str, out: Path, options: Options) -> None:
         self._client = client
@@ -112,9 +114,9 @@ class Exporter:
         return self.show() if self.make(timeout_s) else None
 
     def make(self, timeout_s: float) -> bool:
-        """Wait for a version that is newer than the last folder's, and write it out of sight; False when none comes.
+        """Wait for a newer version and write it to a hidden folder. Return False on a timeout.
 
-        May be broken off anywhere. Raises what `step` raises; what was begun is then taken back.
+        Safe to interrupt. Raises the errors of `step`.
         """
         last = self.last
         at_least, epoch = (0, None) if last is None else (last.version + 1, last.epoch)
@@ -133,11 +135,17 @@ class Exporter:
         return True
 
     def show(self) -> Folder:
-        """Let what `make` wrote appear, and hold its version for the next delta. Short, and not to be broken off."""
+        """Rename the folder from `make` into place, and keep its version leased. Must not be interrupted."""
         made, self._made = self._made, None
         assert made is not None, "something was made"
         with made.taking_back as holding:
             folder = made.folder
+            socket = self._client._address.path  # noqa: SLF001
+            self._state = msgspec.structs.replace(
+                self._state,
+                socket=str(socket.absolute()) if socket else None,
+                labelled=number_of(made.lease.info.label) is not None,
+            )
             self._keep([*self._older_than(folder.number), folder])
             if folder.number:
                 self._making(folder.number).rename(self._path(folder.number))
@@ -247,7 +255,7 @@ class Exporter:
             foreign = sorted(each.name for each in self._out.iterdir() if number_of(each.name) is not None)
             if foreign:
                 raise BadInputError(
-                    f"{self._out} holds {foreign[0]} of somebody else: give a folder of its own"
+                    f"{self._out} holds {foreign[0]} from another writer: use an empty directory"
                 ) from None
             return _State(format=FORMAT, stream=self._stream)
         try:
@@ -265,7 +273,7 @@ class Exporter:
         return state
 
     def _keep(self, folders: list[Folder]) -> None:
-        self._state = _State(format=FORMAT, stream=self._stream, folders=folders)
+        self._state = msgspec.structs.replace(self._state, folders=folders)
         making = self._out / f"{STATE_NAME}.new"
         with making.open("wb") as file:
             file.write(msgspec.json.encode(self._state))
@@ -294,6 +302,38 @@ class Exporter:
 
     def _making(self, number: int) -> Path:
         return self._out / f"{_MAKING}{folder_name(number)}"
+
+
+def why_not_current(out: Path, number: int) -> str | None:
+    """Say why the folder with this number may not hold the current run's weights, or return None if it does.
+
+    slime asks only for the version that it has just written. The folder must therefore be the last one exported, and
+    the daemon, if this process can see it, must know of no later version.
+    """
+    try:  # the state first: an earlier run's folder is removed before the state names its successor
+        state = msgspec.json.decode((out / STATE_NAME).read_bytes(), type=_State)
+    except FileNotFoundError:
+        state = None  # the trainer's own directory, which it empties itself
+    except (OSError, msgspec.DecodeError) as error:
+        return f"cannot be checked against {STATE_NAME} ({error})"
+    if not (out / folder_name(number)).is_dir():
+        return "has not been written"
+    if state is None or not state.labelled:
+        return None
+    earlier = "is still from an earlier run or step"
+    if not state.folders or state.folders[-1].number != number:
+        return earlier
+    if state.socket is None or not os.access(Path(state.socket).parent, os.X_OK):
+        return None
+    try:
+        status = Client(state.socket).status(state.stream)
+    except UnauthorizedError:
+        return None
+    except LocalError as error:
+        return f"cannot be checked against the daemon ({error.detail})"
+    last = state.folders[-1]
+    known = [(each.epoch, each.version) for each in (status.head, status.current) if each is not None]
+    return earlier if max(known, default=(0, 0)) > (last.epoch, last.version) else None
 
 
 @contextlib.contextmanager

@@ -1,4 +1,4 @@
-"""The format of slime's delta folders: what their index says, and how one tensor's change is encoded.
+"""Read and write slime's delta format: the index, and the encoding of one tensor's change.
 
 A version is a folder `weight_vNNNNNN` that looks like a Hugging Face checkpoint: safetensors files and an index. Its
 index's metadata says that it is a delta, and against which version:
@@ -87,7 +87,7 @@ def read_index(folder: Path) -> Index:
             raise DeltaError(f"{path}: compression {metadata['compression_format']!r} is not known, only zstd is")
         numbers = [metadata[key] for key in ("version", "base_version")]
         if not all(isinstance(number, str) and _NUMBER.match(number) for number in numbers):
-            raise DeltaError(f"{path}: {numbers} are not the numbers of versions")
+            raise DeltaError(f"{path}: {numbers} are not version numbers")
         return msgspec.convert(
             {
                 "version": int(numbers[0]),
@@ -99,7 +99,7 @@ def read_index(folder: Path) -> Index:
             Index,
         )
     except FileNotFoundError:
-        raise DeltaError(f"{folder} is no delta: it has no {INDEX_NAME}") from None
+        raise DeltaError(f"{folder} is not a delta: it has no {INDEX_NAME}") from None
     except OSError as error:
         raise DeltaError(f"{path} cannot be read: {error.strerror}") from None
     except (ValueError, TypeError, KeyError, AttributeError) as error:  # msgspec's ValidationError is a ValueError
@@ -194,7 +194,7 @@ class Unpacker:
         self._positions = self._read(4 * count).view("<u4").astype(np.int64)
         self._values = self._read(count)
         if count and (int(self._positions[-1]) >= self._size_bytes or np.any(np.diff(self._positions) <= 0)):
-            raise DeltaError(f"tensor {self._name!r}: positions do not rise, or lie past its end")
+            raise DeltaError(f"tensor {self._name!r}: positions are unsorted or out of range")
 
     def _read(self, size: int) -> Bytes:
         parts = bytearray()
@@ -209,7 +209,7 @@ class Unpacker:
         try:
             return self._reader.read(size)
         except zstandard.ZstdError as error:
-            raise DeltaError(f"tensor {self._name!r}: its change does not unpack ({error})") from None
+            raise DeltaError(f"tensor {self._name!r}: its change cannot be decompressed ({error})") from None
 
 
 class Packer:

@@ -1,4 +1,4 @@
-"""Reads a delta folder: applied to the checkpoint it builds on, it becomes a checkpoint that can be published."""
+"""Apply a slime delta to its base checkpoint, giving a checkpoint that can be published."""
 
 from __future__ import annotations
 
@@ -51,6 +51,7 @@ def applied(folder: Path, client: Client, stream: str, root: Path) -> Iterator[P
             check_base(stream, lease.info, index)
             out = staged / "files"
             apply_delta(folder, lease.path, out)
+            staging.share_with_group(out)
             yield out
     except (UnknownStreamError, UnknownVersionError):
         raise DeltaError(
@@ -67,7 +68,7 @@ def check_base(stream: str, newest: LeaseInfo, index: Index) -> None:
     if found != index.base_version:
         raise DeltaError(
             f"the delta {name} builds on {wanted}, but the newest version of {stream!r}, {newest.version}, is labelled "
-            f"{newest.label!r}: publish what lies between, or a full checkpoint with --label {wanted}"
+            f"{newest.label!r}: publish the deltas in between, or a full checkpoint with --label {wanted}"
         )
 
 
@@ -101,7 +102,7 @@ class _Application:
         tensors = {placed.region.name: placed for placed in self._old.layout.placed() if _is_tensor(placed)}
         if unknown := sorted(self._changes.keys() - tensors.keys()):
             raise DeltaError(
-                f"{self._delta.directory} changes {len(unknown)} tensors that its base has not, such as "
+                f"{self._delta.directory} changes {len(unknown)} tensors that its base lacks, such as "
                 f"{unknown[0]!r}: it belongs to another model"
             )
         rewritten = {tensors[name].file for name in self._changes}
@@ -144,7 +145,7 @@ class _Application:
         unpacker.finish()
         if hasher.hexdigest() != change.checksum:
             raise DeltaError(
-                f"tensor {placed.region.name!r} has another checksum than {self._delta.directory} says: the base is "
+                f"tensor {placed.region.name!r} does not match its checksum in {self._delta.directory}: the base is "
                 "not the one it builds on, or the delta is damaged"
             )
 
@@ -160,7 +161,7 @@ def _changes(folder: Path, index: Index, delta: Source) -> dict[str, Change]:
         elif _is_tensor(placed):
             checksum = checksums[placed.file].get(region.name)
             if index.files.get(region.name) != path or region.dtype != "U8" or checksum is None:
-                raise DeltaError(f"{folder / path}: tensor {region.name!r} is not what the index says, or not packed")
+                raise DeltaError(f"{folder / path}: tensor {region.name!r} does not match the index, or is not a delta")
             changes[region.name] = Change(placed.file, placed.offset, region.size, checksum)
     if missing := sorted(index.files.keys() - changes.keys()):
         raise DeltaError(

@@ -1,7 +1,6 @@
-"""Writes versions as slime's folders: the change from one checkpoint to the next, or the whole where that must be.
+"""Write a version as a slime weight folder: a delta, or a full checkpoint.
 
-A delta can only say that tensors changed. Where a side file, a header or the set of tensors did, and for a first
-version, the whole checkpoint is written instead, which the format knows as well: hosts copy it and go on from there.
+A delta holds only tensor values. A first version, or a change to a side file or header, needs a full checkpoint.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""Tensors as the bytes that a safetensors file holds: torch on any device, numpy, or raw; in bounded pieces.
+"""Read torch, numpy and raw tensors as safetensors bytes, in pieces of bounded size.
 
-torch is never imported here: who hands in a torch tensor has it already.
+This module never imports torch: a caller with torch tensors has imported it already.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ _SPELLINGS: Final = {"FP64": "F64", "FP32": "F32", "FP16": "F16", "HALF": "F16"}
 
 @dataclass(frozen=True, slots=True)
 class Spec:
-    """What a safetensors header says of a tensor."""
+    """A tensor's entry in a safetensors header."""
 
     dtype: str
     shape: tuple[int, ...]
@@ -61,7 +61,7 @@ class Spec:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Raw:
-    """A tensor as bytes already: for dtypes that numpy does not know. `data` is contiguous, little-endian."""
+    """A tensor given as contiguous little-endian bytes, for dtypes that numpy lacks."""
 
     dtype: str
     """safetensors' name."""
@@ -72,7 +72,7 @@ class Raw:
 
 @dataclass(frozen=True, slots=True)
 class Cast:
-    """Which floating tensors are converted on the way: wider 8-bit floats, integers and packed dtypes never are."""
+    """A conversion of float tensors. 8-bit floats, integers and packed dtypes are never converted."""
 
     dtype: Any = None
     """A torch or numpy dtype or its name; None leaves every tensor what it is."""
@@ -110,7 +110,7 @@ class Cast:
 
 
 def spec_of(name: str, tensor: Any, cast: Cast) -> Spec:
-    """How `tensor` will stand in a file. Raises BadTensorError, naming the tensor."""
+    """Return a tensor's header entry after `cast`. Raises BadTensorError."""
     if isinstance(tensor, Raw):
         size = memoryview(tensor.data).nbytes
         return Spec(tensor.dtype, tuple(tensor.shape), size, _width(prod(tensor.shape), size))
@@ -134,7 +134,7 @@ def planned_spec(name: str, tensor: Any, cast: Cast) -> Spec:
 
 
 def identity(tensor: Any) -> object | None:
-    """Equal for two tensors that are the same elements of the same memory; None where that cannot be told."""
+    """Return a key that is equal for aliases of one tensor, or None if that cannot be determined."""
     if hasattr(tensor, "to_local"):  # by storage object: an empty shard has no address, and all ranks must agree
         local = tensor.to_local()
         return local.untyped_storage()._cdata, local.storage_offset(), tuple(tensor.shape), tensor.stride()  # noqa: SLF001
@@ -257,7 +257,7 @@ def _flat(part: Any) -> Any:
 
 
 def problem_of(tensor: Any) -> str | None:
-    """Why a value of a state dict has no plain bytes of its own, or None when it has."""
+    """Say why a value cannot be written as a tensor, or return None."""
     if isinstance(tensor, Raw):
         return None
     if hasattr(tensor, "full_tensor"):

@@ -1,34 +1,41 @@
-"""Finds the checkpoint folders in a directory that a trainer has finished, and says of the others what they lack.
+"""Find the checkpoint folders in a trainer's output directory, and decide which are finished.
 
-A folder is finished when it holds the marker file; or, without one, when nothing in it has changed for a while and it
-is whole: every safetensors file as long as its header says, every file there that an index names. A folder of changes
-(see `slime.format`) is finished with its index, which its writer writes last.
+A folder is finished when it has the marker file or has stopped changing. A slime delta is finished when it has its
+index, which is written last.
 """
 
 from __future__ import annotations
 
 import fnmatch
 import hashlib
-import json
 import os
 import re
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final, Literal
 
-from ....storage.checkpoint.safetensors import LENGTH_BYTES, file_regions, header_length
+from ....storage.checkpoint.completeness import find_problem, has_weights
+from ....storage.checkpoint.file_kinds import is_index, is_weights, matches
+from ....storage.checkpoint.reader import scan
 from ....storage.errors import StorageError
-from .file_filter import INDEX_SUFFIX, is_delta
+from .file_filter import DEFAULT_EXCLUDES, chosen_files, is_delta
 
 Finished = Literal["auto", "marker", "index", "settled"]
 
+OFFERED: Final = ".sender_ready"
+ACKNOWLEDGED: Final = ".receiver_ready"
+_FINISHED: Final = ".finished"
+"""prime-rl's handshake: the trainer offers a step, waits for the acknowledgement, writes it and marks it finished."""
+
+_SHARDS: Final = ("model-*-of-*.safetensors", "pytorch_model-*-of-*.bin")
 _UNFINISHED: Final = ("tmp-*", "*.tmp", "*.incomplete")
 """Names that trainers give to folders in the making."""
 
 
 @dataclass(frozen=True, slots=True)
 class FolderState:
-    """One folder as it was seen. `stamp` is another one as soon as anything in it is."""
+    """A folder at one poll. `stamp` changes whenever any of its files does."""
 
     path: Path
     stamp: str
@@ -36,6 +43,26 @@ class FolderState:
     """When the newest file in it was last written."""
     marked: bool
     indexed: bool
+    files: Mapping[str, tuple[int, int]] = field(default_factory=dict)
+    """Size and modification time by relative path."""
+    chosen: Sequence[str] = ()
+    """The files that are not excluded."""
+    marker_ns: int = 0
+
+    @property
+    def weights(self) -> dict[str, tuple[int, int]]:
+        """The chosen weight files and shard indexes."""
+        return {path: self.files[path] for path in self.chosen if is_weights(path) or is_index(path)}
+
+    @property
+    def written_ns(self) -> int:
+        """When the weights or the marker were last written."""
+        return max([self.marker_ns, *(time for _, time in self.weights.values())]) or self.newest_ns
+
+    @property
+    def content_stamp(self) -> str:
+        """Like `stamp`, but it ignores excluded files."""
+        return hashlib.sha256(ascii([(path, self.files[path]) for path in self.chosen]).encode()).hexdigest()[:32]
 
     @property
     def delta(self) -> bool:
@@ -50,7 +77,7 @@ class FolderState:
     @property
     def age(self) -> tuple[int, list[int | str]]:
         """Sorts folders by when they were finished, and by the numbers in their names where that is the same."""
-        return self.newest_ns, natural(self.name)
+        return self.written_ns, natural(self.name)
 
 
 def natural(name: str) -> list[int | str]:
@@ -64,41 +91,44 @@ def step_of(name: str) -> int | None:
     return int(found[-1]) if found else None
 
 
-def look(directory: Path, match: str, marker: str) -> list[FolderState]:
-    """Every folder in `directory` that may be a checkpoint, oldest first. Raises OSError when it cannot be read."""
+def look(directory: Path, match: str, marker: str, exclude: Sequence[str] = DEFAULT_EXCLUDES) -> list[FolderState]:
+    """List the candidate folders in `directory`, oldest first. Raises OSError."""
     found = []
     for entry in os.scandir(directory):
         hidden = entry.name.startswith(".") or any(fnmatch.fnmatchcase(entry.name, each) for each in _UNFINISHED)
         if not hidden and fnmatch.fnmatchcase(entry.name, match) and entry.is_dir():
-            sight = _sight(Path(entry.path), marker)
+            sight = _state_of(Path(entry.path), marker, exclude)
             if sight is not None:
                 found.append(sight)
-    return sorted(found, key=lambda each: each.age)
+    return sorted(found, key=lambda each: (each.written_ns, each.path.is_symlink(), each.age))
 
 
-def _sight(path: Path, marker: str) -> FolderState | None:
-    """What can be seen of a folder without opening its files, or None for one that is empty or just vanishes."""
+def _state_of(path: Path, marker: str, exclude: Sequence[str]) -> FolderState | None:
+    """Stat a folder's files. Return None if it is empty or vanishes meanwhile."""
     seen = hashlib.sha256()
-    newest, names = 0, set()
+    newest, names = 0, {}
     try:
         for folder, folders, files in os.walk(path, followlinks=True):
             folders.sort()
             for name in sorted(files):
                 found = Path(folder, name).stat()
-                seen.update(f"{folder}\0{name}\0{found.st_size} {found.st_mtime_ns} {found.st_ino}\0".encode())
+                seen.update(os.fsencode(f"{folder}\0{name}\0{found.st_size} {found.st_mtime_ns} {found.st_ino}\0"))
                 newest = max(newest, found.st_mtime_ns)
-                if Path(folder) == path:
-                    names.add(name)
+                names[Path(folder, name).relative_to(path).as_posix()] = found.st_size, found.st_mtime_ns
     except OSError:
         return None
     if not newest:
         return None
-    indexed = any(name.endswith(INDEX_SUFFIX) for name in names)
-    return FolderState(path, seen.hexdigest()[:32], newest, marker in names, indexed)
+    indexed = any(is_index(name) and "/" not in name for name in names)
+    markers = [names[name][1] for name in ((marker, _FINISHED) if marker == "STABLE" else (marker,)) if name in names]
+    chosen = chosen_files(list(names), exclude)
+    return FolderState(
+        path, seen.hexdigest()[:32], newest, bool(markers), indexed, names, chosen, max(markers, default=0)
+    )
 
 
 class SettleTimer:
-    """Remembers since when folders look as they do."""
+    """Tracks how long each folder has been unchanged."""
 
     def __init__(self, finished: Finished, settle_s: float) -> None:
         self._finished = finished
@@ -119,35 +149,29 @@ class SettleTimer:
                 return sight.indexed
             case "settled":
                 return settled
-        return sight.marked or settled or sight.delta
+        return sight.marked or (settled and OFFERED not in sight.files) or sight.delta
 
     def forget(self, names: set[str]) -> None:
         """Keep only what is known of `names`."""
         self._since = {name: kept for name, kept in self._since.items() if name in names}
 
 
-def missing(path: Path) -> str | None:
-    """What a folder lacks to be a checkpoint, or None when it is whole."""
+def missing(path: Path, *, needs_index: bool = False) -> str | None:
+    """Say what a folder lacks to be a checkpoint, or return None if it is complete.
+
+    With `needs_index`, Hugging Face shards must have their index, which `save_pretrained` writes after them.
+    """
     try:
-        shards = sorted(path.glob("*.safetensors"))
-        for index in sorted(path.glob(f"*{INDEX_SUFFIX}")):
-            for name in sorted(set(json.loads(index.read_text(encoding="utf-8"))["weight_map"].values())):
-                if not (path / name).is_file():
-                    return f"{name}, which {index.name} names, is not there"
-        for shard in shards:
-            _check_whole(shard)
+        with scan(path) as source:
+            delta = is_delta(path)
+            problem = find_problem(source, allow_delta=delta)
     except StorageError as error:
-        return str(error)
+        return str(error).replace(f"{path}/", "")
     except OSError as error:
         return f"{error.filename or path}: {error.strerror}"
-    except (ValueError, KeyError, TypeError, AttributeError):
-        return "its index is not one of safetensors files"
-    return None if shards or is_delta(path) else "it holds no safetensors file"
-
-
-def _check_whole(path: Path) -> None:
-    """Raise NotACheckpointError unless a safetensors file is as long as its header says."""
-    with path.open("rb") as file:
-        size = os.fstat(file.fileno()).st_size
-        length = header_length(file.read(LENGTH_BYTES), size, str(path))
-        file_regions(file.read(length), size, str(path))
+    if problem is not None or delta:
+        return problem
+    paths = [file.path for file in source.layout.files]
+    if needs_index and any(matches(each, _SHARDS) for each in paths) and not any(map(is_index, paths)):
+        return "its shards have no index yet (use --finished settled if the trainer writes none)"
+    return None if has_weights(source.layout) else "it has no weight file"

@@ -1,4 +1,4 @@
-"""What can go wrong between a trainer's tensors and a version: each is one clear line."""
+"""Define the errors of publishing from a trainer."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ class LayoutChangedError(BadInputError):
 
 
 class StagingError(DaemonError):
-    """The staging folder cannot be used, or has no room."""
+    """The staging directory is full or not writable."""
 
     remedy = "free some space, or choose a writable directory with --staging, staging= or PATCHSWARM_STAGING"
     exit = Exit.HOME

@@ -1,4 +1,4 @@
-"""Which files of a trainer's folder make a version: a folder of links to those, where others lie beside them."""
+"""Select the files of a trainer's directory that belong in a version."""
 
 from __future__ import annotations
 
@@ -50,10 +50,7 @@ def files_below(directory: Path) -> list[str]:
 
 @contextlib.contextmanager
 def selected(directory: Path, exclude: Sequence[str], root: Path, stream: str) -> Iterator[Path]:
-    """A folder that holds `directory` without what the glob patterns of `exclude` name: itself where they name nothing.
-
-    Otherwise a folder of links below the staging folder `root`, as long as the context lasts.
-    """
+    """Yield `directory` if nothing in it is excluded, otherwise a temporary tree of links under `root`."""
     directory = Path(os.path.abspath(directory))  # noqa: PTH100 -- keeps symlinks as given
     paths = files_below(directory)
     chosen = chosen_files(paths, exclude)
@@ -106,7 +103,7 @@ def copy_side_files(directory: Path, files: Path) -> None:
 
 
 def is_delta(directory: Path) -> bool:
-    """Whether a folder holds changes in slime's format instead of a checkpoint."""
+    """Return whether a directory is a slime delta instead of a checkpoint."""
     try:
         index = json.loads((directory / f"model{INDEX_SUFFIX}").read_text(encoding="utf-8"))
     except (OSError, ValueError):

@@ -1,4 +1,4 @@
-"""Whether a state dict looks like the version before it: a renamed or reshaped tensor is a mistake until meant."""
+"""Compare tensors with the latest version's, to catch an accidental rename or reshape."""
 
 from __future__ import annotations
 
@@ -27,9 +27,9 @@ class Last:
 
 
 def last_layout(client: Client, stream: str, remembered: Last | None) -> Last | None:
-    """The tensors of the stream's current version here, or None when there is none to compare with.
+    """Return the tensors of the stream's current version, or None if there is none.
 
-    They are asked for only when they are not `remembered`: a large model's list is megabytes.
+    The list can be megabytes, so `remembered` is reused while it is current.
     """
     try:
         if remembered is not None and client.version(stream).manifest == remembered.manifest:

@@ -8,7 +8,7 @@ import os
 import posixpath
 import shutil
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -22,7 +22,7 @@ from ..schemas import PublishResult
 from . import staging
 from .arrays import Cast, Spec
 from .file_filter import INDEX_SUFFIX, chosen_files, files_below
-from .layout_check import Known, known_of
+from .layout_check import Known, known_of, last_layout
 from .precision import choose_cast, is_auto, main_dtype, master_warnings
 from .side_files import CONFIG, edited_config
 
@@ -51,6 +51,11 @@ class SavedCheckpoint:
     dtype: Any = None
     keep: Sequence[str] = ()
     served: Known = field(default_factory=dict)
+
+    def with_dtype(self, dtype: str | None, keep: Sequence[str]) -> SavedCheckpoint:
+        """Return this checkpoint with a cast, in which "auto" follows the stream's latest version."""
+        latest = last_layout(self.client, self.stream, None) if is_auto(dtype) else None
+        return replace(self, dtype=dtype, keep=keep, served=latest.known if latest else {})
 
     def publish(self, send: Callable[[Path], PublishResult], *, base: bool = False) -> PublishResult:
         """Call `send` with the prepared directory, and again with a copy if the daemon cannot read the files.

@@ -1,9 +1,8 @@
-"""Writes safetensors files as tensors come, with a header of known or reserved size; nothing is held in memory.
+"""Write safetensors files one tensor at a time, in bounded memory.
 
-The header stands first in the file, so it is written last, into room that was left for it and padded with blanks,
-which the format allows (https://huggingface.co/docs/safetensors). Offsets may have no holes, so tensors stay aligned
-only when wider elements come first: a planned file is sorted so, and tensors that come in an order of their own are
-dealt to one file per element width.
+The header is written last, into reserved space that is padded with spaces. The format allows no gaps between tensors,
+so they stay aligned only if wider elements come first. A planned file is sorted that way; streamed tensors go to one
+file per element width.
 """
 
 from __future__ import annotations
@@ -36,7 +35,7 @@ class Written:
 
 
 class File:
-    """One safetensors file in the making. `finish` completes it; `close` without it leaves a torn file."""
+    """A safetensors file being written. It is valid only after `finish`."""
 
     def __init__(self, path: Path, header_bytes: int, metadata: Mapping[str, str]) -> None:
         self.path = path
@@ -92,7 +91,7 @@ class File:
         return Written(self.path, self.specs)
 
     def close(self) -> None:
-        """Let go of the file."""
+        """Close the file."""
         fd, self._fd = self._fd, -1
         if fd >= 0:
             os.close(fd)
@@ -161,7 +160,7 @@ class Writer:
 
 
 def plan(specs: Mapping[str, Spec], shard_bytes: int) -> list[list[str]]:
-    """Names dealt to files of at most `shard_bytes` in the order given, in each file the widest elements first."""
+    """Split names, in order, into files of at most `shard_bytes`. Each file has its widest elements first."""
     files: list[list[str]] = [[]]
     size = 0
     for name, spec in specs.items():
@@ -211,7 +210,7 @@ def _aligned(size: int) -> int:
 
 @contextlib.contextmanager
 def _reporting(path: Path) -> Iterator[None]:
-    """Say where it was that a file could not be written."""
+    """Turn an OSError into a StagingError."""
     try:
         yield
     except OSError as error:

@@ -25,14 +25,16 @@ def base_directory(model: Any) -> Path | None:
     """Return the directory or Hugging Face cache entry that a model was loaded from. Nothing is downloaded."""
     config = getattr(model, "config", None)
     name = getattr(config, "name_or_path", "")
-    if not name:
-        return None
-    if Path(name).is_dir():
-        return Path(name)
-    hub = importlib.import_module("huggingface_hub")
+    return local_copy(name, getattr(config, "_commit_hash", None)) if name else None
+
+
+def local_copy(name: str, revision: str | None = None) -> Path | None:
+    """Return the directory that a path or the ID of a cached Hugging Face model names, or None."""
+    if (path := Path(name).expanduser()).is_dir():
+        return path
     try:
-        found = hub.try_to_load_from_cache(name, CONFIG, revision=getattr(config, "_commit_hash", None))
-    except ValueError:  # not a repository ID: a directory that was deleted
+        found = importlib.import_module("huggingface_hub").try_to_load_from_cache(name, CONFIG, revision=revision)
+    except (ValueError, ModuleNotFoundError):  # not a model ID
         return None
     return Path(found).parent if isinstance(found, str) else None
 

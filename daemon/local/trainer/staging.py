@@ -1,12 +1,12 @@
-"""Staging folders: where a version's files are written before the daemon reads them, and how none is left behind.
+"""Manage the staging directories in which a version is written before the daemon reads it.
 
-    ROOT/.lock                      held while folders are made and removed
-    ROOT/STREAM.one-RANDOM/         one process's version; `lock` in it is held as long as that process works on it
-    ROOT/STREAM.ranks-ID/           a version that several ranks write, ID from its label and attempt
-        rank-00002/                 a rank's files; `done.json`, written last, says what is in them
-    …/files/                        what is published
+    ROOT/.lock, .lock-UID     held, per user, while directories are created or removed
+    ROOT/STREAM.one-RANDOM/   one process's version; the process holds `lock` in it
+    ROOT/STREAM.ranks-ID/     a version that several ranks write; ID hashes its label and attempt
+        rank-00002/           a rank's files, and `done.json`, which lists them and is written last
+    .../files/                the checkpoint to publish
 
-A process that dies leaves its folder without a holder, and the next one of the stream removes it.
+The stream's next publish removes the directories of dead processes.
 """
 
 from __future__ import annotations
@@ -32,9 +32,9 @@ _LOCK: Final = "lock"
 
 
 def root_of(client: Client, given: Path | None = None) -> Path:
-    """The staging folder: the one that is given, $PATCHSWARM_STAGING, or one beside the slots of `client`'s daemon.
+    """Return the staging root: `given`, $PATCHSWARM_STAGING, or `.staging` in the daemon's `slot_dir`.
 
-    Beside the slots lies what the daemon can read and what is large enough. Raises LocalError when it cannot be asked.
+    Raises LocalError if the daemon has to be asked and does not answer.
     """
     if given is not None:
         return given

@@ -1,7 +1,4 @@
-"""Watches a trainer's output directory and publishes each finished checkpoint folder, oldest first.
-
-A watcher's life in its own process: from its record on disk to SIGTERM.
-"""
+"""Watch a trainer's output directory, and publish each finished checkpoint once, oldest first."""
 
 from __future__ import annotations
 
@@ -9,10 +6,11 @@ import asyncio
 import contextlib
 import signal
 import time
-from collections.abc import AsyncIterator, Callable, Sequence
-from dataclasses import dataclass
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from contextlib import AbstractContextManager
+from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Final, Literal
+from typing import Any, Final, Literal
 
 from ...errors import BadInputError
 from ..aio_client import AsyncClient
@@ -29,9 +27,11 @@ from ..errors import (
 from ..schemas import PublishResult, VersionInfo
 from ..slime.reader import applied
 from . import staging
-from .discovery import Finished, FolderState, SettleTimer, look, missing, step_of
+from .discovery import ACKNOWLEDGED, OFFERED, Finished, FolderState, SettleTimer, look, missing, step_of
 from .errors import StagingError
-from .file_filter import DEFAULT_EXCLUDES, selected
+from .file_filter import DEFAULT_EXCLUDES
+from .folder_history import is_rewritten, reason_to_skip, sample, stale_shard
+from .saved import Prepared, SavedCheckpoint
 from .watcher_state import Done, Intent, WatcherState, open_record
 
 PASSING: Final = (
@@ -42,14 +42,14 @@ PASSING: Final = (
     StorageFailedError,
     StagingError,
 )
-"""What may be over at the next look; anything else the folder, or this watcher, will not get over."""
+"""Errors that are retried at the next poll."""
 
-What = Literal["watching", "waiting", "retrying", "skipped", "published", "refused"]
+What = Literal["watching", "waiting", "retrying", "skipped", "published", "refused", "warning"]
 
 
 @dataclass(frozen=True, slots=True)
 class Event:
-    """Something that a watcher says: `text` for people, the rest for programs."""
+    """A watcher's event: `text` is for people, the other fields for programs."""
 
     event: What
     text: str
@@ -64,7 +64,7 @@ Say = Callable[[Event], None]
 
 @dataclass(frozen=True)
 class Options:
-    """What is watched for, and how."""
+    """The options of `patchswarm watch`."""
 
     directory: Path
     stream: str
@@ -78,6 +78,11 @@ class Options:
     poll_s: float = 2.0
     staging: Path | None = None
     """Where files are made for the daemon to read; see `staging.root_of`."""
+    dtype: str | None = None
+    keep: Sequence[str] = ()
+    allow_incomplete: bool = False
+    acknowledge: bool = False
+    """Answer prime-rl's offer of a step, which is otherwise its orchestrator's job."""
 
     def label_of(self, name: str) -> str:
         """The label of a folder's version. Raises BadInputError for a template that cannot be filled."""
@@ -89,7 +94,7 @@ class Options:
 
 
 class Watcher:
-    """Publishes what it finds. `client` and `leases` lead to the same daemon; `say` gets one line for each event."""
+    """Polls a directory and publishes. `client` and `leases` reach the same daemon, and `say` gets each event."""
 
     def __init__(
         self,
@@ -100,14 +105,14 @@ class Watcher:
         say: Say,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        options.label_of("step_1")  # a template that cannot be filled is said at once
+        options.label_of("step_1")  # fail early on a bad template
         self._options = options
         self._client = client
         self._leases = leases
         self._record = record
         self._say = say
         self._clock = clock
-        self._patience = SettleTimer(options.finished, options.settle_s)
+        self._timer = SettleTimer(options.finished, options.settle_s)
         self._said: dict[str, str] = {}
 
     async def run(self, stop: asyncio.Event) -> None:
@@ -120,18 +125,19 @@ class Watcher:
                     await stop.wait()
 
     async def step(self) -> bool:
-        """Look once, and publish or skip one folder at most; whether it did, so that another look is due at once.
+        """Poll once and publish at most one folder. Return whether to poll again at once.
 
-        Raises what no waiting will mend: no right to publish, another stream's owner, an unusable label.
+        Raises errors that a retry cannot fix, such as a missing right to publish.
         """
         try:
-            seen = await asyncio.to_thread(look, self._options.directory, self._options.match, self._options.marker)
+            seen = await asyncio.to_thread(self._look)
         except OSError as error:
-            self._say_once("", "retrying", f"{self._options.directory} cannot be read: {error.strerror}; looking again")
+            self._say_once("", "retrying", f"cannot access {error.filename}: {error.strerror}; trying again")
             return False
         self._forget_vanished(seen)
         try:
-            ready = [sight for sight in seen if await self._is_ready(sight)]
+            now = self._clock()
+            ready = [folder for folder in seen if await self._is_ready(folder, now)]
             if not ready:
                 return False
             if self._options.newest_only and self._skip_older(ready):
@@ -143,81 +149,143 @@ class Watcher:
         self._said.pop("", None)
         return True
 
-    # -- which -----------------------------------------------------------------------------------------------
+    # -- selecting-------------------------------------------------------------------------------------------
 
-    async def _is_ready(self, sight: FolderState) -> bool:
-        """Whether a folder is finished and nothing has been done with it yet."""
-        if self._record.done(sight.name, sight.stamp) is not None:
+    def _look(self) -> list[FolderState]:
+        options = self._options
+        seen = look(options.directory, options.match, options.marker, options.exclude)
+        upgraded = {}
+        for folder in seen:
+            if options.acknowledge and OFFERED in folder.files and ACKNOWLEDGED not in folder.files:
+                (folder.path / ACKNOWLEDGED).touch()
+            done = self._record.history.get(folder.name)
+            unlisted = done is not None and done.outcome != "refused" and not done.files  # by the first release
+            if done and unlisted and (done.stamp == folder.stamp or folder.written_ns <= self._record.opened_mtime_ns):
+                upgraded[folder.name] = _done(folder, outcome=done.outcome, version=done.version, why=done.why)
+        self._record.amend(upgraded)
+        return seen
+
+    async def _is_ready(self, folder: FolderState, now: float) -> bool:
+        """Return whether a folder holds a finished checkpoint that is due to be published."""
+        record, lack = self._record, None
+        if record.done(folder.name, folder.stamp) is not None:
             return False
-        if not self._patience.is_finished(sight, self._clock()):
+        done = record.history.get(folder.name)
+        if done is not None and done.outcome != "refused":
+            if not is_rewritten(folder, done, latest=record.latest == folder.name):
+                return False
+            if folder.marker_ns in (
+                0,
+                done.marker_ns,
+            ):  # a marker left by the previous save says nothing about this one
+                folder, lack = replace(folder, marked=False), stale_shard(folder, done)
+        if not self._timer.is_finished(folder, now):
             return False
-        lack = await asyncio.to_thread(missing, sight.path)
-        if lack is not None:
-            self._say_once(sight.name, "waiting", f"waiting for {sight.name}: {lack}")
-        return lack is None
+        lack = f"{lack} is still from the previous save" if lack else await asyncio.to_thread(self._missing, folder)
+        if lack is not None and not self._options.allow_incomplete:
+            self._say_once(folder.name, "waiting", f"waiting for {folder.name}: {lack}")
+            return False
+        if why := await asyncio.to_thread(reason_to_skip, folder, record.history, record.latest):
+            self._skip(folder, why)
+        return why is None
+
+    def _missing(self, folder: FolderState) -> str | None:
+        """Run the completeness check on the files that would be published."""
+        if not folder.weights:
+            return "it has no weight file"
+        try:
+            with self._saved(folder).prepared() as prepared:
+                return missing(prepared.path, needs_index=self._options.finished == "auto" and not folder.marked)
+        except (BadSourceError, BadInputError) as error:
+            return str(error)
 
     def _skip_older(self, ready: list[FolderState]) -> bool:
         """Skip what comes before the newest checkpoint. Deltas after it build on it and are all needed."""
-        whole = [number for number, sight in enumerate(ready) if not sight.delta]
+        whole = [number for number, folder in enumerate(ready) if not folder.delta]
         if not whole or whole[-1] == 0:
             return False
         newest = ready[whole[-1]]
-        for sight in ready[: whole[-1]]:
-            why = f"a newer one, {newest.name}, is ready"
-            self._record.finish(sight.name, Done(stamp=sight.stamp, outcome="skipped", why=why))
-            self._say(Event("skipped", f"skipped {sight.name}: {why}", sight.name))
+        for folder in ready[: whole[-1]]:
+            self._skip(folder, f"a newer one, {newest.name}, is ready")
         return True
 
+    def _skip(self, folder: FolderState, why: str) -> None:
+        self._record.finish(folder.name, _done(folder, outcome="skipped", why=why))
+        self._say(Event("skipped", f"skipped {folder.name}: {why}", folder.name))
+
     def _forget_vanished(self, seen: list[FolderState]) -> None:
-        names = {sight.name for sight in seen}
+        names = {folder.name for folder in seen}
         self._record.keep(names)
-        self._patience.forget(names)
+        self._timer.forget(names)
+        self._said = {name: text for name, text in self._said.items() if name in names or not name}
 
     # -- publishing ------------------------------------------------------------------------------------------
 
-    async def _publish(self, sight: FolderState) -> None:
-        label = self._options.label_of(sight.name)
+    async def _publish(self, folder: FolderState) -> None:
+        label = self._options.label_of(folder.name)
         versions = await self._versions()
         begun = self._record.intent
-        if begun is not None and (begun.name, begun.stamp) == (sight.name, sight.stamp):
-            for version in versions:  # its end was not seen: this process's predecessor died, or the daemon went away
+        if begun is not None and begun.name == folder.name and begun.stamp in (folder.stamp, folder.content_stamp):
+            for version in versions:  # the watcher or the daemon died before the result was recorded
                 if version.label == begun.label and (version.epoch, version.version) > begun.after:
-                    done = Done(stamp=sight.stamp, outcome="published", version=version.version)
-                    self._record.finish(sight.name, done)
-                    text = f"{sight.name} was published before, as version {version.version}"
-                    self._say(Event("published", text, sight.name, version.version))
+                    done = _done(folder, outcome="published", version=version.version)
+                    self._record.finish(folder.name, done)
+                    text = f"{folder.name} was published before, as version {version.version}"
+                    self._say(Event("published", text, folder.name, version.version))
                     return
         else:
             after = (versions[0].epoch, versions[0].version) if versions else (0, 0)
-            self._record.begin(Intent(name=sight.name, stamp=sight.stamp, label=label, after=after))
+            self._record.begin(Intent(name=folder.name, stamp=folder.content_stamp, label=label, after=after))
         try:
-            async with self._as_checkpoint(sight) as folder:
-                result = await self._client.publish(folder, stream=self._options.stream, label=label)
+            result = await self._send(folder, label)
         except (BadSourceError, BadInputError) as error:
-            self._record.finish(sight.name, Done(stamp=sight.stamp, outcome="refused", why=str(error)))
-            self._say(Event("refused", f"refused {sight.name}: {error}", sight.name))
+            self._record.finish(folder.name, Done(stamp=folder.stamp, outcome="refused", why=str(error)))
+            self._say(Event("refused", f"refused {folder.name}: {error}", folder.name))
             return
-        self._note_published(sight.name, sight.stamp, result)
+        self._note_published(folder, result)
 
-    @contextlib.asynccontextmanager
-    async def _as_checkpoint(self, sight: FolderState) -> AsyncIterator[Path]:
-        """The folder to publish: itself, a selection of its files, or what its changes make of the newest version."""
+    def _saved(self, folder: FolderState) -> SavedCheckpoint:
         options = self._options
-        root = await asyncio.to_thread(staging.root_of, self._leases, options.staging)
-        if sight.delta:
-            making = applied(sight.path, self._leases, options.stream, root)
+        return SavedCheckpoint(folder.path, self._leases, options.stream, options.staging, options.exclude)
+
+    async def _send(self, folder: FolderState, label: str, *, copy: bool = False) -> PublishResult:
+        stream, allow = self._options.stream, self._options.allow_incomplete
+        try:
+            async with self._in_thread(self._prepared(folder, copy=copy)) as prepared:
+                result = await self._client.publish(prepared.path, stream=stream, label=label, allow_incomplete=allow)
+        except BadSourceError as error:
+            if not self._saved(folder).needs_copy(error):
+                raise
+            if copy:
+                raise StagingError(f"the daemon cannot read the staging directory: {error.detail}") from None
+            return await self._send(folder, label, copy=True)
+        return prepared.finish(result)
+
+    @contextlib.contextmanager
+    def _prepared(self, folder: FolderState, *, copy: bool) -> Iterator[Prepared]:
+        options = self._options
+        if folder.delta:
+            with applied(
+                folder.path, self._leases, options.stream, staging.root_of(self._leases, options.staging)
+            ) as path:
+                yield Prepared(path)
         else:
-            making = selected(sight.path, options.exclude, root, options.stream)
+            with self._saved(folder).with_dtype(options.dtype, options.keep).prepared(copy=copy) as prepared:
+                yield prepared
+
+    @staticmethod
+    @contextlib.asynccontextmanager
+    async def _in_thread(making: AbstractContextManager[Prepared]) -> AsyncIterator[Prepared]:
         entering = asyncio.ensure_future(asyncio.to_thread(making.__enter__))
         try:
-            folder = await asyncio.shield(entering)
+            prepared = await asyncio.shield(entering)
         except asyncio.CancelledError:
             with contextlib.suppress(Exception):  # the cancellation is what counts now
                 await entering
                 await asyncio.to_thread(making.__exit__, None, None, None)
             raise
         try:
-            yield folder
+            yield prepared
         finally:
             await asyncio.to_thread(making.__exit__, None, None, None)
 
@@ -227,17 +295,31 @@ class Watcher:
         except UnknownStreamError:
             return []
 
-    def _note_published(self, name: str, stamp: str, result: PublishResult) -> None:
-        self._record.finish(name, Done(stamp=stamp, outcome="published", version=result.version))
+    def _note_published(self, folder: FolderState, result: PublishResult) -> None:
+        name = folder.name
+        self._record.finish(name, _done(folder, outcome="published", version=result.version))
         patch, full = result.patch_bytes, result.full_bytes
         text = f"published {name} as version {result.version}: {patch / 1e6:.3f} MB of {full / 1e6:.3f} MB"
         self._say(Event("published", text, name, result.version, patch, full))
+        for warning in result.warnings:
+            self._say(Event("warning", f"warning: {warning}", name, result.version))
 
     def _say_once(self, about: str, event: What, text: str) -> None:
-        """Say what holds on only when it changes."""
+        """Report a lasting condition only when it changes."""
         if self._said.get(about) != text:
             self._said[about] = text
             self._say(Event(event, text, about or None))
+
+
+def _done(folder: FolderState, **outcome: Any) -> Done:
+    return Done(
+        stamp=folder.stamp,
+        files={path: seen for path, seen in folder.files.items() if path.isprintable()},
+        sample=sample(folder),
+        marker_ns=folder.marker_ns,
+        written_ns=folder.written_ns,
+        **outcome,
+    )
 
 
 def run(settings: Options, socket: Path, state: Path, say: Say) -> None:

@@ -1,7 +1,7 @@
-"""What a watcher has done with each folder, on disk: so that a restart publishes nothing twice and leaves nothing out.
+"""Persist a watcher's progress, so that a restart neither repeats nor misses a folder.
 
-What is about to be published is written down first, with the newest version of that moment. Whoever finds that after
-a crash asks the daemon: a newer version with the folder's label means that it was published.
+The intent to publish is recorded first, with the latest version at that time. After a crash, a newer version with the
+folder's label shows that the publish succeeded.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import os
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Final, Literal
 
@@ -20,15 +20,23 @@ from ...home import write_private
 from ...runtime.file_lock import alone
 
 FORMAT: Final = 1
+_GONE_KEPT: Final = 256
 
 
 class Done(msgspec.Struct, frozen=True, kw_only=True):
-    """What became of a folder that looked as `stamp` says."""
+    """The outcome for a folder, and its files at that time."""
 
     stamp: str
     outcome: Literal["published", "skipped", "refused"]
     version: int | None = None
     why: str = ""
+    files: dict[str, tuple[int, int]] = {}
+    """Size and modification time by relative path. Empty in entries of the first release."""
+    sample: str = ""
+    marker_ns: int = 0
+    written_ns: int = 0
+    gone: bool = False
+    """The folder has been absent since. It is remembered in case it returns, as after a remount."""
 
 
 class Intent(msgspec.Struct, frozen=True, kw_only=True):
@@ -46,14 +54,32 @@ class _State(msgspec.Struct, frozen=True, kw_only=True):
     directory: str
     done: dict[str, Done] = {}
     intent: Intent | None = None
+    latest: str | None = None
 
 
 class WatcherState:
-    """The record of one directory's folders in one stream."""
+    """The state of one watched directory and stream."""
 
     def __init__(self, path: Path, state: _State) -> None:
         self._path = path
         self._state = state
+        self.opened_mtime_ns = path.stat().st_mtime_ns if path.exists() else 0
+        """When the previous process last wrote the state."""
+
+    @property
+    def history(self) -> Mapping[str, Done]:
+        """The outcome of each folder, by name."""
+        return self._state.done
+
+    @property
+    def latest(self) -> str | None:
+        """The folder that was published last."""
+        return self._state.latest if self._state.latest in self.history else None
+
+    def amend(self, entries: Mapping[str, Done]) -> None:
+        """Replace entries without ending a publish."""
+        if entries:
+            self._save(done={**self.history, **entries})
 
     @property
     def intent(self) -> Intent | None:
@@ -71,14 +97,23 @@ class WatcherState:
 
     def finish(self, name: str, done: Done) -> None:
         """Write down what became of a folder."""
-        self._save(done={**self._state.done, name: done}, intent=None)
+        others = {other: each for other, each in self.history.items() if other != name}
+        intent = None if self.intent is None or self.intent.name == name else self.intent
+        self._save(
+            done={**others, name: done}, intent=intent, latest=name if done.outcome == "published" else self.latest
+        )
 
     def keep(self, names: set[str]) -> None:
-        """Forget folders that are not there any more."""
-        kept = {name: done for name, done in self._state.done.items() if name in names}
-        intent = self.intent if self.intent is not None and self.intent.name in names else None
-        if len(kept) != len(self._state.done) or intent != self.intent:
-            self._save(done=kept, intent=intent)
+        """Mark all other folders as gone, and forget the oldest of those."""
+        gone = [name for name in self.history if name not in names]
+        forgotten = set(gone[:-_GONE_KEPT])
+        kept = {
+            name: done if name in names else msgspec.structs.replace(done, gone=True)
+            for name, done in self.history.items()
+            if name not in forgotten
+        }
+        if kept != self.history:
+            self._save(done=kept)
 
     def _save(self, **changes: object) -> None:
         self._state = msgspec.structs.replace(self._state, **changes)
@@ -92,7 +127,7 @@ def open_record(folder: Path, stream: str, directory: Path) -> Iterator[WatcherS
     path = folder / f"{stream}-{key}.json"
 
     def unusable(error: OSError) -> HomeError:
-        return HomeError(f"{folder}: cannot keep a record here: {error.strerror}; name another folder")
+        return HomeError(f"{folder}: cannot keep the watcher's state here: {error.strerror}; pass another --state")
 
     def taken(_: int) -> InUseError:
         return InUseError(f"{directory} is watched for {stream!r} already: stop the other watcher first")

@@ -62,3 +62,18 @@ def test_a_publish_that_fails_stops_the_save(head, tmp_path):
     head.failure = BadSourceError("no")
     with pytest.raises(BadSourceError):
         publish_saves(Strategy()).save_model(model(layers=1, width=16), None, tmp_path / "x")
+
+
+def test_a_critic_save_does_not_replace_the_policy(head, tmp_path):
+    class Policy(dict):
+        def modules(self):
+            return [self]
+
+    class CriticModel(Policy):
+        pass
+
+    strategy = publish_saves(Strategy())
+    strategy.save_model(Policy(model(layers=1, width=16)), None, tmp_path / "actor_critic")
+    strategy.save_model(CriticModel(model(seed=2, layers=1, width=16)), None, tmp_path / "actor_critic_critic")
+    assert head.labels() == ["actor_critic"]
+    assert len(strategy.saved) == 2

@@ -3,7 +3,7 @@
 import asyncio
 import importlib
 import sys
-from types import ModuleType, SimpleNamespace
+from types import ModuleType
 
 import numpy as np
 import pytest
@@ -13,7 +13,7 @@ from support.trainer_head import tensors_of
 from patchswarm.daemon.local.errors import LocalError, VersionNotReadyError
 from patchswarm.daemon.local.hooks import verl as hook
 from patchswarm.daemon.local.hooks.verl import PatchswarmCheckpointEngine
-from patchswarm.daemon.local.tensors import Tensors
+from patchswarm.daemon.local.trainer.errors import BadTensorError
 
 BUCKET = 1 << 20
 
@@ -55,12 +55,6 @@ def test_without_verl_there_is_nothing_to_register():
     assert hook.register() is False
 
 
-@pytest.fixture
-def numpy_for_torch(monkeypatch):
-    """Tensors of the client, asked as torch, are numpy's: all else is real."""
-    monkeypatch.setattr(Tensors, "torch", lambda tensors, name: tensors[name].copy())
-
-
 async def update(actors, replicas, weights, step):
     """One update, as CheckpointEngineManager.update_weights makes it; what each replica has received."""
     workers = [*actors, *replicas]
@@ -83,8 +77,9 @@ async def update(actors, replicas, weights, step):
 
 
 @pytest.fixture
-def workers(head, numpy_for_torch):
+def workers(head):
     """Two actor ranks, the first of which is the master, and two replicas."""
+    pytest.importorskip("torch")
     actors = [PatchswarmCheckpointEngine(is_master=rank == 0, bucket_size=BUCKET, stream="qwen") for rank in range(2)]
     return actors, [PatchswarmCheckpointEngine(bucket_size=BUCKET, timeout_s=30) for _ in range(2)]
 
@@ -110,7 +105,7 @@ async def test_updates_go_from_the_actor_to_every_replica(workers, head, random,
         for got in received:
             assert got.keys() == truth.keys()
             for name, array in truth.items():
-                np.testing.assert_array_equal(got[name], array)
+                np.testing.assert_array_equal(got[name].numpy(), array)
         assert sorted(walked) == ["embed", "embed", "up", "up"], "every rank walks the weights to the end"
         assert metrics[0]["patchswarm/version"] == len(head.labels())
         assert metrics[1] == {}
@@ -152,7 +147,7 @@ async def test_another_trainers_version_is_not_taken_for_this_one(workers, head)
     _, (replica, _) = workers
     head.client.publish(write_one(head), stream="qwen", label="step 9")
     replica.init_process_group(after=None)
-    with pytest.raises(LocalError, match="labelled 'step 9' where 'step 2' was to come"):
+    with pytest.raises(LocalError, match="labelled 'step 9', expected 'step 2'"):
         async for _ in replica.receive_weights(global_steps=2):
             pass
 
@@ -174,13 +169,18 @@ def test_there_is_one_master(workers):
     assert actors[1].prepare() == {}
 
 
-async def test_tensors_go_to_the_device_that_is_asked_for(head, monkeypatch):
-    monkeypatch.setattr(Tensors, "torch", lambda _, name: SimpleNamespace(to=lambda device: (name, device)))
+async def test_tensors_go_to_the_device_that_is_asked_for(head):
+    pytest.importorskip("torch")
     head.client.publish(write_one(head), stream="qwen", label="")
-    replica = PatchswarmCheckpointEngine(BUCKET, device="cuda:1")
-    replica.init_process_group(after=None)
-    received = [each async for each in replica.receive_weights()]
-    assert all(tensor == (name, "cuda:1") for name, tensor in received)
+    replica = PatchswarmCheckpointEngine(BUCKET, device="meta")
+    assert {tensor.device.type async for _, tensor in replica.receive_weights()} == {"meta"}
+
+
+async def test_a_master_that_fails_still_joins_the_remaining_gathers(head):
+    weights = iter([("bad", None), ("next", np.ones(2))])
+    with pytest.raises(BadTensorError):
+        await PatchswarmCheckpointEngine(BUCKET, is_master=True).send_weights(weights)
+    assert list(weights) == []
 
 
 def write_one(head):

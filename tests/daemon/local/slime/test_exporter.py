@@ -239,7 +239,7 @@ def test_one_writer_at_a_time(head, out):
 
 def test_folders_of_others_are_not_touched(head, out):
     (out / "weight_v000001").mkdir(parents=True)
-    with pytest.raises(BadInputError, match="weight_v000001 of somebody else"), follower(head, out):
+    with pytest.raises(BadInputError, match="weight_v000001 from another writer"), follower(head, out):
         pass
 
 

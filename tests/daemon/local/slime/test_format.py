@@ -76,9 +76,9 @@ def test_well_packed_nonsense_is_applied_within_the_tensor_or_not_at_all(encodin
 @pytest.mark.parametrize(
     ("plain", "says"),
     [
-        ((1).to_bytes(4, "little") + (10).to_bytes(4, "little") + b"x", "past its end"),
-        ((2).to_bytes(4, "little") + np.array([5, 5], "<u4").tobytes() + b"xy", "do not rise"),
-        ((2).to_bytes(4, "little") + np.array([5, 3], "<u4").tobytes() + b"xy", "do not rise"),
+        ((1).to_bytes(4, "little") + (10).to_bytes(4, "little") + b"x", "out of range"),
+        ((2).to_bytes(4, "little") + np.array([5, 5], "<u4").tobytes() + b"xy", "unsorted"),
+        ((2).to_bytes(4, "little") + np.array([5, 3], "<u4").tobytes() + b"xy", "unsorted"),
         ((11).to_bytes(4, "little"), "11 changed bytes of 10"),
         ((2).to_bytes(4, "little") + np.array([1, 2], "<u4").tobytes() + b"x", "1 bytes early"),
         ((1).to_bytes(4, "little") + (1).to_bytes(4, "little") + b"xy", "longer than the tensor"),
@@ -154,7 +154,7 @@ def test_what_is_no_index_is_named(tmp_path, text):
     (tmp_path / slime.INDEX_NAME).write_text(text, encoding="latin-1")
     with pytest.raises(DeltaError, match=slime.INDEX_NAME):
         slime.read_index(tmp_path)
-    with pytest.raises(DeltaError, match="is no delta"):
+    with pytest.raises(DeltaError, match="is not a delta"):
         slime.read_index(tmp_path / "nowhere")
 
 

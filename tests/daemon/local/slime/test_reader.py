@@ -70,7 +70,7 @@ def edit_index(folder, change):
     [
         (lambda folder: damage(next(folder.glob("*.safetensors"))), "tensor '"),
         (lambda folder: next(folder.glob("*.safetensors")).unlink(), "the delta is incomplete"),
-        (lambda folder: edit_index(folder, lambda index: index["weight_map"].popitem()), "not what the index says"),
+        (lambda folder: edit_index(folder, lambda index: index["weight_map"].popitem()), "does not match the index"),
         (lambda folder: edit_index(folder, lambda index: index["weight_map"].update(x="y")), "tensor 'x' should be in"),
         (lambda folder: edit_index(folder, lambda i: i["metadata"].update(checksum_format="adler32")), "checksum"),
         (lambda folder: edit_index(folder, lambda i: i["metadata"].update(delta_encoding="overwrite")), "tensor '"),
@@ -85,7 +85,7 @@ def test_a_damaged_or_incomplete_delta_is_refused(run, delta, tmp_path, spoil, s
 
 def test_a_delta_on_the_wrong_base_is_refused(run, delta, tmp_path):
     other = run.step()
-    with pytest.raises(DeltaError, match="another checksum"):
+    with pytest.raises(DeltaError, match="does not match its checksum"):
         apply_delta(delta, other, tmp_path / "out")
 
 

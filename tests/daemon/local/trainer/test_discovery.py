@@ -128,9 +128,9 @@ def test_what_a_checkpoint_lacks_is_named(checkpoint):
     shard.write_bytes(b"")
     assert "truncated" in missing(folder)
     shard.unlink()
-    assert missing(folder) == "model-00002-of-00002.safetensors, which model.safetensors.index.json names, is not there"
+    assert missing(folder) == "missing model-00002-of-00002.safetensors, which model.safetensors.index.json lists"
     (folder / "model.safetensors.index.json").write_text("[]")
-    assert missing(folder) == "its index is not one of safetensors files"
+    assert "is not a valid shard index" in missing(folder)
     (folder / "model.safetensors.index.json").write_text(json.dumps({"weight_map": {}}))
     (folder / "model-00001-of-00002.safetensors").unlink()
-    assert missing(folder) == "it holds no safetensors file"
+    assert missing(folder) == "it has no weight file"

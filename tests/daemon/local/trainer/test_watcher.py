@@ -1,8 +1,10 @@
 """Finished folders are published once each, oldest first, whatever ends or fails on the way."""
 
 import asyncio
+import json
 import os
 import shutil
+import zipfile
 
 import pytest
 from support.checkpoints import files_of, model, stepped, write
@@ -126,7 +128,7 @@ async def test_a_torn_folder_is_waited_for_and_said_once(watch, head):
     await watch.run(looks=3)
     assert head.labels() == []
     assert watch.said == [
-        "waiting for step_1: model-00002-of-00002.safetensors, which model.safetensors.index.json names, is not there"
+        "waiting for step_1: missing model-00002-of-00002.safetensors, which model.safetensors.index.json lists"
     ]
     shard.write_bytes(data)
     await watch.run()
@@ -220,10 +222,12 @@ async def test_labels_are_made_from_names(watch, head):
             await watch.run(label=template)
 
 
-async def test_folders_that_the_trainer_removes_are_forgotten(watch, head):
-    watch.checkpoint("step_1")
+async def test_folders_that_the_trainer_removes_are_eventually_forgotten(watch, head, monkeypatch):
+    monkeypatch.setattr("patchswarm.daemon.local.trainer.watcher_state._GONE_KEPT", 1)
+    folders = [watch.checkpoint(f"step_{number}") for number in (1, 2)]
     await watch.run()
-    shutil.rmtree(watch.directory / "step_1")
+    for folder in folders:
+        shutil.rmtree(folder)
     await watch.run()
     (state,) = (watch.root / "state").glob("*.json")
     assert "step_1" not in state.read_text()
@@ -262,7 +266,7 @@ async def test_a_delta_without_its_base_is_refused_with_the_reason(watch, head, 
 async def test_a_directory_that_cannot_be_read_is_looked_at_again(watch, head):
     watch.directory.rename(watch.root / "away")
     await watch.run(looks=2)
-    assert watch.said == [f"{watch.directory} cannot be read: No such file or directory; looking again"]
+    assert watch.said == [f"cannot access {watch.directory}: No such file or directory; trying again"]
 
 
 async def test_two_watchers_of_one_directory_are_one_too_many(watch):
@@ -317,3 +321,110 @@ async def test_it_looks_again_until_it_is_told_to_stop(watch, head):
             assert await client.find(STREAM, "step_2", 30) is not None
             stop.set()
             await asyncio.wait_for(running, 30)
+
+
+HOUSEKEEPING = {
+    "pruned": lambda folder: (folder / "optimizer.pt").unlink(),
+    "half deleted": lambda folder: (folder / "config.json").unlink(),
+    "evaluated": lambda folder: (folder / "eval_results.json").write_text("{}"),
+    "converted": lambda folder: (folder / "model.gguf").write_text("x"),
+    "touched": lambda folder: [path.touch() for path in folder.iterdir()],
+    "renamed": lambda folder: folder.rename(folder.with_name("the_best")),
+    "linked": lambda folder: folder.with_name("the_best").symlink_to(folder),
+    "copied": lambda folder: shutil.copytree(folder, folder.with_name("the_best")),
+}
+
+
+@pytest.mark.parametrize(
+    ("name", "change"),
+    [*(("step_1", each) for each in HOUSEKEEPING), *(("step_3", each) for each in ("pruned", "evaluated", "linked"))],
+)
+async def test_housekeeping_publishes_nothing(watch, head, name, change):
+    for number in (1, 2, 3):
+        watch.checkpoint(f"step_{number}", marked=False, side={"optimizer.pt": b"x"})
+    await watch.run(settle_s=0)
+    HOUSEKEEPING[change](watch.directory / name)
+    await watch.run(settle_s=0)
+    assert head.labels() == ["step_1", "step_2", "step_3"]
+
+
+async def test_a_folder_that_was_briefly_absent_or_is_restored_does_not_roll_the_fleet_back(watch, head):
+    old = watch.checkpoint("step_2")
+    watch.checkpoint("step_3")
+    await watch.run()
+    away = old.rename(watch.root / "away")
+    await watch.run()
+    away.rename(old)
+    watch.checkpoint("step_1", time=5)
+    await watch.run()
+    assert head.labels() == ["step_2", "step_3"]
+    assert watch.said[-1] == "skipped step_1: a newer one, step_3, is already published"
+
+
+async def test_the_state_of_the_first_release_is_honoured(watch, head):
+    for number in (1, 2):
+        watch.checkpoint(f"step_{number}", side={"optimizer.pt": b"x"})
+    await watch.run()
+    (path,) = (watch.root / "state").glob("*.json")
+    state = json.loads(path.read_text())
+    del state["latest"]
+    state["done"] = {name: {"stamp": each["stamp"], "outcome": "published"} for name, each in state["done"].items()}
+    path.write_text(json.dumps(state))
+    (watch.directory / "step_1" / "optimizer.pt").unlink()
+    await watch.run()
+    assert head.labels() == ["step_1", "step_2"]
+
+
+async def test_a_writer_that_pauses_is_waited_for(watch, head):
+    source = watch.checkpoint("../source", marked=False, shards=2)
+    (folder := watch.directory / "step_1").mkdir()
+    for name, says in {
+        "config.json": "it has no weight file",
+        "model-00001-of-00002.safetensors": "missing model-00002-of-00002.safetensors",
+        "model-00002-of-00002.safetensors": "no index yet",
+        "model.safetensors.index.json": "published",
+    }.items():
+        assert head.labels() == []
+        shutil.copy(source / name, folder)
+        await watch.run(settle_s=0)
+        assert says in watch.said[-1]
+    (folder / "tokenizer.json").write_text("{}")
+    await watch.run(settle_s=0)
+    assert files_of(head.path()) == files_of(folder)
+
+
+async def test_a_resumed_run_that_saves_over_a_folder_never_publishes_a_mix(watch, head):
+    folder = watch.checkpoint("step_1", shards=2)
+    watch.checkpoint("step_2", shards=2)
+    await watch.run()
+    again = watch.checkpoint("../again", marked=False, shards=2)
+    shutil.copy(again / "model-00001-of-00002.safetensors", folder)
+    await watch.run(settle_s=0)
+    assert watch.said[-1] == "waiting for step_1: model-00002-of-00002.safetensors is still from the previous save"
+    shutil.copy(again / "model-00002-of-00002.safetensors", folder)
+    await watch.run(settle_s=0)
+    assert files_of(head.path(3)) == files_of(again)
+
+
+async def test_a_pytorch_checkpoint_is_published_once_its_archive_is_closed(watch, head):
+    (watch.directory / "step_1").mkdir()
+    with zipfile.ZipFile(watch.directory / "step_1" / "pytorch_model.bin", "w") as archive:
+        archive.writestr("archive/data/0", bytes(100_000))
+        await watch.run(settle_s=0)
+        assert watch.said == ["waiting for step_1: pytorch_model.bin is truncated"]
+    await watch.run(settle_s=0)
+    assert head.files() == ["pytorch_model.bin"]
+
+
+async def test_prime_rls_handshake(watch, head):
+    (folder := watch.directory / "step_1").mkdir()
+    (folder / ".sender_ready").touch()
+    for acknowledge in (False, True):
+        await watch.run(acknowledge=acknowledge)
+        assert (folder / ".receiver_ready").exists() is acknowledge
+    shutil.copytree(watch.checkpoint("../step", marked=False, side={".started": b""}), folder, dirs_exist_ok=True)
+    await watch.run(settle_s=0)
+    assert head.labels() == []
+    (folder / ".finished").touch()
+    await watch.run()
+    assert head.files() == ["config.json", "model.safetensors"]

@@ -1,0 +1,21 @@
+"""Define the options that `publish` and `watch` share."""
+
+from __future__ import annotations
+
+import click
+
+weights_only = click.option(
+    "--weights-only",
+    is_flag=True,
+    help="Leave out optimizer state, other training state and duplicate weights. Config and tokenizer stay.",
+)
+allow_incomplete = click.option(
+    "--allow-incomplete", is_flag=True, help="Publish even if shards or weights are missing."
+)
+dtype = click.option(
+    "--dtype",
+    type=click.Choice(["auto", "bfloat16", "bf16", "float16", "fp16", "float32", "fp32"], case_sensitive=False),
+    metavar="DTYPE",
+    help="Cast float tensors to bfloat16, float16 or float32. 'auto' uses each tensor's dtype in the latest version.",
+)
+keep = click.option("--keep", multiple=True, metavar="GLOB", help="Tensors that --dtype does not cast; repeatable.")

@@ -1,0 +1,50 @@
+"""Incomplete checkpoints are named as such, and the complete forms that people use pass."""
+
+import json
+
+import pytest
+from support.checkpoints import model, write
+
+from patchswarm.storage.checkpoint.completeness import find_problem
+from patchswarm.storage.checkpoint.reader import scan
+
+INDEX = "model.safetensors.index.json"
+TENSOR = "model.embed_tokens.weight"
+SHARD = object()
+
+
+def index(*shards, **more):
+    return json.dumps({"weight_map": {TENSOR + "x" * n: shard for n, shard in enumerate(shards)}, **more}).encode()
+
+
+@pytest.mark.parametrize(
+    ("files", "says"),
+    [
+        ({"a.safetensors": SHARD, INDEX: index("a.safetensors", "b.safetensors")}, "missing b.safetensors"),
+        ({"a.safetensors": SHARD, INDEX: index("a.safetensors", "a.safetensors")}, f"no shard holds tensor {TENSOR}x"),
+        ({"a.safetensors": SHARD, INDEX: index("a.safetensors")[:-3]}, "not a valid shard index"),
+        ({"a.safetensors": SHARD, INDEX: b""}, "not a valid shard index"),
+        ({"a.safetensors": SHARD, f"text/{INDEX}": index("a.safetensors")}, "missing text/a.safetensors"),
+        ({"a.bin": b"x", "pytorch_model.bin.index.json": index("a.bin", "b.bin")}, "missing b.bin"),
+        ({"model-00002-of-00002.safetensors": SHARD}, "missing model-00001-of-00002.safetensors"),
+        ({"q4-00001-of-00009.gguf": b"x"}, "q4-00004-of-00009.gguf and more"),
+        ({"model_world_size_2_rank_1.pt": b"x"}, "missing model_world_size_2_rank_0.pt"),
+        ({"pytorch_model.bin": b""}, "is empty"),
+        ({"pytorch_model.bin": b"PK\x03\x04abc"}, "is truncated"),
+        ({"pytorch_model.bin": b"version https://git-lfs.github.com/spec/v1\n"}, "Git LFS pointer"),
+        ({INDEX: index(metadata={"delta_encoding": "xor"})}, "--slime-delta"),
+        ({"model-00000-of-00002.safetensors": SHARD, "model-00001-of-00002.safetensors": SHARD}, None),
+        ({"model-00001-of-00009.safetensors": SHARD, INDEX: index("./model-00001-of-00009.safetensors")}, None),
+        ({"model.safetensors": SHARD, "pytorch_model.bin.index.json": index("a.bin")}, None),
+        ({"model.safetensors": SHARD, "train-00000-of-00004.parquet": b"x", "optimizer.pt": b"PK\x03\x04"}, None),
+    ],
+)
+def test_what_is_missing_is_named(tmp_path, files, says):
+    tensor = next(iter(model(layers=1, width=16).values()))
+    shard = (write(tmp_path / "shard", {TENSOR: tensor}) / "model.safetensors").read_bytes()
+    for name, data in files.items():
+        (tmp_path / "checkpoint" / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / "checkpoint" / name).write_bytes(shard if data is SHARD else data)
+    with scan(tmp_path / "checkpoint") as source:
+        problem = find_problem(source)
+    assert problem is None if says is None else says in problem
