@@ -291,7 +291,8 @@ class NodeService:
         try:
             if slot is None:
                 raise UnknownVersionError(f"version {lease.version} of {stream} is not here any more")
-            yield OpenVersion(lease.path, slot.layout, version_info(replica, slot), voided)
+            info = version_info(replica, slot)
+            yield OpenVersion(lease.path, slot.layout, info, voided, lambda: replica.lists.digests_of(lease.manifest))
         finally:
             replica.readers.unwatch(lease.manifest, voided)
             await self._let_go(replica, lease)
@@ -310,17 +311,20 @@ class NodeService:
 
     async def _take_lease(self, replica: Replica, version: int | None, ttl_s: float, *, durable: bool) -> Lease:
         try:
-            # A thread's turn may take longer to come than the lease itself takes.
-            at_once = replica.slots.try_lease(version, ttl_s, time.time(), durable=durable)
+            return await replica.lease_when_served(
+                lambda: self._try_lease(replica, version, ttl_s, durable=durable), latest=version is None
+            )
         except SlotGoneError as error:
             raise UnknownVersionError(str(error)) from None
+
+    async def _try_lease(self, replica: Replica, version: int | None, ttl_s: float, *, durable: bool) -> Lease:
+        # Handing over to a thread may take longer than the lease itself.
+        at_once = replica.slots.try_lease(version, ttl_s, time.time(), durable=durable)
         if at_once is not None:
             return at_once
         taking = self._threads.do(replica.slots.lease, version, ttl_s, time.time(), durable=durable)
         try:
             return await asyncio.shield(taking)
-        except SlotGoneError as error:
-            raise UnknownVersionError(str(error)) from None
         except asyncio.CancelledError:
             with contextlib.suppress(SlotGoneError):  # nobody will hear of it: a slot must not be held for that
                 await self._let_go(replica, await taking)
