@@ -7,6 +7,7 @@ import contextlib
 import time
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -15,6 +16,7 @@ import msgspec
 from ...protocol.errors import ProtocolError
 from ...protocol.wire.manifest import Manifest
 from ...protocol.wire.messages import ObjectKind
+from ...storage.checkpoint.completeness import check_complete
 from ...storage.errors import LeaseGoneError, SlotGoneError, UnknownLeaseError
 from ...storage.slots.manager import Lease, Slot
 from ..api.backend import HistoryBackend, LifecycleBackend, OpenDelta, OpenVersion
@@ -219,6 +221,9 @@ class NodeService:
             progress(PublishProgress(stage="encode", done_bytes=done_bytes, total_bytes=total_bytes))
 
         start_s = time.monotonic()
+        replica = self._replicas.get(stream)
+        previous = replica and (replica.current() or replica.unchecked())
+        check = partial(check_complete, previous=previous.layout if previous else None)
         try:
             made = await self._publisher.publish(
                 stream,
@@ -228,6 +233,7 @@ class NodeService:
                 label=request.label,
                 register_only=request.base,
                 streamed=request.streamed,
+                check=None if request.allow_incomplete else check,
             )
         except RefusedError as error:
             raise NotPublisherError(str(error), remedy="") from None
