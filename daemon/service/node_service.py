@@ -14,6 +14,7 @@ from typing import Final
 import msgspec
 
 from ...protocol.errors import ProtocolError
+from ...protocol.wire.layout import Layout
 from ...protocol.wire.manifest import Manifest
 from ...protocol.wire.messages import ObjectKind
 from ...storage.checkpoint.completeness import check_complete
@@ -221,9 +222,7 @@ class NodeService:
             progress(PublishProgress(stage="encode", done_bytes=done_bytes, total_bytes=total_bytes))
 
         start_s = time.monotonic()
-        replica = self._replicas.get(stream)
-        previous = replica and (replica.current() or replica.unchecked())
-        check = partial(check_complete, previous=previous.layout if previous else None)
+        check = partial(check_complete, previous=await self._latest_layout(stream))
         try:
             made = await self._publisher.publish(
                 stream,
@@ -243,6 +242,14 @@ class NodeService:
             raise PublishBusyError(str(error), remedy="") from None
         self.hosts.published(stream, made.slot.order, time.monotonic() - start_s)
         return publish_result(made)
+
+    async def _latest_layout(self, stream: str) -> Layout | None:
+        """Return the layout of the stream's latest version, even if no slot holds it."""
+        replica, latest = self._replicas.get(stream), self._fleet.swarm.gossip.head_digest(stream)
+        if replica is None or latest is None:
+            return None
+        slot = replica.current() or replica.unchecked()
+        return slot.layout if slot else await replica.lists.layout_of(latest)
 
     async def lease(self, stream: str, version: int | None, ttl_s: float, group: Sequence[str] = ()) -> LeaseInfo:
         """Hold a version's slot, once all of a group have the version."""
