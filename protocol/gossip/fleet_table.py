@@ -124,7 +124,7 @@ class FleetTable:
                 age_s = max(self._gossip.members.unix_s - said_at_s(record), 0)
             if report.role is Role.NONE:
                 continue
-            if node in publishers and report.role is Role.ROLLOUT:
+            if (node in publishers or stream in record.seeding) and report.role is Role.ROLLOUT:
                 report = StreamReport(stream, Role.PUBLISHER, report.committed, report.gateways, report.problem)
             if node in heard_s:
                 age_s = now_s - heard_s[node]
