@@ -10,20 +10,27 @@ import gzip
 import io
 import re
 import tarfile
+import time
 import zlib
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
+
+import msgspec
 
 from .config import schema
 from .config.schema import Config
 from .config.toml import load_tables, read_text, to_toml
 from .errors import BadInputError, reason
 from .home import FORMAT, RESTORED, TOKENS, Home, write_private
+from .net.known_peers import store_peers
 from .pki.identity import Identity, load_for_start, write_token
-from .pki.stored import open_catalog
+from .pki.stored import open_catalog, read_gossip
 
 MAX_BYTES: Final = 1 << 30
+_PEERS: Final = "peers.json"
+"""The addresses of each other node, which the signed log does not hold."""
+_MAX_PEERS: Final = 256
 _FILES: Final = ("format", "config.toml", "catalog.signed", "group-token", *TOKENS)
 _REQUIRED: Final = ("format", "config.toml", "keys/node.key", "keys/node.crt", "keys/ca.crt", "keys/membership")
 
@@ -31,15 +38,19 @@ _REQUIRED: Final = ("format", "config.toml", "keys/node.key", "keys/node.crt", "
 def create(home: Home) -> bytes:
     """Return the backup of a home, whose daemon may be running. Raises HomeError if the home is damaged."""
     home.check()
-    Identity.load(home)
+    own = Identity.load(home)
+    files = {}
+    for path in (*(home.root / name for name in _FILES), *home.keys.glob("*"), *home.invites.glob("*")):
+        if _belongs(name := str(path.relative_to(home.root))) and path.is_file():
+            files[name] = path.read_bytes()
+    peers = [each for node, each in read_gossip(own, home).nodes.items() if node != own.node_id and not each.unlisted]
+    files[_PEERS] = msgspec.json.encode([each.addresses for each in sorted(peers, key=lambda each: each.stopped)])
     buffer = io.BytesIO()
     with tarfile.open(fileobj=buffer, mode="w:gz") as archive:
-        for path in (*(home.root / name for name in _FILES), *home.keys.glob("*"), *home.invites.glob("*")):
-            entry = tarfile.TarInfo(str(path.relative_to(home.root)))
-            if _belongs(entry.name) and path.is_file():
-                data = path.read_bytes()
-                entry.size, entry.mode, entry.mtime = len(data), 0o600, int(path.stat().st_mtime)
-                archive.addfile(entry, io.BytesIO(data))
+        for name, data in files.items():
+            entry = tarfile.TarInfo(name)
+            entry.size, entry.mode, entry.mtime = len(data), 0o600, int(time.time())
+            archive.addfile(entry, io.BytesIO(data))
     return buffer.getvalue()
 
 
@@ -59,6 +70,9 @@ def restore(source: Path, home: Home, changes: Mapping[str, Mapping[str, object]
     files = _read(source)
     if files.pop("format").strip() != f"patchswarm home {FORMAT}".encode():
         raise BadInputError(f"{source}: the backup has another home format; use the patchswarm that wrote it")
+    peers = msgspec.json.decode(files.pop(_PEERS, b"[]"), type=list[list[str]])
+    # Hosts that joined after the backup cannot find a head that has moved, so silence proves nothing there.
+    marker = b"a peer must be reached before publishing\n" if peers or changes.get("node") else b""
     # These are written after the checks: a failed restore removes only the files that `init` would write.
     last = {name: files.pop(name) for name in ("group-token", "catalog.signed") if name in files}
     with home.making():
@@ -71,15 +85,15 @@ def restore(source: Path, home: Home, changes: Mapping[str, Mapping[str, object]
         own = Identity.load(home)
         if own.issuing is None:
             own.check_valid(dt.datetime.now(dt.UTC))
-        for name, data in {RESTORED: b"", **last}.items():
+        for name, data in {RESTORED: marker, **last}.items():
             write_private(home.root / name, data)
-    with home.lock(), open_catalog(home):
-        pass  # opening fills the catalog from the signed log
+    with home.lock(), open_catalog(home) as catalog:  # opening fills it from the signed log
+        store_peers(catalog, tuple(address for each in peers for address in each)[:_MAX_PEERS])
     return load_for_start(home, dt.datetime.now(dt.UTC))
 
 
 def _belongs(name: str) -> bool:
-    return name in _FILES or re.fullmatch(r"(keys|invites)/\w[\w.-]*", name) is not None
+    return name in (*_FILES, _PEERS) or re.fullmatch(r"(keys|invites)/\w[\w.-]*", name) is not None
 
 
 def _read(source: Path) -> dict[str, bytes]:

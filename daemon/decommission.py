@@ -12,7 +12,6 @@ import select
 import shutil
 import signal
 import socket
-import sqlite3
 import struct
 import time
 from pathlib import Path
@@ -25,7 +24,7 @@ from .errors import InUseError, RefusedError
 from .home import RESTORED, TOKENS, Home
 from .pki.identity import Identity
 from .pki.offline_record import announce_left
-from .pki.stored import open_catalog, stored_gossip
+from .pki.stored import open_catalog, query, stored_gossip
 
 STOP_TIMEOUT_S: Final = 60.0
 
@@ -39,7 +38,8 @@ def check(home: Home, *, force: bool) -> None:
     if own.ca_key or own.publisher_key:
         key = "the CA's key" if own.ca_key else "a publisher key"
         raise RefusedError(f"leaving would delete {key}; run 'patchswarm backup' first, then pass --force")
-    if streams := _leased_streams(home):
+    leased = query(home, "SELECT DISTINCT stream FROM leases WHERE expires_at > ?", time.time())
+    if streams := sorted(stream for (stream,) in leased):
         raise RefusedError(f"a lease is held on {', '.join(streams)}; stop the engine first, or pass --force")
 
 
@@ -67,15 +67,6 @@ def leave(home: Home, *, force: bool) -> tuple[bytes, bool]:
         for name in ("format", "group-token", "keys", "invites", "config.toml", RESTORED, *TOKENS, "lock"):
             _delete(home.root / name)
     return own.node_id, announced
-
-
-def _leased_streams(home: Home) -> list[str]:
-    """Read the active leases without opening the catalog for writing, since the daemon may be running."""
-    if not home.catalog.exists():
-        return []
-    with contextlib.closing(sqlite3.connect(f"{home.catalog.as_uri()}?mode=ro", uri=True)) as database:
-        rows = database.execute("SELECT DISTINCT stream FROM leases WHERE expires_at > ?", (time.time(),))
-        return sorted(stream for (stream,) in rows)
 
 
 def _stop_daemon(path: Path) -> None:

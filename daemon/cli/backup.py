@@ -53,11 +53,25 @@ def backup(*, file: Path, force: bool, home: Home, as_json: bool) -> None:
     callback=options.addresses,
     help="New address that peers dial; repeatable.",
 )
+@click.option(
+    "--seed",
+    multiple=True,
+    metavar="HOST:PORT",
+    callback=options.addresses,
+    help="A running peer, if the backup lists none; repeatable.",
+)
 @click.option("--slot-dir", metavar="DIR", type=click.Path(path_type=Path), help="New directory for checkpoints.")
 @options.home
 @options.json
 def restore(
-    *, file: Path, listen: str | None, advertise: tuple[str, ...], slot_dir: Path | None, home: Home, as_json: bool
+    *,
+    file: Path,
+    listen: str | None,
+    advertise: tuple[str, ...],
+    seed: tuple[str, ...],
+    slot_dir: Path | None,
+    home: Home,
+    as_json: bool,
 ) -> None:
     """Recreate a node from a backup, in an empty home.
 
@@ -70,6 +84,8 @@ def restore(
     node: dict[str, object] = {} if listen is None else {"listen": listen}
     if advertise:
         node["advertise"] = advertise
+    if seed:
+        node["seeds"] = seed
     storage = {"slot_dir": slot_dir.expanduser().absolute()} if slot_dir else {}
     own = backups.restore(Path("/dev/stdin") if str(file) == "-" else file, home, {"node": node, "storage": storage})
     addresses = Config.load(home).node.addresses

@@ -97,12 +97,12 @@ def adopt(*, stream: str, home: Home, ca_dir: Path | None, as_json: bool) -> Non
 
     from ..pki import rotation
     from ..pki.identity import Identity
-    from ..pki.stored import logged_gossip
+    from ..pki.stored import read_gossip
 
     home.check()
     with home.lock():
         own = Identity.load(home)
-        known = logged_gossip(own, home).streams
+        known = read_gossip(own, home).streams
         epoch = rotation.adopt(home, own, own.authority_key(ca_dir), stream)
     if known and stream not in known:
         nearest = difflib.get_close_matches(stream, known, cutoff=0)

@@ -212,7 +212,7 @@ def invite(*, home: Home, ttl_s: float, uses: int, listing: bool, withdraw: str 
     from ..pki import enrollment, invites
     from ..pki.identity import Identity
     from ..pki.issuers import invite_key_id
-    from ..pki.stored import logged_gossip
+    from ..pki.stored import read_gossip
 
     home.check()
     if withdraw is not None:
@@ -223,7 +223,7 @@ def invite(*, home: Home, ttl_s: float, uses: int, listing: bool, withdraw: str 
             click.echo(f"invite {withdraw} is withdrawn")
         return
     if listing:
-        members, now_s = logged_gossip(Identity.load(home), home).members, time.time()
+        members, now_s = read_gossip(Identity.load(home), home).members, time.time()
         held = [i for i in invites.listing(home.invites) if not members.is_revoked(invite_key_id(bytes.fromhex(i.id)))]
         if as_json:
             console.print_json(

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from ...storage.files import Files
-from ...storage.slots.root import check_fit
+from ...storage.slots.root import check_fit, slot_count
 from ..errors import BadInputError
 from .schema import Storage
 from .units import format_size
@@ -17,9 +17,10 @@ def choose_slots(slot_dir: Path, home: Path, model_bytes: int, *, is_head: bool,
     Raises BadInputError if it does not fit with one slot either.
     """
     for storage in (Storage(), Storage(slots=1)):
-        copies = storage.slots + is_head
-        problems = check_fit(slot_dir, home, model_bytes, copies, storage.memory_limit, files)
-        problems = problems or _check_free(slot_dir, home, model_bytes, copies, files or Files())
+        copies = slot_count(storage.slots, is_head=is_head)
+        size_bytes = model_bytes + (model_bytes // 10 if copies == 1 else 0)  # an in-place update keeps an undo journal
+        problems = check_fit(slot_dir, home, size_bytes, copies, storage.memory_limit, files)
+        problems = problems or _check_free(slot_dir, home, size_bytes, copies, files or Files())
         if not problems:
             return storage.slots
     raise BadInputError("; ".join(problems), remedy="choose another --slot-dir or --home, or raise the memory limit")

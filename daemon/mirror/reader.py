@@ -192,7 +192,7 @@ class Reader:
         assert got is not None  # no tag was given
         kept = await self._fleet.keep(order.name, bytearray(got.data))
         if kept is Kept.DAMAGED:
-            what = "a chunk in the mirror does not match its hash"
+            what = "refused a chunk from the mirror: it does not match its hash"
             self._tell(order.stream, what, chunk=short(order.name))
         return kept
 

@@ -1,4 +1,4 @@
-"""Keep the peer addresses that a node received at enrollment, so that its first start does not need the issuer."""
+"""Keep peer addresses from enrollment or a backup, so that a node's first start does not depend on its seeds."""
 
 from __future__ import annotations
 

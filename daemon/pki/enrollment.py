@@ -59,7 +59,7 @@ from ..net.known_peers import store_peers
 from . import ca, identity, invites, issuers
 from .identity import Identity
 from .issuers import ClusterView
-from .stored import logged_gossip
+from .stored import read_gossip
 
 EXCHANGE_TIMEOUT_S: Final = 10.0
 """Longest that either side waits for the other to finish the exchange."""
@@ -160,7 +160,7 @@ def invite(home: Home, own: Identity, config: Config, *, ttl_s: float, uses: int
     if uses > 1:  # only one node can guarantee a single use
         not_after = int(min(now_s + ttl_s, own.issuing.not_after.timestamp()))
         grant = sign(Grant(made, digest(secret), not_after, uses, own.issuing.record), own.issuing.key)
-        others = issuers.issuer_addresses(logged_gossip(own, home), own.node_id)
+        others = issuers.issuer_addresses(read_gossip(own, home), own.node_id)
         addresses = tuple(dict.fromkeys((*addresses, *others)))[:8]
     return encode_token(Token(digest(own.ca_der), own.node_id, made, secret, addresses, grant))
 

@@ -15,7 +15,7 @@ from ..home import Home
 from ..net.dial_policy import DialPolicy
 from .enrollment import Joined, deliver_record
 from .identity import Identity
-from .stored import logged_gossip
+from .stored import read_gossip
 
 _RECIPIENTS: Final = 8
 
@@ -29,7 +29,7 @@ async def announce_enrolled(home: Home, joined: Joined) -> None:
 
 async def announce_left(home: Home, own: Identity, config: Config) -> bool:
     """Send the node's last record to its seeds and recent peers; return whether any accepted it."""
-    nodes = dict(logged_gossip(own, home).nodes)
+    nodes = dict(read_gossip(own, home).nodes)
     last = nodes.pop(own.node_id, None)
     serial = max(int(time.time()) << SERIAL_BITS, last.serial if last else 0) + (1 << SERIAL_BITS)
     record = _record(own, serial, config.node.site, ())

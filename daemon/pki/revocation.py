@@ -11,7 +11,7 @@ from ...protocol.wire.messages import ObjectKind
 from ...protocol.wire.signatures import Signable, object_digest, sign
 from ..home import Home
 from .identity import Identity
-from .stored import logged_gossip, open_catalog
+from .stored import open_catalog, read_gossip
 
 _KINDS: Final[dict[str, tuple[ObjectKind, type[Signable]]]] = {
     "stream": (ObjectKind.STREAM, StreamRecord),
@@ -28,7 +28,7 @@ def revocation(own: Identity, key_id: bytes, ca_dir: Path | None) -> bytes:
 
 def known_nodes(home: Home) -> list[bytes]:
     """Ids of the nodes that the catalog knows."""
-    return list(logged_gossip(Identity.load(home), home).nodes)
+    return list(read_gossip(Identity.load(home), home).nodes)
 
 
 def keep(home: Home, kind: str, data: bytes) -> None:

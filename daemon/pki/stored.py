@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 import contextlib
+import sqlite3
 from collections.abc import Iterable, Iterator
+from typing import Any
 
 from ...protocol.errors import ProtocolError
 from ...protocol.gossip.state import Gossip
 from ...protocol.wire.messages import ObjectKind
-from ...storage.catalog.database import Catalog, log_path
-from ...storage.catalog.signed_log import SignedLog
+from ...storage.catalog.database import Catalog
 from ...storage.errors import StorageError
-from ...storage.files import Files
 from ..errors import HomeError
 from ..home import Home
 from .identity import Identity
@@ -22,13 +22,20 @@ def stored_gossip(own: Identity, catalog: Catalog) -> Gossip:
     return _verified(own, ((kind, data) for kind, _, data in catalog.objects()))
 
 
-def logged_gossip(own: Identity, home: Home) -> Gossip:
-    """Return the verified records in the signed log. This only reads, so the daemon may be running."""
+def read_gossip(own: Identity, home: Home) -> Gossip:
+    """Return the catalog's verified stream records, node records and revocations. The daemon may be running."""
+    return _verified(own, query(home, "SELECT kind, data FROM objects"))
+
+
+def query(home: Home, statement: str, *values: object) -> list[Any]:
+    """Read rows from the catalog. Unlike `open_catalog`, this never rewrites a running daemon's signed log."""
+    if not home.catalog.exists():
+        return []
     try:
-        entries = SignedLog(log_path(home.catalog), Files()).read()
-    except StorageError as error:
-        raise HomeError(str(error)) from None
-    return _verified(own, ((entry.what, entry.data) for entry in entries.values()))
+        with contextlib.closing(sqlite3.connect(home.catalog)) as database:
+            return database.execute(statement, values).fetchall()
+    except sqlite3.Error as error:
+        raise HomeError(f"{home.catalog}: {error}; restart the daemon, which repairs it") from None
 
 
 def _verified(own: Identity, objects: Iterable[tuple[int, bytes]]) -> Gossip:

@@ -22,7 +22,7 @@ _POLL_S: Final = 0.1
 async def wait_for_peers(swarm: Swarm, home: Path) -> None:
     """Delay the first publish after a restore until peers have reported their latest versions.
 
-    Raises RefusedError if the cluster has other nodes and none can be reached.
+    Raises RefusedError if none is reached and the marker is not empty: the backup listed peers, or the head has moved.
     """
     marker, deadline_s = home / RESTORED, time.monotonic() + WAIT_S
     while marker.exists():
@@ -31,10 +31,10 @@ async def wait_for_peers(swarm: Swarm, home: Path) -> None:
             marker.unlink(missing_ok=True)
         elif links or now_s < deadline_s:
             await asyncio.sleep(_POLL_S)
-        elif any(node != swarm.node and not record.unlisted for node, record in swarm.gossip.nodes.items()):
+        elif marker.stat().st_size:
             raise RefusedError(
                 "this head was restored from a backup and reaches no peer, so it may not know the latest version: "
-                f"start a peer, or delete {marker} if nothing was published after the backup"
+                f"start a peer or add one to node.seeds, or delete {marker} if nothing was published after the backup"
             )
         else:
             marker.unlink(missing_ok=True)

@@ -82,11 +82,11 @@ def test_a_fleet_comes_back_from_what_the_page_says_it_comes_back_from(root):
         assert tale.has("rollout", 1, tale.publish("head", 1))
 
         tale.tell("install -d")
-        tale.tell("tar -C /var/lib/patchswarm -czf")
+        tale.tell("patchswarm backup")
         second = tale.publish("head", 2)
         assert tale.has("rollout", 2, second)
         tale.lose("head")
-        tale.tell("tar -C /var/lib/patchswarm -xzf")
+        tale.tell("patchswarm restore")
         assert tale.has("head", 2, second)
         third = tale.publish("head", 3)
         assert tale.has("rollout", 3, third)

@@ -154,15 +154,20 @@ class Service:
 
 
 @pytest.fixture
-def service(staged, tmp_path):
+def manager(staged, tmp_path):
     units = tmp_path / "units"
     (units / "patchswarm.service.d").mkdir(parents=True)
     (units / "patchswarm.service").write_text(unit_in(staged).read_text())
     (units / "patchswarm.service.d" / "test.conf").write_text(FOR_THE_TEST)
-    with manager_of(units) as manager:
-        service = Service(manager)
-        service.run("init", "--site", "a", "--listen", f"127.0.0.1:{free_port()}")
-        yield service
+    with manager_of(units) as running:
+        yield running
+
+
+@pytest.fixture
+def service(manager):
+    service = Service(manager)
+    service.run("init", "--site", "a", "--listen", f"127.0.0.1:{free_port()}")
+    return service
 
 
 @pytest.mark.timeout(400)
@@ -229,3 +234,55 @@ def test_an_upgrade_and_the_way_back_keep_what_is_served(service, staged):
         assert service.client.node().node == node
         assert service.client.version("qwen").path == first.path
         assert {path.name: path.stat().st_ino for path in served.iterdir()} == inodes, "nothing was made anew"
+
+
+TRAINER = """
+import os, numpy, safetensors.numpy, patchswarm
+os.umask(0o077)
+os.mkdir("/tmp/private")
+safetensors.numpy.save_file({"w": numpy.ones(99, "f4")}, "/tmp/private/model.safetensors")
+with patchswarm.Publisher("qwen") as publisher:
+    publisher.publish({"w": numpy.zeros(99, "f4")})
+"""
+ENGINE = """
+import safetensors.numpy, patchswarm
+with patchswarm.Client().lease("qwen") as lease:
+    print(lease.version, safetensors.numpy.load_file(f"{lease.path}/model.safetensors")["w"].sum())
+"""
+
+
+@pytest.mark.timeout(600)
+@pytest.mark.skipif(bool(missing()), reason=f"a service manager of its own needs {missing()}")
+def test_daemon_trainer_engine_and_operator_are_four_users(manager, staged):
+    def as_user(uid, *command):
+        user = f"--reuid={uid}", f"--regid={uid}", "--groups=patchswarm"
+        return manager.run("setpriv", *user, "env", "HOME=/nonexistent", f"PATCHSWARM_HOME=/{HOME}", *map(str, command))
+
+    service, trainer, engine = Service(manager), 61001, 61002
+    # These change only the manager's throwaway overlay.
+    manager.run(
+        "chmod",
+        "o+x",
+        *{str(each) for path in (COMMAND, Path(sys.executable).resolve(), ROOT) for each in path.parents},
+    )
+    manager.run("systemd-sysusers", "--inline", (staged / "usr/lib/sysusers.d/patchswarm.conf").read_text().strip())
+    manager.run("install", "-d", "-m", "0750", "-o", "patchswarm", "-g", "patchswarm", f"/{HOME}")
+    manager.run("mkdir", "-m", "0700", f"/{HOME}/lost+found")
+    service.configure(
+        "user.conf",
+        "[Service]\nUser=patchswarm\nGroup=patchswarm\nWatchdogSec=60s\nUnsetEnvironment=NUMBA_CACHE_DIR\nEnvironment=HOME=/nonexistent\n",
+    )
+    service.run("init", "--site=a", f"--listen=127.0.0.1:{free_port()}", "--slot-dir=/dev/shm/patchswarm")
+    service.run("publisher", "rotate")
+    service.control("start", timeout_s=500)
+
+    service.run("join", service.run("invite").strip(), "--site=b", "--listen=", "--home=/srv/joined")
+    write(manager.root / "tmp/public", model())
+    manager.run("chmod", "-R", "a+rX", "/tmp/public")
+    manager.run("nsenter", "-t", str(service.pid), "-m", "test", "-d", "/tmp/public")
+    as_user(trainer, COMMAND, "publish", "/tmp/public", "--stream=other")
+    as_user(trainer, sys.executable, "-c", TRAINER)
+    as_user(trainer, COMMAND, "publish", "/tmp/private", "--stream=qwen")
+    assert re.search(r"qwen +current +2", as_user(engine, COMMAND, "status"))
+    assert as_user(engine, sys.executable, "-c", ENGINE) == "2 99.0\n"
+    as_user(engine, "test", "!", "-r", f"/{HOME}/keys/ca.key", "-a", "!", "-r", f"/{HOME}/token-admin")

@@ -15,6 +15,7 @@ kubernetes_validate = pytest.importorskip("kubernetes_validate", reason="not ins
 from patchswarm.daemon.cli.app import main  # noqa: E402
 from patchswarm.daemon.cli.setup import init, join  # noqa: E402
 from patchswarm.daemon.config.schema import DEFAULT_PORT  # noqa: E402
+from patchswarm.daemon.config.units import Size  # noqa: E402
 from patchswarm.daemon.local.probe import QUESTIONS  # noqa: E402
 
 ROOT = Path(__file__).parents[2]
@@ -82,8 +83,8 @@ def test_no_container_may_become_more_than_it_is():
 
 def test_only_the_container_that_makes_folders_is_root_and_it_runs_no_daemon():
     roots = [each for each in containers() if each["securityContext"].get("runAsUser") == 0]
-    assert [each["name"] for each in roots] == ["folders"]
-    assert "patchswarm " not in " ".join(roots[0]["command"])
+    assert [each["name"] for each in roots] == ["folders", "folders"]
+    assert all("patchswarm " not in " ".join(each["command"]) for each in roots)
     assert all("add" not in each["securityContext"]["capabilities"] for each in containers() if each not in roots)
 
 
@@ -93,10 +94,31 @@ def test_every_container_says_what_it_needs():
         assert "memory" in container["resources"]["limits"]
 
 
+def test_memory_requests_cover_the_slots_and_the_fit_check_sees_the_same_limit():
+    for pod, copies in zip(pods(), (3, 2), strict=True):
+        (daemon,) = pod["containers"]
+        (model,) = (Size.parse(each["value"]) for each in daemon["env"] if each["name"].endswith("_MODEL_SIZE"))
+        assert Size.parse(daemon["resources"]["requests"]["memory"]) > copies * model + 2**30
+        assert pod["initContainers"][-1]["resources"] == daemon["resources"]
+
+
+def test_the_trainer_sees_the_socket_and_slots_of_the_head():
+    def host_paths(pod):
+        paths = {each["name"]: each["hostPath"]["path"] for each in pod["volumes"] if "hostPath" in each}
+        return {m["mountPath"]: paths[m["name"]] for m in pod["containers"][0]["volumeMounts"] if m["name"] in paths}
+
+    head, (trainer,) = pods()[0], (each["spec"] for each in DOCUMENTS if each["kind"] == "Pod")
+    env = {each["name"]: each["value"] for pod in (head, trainer) for each in pod["containers"][0]["env"]}
+    assert env["PATCHSWARM_SOCKET"] == env["PATCHSWARM_INIT_SOCKET"]
+    assert host_paths(trainer) == host_paths(head)
+    assert host_paths(head).keys() == {str(Path(env["PATCHSWARM_SOCKET"]).parent), env["PATCHSWARM_INIT_SLOT_DIR"]}
+    assert head["securityContext"]["runAsGroup"] in trainer["securityContext"]["supplementalGroups"]
+
+
 def test_probes_ask_what_the_probe_answers():
     for daemon in daemons():
         for name, question in (("startupProbe", "healthz"), ("livenessProbe", "healthz"), ("readinessProbe", "readyz")):
-            assert daemon[name]["exec"]["command"] == ["python", "-m", "patchswarm.daemon.local.probe", question]
+            assert daemon[name]["exec"]["command"][:4] == ["python", "-m", "patchswarm.daemon.local.probe", question]
             assert question in QUESTIONS
         startup = daemon["startupProbe"]
         assert startup["periodSeconds"] * startup["failureThreshold"] >= 600, "as TimeoutStartSec of the unit"
@@ -118,7 +140,7 @@ def test_every_setting_in_the_environment_is_an_option_of_its_command():
         for variable in container.get("env", []):
             match = re.fullmatch(r"PATCHSWARM_(INIT|JOIN)_(\w+)", variable["name"])
             if match is not None:
-                assert match[2].lower() in {each.name for each in options[match[1]].params}, variable["name"]
+                assert match[0] in {each.envvar for each in options[match[1]].params}, variable["name"]
             else:
                 assert variable["name"] == "HOST_IP"
 
@@ -151,6 +173,7 @@ def run_initial(name, home, **instead):
     assert instead.keys() <= environment.keys() | {"/run/join"}
     environment |= {name: value for name, value in instead.items() if name in environment}
     environment |= {"PATCHSWARM_HOME": str(home), "PATH": f"{COMMAND.parent}:/usr/bin:/bin"}
+    environment |= {name: "1MB" for name in environment if name.endswith("_MODEL_SIZE")}
     shell, flags, script = container["command"]
     script = script.replace("/run/join", instead.get("/run/join", "/run/join"))
     return subprocess.run([shell, flags, script], env=environment, capture_output=True, text=True, check=False)
@@ -159,18 +182,23 @@ def run_initial(name, home, **instead):
 def test_a_head_and_a_rollout_make_their_homes_once(tmp_path):
     address = f"127.0.0.1:{free_port()}"
     head = Node(tmp_path, "head", "us-east/provider-a", address)
-    where = {"PATCHSWARM_INIT_LISTEN": address, "PATCHSWARM_INIT_ADVERTISE": address}
-    for said in (f"lives in {head.home}", ""):  # the second time it is there
+    where = {
+        "PATCHSWARM_INIT_LISTEN": address,
+        "PATCHSWARM_INIT_ADVERTISE": address,
+        "PATCHSWARM_INIT_SOCKET": str(tmp_path / "s"),
+    }
+    for said in (f"created in {head.home}", ""):  # the second time it is there
         done = run_initial("init", head.home, **where, PATCHSWARM_INIT_SLOT_DIR=str(tmp_path / "slots"))
         assert done.returncode == 0, done.stderr
         assert said in done.stdout
         assert bool(said) == bool(done.stdout)
     head.start()
     try:
+        assert (tmp_path / "s").is_socket()
         (tmp_path / "token").write_text(head.invite())
         listen = f"127.0.0.1:{free_port()}"
         where = {"PATCHSWARM_JOIN_LISTEN": listen, "PATCHSWARM_JOIN_ADVERTISE": listen, "/run/join": str(tmp_path)}
-        for said in (f"lives in {tmp_path / 'rollout'}", ""):
+        for said in (f"created in {tmp_path / 'rollout'}", ""):
             done = run_initial(
                 "join", tmp_path / "rollout", **where, PATCHSWARM_JOIN_SLOT_DIR=str(tmp_path / "slots-2")
             )

@@ -78,7 +78,9 @@ class Manager:
         line = ["nsenter", "-t", str(self._pid), "-m", "-p", "-C", *command]
         done = subprocess.run(line, capture_output=True, text=True, timeout=timeout_s, check=False)
         if check and done.returncode != 0:
-            raise subprocess.CalledProcessError(done.returncode, command, done.stdout, done.stderr)
+            error = subprocess.CalledProcessError(done.returncode, command, done.stdout, done.stderr)
+            error.add_note(done.stderr)
+            raise error
         return done.stdout
 
     def show(self, unit: str, name: str) -> str:

@@ -29,6 +29,9 @@ spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
       terminationGracePeriodSeconds: 15
+      nodeSelector: {patchswarm/head: "true"} # the node where the trainer's publishing rank runs
+      tolerations:
+        - {key: nvidia.com/gpu, operator: Exists, effect: NoSchedule}
       securityContext:
         runAsNonRoot: true
         runAsUser: 10001
@@ -37,7 +40,20 @@ spec:
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile: {type: RuntimeDefault}
       initContainers:
-        - name: init # once: a home that is there stays as it is
+        - name: folders # gives the host directories to the daemon's user
+          image: patchswarm:0.1.0
+          command: ["/bin/sh", "-ec", "install -d -m 0750 -o 10001 -g 10001 /host/socket /host/slots"]
+          resources: {requests: {cpu: 10m, memory: 16Mi}, limits: {memory: 64Mi}}
+          securityContext:
+            runAsNonRoot: false
+            runAsUser: 0
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL], add: [CHOWN, FOWNER, DAC_OVERRIDE]}
+          volumeMounts:
+            - {name: socket, mountPath: /host/socket}
+            - {name: slots, mountPath: /host/slots}
+        - name: init # keeps an existing home
           image: patchswarm:0.1.0
           command: ["/bin/sh", "-ec", 'test -e "$PATCHSWARM_HOME/format" || patchswarm init']
           env: &environment
@@ -45,16 +61,20 @@ spec:
             - {name: PATCHSWARM_INIT_LISTEN, value: "0.0.0.0:7340"}
             - {name: PATCHSWARM_INIT_ADVERTISE, value: "patchswarm-head-0.patchswarm-head:7340"}
             - {name: PATCHSWARM_INIT_SLOT_DIR, value: /slots}
-          resources: {requests: {cpu: 100m, memory: 128Mi}, limits: {memory: 512Mi}}
+            - {name: PATCHSWARM_INIT_SOCKET, value: /run/patchswarm/patchswarm.sock}
+            - {name: PATCHSWARM_INIT_MODEL_SIZE, value: 16GB}
+          # Slots on tmpfs count as memory: 3 x the model, plus 10% of it, plus 2 GiB. Pods above their request are
+          # evicted first, so it equals the limit. This container shares the limit in order to check the fit.
+          resources: &resources {requests: {cpu: "2", memory: 50Gi}, limits: {memory: 50Gi}}
           securityContext: &hardened
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
             capabilities: {drop: [ALL]}
           volumeMounts: &mounts
-            # Below the volume's root, where a file system keeps things of its own.
             - {name: home, mountPath: /var/lib/patchswarm, subPath: home}
             - {name: cache, mountPath: /var/cache/patchswarm}
             - {name: slots, mountPath: /slots}
+            - {name: socket, mountPath: /run/patchswarm}
             - {name: scratch, mountPath: /tmp}
             - {name: checkpoints, mountPath: /checkpoints, readOnly: true}
       containers:
@@ -65,11 +85,10 @@ spec:
             - secretRef: {name: patchswarm-mirror, optional: true} # credentials of a mirror, if there is one
           ports:
             - {name: fleet, containerPort: 7340}
-          # The slots are memory and count: 3 x the model, and storage.memory_limit (512 MiB), and 512 MiB.
-          resources: {requests: {cpu: "2", memory: 8Gi}, limits: {memory: 64Gi}}
+          resources: *resources
           securityContext: *hardened
           volumeMounts: *mounts
-          startupProbe: # a first start compiles kernels
+          startupProbe: # allows for compiling kernels on an unusual CPU
             exec: {command: [python, -m, patchswarm.daemon.local.probe, healthz]}
             periodSeconds: 5
             timeoutSeconds: 10
@@ -80,13 +99,17 @@ spec:
             timeoutSeconds: 10
             failureThreshold: 3
           readinessProbe:
-            exec: {command: [python, -m, patchswarm.daemon.local.probe, readyz]}
+            exec: {command: [python, -m, patchswarm.daemon.local.probe, readyz, --max-lag-time=2min]}
             periodSeconds: 10
             timeoutSeconds: 10
       volumes:
         - {name: cache, emptyDir: {}}
         - {name: scratch, emptyDir: {}}
-        - {name: slots, emptyDir: {medium: Memory, sizeLimit: 60Gi}}
+        # The trainer's pod mounts these two under the same paths; see trainer.yaml.
+        - name: slots
+          hostPath: {path: /dev/shm/patchswarm-head, type: DirectoryOrCreate}
+        - name: socket
+          hostPath: {path: /run/patchswarm-head, type: DirectoryOrCreate}
         - name: checkpoints # where the trainer writes them
           persistentVolumeClaim: {claimName: checkpoints, readOnly: true}
   volumeClaimTemplates:

@@ -32,7 +32,7 @@ spec:
         runAsGroup: 10001
         seccompProfile: {type: RuntimeDefault}
       initContainers:
-        - name: folders # of the host: made for the daemon's user, which may then write there and nowhere else
+        - name: folders # gives the host directories to the daemon's user
           image: patchswarm:0.1.0
           command: ["/bin/sh", "-ec", "install -d -m 0750 -o 10001 -g 10001 /host/home /host/slots"]
           resources: {requests: {cpu: 10m, memory: 16Mi}, limits: {memory: 64Mi}}
@@ -45,7 +45,7 @@ spec:
           volumeMounts:
             - {name: home, mountPath: /host/home}
             - {name: slots, mountPath: /host/slots}
-        - name: join # once: a home that is there stays as it is
+        - name: join # keeps an existing home
           image: patchswarm:0.1.0
           command: ["/bin/sh", "-ec", 'test -e "$PATCHSWARM_HOME/format" || patchswarm join - <"/run/join/token"']
           env: &environment
@@ -55,7 +55,10 @@ spec:
             - {name: PATCHSWARM_JOIN_LISTEN, value: "0.0.0.0:7340"}
             - {name: PATCHSWARM_JOIN_ADVERTISE, value: "$(HOST_IP):7340"}
             - {name: PATCHSWARM_JOIN_SLOT_DIR, value: /dev/shm/patchswarm}
-          resources: {requests: {cpu: 100m, memory: 128Mi}, limits: {memory: 512Mi}}
+            - {name: PATCHSWARM_JOIN_MODEL_SIZE, value: 16GB}
+          # Slots on tmpfs count as memory: 2 x the model, plus 10% of it, plus 2 GiB. Pods above their request are
+          # evicted first, so it equals the limit. This container shares the limit in order to check the fit.
+          resources: &resources {requests: {cpu: "1", memory: 34Gi}, limits: {memory: 34Gi}}
           securityContext: &hardened
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
@@ -72,15 +75,14 @@ spec:
             - secretRef: {name: patchswarm-mirror, optional: true} # credentials of a mirror, if there is one
           ports:
             - {name: fleet, containerPort: 7340, hostPort: 7340}
-          # Slots in /dev/shm are charged to who writes them: 2 x the model, and storage.memory_limit, and 512 MiB.
-          resources: {requests: {cpu: "1", memory: 2Gi}, limits: {memory: 48Gi}}
+          resources: *resources
           securityContext: *hardened
           volumeMounts:
             - {name: home, mountPath: /var/lib/patchswarm}
             - {name: slots, mountPath: /dev/shm/patchswarm}
             - {name: cache, mountPath: /var/cache/patchswarm}
             - {name: scratch, mountPath: /tmp}
-          startupProbe: # a first start compiles kernels
+          startupProbe: # allows for compiling kernels on an unusual CPU
             exec: {command: [python, -m, patchswarm.daemon.local.probe, healthz]}
             periodSeconds: 5
             timeoutSeconds: 10
@@ -90,8 +92,8 @@ spec:
             periodSeconds: 20
             timeoutSeconds: 10
             failureThreshold: 3
-          readinessProbe:
-            exec: {command: [python, -m, patchswarm.daemon.local.probe, readyz]}
+          readinessProbe: # add --stream=NAME for each stream that the engines need
+            exec: {command: [python, -m, patchswarm.daemon.local.probe, readyz, --max-lag-time=2min]}
             periodSeconds: 10
             timeoutSeconds: 10
       volumes:

@@ -18,14 +18,14 @@ from patchswarm.daemon import maintenance
 from patchswarm.daemon.config.schema import Config, Mirror
 from patchswarm.daemon.errors import BadInputError
 from patchswarm.daemon.home import Home
-from patchswarm.daemon.mirror import reader, service, writer
+from patchswarm.daemon.mirror import bucket, reader, service, writer
 from patchswarm.daemon.net.chunk_io import Kept
 from patchswarm.daemon.pki import enrollment
 from patchswarm.daemon.pki.identity import Identity
 from patchswarm.daemon.publish import heartbeat
 from patchswarm.protocol.errors import SealError
 from patchswarm.protocol.swarm import mirror_fallback
-from patchswarm.protocol.wire.manifest import Revocation
+from patchswarm.protocol.wire.manifest import Revocation, StreamRecord
 from patchswarm.protocol.wire.messages import ObjectKind
 from patchswarm.protocol.wire.mirror_index import open_list
 from patchswarm.protocol.wire.signatures import sign
@@ -484,3 +484,62 @@ async def test_without_the_package_the_daemon_says_what_to_install(root, place, 
     monkeypatch.setitem(sys.modules, "obstore", None)
     with pytest.raises(BadInputError, match=r"pip install '\.\[mirror\]'"):
         Single(head_home, head_config)
+
+
+# -- mistakes ------------------------------------------------------------------------------------------------
+
+
+def has_problem(node, text):
+    return any(text in each for each in node.node.service.node().problems)
+
+
+@pytest.mark.parametrize("validated", [True, False], ids=["validated", "left to obstore"])
+@pytest.mark.parametrize(
+    ("name", "value"), [("AWS_ENDPOINT_URL", "{}"), ("AWS_ENDPOINT_URL", "http://{}x"), ("AWS_ACCESS_KEY_ID", "key\n")]
+)
+async def test_a_typo_in_the_environment_is_reported_and_stops_nothing(
+    root, monkeypatch, closed_endpoint, name, value, validated
+):
+    monkeypatch.setenv(name, value.format(closed_endpoint.removeprefix("http://")))
+    if not validated:
+        monkeypatch.setattr(bucket, "environment_problem", lambda *_: None)
+    async with Single(*a_head(root, Place(root, "s3://weights"))).running() as head:
+        await until(lambda: has_problem(head, name if validated else "the mirror is unusable"))
+        await published(head, root, 0)
+        await until(lambda: has_problem(head, "is not mirrored"))
+        assert await published(head, root, 1) == 2
+
+
+async def test_a_wrong_bucket_is_named_before_any_stream_exists(root, monkeypatch):
+    with s3_server(root / "s3") as environment:
+        monkeypatch.setenv("AWS_ENDPOINT_URL", environment["AWS_ENDPOINT_URL"])
+        await bucket.Bucket(f"s3://{S3_BUCKET}").check()
+        async with Single(*a_head(root, Place(root, "s3://wieghts"))).running() as head:
+            await until(lambda: has_problem(head, "s3://wieghts: the bucket does not exist"))
+
+
+async def test_a_reader_with_a_wrong_path_says_so(root, place):
+    _, (home, config) = await with_one_version(root, place)
+    async with Single(home, mirroring(config, f"file://{root}")).running() as member:
+        await until(lambda: has_problem(member, "has no index for it"))
+
+
+async def test_a_crashed_writer_restarts(root, place, monkeypatch):
+    async with Single(*a_head(root, place)).running() as head:
+        with monkeypatch.context() as broken:
+            broken.setattr(writer.Bucket, "put", None)
+            await published(head, root, 0)
+            await until(lambda: has_problem(head, "the mirror writer failed"))
+        await mirrored_up_to(head, 1)
+
+
+async def test_a_stream_deleted_while_the_mirror_was_away_is_removed_later(root, place):
+    head, _ = await with_one_version(root, place)
+    away = place.folder.rename(root / "away")
+    async with Single(*head).running() as running:
+        deletion = sign(StreamRecord(STREAM, 2, bytes(32), deleted=True), running.identity.ca_key)
+        await running.fleet.accept(ObjectKind.STREAM, deletion)
+    away.rename(place.folder)
+    async with Single(*head).running() as running:
+        await until(lambda: not running.node._mirroring._writer._written)
+    assert place.files == {}

@@ -1,0 +1,33 @@
+"""Labels and sites from a running fleet stay text on a terminal."""
+
+import asyncio
+import json
+
+from click.testing import CliRunner
+from daemon.single import head_of, member_of, until
+from rich.console import Console
+from support.streams import model, write_tree
+
+from patchswarm.daemon.cli.app import main
+from patchswarm.daemon.cli.status_screen import picture
+
+TEXT = "[/b]é\x1b[2J\x9b\n\u202e"
+SHOWN = r"[/b]é\x1b[2J\x9b\n\u202e"
+
+
+async def test_control_characters_and_markup_are_shown_literally(root):
+    async def output(line):
+        arguments = [*line.split(), f"--home={head.home.root}"]
+        return (await asyncio.to_thread(CliRunner().invoke, main, arguments, color=True)).stdout
+
+    async with head_of(root) as head, member_of(head, root, site=TEXT):
+        await head.publish("qwen", write_tree(root / "1", model(1)), label=TEXT)
+        await until(head.node.service.peers)
+        for line in ("versions --stream qwen", "peers", "status"):
+            assert SHOWN in await output(line)
+        document = (await output("peers --json")).splitlines()[-1]
+        assert document.isprintable()
+        assert json.loads(document)["peers"][0]["site"] == TEXT
+        screen = Console(width=200, record=True)
+        screen.print(picture([], head.node.service.peers(), [TEXT]))
+        assert screen.export_text().count(SHOWN) == 2

@@ -1,0 +1,138 @@
+"""Hosts join and renew through any issuer, on running nodes."""
+
+import asyncio
+import datetime as dt
+import json
+
+import pytest
+from click.testing import CliRunner
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+from daemon.nodes import UTC_NOW, free_port, make_head
+from daemon.single import Single, member_of, until
+from msgspec.structs import replace
+
+from patchswarm.daemon.cli.app import main
+from patchswarm.daemon.config.schema import Config
+from patchswarm.daemon.errors import Exit
+from patchswarm.daemon.home import Home
+from patchswarm.daemon.pki import ca, identity, invites, issuers, renewal
+from patchswarm.daemon.pki.stored import read_gossip
+from patchswarm.protocol.gossip import topology
+from patchswarm.protocol.gossip.membership import Members
+from patchswarm.protocol.wire.enrollment import Grant, decode_token, encode_token
+from patchswarm.protocol.wire.signatures import peek, sign
+
+
+async def run(home, *arguments, expect=0):
+    result = await asyncio.to_thread(CliRunner().invoke, main, [*map(str, arguments), "--home", str(home)])
+    assert result.exit_code == expect, result.output
+    return result.stderr if expect else result.stdout.splitlines()[-1]
+
+
+async def invite(node, uses=1):
+    return await run(node.home.root, "invite", "--uses", uses)
+
+
+async def join(home, token, *arguments, expect=0):
+    return await run(home, "join", token, "--site=b", f"--listen=127.0.0.1:{free_port()}", *arguments, expect=expect)
+
+
+def start(home):
+    return Single(Home.at(home), Config.load(Home.at(home))).running()
+
+
+def linked(one, other):
+    return any(link.node == other.fleet.node for link in one.fleet.swarm.connected())
+
+
+@pytest.fixture
+async def standby(head, root):
+    await join(root / "standby", await invite(head))
+    await run(root / "standby", "issuer", "--ca-dir", head.home.keys)
+    async with start(root / "standby") as node:
+        await until(lambda: issuers.issuer_addresses(read_gossip(head.identity, head.home), head.fleet.node))
+        yield node
+
+
+async def test_a_reusable_token_works_without_the_head_and_keeps_its_count(head, standby, root):
+    token = await invite(head, 2)
+    await join(root / "one", token)
+    await until(lambda: len(standby.fleet.swarm.gossip.nodes) == 3)
+    await head.stop()
+    await join(root / "two", token)
+    assert "used already" in await join(root / "three", token, expect=Exit.REFUSED)
+    async with start(root / "two") as two, start(head.home.root) as returned:
+        await until(lambda: linked(two, standby) and two.fleet.node in returned.fleet.swarm.gossip.nodes)
+        assert "used already" in await join(root / "three", token, expect=Exit.REFUSED)
+
+
+async def test_a_withdrawal_on_one_issuer_holds_on_the_other(head, standby, root):
+    first, second = await invite(head, 5), await invite(head, 5)
+    await run(head.home.root, "invite", "--withdraw", decode_token(first).invite.hex())
+    await run(standby.home.root, "invite", "--withdraw", second)
+    await until(lambda: all(node.fleet.swarm.gossip.members.revoked == 2 for node in (head, standby)))
+    for token in (first, second):
+        for node in (head, standby):
+            assert "withdrawn" in await join(
+                root / "x", token, "--address", node.config.node.listen, expect=Exit.REFUSED
+            )
+    listed = json.loads(await run(head.home.root, "invite", "--list", "--json"))["invites"]
+    assert [each["uses_left"] for each in listed] == [0]  # only the standby's own invite
+
+
+async def test_another_issuer_refuses_single_use_altered_and_expired_tokens(head, standby, root):
+    single, token = await invite(head), decode_token(await invite(head, 2))
+    await head.stop()
+    address = "--address", standby.config.node.listen
+    assert "single-use" in await join(root / "x", single, *address, expect=Exit.REFUSED)
+    grant = peek(token.grant, Grant)
+    for change in ({"secret": bytes(32)}, {"invite": bytes(8)}, {"grant": sign(grant, Ed25519PrivateKey.generate())}):
+        assert "unknown" in await join(root / "x", encode_token(replace(token, **change)), expect=Exit.REFUSED)
+    assert invites.listing(standby.home.invites) == []
+    expired = replace(token, grant=sign(replace(grant, not_after=1), head.identity.ca_key))
+    assert "expired" in await join(root / "x", encode_token(expired), expect=Exit.REFUSED)
+
+
+async def test_a_proof_holds_only_for_its_node_and_a_valid_key(head, standby):
+    proof, members = issuers.proof_of(standby.identity), head.fleet.swarm.gossip.members
+    assert issuers.is_issuer(proof, standby.fleet.node, members)
+    assert not issuers.is_issuer(proof, head.fleet.node, members)
+    later = Members(members.ca_key)
+    later.unix_s = int(standby.identity.issuing.not_after.timestamp())
+    assert not issuers.is_issuer(proof, standby.fleet.node, later)
+    await run(head.home.root, "revoke", ca.node_id(ca.public_key_of(standby.identity.issuing.certificate)).hex())
+    assert not issuers.is_issuer(proof, standby.fleet.node, members)
+
+
+async def test_hosts_find_each_other_and_a_new_issuer_after_the_head_died(head, root):
+    token = await invite(head, 9)
+    for name in ("one", "two"):
+        await join(root / name, token)
+    assert head.node.service.peers() == []
+    await head.stop()
+    await run(root / "one", "issuer", "--ca-dir", head.home.keys)
+    async with start(root / "one") as one, start(root / "two") as two:
+        await until(lambda: linked(one, two))
+        refused = await join(root / "x", token, "--address", two.config.node.listen, expect=Exit.REFUSED)
+        assert "nor another issuer" in refused
+        await join(root / "x", token, "--address", one.config.node.listen)
+
+
+async def test_a_node_without_an_issuer_among_its_neighbors_is_renewed(head, root, monkeypatch):
+    monkeypatch.setattr(topology.Topology, "wanted", lambda _: set())
+    monkeypatch.setattr(renewal, "ASK_EVERY_S", 0.2)
+    async with member_of(head, root, "relay", listen=f"127.0.0.1:{free_port()}") as relay:
+        monkeypatch.setattr(relay, "identity", head.identity)  # the CA signs for `far`, whose only seed is the relay
+        async with member_of(relay, root, "far", enrolled=UTC_NOW - dt.timedelta(days=70)) as far:
+            await until(lambda: far.fleet.standing.ends_at > (UTC_NOW + dt.timedelta(days=89)).timestamp())
+
+
+@pytest.mark.parametrize("days", [-100, 100])
+async def test_an_issuer_replaces_a_certificate_from_a_wrong_clock(root, days):
+    head = make_head(root / "head")
+    wrong = head.identity.issuing.issue(head.identity.node_public_key, UTC_NOW + dt.timedelta(days=days))
+    identity.write_membership(head.home.keys, *wrong)
+    assert round((identity.load_for_start(head.home, UTC_NOW).not_after - UTC_NOW) / dt.timedelta(days=1)) == 90
+    identity.write_membership(head.home.keys, *wrong)
+    async with start(head.home.root) as node:
+        await until(lambda: round((node.fleet.standing.ends_at - UTC_NOW.timestamp()) / 86400) == 90)

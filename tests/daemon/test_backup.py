@@ -1,0 +1,98 @@
+"""A restored head publishes, invites and enrolls; a bad backup changes nothing."""
+
+import io
+import shutil
+import tarfile
+
+import pytest
+from daemon.nodes import make_head
+from daemon.single import Single, until
+from local_fleet import Node, free_port
+from support.checkpoints import model, write
+
+from patchswarm.daemon import backup
+from patchswarm.daemon.config.schema import Config
+from patchswarm.daemon.errors import BadInputError, Exit, HomeError, RefusedError
+from patchswarm.daemon.home import RESTORED, Home
+from patchswarm.daemon.local.client import Client
+from patchswarm.daemon.pki.stored import read_gossip
+from patchswarm.daemon.publish import restore_guard
+
+
+@pytest.mark.timeout(300)
+def test_a_head_restored_at_another_address_carries_on(own_fleet):
+    fleet, head, root = own_fleet, own_fleet.head, own_fleet.root
+    fleet.add("east", "b")
+    fleet.publish(write(root / "1", model(1)), "qwen")
+    tcp, config = f"127.0.0.1:{free_port()}", head.home / "config.toml"
+    config.write_text(config.read_text().replace('# tcp = ""', f'tcp = "{tcp}"') + "[stream.a.b]\nfull_every = 3\n")
+    before, bearer = head.invite(), (head.home / "token").read_text().strip()
+    head.command("backup", root / "head.tgz")
+    assert (root / "head.tgz").stat().st_mode & 0o777 == 0o600
+    assert "already exists" in head.command("backup", root / "head.tgz", expect=Exit.BAD_INPUT).stderr
+    after = head.invite("--uses", "2")
+    fleet.publish(write(root / "2", model(2)), "qwen")
+    head.kill()
+    shutil.rmtree(head.home)
+    (head.home / "lost+found").mkdir(parents=True)
+
+    moved = f"127.0.0.1:{free_port()}"
+    head.command("restore", root / "head.tgz", "--listen", moved)
+    assert Config.load(Home.at(head.home)).stream["a.b"].full_every == 3
+    head.start()
+    assert fleet.publish(write(root / "3", model(3)), "qwen")["version"] == 3
+    assert Client(f"http://{tcp}", token=bearer).version("qwen").version == 3
+    for name, token in {"before": before, "after": after}.items():
+        Node(root, name, "b").command("join", token, "--site=b", "--listen=", "--address", moved)
+    assert fleet.add("west", "c").client.wait("qwen", 3, 120).version == 3
+
+
+async def test_a_restored_head_does_not_publish_while_its_peers_are_unreachable(head, member, root, monkeypatch):
+    monkeypatch.setattr(restore_guard, "WAIT_S", 0)
+    await until(lambda: member.fleet.node in read_gossip(head.identity, head.home).nodes)
+    (root / "backup").write_bytes(backup.create(head.home))
+    await member.stop()
+    await head.stop()
+    home, checkpoint = Home.at(root / "new"), write(root / "1", model(1))
+    backup.restore(root / "backup", home, {})
+    async with Single(home, Config.load(home)).running() as restored:
+        with pytest.raises(RefusedError, match="restored from a backup"):
+            await restored.publish("qwen", checkpoint)
+        (home.root / RESTORED).unlink()
+        assert (await restored.publish("qwen", checkpoint)).slot.version == 1
+
+
+def archive_of(*names):
+    buffer = io.BytesIO()
+    with tarfile.open(fileobj=buffer, mode="w:gz") as archive:
+        for name in names:
+            archive.addfile(tarfile.TarInfo(name))
+    return buffer.getvalue()
+
+
+@pytest.mark.parametrize(
+    ("damage", "message"),
+    [
+        (lambda data: data[:-4], "damaged"),
+        (lambda data: data[:-8] + bytes(8), "damaged"),
+        (lambda _: b"", "damaged"),
+        (lambda _: archive_of("keys/../../outside"), "unexpected entry"),
+        (lambda _: archive_of("format"), "has no config.toml"),
+    ],
+)
+def test_a_bad_backup_leaves_nothing(root, damage, message):
+    (root / "backup").write_bytes(damage(backup.create(make_head(root / "head").home)))
+    with pytest.raises(BadInputError, match=message):
+        backup.restore(root / "backup", Home.at(root / "new"), {})
+    assert {path.name for path in root.iterdir()} == {"backup", "head"}
+
+
+def test_an_archive_without_tokens_restores_but_never_over_a_home(root):
+    head, home = make_head(root / "head"), Home.at(root / "new")
+    with tarfile.open(root / "backup", "w:gz") as archive:
+        for name in ("format", "config.toml", "keys"):
+            archive.add(head.home.root / name, name)
+    assert backup.restore(root / "backup", home, {}).node_id == head.identity.node_id
+    assert len((home.root / "token").read_text()) > 32
+    with pytest.raises(HomeError, match="already a home"):
+        backup.restore(root / "backup", home, {})
