@@ -1,4 +1,4 @@
-"""The status page: one file without outside assets, which asks the API like any other client."""
+"""Serve the status page as one document without external assets. Its script is an ordinary API client."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from aiohttp import web
 from .router import Call, Endpoint, Nothing
 
 PATH: Final = "/"
-"""Served without a token: there is nothing in it. It takes the token from the address, after '#token='."""
+"""Served without a token: it contains no data. The script reads the token from the URL, after '#token='."""
 
 _HEADERS: Final = {
     "Content-Security-Policy": (
@@ -24,14 +24,16 @@ _HEADERS: Final = {
 
 
 class PageEndpoint:
-    """The page."""
+    """Serves page.html with its style sheet and script inlined."""
 
     def __init__(self) -> None:
         self._text = files(__package__).joinpath("page.html").read_text("utf-8")
+        for name in ("page.css", "page.js"):
+            self._text = self._text.replace(f"/* {name} */", files(__package__).joinpath(name).read_text("utf-8"))
 
     def table(self) -> tuple[Endpoint[Any, Any], ...]:
-        """The endpoint."""
-        return (Endpoint("GET", PATH, "Status page for people", self.page, Nothing, Nothing, media="text/html"),)
+        """Return the endpoint."""
+        return (Endpoint("GET", PATH, "Status page", self.page, Nothing, Nothing, media="text/html"),)
 
     async def page(self, _call: Call[Nothing, Nothing]) -> web.Response:
         """GET /."""

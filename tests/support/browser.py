@@ -1,4 +1,4 @@
-"""A real Chromium without a window, driven over its own protocol."""
+"""Drive headless Chromium over the DevTools protocol."""
 
 from __future__ import annotations
 
@@ -87,6 +87,7 @@ async def tab_of_chromium() -> AsyncIterator[Tab]:
         process = await asyncio.create_subprocess_exec(
             CHROMIUM, "--headless=new", "--no-sandbox", "--disable-gpu", "--disable-dev-shm-usage", "--no-first-run",
             "--disable-background-networking", "--disable-component-update", "--remote-debugging-port=0",
+            "--hide-scrollbars", "--no-proxy-server", "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
             f"--user-data-dir={profile}", "about:blank",
             stdout=asyncio.subprocess.DEVNULL, stderr=asyncio.subprocess.PIPE,
         )  # fmt: skip
