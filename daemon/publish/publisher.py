@@ -184,7 +184,7 @@ class Publisher:
 
     def holds_back(self, stream: str) -> bool:
         """Return whether background snapshots must wait: during a publish, or on a sharded or foreign stream."""
-        return stream in self._busy or not self.owns(stream)
+        return stream in self._busy or not self.owns(stream) or stream in self._desk.fleet.swarm.fetch.routing.seeding
 
     def _publisher_key(self, stream: str) -> Ed25519PrivateKey:
         key = self._identity.publisher_key

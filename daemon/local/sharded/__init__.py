@@ -1,0 +1,1 @@
+"""The trainer side of publishing from every rank of a torch.distributed job."""

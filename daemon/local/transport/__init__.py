@@ -1,0 +1,1 @@
+"""Hand tensors to the local daemon through bounded shared memory."""

@@ -1,0 +1,133 @@
+"""Mirror sharded patches. Each trainer node uploads its own part, and the head lists complete patches."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Iterator
+from typing import Final
+
+from ...protocol.ids import short
+from ...protocol.wire.manifest import MirrorRecord, Transition, TransitionPart
+from ...protocol.wire.mirror_index import chunk_path
+from ...storage.errors import StorageError
+from ..net.driver import SwarmDriver
+from .bucket import Bucket, BucketError
+
+POLL_S: Final = 0.5
+RETRY_S: Final = 10.0
+STALLED_S: Final = 30.0
+_REQUESTS: Final = 4
+
+
+def _sharded(fleet: SwarmDriver, stream: str) -> Iterator[Transition]:
+    """Yield the stream's patches of several parts whose chunks this node knows by name."""
+    for patch in fleet.view.listed(stream):
+        state = fleet.swarm.fetch.stock.series[patch.attempt]
+        if len(patch.parts) > 1 and state.named == state.expected():
+            yield patch
+
+
+def _chunks(fleet: SwarmDriver, patch: Transition, part: TransitionPart) -> list[tuple[bytes, int]]:
+    state = fleet.swarm.fetch.stock.series[patch.attempt]
+    return [state.entry(ordinal) for ordinal in range(part.first, part.first + part.count)]
+
+
+class PartUploader:
+    """Uploads the parts that this node made for other nodes' streams. `run` is its task."""
+
+    def __init__(self, bucket: Bucket, fleet: SwarmDriver) -> None:
+        self._bucket = bucket
+        self._fleet = fleet
+        self._done: set[tuple[bytes, bytes]] = set()  # the mirror's place and the publish id
+        self.problems: list[str] = []
+
+    async def run(self) -> None:
+        """Upload until cancelled."""
+        while True:
+            try:
+                await self._upload_new()
+                self.problems = []
+            except (BucketError, StorageError) as error:
+                self.problems = [f"this trainer node cannot upload its part to the mirror: {error}"]
+            await asyncio.sleep(RETRY_S if self.problems else POLL_S)
+
+    async def _upload_new(self) -> None:
+        fleet = self._fleet
+        self._done = {each for each in self._done if each[1] in fleet.swarm.fetch.stock.series}
+        due = [
+            (record, patch.attempt, _chunks(fleet, patch, part))
+            for stream, record in fleet.swarm.gossip.mirrors.items()
+            for patch in _sharded(fleet, stream)
+            for part in patch.parts[1:]
+            if part.node == fleet.node and (record.place, patch.attempt) not in self._done
+        ]
+        for record, attempt, chunks in due:
+            for at in range(0, len(chunks), _REQUESTS):
+                await asyncio.gather(*(self._upload(record, *chunk) for chunk in chunks[at : at + _REQUESTS]))
+            self._done.add((record.place, attempt))
+
+    async def _upload(self, record: MirrorRecord, name: bytes, size: int) -> None:
+        path = chunk_path(record, name)
+        if await self._bucket.size(path) != size and (data := await self._fleet.contacts.load(name)) is not None:
+            await self._bucket.put(path, data)
+
+
+class RemoteParts:
+    """On the head, tracks which of the other nodes' parts have reached the mirror."""
+
+    def __init__(self, bucket: Bucket, fleet: SwarmDriver) -> None:
+        self._bucket = bucket
+        self._fleet = fleet
+        self._arrived: set[bytes] = set()
+        self._awaited: dict[str, dict[tuple[bytes, bytes], float]] = {}  # stream -> (node, chunk) -> since when
+
+    def patches(self, stream: str, *, arrived: bool) -> list[Transition]:
+        """Return the patches of which the head has only its part, and whose other parts have `arrived` or have not."""
+        found = []
+        for patch in _sharded(self._fleet, stream):
+            missing = self._fleet.swarm.fetch.stock.series[patch.attempt].missing_data()
+            has_own = not missing & ((1 << patch.parts[0].count) - 1)
+            if missing and has_own and (patch.attempt in self._arrived) == arrived:
+                found.append(patch)
+        return found
+
+    async def check(self, record: MirrorRecord, sizes: dict[bytes, int]) -> None:
+        """Look for awaited chunks, and add them to `sizes`, the mirror's known contents. Raises BucketError."""
+        self._arrived &= self._fleet.swarm.fetch.stock.series.keys()
+        due = {
+            patch.attempt: [
+                (part.node, *chunk) for part in patch.parts[1:] for chunk in _chunks(self._fleet, patch, part)
+            ]
+            for patch in self.patches(record.stream, arrived=False)
+        }
+        before, awaited = self._awaited.get(record.stream, {}), {}
+        for attempt, chunks in due.items():
+            absent = await self._first_absent(record, [each for each in chunks if sizes.get(each[1]) != each[2]], sizes)
+            if absent is None:
+                self._arrived.add(attempt)
+            else:
+                awaited[absent] = before.get(absent, time.monotonic())
+        self._awaited[record.stream] = awaited
+
+    def problems(self) -> list[str]:
+        """Name the trainer nodes whose uploads have stalled."""
+        return [
+            f"stream {stream} is not mirrored: trainer node {short(node)} has not uploaded its part; "
+            "give it the head's mirror.url and write access"
+            for stream, awaited in self._awaited.items()
+            if self.patches(stream, arrived=False)
+            for node in {node for (node, _), since_s in awaited.items() if time.monotonic() - since_s > STALLED_S}
+        ]
+
+    async def _first_absent(
+        self, record: MirrorRecord, chunks: list[tuple[bytes, bytes, int]], sizes: dict[bytes, int]
+    ) -> tuple[bytes, bytes] | None:
+        for at in range(0, len(chunks), _REQUESTS):
+            some = chunks[at : at + _REQUESTS]
+            found = await asyncio.gather(*(self._bucket.size(chunk_path(record, name)) for _, name, _ in some))
+            for (node, name, size), stored in zip(some, found, strict=True):
+                if stored != size:
+                    return node, name
+                sizes[name] = size
+        return None

@@ -1,0 +1,1 @@
+"""Serve the socket on which trainers hand over tensors."""

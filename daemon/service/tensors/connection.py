@@ -1,0 +1,68 @@
+"""Hold the daemon's end of one tensor socket connection: its messages and its shared buffers."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import fcntl
+import os
+import socket
+from typing import Final, TypeVar
+
+import msgspec
+
+from ....protocol.errors import MessageError
+from ....protocol.sharding.records import BATCH_BYTES
+from ....storage.memory_map import map_array
+from ...local.errors import UnavailableError
+from ...local.transport.messages import LENGTH_BYTES, MAX_MESSAGE_BYTES, REVISION, Message, Request, frame
+
+M = TypeVar("M", bound=Message)
+
+_DECODER: Final = msgspec.msgpack.Decoder(Request)
+
+
+class Connection:
+    """Shares `buffers` buffers with the client. Raises OSError if the client has gone."""
+
+    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, buffers: int) -> None:
+        self.timeout_s: float | None = None
+        self._reader = reader
+        self._writer = writer
+        self._frames: asyncio.Queue[bytes] = asyncio.Queue()
+        descriptor = os.memfd_create("patchswarm-tensors", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
+        try:
+            os.ftruncate(descriptor, buffers * BATCH_BYTES)
+            fcntl.fcntl(descriptor, fcntl.F_ADD_SEALS, fcntl.F_SEAL_SHRINK | fcntl.F_SEAL_GROW | fcntl.F_SEAL_SEAL)
+            self.buffers = list(map_array(descriptor, buffers * BATCH_BYTES, writable=True).reshape(buffers, -1))
+            with socket.fromfd(writer.get_extra_info("socket").fileno(), socket.AF_UNIX, socket.SOCK_STREAM) as raw:
+                socket.send_fds(raw, [REVISION], [descriptor])
+        finally:
+            os.close(descriptor)
+
+    async def read_until_closed(self, limit_bytes: int = MAX_MESSAGE_BYTES) -> None:
+        """Queue incoming messages until the client disconnects or sends more than the protocol allows."""
+        with contextlib.suppress(asyncio.IncompleteReadError, ConnectionError):
+            while self._frames.qsize() <= len(self.buffers) + 2:
+                size = int.from_bytes(await self._reader.readexactly(LENGTH_BYTES), "little")
+                if size > limit_bytes:
+                    return
+                self._frames.put_nowait(await self._reader.readexactly(size))
+
+    async def receive(self, kind: type[M]) -> M:
+        """Return the next message. Raises MessageError if it is not of this kind, and UnavailableError on a timeout."""
+        try:
+            async with asyncio.timeout(self.timeout_s):
+                message = _DECODER.decode(await self._frames.get())
+        except TimeoutError:
+            raise UnavailableError(f"the trainer sent nothing for {self.timeout_s} s", remedy="publish again") from None
+        except (msgspec.DecodeError, UnicodeDecodeError) as error:
+            raise MessageError(f"invalid request: {error}") from None
+        if not isinstance(message, kind):
+            raise MessageError(f"expected {kind.__name__}, not {type(message).__name__}")
+        return message
+
+    def send(self, message: Message) -> None:
+        """Send a message, unless the client has gone."""
+        if not self._writer.is_closing():
+            self._writer.write(frame(message))

@@ -1,0 +1,173 @@
+"""Accept trainers on the tensor socket and dispatch their requests. See `local.transport.messages`."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import socket
+import struct
+from collections.abc import AsyncIterator
+from typing import Final
+
+import structlog
+
+from ....protocol.errors import MessageError, ProtocolError
+from ....protocol.ids import check_stream_name
+from ....protocol.sharding.records import BATCH_BYTES
+from ....protocol.wire.layout import Role, decode_layout
+from ...api.auth import Right
+from ...api.problems import told_of
+from ...api.server import listen_unix, remove_unix
+from ...errors import ConfigError, ConflictError, InUseError, NotRisingError
+from ...local.errors import (
+    ForbiddenError,
+    InvalidRequestError,
+    LocalError,
+    PublishBusyError,
+    StorageFailedError,
+    VersionNotRisingError,
+)
+from ...local.schemas import PublishProgress
+from ...local.transport import messages
+from ..views import publish_result
+from .connection import Connection
+from .memory_source import MemorySource
+from .sharded_session import ShardedSessions
+
+_log: Final = structlog.get_logger(__name__)
+
+MAX_BUFFERS: Final = 16
+_HELLO_BYTES: Final = 1024
+_CREDENTIALS: Final = struct.Struct("3i")
+
+
+class TensorServer:
+    """The tensor socket, which has the API socket's permissions and needs the right to publish."""
+
+    def __init__(self, sessions: ShardedSessions) -> None:
+        self._sessions = sessions
+        self._local = sessions.config.local
+        self._publisher = sessions.publisher
+        self._fleet = sessions.context.fleet
+        context = sessions.context
+        self._buffers = max(2, min(context.threads, MAX_BUFFERS, context.memory_limit // (4 * BATCH_BYTES)))
+        self._clients: set[asyncio.Task[None]] = set()
+
+    @contextlib.asynccontextmanager
+    async def running(self) -> AsyncIterator[None]:
+        """Listen while the context lasts. If the socket cannot be created, trainers stage files instead."""
+        path = messages.socket_path(self._local.socket)
+        async with contextlib.AsyncExitStack() as stack:
+            try:
+                listener = listen_unix(path, self._local.mode_bits)
+            except (ConfigError, InUseError) as error:
+                _log.warning("publishing through shared memory is unavailable", reason=str(error))
+            else:
+                stack.push_async_callback(self._disconnect_all)
+                stack.callback(remove_unix, path, listener)
+                stack.callback((await asyncio.start_unix_server(self._accept, sock=listener)).close)
+            yield
+
+    def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        task = asyncio.create_task(self._serve(reader, writer))
+        self._clients.add(task)
+        task.add_done_callback(self._clients.discard)
+
+    async def _disconnect_all(self) -> None:
+        for task in self._clients:
+            task.cancel()
+        await asyncio.gather(*self._clients, return_exceptions=True)
+
+    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        """Serve one client. Its disconnection cancels the work."""
+        with contextlib.closing(writer):
+            try:
+                allowed, connection = self._may_publish(writer), Connection(reader, writer, self._buffers)
+            except OSError as error:
+                _log.info("could not share memory with a trainer", reason=str(error))
+                return
+            async with asyncio.TaskGroup() as tasks:
+                work = tasks.create_task(self._answer(connection, allowed=allowed))
+                await connection.read_until_closed(messages.MAX_MESSAGE_BYTES if allowed else _HELLO_BYTES)
+                work.cancel()
+
+    def _may_publish(self, writer: asyncio.StreamWriter) -> bool:
+        peer = writer.get_extra_info("socket").getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
+        return _CREDENTIALS.unpack(peer)[1] in (0, os.geteuid()) or Right.PUBLISH in Right.of(self._local.socket_rights)
+
+    async def _answer(self, connection: Connection, *, allowed: bool) -> None:
+        try:
+            hello = await connection.receive(messages.Hello)
+            if not allowed:
+                connection.send(
+                    messages.Failed(ForbiddenError("local.socket_rights lacks the right 'publish'").problem)
+                )
+                return
+            check_stream_name(hello.stream)
+            connection.timeout_s = hello.timeout_s
+            connection.send(self._welcome(hello.stream))
+            while True:
+                await self._dispatch(connection, hello.stream)
+        except Exception as error:  # the trainer raises it, and a bug is also logged
+            connection.send(messages.Failed(_as_local(error).problem))
+
+    async def _dispatch(self, connection: Connection, stream: str) -> None:
+        match request := await connection.receive(messages.Message):
+            case messages.Describe():
+                connection.send(await self._describe(stream))
+            case messages.Publish():
+                await self._publish(connection, stream, request)
+            case messages.Begin():
+                await self._sessions.lead(connection, stream, request)
+            case messages.Join():
+                await self._sessions.supply(connection, request)
+            case messages.Await():
+                connection.send(messages.Done(await self._sessions.outcome(request)))
+            case _:
+                raise MessageError(f"unexpected {type(request).__name__}")
+
+    def _welcome(self, stream: str) -> messages.Welcome:
+        latest = self._fleet.swarm.gossip.head(stream)
+        layout, parts = (latest.parts[0].layout, len(latest.parts)) if latest else (b"", 0)
+        return messages.Welcome(self._fleet.node, self._publisher.is_head_of(stream), layout, parts)
+
+    async def _describe(self, stream: str) -> messages.Described:
+        replica, latest = self._sessions.replicas.get(stream), self._fleet.swarm.gossip.head_digest(stream)
+        layout = await replica.lists.layout_of(latest) if replica and latest else None
+        if layout is None:
+            return messages.Described(None)
+        tensors = (region for file in layout.files for region in file.regions if region.role is Role.TENSOR)
+        return messages.Described({each.name: (each.dtype, each.shape) for each in tensors})
+
+    async def _publish(self, connection: Connection, stream: str, request: messages.Publish) -> None:
+        def progress(done: int, total: int) -> None:
+            connection.send(messages.Progress(PublishProgress(stage="encode", done_bytes=done, total_bytes=total)))
+
+        source = MemorySource(connection, await asyncio.to_thread(decode_layout, request.layout))
+        # Two tasks, so that a cancellation also fails the reads that the encoder's threads are waiting for.
+        async with asyncio.TaskGroup() as tasks:
+            reading = tasks.create_task(source.run())
+            publishing = tasks.create_task(
+                self._publisher.publish(
+                    stream, source, progress, version=request.version, label=request.label, register_only=request.base
+                )
+            )
+            publishing.add_done_callback(lambda _: reading.cancel())
+        connection.send(messages.Done(publish_result(publishing.result())))
+
+
+def _as_local(error: Exception) -> LocalError:
+    match error:
+        case ExceptionGroup():
+            return _as_local(error.exceptions[0])
+        case NotRisingError():
+            return VersionNotRisingError(str(error), remedy="", newest=error.newest)
+        case ConflictError():
+            return PublishBusyError(str(error), remedy="")
+        case ProtocolError():
+            return InvalidRequestError(str(error), remedy="")
+        case OSError():
+            return StorageFailedError(str(error))
+        case _:
+            return told_of(error, "publishing from shared memory", "publish failed")

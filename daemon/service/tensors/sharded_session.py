@@ -1,0 +1,137 @@
+"""Lead one rank's connection through the phases of a sharded publish."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+
+from ....protocol.chain.snapshot_policy import size_of
+from ....protocol.errors import MessageError
+from ....protocol.sharding.records import Grant
+from ....protocol.wire.messages import ObjectKind
+from ....protocol.wire.signatures import peek
+from ....storage.shares.batches import PlacedBatch
+from ...config.schema import Config, Stream
+from ...local.errors import UnknownVersionError
+from ...local.schemas import PublishResult
+from ...local.transport import messages
+from ...publish.context import PublishContext
+from ...publish.publisher import Publisher
+from ...replica.replica import Replica
+from ...sharded.assembly import Assembled, Assembly
+from ...sharded.part import Part
+from ...sharded.trainer_node import TrainerNode
+from .connection import Connection
+
+_SETTLE_S: Final = 10.0
+"""The longest wait for a daemon that has just started to connect, and for the head's own replica."""
+
+_POLL_S: Final = 0.02
+
+
+@dataclass(frozen=True)
+class ShardedSessions:
+    """Answers the ranks on this node."""
+
+    context: PublishContext
+    config: Config
+    publisher: Publisher
+    trainer: TrainerNode
+    replicas: Mapping[str, Replica]
+    node_key: Ed25519PrivateKey
+
+    async def lead(self, connection: Connection, stream: str, begin: messages.Begin) -> None:
+        """Serve the rank that authorises and commits the publish, and supplies batches like any other."""
+        began, swarm = time.perf_counter(), self.context.fleet.swarm
+        async with self.publisher.reserve(stream) as reserved:
+            layout = await self.trainer.layout(stream, begin.layout)
+            await _until(lambda: all(map(swarm.presence.is_online, begin.nodes)), _SETTLE_S)
+            assembly = Assembly(self.context, reserved, begin.label, layout, begin.nodes)
+            records = [data for kind, data in swarm.gossip.words_for(stream, set()) if kind is ObjectKind.STREAM]
+            due = assembly.snapshot_due(self.config.stream.get(stream, Stream()).full_every)
+            connection.send(messages.Granted(assembly.signed_grant, records, due))
+            await self.supply(connection, await connection.receive(messages.Join))
+            commit = await connection.receive(messages.Commit)
+            committing = time.perf_counter()
+            made = await assembly.commit(commit.parts)
+        if len(begin.nodes) == 1:  # as after any publish on one node, its readers find the version at once
+            replica = self.replicas[stream]
+            await _until(lambda: replica.slots.find(made.patch.target) is not None, _SETTLE_S)
+        ended = time.perf_counter()
+        connection.send(messages.Done(_result(made, {"commit": ended - committing, "total": ended - began})))
+
+    async def supply(self, connection: Connection, join: messages.Join) -> None:
+        """Encode a rank's batches, and seal the node's part if this rank asks for it."""
+        async with self.trainer.join(join.granted.grant, join.granted.records, join.layout) as part:
+            batches, known_bytes = await part.expect(join.batches)
+            connection.send(messages.Joined(known_bytes, self.trainer.lost_chunks(part.grant.stream)))
+            await part.start((await connection.receive(messages.Start)).mode)
+            await _encode(connection, part, batches)
+            connection.send(messages.Encoded(await part.chunk_counts()))
+            seal = await connection.receive(messages.Seal)
+            connection.send(messages.Sealed(await part.seal(seal.firsts, self.node_key)))
+
+    async def outcome(self, request: messages.Await) -> PublishResult:
+        """Return the result of a publish whose answer was lost. Raises UnknownVersionError if it made no version."""
+        grant, gossip = peek(request.grant, Grant), self.context.fleet.swarm.gossip
+
+        def find() -> Assembled | None:
+            patch = next((each for each in gossip.routes(grant.stream) if each.attempt == grant.attempt), None)
+            manifest = gossip.manifests.get(patch.target) if patch else None
+            return Assembled(manifest, patch, 0, 0) if patch and manifest else None
+
+        if self.publisher.owns(grant.stream):
+            await _until(lambda: not self.publisher.is_publishing(grant.stream), request.timeout_s)
+        else:
+            await _until(find, request.timeout_s)
+        if (made := find()) is None:
+            raise UnknownVersionError(f"this publish made no version of {grant.stream}")
+        return _result(made, {})
+
+
+async def _encode(connection: Connection, part: Part, batches: Sequence[PlacedBatch]) -> None:
+    free = set(range(len(connection.buffers)))
+
+    async def encode(batch: PlacedBatch, buffer: int) -> None:
+        await part.encode(batch, connection.buffers[buffer])
+        free.add(buffer)
+        connection.send(messages.Freed(buffer))
+
+    async with asyncio.TaskGroup() as tasks:
+        for batch in batches:
+            buffer = (await connection.receive(messages.Filled)).buffer
+            if buffer not in free:
+                raise MessageError(f"buffer {buffer} is not free")
+            free.remove(buffer)
+            tasks.create_task(encode(batch, buffer))
+
+
+async def _until(condition: Callable[[], object], timeout_s: float) -> None:
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(timeout_s):
+            while not condition():  # noqa: ASYNC110 - gossip has no event for these
+                await asyncio.sleep(_POLL_S)
+
+
+def _result(made: Assembled, seconds: dict[str, float]) -> PublishResult:
+    manifest, patch_bytes = made.manifest, size_of(made.patch)
+    return PublishResult(
+        stream=manifest.stream,
+        epoch=manifest.epoch,
+        version=manifest.version,
+        label=manifest.label,
+        manifest=made.patch.target.hex(),
+        changed_fraction=made.changed / made.elements if made.elements else 0.0,
+        changed_elements=made.changed,
+        full_bytes=manifest.size,
+        patch_bytes=patch_bytes,
+        ratio=manifest.size / patch_bytes if patch_bytes else 0.0,
+        chunks=sum(part.count for part in made.patch.parts),
+        seconds=seconds,
+    )

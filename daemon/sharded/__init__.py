@@ -1,0 +1,1 @@
+"""The daemon side of publishing from several trainer nodes."""

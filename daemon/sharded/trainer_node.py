@@ -1,0 +1,228 @@
+"""Run this daemon as a trainer node: it stores and seeds its own part of a stream, and downloads no other."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections import defaultdict
+from collections.abc import AsyncIterator, Awaitable, Callable
+from pathlib import Path
+from typing import Final
+
+from ...protocol.chain.shortest_path import plan_route
+from ...protocol.chain.snapshot_policy import size_of
+from ...protocol.errors import MessageError, SignatureError
+from ...protocol.ids import short
+from ...protocol.sharding.records import Grant
+from ...protocol.wire.messages import ObjectKind
+from ...protocol.wire.signatures import peek, verify
+from ...storage.errors import SlotGoneError, SlotsBusyError, StorageError
+from ...storage.patch.sources import Parent
+from ...storage.shares.baseline import Baseline
+from ...storage.shares.batches import BatchLayout
+from ...storage.shares.encoder import SlotParent
+from ..config.schema import Config, Stream
+from ..errors import RefusedError
+from ..maintenance import going_on
+from ..publish.context import PublishContext
+from ..replica.replica import Replica
+from ..runtime.threads import finish
+from .part import Part
+
+_TIDY_S: Final = 1.0
+_SEEDING: Final = "seeding"
+"""A file in a stream's folder that makes the role survive a restart."""
+
+
+class TrainerNode:
+    """Keeps this node's shares of all streams. Call its methods on the event loop.
+
+    `folder` takes the bookkeeping. `replica` returns a stream's replica, and `make_way` releases a slot that
+    background work holds.
+    """
+
+    def __init__(
+        self,
+        context: PublishContext,
+        config: Config,
+        folder: Path,
+        replica: Callable[[str], Replica],
+        make_way: Callable[[str], Awaitable[bool]],
+    ) -> None:
+        self._context = context
+        self._fleet = context.fleet
+        self._gossip = context.fleet.swarm.gossip
+        self._config = config
+        self._folder = folder
+        self._replica = replica
+        self._make_way = make_way
+        self._baselines: dict[str, Baseline] = {}
+        self._layouts: dict[str, BatchLayout] = {}
+        self._parts: dict[str, Part] = {}
+        self._locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
+        for path in folder.glob("*/"):
+            self._baseline(path.name)
+            if (path / _SEEDING).exists() and not self._keeps_replica(path.name):
+                self._fleet.swarm.fetch.routing.seeding.add(path.name)
+
+    async def run(self) -> None:
+        """Free the storage that new versions and deleted streams leave unused, until cancelled."""
+        while True:
+            await asyncio.sleep(_TIDY_S)
+            for stream in list(self._baselines):
+                async with self._locks[stream]:
+                    with going_on("could not free the storage of a sharded stream"):
+                        if stream not in self._parts:
+                            await self._tidy(stream)
+
+    async def layout(self, stream: str, encoded: bytes) -> BatchLayout:
+        """Decode a layout, unless it is the one that was used last. Raises LayoutError."""
+        known = self._layouts.get(stream)
+        if known is None or known.encoded != encoded:
+            known = self._layouts[stream] = await asyncio.to_thread(BatchLayout, encoded)
+        return known
+
+    @contextlib.asynccontextmanager
+    async def join(self, signed_grant: bytes, records: list[bytes], layout: bytes) -> AsyncIterator[Part]:
+        """Add a rank to this node's part of a publish, replacing an earlier publish that is stuck.
+
+        `records` are the stream's signed records, which gossip may not have delivered yet. Raises RefusedError unless
+        the stream's publisher authorised this node.
+        """
+        self._fleet.learn((ObjectKind.STREAM, record) for record in records)
+        grant = self._verified(signed_grant)
+        stream = grant.stream
+        async with self._locks[stream]:
+            part = self._parts.get(stream)
+            if part is None or part.grant != grant:
+                if part is not None:
+                    await self._parts.pop(stream).close()
+                part = self._parts[stream] = await self._open(grant, layout)
+            part.ranks += 1
+        try:
+            yield part
+        finally:
+            await finish(self._leave(part))
+
+    def lost_chunks(self, stream: str) -> bool:
+        """Return whether this node has lost chunks that it made and that a new host would need."""
+        latest, patches = self._gossip.head_digest(stream), self._fleet.swarm.fetch.stock.series
+        chain = plan_route(frozenset(), latest, self._gossip.routes(stream), size_of) if latest else None
+        for patch in chain or ():
+            state = patches.get(patch.attempt)
+            for part in patch.parts:
+                own = ((1 << part.count) - 1) << part.first
+                if state and part.node == self._fleet.node and own & state.missing_data():
+                    return True
+        return False
+
+    def _verified(self, signed_grant: bytes) -> Grant:
+        grant, node = peek(signed_grant, Grant), short(self._fleet.node)
+        record, latest = self._gossip.streams.get(grant.stream), self._gossip.head_header(grant.stream)
+        try:
+            verify(signed_grant, Grant, record.publisher if record and record.epoch == grant.epoch else b"")
+        except SignatureError:
+            raise RefusedError(
+                f"this publish is not signed by the publisher that node {node} knows for stream {grant.stream}: "
+                "all trainer nodes must be in the head's cluster"
+            ) from None
+        if self._fleet.node not in grant.nodes:
+            raise RefusedError(f"the head has not authorised node {node} for this publish")
+        if latest is not None and (latest.epoch, latest.version) >= (grant.epoch, grant.version):
+            raise RefusedError(f"stream {grant.stream} already has version {latest.version}")
+        if not self._fleet.swarm.follows(grant.stream):
+            raise RefusedError(f"node {node} does not follow stream {grant.stream}: add it to streams.follow")
+        return grant
+
+    async def _open(self, grant: Grant, encoded: bytes) -> Part:
+        stream, layout = grant.stream, await self.layout(grant.stream, encoded)
+        if layout.root != grant.layout:
+            raise MessageError("the layout is not the one that the head authorised")
+        baseline = self._baseline(stream)
+        pending = baseline.pending
+        # A part that neither this grant nor a manifest rules out may belong to a version that gossip has yet to bring.
+        failed = pending.attempt != grant.parent_attempt and (pending.parent == grant.parent or self._lost_race(stream))
+
+        def prepare() -> None:
+            for name in pending.chunks if failed else ():
+                self._context.store.remove(name)
+            baseline.rewind(grant.parent_attempt)
+            if len(grant.nodes) > 1:
+                (baseline.folder / _SEEDING).touch()
+            else:
+                (baseline.folder / _SEEDING).unlink(missing_ok=True)
+
+        await finish(asyncio.to_thread(prepare))
+        self._fleet.set_seeding(stream, seeding=len(grant.nodes) > 1 and not self._keeps_replica(stream))
+        replica, part = self._replica(stream), Part(self._context, grant, layout, baseline)
+        slot = replica.slots.find(grant.parent) if grant.parent and baseline.is_empty else None
+        if slot is not None and (digests := await replica.lists.digests_of(grant.parent)):
+            with contextlib.suppress(StorageError), contextlib.ExitStack() as held:  # the slot has moved on
+                parent = Parent(held.enter_context(replica.slots.hold(slot)), digests)
+                part.slot = await asyncio.to_thread(SlotParent, parent, layout.layout)
+                part.resources = held.pop_all()
+        return part
+
+    def _lost_race(self, stream: str) -> bool:
+        """Return whether another publish became the child of the pending part's parent."""
+        pending = self._baselines[stream].pending
+        children = (each for each in self._gossip.manifests.values() if each.parent == pending.parent)
+        return bool(pending.parent) and any(each.attempt != pending.attempt for each in children)
+
+    async def _leave(self, part: Part) -> None:
+        stream = part.grant.stream
+        async with self._locks[stream]:
+            part.ranks -= 1
+            if not part.ranks and self._parts.get(stream) is part:
+                await self._parts.pop(stream).close()
+                with going_on("could not free the storage of a sharded stream"):
+                    await self._tidy(stream)
+
+    async def _tidy(self, stream: str) -> None:
+        baseline, latest = self._baselines[stream], self._gossip.head(stream)
+        if self._gossip.is_deleted(stream) or not self._fleet.swarm.follows(stream) or self._is_whole_again(stream):
+            self._fleet.set_seeding(stream, seeding=False)
+            self._layouts.pop(stream, None)
+            await finish(asyncio.to_thread(self._baselines.pop(stream).destroy))
+        elif latest is not None:
+            if latest.attempt == baseline.pending.attempt:
+                await finish(asyncio.to_thread(baseline.confirm, latest.attempt))
+            if stream in self._fleet.swarm.fetch.routing.seeding:
+                await self._drop_old_slots(self._replica(stream))
+
+    def _is_whole_again(self, stream: str) -> bool:
+        """Return whether a seeding node holds the whole latest version, as the head does after an ordinary publish."""
+        if stream not in self._fleet.swarm.fetch.routing.seeding:
+            return False
+        latest, current = self._gossip.head(stream), self._replica(stream).current()
+        if latest is None or current is None or current.manifest != self._gossip.head_digest(stream):
+            return False
+        return len(latest.parts) == 1 and self._baselines[stream].pending.parent != current.manifest
+
+    async def _drop_old_slots(self, replica: Replica) -> None:
+        """Free whole copies once they are outdated. A leased one stays until its reader has finished."""
+        slots = replica.slots.slots()
+        if not slots or replica.building_lock.locked():
+            return
+        if any(slot.manifest == self._gossip.head_digest(replica.stream) for slot in slots):
+            return
+        async with replica.quietly():
+            while await self._make_way(replica.stream):
+                pass
+            for slot in sorted(replica.slots.slots(), key=lambda slot: not slot.twin):
+                with contextlib.suppress(SlotsBusyError, SlotGoneError):
+                    await finish(asyncio.to_thread(replica.slots.drop, slot))
+        replica.checked()
+
+    def _keeps_replica(self, stream: str) -> bool:
+        gateway = self._config.gateway
+        return self._config.stream.get(stream, Stream()).keep_replica or bool(
+            gateway.listen and gateway.stream == stream
+        )
+
+    def _baseline(self, stream: str) -> Baseline:
+        if stream not in self._baselines:
+            self._baselines[stream] = Baseline(
+                self._folder / stream, self._config.storage.slot_dir / ".shares" / stream
+            )
+        return self._baselines[stream]

@@ -1,0 +1,1 @@
+"""Formats and hashing for versions that several trainer nodes publish together."""

@@ -1,0 +1,91 @@
+"""Define what the head and the trainer nodes tell each other. The ranks carry these records; peers never see them."""
+
+from __future__ import annotations
+
+from enum import IntEnum
+from typing import Annotated, ClassVar, Final
+
+import msgspec
+
+from ..ids import Attempt, Counter, Digest, Key, MaybeDigest, Ordinal, StreamName
+
+MAX_NODES: Final = 64
+"""A patch record has at most this many parts."""
+
+BATCH_BYTES: Final = 4 * 1024 * 1024
+_ALIGNMENT: Final = 8
+
+Extent = tuple[Ordinal, Counter, Counter]
+"""A region's number in the layout, and a byte offset and size within that region."""
+
+Batch = list[Extent]
+"""Extents that are transferred, stored and encoded together, each padded with zeros as `padded` says."""
+
+
+def padded(size: int) -> int:
+    """Return the bytes that an extent takes in a batch, so that the next one is aligned for any dtype."""
+    return -(-size // _ALIGNMENT) * _ALIGNMENT
+
+
+class Mode(IntEnum):
+    """The patches that one publish makes."""
+
+    INCREMENTAL = 0
+    SNAPSHOT = 1
+    BOTH = 2
+
+
+class Grant(msgspec.Struct, frozen=True, array_like=True):
+    """Authorises `nodes`, the head first, to supply the parts of one publish. Signed by the publisher."""
+
+    domain: ClassVar[bytes] = b"patchswarm grant 1\0"
+    stream: StreamName
+    epoch: Counter
+    version: Counter
+    attempt: Attempt
+    snapshot_attempt: Attempt
+    """The publish id of a snapshot that is made beside an incremental patch."""
+    parent: MaybeDigest
+    parent_attempt: bytes
+    layout: Digest
+    nodes: Annotated[tuple[Digest, ...], msgspec.Meta(min_length=1, max_length=MAX_NODES)]
+    chunks: Annotated[int, msgspec.Meta(ge=1)]
+    """How many chunks the swarm wants a patch to have."""
+
+    def patches(self, mode: Mode) -> list[tuple[bytes, bytes]]:
+        """Return each patch's publish id and source manifest, which is empty for a snapshot."""
+        first = self.attempt, b"" if mode is Mode.SNAPSHOT else self.parent
+        return [first, (self.snapshot_attempt, b"")] if mode is Mode.BOTH else [first]
+
+
+class PatchPart(msgspec.Struct, frozen=True, array_like=True):
+    """One node's chunks of one patch."""
+
+    key: Key
+    first: Ordinal
+    index: bytes
+
+
+class PartReport(msgspec.Struct, frozen=True, array_like=True):
+    """Describes a part that is durable on its node."""
+
+    mode: Mode
+    patches: list[PatchPart]
+    subtrees: bytes
+    edges: list[tuple[Counter, bytes]]
+    """With `subtrees`, the node's `PartialHashes`."""
+    elements: Counter
+    changed: Counter
+
+
+class PartReceipt(msgspec.Struct, frozen=True, array_like=True):
+    """Binds a report, which is too long for a signed record, to one publish. Signed by the node."""
+
+    domain: ClassVar[bytes] = b"patchswarm part 1\0"
+    attempt: Attempt
+    node_key: Key
+    report: Digest
+
+
+SignedPart = tuple[bytes, bytes]
+"""A signed PartReceipt and the encoded PartReport."""

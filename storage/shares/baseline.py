@@ -1,0 +1,172 @@
+"""Keep the bytes that this node contributed to the latest version, to compare the next one with.
+
+There is one copy, in one file per batch. A publish updates it in place and logs the old values, which are restored if
+the publish fails. Nothing is synced: a batch is used only if it matches its checksum, and is otherwise sent whole.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import shutil
+from collections.abc import Container, Sequence
+from pathlib import Path
+from typing import Final
+
+import msgspec
+import numpy as np
+import xxhash
+
+from ...protocol.codec.chunk import RecordChanges
+from ...protocol.codec.record import Segment
+from ...protocol.codec.ulp import order_of
+from ...protocol.dtypes import Kind
+from ..checkpoint.mapped_files import Bytes
+from ..files import Files, named, write_file
+from ..memory_map import map_array
+from .spool import Spool
+
+_KEPT_MAPPINGS: Final = 16384  # a quarter of Linux's default vm.max_map_count
+_CHECKSUM_BYTES: Final = 16
+
+
+class State(msgspec.Struct, frozen=True):
+    """What the batches held after one publish."""
+
+    attempt: bytes = b""
+    parent: bytes = b""
+    checksums: dict[str, bytes] = {}
+    chunks: list[bytes] = []
+    """The chunks that this node stored for it."""
+
+
+class Undo(msgspec.Struct, frozen=True, array_like=True):
+    """The values that a record overwrites in (offset, size) ranges of a batch. Without `positions`, all their bytes."""
+
+    kind: Kind
+    ranges: list[tuple[int, int]]
+    positions: bytes | None
+    values: bytes
+
+    def restore(self, batch: Bytes) -> None:
+        """Write the values back."""
+        if self.positions is None:
+            values = np.frombuffer(self.values, np.uint8)
+            for at, size in self.ranges:
+                batch[at : at + size], values = values[:size], values[size:]
+            return
+        segments = tuple(Segment(0, at, size) for at, size in self.ranges)
+        old = np.frombuffer(self.values, order_of(self.kind).dtype)
+        changes = RecordChanges(self.kind, segments, np.frombuffer(self.positions, np.uint32), None, old)
+        changes.apply(lambda _, at, size: batch[at : at + size])
+
+
+def checksum(data: Bytes | bytes) -> bytes:
+    """Return the XXH3-128 of a batch."""
+    return bytes(xxhash.xxh3_128_digest(data if isinstance(data, bytes) else data.data))
+
+
+class Baseline:
+    """One stream's share: the batches in `data`, and the bookkeeping in `folder`.
+
+    Different batches may be used from different threads.
+    """
+
+    def __init__(self, folder: Path, data: Path) -> None:
+        self.folder = folder
+        self._data = data
+        self._undo = Spool(folder / "undo")
+        self._mapped: dict[str, Bytes] = {}
+        self._checksums: dict[str, bytes] = {}
+        self.pending = self._read("pending")
+        """A finished part whose version may or may not have been committed. Its attempt is empty if there is none."""
+
+    def rewind(self, attempt: bytes) -> None:
+        """Prepare to encode against the version with this publish id, undoing a publish that did not become it."""
+        for folder in (self.folder, self._data):
+            with named(folder):
+                folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+        self.confirm(attempt)
+        for entry in self._undo:
+            body = entry[_CHECKSUM_BYTES:]
+            if checksum(body) != entry[:_CHECKSUM_BYTES]:
+                break
+            key, size, undos = msgspec.msgpack.decode(body, type=tuple[str, int, list[Undo]])
+            if (batch := self._map(key, size)) is not None:
+                for undo in undos:
+                    undo.restore(batch)
+        self._undo.clear()
+        (self.folder / "pending").unlink(missing_ok=True)
+        self.pending, state = State(), self._read("committed")
+        stored = {path.name for path in self._data.iterdir()} if state.attempt == attempt else set()
+        self._checksums = {key: each for key, each in state.checksums.items() if key in stored}
+
+    def prepare(self, state: State) -> None:
+        """Record a finished part."""
+        write_file(Files(), self.folder / "pending", msgspec.msgpack.encode(state), sync=False)
+        self.pending = state
+
+    def confirm(self, attempt: bytes) -> None:
+        """Make the pending part final if it belongs to the committed version with this publish id."""
+        if attempt and self.pending.attempt == attempt:
+            self._undo.clear()
+            with contextlib.suppress(FileNotFoundError):
+                (self.folder / "pending").replace(self.folder / "committed")
+            self.pending = State()
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether no batch of the parent version is stored."""
+        return not self._checksums
+
+    def has(self, key: str) -> bool:
+        """Return whether the parent version's bytes of a batch were stored here."""
+        return key in self._checksums
+
+    def open(self, key: str, size: int) -> Bytes | None:
+        """Return the parent's bytes of a batch, writable, or None if they are missing or damaged."""
+        batch = self._map(key, size) if self.has(key) else None
+        return batch if batch is not None and checksum(batch) == self._checksums[key] else None
+
+    def log(self, key: str, size: int, undos: Sequence[Undo]) -> None:
+        """Record old values before they are overwritten. Raises NoSpaceError."""
+        body = msgspec.msgpack.encode((key, size, undos))
+        self._undo.append(checksum(body) + body)
+
+    def store(self, key: str, batch: Bytes) -> None:
+        """Keep a batch, replacing what was there. Raises NoSpaceError."""
+        self._mapped.pop(key, None)
+        with named(self._data):
+            (self._data / key).write_bytes(batch.data)
+
+    def keep_only(self, keys: Container[str]) -> None:
+        """Delete the batches that this node no longer owns."""
+        self._mapped = {key: batch for key, batch in self._mapped.items() if key in keys}
+        for path in list(self._data.iterdir()):
+            if path.name not in keys:
+                path.unlink()
+
+    def destroy(self) -> None:
+        """Delete everything."""
+        self._mapped, self.pending = {}, State()
+        for folder in (self._data, self.folder):
+            shutil.rmtree(folder, ignore_errors=True)
+
+    def _map(self, key: str, size: int) -> Bytes | None:
+        if key in self._mapped:
+            return self._mapped[key]
+        try:
+            with (self._data / key).open("r+b") as file:
+                if file.seek(0, 2) != size:
+                    return None
+                batch = map_array(file.fileno(), size, writable=True)
+        except FileNotFoundError:
+            return None
+        if len(self._mapped) < _KEPT_MAPPINGS:
+            self._mapped[key] = batch
+        return batch
+
+    def _read(self, name: str) -> State:
+        try:
+            return msgspec.msgpack.decode((self.folder / name).read_bytes(), type=State)
+        except (FileNotFoundError, UnicodeDecodeError, msgspec.DecodeError):
+            return State()

@@ -1,0 +1,39 @@
+"""Keep a sequence of byte strings in a file instead of in memory."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+from ..files import named
+
+_LENGTH_BYTES: Final = 4
+
+
+class Spool:
+    """An append-only file of length-prefixed entries, which survives the process but not the machine. Thread-safe."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._lock = threading.Lock()
+
+    def append(self, entry: bytes) -> None:
+        """Add an entry. Raises NoSpaceError."""
+        with self._lock, named(self._path), self._path.open("ab") as file:
+            file.write(len(entry).to_bytes(_LENGTH_BYTES, "little"))
+            file.write(entry)
+
+    def __iter__(self) -> Iterator[bytes]:
+        """Yield the entries up to the first truncated one."""
+        if not self._path.exists():
+            return
+        end = self._path.stat().st_size
+        with self._path.open("rb") as file:
+            while 0 < (size := int.from_bytes(file.read(_LENGTH_BYTES), "little")) <= end - file.tell():
+                yield file.read(size)
+
+    def clear(self) -> None:
+        """Delete all entries."""
+        self._path.unlink(missing_ok=True)
