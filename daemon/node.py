@@ -7,6 +7,7 @@ import contextlib
 import os
 import socket
 from collections.abc import Callable, Coroutine
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -59,6 +60,9 @@ from .service.fleet_service import FleetService
 from .service.node_service import NodeService
 from .service.patch_info import PatchInspector
 from .service.stream_lifecycle import StreamLifecycle
+from .service.tensors.server import TensorServer
+from .service.tensors.sharded_session import ShardedSessions
+from .sharded.trainer_node import TrainerNode
 from .systemd import ServiceManager, attend
 from .telemetry.fleet_metrics import FleetCollector
 from .telemetry.metrics import Metrics
@@ -192,6 +196,12 @@ class Node:
         self._lifecycle = StreamLifecycle(self, desk, pins)
         self.service.history, self.service.lifecycle = self._history, self._lifecycle
         self.service.hosts = hosts
+        # The trainer waits for its nodes to encode, so they use as many cores as a head does.
+        encoding = replace(desk, threads=config.limits.threads_of(len(os.sched_getaffinity(0)), is_head=True))
+        self._trainer = TrainerNode(encoding, config, chunks.with_name("shares"), self.replica, self._make_way)
+        self._tensors = TensorServer(
+            ShardedSessions(encoding, config, self.publisher, self._trainer, self.replicas, identity.node_key)
+        )
         self._stream_tasks: dict[str, list[asyncio.Task[None]]] = {}
         self._tasks = asyncio.TaskGroup()
 
@@ -203,12 +213,14 @@ class Node:
         async with (
             self._tasks,
             self.fleet.running(listening),
+            self._tensors.running(),
             serve_local(self.service, _local_config(local)),
         ):
             self._tasks.create_task(self._chores.expiring())
             self._tasks.create_task(self._chores.retaining())
             self._tasks.create_task(self._chores.scrubbing())
             self._tasks.create_task(self._lifecycle.run())
+            self._tasks.create_task(self._trainer.run())
             if self._key is not None:
                 self._tasks.create_task(Heartbeat(self.publisher, self.fleet, self._key).run())
             if self._mirroring is not None:

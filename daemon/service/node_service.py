@@ -145,6 +145,8 @@ class NodeService:
         head = self._fleet.swarm.gossip.head_header(replica.stream)
         if self._publisher.is_publishing(replica.stream):
             return StreamState.PUBLISHING
+        if replica.stream in self._fleet.swarm.fetch.routing.seeding:
+            return StreamState.SEEDING
         if replica.rebuilding is not None:
             return StreamState.REBUILDING
         if replica.unchecked() is not None:
