@@ -6,8 +6,8 @@ import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final
-from weakref import WeakKeyDictionary
+from typing import TYPE_CHECKING, Final, Protocol
+from weakref import WeakKeyDictionary, WeakValueDictionary
 
 from ...protocol.errors import ProtocolError
 from ...protocol.ids import digest
@@ -32,18 +32,21 @@ SENT_EACH: Final = 2
 DRAIN_S: Final = 10.0
 """Time in which a peer has to take a piece of a block."""
 
-ReadBlock = Callable[[bytes, int], Awaitable[bytes | None]]
-"""(manifest, block) to its verified bytes, None when no clean slot here holds them."""
+
+class ReadBlock(Protocol):
+    """The source of the blocks that are uploaded."""
+
+    async def __call__(self, manifest: bytes, block: int, /, *, pin: bool = True) -> bytes | None:
+        """Return a verified block, or None if no slot holds it."""
 
 
 @dataclass(slots=True)
 class _Job:
-    """Blocks of one version that somebody here waits for."""
+    """One download. A request stays open until its block leaves the queue, which bounds it."""
 
     digests: bytes
-    left: set[int]
-    got: dict[int, bytes] = field(default_factory=dict)
-    moved: asyncio.Event = field(default_factory=asyncio.Event)
+    verified: asyncio.Queue[tuple[int, int, int, bytes] | None] = field(default_factory=asyncio.Queue)
+    """(connection, request, block, data), or None to have the download check whether any peer is left."""
 
 
 class BlockTransferDriver:
@@ -68,25 +71,63 @@ class BlockTransferDriver:
         self._pieces: dict[tuple[int, int], bytearray] = {}
         self._sending = asyncio.Semaphore(SENT_AT_ONCE)
         self._sending_each: WeakKeyDictionary[Peer, asyncio.Semaphore] = WeakKeyDictionary()
-        self._turn = asyncio.Lock()
+        self._turns: WeakValueDictionary[bytes, asyncio.Lock] = WeakValueDictionary()
 
     async def fetch(self, manifest: bytes, numbers: Iterable[int], digests: bytes) -> dict[int, bytes]:
-        """Blocks of a version, each verified by its digest table; those that nobody gives are left out."""
-        async with self._turn:
-            job = self._jobs[manifest] = _Job(digests, set(numbers))
-            blocks = self._swarm.blocks
+        """Return verified blocks of a version, leaving out those that no peer serves."""
+        got: dict[int, bytes] = {}
+
+        async def keep(block: int, data: bytes) -> None:
+            got[block] = data
+
+        await self.download(manifest, numbers, digests, keep, pin=False)
+        return got
+
+    async def download(
+        self,
+        manifest: bytes,
+        numbers: Iterable[int],
+        digests: bytes,
+        consume: Callable[[int, bytes], Awaitable[None]],
+        *,
+        pin: bool,
+    ) -> int:
+        """Pass verified blocks to `consume(number, data)` until all have come or every peer has refused.
+
+        Returns how many came. With `pin`, peers are asked to keep the version meanwhile.
+        """
+        blocks, left, count = self._swarm.blocks, set(numbers), 0
+        async with self._turns.setdefault(manifest, asyncio.Lock()):
+            job = self._jobs[manifest] = _Job(digests)
             try:
-                blocks.want(manifest, job.left, self._now())
+                blocks.want(manifest, left, self._now(), pin=pin)
                 self._carry_out()
-                while job.left and not job.left <= blocks.given_up(manifest):
-                    job.moved.clear()
+                while not left <= blocks.given_up(manifest):
+                    arrival = None
                     with contextlib.suppress(TimeoutError):
                         async with asyncio.timeout(LOOK_S):
-                            await job.moved.wait()
+                            arrival = await job.verified.get()
+                    if arrival is not None:
+                        number, request, block, data = arrival
+                        self._close(number, request, good=True)
+                        if block in left:
+                            await consume(block, data)
+                            left.remove(block)
+                            count += 1
             finally:
                 del self._jobs[manifest]
                 blocks.unwant(manifest)
-            return job.got
+        return count
+
+    def refused(self) -> None:
+        """Wake the downloads after a peer has refused a block."""
+        for job in self._jobs.values():
+            if job.verified.empty():
+                job.verified.put_nowait(None)
+
+    def _close(self, number: int, request: int, *, good: bool) -> None:
+        self._swarm.blocks.arrived(number, request, self._now(), good=good)
+        self._carry_out()
 
     def take(self, number: int, piece: BlockPiece) -> bytearray | None:
         """Take a piece of a block that was asked of a link; the whole block with its last one, to be `check`ed.
@@ -95,6 +136,7 @@ class BlockTransferDriver:
         """
         asked = self._swarm.blocks.flight(number, piece.request)
         if asked is None:
+            self._pieces.pop((number, piece.request), None)
             return None  # nobody waits for it any more
         self._swarm.blocks.moved(number, self._now())
         key = (number, piece.request)
@@ -115,21 +157,19 @@ class BlockTransferDriver:
             return
         block = asked[1]
         name = await asyncio.to_thread(digest, body)
-        good = name == job.digests[DIGEST_BYTES * block :][:DIGEST_BYTES]
-        if good and block in job.left:
-            job.left.discard(block)
-            job.got[block] = bytes(body)
+        good = name == job.digests[DIGEST_BYTES * block : DIGEST_BYTES * (block + 1)]
         self._swarm.blocks.hold_off(self._now() + self._traffic.book_download(len(body)))
-        self._swarm.blocks.arrived(number, request, self._now(), good=good)
-        job.moved.set()
-        self._carry_out()
+        if good and self._jobs.get(asked[0]) is job:
+            job.verified.put_nowait((number, request, block, bytes(body)))
+        else:
+            self._close(number, request, good=good)
 
-    async def send(self, peer: Peer, request: int, manifest: bytes, block: int) -> None:
+    async def send(self, peer: Peer, request: int, manifest: bytes, block: int, *, pin: bool = True) -> None:
         """Answer a peer's request."""
         each = self._sending_each.setdefault(peer, asyncio.Semaphore(SENT_EACH))
         try:
             async with each, self._sending:
-                data = await self.read(manifest, block)
+                data = await self.read(manifest, block, pin=pin)
                 if data is None:
                     peer.send(BlockReject(request, Reason.MISSING))
                     return
@@ -153,5 +193,5 @@ class BlockTransferDriver:
             del self._pieces[key]
 
 
-async def _nothing(_manifest: bytes, _block: int) -> bytes | None:
+async def _nothing(_manifest: bytes, _block: int, **_: bool) -> bytes | None:
     return None

@@ -23,6 +23,7 @@ from ...protocol.wire.data_frames import HEADER_BYTES, MAX_PADDING_BYTES, MAX_PR
 from ...protocol.wire.encryption import unfilled
 from ...storage.chunk_store import ChunkFile
 from .congestion import UNLIMITED, Congestion, Reading, hold_little, limit_rate, read
+from .retired import RetiredConnectionMembers
 
 _log: Final = structlog.get_logger(__name__)
 
@@ -54,7 +55,7 @@ It also has to hold far more than is let gather: a full buffer with less in it t
 """
 
 
-class DataConnection(asyncio.BufferedProtocol):
+class DataConnection(asyncio.BufferedProtocol, RetiredConnectionMembers):
     """One data connection. Receives into per-chunk buffers; `send` applies backpressure.
 
     `expected(name)` returns the size of a requested chunk, or None. `received(connection, name, body)` gets each

@@ -243,6 +243,12 @@ class SwarmDriver:
         self.swarm.fetch.request(self._now())
         self._carry_out()
 
+    def follow_partial(self, stream: str, manifest: bytes) -> None:
+        """Fetch a version's metadata and the patches after it, for a copy made from blocks. b"" ends this."""
+        self.swarm.fetch.routing.follow_partial(stream, manifest)
+        self.swarm.fetch.request(self._now())
+        self._carry_out()
+
     def forget_chunks(self, attempt: bytes) -> None:
         """The chunks of a transition were deleted here."""
         self.swarm.fetch.deleted(attempt)
@@ -274,6 +280,7 @@ class SwarmDriver:
             self._say_record()
 
     def _say_record(self) -> None:
+        self._record.follow = tuple(self.swarm.settings.follow)
         self._record.seeding = tuple(sorted(self.swarm.fetch.routing.seeding))
         self._record_due = None
         self.standing.said_s = self._now()

@@ -10,7 +10,7 @@ from typing import Final
 from ...protocol.errors import ProtocolError
 from ...protocol.gossip.membership import FUTURE_S
 from ...protocol.gossip.state import MAX_STREAMS
-from ...protocol.wire.manifest import REVISION, SERIAL_BITS, Head, NodeRecord
+from ...protocol.wire.manifest import MAX_LABEL, REVISION, SERIAL_BITS, Head, NodeRecord
 from ...protocol.wire.messages import ObjectKind
 from ...protocol.wire.signatures import peek, sign
 from ...storage.catalog.database import Catalog
@@ -24,6 +24,7 @@ OUTDO_S: Final = 10
 
 _CLOCK_STEP_S: Final = 60.0
 _REMEMBERED: Final = 32
+_MAX_GLOBS: Final = 32
 _MAX_HEADS: Final = 64
 
 
@@ -49,6 +50,7 @@ class OwnRecord:
         self._heads: dict[str, Head] = {}
         self.site = site
         self.stopped = False
+        self.follow: tuple[str, ...] = ("*",)
         self.seeding: tuple[str, ...] = ()
         self.membership = identity.membership
         """Replaced when the certificate is renewed."""
@@ -93,6 +95,9 @@ class OwnRecord:
             more_heads=heads[_MAX_HEADS:],
             stopped=self.stopped,
             issuer_proof=self._issuer_proof,
+            follow=self.follow
+            if len(self.follow) <= _MAX_GLOBS and all(len(each) <= MAX_LABEL for each in self.follow)
+            else ("*",),
             seeding=self.seeding,
         )
         return sign(record, own.node_key)

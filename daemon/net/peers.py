@@ -14,7 +14,7 @@ from ...protocol.errors import ProtocolError
 from ...protocol.swarm.core import Swarm
 from ...protocol.swarm.effects import Hangup, Send, Serve, ServeBlock, Withdraw
 from ...protocol.wire.data_frames import DataFrameCodec
-from ...protocol.wire.messages import BlockPiece, Bye, Lossy, Message, Renew, Renewed, Stray
+from ...protocol.wire.messages import BlockPiece, BlockReject, Bye, Lossy, Message, Renew, Renewed, Stray
 from ...protocol.wire.messages import Lane as LaneOffer
 from ...storage.chunk_store import ChunkFile, ChunkStore
 from ..config.schema import Config
@@ -139,8 +139,8 @@ class Peers:
                 peer.sending.serve(request, name, secure=secure)
             case Withdraw(_, request):
                 peer.sending.withdraw(request)
-            case ServeBlock(_, request, manifest, block):
-                self._spawn(self.blocks.send(peer, request, manifest, block))
+            case ServeBlock(_, request, manifest, block, pin):
+                self._spawn(self.blocks.send(peer, request, manifest, block, pin=pin))
             case Hangup(_, reason):
                 _log.debug("closing connection", peer=peer.number, reason=reason)
                 self._spawn(_close_soon(peer))
@@ -162,6 +162,8 @@ class Peers:
         """Take a control message. Raises ProtocolError, which closes the peer."""
         greeted = self._greeted(peer)
         self._swarm.receive(peer.number, message, time.monotonic())
+        if isinstance(message, BlockReject):
+            self.blocks.refused()
         if not greeted and self._greeted(peer):
             link = self._swarm.links[peer.number]
             peer.congestion = self.uplink.path_to(link.site, link.node)

@@ -26,6 +26,8 @@ class View:
 
     def __init__(self, swarm: Swarm) -> None:
         self._swarm = swarm
+        self.joins: dict[str, tuple[int, int, int]] = {}
+        """The progress of each stream that is being fetched by blocks, as `fetching` returns it."""
         self._heard: dict[str, dict[tuple[int, int], float]] = {}  # when each version not committed here was first seen
 
     def manifest(self, name: bytes) -> Manifest | None:
@@ -109,6 +111,8 @@ class View:
 
     def fetching(self, stream: str) -> tuple[int, int, int] | None:
         """(version, bytes here, bytes in all) of the route that is being fetched, None when nothing is."""
+        if stream in self.joins:
+            return self.joins[stream]
         series = self._swarm.fetch.stock.series
         legs = [series[attempt] for attempt in self.planned(stream) if attempt in series]
         total = sum(part.size for leg in legs if leg.transition for part in leg.transition.parts)
@@ -126,6 +130,8 @@ class View:
             return None
         table = self._swarm.fetch.stock.series
         following = self._swarm.fetch.routing.following.get(stream)
+        if following is not None and following.partial:
+            return None
         if following is not None and following.route:
             leg = following.route[0]
             found = [table[leg.attempt]] if leg.attempt in table and leg.source == current else []

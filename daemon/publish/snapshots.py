@@ -1,8 +1,9 @@
-"""Anchors: skip and full transitions, made in the background so that late joiners get in cheaply.
+"""Encode snapshots and cumulative patches in the background, so that late joiners have a short chain.
 
-The head keeps the last anchor's version in a frozen slot. What is due is encoded from there, from a registered base's
-directory or from nothing to the version committed now, in threads of the lowest priority. A publish that needs a slot
-ends the work; it is begun anew after it.
+The work pins the slots it reads, and the head node also keeps the last cumulative patch's target pinned ("frozen") as
+the source of the next. A publish that finds no free slot first gets the frozen one. If that is not enough, it waits for
+a running snapshot, which would otherwise never finish under constant publishing. It cancels a cumulative patch once,
+and waits for the retry. Work that a publish is not expected to wait for runs at the lowest priority.
 """
 
 from __future__ import annotations
@@ -11,7 +12,9 @@ import asyncio
 import contextlib
 import os
 import secrets
+import threading
 from collections.abc import Callable
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
@@ -49,10 +52,19 @@ RETRY_S: Final = 30.0
 """After an anchor that failed for another reason than a publish."""
 
 
-class Snapshots:
-    """The anchors of one stream on its head. `run` is its task.
+@dataclass(frozen=True, slots=True)
+class _Work:
+    """The patch being encoded. `ended` is set once its slots are unpinned."""
 
-    `reserve` sets aside bytes for chunks, so that what is made in the background never fills the disk.
+    anchor: Anchor
+    stop: threading.Event = field(default_factory=threading.Event)
+    ended: asyncio.Event = field(default_factory=asyncio.Event)
+
+
+class Snapshots:
+    """Creates the snapshots and cumulative patches of one stream on its head node. `run` is its task.
+
+    `reserve` reserves disk space for their chunks, so that background work never fills the disk.
     """
 
     def __init__(
@@ -72,7 +84,8 @@ class Snapshots:
         self._reserve = reserve
         self._frozen: Slot | None = None
         self._lost: set[bytes] = set()  # bases whose files are not where they were
-        self._working: tuple[PatchEncoder, asyncio.Event] | None = None
+        self._working: _Work | None = None
+        self._was_cancelled = False
 
     async def run(self) -> None:
         """Make what is due after each commit, until cancelled."""
@@ -83,33 +96,38 @@ class Snapshots:
                 if not await self._look():
                     wait_s = BUSY_S
             except DiffStoppedError:
-                _log.info("anchor put off for a publish", stream=self._replica.stream)
+                self._was_cancelled, wait_s = True, BUSY_S
+                _log.info("cumulative patch postponed for a publish", stream=self._replica.stream)
             except (StorageError, ProtocolError, OSError) as error:
-                _log.warning("anchor not made", stream=self._replica.stream, reason=str(error))
+                _log.warning("could not create a snapshot", stream=self._replica.stream, reason=str(error))
                 wait_s = RETRY_S
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(wait_s):
                     await changed.wait()
 
     async def give_way(self) -> bool:
-        """Let go of a slot for a publish: end the work under way, else let the frozen one go. False without any."""
-        if self._working is not None:
-            diff, ended = self._working
-            diff.stop.set()
-            await ended.wait()
-            return True
-        if self._frozen is not None:
+        """Release one pin for a publish that found no free slot. Returns False if nothing is pinned here."""
+        work = self._working
+        if self._frozen is not None and (work is None or work.anchor.source != self._frozen.manifest):
             self._replica.slots.unpin(self._frozen)
             self._frozen = None
             return True
-        return False
+        if work is None:
+            return False
+        if work.anchor.kind is Route.FULL or self._was_cancelled:
+            _log.info("publish waits for a snapshot", stream=self._replica.stream, kind=work.anchor.kind.name.lower())
+        else:
+            work.stop.set()
+        await work.ended.wait()
+        return True
 
     # -- what is due ----------------------------------------------------------------------------------------
 
     async def _look(self) -> bool:
         """Make what is due. False when it has to wait for a publish."""
         replica = self._replica
-        current = replica.current()
+        async with replica.building_lock:  # continues as soon as a publish ends, even if the next follows at once
+            current = replica.current()
         if current is None or self._is_busy():
             return False
         routes = self._desk.fleet.swarm.gossip.routes(replica.stream)
@@ -126,9 +144,11 @@ class Snapshots:
             full_every=self._options.full_every,
         )
         for anchor in due:
-            await self._make(anchor, current)
-        if any(frozen is not None and anchor.source == frozen[0] for anchor in due):
-            self._move_frozen(current)
+            latest = replica.current()
+            if latest is None or latest.manifest != current.manifest or self._is_busy():
+                return False  # the rest is decided again for the next version
+            if frozen is None or anchor.source != frozen[0] or self._frozen is not None:
+                await self._make(anchor, current)
         return True
 
     def _freeze(self, current: Slot) -> None:
@@ -139,6 +159,10 @@ class Snapshots:
         kept = self._desk.catalog.get(self._setting)
         slot = slots.find(kept) if kept else None
         self._move_frozen(current if slot is None or slot.twin else slot)
+
+    def _advance_frozen(self, anchor: Anchor, target: Slot) -> None:
+        if self._frozen is not None and anchor.source == self._frozen.manifest:
+            self._move_frozen(target)
 
     def _move_frozen(self, slot: Slot) -> None:
         slots = self._replica.slots
@@ -174,7 +198,8 @@ class Snapshots:
         into = view.transition_to(stream, target.manifest)
         source = view.transition_to(stream, anchor.source) if anchor.source else None
         if into is None or (anchor.source and source is None):
-            return  # their lists are not here
+            self._advance_frozen(anchor, target)
+            return  # their metadata is not here
         attempt, key = secrets.token_bytes(16), secrets.token_bytes(32)
         layout = into.parts[0].layout
         # Never announced: it only lends the chunks their names' context.
@@ -190,6 +215,7 @@ class Snapshots:
         )
         slots = self._replica.slots
         slots.pin(target)
+        work = self._working = _Work(anchor)
         try:
             digests = await asyncio.to_thread(read_digests, self._desk.store, into)
             with contextlib.ExitStack() as stack:
@@ -197,20 +223,26 @@ class Snapshots:
                 if source is not None:
                     parent = await asyncio.to_thread(self._parent, stack, anchor, source)
                     if parent is None:
+                        self._advance_frozen(anchor, target)
                         return
                 room = stack.enter_context(self._reserve(self._most_bytes(anchor, target)))
                 files = HeldSlot(stack.enter_context(slots.hold(target)))
-                found = await self._encode(files, parent, opening, room)
+                found = await self._encode(files, parent, opening, room, work)
+            if anchor.kind is Route.SKIP:
+                self._was_cancelled = False
+                self._advance_frozen(anchor, target)
         finally:
+            self._working = None
+            work.ended.set()
             slots.unpin(target)
             self._replica.slot_freed()
         if bytes(found.digests) != digests:
             await asyncio.to_thread(self._discard, [made.name for made in found.chunks])
-            raise StorageError(f"{target.path} holds a wrong block: it is mended first")
+            raise StorageError(f"{target.path} has a corrupt block and must be repaired first")
         objects = await asyncio.to_thread(self._sign, anchor, target, into, opening, found)
         self._desk.announce(objects)
         _log.info(
-            "anchor made",
+            "snapshot created",
             stream=target.stream,
             kind=anchor.kind.name.lower(),
             source=short(anchor.source) if anchor.source else "",
@@ -233,7 +265,7 @@ class Snapshots:
             return Parent(stack.enter_context(self._replica.slots.hold(slot)), digests)
         kept = self._desk.catalog.get(base_setting(anchor.source))
         if kept is None:
-            self._miss(anchor, "nothing says where its files are")
+            self._miss(anchor, "its directory is not recorded")
             return None
         layout = read_layout(self._desk.store, source)
         try:
@@ -246,10 +278,12 @@ class Snapshots:
     def _miss(self, anchor: Anchor, reason: str) -> None:
         """A base is not to be had; said once, because it is due at each version from now on."""
         if anchor.source not in self._lost:
-            _log.error("no skip from a base", stream=self._replica.stream, reason=reason)
+            _log.error("cannot create a cumulative patch from a base", stream=self._replica.stream, reason=reason)
             self._lost.add(anchor.source)
 
-    async def _encode(self, files: HeldSlot, parent: Parent | None, opening: Opening, room: Reservation) -> DiffResult:
+    async def _encode(
+        self, files: HeldSlot, parent: Parent | None, opening: Opening, room: Reservation, work: _Work
+    ) -> DiffResult:
         desk = self._desk
         made: list[bytes] = []
 
@@ -269,18 +303,14 @@ class Snapshots:
             job_bytes=max(desk.memory_limit // (8 * desk.threads), MIN_JOB_BYTES),
             chunk_bytes=files.layout.size // (64 * desk.fleet.view.sites()),
             threads=max(1, desk.threads // 2),
-            nice=True,
+            nice=self._replica.slots.count > 2 if parent is None else not self._was_cancelled,
         )
-        ended = asyncio.Event()
-        self._working = (diff, ended)
+        diff.stop = work.stop
         try:
             return await finish(asyncio.to_thread(diff.run), diff.stop.set)
         except BaseException:
             await finish(asyncio.to_thread(self._discard, made))
             raise
-        finally:
-            self._working = None
-            ended.set()
 
     def _discard(self, names: list[bytes]) -> None:
         for name in names:

@@ -1,57 +1,72 @@
-"""Blocks of this host's slots, for peers: read from a clean slot, and verified before they leave."""
+"""Serve blocks of this host's slots to peers.
+
+A block is read by path without any lock and then checked against the signed digest table. If an update changed it
+meanwhile, the check fails and the request is refused. So a joining peer never delays an update, even of a single slot.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 import time
+from bisect import bisect_right
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final
 
 from ...protocol.ids import digest
-from ...storage.errors import SlotGoneError, StorageError
+from ...protocol.wire.layout import BLOCK_BYTES
+from ...storage.errors import SlotGoneError
 from ...storage.slots.manager import Slot
-from ...storage.verify import DIGEST_BYTES, Block
+from ...storage.slots.partial_copy import first_blocks
+from ...storage.verify import DIGEST_BYTES
 from .replica import Replica
 
 IDLE_S: Final = 5.0
-"""A slot that peers read is kept for so long after their last request, so that they can read it to its end."""
+"""A version's digest table, and its pin if it has one, are released this long after the last request."""
 
 LONGEST_S: Final = 300.0
-"""However long peers take: after this the slot goes on to newer versions."""
+"""The longest that peers can pin a slot. A joiner then continues with the next version."""
 
 
 @dataclass(slots=True)
 class _Reading:
-    """One slot that peers are reading. Times are monotonic."""
+    """One version that peers are reading. Times are monotonic."""
 
     replica: Replica
-    slot: Slot
     digests: bytes
-    blocks: list[Block]
+    first_blocks: list[int]
     began_s: float
     last_s: float
-    pinned: bool = True
+    pinned: Slot | None = None
 
 
 class BlockReader:
-    """Reads blocks for peers. Its methods are called on the event loop."""
+    """Reads blocks for peers. Call its methods on the event loop."""
 
     def __init__(self, replicas: Mapping[str, Replica]) -> None:
         self._replicas = replicas
         self._reading: dict[bytes, _Reading] = {}
 
-    async def read(self, manifest: bytes, block: int) -> bytes | None:
-        """A block of a version, verified; None when no clean slot here holds it."""
+    async def read(self, manifest: bytes, block: int, *, pin: bool = True) -> bytes | None:
+        """Return a verified block of a version, or None if no slot here holds it.
+
+        With `pin`, a stream with several slots keeps the version while requests keep coming.
+        """
         reading = self._reading.get(manifest) or await self._begin(manifest)
-        if reading is None or block >= len(reading.blocks):
+        slot = reading.replica.slots.find(manifest) if reading else None
+        if reading is None or slot is None or block >= reading.first_blocks[-1]:
             return None
         reading.last_s = time.monotonic()
+        slots = reading.replica.slots
+        if pin and reading.pinned is None and slots.count > 1 and reading.last_s - reading.began_s < LONGEST_S:
+            with contextlib.suppress(SlotGoneError):
+                slots.pin(slot)
+                reading.pinned = slot
         try:
-            return await asyncio.to_thread(_read, reading, block)
-        except (StorageError, OSError):
-            self._end(manifest)
+            return await asyncio.to_thread(_read, reading, slot, block)
+        except OSError:
             return None
 
     async def _begin(self, manifest: bytes) -> _Reading | None:
@@ -60,45 +75,32 @@ class BlockReader:
             if slot is None:
                 continue
             digests = await replica.lists.digests_of(manifest)
-            if digests is None or manifest in self._reading:
-                return self._reading.get(manifest)
-            try:
-                replica.slots.pin(slot)
-            except SlotGoneError:
-                return None
-            now_s = time.monotonic()
-            reading = _Reading(replica, slot, digests, list(slot.layout.blocks()), now_s, now_s)
-            self._reading[manifest] = reading
-            asyncio.get_running_loop().call_later(IDLE_S, self._look, manifest, reading)
-            return reading
+            if digests is not None and manifest not in self._reading:
+                now_s = time.monotonic()
+                self._reading[manifest] = _Reading(replica, digests, first_blocks(slot.layout), now_s, now_s)
+                asyncio.get_running_loop().call_later(IDLE_S, self._expire, manifest)
+            return self._reading.get(manifest)
         return None
 
-    def _look(self, manifest: bytes, reading: _Reading) -> None:
-        """Let go of a slot that nobody reads any more, or that was read for too long."""
-        if self._reading.get(manifest) is not reading:
-            return
-        now_s = time.monotonic()
-        if now_s - reading.last_s >= IDLE_S:
-            self._end(manifest)
-            return
-        if reading.pinned and now_s - reading.began_s >= LONGEST_S:
-            self._unpin(reading)
-        asyncio.get_running_loop().call_later(IDLE_S, self._look, manifest, reading)
-
-    def _end(self, manifest: bytes) -> None:
-        reading = self._reading.pop(manifest, None)
-        if reading is not None and reading.pinned:
-            self._unpin(reading)
-
-    @staticmethod
-    def _unpin(reading: _Reading) -> None:
-        reading.pinned = False
-        with contextlib.suppress(SlotGoneError):
-            reading.replica.slots.unpin(reading.slot)
-        reading.replica.slot_freed()
+    def _expire(self, manifest: bytes) -> None:
+        reading, now_s = self._reading[manifest], time.monotonic()
+        is_idle = now_s - reading.last_s >= IDLE_S
+        if reading.pinned is not None and (is_idle or now_s - reading.began_s >= LONGEST_S):
+            with contextlib.suppress(SlotGoneError):
+                reading.replica.slots.unpin(reading.pinned)
+            reading.pinned = None
+            reading.replica.slot_freed()
+        if is_idle:
+            del self._reading[manifest]
+        else:
+            asyncio.get_running_loop().call_later(IDLE_S, self._expire, manifest)
 
 
-def _read(reading: _Reading, block: int) -> bytes | None:
-    with reading.replica.slots.hold(reading.slot) as mapped:
-        data = mapped.view(*reading.blocks[block]).tobytes()
-    return data if digest(data) == reading.digests[DIGEST_BYTES * block :][:DIGEST_BYTES] else None
+def _read(reading: _Reading, slot: Slot, block: int) -> bytes | None:
+    file = bisect_right(reading.first_blocks, block) - 1
+    descriptor = os.open(slot.path / slot.layout.files[file].path, os.O_RDONLY | os.O_NONBLOCK)
+    try:
+        data = os.pread(descriptor, BLOCK_BYTES, (block - reading.first_blocks[file]) * BLOCK_BYTES)
+    finally:
+        os.close(descriptor)
+    return data if digest(data) == reading.digests[block * DIGEST_BYTES : (block + 1) * DIGEST_BYTES] else None

@@ -1,122 +1,235 @@
-"""Joining by blocks: a version into which no transition leads this node is fetched as plain blocks from peers' slots.
+"""Join a stream by copying blocks from peers' slots, when no patch chain is available or one would cost more.
 
-Every block is verified by the signed digest table before it is written, so the version is proven when it is committed.
+The copy follows the stream while it grows and survives restarts (see `storage.slots.partial_copy`). It is verified
+against the signed digest table as a whole before it is committed.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import time
 from typing import Final
 
 import structlog
 
 from ...protocol.errors import ProtocolError
 from ...protocol.ids import short
-from ...protocol.wire.layout import Layout
-from ...protocol.wire.manifest import Manifest
-from ...storage.errors import StorageError
+from ...protocol.wire.manifest import Manifest, Transition
+from ...storage.errors import ChunkCorruptError, ChunkMissingError, SlotGoneError, SlotsBusyError, StorageError
 from ...storage.slots.manager import Slot
-from ...storage.slots.writer import SlotWriter
+from ...storage.slots.partial_copy import DIRECTORY_NAME, PartialCopy
 from ..net.driver import SwarmDriver
+from ..runtime.threads import finish
+from .patch_reader import chunk_readers, read_digests, read_layout
 from .replica import Replica
 
 _log: Final = structlog.get_logger(__name__)
 
-LOOK_S: Final = 1.0
+LOOK_S: Final = 0.5
 PATIENCE_LOOKS: Final = 5
-"""How often in a row there must be no way in: what is announced arrives in pieces."""
+"""Consecutive polls without a usable chain before a join starts: gossip and offers arrive in pieces."""
+
+STRANDED_LOOKS: Final = 60
+"""The same for a host that serves an older version, for which a chain is far cheaper."""
 
 RETRY_S: Final = 15.0
-BATCH_BLOCKS: Final = 16
-"""Blocks fetched at a time: bounds the memory they take."""
+"""Time without progress after which an attempt ends, and the pause before the next. The blocks are kept."""
+
+REFUSED_S: Final = 0.1
+"""Pause after every peer has refused a version: they are about to commit it, or the next one."""
+
+BATCH_BLOCKS: Final = 256
+"""Blocks per round of requests. Each round asks again the peers that refused during the last."""
+
+MAX_SETBACKS: Final = 3
+"""After this many patches in a row that cost every block gained, peers are asked to pin their version."""
 
 
 class Bootstrap:
-    """Gets one stream's first version in blocks where it must. `run` is its task."""
+    """Fetches one stream's checkpoint by blocks when necessary. `run` is its task."""
 
     def __init__(self, replica: Replica, fleet: SwarmDriver) -> None:
         self._replica = replica
         self._fleet = fleet
+        self._stream = replica.stream
+        self._copy = PartialCopy(replica.slots.directory / DIRECTORY_NAME, replica.threads)
 
     async def run(self) -> None:
-        """Look until cancelled whether a version has to be fetched in blocks."""
-        stuck = 0
+        """Join whenever it is needed, until cancelled."""
         while True:
-            await asyncio.sleep(LOOK_S)
-            stuck = stuck + 1 if self._is_stuck() else 0
-            if stuck < PATIENCE_LOOKS:
-                continue
             try:
+                await self._until_needed()
                 await self._join()
             except (StorageError, ProtocolError, OSError) as error:
-                _log.warning("not fetched in blocks", stream=self._replica.stream, reason=str(error))
-                self._replica.report(f"no transition leads here, and blocks could not be had: {error}")
+                _log.warning("could not join by blocks", stream=self._stream, reason=str(error))
+                self._replica.report(f"could not copy the checkpoint from peers, will resume: {error}")
+                if isinstance(error, ChunkMissingError | ChunkCorruptError):
+                    self._fleet.rescan(self._stream)
                 await asyncio.sleep(RETRY_S)
-            finally:
-                self._fleet.want_lists(self._replica.stream, frozenset())
-            stuck = 0
+
+    # -- deciding -------------------------------------------------------------------------------------------
+
+    async def _until_needed(self) -> None:
+        is_begun = await asyncio.to_thread(self._copy.directory.exists)
+        polls, served = 0, self._served()
+        while True:
+            await asyncio.sleep(LOOK_S)
+            if is_begun and self._can_join():
+                return
+            if (
+                is_begun
+                and self._fleet.view.way_in_bytes(self._stream) is not None
+                and self._fleet.swarm.gossip.head(self._stream)
+            ):
+                await finish(asyncio.to_thread(self._copy.remove))  # only a chain is on offer, and it needs the space
+                is_begun = False
+            polls = polls + 1 if served == self._served() and self._is_stuck() else 0
+            served = self._served()
+            if polls >= (STRANDED_LOOKS if self._replica.slots.slots() else PATIENCE_LOOKS):
+                return
+
+    def _served(self) -> tuple[int, int]:
+        return max((slot.order for slot in self._replica.slots.slots() if not slot.withdrawn), default=(0, 0))
+
+    def _can_join(self) -> bool:
+        """Return whether a connected peer advertises a newer version than this host has, and nothing is being built."""
+        if self._stream in self._fleet.swarm.fetch.routing.seeding:
+            return False
+        served = self._served()
+        heads = (head for link in self._fleet.swarm.connected() if link.record for head in link.record.all_heads)
+        return self._replica.rebuilding is None and any(
+            head.stream == self._stream and (head.epoch, head.version) > served for head in heads
+        )
 
     def _is_stuck(self) -> bool:
-        """Whether nothing is here, and every way in is closed or costs more than the whole version."""
-        replica, stream = self._replica, self._replica.stream
-        head = self._fleet.swarm.gossip.head(stream)
-        if stream in self._fleet.swarm.fetch.routing.seeding:
+        latest, cost = self._fleet.swarm.gossip.head(self._stream), self._fleet.view.way_in_bytes(self._stream)
+        if latest is None:
             return False
-        if head is None or replica.slots.slots() or replica.rebuilding is not None or replica.compares_base:
-            return False
-        cost = self._fleet.view.way_in_bytes(stream)
-        return (cost is None or cost > head.size) and bool(self._holders(stream))
+        if self._replica.slots.slots():
+            return cost is None and self._can_join()
+        return (cost is None or cost > latest.size) and not self._replica.compares_base and self._can_join()
 
-    def _holders(self, stream: str) -> list[object]:
-        manifest = self._fleet.swarm.gossip.head_digest(stream)
-        return [] if manifest is None else list(self._fleet.swarm.blocks.holders(manifest))
+    # -- copying --------------------------------------------------------------------------------------------
 
     async def _join(self) -> None:
-        replica, fleet, stream = self._replica, self._fleet, self._replica.stream
-        name = fleet.swarm.gossip.head_digest(stream)
-        manifest = fleet.view.manifest(name) if name is not None else None
-        if name is None or manifest is None:
-            return
-        fleet.want_lists(stream, frozenset((name,)))
-        digests = layout = None
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(RETRY_S):
-                while digests is None or layout is None:
-                    await asyncio.sleep(LOOK_S / 4)
-                    digests, layout = await replica.lists.digests_of(name), await replica.lists.layout_of(name)
-        if digests is None or layout is None:
-            raise StorageError(f"the lists of version {manifest.version} are not to be had")
-        _log.info("fetching blocks", stream=stream, version=manifest.version, manifest=short(name))
-        async with replica.quietly():
-            if not replica.slots.slots():
-                slot = await self._build(manifest, name, layout, digests)
-                _log.info("committed", stream=stream, version=slot.version, manifest=short(name), how="blocks")
-                replica.failure = None
-                replica.committed(slot)
-
-    async def _build(self, manifest: Manifest, name: bytes, layout: Layout, digests: bytes) -> Slot:
-        building = await asyncio.to_thread(self._replica.slots.begin, layout, None)
+        fleet, replica, copy = self._fleet, self._replica, self._copy
+        saved = await asyncio.to_thread(copy.saved_manifest)
         try:
-            blocks = list(layout.blocks())
-            for first in range(0, len(blocks), BATCH_BLOCKS):
-                got = await self._fetch(manifest, name, range(first, min(first + BATCH_BLOCKS, len(blocks))), digests)
-                await asyncio.to_thread(_write, building, blocks, got)
-            self._replica.rebuilt(name)
-            return await asyncio.to_thread(
-                building.commit, manifest.epoch, manifest.version, name, manifest.label, proven=True
-            )
+            await self._open(saved if self._has_metadata(saved) else self._latest())
+            _log.info("fetching blocks", stream=self._stream, version=self._manifest().version, resumed=copy.present)
+            await self._download()
+            async with replica.quietly():
+                manifest = self._manifest()
+                if (manifest.epoch, manifest.version) > self._served():
+                    replica.rebuilt(copy.manifest)
+                    slot = await finish(asyncio.to_thread(self._commit, manifest))
+                    _log.info(
+                        "committed",
+                        stream=self._stream,
+                        version=slot.version,
+                        manifest=short(slot.manifest),
+                        how="blocks",
+                    )
+                    replica.failure = None
+                    replica.committed(slot)
+            await finish(asyncio.to_thread(copy.remove))
+        finally:
+            copy.close()
+            fleet.view.joins.pop(self._stream, None)
+            fleet.follow_partial(self._stream, b"")
+
+    async def _open(self, name: bytes) -> None:
+        """Start from version `name`, with whatever blocks of it are on disk."""
+        self._fleet.follow_partial(self._stream, name)
+        deadline_s = time.monotonic() + RETRY_S
+        while (patch := self._fleet.view.transition_to(self._stream, name)) is None:
+            if any(link.flights for link in self._fleet.swarm.connected()):
+                deadline_s += REFUSED_S * 0.9  # a large digest table on a slow link gets up to ten times as long
+            if time.monotonic() > deadline_s:
+                raise StorageError(f"timed out fetching metadata for version {self._manifest(name).version}")
+            await asyncio.sleep(REFUSED_S)
+        async with self._replica.quietly():
+            await finish(asyncio.to_thread(self._allocate, patch))
+
+    async def _download(self) -> None:
+        """Alternate between fetching blocks and applying new patches until the copy is complete and verified."""
+        copy, fleet = self._copy, self._fleet
+        progress_s, before, setbacks = time.monotonic(), copy.present, 0
+        while True:
+            self._show_progress()
+            missing, pin = copy.missing(BATCH_BLOCKS), setbacks >= MAX_SETBACKS
+            if not missing:
+                if await finish(asyncio.to_thread(copy.verify)):
+                    return
+            elif (pin or not self._next_patch()) and await fleet.contacts.blocks.download(
+                copy.manifest, missing, copy.digests, self._write, pin=pin
+            ):
+                progress_s = time.monotonic()
+            elif patch := self._next_patch():
+                has_gained = copy.present > before
+                await finish(asyncio.to_thread(self._advance, patch))
+                fleet.follow_partial(self._stream, copy.manifest)
+                if has_gained:
+                    setbacks = setbacks + 1 if copy.present <= before else 0
+                before, progress_s = copy.present, time.monotonic()
+            elif time.monotonic() - progress_s < RETRY_S or fleet.view.way_in_bytes(self._stream):
+                await asyncio.sleep(REFUSED_S)
+            elif self._latest() != copy.manifest and self._can_join():  # no patch leads on from this version
+                await self._open(self._latest())
+                before, progress_s = copy.present, time.monotonic()
+            else:
+                raise StorageError(f"no connected peer serves blocks of version {self._manifest().version}")
+
+    async def _write(self, block: int, data: bytes) -> None:
+        await finish(asyncio.to_thread(self._copy.write, block, data))
+        self._show_progress()
+
+    def _show_progress(self) -> None:
+        self._fleet.view.joins[self._stream] = (
+            self._manifest().version,
+            self._copy.present_bytes,
+            self._copy.layout.size,
+        )
+
+    def _latest(self) -> bytes:
+        return self._fleet.swarm.gossip.head_digest(self._stream) or b""
+
+    def _has_metadata(self, name: bytes) -> bool:
+        return (
+            self._fleet.view.manifest(name) is not None
+            and self._fleet.view.transition_to(self._stream, name) is not None
+        )
+
+    def _next_patch(self) -> Transition | None:
+        return self._fleet.swarm.fetch.routing.next_for_partial(self._stream)
+
+    def _manifest(self, name: bytes | None = None) -> Manifest:
+        manifest = self._fleet.view.manifest(self._copy.manifest if name is None else name)
+        if manifest is None:
+            raise StorageError("the version being copied is no longer announced")
+        return manifest
+
+    # -- in threads -----------------------------------------------------------------------------------------
+
+    def _allocate(self, patch: Transition) -> None:
+        slots, store = self._replica.slots, self._replica.store
+        for standby in (slot for slot in slots.slots() if slot.twin):  # the copy takes its space
+            with contextlib.suppress(SlotGoneError, SlotsBusyError):
+                slots.drop(standby)
+        self._copy.open(patch.target, read_layout(store, patch), read_digests(store, patch))
+
+    def _advance(self, patch: Transition) -> None:
+        store = self._replica.store
+        self._copy.advance(
+            patch.target, read_layout(store, patch), read_digests(store, patch), chunk_readers(store, patch)
+        )
+
+    def _commit(self, manifest: Manifest) -> Slot:
+        self._copy.close()
+        writer = self._replica.slots.adopt(self._copy.layout, self._copy.directory)
+        try:
+            return writer.commit(manifest.epoch, manifest.version, self._copy.manifest, manifest.label, proven=True)
         except BaseException:
-            await asyncio.shield(asyncio.to_thread(building.abort))
+            writer.abort()
             raise
-
-    async def _fetch(self, manifest: Manifest, name: bytes, wanted: range, digests: bytes) -> dict[int, bytes]:
-        got = await self._fleet.contacts.blocks.fetch(name, wanted, digests)
-        if len(got) < len(wanted):
-            raise StorageError(f"no peer gives blocks of version {manifest.version} any more")
-        return got
-
-
-def _write(building: SlotWriter, blocks: list[tuple[int, int, int]], got: dict[int, bytes]) -> None:
-    for number, data in got.items():
-        building.mapped.write(*blocks[number], data)

@@ -46,6 +46,7 @@ class FollowedStream:
     announced: tuple[bytes, ...] | None = None  # attempts of the last RouteReady
     asked_room: tuple[bytes, ...] | None = None  # attempts that room was asked for since the last plan
     has_room: bool = True  # the answer
+    partial: bytes = b""  # version of a copy that is being fetched by blocks: the route starts there
 
 
 class ChainPlanner:
@@ -98,6 +99,19 @@ class ChainPlanner:
         chain = self._way_to(target, FollowedStream(stream, held, self.following[stream].bad))
         return chain if self._bytes_left_of(chain) < _UNOBTAINABLE else None
 
+    def follow_partial(self, stream: str, manifest: bytes) -> None:
+        """Download only the patches that lead on from a partial copy of `manifest`, and build none. b"" ends this."""
+        following = self.following.get(stream)
+        if following is not None:
+            following.partial, following.announced = manifest, None
+            self.plan(stream)
+
+    def next_for_partial(self, stream: str) -> Transition | None:
+        """Return the next patch for the partial copy if it is completely stored."""
+        following = self.following.get(stream)
+        route = following.route if following is not None and following.partial else None
+        return route[0] if route and self._is_here(route[0].attempt) else None
+
     def mark_bad(self, stream: str, attempt: bytes) -> None:
         """Leave a transition out of every route: a verified base contradicted it."""
         self.following[stream].bad.add(attempt)
@@ -143,6 +157,9 @@ class ChainPlanner:
 
     def _route(self, following: FollowedStream, target: bytes) -> tuple[Transition, ...] | None:
         """The cheapest way to the newest manifest, or a started one to the aim while less is missing of that."""
+        if following.partial:
+            patches = [each for each in self._gossip.routes(following.stream) if each.source]
+            return plan_route({following.partial}, target, patches, self._cost, frozenset(following.bad))
         route = self._way_to(target, following)
         is_late = target != following.newest and route is not None and self._has_begun(route)
         if route is not None:  # else its manifest is known before the way there
@@ -180,7 +197,7 @@ class ChainPlanner:
     def check_ready(self, stream: str) -> None:
         """Hand over what is complete of the route, as far as what it aims at or further, unless it was already."""
         following = self.following.get(stream)
-        if following is None or following.route is None or following.lists_first:
+        if following is None or following.route is None or following.lists_first or following.partial:
             return
         ready = tuple(itertools.takewhile(lambda leg: self._is_here(leg.attempt), following.route))
         if ready != following.route and following.aim not in {leg.target for leg in ready}:
@@ -260,7 +277,7 @@ class ChainPlanner:
             if series.transition is None and series.stream == following.stream
         ]
         if making and following.stream not in self.seeding:
-            targets = following.held.union(leg.target for leg in route)
+            targets = following.held.union((leg.target for leg in route), (following.partial,))
             wanted += [series for series in making if not series.source or series.source in targets]
         return wanted
 
@@ -270,7 +287,8 @@ class ChainPlanner:
         if attempts != following.asked_room and (attempts or following.asked_room is not None):
             following.asked_room = attempts
             size = sum(self._bytes_to_come(series) for series in wanted)
-            following.has_room = self.room(following.stream, size, max(map(self._version_bytes, wanted), default=0))
+            version_bytes = 0 if following.partial else max(map(self._version_bytes, wanted), default=0)
+            following.has_room = self.room(following.stream, size, version_bytes)
         return following.has_room
 
     def _bytes_to_come(self, series: PatchState) -> int:
@@ -300,12 +318,13 @@ class ChainPlanner:
         return [series for stream in self.seeding for series in self._unlisted_since_snapshot(stream)] + [
             series
             for following in self.following.values()
-            if following.lists_first or following.lists_of
+            if following.lists_first or following.lists_of or following.partial
             for series in self._series.values()
             if series.stream == following.stream
             and series.transition is not None
             and (
                 series.transition.target in following.lists_of
+                or series.transition.target == following.partial
                 or (following.lists_first and series.transition.kind in (Route.FULL, Route.BASE))
             )
         ]

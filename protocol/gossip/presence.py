@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from collections.abc import Set as AbstractSet
 
+from ..ids import matches_stream
 from ..wire.manifest import NodeRecord
 from .membership import said_at_s
 from .state import Gossip
@@ -53,7 +54,7 @@ class Presence:
         Everyone waits for an assigned node, so this needs a connection wherever the topology provides for one: to the
         node itself in a full mesh, and to its site in a larger fleet. A node that is left out still gets the version.
         """
-        online = {node: each for node, each in self.online().items() if node == self._me or stream not in each.seeding}
+        online = {node: each for node, each in self.online().items() if node == self._me or _downloads(each, stream)}
         reached = {self._me, *self._connected()}
         is_dialable = self._me in online and bool(online[self._me].addresses)
         if len(self._gossip.running()) <= FULL_MESH:
@@ -76,3 +77,7 @@ class Presence:
             if record.serial <= serial or said_at_s(record) <= unix_s:
                 return False
         return self._gossip.members.is_lively(record)
+
+
+def _downloads(record: NodeRecord, stream: str) -> bool:
+    return not stream or (stream not in record.seeding and matches_stream(record.follow, stream))

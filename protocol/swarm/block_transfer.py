@@ -39,6 +39,7 @@ class _Wanted:
     blocks: set[int]
     asked: set[int] = field(default_factory=set)
     refused: set[bytes] = field(default_factory=set)
+    pin: bool = True
 
 
 class BlockTransfer:
@@ -59,15 +60,16 @@ class BlockTransfer:
 
     # -- asking ---------------------------------------------------------------------------------------------
 
-    def want(self, manifest: bytes, blocks: Iterable[int], now_s: float) -> None:
-        """Ask for blocks of a version."""
-        wanted = self._wanted.setdefault(manifest, _Wanted(set()))
+    def want(self, manifest: bytes, blocks: Iterable[int], now_s: float, *, pin: bool = True) -> None:
+        """Request blocks of a version. With `pin`, peers are asked to keep that version meanwhile."""
+        wanted = self._wanted.setdefault(manifest, _Wanted(set(), pin=pin))
         wanted.blocks.update(blocks)
         self.request(now_s)
 
     def unwant(self, manifest: bytes) -> None:
         """Ask for nothing more of a version, and forget who refused; what is under way is dropped when it comes."""
         self._wanted.pop(manifest, None)
+        self._flights = {key: flight for key, flight in self._flights.items() if flight.manifest != manifest}
 
     def holders(self, manifest: bytes) -> list[PeerState]:
         """Connected peers that said that they hold a version, nearest first."""
@@ -98,7 +100,7 @@ class BlockTransfer:
                     if load.get(link.number, 0) < BLOCKS_PER_LINK and self._may_ask(link, wanted)
                 ]
                 if not ready:
-                    continue
+                    break
                 link = min(ready, key=lambda each: self._rank(each, manifest, load))
                 self._depart(link, manifest, block, wanted, now_s)
                 load[link.number] = load.get(link.number, 0) + 1
@@ -125,19 +127,19 @@ class BlockTransfer:
         number, self._next = self._next, (self._next + 1) % 2**31
         self._flights[link.number, number] = _Flight(manifest, block, now_s + SILENCE_S)
         wanted.asked.add(block)
-        self._emit(Send(link.number, BlockRequest(number, manifest, block)))
+        self._emit(Send(link.number, BlockRequest(number, manifest, block, wanted.pin)))
 
     # -- what happens ---------------------------------------------------------------------------------------
 
     def receive(self, link: PeerState, message: Message, now_s: float) -> None:
         """Handle a message about blocks."""
         match message:
-            case BlockRequest(number, manifest, block):
+            case BlockRequest(number, manifest, block, pin):
                 if self._serving.get(link.number, 0) >= SERVED_PER_LINK:
                     self._emit(Send(link.number, BlockReject(number, Reason.BUSY)))
                     return
                 self._serving[link.number] = self._serving.get(link.number, 0) + 1
-                self._emit(ServeBlock(link.number, number, manifest, block))
+                self._emit(ServeBlock(link.number, number, manifest, block, pin))
             case BlockReject(number, _):
                 self._refused(link, number, now_s)
             case _:

@@ -38,6 +38,7 @@ class ServeBlock(msgspec.Struct, frozen=True):
     request: int
     manifest: bytes
     block: int
+    pin: bool = True
 
 
 class Hangup(msgspec.Struct, frozen=True):

@@ -48,7 +48,7 @@ def test_a_joiner_with_the_base_takes_the_skip(own_fleet, stream, tmp_path, rand
     base = write(tmp_path / "base", tensors)
     fleet.publish(base, stream, "--base")
     directory, _ = published(fleet, stream, tmp_path, random, range(2, 6), stepped(tensors, random))
-    made = logged(fleet.head, "anchor made", 1)[0]
+    made = logged(fleet.head, "snapshot created", 1)[0]
     assert (made["kind"], made["version"]) == ("skip", 5)
     late = fleet.add("late", "eu-west/b", start=False)
     configured(late, stream, base=str(base))
@@ -63,7 +63,7 @@ def test_every_few_versions_a_skip_leads_from_the_last_anchor_to_the_newest(own_
     sleeper.stop()
     for number in (2, 3):
         directory, tensors = published(fleet, stream, tmp_path, random, [number], tensors)
-    skip = logged(fleet.head, "anchor made", 1)[0]
+    skip = logged(fleet.head, "snapshot created", 1)[0]
     assert (skip["kind"], skip["version"]) == ("skip", 3)
     sleeper.start()
     fleet.check(sleeper, stream, 3, files_of(directory))
@@ -73,7 +73,7 @@ def test_a_full_transition_is_made_as_often_as_asked(own_fleet, stream, tmp_path
     fleet = own_fleet
     configured(fleet.head, stream, anchor_every=0, full_every=3)
     directory, tensors = published(fleet, stream, tmp_path, random, range(1, 5), model())
-    full = logged(fleet.head, "anchor made", 1)[0]
+    full = logged(fleet.head, "snapshot created", 1)[0]
     assert (full["kind"], full["version"]) == ("full", 4)
     late = fleet.add("late", "eu-west/b")
     fleet.check(late, stream, 4, files_of(directory))
@@ -109,4 +109,4 @@ def test_no_publish_waits_for_an_anchor(own_fleet, stream, tmp_path, random):
     configured(fleet.head, f"{stream}-with", anchor_every=1, full_every=1)
     beside = seconds(f"{stream}-with", 1)
     assert beside < 3 * alone + 1.0, f"{beside:.2f} s beside anchors, {alone:.2f} s without"
-    logged(fleet.head, "anchor made", 1)
+    logged(fleet.head, "snapshot created", 1)

@@ -41,7 +41,7 @@ def desk():
     core = SimpleNamespace(blocks=SimpleNamespace(served=served.append))
     desk = BlockTransferDriver(core, SimpleNamespace(may_leave=may_leave), TrafficPriority(), lambda: None, lambda: 0.0)
 
-    async def read(_manifest, _block):
+    async def read(_manifest, _block, **_):
         return BLOCK
 
     desk.read = read

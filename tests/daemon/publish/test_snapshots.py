@@ -1,6 +1,8 @@
 """The ways in that a publisher keeps, in whole daemons: however old a base is, who has it gets in by a skip."""
 
+import asyncio
 import shutil
+import threading
 from functools import partial
 from unittest.mock import Mock
 
@@ -84,7 +86,9 @@ async def test_a_base_whose_files_are_gone_is_said_once_and_a_full_transition_is
         tried = missed.call_count
         await published(head, root, WINDOW)
         await until(lambda: missed.call_count > tried)
-        assert [each.args for each in log.calls if each.method_name == "error"] == [("no skip from a base",)]
+        assert [each.args for each in log.calls if each.method_name == "error"] == [
+            ("cannot create a cumulative patch from a base",)
+        ]
 
 
 async def test_an_anchor_that_there_is_no_room_for_is_not_begun_and_made_when_there_is(root, monkeypatch):
@@ -95,7 +99,7 @@ async def test_an_anchor_that_there_is_no_room_for_is_not_begun_and_made_when_th
         asked, reserve, room = [], Space.reserve, 0
 
         def watched(self, folder, size_bytes, what):
-            if what.startswith("an anchor"):
+            if "snapshot" in what:
                 asked.append(size_bytes)
                 if size_bytes > room:
                     raise NoSpaceError("the disk is full")
@@ -108,6 +112,40 @@ async def test_an_anchor_that_there_is_no_room_for_is_not_begun_and_made_when_th
         assert fulls(head) == [1]
         room = last.full_bytes
         await until(lambda: fulls(head) == [1, last.slot.version])
+
+
+@pytest.mark.parametrize("slots", [1, 2])
+async def test_a_snapshot_in_progress_survives_any_number_of_publishes(root, monkeypatch, slots):
+    began, resume = threading.Event(), threading.Event()
+
+    class Slow(snapshots.PatchEncoder):
+        def run(self):
+            began.set()
+            resume.wait(60)
+            return super().run()
+
+    async def train():
+        for steps in range(3, 7):
+            await published(head, root, steps)
+
+    def waits():
+        return any(call.args == ("publish waits for a snapshot",) for call in log.calls)
+
+    monkeypatch.setattr(snapshots, "PatchEncoder", Slow)
+    monkeypatch.setattr(snapshots, "_log", log := CapturingLogger())
+    made = make_head(root / "head")
+    storage = msgspec.structs.replace(made.config.storage, slots=slots)
+    config = msgspec.structs.replace(made.config, storage=storage, stream={STREAM: Stream(full_every=2)})
+    async with Single(made.home, config).running() as head:
+        for steps in range(3):
+            await published(head, root, steps)
+        await until(began.is_set)
+        training = asyncio.create_task(train())
+        await until(lambda: training.done() or waits())
+        resume.set()
+        assert waits() == (slots == 1)
+        await training
+        await until(lambda: 3 in fulls(head))
 
 
 def fulls(head):

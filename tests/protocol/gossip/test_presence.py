@@ -23,10 +23,10 @@ def gossip():
     return made
 
 
-def add(gossip, name, site="a", *, at=NOW, stopped=False):
+def add(gossip, name, site="a", *, at=NOW, **fields):
     key = key_of(name)
     record = peek(node_record(CA, key, site=site, serial=at << SERIAL_BITS, addresses=(f"{name}:1",)), NodeRecord)
-    assert gossip.learn(ObjectKind.NODE, sign(msgspec.structs.replace(record, stopped=stopped), key))
+    assert gossip.learn(ObjectKind.NODE, sign(msgspec.structs.replace(record, **fields), key))
     return digest(raw(key))
 
 
@@ -48,6 +48,13 @@ def test_an_unreachable_node_counts_only_with_a_record_signed_after_the_failure(
     presence.lost(other)
     assert presence.is_online(other)
     assert other not in presence.assignable()
+
+
+def test_a_node_is_assigned_only_streams_that_it_follows(gossip):
+    me, other = add(gossip, "me"), add(gossip, "other", follow=("qwen-*",))
+    presence = Presence(gossip, me, lambda: {other})
+    assert other in presence.assignable("qwen-8b")
+    assert other not in presence.assignable("llama")
 
 
 def test_a_large_fleet_assigns_whole_sites_that_are_connected_to_the_publisher(gossip):

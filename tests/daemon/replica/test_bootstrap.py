@@ -1,0 +1,97 @@
+"""A join by blocks follows the stream, resumes, and never holds up its source."""
+
+import asyncio
+import shutil
+
+import numpy as np
+import pytest
+from daemon.single import Single, head_of, member_of, until
+from support.checkpoints import files_of, stepped, weights, write
+
+from patchswarm.daemon.replica import bootstrap
+from patchswarm.storage.slots.partial_copy import DIRECTORY_NAME
+
+BLOCKS = 8  # six of weights, and two side files
+
+
+@pytest.fixture(autouse=True)
+def quick_polls(monkeypatch):
+    monkeypatch.setattr(bootstrap, "LOOK_S", 0.02)
+
+
+class Source:
+    """A head node whose stream has no snapshot, and that serves only as many blocks as it is allowed."""
+
+    def __init__(self, head, root):
+        self.head, self.root, self.random = head, root, np.random.default_rng(1)
+        self.tensors = {f"layer.{number}": weights((1100, 2000), self.random) for number in range(5)}
+        self.version, self.allowed, self.served = 0, 0, []
+        self._read, self._lock = head.fleet.contacts.blocks.read, asyncio.Lock()
+        head.fleet.contacts.blocks.read = self.read
+
+    async def read(self, manifest, block, **options):
+        async with self._lock:
+            data = await self._read(manifest, block, **options) if len(self.served) < self.allowed else None
+            if data is not None:
+                self.served.append(block)
+            return data
+
+    async def serve(self, count):
+        self.allowed += count
+        await until(lambda: len(self.served) == self.allowed, 60)
+
+    async def publish(self, note=b"note"):
+        self.version += 1
+        self.tensors = stepped(self.tensors, self.random, 0.002)
+        directory = write(self.root / "trainer" / str(self.version), self.tensors, side={"a/note": note})
+        await self.head.publish("s", directory, register_only=self.version == 1)
+        self.truth = files_of(directory)
+
+    async def finish(self, host):
+        self.allowed = 1000
+        slot = await host.committed("s", self.version, 90)
+        assert files_of(slot.path) == self.truth
+        await until(lambda: not (slot.path.parent / DIRECTORY_NAME).exists())
+
+
+@pytest.mark.parametrize("slots", [1, 2])
+async def test_a_join_converges_when_each_version_lasts_for_two_blocks(root, slots):
+    async with head_of(root, slots=slots) as head:
+        source = Source(head, root)
+        await source.publish()
+        async with member_of(head, root) as host:
+            for _ in range(3):
+                await source.serve(2)
+                await source.publish()
+            await source.finish(host)
+            assert sorted(source.served) == list(range(BLOCKS))
+
+
+async def test_a_join_resumes_after_a_restart_and_refetches_only_what_changed_shape_or_was_damaged(head, root):
+    source = Source(head, root)
+    await source.publish()
+    async with member_of(head, root) as host:
+        await source.serve(6)
+        await until(lambda: (progress := host.fleet.view.fetching("s"))[1] == progress[2] * 6 // BLOCKS)
+    config = host.config.storage.slot_dir / "s" / DIRECTORY_NAME / "config.json"
+    config.write_bytes(bytes(config.stat().st_size))
+    await source.publish(note=b"a longer note")
+    async with Single(host.home, host.config).running() as again:
+        await source.finish(again)
+    assert sorted(block for block in source.served if block > 1) == list(range(2, BLOCKS))
+
+
+async def test_a_host_whose_next_patch_exists_nowhere_catches_up_by_blocks(head, root):
+    source = Source(head, root)
+    await source.publish()
+    async with member_of(head, root) as host:
+        await source.finish(host)
+    await source.publish()
+    await source.publish()
+    (lost,) = (patch for patch in head.fleet.swarm.fetch.stock.series.values() if patch.version == (1, 2))
+    for name, _ in lost.chunks.values():
+        head.store.remove(name)
+    head.fleet.forget_chunks(lost.attempt)
+    shutil.rmtree(root / "trainer")
+    async with Single(host.home, host.config).running() as again:
+        await source.finish(again)
