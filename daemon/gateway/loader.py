@@ -82,7 +82,7 @@ class Loader:
             try:
                 return await self._stage(load, size_bytes)
             except (EngineAnswerError, EngineRefusedError) as error:
-                reason = f"the delta is not available: {error}"
+                reason = f"the delta is not available: {error.args[0]}"
         await self._check(load)
         return Plan("full", reason)
 
@@ -150,7 +150,7 @@ class Loader:
             shapes = await asyncio.to_thread(_shapes, Path(load.path))
             replies = [] if self._no_plugin else await self._engine.call_plugin(Inspect(load.path))
         except (BadInputError, EngineAnswerError) as error:
-            raise VersionRefusedError(f"{refused}: {error}") from None
+            raise VersionRefusedError(f"{refused}: {error.args[0]}") from None
         complete = bool(replies) and all(reply.complete for reply in replies)
         if not complete and (problem := tensor_names.find_problem(shapes, self._base, self._loaded)):
             raise VersionRefusedError(f"{refused}: {problem}")

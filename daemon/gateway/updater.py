@@ -289,7 +289,7 @@ class Updater:
         try:
             await self._move(follower.target, version)
         except VersionRefusedError as error:
-            self.failure = f"{error}; {error.remedy}"
+            self.failure = str(error)
             self._refused.add(version.manifest)
             _log.error("version refused", stream=version.stream, version=version.version, reason=self.failure)
         except (EngineError, GroupNotReadyError, LocalError) as error:

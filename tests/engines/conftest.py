@@ -93,6 +93,9 @@ def real_engine(tmp_path_factory):
                 folder = tmp_path_factory.mktemp(setup)
                 checkpoints = write_checkpoints(folder, setup)
                 options = {"key": KEY, "plugin": "noplugin" not in setup, "arguments": ARGUMENTS[setup].split()}
+                if setup == "sglang-tp2":  # on a CPU it wants a NUMA node or a core list per rank
+                    cores = os.sched_getaffinity(0)
+                    options["environment"] = {"SGLANG_CPU_OMP_THREADS_BIND": f"{min(cores)}|{max(cores)}"}
                 engine = stack.enter_context(RealEngine(setup.split("-")[0], checkpoints.final, folder, **options))
                 request = urllib.request.Request(f"{engine.url}/v1/completions", json.dumps(probe()).encode(), HEADERS)
                 with urllib.request.urlopen(request) as response:

@@ -3,9 +3,7 @@
 import base64
 import pickle
 
-import pytest
 import torch
-from daemon.single import head_of
 from real_engines import models
 
 from patchswarm.daemon.local.engines import routes, sglang_loader
@@ -36,21 +34,14 @@ async def corrupt(rig):
 class TestLayouts:
     SETUPS = ("dense", "lora", "moe", "fp8", "tp2")
 
-    @pytest.fixture
-    async def head(self, root):
-        async with head_of(root, slots=5) as running:
-            yield running
-
     async def test_deltas_equal_a_fresh_engine(self, rig, setup):
         first = await rig.output(1)
         assert first != rig.fresh
         for checkpoint in (rig.checkpoints.middle, rig.checkpoints.final):
-            await rig.head.node.service.lease("qwen", None, 600)
             report = await rig.update(checkpoint)
             assert (report.method, report.loads) == ("delta", 1), report
         assert await rig.output(3) == rig.fresh
         result = await verify(rig)
-        print(setup, report, result)
         assert result["match"]
         assert len(result["ranks"]) == (2 if "tp2" in setup else 1)
         for rank in result["ranks"]:

@@ -138,7 +138,8 @@ class _Recorder(TorchDispatchMode):
         self._sources = {_storage(tensor): name for name, tensor in self._inputs.items()}
         self._targets: dict[int, dict[str, torch.Tensor]] = {}
         for name, tensor in model_tensors(model).items():
-            self._targets.setdefault(_storage(tensor), {})[name] = tensor.detach()
+            with contextlib.suppress(RuntimeError):  # quantized tensor subclasses may have no storage
+                self._targets.setdefault(_storage(tensor), {})[name] = tensor.detach()
 
     def feed(self) -> Iterator[tuple[str, torch.Tensor]]:
         for name, tensor in self._inputs.items():

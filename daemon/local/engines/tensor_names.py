@@ -30,7 +30,7 @@ def weight_files(folder: Path) -> list[Path]:
 
 def read_shapes(folder: Path) -> Shapes:
     """Return the shapes of the tensors that an engine needs from a folder. Raises BadInputError."""
-    shapes = {}
+    shapes: Shapes = {}
     try:
         for path in weight_files(folder):
             with safe_open(path, "numpy") as file:

@@ -14,7 +14,6 @@ from ...gateway.response_stamp import Members, encode
 from ...gateway.version_policy import Applied
 from .base import (
     NO_PLUGIN,
-    PROBE_S,
     EngineAnswerError,
     EngineRefusedError,
     HttpEngine,
@@ -42,7 +41,7 @@ class VllmEngine(HttpEngine):
         """Pause. By default vLLM clears its caches, so running requests are prefilled again afterwards."""
         path = f"/pause?mode={'wait' if idle else 'keep'}" + ("&clear_cache=false" if keep_cache else "")
         await self.table("POST", path, timeout_s=self._load_timeout_s)
-        if (await self.table("GET", "/is_paused", timeout_s=PROBE_S)).get("is_paused") is not True:
+        if (await self.table("GET", "/is_paused")).get("is_paused") is not True:
             raise EngineAnswerError("vllm did not pause")
 
     async def resume(self) -> None:
@@ -81,8 +80,8 @@ class VllmEngine(HttpEngine):
             raise EngineAnswerError(f"vllm reports version {label!r} after loading {load.applied.version}")
 
     async def running(self) -> Running:
-        """GET /weight_info. It names no path."""
-        label = (await self.table("GET", "/weight_info", timeout_s=PROBE_S)).get("weight_version")
+        """GET /weight_info. It waits for the current forward pass, so it gets the longer timeout."""
+        label = (await self.table("GET", "/weight_info")).get("weight_version")
         return Running(label if isinstance(label, str) else None, None)
 
     async def abort(self, request: Members) -> None:

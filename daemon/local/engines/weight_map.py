@@ -104,17 +104,21 @@ class WeightMap:
 
     def translate(self, delta: Delta, base: Checkpoint | None = None) -> list[Elements]:
         """Return this rank's writes for the direct tensors of a delta, or with `base`, what they overwrite."""
-        parameters, writes = model_tensors(self._model), []
+        parameters = model_tensors(self._model)
+        parts: dict[str, list[Elements]] = {}
         for name, changed in delta.items():
             for placement in self.direct.get(name, ()):
                 chosen, targets = placement.locate(changed.indices)
-                if chosen.size:
+                if not chosen.size:
+                    continue
+                if base is None:
                     dtype = getattr(torch, TORCH.get(changed.dtype, "uint8"))
                     values = torch.from_numpy(changed.values[chosen].view(np.uint8)).view(dtype)
-                    if base is not None:
-                        values = _take(base[name], changed.indices[chosen])
-                    writes.append(self._elements(parameters, placement, targets, values))
-        return writes
+                else:
+                    values = _take(base[name], changed.indices[chosen])
+                parts.setdefault(placement.parameter, []).append(self._elements(parameters, placement, targets, values))
+        # One write per parameter: a fused one can hold hundreds of experts, and each write is a transfer to the device.
+        return [_joined(parts.pop(parameter)) for parameter in list(parts)]
 
     def sample(self, checkpoint: Checkpoint) -> list[Elements]:
         """Draw a new random sample of what the model must hold. Its size does not depend on the model's."""
@@ -162,6 +166,11 @@ def _has_hidden_state(module: torch.nn.Module) -> bool:
         return True  # vLLM's CPU kernels keep a packed copy there
     method = getattr(module, "quant_method", None)
     return not (method is None or "Unquantized" in type(method).__name__ or getattr(method, "block_quant", False))
+
+
+def _joined(parts: list[Elements]) -> Elements:
+    indices, values = torch.cat([part.indices for part in parts]), torch.cat([part.values for part in parts])
+    return Elements(parts[0].tensor, parts[0].target, indices, values)
 
 
 def _take(tensor: torch.Tensor, indices: Indices) -> torch.Tensor:

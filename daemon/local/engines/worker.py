@@ -9,6 +9,7 @@ from collections.abc import Iterator, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 import msgspec
 import torch
@@ -33,7 +34,7 @@ class MappedCheckpoint(Mapping[str, torch.Tensor]):
     """A checkpoint folder's tensors, memory-mapped on access."""
 
     def __init__(self, path: str) -> None:
-        files = [safe_open(file, "pt") for file in weight_files(Path(path))]
+        files: list[Any] = [safe_open(file, "pt") for file in weight_files(Path(path))]
         self._files = {name: file for file in files for name in file.keys()}  # noqa: SIM118 -- not a mapping
 
     def __getitem__(self, name: str) -> torch.Tensor:

@@ -156,6 +156,8 @@ def _install_sglang_for_cpu(venv: Path) -> None:
     ]
     _pip(venv, "torch==2.14.1", "torchvision==0.29.1", "dill", "jsonschema", *needed)
     (_site_packages(venv) / "sgl_kernel.py").write_text(SGL_KERNEL)
+    for path in (_site_packages(venv) / "sglang/srt/lora").rglob("*.py"):  # pinned memory needs a GPU driver
+        path.write_text(path.read_text().replace("pin_memory=True", "pin_memory=False").replace(".pin_memory()", ""))
 
 
 def _site_packages(venv: Path) -> Path:

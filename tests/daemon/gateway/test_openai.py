@@ -61,7 +61,7 @@ async def test_what_it_answers_must_name_the_version(open_gateway, node, server)
 async def test_without_such_a_path_requests_pass_and_versions_are_refused(open_gateway, node, server):
     await node.commit(1)
     gateway = await open_gateway(server)
-    await gateway.until(lambda s: s.streams[0].held == [1] and "asked" not in str(s.reasons))
+    await gateway.until(lambda s: s.streams[0].held == [1] and "checked yet" not in str(s.reasons))
     assert "weight_version_end" not in (await gateway.generate("/v1/completions")).json()
     answer = await gateway.generate("/v1/completions", weight_version={"min_version": 1})
     assert answer.status == 409
