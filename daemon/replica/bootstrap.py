@@ -94,7 +94,7 @@ class Bootstrap:
 
     def _can_join(self) -> bool:
         """Return whether a connected peer advertises a newer version than this host has, and nothing is being built."""
-        if self._stream in self._fleet.swarm.fetch.routing.seeding:
+        if self._stream in self._fleet.swarm.fetch.routing.seeding or self._replica.slots.is_updating_in_place:
             return False
         served = self._served()
         heads = (head for link in self._fleet.swarm.connected() if link.record for head in link.record.all_heads)
