@@ -140,7 +140,7 @@ class Haproxy:
                 if name not in present:
                     await self._run(f"add server {BACKEND}/{name} {self._options(worker)}", "New server registered")
                 if not present.get(name):
-                    await self._run(f"enable health {BACKEND}/{name}; enable server {BACKEND}/{name}")
+                    await self._enable(f"{BACKEND}/{name}", check_first=worker.tls)
                     _log.info("gateway added", server=name, url=worker.url)
             except RouterError as error:  # raised last, so that one server does not hold up the others
                 refused = error
@@ -153,8 +153,14 @@ class Haproxy:
         if refused is not None:
             raise refused
 
+    async def _enable(self, server: str, *, check_first: bool) -> None:
+        """HAProxy does not retry after a certificate name mismatch, so a TLS server must first pass a health check."""
+        changes = ["state drain", "health down"] if check_first else []
+        commands = [f"set server {server} {change}" for change in (*changes, "state ready")]
+        await self._run("; ".join([f"enable health {server}", *commands]))
+
     def _options(self, worker: Worker) -> str:
-        options = f"{worker.ip}:{worker.port} check inter 2s fastinter 500ms rise 1 fall 2 tcp-ut 30s"
+        options = f"{worker.ip}:{worker.port} check inter 2s fastinter 500ms downinter 500ms rise 1 fall 2"
         if worker.tls:
             options += " ssl check-ssl verify required ca-file " + re.sub(r"([\\ ;])", r"\\\1", _trust(self._ca_file))
             # HAProxy cannot match IP addresses in a certificate. With a private CA, the chain alone is checked then.

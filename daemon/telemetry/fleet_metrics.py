@@ -28,6 +28,8 @@ class FleetCollector(Collector):
         for fleet in self._fleets():
             hosts = [host for host in fleet.hosts if host.role != "publisher" or host.gateways]
             online = [host for host in hosts if host.online]
+            if online and all(host.source == "pending" for host in online):
+                continue  # the first scrape only subscribes
             for state, count in (
                 ("online", len(online)),
                 ("departed", len(hosts) - len(online)),

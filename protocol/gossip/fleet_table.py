@@ -122,7 +122,7 @@ class FleetTable:
                 source = Source.PENDING if record.revision and answers and online else Source.RECORD
                 report = _from_record(record, stream, source)
                 age_s = max(self._gossip.members.unix_s - said_at_s(record), 0)
-            if report.role is Role.NONE:
+            if report.role is Role.NONE or (record.unlisted and not online):
                 continue
             if (node in publishers or stream in record.seeding) and report.role is Role.ROLLOUT:
                 report = StreamReport(stream, Role.PUBLISHER, report.committed, report.gateways, report.problem)

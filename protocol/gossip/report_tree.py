@@ -31,8 +31,8 @@ RETRY_S: Final = 1.5
 """Time between rounds while a host owes an answer."""
 MIN_ROUND_S: Final = 0.25
 EXPIRY_S: Final = 3 * ROUND_S
-INTEREST_S: Final = 120.0
-"""How long a stream stays observed after the last query."""
+INTEREST_S: Final = 360.0
+"""How long a stream stays observed after the last query: longer than any usual scrape interval."""
 
 _BATCH_BYTES: Final = 32 * 1024
 _BUDGET_BYTES: Final = 1024 * 1024

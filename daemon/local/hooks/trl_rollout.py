@@ -103,7 +103,7 @@ class FleetRollout:
         Raises RolloutError, BarrierTimeoutError or BadInputError.
         """
         if getattr(trainer, "tools", None) or trainer.args.use_vllm:
-            raise BadInputError("FleetRollout cannot be combined with use_vllm or tools: TRL would generate by itself")
+            raise BadInputError("with use_vllm or tools, TRL generates by itself: remove them to use FleetRollout")
         prompt_ids = [_tokenize(prompt, trainer) for prompt in prompts]
         start_s = time.monotonic()
         low, high = collective.on_rank_zero(self._wait_for_hosts)

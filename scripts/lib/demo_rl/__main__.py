@@ -1,0 +1,88 @@
+"""Run GRPO against two vLLM hosts. Fails unless every rollout met its constraint and the final bytes are equal."""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import shutil
+import sys
+import tempfile
+from dataclasses import asdict
+from pathlib import Path
+from typing import Final
+
+from local_fleet import CommandError, termination_as_exit
+from real_engines.install import install
+from real_engines.launch import LaunchError, isolate
+
+from patchswarm.daemon.errors import DaemonError
+from patchswarm.daemon.route.haproxy import find_haproxy
+
+from .cluster import run_cluster
+
+MODEL: Final = "HuggingFaceTB/SmolLM2-135M-Instruct"
+MIN_STEPS: Final = 5
+
+
+def download() -> Path:
+    """Return the model's folder in the Hugging Face cache."""
+    from huggingface_hub import snapshot_download
+
+    files = ["config.json", "generation_config.json", "model.safetensors", "tokenizer*.json"]
+    return Path(snapshot_download(MODEL, allow_patterns=files))
+
+
+def demo(root: Path, model: Path | None, steps: int, json_path: Path | None) -> list[str]:
+    """Run the loop, with a tiny model if `model` is None. Returns the failed checks."""
+    from real_engines.models import write_model
+
+    from .run import Run
+
+    model = model or write_model(root / "model")
+    print(f"starting a head node, a router and two vLLM hosts; logs are in {root}", flush=True)
+    with run_cluster(root, model) as cluster:
+        for name in [name for name in os.environ if name.startswith("PATCHSWARM_")]:
+            del os.environ[name]
+        os.environ.update(PATCHSWARM_HOME=str(cluster.head.home), PATCHSWARM_GATEWAY_TOKEN=cluster.token)
+        run = Run(cluster, model, steps, root / "output")
+        run.train()
+    if json_path is not None:
+        json_path.write_text(json.dumps({"steps": [asdict(each) for each in run.steps], "failures": run.failures}))
+    return run.failures
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="demo_rl", description=__doc__)
+    parser.add_argument("--tiny", action="store_true", help=f"use a small random model instead of {MODEL}")
+    parser.add_argument("--steps", type=int, default=6)
+    parser.add_argument("--json", type=Path, metavar="FILE")
+    arguments = parser.parse_args()
+    if arguments.steps < MIN_STEPS:
+        parser.error(f"a host needs at least {MIN_STEPS} steps to die and rejoin")
+    quiet = ("HF_HUB_DISABLE_TELEMETRY", "HF_HUB_DISABLE_PROGRESS_BARS", "TRL_EXPERIMENTAL_SILENCE")
+    os.environ.update(dict.fromkeys(quiet, "1"), TRANSFORMERS_VERBOSITY="error")
+    find_haproxy()
+    install("vllm")
+    model = None if arguments.tiny else download()
+    isolate()
+    root = Path(tempfile.mkdtemp(prefix="patchswarm-"))
+    try:
+        with termination_as_exit():
+            failures = demo(root, model, arguments.steps, arguments.json)
+    finally:
+        for home in root.glob("*/config.toml"):  # a failure keeps the logs, but not the checkpoints
+            shutil.rmtree(home.parent, ignore_errors=True)
+    for failure in failures:
+        print(f"FAILED: {failure}", file=sys.stderr)
+    if not failures:
+        shutil.rmtree(root)
+        print("ok: every rollout met its constraint; both hosts' files and engines equal the trainer's BF16 weights")
+    return int(bool(failures))
+
+
+if __name__ == "__main__":
+    try:
+        sys.exit(main())
+    except (CommandError, DaemonError, LaunchError) as error:
+        sys.exit(f"error: {error}")
