@@ -8,6 +8,8 @@ from typing import Final
 
 from ..client import Client
 from ..errors import UnknownStreamError, UnknownVersionError, VersionNotReadyError
+from ..transport.channel import Channel, NoChannelError
+from ..transport.messages import Describe, Described
 from .arrays import Spec
 from .errors import LayoutChangedError
 
@@ -35,10 +37,22 @@ def last_layout(client: Client, stream: str, remembered: Last | None) -> Last | 
         if remembered is not None and client.version(stream).manifest == remembered.manifest:
             return remembered
         listing = client.tensor_list(stream)
-    except (UnknownStreamError, UnknownVersionError, VersionNotReadyError):
+    except UnknownStreamError:
         return None
+    except (UnknownVersionError, VersionNotReadyError):
+        return _without_slot(client, stream)
     known = {tensor.name: (tensor.dtype, tuple(tensor.shape)) for tensor in listing.tensors}
     return Last(listing.version.manifest, known)
+
+
+def _without_slot(client: Client, stream: str) -> Last | None:
+    """Ask a trainer node of a sharded stream, which has the latest version's layout but not its files."""
+    try:
+        with Channel(client.socket, stream, None) as channel:
+            known = channel.call(Describe(), Described).tensors
+    except NoChannelError:
+        return None
+    return None if known is None else Last("", known)
 
 
 def known_of(specs: Mapping[str, Spec]) -> Known:

@@ -13,20 +13,26 @@ import shutil
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import AbstractContextManager
-from dataclasses import dataclass, field
-from math import prod
+from dataclasses import dataclass, field, replace
+from functools import partial
+from math import inf, prod
 from pathlib import Path
 from typing import Any, Final
+
+import msgspec
 
 from ...errors import BadInputError
 from ..client import Client
 from ..fleet import BarrierResult, FleetStatus, Until
 from ..schemas import PublishProgress, PublishResult
+from ..sharded.publisher import Job, ShardedPublisher
+from ..transport.channel import Channel, NoChannelError
+from ..transport.direct import DirectCheckpoint
 from . import collective, ranks, staging
 from .arrays import PIECE_BYTES, Cast, Reader, Spec
 from .errors import BadTensorError
 from .export import METADATA, Export, export_tensors, gathered, untied
-from .file_filter import DEFAULT_EXCLUDES, copy_side_files, is_delta
+from .file_filter import DEFAULT_EXCLUDES, copy_side_files, is_delta, side_files_in
 from .layout_check import Known, Last, check_layout, known_of, last_layout
 from .model_export import ModelExporter, unwrap
 from .precision import choose_cast, is_auto, master_warnings, served_layout
@@ -71,7 +77,8 @@ class Publisher:
         stream: The stream's name.
         client: The local daemon. By default it is found through the environment.
         staging: A directory with room for one version, which this process can write and the daemon can read.
-            The default is $PATCHSWARM_STAGING, or `.staging` in the daemon's `slot_dir`.
+            The default is $PATCHSWARM_STAGING, or `.staging` in the daemon's `slot_dir`. Blocking publishes of a
+            model or a mapping use shared memory instead.
         side_files: The base checkpoint. Its configuration and tokenizer go into every version made from tensors, and
             its weights define `dtype="auto"`.
         shard_bytes: The most tensor bytes in one safetensors file.
@@ -104,6 +111,7 @@ class Publisher:
         self._exporter = ModelExporter(self._side_files)
         self._last: Last | None = None
         self._pending: Future[int] | None = None
+        self._sharded: ShardedPublisher | None = None
 
     def publish(
         self,
@@ -175,12 +183,19 @@ class Publisher:
         `tokenizer` (or a processor) replaces the base checkpoint's. With `fp8_block`, usually 128, linear layers are
         published as FP8 with one scale per square block of that side. See `publish` for the rest, and for errors.
         """
-        request = _Request(label, self._begin(), dtype, layout_change, progress=progress, timeout_s=timeout_s)
-        export = self._exporter.export(
-            model, tokenizer=tokenizer, dtype=dtype, keep=keep, fp8_block=fp8_block, latest=request.latest
-        )
-        publish = self._publish_distributed if collective.world_size() > 1 else self._publish_export
-        return self._record(publish(export, request))
+        if not 0 < timeout_s < inf:
+            raise BadInputError(f"timeout_s={timeout_s}: give a positive number of seconds")
+
+        def export(latest: Known | None) -> Export:
+            return self._exporter.export(
+                model, tokenizer=tokenizer, dtype=dtype, keep=keep, fp8_block=fp8_block, latest=latest
+            )
+
+        request = _Request(label, None, dtype, layout_change, progress=progress, timeout_s=timeout_s)
+        if collective.world_size() > 1:
+            return self._record(self._publish_distributed(export, request))
+        request = replace(request, latest=self._begin())
+        return self._record(self._publish_export(export(request.latest), request))
 
     def publish_async(
         self,
@@ -332,17 +347,60 @@ class Publisher:
     # -- sending ---------------------------------------------------------------------------------------------
 
     def _publish_export(self, export: Export, request: _Request) -> PublishResult:
-        with self._stage_export(export, export.tensors(), request) as staged:
-            return self._send_staged(staged, request)
+        """Publish through shared memory, or through staged files if the daemon offers none."""
+        self._check(export.specs, request, export.omitted)
 
-    def _publish_distributed(self, export: Export, request: _Request) -> PublishResult:
-        tensors = export.tensors()
+        def publish(version: int | None) -> PublishResult:
+            try:
+                channel = Channel(self.client.socket, self.stream, None)
+            except NoChannelError:
+                with self._stage_export(export, export.tensors(), request) as staged:
+                    return self._send_once(staged.path, request, version)
+            with channel:
+                return DirectCheckpoint(self._with_side_files(export), self._reader, self._shard_bytes).publish(
+                    channel, label=request.label, version=version, base=request.base, progress=request.progress
+                )
 
-        def publish() -> PublishResult:
-            with self._stage_export(export, tensors, request) as staged:
+        result = publish_once(self.client, self.stream, request.label, publish, self._retry_s)
+        self._last = Last(result.manifest, known_of(export.specs))
+        return msgspec.structs.replace(result, warnings=[*self._warnings(export.specs, request), *result.warnings])
+
+    def _publish_distributed(self, plan: Callable[[Known | None], Export], request: _Request) -> PublishResult:
+        def check(export: Export, specs: Mapping[str, Spec], latest: Known | None) -> list[str]:
+            self._check(specs, replace(request, latest=latest), export.omitted)
+            return self._warnings(specs, replace(request, latest=latest))
+
+        def publish_alone(
+            export: Export, latest: Known | None, gathers: Iterable[tuple[str, Any]] | None
+        ) -> PublishResult:
+            if gathers is None:
+                return self._publish_export(export, replace(request, latest=latest))
+            with self._stage_export(export, gathers, replace(request, latest=latest)) as staged:
                 return self._send_staged(staged, request)
 
-        return collective.on_rank_zero(publish, tensors)
+        self._sharded = self._sharded or ShardedPublisher(
+            self.stream, self.client.socket, self._reader, self._shard_bytes, self._retry_s
+        )
+        job = Job(
+            request.label,
+            request.timeout_s,
+            request.progress,
+            flush=self.flush,
+            latest=self._known,
+            export=lambda latest: self._with_side_files(plan(latest)),
+            check=check,
+            publish_alone=publish_alone,
+        )
+        return self._sharded.publish(job)
+
+    def _with_side_files(self, export: Export) -> Export:
+        base = self._side_files
+        if base is None or export.side_files:
+            return export
+        try:
+            return replace(export, side_files={path: (base / path).read_bytes() for path in side_files_in(base)})
+        except OSError as error:
+            raise BadInputError(f"cannot read {error.filename}: {error.strerror}") from None
 
     def _start(self, snapshot: AbstractContextManager[Prepared], request: _Request) -> Future[int]:
         stack = contextlib.ExitStack()
@@ -368,18 +426,21 @@ class Publisher:
         return staged.finish(result)
 
     def _send(self, directory: Path, request: _Request, *, allow_incomplete: bool = False) -> PublishResult:
-        def publish(version: int | None) -> PublishResult:
-            return self.client.publish(
-                directory,
-                stream=self.stream,
-                version=version,
-                label=request.label,
-                base=request.base,
-                allow_incomplete=allow_incomplete,
-                progress=request.progress,
-            )
-
+        publish = partial(self._send_once, directory, request, allow_incomplete=allow_incomplete)
         return publish_once(self.client, self.stream, request.label, publish, self._retry_s)
+
+    def _send_once(
+        self, directory: Path, request: _Request, version: int | None, *, allow_incomplete: bool = False
+    ) -> PublishResult:
+        return self.client.publish(
+            directory,
+            stream=self.stream,
+            version=version,
+            label=request.label,
+            base=request.base,
+            allow_incomplete=allow_incomplete,
+            progress=request.progress,
+        )
 
     def _record(self, result: PublishResult) -> int:
         for warning in result.warnings:
