@@ -167,8 +167,11 @@ def _is_pretrained(model: Any) -> bool:
 
 
 def _without_ties(model: Any, state: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, str]]:
+    cloned = hasattr(model, "_flat_param")  # the original FSDP's state dict has a separate copy under each name
     ignored = getattr(model, "_keys_to_ignore_on_save", None) or ()
     copies = getattr(model, "all_tied_weights_keys", None) or ()
+    if cloned and isinstance(copies, Mapping):
+        state = {name: state.get(copies.get(name, name), tensor) for name, tensor in state.items()}
     order = sorted((name for name in state if name not in ignored), key=lambda name: name in copies)
     kept, aliases = untied({name: state[name] for name in order})
     return {name: tensor for name, tensor in state.items() if name in kept}, aliases

@@ -32,7 +32,7 @@ from verl.utils.import_utils import import_external_libs
 from patchswarm import Publisher
 from patchswarm.integrations.openrlhf import publish_updates
 
-pytestmark = [pytest.mark.filterwarnings("ignore"), pytest.mark.timeout(1200)]
+pytestmark = pytest.mark.timeout(1200)
 
 KWARGS = "actor_rollout_ref.rollout.checkpoint_engine.engine_kwargs.patchswarm"
 

@@ -1,6 +1,8 @@
 """The callback inside TRL's real GRPOTrainer, on a tiny model."""
 
 import json
+import re
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -82,6 +84,14 @@ def test_saved_masters_are_warned_of(head, grpo):
     callback = PatchswarmCallback()
     grpo(callback, 1).train()
     assert "FP32 master weights" in callback.publisher.last.warnings[0]
+
+
+def test_the_documented_recipe_builds_a_trainer(grpo, base):
+    page = (Path(__file__).parents[4] / "docs" / "integrations.md").read_text()
+    names, plain = {}, grpo(PatchswarmCallback("qwen"), 1)
+    exec(re.search(r"```python\n(from trl.*?)```", page, re.DOTALL)[1], names)
+    trainer = names["make_trainer"](str(base), reward, plain.train_dataset, plain.args)
+    assert isinstance(trainer.rollout_func, names["FleetRollout"])
 
 
 def begin(callback, model, *, first=True):

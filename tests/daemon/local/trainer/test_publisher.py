@@ -3,6 +3,8 @@
 import errno
 import fcntl
 import json
+import subprocess
+import sys
 
 import numpy as np
 import pytest
@@ -358,3 +360,10 @@ def test_shares_are_disjoint_whole_and_about_as_large_as_each_other():
     assert sorted(name for each in shares for name in each) == sorted(state)
     sizes = [sum(array.nbytes for array in each.values()) for each in shares]
     assert max(sizes) - min(sizes) <= 7 * 8
+
+
+def test_the_publisher_and_the_hooks_import_neither_numba_nor_torch():
+    hooks = ", ".join(f"patchswarm.integrations.{name}" for name in ("trl", "slime", "miles", "openrlhf", "verl"))
+    program = f"from patchswarm import Publisher; import sys, {hooks}; print(*sys.modules)"
+    modules = subprocess.check_output([sys.executable, "-P", "-c", program], text=True).split()
+    assert {"numba", "torch", "transformers"}.isdisjoint(modules)

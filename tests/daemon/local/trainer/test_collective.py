@@ -1,0 +1,57 @@
+"""Two real ranks publish a tied model in the background, under each of torch's data-parallel wrappers."""
+
+import os
+import subprocess
+import sys
+
+import pytest
+from support.hf_models import save_base
+from support.trainer_head import tensors_of
+
+RANK = """
+import os, sys, torch, torch.distributed as dist
+from torch.distributed.fsdp import FullyShardedDataParallel, fully_shard
+from transformers import AutoModelForCausalLM
+from patchswarm import Publisher, share
+from patchswarm.daemon.errors import DaemonError
+
+rank, base = int(sys.argv[1]), sys.argv[2]
+dist.init_process_group("gloo", init_method=f"file://{base}.store", rank=rank, world_size=2)
+publisher = Publisher("qwen")
+for wrap in (
+    torch.nn.parallel.DistributedDataParallel,
+    lambda model: FullyShardedDataParallel(model, device_id=torch.device("cpu")),
+    lambda model: fully_shard(model, mesh=dist.init_device_mesh("cpu", (2,))),
+):
+    model = wrap(AutoModelForCausalLM.from_pretrained(base, dtype=torch.float32))
+    assert (publisher.publish_model_async(model) is None) == (rank == 1)
+try:
+    publisher.publish_model_async(model, dtype="float64")
+    sys.exit("another layout was accepted")
+except DaemonError as error:
+    assert "layout_change" in str(error)
+publisher.stage(share(model.state_dict(), rank, 2), rank=rank, world=2, label="shares", dtype="auto")
+if rank == 0:
+    publisher.commit(world=2, label="shares")
+dist.barrier()
+os._exit(0)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+def test_every_wrapper_gives_the_base_checkpoint_and_an_error_reaches_both_ranks(head, staging, tmp_path):
+    base = save_base(tmp_path / "base")
+    env = os.environ | {
+        "PATCHSWARM_SOCKET": str(head.socket),
+        "PATCHSWARM_STAGING": str(staging),
+        "GLOO_SOCKET_IFNAME": "lo",
+    }
+    ranks = [subprocess.Popen([sys.executable, "-P", "-c", RANK, rank, base], env=env) for rank in "01"]
+    try:
+        assert [rank.wait() for rank in ranks] == [0, 0]
+    finally:
+        for rank in ranks:
+            rank.kill()
+    for version in (1, 2, 3, 4):
+        assert tensors_of(head.path(version)) == tensors_of(base)
