@@ -93,6 +93,11 @@ SHELL = {
         "patchswarm publisher rotate": Run("rollout"),
         "patchswarm revoke": Run("rollout"),
     },
+    "docs/rl-loop.md": {
+        "patchswarm fleet": Read("needs rollout hosts", ("tests/daemon/service/test_fleet_service.py",)),
+        "patchswarm route": Read("runs until stopped", ("tests/daemon/route/test_haproxy.py",)),
+        "patchswarm gateway": Read("needs a certificate", ("tests/daemon/route/test_haproxy.py",)),
+    },
     "docs/simulator.md": {"scripts/simulate": Read("minutes", ("tests/simulation",))},
     "docs/streams.md": {"patchswarm rollback": Run(), "patchswarm pin": Run(), "patchswarm stream": Run()},
     "docs/sparsity.md": {"patchswarm inspect": Run()},
