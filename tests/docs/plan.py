@@ -73,11 +73,9 @@ SHELL = {
     },
     "docs/http-api.md": {"export SOCKET": Run()},
     "docs/integrations.md": {
-        "python3 -m sglang": _GATEWAY,
-        "VLLM_SERVER_DEV_MODE=1": _GATEWAY,
         "export PATCHSWARM_STREAM": Read("needs slime", ("tests/daemon/local/hooks/test_slime.py",)),
         "patchswarm write-deltas": Read("needs SGLang", ("tests/daemon/local/slime/test_exporter.py",)),
-        "python3 -m verl": Read("needs verl", ("tests/daemon/local/hooks/test_verl.py",)),
+        "python3 -m verl": Read("needs verl", ("tests/daemon/local/hooks/test_on_ray.py",)),
         "patchswarm watch /checkpoints/openrlhf": _WATCHED,
         "patchswarm watch /checkpoints/run17/broadcasts": _WATCHED,
     },
@@ -101,14 +99,7 @@ SHELL = {
     "docs/simulator.md": {"scripts/simulate": Read("minutes", ("tests/simulation",))},
     "docs/streams.md": {"patchswarm rollback": Run(), "patchswarm pin": Run(), "patchswarm stream": Run()},
     "docs/sparsity.md": {"patchswarm inspect": Run()},
-    "docs/trainers.md": {
-        "patchswarm watch": _WATCHED,
-        "python3 -m verl": Read("needs verl", ("tests/daemon/local/hooks/test_verl.py",)),
-        "patchswarm publish /checkpoints/base": Read(
-            "needs slime's folders", ("tests/daemon/local/slime/test_reader.py",)
-        ),
-        "patchswarm write-deltas": Read("goes on for ever", ("tests/daemon/local/slime/test_exporter.py",)),
-    },
+    "docs/trainers.md": {"patchswarm watch": _WATCHED},
 }
 
 

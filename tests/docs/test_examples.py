@@ -13,22 +13,9 @@ from .markdown import Page
 from .plan import EXAMPLES, Run, plan_of
 
 STUBS = {
-    "trl.py": (
-        "class GRPOTrainer:\n"
-        "    def __init__(self, model, callbacks):\n"
-        "        self.callbacks = callbacks\n"
-        "    def train(self):\n"
-        "        for callback in self.callbacks:\n"
-        "            callback.on_train_begin(None, None, None, model=None)\n"
-    ),
+    "trl.py": "GRPOTrainer = None\n",
     "openrlhf/__init__.py": "",
-    "openrlhf/utils/__init__.py": (
-        "class Strategy:\n"
-        "    def save_model(self, model, tokenizer, output_dir, **kwargs): pass\n"
-        "    def is_rank_0(self): return True\n"
-        "def get_strategy(args):\n"
-        "    return Strategy()\n"
-    ),
+    "openrlhf/utils/__init__.py": "get_strategy = None\n",
 }
 """What the examples touch of frameworks that are not installed here."""
 
