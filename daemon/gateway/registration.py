@@ -20,16 +20,18 @@ _log: Final = structlog.get_logger(__name__)
 RENEW_S: Final = 1.0
 
 
-def registration(status: Status, url: str, *, blocked: bool) -> Registration:
-    """Describe a gateway to the daemon. One that is blocked, as by a dead engine, serves nothing."""
+def registration(status: Status, last: Registration, *, blocked: bool) -> Registration:
+    """Return the registration after `last`. A gateway that is blocked, as by a dead engine, serves nothing."""
     methods = {(move.stream, move.version): move.method for move in status.moves}
     streams: dict[str, ServedVersion | None] = dict.fromkeys(each.stream for each in status.streams)
     for each in status.streams:
         if each.applied is not None and not blocked:
             method = methods.get((each.stream, each.applied.version), "")
             streams[each.stream] = ServedVersion(epoch=each.applied.epoch, version=each.applied.version, method=method)
+            if not method and status.state != "idle":  # loaded, but the engine has not resumed yet
+                streams[each.stream] = last.streams.get(each.stream)
     problem = "; ".join(status.reasons)[:1000]
-    return Registration(url=url, streams=streams, problem=problem, worker=status.engine == "none")
+    return Registration(url=last.url, streams=streams, problem=problem, worker=status.engine == "none")
 
 
 async def keep_registered(client: AsyncClient, url: str, status: Callable[[], Status], gate: AdmissionGate) -> None:
@@ -38,11 +40,13 @@ async def keep_registered(client: AsyncClient, url: str, status: Callable[[], St
     A failure is logged once and never stops the gateway.
     """
     name, failure = url.partition("://")[2].replace("/", "_"), ""
+    current = Registration(url=url)
     try:
         while True:
             changed = gate.changes()
+            current = registration(status(), current, blocked=bool(gate.blocked))
             try:
-                await client.register_gateway(name, registration(status(), url, blocked=bool(gate.blocked)))
+                await client.register_gateway(name, current)
                 failure = ""
             except LocalError as error:
                 if failure != error.slug:

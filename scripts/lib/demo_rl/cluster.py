@@ -7,12 +7,13 @@ import http.client
 import json
 import secrets
 import subprocess
+import time
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from local_fleet import LocalFleet, Node, clean_environment, free_port
+from local_fleet import CommandError, LocalFleet, Node, clean_environment, free_port
 from real_engines.launch import RealEngine
 
 STREAM: Final = "policy"
@@ -58,6 +59,18 @@ class Cluster:
     hosts: list[Host]
     endpoint: str
     token: str
+
+    def wait_routed(self, timeout_s: float = 60.0) -> None:
+        """Wait until the endpoint reaches every host. Raises CommandError."""
+        missing, deadline_s = {host.address for host in self.hosts}, time.monotonic() + timeout_s
+        while missing:
+            if time.monotonic() > deadline_s:
+                raise CommandError(f"the router does not reach {', '.join(missing)}; see head-route.log")
+            connection = http.client.HTTPConnection(self.endpoint.removeprefix("http://"), timeout=timeout_s)
+            with contextlib.closing(connection), contextlib.suppress(OSError):
+                connection.request("GET", "/health")
+                missing.discard(connection.getresponse().getheader("X-Patchswarm-Gateway", ""))
+            time.sleep(0.05)
 
 
 @contextlib.contextmanager

@@ -104,6 +104,7 @@ class Run(transformers.TrainerCallback):
             for host in hosts:
                 host.engine.wait_ready()
             print(f"both hosts serve v{self._publisher.wait_fleet(hosts=2, timeout_s=_TIMEOUT_S).version}", flush=True)
+            self._cluster.wait_routed()
         done = threading.Event()
         with ThreadPoolExecutor(1) as pool:
             killing = pool.submit(self._kill_while_busy, done) if step == KILL_STEP else None

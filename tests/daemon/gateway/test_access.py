@@ -34,6 +34,8 @@ async def test_the_daemon_learns_what_the_engine_serves_and_when_it_dies(gateway
     name = gateway.url.removeprefix("http://")
     await node.commit(2)
     await until(lambda: name in node.registered and getattr(node.registered[name].streams["qwen"], "version", 0) == 2)
+    assert node.registered[name].streams["qwen"].method == "full"
+    assert not sglang.paused
     await sglang.stop()
     await until(lambda: node.registered[name].problem and node.registered[name].streams == {"qwen": None})
 
