@@ -55,7 +55,7 @@ def _fill_in(number: Any, info: Any, _context: Any) -> None:
 
 @cache  # the machine code must stay as long as the process
 def _compiled() -> Any:
-    return numba.cfunc(types.void(types.int32, types.CPointer(types.int64), types.voidptr), cache=True)(_fill_in)
+    return numba.cfunc(types.void(types.int32, types.CPointer(types.int64), types.voidptr))(_fill_in)
 
 
 def outlive_cut_files() -> None:
