@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -16,6 +15,7 @@ from typing import Final
 
 import structlog
 
+from ...protocol.bitmap import bits_of
 from ...protocol.errors import BaseMismatchError
 from ...protocol.ids import digest, short
 from ...protocol.wire.encryption import ChunkSealer
@@ -31,6 +31,7 @@ from ...storage.errors import (
     SlotsBusyError,
     StorageError,
 )
+from ...storage.parallel import for_each
 from ...storage.slots.change_log import ChangeLog
 from ...storage.slots.manager import Slot, StreamSlots
 from ...storage.slots.relayout import ByteSource
@@ -48,9 +49,6 @@ APPLIED_LEGS: Final = 4
 
 PROOF_BYTES: Final = 32 << 20
 """Unused; kept for programs that import it."""
-
-REPLAY_RECORDS: Final = 16
-"""Records that one task replays into the standby slot."""
 
 _log: Final = structlog.get_logger(__name__)
 
@@ -137,15 +135,8 @@ class EarlyBuild:
             part = bisect_right(begun.firsts, ordinal) - 1
             begun.building.apply(begun.sealers[part].open(ordinal, self._store.get(name)), hashing=True)
 
-        if len(new) <= AT_A_TIME:
-            for place in new:
-                one(place)
-        else:
-            with ThreadPoolExecutor(min(self._threads, len(new)) or 1, thread_name_prefix="ahead") as pool:
-                for _ in pool.map(one, new):
-                    pass
-        for ordinal, _ in new:
-            begun.applied |= 1 << ordinal
+        for_each(one, new, 1 if len(new) <= AT_A_TIME else self._threads)
+        begun.applied |= bits_of(ordinal for ordinal, _ in new)
 
 
 class VersionBuilder:
@@ -241,12 +232,8 @@ class VersionBuilder:
 
     def _apply_leg(self, leg: Transition, building: SlotWriter, applied: int, *, hashing: bool) -> None:
         self.applying = leg
-        with ThreadPoolExecutor(self._threads, thread_name_prefix="apply") as pool:
-            # Results are consumed as they come, so that the first failure stops the leg.
-            for _ in pool.map(
-                lambda read: building.apply(read(), hashing=hashing), chunk_readers(self._store, leg, applied)
-            ):
-                pass
+        chunks = chunk_readers(self._store, leg, applied)
+        for_each(lambda read: building.apply(read(), hashing=hashing), chunks, self._threads)
 
     def _hash_for(self, of: Opening | Transition) -> BlockHash:
         signed = bool(of.checksums) if isinstance(of, Transition) else self._signs_checksums
@@ -283,15 +270,13 @@ class VersionBuilder:
         return None
 
     def _replay(self, logs: Sequence[ChangeLog], building: SlotWriter) -> SlotWriter:
-        def replay(log: ChangeLog, first: int) -> None:
-            for number in range(first, min(first + REPLAY_RECORDS, len(log))):
-                building.replay(log.record(number))
+        def replay(log: ChangeLog, number: int) -> None:
+            building.replay(log.record(number))
 
         try:
-            with ThreadPoolExecutor(self._threads, thread_name_prefix="replay") as pool:
-                for log in logs:
-                    building.advance(log.layout)
-                    list(pool.map(partial(replay, log), range(0, len(log), REPLAY_RECORDS)))
+            for log in logs:
+                building.advance(log.layout)
+                for_each(partial(replay, log), range(len(log)), self._threads)
         except BaseException:
             building.abort()
             raise

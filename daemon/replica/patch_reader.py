@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Callable, Iterator
 from typing import TypeVar
 
+from ...protocol.bitmap import iterate
 from ...protocol.wire.encryption import ChunkSealer, index_entries, open_blob
 from ...protocol.wire.layout import Layout, decode_layout, known_layout
 from ...protocol.wire.manifest import BlobRef, Opening, Transition
@@ -48,10 +49,11 @@ def chunk_readers(store: ChunkStore, transition: Transition, applied: int = 0) -
 
     Chunks whose ordinal is in the bitmap `applied` are left out.
     """
+    skipped = set(iterate(applied))
     for number, part in enumerate(transition.parts):
         sealer = ChunkSealer(transition, number)
         for ordinal, (name, _) in enumerate(index_entries(read_blob(store, part.index)), part.first):
-            if not applied >> ordinal & 1:
+            if ordinal not in skipped:
                 yield _reader(store, sealer, ordinal, name)
 
 

@@ -161,6 +161,8 @@ class Replica:
     def look_after_slots(self) -> list[Slot]:
         """End leases that ran out, and forget slots that somebody removed, which are returned. Called in a thread."""
         self.slots.expire(time.time())
+        if self.slots.retry_rollback():
+            self._loop.call_soon_threadsafe(self.checked)
         gone = self.slots.forget_vanished()
         if time.monotonic() >= self._next_audit_s:
             self._audit()
@@ -309,14 +311,15 @@ class Replica:
             self._wake.set()
 
     def _waits_for_base(self) -> bool:
-        return self._base.is_open and not self.slots.slots()
+        return self._base.is_open and not self.slots.slots() and not self.slots.is_updating_in_place
 
     def _held(self) -> frozenset[bytes]:
         """Versions whose bytes are here.
 
         One that waits for its verification after a reboot counts: steps from there are fetched meanwhile.
         """
-        held = {slot.manifest for slot in self.slots.slots() if not slot.withdrawn}
+        slots = [self.slots.overwritten(), *self.slots.slots(), self.slots.overwritten()]  # it may start or end now
+        held = {slot.manifest for slot in slots if slot is not None and not slot.withdrawn}
         if self._base.source is not None:
             held.add(self._base.source.manifest)
         return frozenset(held)

@@ -55,7 +55,11 @@ def _fill_in(number: Any, info: Any, _context: Any) -> None:
 
 @cache  # the machine code must stay as long as the process
 def _compiled() -> Any:
-    return numba.cfunc(types.void(types.int32, types.CPointer(types.int64), types.voidptr))(_fill_in)
+    signature = types.void(types.int32, types.CPointer(types.int64), types.voidptr)
+    try:
+        return numba.cfunc(signature, cache=True)(_fill_in)
+    except (RuntimeError, OSError):  # numba found no writable directory for its cache
+        return numba.cfunc(signature)(_fill_in)
 
 
 def outlive_cut_files() -> None:

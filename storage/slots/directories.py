@@ -17,6 +17,7 @@ follow any step; the right column shows how the next start recovers:
 
 from __future__ import annotations
 
+import errno
 import os
 import re
 import stat
@@ -54,6 +55,7 @@ _BESIDE: Final = ".building-beside"
 _TWIN: Final = ".twin-"
 _TRASH: Final = ".trash-"
 _FOREIGN: Final = ".foreign-"
+_TRANSIENT: Final = {errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.EMFILE, errno.ENFILE, errno.ENOMEM}
 _OURS: Final = re.compile(r"v[0-9]+|\.twin-[0-9]+|\.building(-beside)?")
 
 
@@ -300,7 +302,9 @@ class Directories:
                     found.mapped = self._mapped(found.path, good[0].layout)
             phase = Phase.TWIN if any(each.is_ready for each in good) else Phase.READY
             return msgspec.structs.replace(state, phase=phase)
-        except (StorageError, OSError):  # the journal is torn, there is no room, or a file was lost
+        except (StorageError, OSError) as error:  # the journal is torn, there is no room, or a file was lost
+            if state.phase is Phase.UNDO and isinstance(error, OSError) and error.errno in _TRANSIENT:
+                raise  # it is the only copy: the caller tries again later
             return None
 
     def put_back(self, found: Directory, state: SlotState | None) -> None:

@@ -7,7 +7,7 @@ The journal is not synced: after a reboot every slot is verified anyway.
 from __future__ import annotations
 
 import threading
-from collections.abc import Iterator, Sequence
+from collections.abc import Generator, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -103,7 +103,7 @@ def read_journal(path: Path, files: Files) -> list[Touched]:
     return found
 
 
-def read_backwards(path: Path, files: Files) -> Iterator[Touched]:
+def read_backwards(path: Path, files: Files) -> Generator[Touched, None, None]:
     """Yield the same entries newest first, holding one in memory at a time."""
     try:
         fd = files.open_read(path)
@@ -122,7 +122,7 @@ def read_backwards(path: Path, files: Files) -> Iterator[Touched]:
 
 def _decode(body: bytes, path: Path) -> list[Touched]:
     try:
-        return unpack(body, list[Touched], limit=LIMIT)
+        return list(unpack(body, list[Touched], limit=LIMIT))
     except MessageError as error:
         raise SlotStateError(f"{path} has a malformed entry: {error}") from None
 

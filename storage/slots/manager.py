@@ -77,8 +77,21 @@ class StreamSlots(SlotTable):
     @property
     def is_updating_in_place(self) -> bool:
         """Whether the only slot is being written, so that no version can be read for the moment."""
-        building = self._building
-        return building is not None and building.keep_old
+        return self.overwritten() is not None
+
+    def overwritten(self) -> Slot | None:
+        """Return the version that an in-place update is overwriting. `slots` omits it, but an abort restores it."""
+        with self._lock:
+            open_ones = filter(None, (self._under, *self._directories.pending))
+            return next((shown(each) for each in open_ones if each.state.phase is Phase.UNDO), None)
+
+    def retry_rollback(self) -> bool:
+        """Finish rolling back the only slot if an I/O error interrupted that. Returns whether it had to."""
+        with self._lock:
+            if self._building is not None or self._recovering or not self.is_updating_in_place:
+                return False
+        self.recover()
+        return True
 
     def set_aside(self, version_bytes: int) -> None:
         """Reserve space for the next version until `begin` uses it; 0 releases it.

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, Protocol
@@ -15,6 +14,7 @@ from ...protocol.wire.layout import BLOCK_BYTES, File, Layout, match_regions
 from ..checkpoint.mapped_files import Bytes, MappedFiles, RegionTable
 from ..errors import NoSpaceError, SlotDamagedError
 from ..files import Files, exists, make_folders, named, read_at, remove_file, remove_tree, write_at
+from ..parallel import for_each
 from .journal import WHOLE, Journal, Touched, undo_difference
 from .state import FRESH_NAME
 
@@ -191,9 +191,7 @@ def _allocate(files: Files, path: Path, size: int) -> None:
 
 def copy_regions(files: Files, source: ByteSource, new: Layout, targets: Mapping[int, Path], threads: int) -> None:
     """Fill files of layout `new` (number to path) with the regions of `source` that match theirs."""
-    with ThreadPoolExecutor(threads) as pool:
-        for done in [pool.submit(_copy, files, source, *piece) for piece in _pieces(source.layout, new, targets)]:
-            done.result()
+    for_each(lambda piece: _copy(files, source, *piece), _pieces(source.layout, new, targets), threads)
 
 
 def _copy(files: Files, source: ByteSource, path: Path, offset: int, file: int, source_offset: int, size: int) -> None:
@@ -280,9 +278,7 @@ def restore(files: Files, directory: Path, touched: Sequence[Touched], good: Map
         if files.stat(directory / path).st_size != good.layout.files[numbers[path]].size:
             raise SlotDamagedError(f"{directory / path} was truncated and cannot be restored")
         pieces += _cut(directory / path, numbers[path], _merged(spans))
-    with ThreadPoolExecutor(threads) as pool:
-        for done in [pool.submit(_copy, files, good, *piece) for piece in pieces]:
-            done.result()
+    for_each(lambda piece: _copy(files, good, *piece), pieces, threads)
 
 
 def _cut(path: Path, number: int, spans: Iterable[tuple[int, int]]) -> Iterator[tuple[Path, int, int, int, int]]:

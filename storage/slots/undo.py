@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Sequence
+from contextlib import closing
 from pathlib import Path
 from typing import Final
 
@@ -128,15 +129,16 @@ def _undo_journal(path: Path, mapped: MappedFiles, files: Files) -> None:
     def resolve(file: int, offset: int, size: int) -> Bytes:
         return np.empty(size, np.uint8) if file == _REPLACED else mapped.writable(file)[offset : offset + size]
 
-    for touched in read_backwards(path, files):
-        if touched.undo == _CONTINUED:
-            if not exists(files, Path(touched.path)):
-                raise SlotStateError(f"{touched.path} is missing, so the interrupted update cannot be rolled back")
-            _undo_journal(Path(touched.path), mapped, files)
-        elif touched.undo.startswith(_OLD_VALUES):
-            old = msgspec.msgpack.decode(touched.undo[1:], type=_OldValues)
-            positions = None if old.positions is None else np.frombuffer(old.positions, np.uint32).copy()
-            values = np.frombuffer(old.values, f"u{width_bytes(old.kind)}").copy()
-            RecordChanges(old.kind, tuple(map(Segment._make, old.ranges)), positions, None, values).apply(resolve)
-        elif touched.size != WHOLE:
-            undo(files, mapped.directory, [touched])  # written by the first release
+    with closing(read_backwards(path, files)) as entries:
+        for touched in entries:
+            if touched.undo == _CONTINUED:
+                if not exists(files, Path(touched.path)):
+                    raise SlotStateError(f"{touched.path} is missing, so the interrupted update cannot be rolled back")
+                _undo_journal(Path(touched.path), mapped, files)
+            elif touched.undo.startswith(_OLD_VALUES):
+                old = msgspec.msgpack.decode(touched.undo[1:], type=_OldValues)
+                positions = None if old.positions is None else np.frombuffer(old.positions, np.uint32).copy()
+                values = np.frombuffer(old.values, f"u{width_bytes(old.kind)}").copy()
+                RecordChanges(old.kind, tuple(map(Segment._make, old.ranges)), positions, None, values).apply(resolve)
+            elif touched.size != WHOLE:
+                undo(files, mapped.directory, [touched])  # written by the first release

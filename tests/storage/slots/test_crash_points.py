@@ -40,7 +40,7 @@ TREES = {
     4: resharded(1, 3, elements=ELEMENTS),
     5: model(1, 4, elements=ELEMENTS),
 }
-TREES[6] = {**model(1, 5, elements=ELEMENTS), "config.json": b"{}", "tokenizer": b"now a file", "new/file": b"new"}
+TREES[6] = {**model(1, 5, elements=ELEMENTS), "config.json": b"{}", "tokenizer/merges.txt": b"ab", "new/file": b"new"}
 del TREES[6]["tokenizer/vocab.txt"]
 TRANSITIONS = {}
 SAMPLE = 23  # the default run plays about so many points of each scenario
@@ -327,6 +327,7 @@ def test_any_call_may_fail(root, beginnings, name, how, every):
         with suppress(StorageError, OSError):
             play(world)
         assert files.fired, at
+        world.stream.slots.retry_rollback()
         if world.committed:
             assert world.stream.holds(world.stream.slots.current(), world.stream.slots.current().version)
         world.go_on()
@@ -449,17 +450,17 @@ def test_killed_in_the_middle_of_a_chunk(root, beginnings, monkeypatch, name, se
 def test_killed_at_any_call_of_a_repair(root, beginnings, every):
     """Until a version is whole again it is withdrawn, and after a restart it still is."""
     folder, start, _ = beginnings["step and twin"]
-    for at in chosen(start, start + 60, every):
+    for at in chosen(start, start + 230, every):
         files = FaultyFiles(at)
         world = World(copy_of(folder, root / "world"), files)
         with world.stream.source(2) as source:
             digests = block_digests(source, 1)
-        flip(world.stream.slots.current().path / "model-00002.safetensors")
         found = False
         with suppress(Stopped):
             slots = world.stream.slots
             slot = slots.current()
             slots.lease(None, 100, now=0)
+            flip(slot.path / "model-00002.safetensors")
             bad = slots.verify_slot(slot, digests)
             slot = slots.withdraw(slot)
             found = True

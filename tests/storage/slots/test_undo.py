@@ -13,6 +13,7 @@ UPDATES = {
     "sparse": (1, model(1, 1, share=0.01)),
     "dense": (1, model(2)),
     "side files": (1, {**model(1, 1), "config.json": b"{}", "new/file": b"new"}),
+    "folder to file": (1, {path.partition("/")[0]: data for path, data in model(1, 1).items()}),
     "snapshot": (None, {**model(2), "config.json": b"{}", "tokenizer/vocab.txt": bytes(4)}),
 }
 

@@ -1,0 +1,36 @@
+"""Run a function over many items in threads, without creating a future for each item."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Iterable
+from concurrent.futures import ThreadPoolExecutor
+from itertools import islice
+from typing import TypeVar
+
+T = TypeVar("T")
+
+
+def for_each(work: Callable[[T], object], items: Iterable[T], threads: int) -> None:
+    """Call `work` on every item, in up to `threads` threads including the caller's.
+
+    Items are drawn lazily. After a failure no more are drawn, and it is raised once all threads have stopped.
+    """
+    source, lock, failed = iter(items), threading.Lock(), threading.Event()
+
+    def drain(drawn: list[T]) -> None:
+        try:
+            while drawn and not failed.is_set():
+                work(drawn[0])
+                with lock:
+                    drawn = list(islice(source, 1))
+        except BaseException:
+            failed.set()
+            raise
+
+    firsts = list(islice(source, threads))
+    with ThreadPoolExecutor(threads, thread_name_prefix="apply") as pool:
+        others = [pool.submit(drain, [first]) for first in firsts[1:]]
+        drain(firsts[:1])
+        for other in others:
+            other.result()
