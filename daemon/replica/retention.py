@@ -178,7 +178,7 @@ class Retention:
         if not gone:
             return
         # The lists of what the slots hold stay: they are what the slots are verified by.
-        held = {slot.manifest for slot in replica.slots.slots()}
+        held = {slot.manifest for slot in (*replica.slots.slots(), replica.slots.overwritten()) if slot}
         kept = [each for each in known if each not in gone or each.target in held]
         series = self._fleet.swarm.fetch.stock.series
         named = [name for each in gone for name, _ in series[each.attempt].chunks.values()]

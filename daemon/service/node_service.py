@@ -123,7 +123,7 @@ class NodeService:
         """One stream."""
         replica = self._replica(stream)
         gossip = self._fleet.swarm.gossip
-        current = replica.current()
+        current = replica.current() or replica.slots.overwritten() or replica.current()  # a commit may fall between
         head = gossip.head_header(stream)
         lag = self._fleet.view.lag(stream, (current.epoch, current.version) if current else None)
         failure = replica.failure

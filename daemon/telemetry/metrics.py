@@ -95,7 +95,7 @@ class Metrics:
         proven = _gauge("proven", "1 when the committed version was verified against its signed hashes")
         failed = _gauge("failed_timestamp_seconds", "When something last went wrong with the stream; 0 for never")
         for stream, replica in self._replicas.items():
-            current = replica.current()
+            current = replica.current() or replica.slots.overwritten()
             header = self._fleet.swarm.gossip.head_header(stream)
             behind = self._fleet.view.lag(stream, (current.epoch, current.version) if current else None)
             version.add_metric([stream], current.version if current else 0)

@@ -183,7 +183,7 @@ class FileEndpoints:
         """The version's index, made once; a few are kept."""
         manifest = opened.info.manifest
         if manifest not in self._indexes:
-            index = await self._threads.do(Index.of, opened.layout)
+            index = await self._threads.do(opened.layout.derived, Index.of)
             while len(self._indexes) >= _KEPT_INDEXES:
                 del self._indexes[next(iter(self._indexes))]
             self._indexes[manifest] = index
