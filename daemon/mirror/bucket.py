@@ -129,6 +129,12 @@ class Bucket:
             with contextlib.suppress(NotThereError), self._errors(path):
                 await obstore.delete_async(self._open(), path)
 
+    async def size(self, path: str) -> int | None:
+        """Return an object's size, or None if it is missing. Raises BucketError."""
+        with contextlib.suppress(NotThereError), self._errors(path):
+            return (await obstore.head_async(self._open(), path))["size"]
+        return None
+
     async def sizes(self, folder: str) -> dict[str, int]:
         """Return the size of every object below a prefix, by the last part of its path. Raises BucketError."""
         with contextlib.suppress(NotThereError), self._errors(folder):

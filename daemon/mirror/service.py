@@ -37,6 +37,7 @@ class MirrorService:
     ) -> None:
         try:
             from .bucket import Bucket
+            from .parts import PartUploader
             from .reader import Reader
             from .writer import Writer
         except ModuleNotFoundError as error:
@@ -50,6 +51,7 @@ class MirrorService:
         self._reader = Reader(
             bucket, desk.fleet, follows, report, poll_s=config.poll_s, memory_limit=desk.memory_limit, owns=owns
         )
+        self._parts = PartUploader(bucket, desk.fleet)
         self._writer = None
         if key is not None and bucket.is_writable:
             self._writer = Writer(bucket, desk, key, owns, self._reader.look)
@@ -59,13 +61,15 @@ class MirrorService:
     def problems(self) -> list[str]:
         """Return the current mirror problems, one line each."""
         written = [] if self._writer is None else self._writer.problems()
-        return [*self._failures.values(), *written, *self._reader.problems()]
+        return [*self._failures.values(), *written, *self._parts.problems, *self._reader.problems()]
 
     async def run(self) -> None:
         """Mirror until cancelled."""
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._check())
             tasks.create_task(self._supervise("reader", self._reader.run))
+            if self._bucket.is_writable:
+                tasks.create_task(self._supervise("part uploader", self._parts.run))
             if self._writer is not None:
                 tasks.create_task(self._supervise("writer", self._writer.run))
 

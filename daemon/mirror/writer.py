@@ -27,6 +27,7 @@ from ...storage.errors import StorageError
 from ..publish.context import PublishContext, signed
 from ..runtime.threads import finish
 from .bucket import Bucket, BucketError
+from .parts import RemoteParts
 
 _log: Final = structlog.get_logger(__name__)
 
@@ -69,6 +70,7 @@ class Writer:
         self._key = key
         self._owns = owns
         self._look = look
+        self._parts = RemoteParts(bucket, desk.fleet)
         self._places: dict[str, _Place] = {}
         self._again_s: dict[str, float] = {}
         self._failures: dict[str, int] = {}
@@ -90,7 +92,9 @@ class Writer:
 
     def problems(self) -> list[str]:
         """Streams that are not mirrored, and why."""
-        return [f"stream {stream} is not mirrored: {what}" for stream, what in self._said.items()]
+        return [
+            f"stream {stream} is not mirrored: {what}" for stream, what in self._said.items()
+        ] + self._parts.problems()
 
     async def _try(self, stream: str) -> None:
         try:
@@ -125,6 +129,9 @@ class Writer:
 
     async def _bring(self, stream: str) -> None:
         """Have the mirror hold what is complete here. Raises BucketError, ProtocolError and StorageError."""
+        if self._parts.patches(stream, arrived=False):
+            place = await self._place(stream)
+            await self._parts.check(place.record, place.sizes)
         transitions = self._complete(stream)
         if not transitions:
             return
@@ -138,7 +145,7 @@ class Writer:
         if self._is_deleted(stream) or any(place.sizes.get(name) != size for name, size in sizes.items()):
             return  # some were deleted here meanwhile: another look
         await self._say(stream, place, transitions)
-        await self._clear(place, sizes)
+        await self._clear(place, sizes | self._sizes(self._parts.patches(stream, arrived=False)))
 
     def _is_done(self, stream: str, place: _Place, transitions: list[Transition]) -> bool:
         """Whether everything is as it should be: looked at twice a second, so without counting chunks."""
@@ -154,7 +161,7 @@ class Writer:
         """Transitions of which every chunk is here, if they lead to the newest version: else nothing is touched."""
         fleet = self._desk.fleet
         head = fleet.swarm.gossip.head_digest(stream)
-        here = fleet.view.complete(stream)
+        here = fleet.view.complete(stream) + self._parts.patches(stream, arrived=True)
         bases = frozenset(each.target for each in here if each.kind is Route.BASE)
         if head is None or plan_route(bases, head, here, lambda each: sum(part.size for part in each.parts)) is None:
             return []
