@@ -85,7 +85,7 @@ def restore(source: Path, home: Home, changes: Mapping[str, Mapping[str, object]
         own = Identity.load(home)
         if own.issuing is None:
             own.check_valid(dt.datetime.now(dt.UTC))
-        for name, data in {RESTORED: marker, **last}.items():
+        for name, data in ((RESTORED, marker), *last.items()):
             write_private(home.root / name, data)
     with home.lock(), open_catalog(home) as catalog:  # opening fills it from the signed log
         store_peers(catalog, tuple(address for each in peers for address in each)[:_MAX_PEERS])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from pathlib import Path
 
 import click
@@ -27,7 +28,7 @@ def backup(*, file: Path, force: bool, home: Home, as_json: bool) -> None:
     for path in backups.omitted(home):
         click.echo(f"warning: {path} is not included; copy it separately", err=True)
     if str(file) == "-":
-        output = click.get_binary_stream("stdout")
+        output = sys.stdout.buffer
         if output.isatty():
             raise BadInputError("standard output is a terminal; name a file, or use a pipe")
         output.write(data)

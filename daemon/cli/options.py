@@ -16,7 +16,7 @@ from . import completers
 ENVIRONMENT_PREFIX: Final = "PATCHSWARM"
 
 
-class Quantity(click.ParamType):
+class Quantity(click.ParamType):  # type: ignore[type-arg]  # older supported versions are not generic
     """An option value with a unit. A numeric default is used as it is."""
 
     def __init__(self, name: str, parse: Callable[[str], object]) -> None:

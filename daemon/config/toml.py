@@ -63,6 +63,8 @@ def _syntax_advice(text: str, error: str) -> str:
     line = text.split("\n")[int(position[1]) - 1 if position else -1].strip()
     if re.match(r"\[stream\.[^\]]*/", line):
         return "use '-' instead of '/' in a stream name, as in [stream.Qwen-Qwen3-8B]"
+    if "\u00a0" in line:
+        return "replace the non-breaking space on that line with a plain one"
     if "overwrite" in error or "twice" in error:
         return "keep each table and key once"
     return 'put text and values with units in straight quotes, as in key = "16GiB"' if "=" in line else "correct it"

@@ -45,7 +45,7 @@ _WEAK_KEYS: Final = frozenset(
 
 @dataclass(frozen=True)
 class Issuing:
-    """A key that enrols and renews: the CA's own, or one that the CA has certified."""
+    """A key that enrolls and renews: the CA's own, or one that the CA has certified."""
 
     key: Ed25519PrivateKey = field(repr=False)
     certificate: x509.Certificate

@@ -76,7 +76,7 @@ _log: Final = structlog.get_logger(__name__)
 _SEE: Final = "check that the issuer's daemon runs and its port is open, or pass --address if it has moved"
 _REFUSALS: Final[dict[Reason, str]] = {
     Reason.MALFORMED: "the head could not read the request; run the same patchswarm version at both ends",
-    Reason.NOT_ISSUER: "the node at this address cannot enrol others; make the token on the head",
+    Reason.NOT_ISSUER: "the node at this address cannot enroll others; make the token on the head",
     Reason.UNKNOWN: "the token is unknown or was withdrawn; make a new one on the head",
     Reason.EXPIRED: "the token has expired; make a new one with 'patchswarm invite' on the head",
     Reason.USED: "the token was used already; make a new one with 'patchswarm invite' on the head",
@@ -147,7 +147,7 @@ class Issuer:
 def invite(home: Home, own: Identity, config: Config, *, ttl_s: float, uses: int = 1) -> str:
     """Make an invite on this node; returns its one-line token. Raises DaemonError."""
     if own.issuing is None:
-        raise RefusedError("this node cannot enrol others; run 'patchswarm invite' on the head")
+        raise RefusedError("this node cannot enroll others; run 'patchswarm invite' on the head")
     if not config.node.addresses:
         raise BadInputError(
             f"{home.config}: this node has no address that a new node could dial; "

@@ -54,7 +54,7 @@ class Identity:
     keys: Path
     """Folder of the key files: TLS reads them itself."""
     issuing: ca.Issuing | None = field(repr=False)
-    """What this node enrols others with: the CA's key, or an issuing key, if it holds either."""
+    """What this node enrolls others with: the CA's key, or an issuing key, if it holds either."""
 
     def authority_key(self, ca_dir: Path | None) -> Ed25519PrivateKey:
         """The CA's own key, from `ca_dir` or from this home. Raises DaemonError when it is in neither."""

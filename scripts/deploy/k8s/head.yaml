@@ -1,4 +1,4 @@
-# The head: it publishes and enrols. One pod, its home on a volume of its own. docs/deploy.md says what to change.
+# The head: it publishes and enrolls. One pod, its home on a volume of its own. docs/deploy.md says what to change.
 apiVersion: v1
 kind: Service
 metadata:

@@ -21,26 +21,26 @@ groups:
         for: 2h
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} has not held stream {{ $labels.stream }} against its digest table"
+          summary: "{{ $labels.instance }} has not verified stream {{ $labels.stream }}"
           action: "patchswarm verify --stream {{ $labels.stream }}"
       - alert: PatchswarmAlone
         expr: patchswarm_peers{state="connected"} == 0 and on (instance) patchswarm_peers{state="known"} > 0
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} is connected to nobody"
+          summary: "{{ $labels.instance }} has no connected peer"
           action: "patchswarm peers; is the port open, is the certificate valid, is the clock right?"
       - alert: PatchswarmDamage
         expr: increase(patchswarm_chunk_failures_total{why="damaged"}[15m]) > 0
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} got chunks that were not what they were said to be"
+          summary: "{{ $labels.instance }} received corrupt chunks"
           action: "patchswarm peers shows who has strikes: a bad path, or a peer that lies"
       - alert: PatchswarmNoRoom
         expr: increase(patchswarm_chunk_failures_total{why="no_room"}[15m]) > 0
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} has no room for what it fetches"
+          summary: "{{ $labels.instance }} is out of disk space"
           action: "free space, or lower storage.retain_versions"
       - alert: PatchswarmFailing
         expr: patchswarm_lag_versions > 0 and time() - patchswarm_failed_timestamp_seconds < 300

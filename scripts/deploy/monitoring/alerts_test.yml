@@ -28,7 +28,7 @@ tests:
             exp_annotations:
               summary: "b is 5m 30s behind stream qwen"
               action: "patchswarm status; what holds it up is its last error, its link or a lease on an old version"
-  - name: a host that is connected to nobody although there are others
+  - name: a host that has no connected peer although there are others
     interval: 1m
     input_series:
       - {series: 'patchswarm_peers{instance="a", state="connected"}', values: "0x10"}
@@ -41,7 +41,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, instance: a, state: connected}
             exp_annotations:
-              summary: "a is connected to nobody"
+              summary: "a has no connected peer"
               action: "patchswarm peers; is the port open, is the certificate valid, is the clock right?"
   - name: damaged chunks at once
     interval: 1m
@@ -53,5 +53,5 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, instance: a, why: damaged}
             exp_annotations:
-              summary: "a got chunks that were not what they were said to be"
+              summary: "a received corrupt chunks"
               action: "patchswarm peers shows who has strikes: a bad path, or a peer that lies"

@@ -58,6 +58,7 @@ def test_stream_names_with_dots_need_no_quotes(tmp_path):
         ("[stream.Qwen/Qwen3-8B]\n", "use '-' instead"),
         ("[stream.'Qwen/Qwen3-8B']", "try 'Qwen-Qwen3-8B'"),
         ("[stream.a.b]\n[stream.'a.b']", "quoted and an unquoted"),
+        ("log.level =\u00a0'info'", "non-breaking space"),
         ("[log]\n[log]\n", "each table and key once"),
     ],
 )

@@ -307,12 +307,12 @@ async def test_a_head_that_says_nothing_is_given_up_on(head, home, monkeypatch):
 
 async def test_a_member_without_the_ca_key_enrols_nobody(head, home, tmp_path):
     other = Identity.load(make_member(head, tmp_path / "other"))
-    with pytest.raises(RefusedError, match="cannot enrol others; run 'patchswarm invite' on the head"):
+    with pytest.raises(RefusedError, match="cannot enroll others; run 'patchswarm invite' on the head"):
         enrollment.invite(head.home, other, head.config, ttl_s=1)
     # nor by being asked: a token is bent so that it names this member
     token = msgspec.structs.replace(decode_token(invite(head)), issuer=other.node_id)
     async with serving(Head(head.home, head.config, other)):
-        assert "cannot enrol others; make the token on the head" in await refused(encode_token(token), home)
+        assert "cannot enroll others; make the token on the head" in await refused(encode_token(token), home)
     assert uses_left(head) == [1]
 
 
