@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 import numpy as np
 from numba import types
 
 from . import bands, bitstream, dense, huffman, locate, planes, scan, ulp
+from .kernel_cache import KernelCache
 
 _I64 = types.int64
 _WIDTHS = (types.uint8, types.uint16, types.uint32, types.uint64)
@@ -26,6 +27,21 @@ def warm_up(compiling: Callable[[], None] = lambda: None) -> None:
             told = True
             compiling()
     ulp.pack_nibbles(np.zeros(2, np.uint8))  # numba imports more when a kernel is called for the first time
+
+
+def store_kernels(more: Iterable[tuple[Any, tuple[Any, ...]]] = ()) -> str:
+    """Compile every kernel and `more` (kernel, signature) pairs into the disk cache, without running any.
+
+    Returns a summary. Raises OSError if a kernel could not be stored.
+    """
+    compiled = False
+    for kernel, signature in (*_signatures(), *more):
+        kernel.compile(signature)
+        if kernel.stats.cache_misses:
+            compiled = True
+            if KernelCache(kernel.py_func).load_overload(signature, kernel.targetctx) is None:
+                raise OSError("the kernel cache is read-only or full: set NUMBA_CACHE_DIR to a writable directory")
+    return f"compiled into {ulp.spread_nibbles.stats.cache_path}" if compiled else "already compiled"
 
 
 def _signatures() -> list[tuple[Any, tuple[Any, ...]]]:

@@ -7,7 +7,6 @@ import pytest
 from numba import njit
 from numpy.typing import NDArray
 
-from patchswarm.protocol.codec import bits
 from patchswarm.protocol.codec.bits import can_deposit, running_counts, select64_deposit, select64_portable
 
 rng = np.random.default_rng(7)
@@ -54,19 +53,3 @@ def test_running_counts_of_full_words_reach_4096():
     counts = np.zeros(64, np.uint16)
     _counts(np.full(64, ~np.uint64(0), np.uint64), counts)
     assert counts.tolist() == list(range(64, 4097, 64))
-
-
-def test_kernels_on_disk_are_outdated_by_a_change_in_any_file_of_the_package(monkeypatch):
-    def probe() -> int:
-        return 1
-
-    cache = bits._KernelCache(probe)
-
-    class Codegen:
-        @staticmethod
-        def magic_tuple():
-            return ("machine",)
-
-    before = cache._index_key((), Codegen)
-    monkeypatch.setattr(bits, "_SOURCES", "another")
-    assert cache._index_key((), Codegen) != before
