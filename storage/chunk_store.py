@@ -1,11 +1,11 @@
-"""The chunk store: sealed chunks as plain files named by their BLAKE3, in a fan-out of 256 folders.
+"""Store sealed chunks as files named by their BLAKE3, in 256 subdirectories.
 
-A chunk is written beside its place and renamed into it, so a name never stands for half a chunk while the
-machine lives. After a crash of the machine it may: a chunk found at opening is hashed before it is first given out.
+A chunk is written to a temporary file and renamed, so only a power loss can leave a partial one. Chunks found at
+start-up are therefore hashed before their first use. If another process deletes chunks or directories, the store
+recreates the directories and reports the chunks through `take_lost`.
 
-Some files of chunks that were removed are kept to be written over: their memory and blocks need not be found anew,
-which is most of what a small file costs. Not so a file that was sent from of late: the network holds on to the file's
-own memory until the other end has all of it.
+Some removed files are kept and overwritten, which saves allocating their blocks. A recently sent file is not reused,
+because the kernel refers to its pages until the peer has acknowledged them.
 """
 
 from __future__ import annotations
@@ -22,8 +22,9 @@ from pathlib import Path
 from typing import Final
 
 from ..protocol.ids import MAX_CHUNK_BYTES, digest, short
+from .batch_sync import sync_all
 from .errors import ChunkCorruptError, ChunkMissingError
-from .files import Files, make_folders, read_file, remove_file, sync_folder, write_file
+from .files import Files, exists, make_folders, named, read_file, remove_file, sync_folder, write_file
 
 _NAME_BYTES: Final = 32
 _TEMPORARY: Final = ".new-"
@@ -69,6 +70,8 @@ class ChunkStore:
         self._spares: list[tuple[str, int]] = []
         self._spare_bytes = 0
         self._total_bytes = 0
+        self._lost: set[bytes] = set()
+        self._suspect = False  # a chunk was found missing, so others may be
         self._serial = itertools.count()
         make_folders(self._files, root)
         self._spare_limit = min(SPARE_BYTES, self._files.total_bytes(root) // SPARE_SHARE)
@@ -109,7 +112,7 @@ class ChunkStore:
         that `name` names, NoSpaceError.
         """
         if digest(sealed) != name:
-            raise ChunkCorruptError(f"{len(sealed)} bytes offered as chunk {short(name)} hash to another name")
+            raise ChunkCorruptError(f"{len(sealed)} bytes offered as chunk {short(name)} do not match its hash")
         self._keep(name, sealed, sync=sync)
 
     def _keep(self, name: bytes, sealed: bytes | bytearray | memoryview, *, sync: bool) -> None:
@@ -118,16 +121,23 @@ class ChunkStore:
         with self._lock:
             present = name in self._trusted
             serial = next(self._serial)
-        if present and not sync:
+        if present and not sync and self._on_disk(name):
             return
-        folder = self._folder(name)
-        self._make_folder(folder, sync=sync)
-        temporary = self._take_spare() or f"{folder}/{_TEMPORARY}{serial}-{short(name)}"
-        write_file(self._files, self._path(name), sealed, sync=sync, temporary=temporary)
+        try:
+            self._write(name, sealed, serial, sync=sync)
+        except FileNotFoundError:
+            self._reconcile()
+            self._write(name, sealed, serial, sync=sync)
         with self._lock:
             self._remember(name, len(sealed))
             self._trusted.add(name)
             self._used(name, len(sealed))
+
+    def _write(self, name: bytes, sealed: bytes | bytearray | memoryview, serial: int, *, sync: bool) -> None:
+        folder = self._folder(name)
+        self._make_folder(folder, sync=sync)
+        temporary = self._take_spare() or f"{folder}/{_TEMPORARY}{serial}-{short(name)}"
+        write_file(self._files, self._path(name), sealed, sync=sync, temporary=temporary)
 
     def get(self, name: bytes) -> bytes:
         """A chunk's sealed bytes. Raises ChunkMissingError; ChunkCorruptError, and forgets it, when it is torn."""
@@ -242,21 +252,46 @@ class ChunkStore:
 
     def sync(self, names: Iterable[bytes]) -> None:
         """Make chunks that were put without `sync` survive a crash of the machine. Raises ChunkMissingError."""
-        folders = set()
-        for name in names:
-            path = self._path(name)
-            try:
-                fd = self._files.open_read(path)
-            except FileNotFoundError:
-                raise ChunkMissingError(f"chunk {short(name)} is not in {self._root}: fetch it again") from None
-            try:
-                self._files.sync(fd)
-            finally:
-                self._files.close(fd)
-            folders.add(self._folder(name))
-        for folder in sorted(folders):
-            sync_folder(self._files, folder)
-            self._make_folder(folder, sync=True)
+        names = list(names)
+        folders = sorted({self._folder(name) for name in names})
+        root = [] if all(self._folders.get(folder) for folder in folders) else [self._place]
+        try:
+            with named(self._root):
+                sync_all(self._files, [*map(self._path, names), *folders, *root], sum(map(self.size, names)))
+        except FileNotFoundError:
+            self._suspect = True
+            raise ChunkMissingError(f"new chunks were deleted from {self._root} by another process") from None
+        self._folders.update(dict.fromkeys(folders, True))
+
+    def take_lost(self) -> list[bytes]:
+        """Return the chunks that another process deleted since the last call.
+
+        It probes the oldest and the newest chunk, and checks the others only after some chunk was found missing.
+        """
+        with self._lock:
+            probes = [*itertools.islice(self._sizes, 1), *itertools.islice(reversed(self._sizes), 1)]
+        if self._suspect or not all(map(self._on_disk, probes)):
+            self._reconcile()
+        with self._lock:
+            lost, self._lost = self._lost, set()
+            return [name for name in lost if name not in self._sizes]
+
+    def _reconcile(self) -> None:
+        """Recreate the root, and forget the directories and chunks that are gone."""
+        self._suspect = False
+        if not exists(self._files, self._root):
+            self._files.make_folder(self._root)
+            sync_folder(self._files, self._root.parent)
+        self._folders.clear()
+        for name in self.names():
+            if not self._on_disk(name):
+                with self._lock:
+                    if name in self._sizes and not self._on_disk(name):  # it may have been stored again meanwhile
+                        self._forget(name)
+                        self._lost.add(name)
+
+    def _on_disk(self, name: bytes) -> bool:
+        return exists(self._files, Path(self._path(name)))
 
     @contextmanager
     def _reading(self, name: bytes) -> Iterator[None]:
@@ -321,8 +356,11 @@ class ChunkStore:
     def _vanished(self, name: bytes) -> ChunkMissingError:
         """Forget a chunk whose file somebody has removed; what to raise."""
         with self._lock:
+            if name in self._sizes:
+                self._lost.add(name)
+                self._suspect = True
             self._forget(name)
-        return ChunkMissingError(f"chunk {short(name)} vanished from {self._path(name)}: fetch it again")
+        return ChunkMissingError(f"chunk {short(name)} was deleted from {self._path(name)}: fetch it again")
 
     def _used(self, name: bytes, size: int) -> None:
         self._at_hand_bytes += size - self._at_hand.pop(name, 0)

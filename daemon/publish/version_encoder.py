@@ -1,8 +1,8 @@
-"""Making: one checkpoint directory becomes one signed version, seeded while it is still being encoded.
+"""Turn a checkpoint into a signed version, which peers download while it is still being encoded.
 
-The order of things: the opening is signed and announced; chunks are encoded, checked and listed in signed pages;
-the manifest and the transition record are made durable; the head's own slot is committed; then they are announced.
-A publish that dies before the manifest leaves no version, and its retry is another attempt.
+The publish is announced first. Chunks are then encoded, verified and listed in signed index pages. Finally the manifest
+and the patch record are made durable, the head's slot is committed, and both are announced. A publish that fails
+before the manifest is stored leaves no version, and a retry gets a new publish ID.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import asyncio
 import contextlib
 import time
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final
 
@@ -34,33 +34,35 @@ from ...protocol.wire.manifest import (
     TransitionPart,
 )
 from ...protocol.wire.messages import ObjectKind
+from ...storage.checkpoint.mapped_files import MappedFiles
+from ...storage.checkpoint.match_keys import with_match_keys
 from ...storage.checkpoint.reader import Source
-from ...storage.errors import SlotDamagedError, SlotsBusyError, StorageError
+from ...storage.errors import ChunkCorruptError, ChunkMissingError, SlotDamagedError, SlotsBusyError, StorageError
+from ...storage.patch.diagnosis import explain_large_patch
 from ...storage.patch.encoder import DiffResult, PatchEncoder
-from ...storage.patch.sources import Parent
+from ...storage.patch.sources import OverwrittenParent, Parent, ParentVerifier
 from ...storage.slots.manager import Slot
+from ...storage.slots.relayout import plan
 from ...storage.slots.writer import SlotWriter
+from ...storage.verify import block_digests
 from ..replica.patch_reader import read_digests
 from ..replica.replica import Replica
 from ..runtime.threads import finish, hand_over, owned
+from .chunk_sizing import MIN_CHUNK_BYTES, plan_sizes
 from .context import PublishContext, Signed, signed
 from .index_pages import IndexPages
 
 _log: Final = structlog.get_logger(__name__)
 
-MIN_CHUNK_BYTES: Final = 32 * 1024
-MAX_CHUNK_BYTES: Final = 4 * 1024 * 1024
-MIN_JOB_BYTES: Final = 4 * 1024 * 1024
-MAX_JOB_BYTES: Final = 64 * 1024 * 1024
 FIRST_PATCH_SHARE: Final = 1 / 150
 """Guess of a step's patch over the full size, before any step has been measured."""
 
 
 @dataclass(frozen=True, slots=True)
 class Draft:
-    """What is to be made. `parent` is None when the version goes out whole. If `streamed`, peers fetch meanwhile.
+    """The version to publish. Without a `parent` it is a snapshot. If `streamed`, peers fetch during encoding.
 
-    `parent_checks` are those that the making of the parent gave, empty when it was made elsewhere or before a restart.
+    `parent_checks` are the parent's block checksums, or empty if it was published elsewhere or before a restart.
     """
 
     stream: str
@@ -88,13 +90,15 @@ class Published:
     seconds: dict[str, float]
     """By stage, summed over threads; `total` and `commit` on the wall."""
     checks: bytes
-    """Of its blocks, for the making of the next version."""
+    """Its block checksums, which verify it as the next version's parent."""
+    warnings: tuple[str, ...] = ()
+    """Why the patch is unusually large, if it is."""
 
 
 class VersionEncoder:
-    """The making of one version. The caller holds the replica's `building_lock`.
+    """Publishes one version. The caller holds the replica's `building_lock`.
 
-    `make_way` lets go of a slot that background work holds; False when there is none.
+    `make_way` frees a slot that background work holds, and returns False if there is none.
     """
 
     def __init__(
@@ -120,6 +124,12 @@ class VersionEncoder:
         # Asked here, on the event loop: what the fleet knows must not be read from a thread.
         self._head = gossip.head_digest(draft.stream) or b""
         self._known = None if draft.parent is None else view.transition_to(draft.stream, draft.parent.manifest)
+        to_parent = [
+            each for each in gossip.routes(draft.stream) if draft.parent and each.target == draft.parent.manifest
+        ]
+        self._digest_roots = {each.parts[0].digests.root for each in to_parent}
+        self._old_peers = any(not record.revision for record in gossip.nodes.values())
+        self._warnings: list[str] = []
         self._lists: list[bytes] = []  # chunks of the lists that were made here
         self._diff: PatchEncoder | None = None
 
@@ -141,12 +151,13 @@ class VersionEncoder:
 
     def _layout_ref(self) -> BlobRef:
         """The layout as sealed chunks: those of the parent when it has not changed."""
-        encoded = self._draft.source.layout.encode()
+        source, parent = self._draft.source, self._draft.parent
+        source.layout = with_match_keys(source.layout, parent.layout if parent else None, old_peers=self._old_peers)
         if self._known is not None:
             ref = self._known.parts[0].layout
-            if ref.root == digest(encoded) and all(self._desk.store.has(name) for name, _ in ref.chunks):
+            if ref.root == source.layout.root() and all(self._desk.store.check(name) for name, _ in ref.chunks):
                 return ref
-        return self._keep_list(encoded)
+        return self._keep_list(source.layout.encode())
 
     def _keep_list(self, data: bytes) -> BlobRef:
         ref = self._desk.keep_blob(data)
@@ -163,7 +174,7 @@ class VersionEncoder:
             try:
                 self._desk.store.remove(name)
             except OSError as error:
-                _log.warning("chunk of a publish that was given up stays", chunk=short(name), reason=str(error))
+                _log.warning("cannot remove a chunk of an aborted publish", chunk=short(name), reason=str(error))
 
     # -- encoding -------------------------------------------------------------------------------------------
 
@@ -182,7 +193,7 @@ class VersionEncoder:
     async def _encode(self) -> tuple[SlotWriter, DiffResult]:
         """Run the pass in threads while pages of what it made go out."""
         draft = self._draft
-        building = await self._begin(draft.parent)
+        parent, building = await self._begin(draft.parent)
         try:
             opening, announcement = self._opening()
             if self._draft.streamed:
@@ -191,10 +202,11 @@ class VersionEncoder:
             loop = asyncio.get_running_loop()
             sealer = ChunkSealer(opening, 0)
             with contextlib.ExitStack() as stack:
-                parent = None
-                if draft.parent is not None:
-                    files = stack.enter_context(self._replica.slots.hold(draft.parent))
-                    parent = Parent(files, await asyncio.to_thread(self._parent_digests), draft.parent_checks)
+                if parent is not None and draft.parent is not None:
+                    if building.keep_old:
+                        parent = replace(parent, files=OverwrittenParent(draft.parent.layout, building.mapped))
+                    else:
+                        parent = replace(parent, files=stack.enter_context(self._replica.slots.hold(draft.parent)))
                 job_bytes, chunk_bytes = self._sizes(opening)
                 diff = self._diff = PatchEncoder(
                     draft.source,
@@ -216,21 +228,30 @@ class VersionEncoder:
             if not self._draft.streamed:
                 self._announce(announcement)
             pages.flush()
+            if draft.parent is not None:
+                self._warnings = await asyncio.to_thread(
+                    explain_large_patch,
+                    draft.parent.layout,
+                    draft.source.layout,
+                    found.file_bytes,
+                    found.distrusted_blocks,
+                )
         except BaseException as error:
             await finish(asyncio.to_thread(building.abort))
-            _log.warning("publish given up", stream=draft.stream, version=draft.version, reason=str(error))
+            _log.warning("publish aborted", stream=draft.stream, version=draft.version, reason=str(error))
             raise
         if found.distrusted_blocks:
-            _log.error("blocks of the parent were damaged and sent whole", blocks=found.distrusted_blocks)
+            _log.error("blocks of the parent were damaged and sent in full", blocks=found.distrusted_blocks)
         if found.mended_jobs:
-            _log.error("the spare slot was damaged and got the parent's bytes", runs=found.mended_jobs)
+            _log.error("the standby slot was damaged and restored from the parent", runs=found.mended_jobs)
         return building, found
 
-    async def _begin(self, source: Slot | None) -> SlotWriter:
-        """A slot to build in. Work in the background lets go of its slots when it must."""
+    async def _begin(self, source: Slot | None) -> tuple[Parent | None, SlotWriter]:
+        """Return the parent and a slot to build in, taking one from background work if necessary."""
         while True:
             try:
-                return await owned(
+                parent = None if source is None else await finish(asyncio.to_thread(self._prepare_parent, source))
+                return parent, await owned(
                     partial(self._replica.slots.begin, self._draft.source.layout, source), SlotWriter.abort
                 )
             except SlotsBusyError:
@@ -243,7 +264,8 @@ class VersionEncoder:
 
     def _opening(self) -> tuple[Opening, list[Signed]]:
         """The opening, and what announces it."""
-        draft, node, nodes = self._draft, self._desk.fleet.node, self._desk.fleet.swarm.presence.assignable()
+        draft, node = self._draft, self._desk.fleet.node
+        nodes = self._desk.fleet.swarm.presence.assignable(draft.stream)
         assert self._layout is not None
         opening = Opening(
             draft.stream,
@@ -268,21 +290,29 @@ class VersionEncoder:
         draft = self._draft
         _log.info("announced", stream=draft.stream, version=draft.version, attempt=short(draft.attempt))
 
-    def _parent_digests(self) -> bytes:
-        return b"" if self._known is None else read_digests(self._desk.store, self._known)
+    def _prepare_parent(self, slot: Slot) -> Parent:
+        """Collect what verifies the parent, before an update in place can move or overwrite any of it."""
+        layout, threads = self._draft.source.layout, self._desk.threads
+        with self._replica.slots.hold(slot) as files:
+            checks = self._draft.parent_checks
+            parent = Parent(files, b"" if checks else self._parent_digests(files), checks)
+            kept = {layout.files[file].path for file in plan(slot.layout, layout, same_bytes=True).kept}
+            moved = [number for number, file in enumerate(slot.layout.files) if file.path not in kept]
+            return replace(parent, verified=ParentVerifier(parent).verify_files(moved, threads))
+
+    def _parent_digests(self, files: MappedFiles) -> bytes:
+        """Read the parent's digest table, or recompute it if the chunk store lost it."""
+        if self._known is not None:
+            with contextlib.suppress(ChunkMissingError, ChunkCorruptError):
+                return read_digests(self._desk.store, self._known)
+        digests = block_digests(files, self._desk.threads)
+        if not self._digest_roots or digest(digests) in self._digest_roots:
+            return digests
+        return bytes(len(digests))  # some block is damaged, and there is no telling which: none will match
 
     def _sizes(self, opening: Opening) -> tuple[int, int]:
-        """(input of one job, most contents of one chunk), in bytes: so that every border has chunks to bring in.
-
-        One job of a step makes one chunk, unless more has changed than fits. That is halved until it does: with half as
-        much again as a chunk of a full transition for the limit, sizes lie around that one's.
-        """
-        share = self._patch_share()
-        whole = self._size / chunks_for(len(site.borders) for site in opening.roster)
-        chunk = min(max(share * whole, MIN_CHUNK_BYTES), MAX_CHUNK_BYTES)
-        memory = max(self._desk.memory_limit // (4 * self._desk.threads), MIN_JOB_BYTES)
-        job = min(max(chunk / share, MIN_JOB_BYTES), MAX_JOB_BYTES, memory)
-        return int(job), int(whole if self._draft.parent is None else 1.5 * whole)
+        wanted = chunks_for(len(site.borders) for site in opening.roster)
+        return plan_sizes(self._size, self._patch_share(), wanted, incremental=self._draft.parent is not None)
 
     def _patch_share(self) -> float:
         """The patch over the version, by what the last one was."""
@@ -339,7 +369,9 @@ class VersionEncoder:
         try:
             self._desk.catalog.forget([name for _, name, _ in objects], durable=True)
         except StorageError as error:
-            _log.error("version that failed stays in the catalog", version=self._draft.version, reason=str(error))
+            _log.error(
+                "cannot remove a failed version from the catalog", version=self._draft.version, reason=str(error)
+            )
 
     def _sign(self, found: DiffResult, *, register_only: bool) -> tuple[bytes, Transition, list[Signed]]:
         draft, desk = self._draft, self._desk
@@ -378,7 +410,10 @@ class VersionEncoder:
             kind, source = Route.FULL, b""
         else:
             kind, source = Route.STEP, draft.parent.manifest
-        transition = Transition(draft.stream, draft.epoch, draft.version, kind, source, target, draft.attempt, (part,))
+        checksums = digest(found.checks) if found.checks else b""
+        transition = Transition(
+            draft.stream, draft.epoch, draft.version, kind, source, target, draft.attempt, (part,), checksums
+        )
         record = signed(ObjectKind.TRANSITION, transition, self._key)
         headers = [self._header(Subject.MANIFEST, manifest), self._header(Subject.TRANSITION, record)]
         return target, transition, [*headers, manifest, record]
@@ -397,4 +432,5 @@ class VersionEncoder:
             len(found.chunks),
             found.seconds | self._seconds,
             bytes(found.checks),
+            tuple(self._warnings),
         )

@@ -29,7 +29,7 @@ MAX_FILES: Final = 100_000
 MAX_REGIONS: Final = 4_000_000
 MAX_LAYOUT_BYTES: Final = 256 * 1024 * 1024
 MAX_CHECKPOINT_BYTES: Final = 16 << 40
-_KEY_MARK: Final = "#"
+_KEY_MARK: Final = "#match-key="
 _MAX_PATH_BYTES: Final = 1024
 _MAX_NAME_BYTES: Final = 255
 _MAX_DEPTH: Final = 64

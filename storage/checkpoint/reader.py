@@ -1,11 +1,13 @@
-"""A foreign checkpoint directory: its layout, and its bytes read once into private buffers.
+"""Scan a checkpoint directory into a layout, and read its bytes into private buffers.
 
-Foreign files are never mapped: the trainer may truncate them. Whatever changes between `scan` and the last read
-is a SourceChangedError, so that no mixture of two checkpoints is ever published.
+The files belong to the trainer, which may truncate them, so they are never mapped. Any change between `scan` and the
+last read raises SourceChangedError, so a mixture of two checkpoints is never published.
 """
 
 from __future__ import annotations
 
+import contextlib
+import errno
 import os
 import threading
 from collections import OrderedDict
@@ -14,22 +16,44 @@ from dataclasses import dataclass
 from pathlib import Path
 from types import TracebackType
 from typing import Final, Self
+from weakref import WeakValueDictionary
 
 import numpy as np
 import numpy.typing as npt
 
 from ...protocol.dtypes import Kind
 from ...protocol.errors import LayoutError
-from ...protocol.wire.layout import MAX_FILES, File, Layout, Region, Role, check_layout, check_path
-from ..errors import NotACheckpointError, SourceChangedError
+from ...protocol.ids import digest
+from ...protocol.wire.layout import (
+    MAX_CHECKPOINT_BYTES,
+    MAX_FILES,
+    MAX_REGIONS,
+    File,
+    Layout,
+    Region,
+    Role,
+    check_path,
+    intern_layout,
+)
+from ..errors import NotACheckpointError, SourceChangedError, StorageError
 from ..files import Files, is_regular, read_at
+from . import gguf, torch_zip
+from .extents import tile
+from .match_keys import with_match_keys
 from .safetensors import LENGTH_BYTES, file_regions, header_length
 
 OPEN_FILES: Final = 64
 """Descriptors that one source keeps open at most (more only while more threads read at once)."""
 
+MAX_TOTAL_HEADER_BYTES: Final = 512 << 20
+
+_PAGE_BYTES: Final = 4096
+_MIN_SPLIT_BYTES: Final = 32 << 10
 _OWN_PREFIX: Final = ".patchswarm"  # a slot's own state files are no part of the checkpoint in it
 _MAX_DEPTH: Final = 64
+
+_parsed: Final[WeakValueDictionary[tuple[str, int, bytes], File]] = WeakValueDictionary()
+"""The safetensors files of layouts still in use, by path, size and header digest. Headers rarely change."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,7 +93,7 @@ class Source:
 
     def read(self, file: int, offset: int, size: int) -> npt.NDArray[np.uint8]:
         """`size` bytes of a file of the layout, as a fresh uint8 array. Raises SourceChangedError."""
-        out = np.empty(size, np.uint8)
+        out = aligned_buffer(size, offset)
         self.read_into(file, offset, out)
         return out
 
@@ -99,7 +123,7 @@ class Source:
             except OSError as error:
                 raise self._changed(index, error.strerror or "vanished") from None
             if stamp != self._stamps[index]:
-                raise self._changed(index, "has another size, time or inode")
+                raise self._changed(index, "its size, modification time or inode differs")
 
     def inodes(self) -> set[tuple[int, int]]:
         """(device, inode) of every file, wherever symlinks led: what is read is these files or nothing."""
@@ -145,10 +169,11 @@ class Source:
         try:
             fd = self._files.open_read(self.directory / self.layout.files[file].path)
         except OSError as error:
+            _raise_if_exhausted(self.directory / self.layout.files[file].path, error)
             raise self._changed(file, error.strerror or "cannot be opened") from None
         if Stamp.of(self._files.fstat(fd)) != self._stamps[file]:
             self._files.close(fd)
-            raise self._changed(file, "has another size, time or inode")
+            raise self._changed(file, "its size, modification time or inode differs")
         return fd
 
     def _changed(self, file: int, what: str) -> SourceChangedError:
@@ -158,42 +183,101 @@ class Source:
         )
 
 
-def scan(directory: Path, files: Files | None = None) -> Source:
-    """The checkpoint in `directory`: every regular file, subfolders and symlinks followed.
+def aligned_buffer(size: int, file_offset: int = 0) -> npt.NDArray[np.uint8]:
+    """Return uninitialised bytes that start at the same offset within a page as `file_offset`.
 
-    Reads safetensors headers only. Raises NotACheckpointError for a missing or empty directory and for a
-    `.safetensors` file that is none; SourceChangedError when files change while it looks.
+    On AMD Zen 3, reading a file into a buffer 16 bytes past a page boundary, where malloc puts large ones, takes three
+    times as long.
+    """
+    memory = np.empty(size + _PAGE_BYTES, np.uint8)
+    return memory[(file_offset - memory.ctypes.data) % _PAGE_BYTES :][:size]
+
+
+def scan(directory: Path, files: Files | None = None) -> Source:
+    """Scan every regular file under `directory`, following symlinks. Only headers are read.
+
+    Raises NotACheckpointError for a missing or empty directory, a malformed safetensors file or a checkpoint over the
+    limits, and SourceChangedError if a file changes meanwhile.
     """
     files = files or Files()
     found = sorted(_walk(files, directory))
     if not found:
-        raise NotACheckpointError(f"{directory} is empty: no file of a checkpoint is in it")
-    parts = [_scan_file(files, directory, path) for path, _ in found]
-    layout = Layout(tuple(File(path, regions) for (path, _), (regions, _) in zip(found, parts, strict=True)))
+        raise NotACheckpointError(f"{directory} is empty: it has no checkpoint files")
+    if (size := sum(stat.st_size for _, stat in found)) > MAX_CHECKPOINT_BYTES:
+        raise NotACheckpointError(f"{directory} has {size} bytes, over the limit of {MAX_CHECKPOINT_BYTES >> 40} TiB")
+    stamps = {path: Stamp.of(stat) for path, stat in found}
+    headers = _read_headers(files, directory, stamps)
+    cache_keys = {path: (path, stamps[path].size_bytes, digest(header)) for path, header in headers.items()}
+    scanned = []
+    for path, stamp in stamps.items():
+        if path not in headers:
+            scanned.append(File(path, _other_regions(files, directory / path, stamp.size_bytes)))
+        elif (parsed := _parsed.get(cache_keys[path])) is not None:
+            scanned.append(parsed)
+        else:
+            scanned.append(File(path, file_regions(headers[path], stamp.size_bytes, str(directory / path))))
     try:
-        check_layout(layout)
-    except LayoutError as error:
+        layout = with_match_keys(intern_layout(Layout(tuple(scanned))))
+    except (LayoutError, UnicodeEncodeError) as error:
         raise NotACheckpointError(f"{directory} cannot be published: {error}") from None
-    return Source(directory, layout, [stamp for _, stamp in parts], files)
+    _parsed.update({cache_keys[file.path]: file for file in layout.files if file.path in headers})
+    return Source(directory, layout, list(stamps.values()), files)
 
 
-def _scan_file(files: Files, directory: Path, path: str) -> tuple[tuple[Region, ...], Stamp]:
-    full = directory / path
-    try:
-        fd = files.open_read(full)
-    except OSError as error:
-        raise NotACheckpointError(f"{full} cannot be read: {error.strerror}") from None
-    try:
-        stamp = Stamp.of(files.fstat(fd))
+def _read_headers(files: Files, directory: Path, stamps: dict[str, Stamp]) -> dict[str, bytes]:
+    """Read all safetensors headers, so that a checkpoint over the limits is refused before any is parsed."""
+    headers = {}
+    total_bytes = tensors = 0
+    for path, stamp in stamps.items():
         if not path.endswith(".safetensors"):
-            blob = (Region(Role.BLOB, Kind.BYTES, stamp.size_bytes),) if stamp.size_bytes else ()
-            return blob, stamp
-        prefix = _read_exactly(files, fd, 0, min(LENGTH_BYTES, stamp.size_bytes), full)
-        length = header_length(prefix, stamp.size_bytes, str(full))
-        header = _read_exactly(files, fd, LENGTH_BYTES, length, full)
-        return file_regions(header, stamp.size_bytes, str(full)), stamp
+            continue
+        full = directory / path
+        with _opened(files, full) as fd:
+            prefix = _read_exactly(files, fd, 0, min(LENGTH_BYTES, stamp.size_bytes), full)
+            length = header_length(prefix, stamp.size_bytes, str(full))
+            total_bytes += length
+            if total_bytes > MAX_TOTAL_HEADER_BYTES:
+                raise NotACheckpointError(
+                    f"the safetensors headers in {directory} are over the limit of {MAX_TOTAL_HEADER_BYTES} bytes"
+                )
+            headers[path] = _read_exactly(files, fd, LENGTH_BYTES, length, full)
+        tensors += headers[path].count(b'"data_offsets"')
+        if tensors > MAX_REGIONS:
+            raise NotACheckpointError(f"{directory} is over the limit of {MAX_REGIONS} tensors")
+    return headers
+
+
+def _other_regions(files: Files, path: Path, size: int) -> tuple[Region, ...]:
+    """Split a GGUF or torch file, recognised by its content, at its tensors. Any other file is one region."""
+    with _opened(files, path) as fd:
+        if size >= _MIN_SPLIT_BYTES:
+            with os.fdopen(fd, "rb", closefd=False) as file, contextlib.suppress(ValueError, EOFError, OSError):
+                magic = file.read(8)
+                if magic in gguf.MAGICS:
+                    return tile(gguf.gguf_extents(file, size), size)
+                if magic.startswith(torch_zip.MAGIC) and (extents := torch_zip.torch_extents(file)):
+                    return tile(extents, size)
+    return (Region(Role.BLOB, Kind.BYTES, size),) if size else ()
+
+
+@contextlib.contextmanager
+def _opened(files: Files, path: Path) -> Iterator[int]:
+    try:
+        fd = files.open_read(path)
+    except OSError as error:
+        _raise_if_exhausted(path, error)
+        raise NotACheckpointError(f"{path} cannot be read: {error.strerror}") from None
+    try:
+        yield fd
     finally:
         files.close(fd)
+
+
+def _raise_if_exhausted(path: Path, error: OSError) -> None:
+    if error.errno in (errno.EMFILE, errno.ENFILE):
+        raise StorageError(
+            f"cannot open {path}: {error.strerror}; raise the daemon's limit (ulimit -n, LimitNOFILE)"
+        ) from None
 
 
 def _read_exactly(files: Files, fd: int, offset: int, size: int, path: Path) -> bytes:
@@ -230,11 +314,11 @@ def _walk_folder(
         except OSError as error:
             if isinstance(error, PermissionError):
                 raise
-            raise NotACheckpointError(f"{folder / entry.name} is a symlink to nothing, or vanished") from None
+            raise NotACheckpointError(f"{folder / entry.name} is a broken symlink or was removed") from None
         if is_regular(found):
             count[0] += 1
             if count[0] > MAX_FILES:
-                raise NotACheckpointError(f"{folder} and its neighbours hold more than {MAX_FILES} files")
+                raise NotACheckpointError(f"the checkpoint has more than {MAX_FILES} files (reached in {folder})")
             _check_path(path, folder)
             yield path, found
         elif _is_folder(found) and (found.st_dev, found.st_ino) not in above:
@@ -246,7 +330,7 @@ def _check_path(path: str, folder: Path) -> None:
     try:
         check_path(path)
     except LayoutError as error:
-        raise NotACheckpointError(f"{folder} holds a name that cannot be published: {error}") from None
+        raise NotACheckpointError(f"{folder} has a file name that cannot be published: {error}") from None
 
 
 def _is_folder(found: os.stat_result) -> bool:

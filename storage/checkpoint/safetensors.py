@@ -1,8 +1,8 @@
-"""The regions of a safetensors file, from its header alone.
+"""Split a safetensors file into regions, from its header alone.
 
 Format (https://huggingface.co/docs/safetensors): 8 bytes little-endian length N, N bytes of JSON that map each
 tensor's name to dtype, shape and [begin, end) within the data that follow. The header is read by hand because
-the library gives tensors, not byte offsets; tests hold it against the library.
+the library gives tensors, not byte offsets; tests compare it with the library.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""One pass over two checkpoint directories: how much changed, where, by how far, and what a patch between them takes.
+"""Compare two checkpoint directories: what changed, by how much, and the size of the patch between them.
 
-Both are read once, tile by tile, so memory stays the same whatever they hold. The patch is really encoded, with the
-codec that a publish uses; only the cut into chunks may differ from it by a few bytes.
+Both are read once, tile by tile, in constant memory. The patch is encoded with the publisher's codec, so its size
+differs from a published one only by code tables and chunk boundaries.
 """
 
 from __future__ import annotations

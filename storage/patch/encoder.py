@@ -1,14 +1,10 @@
-"""One pass over a new checkpoint: read, hash, compare, encode, check by decoding, seal, store.
+"""Encode a patch in one pass over the new checkpoint.
 
-Every byte of the foreign files is read once. Each job takes some consecutive 4 MiB blocks; its chunks are applied
-to the head's own spare slot (or, for a transition between versions that exist already, in memory) and the result is
-compared with what was read, so a chunk leaves only when it has been seen to lead there. A block of the parent that is
-not what its digest says is sent whole; a spare in which a bit has flipped gets the parent's bytes and another try.
+Each 4 MiB block is read once. While it is in the CPU cache it is hashed, compared with the parent and encoded, and its
+records are decoded into the head's own slot (or into scratch memory) and checked against what was read. So no chunk is
+stored until it is known to produce the right bytes.
 
-Scratch: memory in which chunks are applied to the parent's bytes, to see that they lead to what was read.
-
-A publish applies its chunks to the head's own spare slot. A transition made later, between versions that are not
-to be touched, is checked here instead, one job at a time.
+A damaged block of the parent is sent in full. A damaged block of the standby slot is restored from the parent.
 """
 
 from __future__ import annotations
@@ -17,7 +13,8 @@ import itertools
 import os
 import threading
 import time
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
 from dataclasses import dataclass, field
@@ -26,15 +23,16 @@ from typing import Final, Protocol
 import numpy as np
 from blake3 import blake3
 
-from ...protocol.codec.chunk import CodecOptions, EncodedChunk, Span, apply_chunk, encode_spans
+from ...protocol.codec.chunk import ChunkBuilder, CodecOptions, EncodedChunk, Span, apply_chunk
 from ...protocol.dtypes import Kind, width_bytes
 from ...protocol.errors import BaseMismatchError, CodecError
 from ...protocol.wire.layout import BLOCK_BYTES, Layout, match_regions
 from ..checkpoint.mapped_files import Bytes, RegionTable
+from ..checkpoint.reader import aligned_buffer
 from ..chunk_store import ChunkStore
 from ..errors import StorageError
 from ..slots.writer import SlotWriter
-from ..verify import DIGEST_BYTES, PIECE_BYTES, Block
+from ..verify import DIGEST_BYTES, Block
 from .sources import CHECK_BYTES, Checker, Parent, ParentVerifier
 
 STRADDLE: Final = 8
@@ -97,7 +95,7 @@ class Scratch:
 
 
 class DiffStoppedError(StorageError):
-    """The pass was told to stop."""
+    """Encoding was cancelled."""
 
 
 class NewBytes(Protocol):
@@ -125,19 +123,21 @@ class StoredChunk:
 
 @dataclass(slots=True)
 class DiffResult:
-    """What a pass found. `seconds` are summed over threads, by stage."""
+    """The result of a pass. `seconds` are per stage, summed over threads."""
 
     digests: bytearray
     checks: bytearray = field(default_factory=bytearray)
-    """Of every block, for the pass to which this version is the parent."""
+    """XXH3-128 of every block."""
     elements: int = 0
     changed: int = 0
     chunks: list[StoredChunk] = field(default_factory=list)
     distrusted_blocks: int = 0
     """Blocks of the parent that did not match their own digest, and were sent whole."""
     mended_jobs: int = 0
-    """Runs of blocks in which the spare slot did not hold the parent's bytes, and got them."""
+    """Blocks of the standby slot that were damaged and restored from the parent."""
     seconds: dict[str, float] = field(default_factory=dict)
+    file_bytes: Counter[int] = field(default_factory=Counter)
+    """Approximate patch bytes by file number."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -149,12 +149,14 @@ class _Block:
 
 
 class PatchEncoder:
-    """Compares `source` with `parent` (None: a full transition) into sealed chunks and the slot in `building`.
+    """Encodes `source` against `parent` (None for a snapshot) into sealed chunks, and writes it to `building`.
 
-    Without a building the chunks are checked in memory. With `nice` the threads have the lowest priority.
+    Without `building`, chunks are verified in memory. A job covers `job_bytes` of input and yields a chunk, or more if
+    that would exceed `chunk_bytes`. Each thread holds one block and one chunk, whatever the size of a job. With `nice`,
+    threads run at the lowest priority.
 
-    `seal(ordinal, contents)` gives the sealed bytes. `made` is called from worker threads for each chunk once it is
-    stored and checked, `advanced` with the bytes of each finished job. Set `stop` to end the pass early.
+    `seal(ordinal, contents)` encrypts a chunk. Worker threads call `made` with each new chunk and `advanced` with the
+    bytes of each finished job. Set `stop` to end the pass early.
     """
 
     def __init__(
@@ -189,11 +191,14 @@ class PatchEncoder:
         self._threads = threads
         self._nice = nice
         self._layout: Layout = source.layout
-        self._table = RegionTable(source.layout)
-        self._kinds = [region.kind for file in source.layout.files for region in file.regions]
+        self._table = source.layout.derived(RegionTable)
+        self._all_regions = [region for file in source.layout.files for region in file.regions]
+        self._starts: list[int] = self._table.offset.tolist()
+        self._first_regions = [0, *itertools.accumulate(len(file.regions) for file in source.layout.files)]
+        self._in_place = building if building is not None and building.keep_old else None
         self._match = match_regions(parent.files.layout, source.layout) if parent else None
         self._trust = ParentVerifier(parent) if parent else None
-        self._rooms = threading.local()
+        self._local = threading.local()
         self._lock = threading.Lock()
         self._ordinals = itertools.count()
         blocks = sum(1 for _ in source.layout.blocks())
@@ -201,11 +206,10 @@ class PatchEncoder:
 
     def run(self) -> DiffResult:
         """Do the whole pass. Raises SourceChangedError, NoSpaceError, DiffStoppedError and what the store raises."""
-        blocks = (_Block(number, *block) for number, block in enumerate(self._layout.blocks()))
         with ThreadPoolExecutor(self._threads, "diff", _be_nice if self._nice else None) as pool:
             running: set[Future[None]] = set()
             try:
-                while job := list(itertools.islice(blocks, self._job_blocks)):
+                for job in self._jobs():
                     running.add(pool.submit(self._job, job))
                     if len(running) > self._threads:
                         running = _reap(running)
@@ -221,67 +225,90 @@ class PatchEncoder:
         self._result.chunks.sort(key=lambda made: made.ordinal)
         return self._result
 
+    def _jobs(self) -> Iterator[list[_Block]]:
+        job: list[_Block] = []
+        size = 0
+        for number, block in enumerate(self._layout.blocks()):
+            job.append(_Block(number, *block))
+            size += job[-1].size
+            if size > (self._job_blocks - 1) * BLOCK_BYTES:
+                yield job
+                job, size = [], 0
+        if job:
+            yield job
+
     def _job(self, blocks: Sequence[_Block]) -> None:
-        if self.stop.is_set():
-            raise DiffStoppedError("the publish was stopped")
         clock = _Clock()
-        read = []
-        for block, room in zip(blocks, self._room(), strict=False):
-            read.append(self._read(block, room, clock))
-        spans = [span for block, data in zip(blocks, read, strict=True) for span in self._spans(block, data)]
-        into = self._building or self._scratch(blocks, read, spans)
-        clock.lap("check parent")
-        for group in _groups(spans, self._chunk_bytes):
-            self._make(group, into, clock)
+        builder = ChunkBuilder(self._codec, self._chunk_bytes)
+        for block in blocks:
+            if self.stop.is_set():
+                raise DiffStoppedError("the publish was stopped")
+            self._encode_block(block, builder, clock)
+        for chunk in builder.take(flush=True):
+            self._keep(chunk, clock)
         with self._lock:
             for stage, seconds in clock.laps.items():
                 self._result.seconds[stage] = self._result.seconds.get(stage, 0.0) + seconds
-            self._result.elements += sum(_elements(span) for span in spans)
         self._advanced(sum(block.size for block in blocks))
 
-    def _make(self, spans: Sequence[Span], into: SlotWriter | Scratch, clock: _Clock) -> None:
-        """Encode some spans, see that the chunks lead to them, and store those."""
-        chunks = encode_spans(spans, self._codec, self._chunk_bytes)
-        clock.lap("encode")
-        if not self._lead_there(chunks, spans, into, clock):
+    def _encode_block(self, block: _Block, builder: ChunkBuilder, clock: _Clock) -> None:
+        data = self._read(block, clock)
+        spans = list(self._spans(block, data))
+        into = self._building or self._scratch(block, spans)
+        clock.lap("check parent")
+        for group, unmatched_bytes in _groups(spans, self._chunk_bytes):
+            trials = builder.add(group)
+            clock.lap("encode")
+            self._verify(trials, group, block if len(group) == len(spans) else None, into, clock)
+            with self._lock:
+                self._result.file_bytes[block.file] += sum(len(each.data) for each in trials)
+                self._result.elements += sum(map(_elements, group))
+            for chunk in builder.take(flush=2 * unmatched_bytes >= self._piece_bytes):
+                self._keep(chunk, clock)
+
+    def _verify(
+        self,
+        chunks: Sequence[EncodedChunk],
+        spans: Sequence[Span],
+        whole: _Block | None,
+        into: SlotWriter | Scratch,
+        clock: _Clock,
+    ) -> None:
+        """Apply the chunks and check that they produce `spans`, which are all those of `whole` if that is given."""
+        for repaired in (False, True):
+            applied = all(into.try_apply(chunk.data) for chunk in chunks)
+            clock.lap("apply")
+            exact = applied and (
+                (whole is not None and self._has_checksum(whole, spans[-1]))
+                or all(_equal(into.region(span.region, span.offset, len(span.new)), span.new) for span in spans)
+            )
+            clock.lap("compare")
+            if exact:
+                return
+            if repaired or self._in_place:
+                break
             for span in spans:
                 if span.old is not None:
                     into.fill(span.region, span.offset, span.old)
-            if not self._lead_there(chunks, spans, into, clock):
-                path = self._layout.files[int(self._table.file[spans[0].region])].path
-                raise StorageError(f"{path}: a chunk does not decode to what was read")
             with self._lock:
                 self._result.mended_jobs += 1
-        for chunk in chunks:
-            self._keep(chunk, clock)
+        path = self._layout.files[int(self._table.file[spans[0].region])].path
+        raise StorageError(f"{path}: a chunk does not decode to the bytes that were read")
 
-    def _room(self) -> Sequence[Bytes]:
-        """Memory for the blocks of one job, of this thread alone: what is mapped once is not cleared for each job."""
-        if not hasattr(self._rooms, "blocks"):
-            self._rooms.blocks = [np.empty(BLOCK_BYTES + STRADDLE, np.uint8) for _ in range(self._job_blocks)]
-        found: Sequence[Bytes] = self._rooms.blocks
-        return found
+    def _has_checksum(self, block: _Block, last: Span) -> bool:
+        """Whether the block's checksum proves it right in the slot. It cannot if an element straddles the end."""
+        end = self._starts[last.region] + last.offset + len(last.new)
+        if self._building is None or end != block.offset + block.size:
+            return False
+        found = Checker(self._building.view(block.file, block.offset, block.size).data).digest()
+        return found == self._result.checks[block.number * CHECK_BYTES : (block.number + 1) * CHECK_BYTES]
 
-    def _scratch(self, blocks: Sequence[_Block], read: Sequence[Bytes], spans: Sequence[Span]) -> Scratch:
-        scratch = Scratch([(block.file, block.offset, block.size) for block in blocks], self._table)
-        for block, data in zip(blocks, read, strict=True):
-            scratch.begin(block.file, block.offset, data)
+    def _scratch(self, block: _Block, spans: Sequence[Span]) -> Scratch:
+        scratch = Scratch([(block.file, block.offset, block.size)], self._table)
         for span in spans:
-            if span.old is None:
-                scratch.fill(span.region, span.offset, np.zeros(len(span.new), np.uint8))
-            else:
+            if span.old is not None:
                 scratch.fill(span.region, span.offset, span.old)
         return scratch
-
-    def _lead_there(
-        self, chunks: Sequence[EncodedChunk], spans: Sequence[Span], into: SlotWriter | Scratch, clock: _Clock
-    ) -> bool:
-        """Whether the chunks, applied, lead to the new bytes; each span is compared, so that no job needs another."""
-        fits = all(into.try_apply(chunk.data) for chunk in chunks)
-        clock.lap("apply")
-        leads = fits and all(_equal(into.region(span.region, span.offset, len(span.new)), span.new) for span in spans)
-        clock.lap("compare")
-        return leads
 
     def _keep(self, chunk: EncodedChunk, clock: _Clock) -> None:
         with self._lock:
@@ -302,33 +329,27 @@ class PatchEncoder:
         with self._lock:
             return [made.name for made in self._result.chunks]
 
-    def _read(self, block: _Block, room: Bytes, clock: _Clock) -> Bytes:
-        """The block, and up to 8 bytes more, so that an element that straddles its end is whole.
-
-        What is hashed was just read, and is in the core's own cache still.
-        """
-        size = min(block.size + STRADDLE, self._layout.files[block.file].size - block.offset)
-        hasher, checker = blake3(), Checker()
-        for at in range(0, size, PIECE_BYTES):
-            piece = room[at : min(at + PIECE_BYTES, size)]
-            self._source.read_into(block.file, block.offset + at, piece)
-            clock.lap("read")
-            own = piece[: block.size - at].data
-            hasher.update(own)
-            checker.update(own)
-            clock.lap("hash")
+    def _read(self, block: _Block, clock: _Clock) -> Bytes:
+        """Read and hash a block. The result has up to 8 more bytes, to complete an element that straddles its end."""
+        if not hasattr(self._local, "buffer"):
+            self._local.buffer = aligned_buffer(BLOCK_BYTES + STRADDLE)
+        data: Bytes = self._local.buffer[: self._layout.files[block.file].size - block.offset]
+        self._source.read_into(block.file, block.offset, data)
+        clock.lap("read")
+        own = data[: block.size].data
         at = block.number * DIGEST_BYTES
-        self._result.digests[at : at + DIGEST_BYTES] = hasher.digest()
+        self._result.digests[at : at + DIGEST_BYTES] = blake3(own).digest()
         at = block.number * CHECK_BYTES
-        self._result.checks[at : at + CHECK_BYTES] = checker.digest()
-        return room[:size]
+        self._result.checks[at : at + CHECK_BYTES] = Checker(own).digest()
+        clock.lap("hash")
+        return data
 
     def _spans(self, block: _Block, data: Bytes) -> Iterator[Span]:
         """The regions' elements that begin in `block`, beside the parent's bytes unless those are not to be trusted."""
         for region in self._regions(block):
-            kind = self._kinds[region]
+            kind = self._all_regions[region].kind
             width = width_bytes(kind)
-            start, whole_size = int(self._table.offset[region]), int(self._table.size[region])
+            start, whole_size = self._starts[region], self._all_regions[region].size
             first = -(-max(block.offset - start, 0) // width) * width
             last = min(-(-(block.offset + block.size - start) // width) * width, whole_size)
             if first >= last:
@@ -351,37 +372,36 @@ class PatchEncoder:
 
     def _regions(self, block: _Block) -> range:
         """Numbers of the regions that share bytes with the block."""
-        low, high = np.searchsorted(self._table.file, [block.file, block.file + 1])
-        starts = self._table.offset[low:high]
-        ends = starts + self._table.size[low:high]
-        first = int(np.searchsorted(ends, block.offset, side="right"))
-        last = int(np.searchsorted(starts, block.offset + block.size, side="left"))
-        return range(int(low) + first, int(low) + last)
+        low, high = self._first_regions[block.file : block.file + 2]
+        first = bisect_right(self._starts, block.offset, low, high) - 1
+        return range(first, bisect_left(self._starts, block.offset + block.size, first, high))
 
     def _old(self, region: int, offset: int, size: int) -> Bytes | None:
         if self._trust is None or self._match is None or self._match[region] < 0:
             return None
         files = self._trust.parent.files
         file, at = files.table.place(self._match[region], offset, size)
-        return files.view(file, at, size) if self._trust.holds(file, at, size) else None
+        if not self._trust.holds(file, at, size):
+            return None
+        return self._in_place.region(region, offset, size) if self._in_place else files.view(file, at, size)
 
 
-def _groups(spans: Sequence[Span], most: int) -> Iterator[list[Span]]:
-    """Spans that go into one chunk of at most `most` bytes, so that it can leave while the next is encoded.
+def _groups(spans: Sequence[Span], most: int) -> Iterator[tuple[list[Span], int]]:
+    """Yield groups of spans with at most `most` unmatched bytes, and that byte count.
 
-    What has a parent shrinks, nobody knows by how much: it fills none.
+    Unmatched bytes hardly shrink, so each group fills a chunk, which peers can fetch while the next is encoded.
     """
     group: list[Span] = []
     filled = 0
     for span in spans:
         size = len(span.new) if span.old is None else 0
         if filled and filled + size > most:
-            yield group
+            yield group, filled
             group, filled = [], 0
         group.append(span)
         filled += size
     if group:
-        yield group
+        yield group, filled
 
 
 def _equal(one: Bytes, other: Bytes) -> bool:

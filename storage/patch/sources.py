@@ -1,17 +1,16 @@
-"""Whether the blocks of a parent still are the bytes that its version was made of: a bit may have flipped since.
+"""The inputs of the patch encoder, and verification of the parent version that it compares with.
 
-A block's own digest says so. A head that made the version itself has also noted a check of each block, of the very
-bytes that it digested: XXH3 with 128 bits, which no flipped bit gets past either, at a sixth of BLAKE3's time. Checks
-are for the head's own memory; what others are told, and hold their bytes against, are digests alone.
-
-A slot as the new version of a transition that is made later: what `Diff` reads of a checkpoint directory.
+A parent block may have been damaged since it was written. It is verified against the XXH3-128 checksum recorded when
+this node encoded the parent, or against its BLAKE3 digest, which takes several times as long.
 """
 
 from __future__ import annotations
 
 import itertools
 import threading
-from dataclasses import dataclass
+from collections.abc import Iterable, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field
 from typing import Final, Protocol
 
 import numpy as np
@@ -44,24 +43,26 @@ class OldBytes(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Parent:
-    """The version to compare with: its files, and what to hold them against.
+    """The version to compare with.
 
-    `checks`, of the pass that made the version, go before `digests`, its digest table; with neither nothing is checked.
+    Its blocks are verified against `checks` if given, otherwise against `digests`; with neither they are trusted.
+    `verified` has the results, by block number, for blocks that were verified earlier.
     """
 
     files: OldBytes
     digests: bytes
     checks: bytes = b""
+    verified: Mapping[int, bool] = field(default_factory=dict)
 
 
 class ParentVerifier:
-    """Looks at each block of a parent once. Thread-safe."""
+    """Verifies each block of a parent at most once. Thread-safe."""
 
     def __init__(self, parent: Parent) -> None:
         self.parent = parent
         counts = [-(-file.size // BLOCK_BYTES) for file in parent.files.layout.files]
         self._first_block = [0, *itertools.accumulate(counts)]
-        self._known: dict[int, bool] = {}
+        self._known = dict(parent.verified)
         self._lock = threading.Lock()
         blocks = self._first_block[-1]
         self._checks = parent.checks if len(parent.checks) == blocks * CHECK_BYTES else b""
@@ -80,6 +81,14 @@ class ParentVerifier:
             self._block(file, index) for index in range(offset // BLOCK_BYTES, -(-(offset + size) // BLOCK_BYTES))
         )
 
+    def verify_files(self, files: Iterable[int], threads: int) -> dict[int, bool]:
+        """Verify whole files now, and return all results so far by block number."""
+        layout = self.parent.files.layout
+        starts = [(file, offset) for file in files for offset in range(0, layout.files[file].size, BLOCK_BYTES)]
+        with ThreadPoolExecutor(threads, "verify") as pool:
+            list(pool.map(lambda start: self.holds(start[0], start[1], 1), starts))
+        return dict(self._known)
+
     def _block(self, file: int, index: int) -> bool:
         number = self._first_block[file] + index
         sound = self._known.get(number)
@@ -91,7 +100,8 @@ class ParentVerifier:
             except SlotDamagedError:
                 sound = False
             with self._lock:
-                self._known[number] = sound
+                # The first result stands: in place, its thread may have written to the block since.
+                sound = self._known.setdefault(number, sound)
         return sound
 
     def _is_sound(self, number: int, block: Bytes) -> bool:
@@ -100,8 +110,25 @@ class ParentVerifier:
         return block_digest(block) == self.parent.digests[number * DIGEST_BYTES : (number + 1) * DIGEST_BYTES]
 
 
+class OverwrittenParent:
+    """A parent whose only slot is being updated in place, as `files`.
+
+    It shows only the files that stayed where they were. Verify the others first (`ParentVerifier.verify_files`).
+    """
+
+    def __init__(self, layout: Layout, files: MappedFiles) -> None:
+        self.layout = layout
+        self.table = layout.derived(RegionTable)
+        self._files = files
+        self._numbers = {file.path: number for number, file in enumerate(files.layout.files)}
+
+    def view(self, file: int, offset: int, size: int) -> Bytes:
+        """Return bytes of a file of the parent that have not been overwritten yet."""
+        return self._files.view(self._numbers[self.layout.files[file].path], offset, size)
+
+
 class HeldSlot:
-    """The files of a slot that is held: nobody writes to them meanwhile."""
+    """A held slot as the new version of a snapshot or cumulative patch."""
 
     def __init__(self, files: MappedFiles) -> None:
         self._files = files

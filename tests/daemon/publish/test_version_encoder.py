@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import shutil
 import threading
 
 import msgspec
@@ -15,10 +16,17 @@ from patchswarm.protocol.errors import MessageError
 from patchswarm.protocol.scheduler.assignment import MIN_CHUNKS
 from patchswarm.protocol.wire.manifest import Route
 from patchswarm.storage.chunk_store import ChunkStore
-from patchswarm.storage.errors import NoSpaceError, NotACheckpointError, SlotDamagedError, SlotsBusyError
+from patchswarm.storage.errors import NoSpaceError, NotACheckpointError, SlotsBusyError
+from patchswarm.storage.slots.directories import Directories
 from patchswarm.storage.slots.manager import StreamSlots
 
 STREAM = "qwen"
+
+
+@pytest.fixture
+def silent_damage(monkeypatch):
+    """Hide writes from the slots' file audit, as a flipped bit in memory is hidden."""
+    monkeypatch.setattr(Directories, "audit", lambda *_: False)
 
 
 def trained(root, steps):
@@ -113,6 +121,7 @@ async def test_a_registered_base_sends_nothing(head, root):
 
 
 @pytest.mark.parametrize("damaged", ["parent", "spare"])
+@pytest.mark.usefixtures("silent_damage")
 async def test_a_flipped_bit_on_the_head_is_published_exactly(head, root, damaged):
     async with member_of(head, root) as member:
         await publish(head, root, 0)
@@ -154,14 +163,13 @@ async def test_a_version_is_made_of_a_parent_that_was_cut_short(head, root):
         assert read_tree((await member.committed(STREAM, 2)).path) == model(1, 1)
 
 
-async def test_a_parent_that_was_cut_short_and_has_no_twin_costs_one_publish(head, root):
+async def test_a_publish_succeeds_although_the_parent_and_its_standby_were_truncated(head, root):
     first = await publish(head, root, 0)
     await twin_made(head)
     (twin,) = [slot for slot in head.node.replicas[STREAM].slots.slots() if slot.twin]
     for slot in (first.slot, twin):
         os.truncate(slot.path / "model-00001.safetensors", 5000)
-    with pytest.raises(SlotDamagedError, match="5000 bytes instead of"):
-        await publish(head, root, 1)
+    await publish(head, root, 1)
     await publish(head, root, 2)
 
 
@@ -339,3 +347,59 @@ async def test_a_stream_that_the_head_does_not_follow_is_refused(root):
     async with Single(made.home, msgspec.structs.replace(made.config, streams=streams)).running() as head:
         with pytest.raises(RefusedError, match=r"add it to streams\.follow"):
             await head.publish(STREAM, trained(root, 0)[0])
+
+
+@pytest.mark.usefixtures("silent_damage")
+@pytest.mark.parametrize("rename", [False, True])
+async def test_a_head_with_one_slot_encodes_in_place_and_never_trusts_a_damaged_block(root, rename):
+    async with head_of(root, slots=1) as head, member_of(head, root) as member:
+        made = await publish(head, root, 0)
+        for step in range(1, 5):
+            if step == 3:
+                flip(min(made.slot.path.rglob("*.safetensors")))
+            tree = model(1, step) | {"notes": b"x" * step}
+            if rename:
+                tree[f"a{step}.safetensors"] = tree.pop("model-00001.safetensors")
+            made = await head.publish(STREAM, write_tree(root / f"step-{step}", tree))
+            assert read_tree(made.slot.path) == read_tree((await member.committed(STREAM, step + 1)).path) == tree
+            assert (made.patch_bytes > made.full_bytes / 10) == (step == 3)
+            assert len(head.node.replicas[STREAM].slots.slots()) == 1
+            assert member.node.replicas[STREAM].failure is None
+
+
+@pytest.mark.parametrize("what", ["*/*", "*", "root"])
+@pytest.mark.parametrize("where", ["head", "member"])
+async def test_the_fleet_recovers_when_a_running_node_loses_its_chunk_store(head, root, where, what):
+    async with member_of(head, root) as member:
+        for step in range(2):
+            await publish(head, root, step)
+        await member.committed(STREAM, 2)
+        chunks = (head if where == "head" else member).store.root
+        for path in [chunks] if what == "root" else list(chunks.glob(what)):
+            shutil.rmtree(path) if path.is_dir() else path.unlink(missing_ok=True)
+        for step in range(2, 5):
+            made = await publish(head, root, step)
+            assert made.patch_bytes < made.full_bytes / 10
+            assert read_tree((await member.committed(STREAM, step + 1)).path) == model(1, step)
+
+
+@pytest.mark.parametrize("steps", [0, 1])
+async def test_a_new_host_joins_a_lone_head_that_lost_its_chunk_store(head, root, steps):
+    await publish(head, root, 0)
+    shutil.rmtree(head.store.root)
+    if steps:
+        await publish(head, root, 1)
+    async with member_of(head, root) as member:
+        assert read_tree((await member.committed(STREAM, 1 + steps)).path) == model(1, steps)
+
+
+@pytest.mark.usefixtures("silent_damage")
+@pytest.mark.parametrize("damaged", [False, True])
+async def test_a_parent_is_still_verified_when_its_digest_table_is_lost(head, root, damaged):
+    base = await publish(head, root, 0, register_only=True)
+    await twin_made(head)
+    shutil.rmtree(head.store.root)
+    if damaged:
+        flip(base.slot.path / "model-00001.safetensors")
+    made = await publish(head, root, 1)
+    assert (made.patch_bytes > made.full_bytes / 10) == damaged

@@ -4,14 +4,20 @@ import numpy as np
 import pytest
 from support.streams import Stream, manifest_of, model, safetensors_bytes
 
-from patchswarm.protocol.codec.chunk import CodecOptions, encode_spans
+from patchswarm.protocol.codec.chunk import ChunkBuilder, CodecOptions
 from patchswarm.protocol.wire.layout import BLOCK_BYTES
 from patchswarm.storage.chunk_store import ChunkStore
-from patchswarm.storage.errors import SourceChangedError
-from patchswarm.storage.patch import encoder as diff
+from patchswarm.storage.errors import SourceChangedError, StorageError
 from patchswarm.storage.patch.encoder import DiffStoppedError, PatchEncoder
 from patchswarm.storage.patch.sources import Checker, Parent
+from patchswarm.storage.slots.directories import Directories
 from patchswarm.storage.verify import block_digests
+
+
+@pytest.fixture(autouse=True)
+def silent_damage(monkeypatch):
+    """Hide writes from the slots' file audit, as a flipped bit in memory is hidden."""
+    monkeypatch.setattr(Directories, "audit", lambda *_: False)
 
 
 class Head:
@@ -207,13 +213,13 @@ def test_a_whole_version_that_does_not_shrink_goes_into_as_many_chunks_as_were_a
 def test_a_chunk_leaves_while_the_next_of_its_block_is_still_to_be_encoded(tmp_path, monkeypatch):
     noise = np.random.default_rng(1).bytes(BLOCK_BYTES)
     head = Head(tmp_path, two={"model.safetensors": safetensors_bytes({"0": ("U8", (BLOCK_BYTES,), noise)})})
-    made_before = []
+    made_before, add = [], ChunkBuilder.add
 
     def encode(*arguments):
         made_before.append(len(head.made))
-        return encode_spans(*arguments)
+        return add(*arguments)
 
-    monkeypatch.setattr(diff, "encode_spans", encode)
+    monkeypatch.setattr(ChunkBuilder, "add", encode)
     head.diff(None, None, chunk_bytes=1 << 20, threads=1).run()
     assert made_before == list(range(len(head.made)))
     assert len(made_before) >= 4
@@ -254,3 +260,22 @@ def test_a_trainer_that_writes_on_is_an_error(head):
         with pytest.raises(SourceChangedError):
             diff.run()
     building.abort()
+
+
+@pytest.mark.parametrize("job_blocks", [2, 64])
+def test_the_chunks_do_not_depend_on_the_number_of_threads(tmp_path, job_blocks):
+    names = []
+    for threads in (1, 64):
+        head = Head(tmp_path / str(threads), elements=3_000_000)
+        found, _ = head.publish(threads=threads, job_bytes=job_blocks * BLOCK_BYTES)
+        names.append({made.name for made in found.chunks})
+    assert names[0] == names[1]
+    assert (len(names[0]) == 1) == (job_blocks == 64)
+
+
+def test_an_encoder_fault_is_caught_before_any_chunk_is_stored(head, monkeypatch):
+    add = ChunkBuilder.add
+    monkeypatch.setattr(ChunkBuilder, "add", lambda self, spans: add(self, spans[:1]))
+    with pytest.raises(StorageError, match="does not decode"):
+        head.publish(job_bytes=64 * BLOCK_BYTES)
+    assert head.made == []
