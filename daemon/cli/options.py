@@ -61,9 +61,9 @@ LISTEN: Final = Quantity("[host]:port", _listen)
 """HOST:PORT to listen on, or "". ":7340" means every interface; port 0 is allowed."""
 
 
-def size(ctx: click.Context, parameter: click.Parameter, value: str | None) -> int:
+def size(_ctx: click.Context, _parameter: click.Parameter, value: str | None) -> int:
     """Parse a model size; 0 if none is given. Parameter counts such as "700B" are refused."""
-    size_bytes = int(SIZE.convert(value or 0, parameter, ctx))
+    size_bytes = int(SIZE.convert(value or 0, _parameter, _ctx))
     if value and value.strip() != "0" and size_bytes < 10_000:
         raise click.BadParameter(
             f"{value!r} is {size_bytes} bytes; give the checkpoint's size on disk, not its parameter count: "

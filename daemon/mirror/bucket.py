@@ -47,6 +47,8 @@ class NotThereError(BucketError):
 class AccessDeniedError(BucketError):
     """The store denied access to an object, which may not exist."""
 
+    exit = Exit.REFUSED
+
 
 class TooLongError(BucketError):
     """An object is longer than it may be."""

@@ -224,6 +224,8 @@ class Joined:
     config: Config
     issuer: str
     """HOST:PORT that answered."""
+    accepts_records: bool = False
+    """Whether the issuer is recent enough for `deliver_record`."""
 
 
 async def join(
@@ -267,7 +269,7 @@ async def join(
         node["seeds"] = tuple(dict.fromkeys((done.address, *welcome.seeds)))
         config = configuration.write(home, settings)
     await asyncio.to_thread(_remember, home, done)
-    return Joined(ca.node_id(public_key), config, done.address)
+    return Joined(ca.node_id(public_key), config, done.address, bool(issuers.invite_of(welcome.membership)))
 
 
 @dataclass(frozen=True)

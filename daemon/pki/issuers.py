@@ -110,7 +110,7 @@ class ClusterView:
         nodes = set(self._gossip.nodes)
         uses = defaultdict(list)
         for node in nodes - self._counted:
-            if invite := _invite_of(self._gossip.nodes[node]):
+            if invite := invite_of(self._gossip.nodes[node].membership):
                 uses[invite].append(node)
         for invite, users in uses.items():
             await asyncio.to_thread(invites.record_uses, self._invites, invite, users)
@@ -138,8 +138,9 @@ class ClusterView:
         return self._gossip.nodes.get(digest(record.node_key)) == record
 
 
-def _invite_of(record: NodeRecord) -> bytes:
+def invite_of(membership: bytes) -> bytes:
+    """Return the invite ID in a verified membership; empty after a renewal or from an older issuer."""
     try:
-        return peek(record.membership, Membership).invite
+        return peek(membership, Membership).invite
     except ProtocolError:  # the third field is a signed Issuer, which is longer than any invite ID
-        return peek(record.membership, IssuedMembership).invite
+        return peek(membership, IssuedMembership).invite

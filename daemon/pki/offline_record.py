@@ -22,6 +22,8 @@ _RECIPIENTS: Final = 8
 
 async def announce_enrolled(home: Home, joined: Joined) -> None:
     """Let other issuers count this enrollment, and later joiners learn this address, before the daemon starts."""
+    if not joined.accepts_records:
+        return
     own, node = Identity.load(home), joined.config.node
     serial = int(time.time() - 60) << SERIAL_BITS  # backdated, so that the daemon's first record replaces it
     await deliver_record(own, joined.issuer, _record(own, serial, node.site, node.addresses))

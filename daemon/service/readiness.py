@@ -4,42 +4,32 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from ...protocol.wire.manifest import Head
 from ..api.readiness_query import ReadinessQuery
 from ..local.schemas import Readiness, StreamState, StreamStatus
 
 
-def readiness(
-    streams: Sequence[StreamStatus], query: ReadinessQuery, *, is_head: bool, committed: Sequence[Head] = ()
-) -> Readiness:
+def readiness(streams: Sequence[StreamStatus], query: ReadinessQuery, *, is_head: bool) -> Readiness:
     """Check the streams that the query names, or else every followed stream that has a version.
 
-    A node without any weights is ready only if it is a head, which must accept the first publish. `committed` are the
-    versions that the node advertises: a single slot holds none while it is updated in place.
+    A node without any weights is ready only if it is a head, which must accept the first publish.
     """
     by_name = {each.stream: each for each in streams}
-    last = {each.stream: each.version for each in committed}
     names = query.streams or [each.stream for each in streams if each.head or each.current]
-    reasons = [
-        f"stream {name}: {reason}" for name in names if (reason := _problem(by_name.get(name), query, last.get(name)))
-    ]
+    reasons = [f"stream {name}: {reason}" for name in names if (reason := _problem(by_name.get(name), query))]
     if not names and not is_head:
         reasons.append("no weights yet: no version of a followed stream has reached this node")
     return Readiness(not reasons, reasons)
 
 
-def _problem(status: StreamStatus | None, query: ReadinessQuery, last: int | None) -> str | None:
+def _problem(status: StreamStatus | None, query: ReadinessQuery) -> str | None:
     if status is None:
         return "unknown, or not followed by this node"
     if status.state is StreamState.VERIFYING:
         return "the local copy is being verified after a reboot"
     if status.state in (StreamState.PUBLISHING, StreamState.SEEDING) and status.head is not None:
         return None
-    lag = status.lag
     if status.current is None:
-        if last is None or status.head is None or status.state is not StreamState.REBUILDING:
-            return "nothing committed yet"
-        lag = max(1, min(lag, status.head.version - last))
-    if query.tolerates(lag, status.lag_s):
+        return "nothing committed yet"
+    if query.tolerates(status.lag, status.lag_s):
         return None
-    return f"{status.state}, {lag} versions behind for {status.lag_s:.0f} s"
+    return f"{status.state}, {status.lag} versions behind for {status.lag_s:.0f} s"

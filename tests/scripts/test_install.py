@@ -112,16 +112,10 @@ class Service:
         self.manager.run("systemctl", "daemon-reload")
         self.control("try-restart")
 
-    def compile_all_but(self, kernel):
-        """Put the machine code of all kernels but one where the unit's daemon keeps its own; the folder."""
-        code = "from patchswarm.protocol.codec import ulp; print(ulp.spread_nibbles.stats.cache_path)"
-        place = self.manager.run("env", "NUMBA_CACHE_DIR=/var/cache/patchswarm", sys.executable, "-c", code).strip()
-        folder = self.manager.root / place.removeprefix("/")
-        folder.mkdir(parents=True, exist_ok=True)
-        for file in (ROOT / "protocol/codec/__pycache__").glob("*.nb?"):
-            if f".{kernel}-" not in file.name:
-                shutil.copy2(file, folder)
-        return folder
+    def forget_kernel(self, kernel):
+        """Delete one compiled kernel in the manager's overlay; return the unit's cache directory."""
+        self.manager.run("find", str(ROOT / "protocol/codec/__pycache__"), "-name", f"*.{kernel}-*", "-delete")
+        return self.manager.root / "var/cache/patchswarm"
 
     def configure(self, name, text):
         """Add a drop-in."""
@@ -173,10 +167,10 @@ def service(manager):
 @pytest.mark.timeout(400)
 @pytest.mark.skipif(bool(missing()), reason=f"a service manager of its own needs {missing()}")
 def test_a_manager_starts_watches_reloads_and_stops_the_daemon(service):
-    kernels = service.compile_all_but("pair_codes")  # one shows that the unit lets the daemon compile; all take long
+    kernels = service.forget_kernel("pair_codes")  # one shows that the unit lets the daemon compile; all take long
     service.control("start")
     assert service.client.streams() == []  # it answers as soon as it says that it is ready
-    assert list(kernels.glob("*.pair_codes-*.nbi"))
+    assert list(kernels.rglob("*.pair_codes-*.nbi"))
     assert service.log.count("compiling kernels") == 1
 
     first = service.pid

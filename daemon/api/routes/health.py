@@ -42,9 +42,9 @@ class NodeEndpoints:
         """GET /healthz: succeeds while the event loop runs."""
         return Health(ok=True)
 
-    async def readyz(self, call: Call[ReadinessQuery, Nothing]) -> Readiness:
+    async def readyz(self, _call: Call[ReadinessQuery, Nothing]) -> Readiness:
         """GET /readyz. 503 with the reasons when not."""
-        readiness = self._service.ready(call.query)
+        readiness = self._service.ready(_call.query)
         if not readiness.ready:
             raise NotReadyError("not ready: " + "; ".join(readiness.reasons), reasons=readiness.reasons)
         return readiness

@@ -9,7 +9,9 @@ from click.testing import CliRunner
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from daemon.nodes import UTC_NOW, free_port, make_head
 from daemon.single import Single, member_of, until
+from local_fleet import Node
 from msgspec.structs import replace
+from support.released import released_command
 
 from patchswarm.daemon.cli.app import main
 from patchswarm.daemon.config.schema import Config
@@ -136,3 +138,16 @@ async def test_an_issuer_replaces_a_certificate_from_a_wrong_clock(root, days):
     identity.write_membership(head.home.keys, *wrong)
     async with start(head.home.root) as node:
         await until(lambda: round((node.fleet.standing.ends_at - UTC_NOW.timestamp()) / 86400) == 90)
+
+
+@pytest.mark.slow
+async def test_a_released_host_joins_and_connects_with_a_reusable_token(head, root):
+    old = Node(root, "old", "b")
+    old.use(released_command())
+    await asyncio.to_thread(old.join, await invite(head, 2))
+    await asyncio.to_thread(old.start)
+    try:
+        await until(lambda: any(peer.connected for peer in old.client.peers()))
+        assert [each.uses_left for each in invites.listing(head.home.invites)] == [1]
+    finally:
+        await asyncio.to_thread(old.stop)

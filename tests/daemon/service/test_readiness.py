@@ -6,13 +6,10 @@ import pytest
 from daemon.single import member_of, until
 from support.streams import model, write_tree
 
-from patchswarm.daemon.api.readiness_query import ReadinessQuery
 from patchswarm.daemon.local import probe
 from patchswarm.daemon.local.aio_client import AsyncClient
 from patchswarm.daemon.local.errors import InvalidRequestError
-from patchswarm.daemon.local.schemas import HeadInfo, StreamState, StreamStatus
-from patchswarm.daemon.service.readiness import readiness
-from patchswarm.protocol.wire.manifest import Head, StreamRecord
+from patchswarm.protocol.wire.manifest import StreamRecord
 from patchswarm.protocol.wire.messages import ObjectKind
 from patchswarm.protocol.wire.signatures import sign
 
@@ -57,13 +54,3 @@ async def test_a_probe_tolerates_the_lag_that_it_names(head, member, root, monke
         "--max-lag-time 0s --max-lag 2": 1,
     }.items():
         assert await asyncio.to_thread(probe.main, ["readyz", *flags.split()]) == code, flags
-
-
-def test_an_update_in_place_counts_as_lag_and_a_first_download_does_not():
-    status = StreamStatus(
-        stream="a", state=StreamState.REBUILDING, head=HeadInfo(epoch=1, version=9, manifest=""), lag=9
-    )
-    query = ReadinessQuery(max_lag=1)
-    assert readiness([status], query, is_head=False, committed=[Head("a", 1, 8, b"")]).ready
-    assert not readiness([status], query, is_head=False, committed=[Head("a", 1, 7, b"")]).ready
-    assert not readiness([status], ReadinessQuery(max_lag=99), is_head=False).ready
