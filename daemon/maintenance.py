@@ -58,8 +58,17 @@ class Maintenance:
             for replica, gone in await asyncio.to_thread(_look_after_slots, list(self._replicas.values())):
                 with going_on("slot maintenance failed"):
                     replica.slots_looked_after(gone)
+            with going_on("chunk store not checked"):
+                await self._replace_lost_chunks()
             with going_on("freeing disk space failed"):
                 await self._make_room()
+
+    async def _replace_lost_chunks(self) -> None:
+        """Stop advertising chunks that another process deleted, and fetch them again."""
+        if lost := await asyncio.to_thread(self._store.take_lost):
+            _log.error("chunks were deleted by another process", path=str(self._store.root), count=len(lost))
+            for replica in list(self._replicas.values()):
+                replica.chunks_lost(lost)
 
     async def _make_room(self) -> None:
         """Where there is no room for what is wanted, delete what nobody needs; if there is none still, say so."""

@@ -27,7 +27,7 @@ from ..storage.chunk_store import ChunkStore
 from ..storage.errors import StorageError
 from ..storage.pins import PinStore
 from ..storage.slots.manager import StreamSlots
-from ..storage.slots.root import Found, SlotDirectory, open_slot_dir
+from ..storage.slots.root import Found, SlotDirectory, open_slot_dir, slot_count
 from ..storage.space import Space
 from .api.auth import Right
 from .api.server import LocalConfig, serve_local
@@ -252,8 +252,7 @@ class Node:
         if known is not None:
             return known
         storage = self.config.storage
-        # The head keeps one slot more: the one that skip and full transitions are made from.
-        count = min(storage.slots + 1, 4) if self._is_head else storage.slots
+        count = slot_count(storage.slots, is_head=self._is_head)
         slots = StreamSlots(
             storage.slot_dir / stream, stream, self._catalog, count=count, threads=self._threads, space=self._slot_space
         )

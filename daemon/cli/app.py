@@ -12,6 +12,7 @@ import click
 
 from ..errors import DaemonError, Exit, reason, table
 from . import backup, fleet, inspect, keys, publish, pull, rollback, setup, status, streams, verify
+from .compile import compile_kernels
 from .completion import completion
 from .console import printable
 from .gateway import gateway
@@ -97,6 +98,7 @@ for _command in (
     gateway,
     route,
     write_deltas,
+    compile_kernels,
     completion,
 ):
     main.add_command(_command)

@@ -74,6 +74,7 @@ def publish_result(made: Published) -> PublishResult:
         ratio=made.full_bytes / made.patch_bytes if made.patch_bytes else 0.0,
         chunks=made.chunks,
         seconds=made.seconds,
+        warnings=list(made.warnings),
     )
 
 
