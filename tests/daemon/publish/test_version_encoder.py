@@ -384,7 +384,8 @@ async def test_the_fleet_recovers_when_a_running_node_loses_its_chunk_store(head
 
 
 @pytest.mark.parametrize("steps", [0, 1])
-async def test_a_new_host_joins_a_lone_head_that_lost_its_chunk_store(head, root, steps):
+async def test_a_new_host_joins_a_lone_head_that_lost_its_chunk_store(head, root, steps, monkeypatch):
+    monkeypatch.setattr("patchswarm.daemon.publish.lost_metadata.GRACE_S", 0.0)
     await publish(head, root, 0)
     shutil.rmtree(head.store.root)
     if steps:
