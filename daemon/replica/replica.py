@@ -276,7 +276,8 @@ class Replica:
     def chunks_lost(self, names: Sequence[bytes]) -> None:
         """Damaged chunks were taken out of the store: fetch again what of them is wanted here."""
         if self._fleet.restore(self.stream, frozenset(names)):
-            self.report(f"{len(names)} chunks in the store were damaged: deleted, and refetched if needed")
+            self.report(f"{len(names)} chunks in the store were damaged or deleted by another process: refetching")
+            self._notify()
 
     def report(self, detail: str) -> None:
         """Put what went wrong where the operator sees it."""
