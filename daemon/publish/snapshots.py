@@ -42,6 +42,7 @@ from ..replica.replica import Replica
 from ..runtime.threads import finish
 from .chunk_sizing import MIN_JOB_BYTES
 from .context import PublishContext, Signed, signed
+from .lost_metadata import LostMetadata
 
 _log: Final = structlog.get_logger(__name__)
 
@@ -84,6 +85,7 @@ class Snapshots:
         self._reserve = reserve
         self._frozen: Slot | None = None
         self._lost: set[bytes] = set()  # bases whose files are not where they were
+        self._metadata = LostMetadata(desk, replica.slots)
         self._working: _Work | None = None
         self._was_cancelled = False
 
@@ -129,6 +131,10 @@ class Snapshots:
         async with replica.building_lock:  # continues as soon as a publish ends, even if the next follows at once
             current = replica.current()
         if current is None or self._is_busy():
+            return False
+        if self._metadata.is_missing(current):
+            if into := await self._metadata.recreate(current):
+                await self._make(Anchor(Route.FULL, b""), current, into)
             return False
         routes = self._desk.fleet.swarm.gossip.routes(replica.stream)
         for base in due_renewals(current.order, routes):
@@ -193,9 +199,9 @@ class Snapshots:
         header = Header(Subject.TRANSITION, transition.stream, transition.epoch, transition.version, record[1])
         return [signed(ObjectKind.HEADER, header, self._key), record]
 
-    async def _make(self, anchor: Anchor, target: Slot) -> None:
+    async def _make(self, anchor: Anchor, target: Slot, into: Transition | None = None) -> None:
         view, stream = self._desk.fleet.view, self._replica.stream
-        into = view.transition_to(stream, target.manifest)
+        into = into or view.transition_to(stream, target.manifest)
         source = view.transition_to(stream, anchor.source) if anchor.source else None
         if into is None or (anchor.source and source is None):
             self._advance_frozen(anchor, target)
