@@ -56,7 +56,7 @@ from ..net.driver import SwarmDriver
 from ..publish.publisher import Publisher
 from ..replica.replica import Replica
 from ..replica.scrubber import Scrubber
-from ..runtime.threads import Reserved
+from ..runtime.threads import Reserved, finish
 from ..telemetry.alerts import Alerts
 from ..telemetry.metrics import Metrics
 from ..telemetry.timeline import Timelines
@@ -288,7 +288,7 @@ class NodeService:
     async def release(self, stream: str, lease: str) -> None:
         """Let go."""
         replica = self._replicas.get(stream) or self._replica(stream)
-        await self._threads.do(replica.slots.release, lease)
+        await finish(self._threads.do(replica.slots.release, lease))
         replica.slot_freed()
 
     async def verify(self, stream: str, *, repair: bool) -> list[SlotCheck]:
@@ -321,7 +321,7 @@ class NodeService:
     async def _let_go(self, replica: Replica, lease: Lease) -> None:
         """End a reader's lease; it may be over already, by its time or with a withdrawn version."""
         with contextlib.suppress(UnknownLeaseError, LeaseGoneError):
-            await self._threads.do(replica.slots.release, lease.id)
+            await finish(self._threads.do(replica.slots.release, lease.id))
         replica.slot_freed()
 
     async def _take_lease(self, replica: Replica, version: int | None, ttl_s: float, *, durable: bool) -> Lease:
