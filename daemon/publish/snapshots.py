@@ -40,7 +40,7 @@ from ..config.schema import Stream
 from ..replica.patch_reader import read_digests, read_layout
 from ..replica.replica import Replica
 from ..runtime.threads import finish
-from .chunk_sizing import MIN_JOB_BYTES
+from .chunk_sizing import plan_sizes
 from .context import PublishContext, Signed, signed
 from .lost_metadata import LostMetadata
 
@@ -58,6 +58,7 @@ class _Work:
     """The patch being encoded. `ended` is set once its slots are unpinned."""
 
     anchor: Anchor
+    most_bytes: int
     stop: threading.Event = field(default_factory=threading.Event)
     ended: asyncio.Event = field(default_factory=asyncio.Event)
 
@@ -221,7 +222,7 @@ class Snapshots:
         )
         slots = self._replica.slots
         slots.pin(target)
-        work = self._working = _Work(anchor)
+        work = self._working = _Work(anchor, self._most_bytes(anchor, target))
         try:
             digests = await asyncio.to_thread(read_digests, self._desk.store, into)
             with contextlib.ExitStack() as stack:
@@ -231,7 +232,7 @@ class Snapshots:
                     if parent is None:
                         self._advance_frozen(anchor, target)
                         return
-                room = stack.enter_context(self._reserve(self._most_bytes(anchor, target)))
+                room = stack.enter_context(self._reserve(work.most_bytes))
                 files = HeldSlot(stack.enter_context(slots.hold(target)))
                 found = await self._encode(files, parent, opening, room, work)
             if anchor.kind is Route.SKIP:
@@ -297,6 +298,10 @@ class Snapshots:
             made.append(chunk.name)
             room.spend(chunk.size)
 
+        share = min(max(work.most_bytes, 1) / max(files.layout.size, 1), 1.0)
+        job_bytes, chunk_bytes = plan_sizes(
+            files.layout.size, share, 64 * desk.fleet.view.sites(), incremental=parent is not None
+        )
         diff = PatchEncoder(
             files,
             parent,
@@ -306,8 +311,8 @@ class Snapshots:
             made=keep,
             advanced=lambda _: None,
             codec=desk.codec,
-            job_bytes=max(desk.memory_limit // (8 * desk.threads), MIN_JOB_BYTES),
-            chunk_bytes=files.layout.size // (64 * desk.fleet.view.sites()),
+            job_bytes=job_bytes,
+            chunk_bytes=chunk_bytes,
             threads=max(1, desk.threads // 2),
             nice=self._replica.slots.count > 2 if parent is None else not self._was_cancelled,
         )
@@ -342,6 +347,7 @@ class Snapshots:
             target.manifest,
             opening.attempt,
             (part,),
+            into.checksums,
         )
         return self._announcement(transition)
 

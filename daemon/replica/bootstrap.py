@@ -96,10 +96,11 @@ class Bootstrap:
         """Return whether a connected peer advertises a newer version than this host has, and nothing is being built."""
         if self._stream in self._fleet.swarm.fetch.routing.seeding or self._replica.slots.is_updating_in_place:
             return False
-        served = self._served()
-        heads = (head for link in self._fleet.swarm.connected() if link.record for head in link.record.all_heads)
-        return self._replica.rebuilding is None and any(
-            head.stream == self._stream and (head.epoch, head.version) > served for head in heads
+        offered = self._fleet.view.manifest(self._newest_offered())
+        return (
+            offered is not None
+            and (offered.epoch, offered.version) > self._served()
+            and self._replica.rebuilding is None
         )
 
     def _is_stuck(self) -> bool:
@@ -116,7 +117,7 @@ class Bootstrap:
         fleet, replica, copy = self._fleet, self._replica, self._copy
         saved = await asyncio.to_thread(copy.saved_manifest)
         try:
-            await self._open(saved if self._has_metadata(saved) else self._latest())
+            await self._open(saved if self._has_metadata(saved) else self._newest_offered())
             _log.info("fetching blocks", stream=self._stream, version=self._manifest().version, resumed=copy.present)
             await self._download()
             async with replica.quietly():
@@ -175,8 +176,8 @@ class Bootstrap:
                 before, progress_s = copy.present, time.monotonic()
             elif time.monotonic() - progress_s < RETRY_S or fleet.view.way_in_bytes(self._stream):
                 await asyncio.sleep(REFUSED_S)
-            elif self._latest() != copy.manifest and self._can_join():  # no patch leads on from this version
-                await self._open(self._latest())
+            elif self._newest_offered() != copy.manifest and self._can_join():  # no patch leads on from this version
+                await self._open(self._newest_offered())
                 before, progress_s = copy.present, time.monotonic()
             else:
                 raise StorageError(f"no connected peer serves blocks of version {self._manifest().version}")
@@ -192,8 +193,14 @@ class Bootstrap:
             self._copy.layout.size,
         )
 
-    def _latest(self) -> bytes:
-        return self._fleet.swarm.gossip.head_digest(self._stream) or b""
+    def _newest_offered(self) -> bytes:
+        """Return the newest version that a connected peer advertises. The latest one may have died with its origin."""
+        manifests = self._fleet.swarm.gossip.manifests
+        names = {
+            head.manifest for link in self._fleet.swarm.connected() if link.record for head in link.record.all_heads
+        }
+        known = [name for name in names if name in manifests and manifests[name].stream == self._stream]
+        return max(known, key=lambda name: (manifests[name].epoch, manifests[name].version), default=b"")
 
     def _has_metadata(self, name: bytes) -> bool:
         return (

@@ -148,6 +148,7 @@ class ChainPlanner:
         if following is None or target is None or stream in self.seeding:
             return
         following.route = self._route(following, target)
+        self._aim_before_gap(following)
         announced = following.announced or ()
         if following.route is None or _attempts(following.route)[: len(announced)] != announced:
             following.announced = None  # it was handed over for nothing, and is again when it is the plan again
@@ -175,6 +176,17 @@ class ChainPlanner:
                 return started
         following.aim = target
         return route
+
+    def _aim_before_gap(self, following: FollowedStream) -> None:
+        """Build the stored part of the chain if nobody offers its next patch, as when the head node died mid-upload."""
+        route = following.route or ()
+        stored = sum(1 for _ in itertools.takewhile(lambda leg: self._is_here(leg.attempt), route))
+        if (
+            0 < stored < len(route)
+            and self._bytes_left(route[stored]) >= _UNOBTAINABLE
+            and self._is_ahead(route[stored - 1].target, following.held)
+        ):
+            following.aim = route[stored - 1].target
 
     def _way_to(self, target: bytes, following: FollowedStream) -> tuple[Transition, ...] | None:
         ways = self._gossip.routes(following.stream)

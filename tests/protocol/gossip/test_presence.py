@@ -82,3 +82,16 @@ def test_sites_that_crash_after_the_assignment_delay_nobody(chunks):
     version = world.publish(head, chunks=chunks)
     assert len(version.opening.roster) == 4
     assert world.until(lambda: world.all_have(version)) < 1.0
+
+
+def test_a_late_host_builds_the_last_whole_version_when_the_next_died_with_its_origin():
+    world = World()
+    head, host = world.fleet(b=1)
+    whole = world.publish(head)
+    world.until(lambda: host.has(whole))
+    host.swarm.fetch.hold_off(float("inf"))
+    world.publish(head)
+    world.run(1)
+    head.stop()
+    late = world.add("late", "b", seeds=(host.address,))
+    world.until(lambda: late.has(whole))
