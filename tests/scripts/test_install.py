@@ -235,8 +235,7 @@ import os, numpy, safetensors.numpy, patchswarm
 os.umask(0o077)
 os.mkdir("/tmp/private")
 safetensors.numpy.save_file({"w": numpy.ones(99, "f4")}, "/tmp/private/model.safetensors")
-with patchswarm.Publisher("qwen") as publisher:
-    publisher.publish({"w": numpy.zeros(99, "f4")})
+patchswarm.Publisher("qwen").publish({"w": numpy.zeros(99, "f4")})
 """
 ENGINE = """
 import safetensors.numpy, patchswarm
