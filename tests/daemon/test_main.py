@@ -98,6 +98,7 @@ def test_nothing_is_served_with_a_wrong_configuration(head, monkeypatch):
 def test_nothing_is_served_with_an_expired_certificate(tmp_path, monkeypatch):
     serving(monkeypatch, never)
     expired = make_head(tmp_path / "head", now=UTC_NOW.replace(year=UTC_NOW.year - 1, day=1))
+    (expired.home.keys / "ca.key").unlink()  # an issuer would renew its own certificate
     with pytest.raises(HomeError, match=r"node\.crt: expired on"):
         main.run(expired.home)
 

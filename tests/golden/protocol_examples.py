@@ -260,6 +260,8 @@ EXAMPLES: dict[str, Example] = {
     "signed-header": signed(HEADER, PUBLISHER),
     "signed-mirror": signed(MIRROR, PUBLISHER),
     "signed-possession": signed(POSSESSION, NODE),
+    "grant": signed(enrollment.Grant(bytes(range(8)), named("secret"), 1_800_000_000, 100, b""), CA),
+    "issuer-proof": signed(enrollment.IssuerProof(named("node"), b""), CA),
     "lane-preamble": Example(ATTEMPT, lambda each: encode_preamble(each, CHUNK_KEY), preamble_lane),
     "lane-headers": Example([(named("chunk 0"), 37), (named("chunk 1"), 1_048_592)], lane_headers, read_lane_headers),
     "token": Example(

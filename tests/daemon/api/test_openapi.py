@@ -22,6 +22,10 @@ CONFIG = """
 [[operations]]
 include-path-regex = "/events$"
 enabled = false
+
+[[operations]]
+include-path = "/readyz"
+checks.not_a_server_error.expected-statuses = ["2xx", "4xx", "503"]
 """
 CHECKS = "not_a_server_error,status_code_conformance,content_type_conformance,response_schema_conformance"
 
