@@ -317,10 +317,10 @@ class Replica:
     def _held(self) -> frozenset[bytes]:
         """Versions whose bytes are here.
 
-        One that waits for its verification after a reboot counts: steps from there are fetched meanwhile.
+        One that awaits verification or repair counts, since a few blocks cost less than a snapshot.
         """
         slots = [self.slots.overwritten(), *self.slots.slots(), self.slots.overwritten()]  # it may start or end now
-        held = {slot.manifest for slot in slots if slot is not None and not slot.withdrawn}
+        held = {slot.manifest for slot in slots if slot is not None}
         if self._base.source is not None:
             held.add(self._base.source.manifest)
         return frozenset(held)

@@ -17,7 +17,14 @@ from typing import Final
 import structlog
 
 from ...protocol.errors import ProtocolError
-from ...storage.errors import SlotDamagedError, SlotGoneError, SlotsBusyError, StorageError, VerifyStoppedError
+from ...storage.errors import (
+    NoSpaceError,
+    SlotDamagedError,
+    SlotGoneError,
+    SlotsBusyError,
+    StorageError,
+    VerifyStoppedError,
+)
 from ...storage.slots.manager import Slot
 from ..runtime.threads import in_thread
 from .replica import Replica
@@ -236,8 +243,11 @@ class Scrubber:
     async def _mend(self, slot: Slot, bad: list[int], digests: bytes) -> int:
         replica = self._replica
         async with replica.quietly():
-            left = await asyncio.to_thread(replica.slots.repair, slot, bad, digests)
-            left = await self._from_others(slot, left, digests)
+            try:
+                left = await asyncio.to_thread(replica.slots.repair, slot, bad, digests)
+                left = await self._from_others(slot, left, digests)
+            except NoSpaceError:  # for new inodes; dropping the slot frees enough to rebuild it
+                left = bad
             left = left or await self._verify(slot, digests, urgent=True)
             if left:
                 # Nobody has the bytes: what is here is of no use, and the version comes again by a route.
@@ -246,7 +256,9 @@ class Scrubber:
                 await asyncio.to_thread(replica.slots.mark_proven, slot)
         if left:
             _log.error("slot dropped", stream=slot.stream, version=slot.version, wrong_blocks=len(left))
-            replica.report(f"version {slot.version} had {len(left)} wrong blocks that no peer has: rebuilding it")
+            replica.report(
+                f"version {slot.version} had {len(left)} wrong blocks that could not be repaired: rebuilding it"
+            )
             replica.lost()
             return len(left)
         _log.warning("slot repaired", stream=slot.stream, version=slot.version, blocks=len(bad))
@@ -257,12 +269,12 @@ class Scrubber:
 
     async def _from_others(self, slot: Slot, left: list[int], digests: bytes) -> list[int]:
         """Repair blocks with bytes of other nodes; returns those that could not be had."""
-        missing = []
         for at in range(0, len(left), MEND_BLOCKS):
             some = left[at : at + MEND_BLOCKS]
             got = await self._fetch(slot.manifest, some, digests)
-            missing += await asyncio.to_thread(self._replica.slots.repair, slot, some, digests, got.get)
-        return missing
+            if missing := await asyncio.to_thread(self._replica.slots.repair, slot, some, digests, got.get):
+                return missing + left[at + MEND_BLOCKS :]
+        return []
 
 
 def _key(slot: Slot) -> tuple[bytes, bool]:

@@ -144,6 +144,7 @@ class SlotTable:
         self._audit(found)
         tree = self._directories.tree(found)
         if found in self._directories.vanished():
+            found.suspect = True  # until `forget_vanished` drops it
             return
         try:
             removed = tree.remove_strays() if found.is_whole else self._directories.normalize(tree)

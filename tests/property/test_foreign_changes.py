@@ -110,12 +110,10 @@ class Fleet:
 
     async def pull(self, name):
         out = self.root / "pulled"
-        try:
-            info = await asyncio.to_thread(Client(self.nodes[name].config.local.socket).pull, STREAM, out)
-        except LocalError:
-            assert not out.exists()
-        else:
-            assert exact_tree(out) == self.published(info.version)
+        with contextlib.suppress(LocalError):
+            await asyncio.to_thread(Client(self.nodes[name].config.local.socket).pull, STREAM, out)
+        if out.exists():
+            assert exact_tree(out) == self.published(self.version)
             shutil.rmtree(out)
 
 

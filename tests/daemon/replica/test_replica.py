@@ -3,6 +3,7 @@
 import asyncio
 import os
 import shutil
+import threading
 import time
 
 import pytest
@@ -342,3 +343,22 @@ async def test_the_pause_that_spares_a_disk_ends_when_an_engine_reads_the_stream
         await member.node.service.release(STREAM, lease.lease)
         await member.committed(STREAM, 2)
     await travels(head, member, root, 2)
+
+
+async def test_a_reader_that_disconnects_while_its_lease_is_released_holds_nothing(head, root):
+    await published(head, root, 0)
+    service, go_on, done = head.node.service, threading.Event(), asyncio.Event()
+
+    async def read():
+        async with service.open_version(STREAM, 1):
+            for _ in range(32):  # occupy every thread, so that the release has to queue
+                service._threads.do(go_on.wait)
+            done.set()
+
+    reader = asyncio.create_task(read())
+    await done.wait()
+    reader.cancel()
+    asyncio.get_running_loop().call_soon(go_on.set)
+    with pytest.raises(asyncio.CancelledError):
+        await reader
+    assert head.node.replicas[STREAM].slots.lease_count() == 0
