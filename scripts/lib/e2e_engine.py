@@ -1,9 +1,7 @@
-"""From a trainer's step to an engine's token: real models, real daemons, gateways, and the openai client.
+"""Compare the output of a fleet of reference engines with the trainer's own model.
 
-A trainer steps and publishes. Three rollout hosts follow, each with an engine behind its gateway that loads from the
-leased directory, and one more engine that is only ever moved in place, by deltas. Every answer says which weights made
-it, and must be, token for token and log-probability for log-probability, what the trainer's own weights of that
-version say.
+Three hosts reload through gateways, and a fourth engine applies deltas. Each response's tokens and logprobs must equal
+those of the trainer's weights at the labelled version.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""How OpenAI's routes say tokens: whole answers and the parts of streams, with their log-probabilities."""
+"""Format tokens and logprobs as OpenAI responses and stream chunks."""
 
 from __future__ import annotations
 

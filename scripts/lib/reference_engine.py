@@ -1,8 +1,7 @@
-"""An engine that is one: a causal language model on the CPU behind SGLang's routes.
+"""Serve a small language model on the CPU behind a subset of SGLang's routes.
 
-Generation, log-probabilities, loads from disk and in-place updates through a custom loader are real; what it has no use
-for (batching, prefix caches, adapters) it does not have. All work on the model goes through one thread, so weights
-change between two tokens and never within one.
+Supports generation, logprobs, reloads and custom loaders, but no batching, prefix cache or adapters. One thread does
+all model work, so weights change only between tokens.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
-"""A causal language model small enough for a test: its configuration, how it is trained, and how it makes tokens.
+"""Configure, train and sample a tiny language model.
 
-The engine and whoever checks the engine make tokens by the same code, one sequence at a time and on one thread, so the
-same weights give the same tokens and the same log-probabilities to the last bit.
+The reference engine and its checker share this single-threaded code, so equal weights give bit-identical logprobs.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
-"""An engine that makes tokens on a clock: every stream gets one per step, with the time it was made, and nothing else.
+"""Emit timestamped tokens at a fixed rate, for the gateway benchmark.
 
-It speaks as much of SGLang's control routes as a gateway needs to move it. Written on bare protocols, so that what a
-benchmark measures is what stands before it.
+Implements the SGLang control routes that the gateway needs, on bare asyncio protocols to keep its own overhead low.
 """
 
 from __future__ import annotations

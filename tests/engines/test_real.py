@@ -44,7 +44,8 @@ class TestLayouts:
         result = await verify(rig)
         assert result["match"]
         assert len(result["ranks"]) == (2 if "tp2" in setup else 1)
-        for rank in result["ranks"]:
+        # On a CPU, SGLang pads KV heads instead of replicating them, so its second rank has no attention weights.
+        for rank in result["ranks"][: 1 if setup == "sglang-tp2" else None]:
             assert rank["checked"] + rank["unchecked"] == len(models.read_tensors(rig.checkpoints.final))
             assert rank["unchecked"] == 0 or setup.endswith(("moe", "fp8"))
         await rig.update(rig.checkpoints.first)

@@ -34,6 +34,7 @@ _CPU_ENVIRONMENT = {
     "OMP_NUM_THREADS": "1",
     "TORCHDYNAMO_DISABLE": "1",
     "SGLANG_USE_CPU_ENGINE": "1",
+    "SGLANG_NCCL_SO_PATH": "none",  # two CPU ranks use gloo only if NCCL does not load
     "VLLM_TARGET_DEVICE": "cpu",
     "VLLM_CPU_OMP_THREADS_BIND": "nobind",
 }
@@ -161,6 +162,7 @@ class RealEngine:
             flags = "--max-total-tokens 4096 --context-length 1024 --sleep-on-idle"
             if device() == "cpu":
                 flags += " --device cpu --attention-backend torch_native --disable-overlap-schedule"
+                flags += " --disable-custom-all-reduce"
         address = ["--served-model-name", self.name, "--host", "127.0.0.1", "--port", str(self.port)]
         return [*program, str(self.model.absolute()), *address, *flags.split(), *self._arguments]
 
