@@ -1,0 +1,96 @@
+"""Measure the bookkeeping of a 1 TB model, the cost per GiB of real steps, and joins under constant publishing."""
+
+from __future__ import annotations
+
+import argparse
+import sys
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+from local_fleet import termination_as_exit
+from targets import Target, close
+
+from . import daemons, metadata
+
+MIB = 2**20
+Result = tuple[dict[str, Any], list[Target]]
+
+
+def main() -> int:
+    parts = {"metadata": _metadata, "bytes": _bytes, "join": _join}
+    parser = argparse.ArgumentParser(prog="scripts/bench_scale", description=__doc__)
+    parser.add_argument("--only", choices=parts, action="append", help="run only this part; may be repeated")
+    parser.add_argument("--quick", action="store_true", help="tiny sizes, to check that the benchmark works")
+    parser.add_argument("--slots", type=int, choices=(1, 2), default=2, help="slots per daemon (default: 2)")
+    parser.add_argument("--dir", type=Path, help="where the daemons keep their files; needs up to 32 GiB")
+    parser.add_argument("--json", type=Path, metavar="FILE", help="also write the figures to FILE")
+    options = parser.parse_args()
+    document: dict[str, Any] = {"quick": options.quick, "slots": options.slots}
+    targets: list[Target] = []
+    with termination_as_exit():
+        for name, run in parts.items():
+            if name in (options.only or parts):
+                document[name], found = run(options)
+                targets += found
+    return close(document, targets, options.json)
+
+
+def _metadata(options: argparse.Namespace) -> Result:
+    size, tensors, versions = (10**9, 1000, 30) if options.quick else (10**12, 150_000, 2000)
+    with _scratch(options) as root:
+        found = metadata.measure(root, size, tensors, versions)
+    _show(
+        f"no payloads: {size / 1e9:g} GB, {tensors:,} tensors, {metadata.THREADS} threads, {versions:,} versions",
+        found,
+    )
+    return found, [
+        Target("head bookkeeping per step", found["head_step_cpu_s"], 5, unit=" CPU s"),
+        Target("host bookkeeping per step", found["host_step_cpu_s"], 5, unit=" CPU s"),
+        Target("longest loop stall", found["longest_stall_ms"], 250, unit=" ms"),
+        Target("memory", found["peak_gib_of_three_nodes"], 1, unit=" GiB"),
+        Target("memory growth over the history", found["history_growth"], 1.02, unit="x"),
+    ]
+
+
+def _bytes(options: argparse.Namespace) -> Result:
+    found = {}
+    for size in (16, 64) if options.quick else (400, 4096):
+        with _scratch(options) as root:
+            found[f"{size} MiB"] = daemons.step_cost(root, size * MIB, options.slots)
+        _show(f"real bytes, {size} MiB: CPU s per GiB and step", found[f"{size} MiB"])
+    small, large = found.values()
+    return found, [
+        Target(f"{role} cost per GiB, large over small", large[role] / small[role], 1, unit="x") for role in small
+    ]
+
+
+def _join(options: argparse.Namespace) -> Result:
+    size, rounds = (16, 1) if options.quick else (240, 3)
+    found = {}
+    for way in ("snapshot", "blocks"):
+        with _scratch(options) as root:
+            found[way] = daemons.join_times(root, size * MIB, options.slots, by_blocks=way == "blocks", rounds=rounds)
+        _show(f"join by {way}, {size} MiB", found[way])
+    return found, [
+        Target(f"join by {way}, busy over idle", each["busy_s"] / each["idle_s"], 1.5, unit="x")
+        for way, each in found.items()
+    ]
+
+
+@contextmanager
+def _scratch(options: argparse.Namespace) -> Iterator[Path]:
+    with tempfile.TemporaryDirectory(prefix="scale-", dir=options.dir) as root:
+        yield Path(root)
+
+
+def _show(title: str, figures: dict[str, Any]) -> None:
+    print(title)
+    for name, value in figures.items():
+        print(f"  {name.replace('_', ' '):28}{round(value, 3) if isinstance(value, float) else value:>12}", flush=True)
+
+
+if __name__ == "__main__":
+    sys.exit(main())
