@@ -17,6 +17,7 @@ import msgspec
 
 from ...protocol.wire.layout import Layout, Role
 from ..errors import NotACheckpointError
+from . import gguf
 from .file_kinds import is_index, is_weights
 from .reader import Source
 
@@ -125,6 +126,12 @@ def _file_problems(source: Source, number: int) -> Iterator[str]:
         yield f"{file.path} is empty"
     elif start == _LFS_POINTER:
         yield f"{file.path} is a Git LFS pointer"
+    elif start.startswith(gguf.MAGICS):
+        try:
+            with (source.directory / file.path).open("rb") as opened:
+                gguf.gguf_extents(opened, size)
+        except (EOFError, ValueError, OSError) as error:
+            yield f"{file.path} is truncated or damaged ({error})"
     elif start.startswith(_ZIP_START):  # torch.save writes the archive's end record last
         length = min(size, _ZIP_END_BYTES + _ZIP_COMMENT_BYTES)
         tail = source.read(number, size - length, length).tobytes()

@@ -11,9 +11,8 @@ from concurrent.futures import Future
 from pathlib import Path
 from typing import Any
 
-from ...errors import BadInputError
+from ...errors import BadInputError, DaemonError
 from ..trainer import collective
-from ..trainer.model_export import is_partitioned
 from ..trainer.publisher import Publisher
 from ..trainer.side_files import base_directory
 from .settings import publisher_for
@@ -36,6 +35,7 @@ class PatchswarmCallback:
         label: The versions' label, in which {step} is replaced.
         fp8_block: See `Publisher.publish_model`. Needs `every_steps`.
         blocking: With False, training pauses only for the snapshot; see `Publisher.publish_async`.
+        layout_change: Let the run start with other tensor names, shapes or dtypes than the stream has.
 
     Attributes:
         version: The latest version published. Ranks other than 0 know it only for a blocking publish of the live model.
@@ -51,6 +51,7 @@ class PatchswarmCallback:
         label: str = "step {step}",
         fp8_block: int | None = None,
         blocking: bool = True,
+        layout_change: bool = False,
     ) -> None:
         if every_steps is not None and every_steps < 1:
             raise BadInputError(f"every_steps={every_steps}: give a number of steps, or None for saved checkpoints")
@@ -69,6 +70,7 @@ class PatchswarmCallback:
         self._label = label
         self._fp8_block = fp8_block
         self._blocking = blocking
+        self._layout_change = layout_change
 
     @property
     def publisher(self) -> Publisher:
@@ -84,17 +86,23 @@ class PatchswarmCallback:
         if model is None:
             return control
         self.publisher.use_base_of(model)
-        if self._every_steps is not None or not is_partitioned(model):
-            self._publish_model(model, processing_class, state, blocking=True)
-        elif state.is_world_process_zero:
-            folder = _checkpoint(args, state) if state.global_step else base_directory(model)
-            if folder is not None and folder.is_dir() and (state.global_step or not hasattr(model, "peft_config")):
-                self.version = self.publisher.publish(folder, **self._options(state))
-            else:
-                logging.getLogger("patchswarm").warning(
-                    "found no checkpoint of step %d: the fleet keeps its weights until the first save",
-                    state.global_step,
-                )
+        saves = self._every_steps is None  # saved checkpoints are not held to the previous layout
+        if saves and collective.world_size() > 1 and hasattr(model, "_fsdp_wrapped_module"):
+            self._publish_start_from_disk(args, state, model, "FSDP1 would gather the model on every rank")
+            return control
+        try:  # by the same route as later steps: changing between gathered and sharded publishing costs a snapshot
+            self._publish_model(
+                model,
+                processing_class,
+                state,
+                blocking=self._blocking and not saves,
+                layout_change=saves or self._layout_change,
+            )
+            self.version = self.publisher.flush()
+        except DaemonError as error:
+            if not saves:
+                raise
+            self._publish_start_from_disk(args, state, model, str(error))
         return control
 
     def on_step_end(
@@ -128,15 +136,26 @@ class PatchswarmCallback:
             return _ignore
         raise AttributeError(name)
 
-    def _publish_model(self, model: Any, tokenizer: Any, state: Any, *, blocking: bool) -> None:
+    def _publish_model(
+        self, model: Any, tokenizer: Any, state: Any, *, blocking: bool, layout_change: bool = False
+    ) -> None:
         if collective.world_size() == 1 and not state.is_world_process_zero:
             return  # replicas that do not use torch.distributed
-        options = self._options(state) | {"fp8_block": self._fp8_block}
-        options["layout_change"] = self._every_steps is None  # saved checkpoints are not held to a layout either
+        options = self._options(state) | {"fp8_block": self._fp8_block, "layout_change": layout_change}
         if blocking:
             self.version = self.publisher.publish_model(model, tokenizer=tokenizer, **options)
         else:
             self._track(self.publisher.publish_model_async(model, tokenizer=tokenizer, **options))
+
+    def _publish_start_from_disk(self, args: Any, state: Any, model: Any, reason: str) -> None:
+        """Publish the checkpoint that the run starts from, for a model that is partitioned or offloaded."""
+        if not state.is_world_process_zero:
+            return
+        folder = _checkpoint(args, state) if state.global_step else base_directory(model)
+        if folder is not None and folder.is_dir() and (state.global_step or not hasattr(model, "peft_config")):
+            self.version = self.publisher.publish(folder, **self._options(state))
+        else:
+            logging.getLogger("patchswarm").warning("the fleet keeps its weights until the first save: %s", reason)
 
     def _track(self, future: Future[int] | None) -> None:
         def done(finished: Future[int]) -> None:

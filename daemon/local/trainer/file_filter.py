@@ -66,7 +66,7 @@ def selected(directory: Path, exclude: Sequence[str], root: Path, stream: str) -
         yield files
 
 
-def chosen_files(paths: Sequence[str], exclude: Sequence[str]) -> list[str]:
+def chosen_files(paths: Sequence[str], exclude: Sequence[str], *, duplicates: bool = False) -> list[str]:
     """Return the paths that no glob of `exclude` matches. A glob that matches a directory excludes its contents."""
     patterns = [each.removeprefix("./") for each in ([exclude] if isinstance(exclude, str) else exclude)]
     folders = [each.rstrip("/") for each in patterns if each not in DEFAULT_EXCLUDES]
@@ -75,7 +75,7 @@ def chosen_files(paths: Sequence[str], exclude: Sequence[str]) -> list[str]:
         for path in paths
         if not matches(path, patterns) and not any(matches(str(each), folders) for each in Path(path).parents[:-1])
     ]
-    if not set(patterns) >= set(DEFAULT_EXCLUDES):
+    if duplicates or not set(patterns) >= set(DEFAULT_EXCLUDES):
         return chosen
     copies = [each for preferred, others in _DUPLICATES if not set(preferred).isdisjoint(chosen) for each in others]
     return [path for path in chosen if not any(_matches_at_top(path, each) for each in copies)]
@@ -108,7 +108,7 @@ def is_delta(directory: Path) -> bool:
         index = json.loads((directory / f"model{INDEX_SUFFIX}").read_text(encoding="utf-8"))
     except (OSError, ValueError):
         return False
-    return isinstance(index, dict) and "delta_encoding" in (index.get("metadata") or {})
+    return isinstance(index, dict) and isinstance(index.get("metadata"), dict) and "delta_encoding" in index["metadata"]
 
 
 def _matches_at_top(path: str, pattern: str) -> bool:

@@ -28,7 +28,7 @@ _UNQUANTIZED: Final = {"gate", "router", "shared_expert_gate", "score", "visual"
 
 def quantize(weight: torch.Tensor, block: int) -> tuple[torch.Tensor, torch.Tensor]:
     """Return the FP8 values and block scales of a matrix whose sides are multiples of `block`."""
-    tiles = weight.float().unflatten(1, (-1, block)).unflatten(0, (-1, block))
+    tiles = weight.float().reshape(weight.shape[0] // block, block, -1, block)
     peak = tiles.abs().amax(dim=(1, 3), keepdim=True)
     gain = _LARGEST / peak
     gain = gain.where(~gain.isinf(), 1.0)  # a block of zeros

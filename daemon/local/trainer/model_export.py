@@ -48,7 +48,7 @@ class ModelExporter:
 
     def base(self, model: Any = None) -> Base:
         """Return the base checkpoint, which is empty if there is none. Raises BadInputError."""
-        name = str(self._given or getattr(getattr(model, "config", None), "name_or_path", ""))
+        name = str(self._given) if self._given else getattr(getattr(model, "config", None), "name_or_path", "")
         if self._base is None or (name and self._base[0] != name):
             directory = self._given or side_files.base_directory(model)
             try:
@@ -136,11 +136,6 @@ def unwrap(model: Any) -> Any:
     return model
 
 
-def is_partitioned(model: Any) -> bool:
-    """Return whether DeepSpeed ZeRO-3 holds the weights, so that only saved checkpoints can be published."""
-    return any(hasattr(parameter, "ds_id") for parameter in unwrap(model).parameters())
-
-
 def _wrapped(model: Any) -> Any:
     # getattr would not do: a PeftModel forwards unknown attributes to the model inside it.
     children = vars(model).get("_modules", vars(model))
@@ -153,11 +148,16 @@ def _state_dict(model: Any) -> dict[str, Any]:
     # The original FSDP keeps flat parameters, which only the wrapper's own state_dict gathers.
     while "_fsdp_wrapped_module" not in vars(model).get("_modules", ()) and (inner := _wrapped(model)) is not None:
         model = inner
-    if is_partitioned(model):
+    if any(hasattr(parameter, "ds_id") for parameter in model.parameters()):
         raise BadInputError(
             "DeepSpeed ZeRO-3 partitions each weight: set stage3_gather_16bit_weights_on_model_save and publish "
             "saved checkpoints (with the callback, leave every_steps out)"
         )
+    fsdp = sys.modules.get("torch.distributed.fsdp")
+    if fsdp is not None and isinstance(model, fsdp.FullyShardedDataParallel):  # it may be set up for sharded saves
+        whole = fsdp.FullStateDictConfig(offload_to_cpu=model.compute_device.type != "cpu")
+        with model.state_dict_type(model, fsdp.StateDictType.FULL_STATE_DICT, whole):
+            return dict(model.state_dict())
     return dict(model.state_dict())
 
 

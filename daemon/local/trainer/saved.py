@@ -60,10 +60,10 @@ class SavedCheckpoint:
     def publish(self, send: Callable[[Path], PublishResult], *, base: bool = False) -> PublishResult:
         """Call `send` with the prepared directory, and again with a copy if the daemon cannot read the files.
 
-        A `base` is never copied, because the daemon reads it again later.
+        A `base` is never copied and keeps its duplicate weights, because the daemon reads it again later.
         """
         try:
-            with self.prepared() as prepared:
+            with self.prepared(base=base) as prepared:
                 return prepared.finish(send(prepared.path))
         except BadSourceError as error:
             if base or not self.needs_copy(error):
@@ -76,7 +76,7 @@ class SavedCheckpoint:
         return "unreadable" in error.context and os.access(self.directory, os.R_OK | os.X_OK)
 
     @contextlib.contextmanager
-    def prepared(self, *, copy: bool = False) -> Iterator[Prepared]:
+    def prepared(self, *, copy: bool = False, base: bool = False) -> Iterator[Prepared]:
         """Yield the directory itself if nothing has to change, otherwise links and rewritten files in staging.
 
         With `copy`, the result does not depend on the original files. Raises BadInputError or StagingError.
@@ -86,7 +86,7 @@ class SavedCheckpoint:
             yield Prepared(directory)
             return
         paths = files_below(directory)
-        chosen = chosen_files(paths, self.exclude)
+        chosen = chosen_files(paths, self.exclude, duplicates=base)
         if paths and not chosen:
             raise BadInputError(f"every file in {directory} is excluded")
         stamps = _stamps(directory, chosen)
@@ -94,6 +94,10 @@ class SavedCheckpoint:
         if len(chosen) == len(paths) and not recast and not copy:
             yield Prepared(directory, warnings)
             return
+        if base:
+            warnings.append(
+                "the daemon cannot reread a filtered or cast base later: prefer a directory that needs neither"
+            )
         root = staging.root_of(self.client, self.staging)
         with staging.own_folder(root, self.stream) as folder:
             files = folder / "files"
@@ -104,7 +108,7 @@ class SavedCheckpoint:
                     if not (recast and _rewrite(directory, files, path, specs, recast)):
                         (shutil.copyfile if copy else os.symlink)(directory / path, files / path)
                 staging.share_with_group(files)
-            if _stamps(directory, chosen_files(files_below(directory), self.exclude)) != stamps:
+            if _stamps(directory, chosen_files(files_below(directory), self.exclude, duplicates=base)) != stamps:
                 raise BadSourceError(f"{directory} changed while it was read")
             try:
                 yield Prepared(files, warnings)

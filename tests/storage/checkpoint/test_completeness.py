@@ -1,6 +1,7 @@
 """Incomplete checkpoints are named as such, and the complete forms that people use pass."""
 
 import json
+import struct
 
 import pytest
 from support.checkpoints import model, write
@@ -11,6 +12,7 @@ from patchswarm.storage.checkpoint.reader import scan
 INDEX = "model.safetensors.index.json"
 TENSOR = "model.embed_tokens.weight"
 SHARD = object()
+GGUF = struct.pack("<4sIQQQ1sIQIQ", b"GGUF", 3, 1, 0, 1, b"x", 1, 8, 0, 0).ljust(64 + 32, b"\0")  # 8 floats
 
 
 def index(*shards, **more):
@@ -29,6 +31,8 @@ def index(*shards, **more):
         ({"model-00002-of-00002.safetensors": SHARD}, "missing model-00001-of-00002.safetensors"),
         ({"q4-00001-of-00009.gguf": b"x"}, "q4-00004-of-00009.gguf and more"),
         ({"model_world_size_2_rank_1.pt": b"x"}, "missing model_world_size_2_rank_0.pt"),
+        ({"a.gguf": GGUF[:-1]}, "a.gguf is truncated"),
+        ({"a.gguf": GGUF}, None),
         ({"pytorch_model.bin": b""}, "is empty"),
         ({"pytorch_model.bin": b"PK\x03\x04abc"}, "is truncated"),
         ({"pytorch_model.bin": b"version https://git-lfs.github.com/spec/v1\n"}, "Git LFS pointer"),

@@ -98,6 +98,14 @@ def begin(callback, model, *, first=True):
     callback.on_train_begin(None, SimpleNamespace(global_step=0, is_world_process_zero=first), None, model=model)
 
 
+def test_a_run_may_replace_a_streams_model_only_on_request(head, base):
+    begin(PatchswarmCallback(every_steps=1, dtype="auto"), load(base))
+    with pytest.raises(BadInputError, match="layout_change=True"):
+        begin(PatchswarmCallback(every_steps=1, dtype="auto", fp8_block=16), load(base))
+    begin(PatchswarmCallback(every_steps=1, dtype="auto", fp8_block=16, layout_change=True), load(base))
+    assert {dtype for dtype, _, _ in tensors_of(head.path()).values()} == {"BF16", "F8_E4M3", "F32"}
+
+
 def test_replicas_outside_torch_distributed_do_not_publish(head, base):
     begin(PatchswarmCallback(every_steps=1), load(base), first=False)
     assert head.labels() == []
