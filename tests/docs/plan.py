@@ -66,6 +66,7 @@ SHELL = {
         "curl": Run("rollout"),
     },
     "docs/deploy.md": {"podman build": _PODMAN, "run()": _PODMAN, "kubectl apply": _CLUSTER, "kubectl exec": _CLUSTER},
+    "docs/engines.md": dict.fromkeys(("VLLM_", "SGLANG_"), Read("needs the engine", ("tests/engines/test_real.py",))),
     "docs/gateway.md": {
         "patchswarm gateway --engine sglang": Run(),
         "curl": Run(),
