@@ -4,11 +4,17 @@ from __future__ import annotations
 
 from typing import Final
 
+from ...protocol.swarm.patch_state import MAX_CHUNKS
+from ...protocol.wire.layout import BLOCK_BYTES
+
 MIN_CHUNK_BYTES: Final = 32 * 1024
 MAX_CHUNK_BYTES: Final = 4 * 1024 * 1024
 MIN_JOB_BYTES: Final = 4 * 1024 * 1024
 MAX_JOB_BYTES: Final = 256 * 1024 * 1024
 """The most checkpoint bytes that one chunk covers. A chunk is the unit of parallelism for encoder and decoder."""
+
+MAX_SNAPSHOT_BYTES: Final = MAX_CHUNKS * BLOCK_BYTES // 2
+"""A snapshot of a large model has two chunks per block."""
 
 
 def plan_sizes(model_bytes: int, patch_share: float, chunks_wanted: int, *, incremental: bool) -> tuple[int, int]:

@@ -37,7 +37,14 @@ from ...protocol.wire.messages import ObjectKind
 from ...storage.checkpoint.mapped_files import MappedFiles
 from ...storage.checkpoint.match_keys import with_match_keys
 from ...storage.checkpoint.reader import Source
-from ...storage.errors import ChunkCorruptError, ChunkMissingError, SlotDamagedError, SlotsBusyError, StorageError
+from ...storage.errors import (
+    ChunkCorruptError,
+    ChunkMissingError,
+    NotACheckpointError,
+    SlotDamagedError,
+    SlotsBusyError,
+    StorageError,
+)
 from ...storage.patch.diagnosis import explain_large_patch
 from ...storage.patch.encoder import DiffResult, PatchEncoder
 from ...storage.patch.sources import OverwrittenParent, Parent, ParentVerifier
@@ -48,7 +55,7 @@ from ...storage.verify import block_digests
 from ..replica.patch_reader import read_digests
 from ..replica.replica import Replica
 from ..runtime.threads import finish, hand_over, owned
-from .chunk_sizing import MIN_CHUNK_BYTES, plan_sizes
+from .chunk_sizing import MAX_SNAPSHOT_BYTES, MIN_CHUNK_BYTES, plan_sizes
 from .context import PublishContext, Signed, signed
 from .index_pages import IndexPages
 
@@ -136,6 +143,11 @@ class VersionEncoder:
     async def run(self, *, register_only: bool) -> Published:
         """Make it. Cancelled before the manifest is signed it leaves nothing; afterwards it is finished first."""
         began = time.perf_counter()
+        if self._draft.parent is None and not register_only and self._size > MAX_SNAPSHOT_BYTES:
+            raise NotACheckpointError(
+                f"a first version of {self._size} bytes is over the limit of {MAX_SNAPSHOT_BYTES >> 40} TiB: "
+                "copy it to the hosts and publish it with --base"
+            )
         try:
             self._layout = await asyncio.to_thread(self._layout_ref)
             if register_only:

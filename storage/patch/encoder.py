@@ -26,6 +26,7 @@ from blake3 import blake3
 from ...protocol.codec.chunk import ChunkBuilder, CodecOptions, EncodedChunk, Span, apply_chunk
 from ...protocol.dtypes import Kind, width_bytes
 from ...protocol.errors import BaseMismatchError, CodecError
+from ...protocol.swarm.patch_state import MAX_CHUNKS
 from ...protocol.wire.layout import BLOCK_BYTES, Layout, match_regions
 from ..checkpoint.mapped_files import Bytes, RegionTable
 from ..checkpoint.reader import aligned_buffer
@@ -313,6 +314,8 @@ class PatchEncoder:
     def _keep(self, chunk: EncodedChunk, clock: _Clock) -> None:
         with self._lock:
             ordinal = next(self._ordinals)
+        if ordinal >= MAX_CHUNKS:
+            raise StorageError(f"the patch needs more than {MAX_CHUNKS} chunks: split the model over several streams")
         sealed = self._seal(ordinal, chunk.data)
         clock.lap("seal")
         name = self._store.add(sealed)

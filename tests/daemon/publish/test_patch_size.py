@@ -9,6 +9,7 @@ from support.weight_formats import weights, write_gguf, write_ranks, write_torch
 
 from patchswarm.daemon.publish.chunk_sizing import MAX_JOB_BYTES, plan_sizes
 from patchswarm.daemon.service.views import publish_result
+from patchswarm.storage.errors import StorageError
 
 EXTRA = {"bias": np.ones(7, np.float32)}
 RUNS = {
@@ -55,3 +56,17 @@ async def test_a_large_step_names_the_file_and_the_cause(head, root, name, tenso
 def test_the_chunk_count_follows_the_patch_size(size, share, chunks):
     assert size // plan_sizes(size, share, 64, incremental=True)[0] == chunks
     assert plan_sizes(size, 1e-5, 64, incremental=True)[0] == MAX_JOB_BYTES
+
+
+@pytest.mark.parametrize(
+    ("limit", "message"),
+    [
+        ("daemon.publish.version_encoder.MAX_SNAPSHOT_BYTES", "--base"),
+        ("storage.patch.encoder.MAX_CHUNKS", "more than 2 chunks"),
+    ],
+)
+async def test_a_patch_over_the_chunk_limit_is_refused_and_leaves_nothing(head, root, monkeypatch, limit, message):
+    monkeypatch.setattr(f"patchswarm.{limit}", 2)
+    with pytest.raises(StorageError, match=message):
+        await head.publish("s", write_ranks(root / "0", 0))
+    assert head.store.names() == []
