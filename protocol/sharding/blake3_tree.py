@@ -163,7 +163,10 @@ def _join(firsts: Any, counts: Any, values: Any, data: Any, most: int, scratch: 
     return total
 
 
-def warm_up() -> None:
-    """Load or compile the kernels."""
-    join_siblings(np.arange(2), np.ones(2, np.int64), np.zeros((2, 8), np.uint32), 2)
-    hash_parents(np.zeros((1, 8), np.uint32), np.zeros((1, 8), np.uint32), root=True)
+def signatures() -> list[tuple[Any, tuple[Any, ...]]]:
+    """Return each kernel with its argument types, for compiling ahead of time."""
+    number, numbers, data, values = types.int64, types.int64[::1], types.uint8[::1], types.uint32[:, ::1]
+    return [
+        (_compress_many, (data, numbers, numbers, number, number, number, values)),
+        (_join, (numbers, numbers, values, data, number, types.int64[:, ::1], values)),
+    ]

@@ -97,6 +97,7 @@ class ShardedPublisher:
     def connect(self, timeout_s: float) -> Channel:
         """Connect to the daemon, waiting for one that is restarting. Raises LocalError."""
         wait_s = min(self._retry_s, timeout_s) if self._had_daemon else 0.0
+        self._had_daemon = False
         channel = retrying(lambda: Channel(self._socket, self.stream, timeout_s), wait_s)
         self._had_daemon = True
         return channel
@@ -136,7 +137,10 @@ class _Attempt:
 
     def _meet(self) -> None:
         def connect() -> messages.Welcome | str:
-            self._job.flush()
+            try:
+                self._job.flush()
+            except LocalError as error:  # a retry would hide it
+                raise ShardedPublishError(f"the previous background publish failed: {error}") from error
             try:
                 self._channel = self._resources.enter_context(self._publisher.connect(self._job.timeout_s))
             except NoChannelError as error:

@@ -10,13 +10,18 @@ from typing import Any, Final
 from ....protocol.wire.layout import Role
 from ..schemas import PublishProgress, PublishResult
 from ..trainer.arrays import Reader
-from ..trainer.export import Export, gathered
+from ..trainer.export import Export
 from .channel import Channel
 from .checkpoint import plan_checkpoint
 from .messages import Done, Filled, Message, Progress, Publish, Read
 from .ranges import copy_range
 
 _IDLE_BYTES: Final = 256 * 1024 * 1024
+
+
+def _whole(tensor: Any) -> Any:
+    """Unwrap a DTensor, whose only shard this process holds."""
+    return tensor.to_local() if hasattr(tensor, "to_local") else tensor
 
 
 class _Outputs:
@@ -37,10 +42,10 @@ class _Outputs:
         number = self._group_of[name]
         group = self._export.groups[number]
         if group.views is not None:
-            return group.views[name].of(gathered(*group.inputs.values()))
+            return group.views[name].of(_whole(*group.inputs.values()))
         if number not in self._converted:
             self._evict()
-            outputs = group.convert({key: gathered(tensor) for key, tensor in group.inputs.items()})
+            outputs = group.convert({key: _whole(tensor) for key, tensor in group.inputs.items()})
             self._converted[number] = {key: tensor.cpu() for key, tensor in outputs}
         if (left := self._unread.pop(name, self._export.specs[name].size_bytes) - size) > 0:
             self._unread[name] = left

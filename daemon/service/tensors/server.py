@@ -93,8 +93,7 @@ class TensorServer:
                 work.cancel()
 
     def _may_publish(self, writer: asyncio.StreamWriter) -> bool:
-        peer = writer.get_extra_info("socket").getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
-        return _CREDENTIALS.unpack(peer)[1] in (0, os.geteuid()) or Right.PUBLISH in Right.of(self._local.socket_rights)
+        return _user(writer) in (0, os.geteuid()) or Right.PUBLISH in Right.of(self._local.socket_rights)
 
     async def _answer(self, connection: Connection, *, allowed: bool) -> None:
         try:
@@ -154,7 +153,14 @@ class TensorServer:
                 )
             )
             publishing.add_done_callback(lambda _: reading.cancel())
-        connection.send(messages.Done(publish_result(publishing.result())))
+        made = publishing.result()
+        self._sessions.published(stream, made.slot.order, made.seconds["total"])
+        connection.send(messages.Done(publish_result(made)))
+
+
+def _user(writer: asyncio.StreamWriter) -> int:
+    peer = writer.get_extra_info("socket").getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
+    return int(_CREDENTIALS.unpack(peer)[1])
 
 
 def _as_local(error: Exception) -> LocalError:

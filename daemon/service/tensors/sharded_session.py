@@ -45,6 +45,8 @@ class ShardedSessions:
     trainer: TrainerNode
     replicas: Mapping[str, Replica]
     node_key: Ed25519PrivateKey
+    published: Callable[[str, tuple[int, int], float], None] = lambda *_: None
+    """Takes the stream, the (epoch, version) and the duration of each publish."""
 
     async def lead(self, connection: Connection, stream: str, begin: messages.Begin) -> None:
         """Serve the rank that authorises and commits the publish, and supplies batches like any other."""
@@ -64,6 +66,7 @@ class ShardedSessions:
             replica = self.replicas[stream]
             await _until(lambda: replica.slots.find(made.patch.target) is not None, _SETTLE_S)
         ended = time.perf_counter()
+        self.published(stream, (made.manifest.epoch, made.manifest.version), ended - began)
         connection.send(messages.Done(_result(made, {"commit": ended - committing, "total": ended - began})))
 
     async def supply(self, connection: Connection, join: messages.Join) -> None:

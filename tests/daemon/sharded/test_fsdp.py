@@ -1,0 +1,358 @@
+"""Publishing from real FSDP2 ranks over gloo, each with its own daemon."""
+
+import json
+import shutil
+import signal
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+from local_fleet import clean_environment, free_port
+from rank_pool import Raised, RankPool
+from support.released import released_command
+
+from patchswarm import Publisher
+from patchswarm.daemon.local.connection import DaemonAddress, stream_path
+from patchswarm.daemon.local.trainer.errors import LayoutChangedError
+
+transformers = pytest.importorskip("transformers")
+
+from support import sharded_jobs as jobs  # noqa: E402
+
+pytestmark = pytest.mark.timeout(600)
+
+
+def slow(*values):
+    return pytest.param(*values, marks=pytest.mark.slow)
+
+
+def is_small(result):
+    return 0 < result.patch_bytes < result.full_bytes / 30
+
+
+def slot_dir(node):
+    return Path(node.client.node().slot_dir)
+
+
+def stored_bytes(node, stream):
+    folders = slot_dir(node) / stream, slot_dir(node) / ".shares" / stream
+    try:
+        return sum(path.stat().st_size for folder in folders for path in folder.rglob("*") if path.is_file())
+    except FileNotFoundError:  # being deleted
+        return float("inf")
+
+
+def patches(node, stream):
+    with DaemonAddress(node.client.socket, "").exchange("GET", stream_path(stream, "patches"), timeout_s=60) as answer:
+        return [SimpleNamespace(**each) for each in json.load(answer)["patches"]]
+
+
+def assert_failed(outcomes, kind, text):
+    for each in outcomes:
+        assert isinstance(each, Raised), each
+        assert kind in each.classes, each.trace
+        assert text in each.message, each.trace
+
+
+@pytest.fixture(scope="module")
+def four(running_cluster):
+    with running_cluster.ranks(2, 1, 0, 3) as ranks:  # the head need not have rank 0
+        yield ranks
+
+
+@pytest.fixture(scope="module")
+def two(running_cluster):
+    with running_cluster.ranks(0, 1) as ranks:
+        yield ranks
+
+
+@pytest.mark.parametrize("kind", ["dense", "moe"])
+@pytest.mark.parametrize("world", [2, 4])
+def test_each_node_keeps_its_part_and_the_host_gets_what_save_pretrained_writes(cluster, two, four, world, kind):
+    ranks, stream = two if world == 2 else four, f"{kind}-{world}"
+    ranks.run(jobs.start, stream, kind, shard_bytes=600_000)
+
+    first, second = cluster.step(ranks), cluster.step(ranks, label="two")
+
+    assert (first.version, second.version, second.label) == (1, 2, "two")
+    assert is_small(second)
+    for node in cluster.trainers[:world]:
+        assert 0.85 < stored_bytes(node, stream) * world / second.full_bytes < 1.15
+        assert node.client.status(stream).state == "seeding"
+        assert not any(patch.here for patch in patches(node, stream))
+    with cluster.host.client.lease(stream) as lease:
+        model, found = transformers.AutoModelForCausalLM.from_pretrained(lease.path, output_loading_info=True)
+    assert not any(found.values())
+    assert (model.lm_head.weight is model.model.embed_tokens.weight) == (kind == "dense")
+    reached = cluster.trainers[1].client.wait_fleet(stream, 2, hosts="all", until="committed", timeout_s=60)
+    assert reached.total == 5 - world
+
+
+def test_replicas_are_encoded_once_and_an_unchanged_model_costs_nothing(cluster, four):
+    four.run(jobs.start, "hybrid", replicas=2)
+    result = cluster.step(four)
+    assert sum(stored_bytes(node, "hybrid") for node in cluster.trainers) == pytest.approx(result.full_bytes, rel=0.01)
+
+    again = four.run(jobs.publish)[0]
+    assert again.patch_bytes == 0
+    cluster.check(again)
+
+
+def test_other_placements_and_whole_tensors_of_pipeline_and_expert_ranks(cluster, four):
+    reference = cluster.folder()
+    four.run(jobs.mixed_placements, "placements", reference)
+    cluster.check(four.run(jobs.publish, gathers=True)[0], reference=reference)
+
+
+def test_fp8_equals_that_of_one_process(cluster, two):
+    two.run(jobs.start, "fp8", "moe")
+    result = two.run(jobs.publish, gathers=True, fp8_block=4)[0]
+    Publisher("fp8-alone", client=cluster.head.client).publish_model(jobs.new_model("moe"), dtype="bf16", fp8_block=4)
+    with cluster.head.client.lease("fp8-alone") as lease:
+        cluster.check(result, reference=lease.path)
+
+
+@pytest.mark.parametrize("nodes", [(0, 0), (0, 0, 1, 1)], ids=["one-node", "two-nodes"])
+def test_ranks_may_share_a_daemon(cluster, nodes):
+    with cluster.ranks(*nodes) as ranks:
+        ranks.run(jobs.start, "one-node" if len(nodes) == 2 else "colocated", "moe")
+        cluster.step(ranks)
+        result = cluster.step(ranks)
+        assert is_small(result)
+    cluster.check(result, cluster.trainers[nodes[-1]])  # a lone node, and one with keep_replica, hold whole versions
+
+
+def test_a_job_with_one_daemon_gathers_and_says_so(cluster):
+    with RankPool([cluster.head.home, cluster.folder()]) as ranks:
+        ranks.run(jobs.start, "gathered")
+        assert "run a daemon on every trainer node" in cluster.step(ranks, gathers=True).warnings[-1]
+        ranks.run(jobs.start, "replicated", sharded=False)
+        assert not cluster.step(ranks).warnings
+
+
+def test_mistakes_are_explained_on_every_rank(cluster, two):
+    two.run(jobs.local_expert_numbers, "mistakes")
+    assert_failed(two.attempt(jobs.publish), "BadTensorError", "different values on ranks 0 and 1")
+    two.run(jobs.start, "mistakes")
+    cluster.step(two)
+    two.run(jobs.start, "mistakes", "moe")
+    assert_failed(two.attempt(jobs.publish), "LayoutChangedError", "layout_change=True")
+    with pytest.raises(LayoutChangedError):
+        Publisher("mistakes", client=cluster.head.client).publish_model(jobs.new_model("moe"))
+    assert cluster.step(two, layout_change=True, dtype="bfloat16").version == 2
+    assert is_small(cluster.step(two, dtype="auto"))
+    with cluster.ranks(1, 2) as headless:
+        headless.run(jobs.start, "mistakes")
+        assert_failed(headless.attempt(jobs.publish), "ShardedPublishError", "none of the trainer nodes is the head")
+
+
+def test_another_world_size_continues_the_stream(cluster, two, four):
+    for versions, ranks in zip((2, 4, 6), (two, four, two), strict=True):
+        ranks.run(jobs.start, "elastic")
+        cluster.step(ranks)
+        result = cluster.step(ranks)
+        assert is_small(result)
+        assert result.version == versions
+    assert stored_bytes(cluster.head, "elastic") < 0.55 * result.full_bytes
+    assert cluster.head.client.wait_fleet("elastic", 6, hosts="all", until="committed", timeout_s=60).total == 1
+
+
+def test_ordinary_and_sharded_publishes_alternate(cluster, four):
+    base, head = cluster.folder(), cluster.head.client
+    four.run(jobs.start, "mixed")
+    four.run(jobs.save, base)
+    first = head.publish(base, stream="mixed")
+    for node in cluster.trainers:
+        cluster.check(first, node, base)
+
+    assert is_small(cluster.step(four))
+    second = cluster.reference
+    cluster.until(lambda: all(stored_bytes(node, "mixed") < 0.3 * first.full_bytes for node in cluster.trainers))
+    assert is_small(cluster.step(four))
+    cluster.check(head.rollback("mixed", 2), reference=second)
+    ordinary = head.publish(base, stream="mixed")
+    assert is_small(ordinary)
+    cluster.check(ordinary, reference=base)
+    cluster.until(lambda: head.status("mixed").state == "current")
+    cluster.step(four)
+    assert is_small(cluster.step(four))
+    assert not [problem for problem in head.node().problems if "mixed" in problem]
+
+    cluster.head.command("stream", "delete", "mixed", "--yes")
+    cluster.until(lambda: not any(stored_bytes(node, "mixed") for node in cluster.trainers))
+
+
+def test_a_damaged_share_is_sent_whole_once(cluster, four):
+    four.run(jobs.start, "damaged")
+    cluster.step(four)
+    for path in (slot_dir(cluster.trainers[1]) / ".shares" / "damaged").iterdir():
+        with path.open("r+b") as file:
+            file.write(b"rot")
+    shutil.rmtree(slot_dir(cluster.trainers[2]) / ".shares" / "damaged")
+
+    result = cluster.step(four)
+
+    assert result.changed_fraction == pytest.approx(0.5, abs=0.05)
+    assert is_small(cluster.step(four))
+
+
+def test_a_host_on_the_released_commit_follows(cluster, four):
+    old = cluster.fleet.add("old", "elsewhere", start=False)
+    (old.home / "config.toml").write_text(
+        f'[node]\nsite = "elsewhere"\nlisten = "{old.address}"\nseeds = ["{cluster.head.address}"]\n'
+        '[streams]\nfollow = ["released"]\n[storage]\nslot_dir = "slots"\n'
+    )
+    old.use(released_command())
+    old.start()
+    four.run(jobs.start, "released", "moe")
+    for _ in range(2):
+        cluster.check(cluster.step(four), old)
+    old.command("verify", "--stream", "released")
+    old.stop()
+
+
+@pytest.mark.parametrize(
+    ("rank", "message"),
+    [(1, "Hello"), (0, "Granted"), (1, "Joined"), (1, "Freed"), (1, "Sealed"), (0, "Commit"), (0, "Done")],
+)
+@pytest.mark.parametrize("world", [2, slow(4)])
+def test_a_rank_dies(cluster, world, rank, message):
+    stream, committed = f"rank-{world}-{message.lower()}", message == "Done"
+    with cluster.ranks(*range(world)) as ranks:
+        ranks.run(jobs.start, stream)
+        cluster.step(ranks)
+        ranks.run(jobs.train)
+        outcomes = ranks.attempt(jobs.publish_with_fault, rank, message, timeout_s=30)
+    assert outcomes.pop(rank) == Raised()
+    if committed:
+        assert {each.version for each in outcomes} == {2}
+    else:
+        assert_failed(outcomes, "ShardedPublishError", f"rank {rank} died")
+    assert len(cluster.head.client.versions(stream)) == 1 + committed
+
+    with cluster.ranks(*range(world)) as ranks:
+        ranks.run(jobs.start, stream)
+        ranks.run(jobs.train)
+        ranks.run(jobs.train)
+        retry = cluster.step(ranks)
+        assert is_small(retry)
+    assert retry.version == 2 + committed
+
+
+@pytest.mark.parametrize(
+    ("rank", "message"),
+    [(1, "Join"), (1, "Filled"), (1, "Seal"), (2, "Commit"), slow(1, "Hello"), slow(2, "Begin"), slow(2, "Filled")],
+)
+def test_a_daemon_dies(cluster, four, rank, message):
+    stream, node = f"daemon-{rank}-{message.lower()}", cluster.trainers[2 - rank]
+    four.run(jobs.start, stream, "moe")
+    cluster.step(four)
+    four.run(jobs.train)
+
+    assert_failed(
+        four.attempt(jobs.publish_with_fault, rank, message, node.pid), "ShardedPublishError", f"rank {rank} "
+    )
+    node.kill()
+    assert_failed(four.attempt(jobs.publish), "ShardedPublishError", f"rank {rank} cannot reach its daemon")
+    node.start()
+
+    assert len(cluster.head.client.versions(stream)) == 1
+    retry = cluster.step(four)
+    assert is_small(retry)
+    assert retry.version == 2
+
+
+@pytest.mark.parametrize(("rank", "message"), [(1, "Filled"), slow(2, "Commit")])
+def test_retry_s_outlasts_a_restart_even_amid_gathers(cluster, four, rank, message):
+    reference, node = cluster.folder(), cluster.trainers[2 - rank]
+    four.run(jobs.mixed_placements, f"retry-{rank}", reference, retry_s=120)
+    with ThreadPoolExecutor() as pool:
+        results = pool.submit(four.run, jobs.publish_with_fault, rank, message, node.pid, gathers=True)
+        cluster.until(lambda: not node.running)
+        node.kill()
+        node.start()
+    assert [each.version for each in results.result()] == [1] * 4
+    cluster.check(results.result()[0], reference=reference)
+
+
+def test_a_silent_rank_times_out(cluster):
+    with cluster.ranks(0, 1) as ranks:
+        ranks.run(jobs.start, "silent")
+        cluster.step(ranks)
+        outcome, _ = ranks.attempt(jobs.publish_without, 1, timeout_s=0.5)
+    assert_failed([outcome], "ShardedPublishError", "rank 1 died or did not answer within 0.5 s")
+
+
+@pytest.mark.slow
+def test_a_frozen_daemon_times_out(cluster, four):
+    four.run(jobs.start, "frozen")
+    cluster.step(four)
+    node = cluster.trainers[1]
+    outcomes = four.attempt(jobs.publish_with_fault, 1, "Filled", node.pid, signal.SIGSTOP, timeout_s=5)
+    node.kill()
+    node.start()
+    assert_failed(outcomes, "ShardedPublishError", "did not answer within 5 s")
+    assert cluster.step(four).version == 2
+
+
+@pytest.mark.slow
+def test_under_torchrun(cluster, tmp_path):
+    homes = [str(node.home) for node in cluster.trainers]
+    (tmp_path / "train.py").write_text(f"""
+import os, sys, types, torch
+sys.path.append({str(Path(jobs.__file__).parent)!r})
+import sharded_jobs as jobs
+torch.distributed.init_process_group("gloo")
+job = types.SimpleNamespace(rank=torch.distributed.get_rank(), world=2)
+os.environ["PATCHSWARM_HOME"] = {homes!r}[job.rank]
+jobs.start(job, "torchrun")
+for version in (1, 2):
+    jobs.train(job)
+    assert job.publisher.publish_model(job.model, dtype="bfloat16") == version
+jobs.save(job, "saved")
+torch.distributed.destroy_process_group()
+""")
+    command = [sys.executable, "-m", "torch.distributed.run", "--nproc-per-node=2", "--master-addr=127.0.0.1"]
+    environment = clean_environment() | {"GLOO_SOCKET_IFNAME": "lo"}
+    subprocess.run([*command, f"--master-port={free_port()}", "train.py"], cwd=tmp_path, env=environment, check=True)
+    cluster.check(cluster.head.client.versions("torchrun")[0], reference=tmp_path / "saved")
+
+
+def test_snapshots_serve_late_joiners_repair_and_the_mirror(cluster, four):
+    stream = "snapshots"
+    four.run(jobs.start, stream, "moe")
+    results = [cluster.step(four) for _ in range(4)]
+    assert all(map(is_small, results[1:]))
+    assert sorted(patch.version for patch in patches(cluster.head, stream) if patch.kind == "full") == [1, 3]
+    cluster.host.stop()  # from here on, no peer has a whole copy
+
+    late = cluster.add("late", "far", {"streams": {"follow": [stream]}, "storage": {"slots": 1}})
+    cluster.check(results[-1], late)
+    assert sorted((each.version, each.kind) for each in patches(late, stream) if each.here) == [
+        (3, "full"),
+        (4, "step"),
+    ]
+
+    for path in (slot_dir(late) / stream).glob("*/model.safetensors"):
+        path.chmod(0o600)
+        with path.open("r+b") as file:
+            file.seek(100_000)
+            file.write(b"rot")
+    late.client.verify(stream, repair=True)
+    cluster.check(results[-1], late)
+    late.stop()
+
+    def is_mirrored():
+        lines = cluster.head.log.read_text().splitlines()
+        return any(all(each in line for each in ('"mirrored"', '"snapshots"', '"version":4')) for line in lines)
+
+    cluster.until(is_mirrored)
+    alone = cluster.add("alone", "far", cluster.mirror | {"streams": {"follow": [stream]}}, start=False)
+    for node in cluster.trainers:
+        node.kill()
+    alone.start()
+    cluster.check(results[-1], alone)
+    alone.stop()

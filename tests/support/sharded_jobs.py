@@ -1,0 +1,111 @@
+"""What the ranks of the sharded publishing tests run. `job` is the rank's own namespace."""
+
+import os
+import signal
+from unittest import mock
+
+import torch
+import transformers
+from safetensors.torch import save_file
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
+from torch.distributed.tensor import DTensor, Partial, Replicate, Shard, distribute_tensor
+
+from patchswarm import Publisher
+from patchswarm.daemon.local.transport.channel import Channel
+
+
+def new_model(kind):
+    """Row counts that 2 and 4 do not divide, and 3 experts, so that one of 4 ranks has none."""
+    torch.manual_seed(0)
+    sizes = {"vocab_size": 4001, "hidden_size": 72, "intermediate_size": 203, "num_hidden_layers": 2}
+    sizes |= {"num_attention_heads": 4, "num_key_value_heads": 2}
+    if kind == "dense":
+        return transformers.LlamaForCausalLM(transformers.LlamaConfig(tie_word_embeddings=True, **sizes))
+    config = transformers.Qwen3MoeConfig(num_experts=3, num_experts_per_tok=2, moe_intermediate_size=40, **sizes)
+    return transformers.Qwen3MoeForCausalLM(config)
+
+
+def start(job, stream, kind="dense", *, replicas=1, sharded=True, **options):
+    job.kind, job.model, job.publisher = kind, new_model(kind), Publisher(stream, **options)
+    shape, names = ((replicas, job.world // replicas), ("replica", "shard")) if replicas > 1 else ((job.world,), None)
+    mesh = init_device_mesh("cpu", shape, mesh_dim_names=names)
+    for module in (*job.model.model.layers, job.model) if sharded else ():
+        fully_shard(module, mesh=mesh)
+    job.optimizer = torch.optim.AdamW(job.model.parameters(), lr=3e-7)
+
+
+def train(job):
+    tokens = torch.randint(0, 4001, (2, 8))
+    job.model(tokens, labels=tokens).loss.backward()
+    job.optimizer.step()
+    job.optimizer.zero_grad()
+
+
+def save(job, folder):
+    """Write the reference: `save_pretrained` of an unsharded model with the same weights."""
+    state = {
+        key: each.full_tensor() if isinstance(each, DTensor) else each for key, each in job.model.state_dict().items()
+    }
+    if job.rank == 0:
+        with torch.random.fork_rng():
+            whole = new_model(job.kind)
+        whole.load_state_dict(state)
+        whole.to(torch.bfloat16).save_pretrained(folder)
+
+
+def publish(job, *, gathers=False, **options):
+    forbid = DTensor.full_tensor if gathers else mock.Mock(side_effect=AssertionError("a tensor was gathered"))
+    with mock.patch.object(DTensor, "full_tensor", forbid):
+        version = job.publisher.publish_model(job.model, **{"dtype": "bfloat16", "timeout_s": 120} | options)
+    assert version == job.publisher.last.version
+    return job.publisher.last
+
+
+def publish_with_fault(job, rank, message, pid=None, number=signal.SIGKILL, **options):
+    """Signal `pid`, or the rank itself, before it first sends a kind of message or after it first receives it."""
+    send, receive, armed = Channel.send, Channel.receive, [True] * (job.rank == rank)
+
+    def passing(each):
+        if type(each).__name__ == message and armed:
+            armed.clear()
+            os.kill(pid or os.getpid(), number)
+        return each
+
+    with (
+        mock.patch.object(Channel, "send", lambda self, each: send(self, passing(each))),
+        mock.patch.object(Channel, "receive", lambda self, kind: passing(receive(self, kind))),
+    ):
+        return publish(job, **options)
+
+
+def publish_without(job, rank, **options):
+    return None if job.rank == rank else publish(job, **options)
+
+
+def mixed_placements(job, stream, folder, **options):
+    """Tensors of 4 ranks in every kind of placement. `folder` gets them whole."""
+    torch.manual_seed(1)
+    mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("outer", "inner"))
+    placements = {
+        "columns": (Replicate(), Shard(1)),
+        "tiles": (Shard(0), Shard(1)),
+        "nested": (Shard(0), Shard(0)),
+        "replicated": (Replicate(), Replicate()),
+    }
+    names = [*placements, "partial", "stage.0", "stage.1", *(f"expert.{rank}" for rank in range(4))]
+    whole = {name: torch.randn(37, 50).bfloat16() for name in names}
+    plain = {"scalar": torch.tensor(7), "empty": torch.zeros(0, 3).bfloat16(), "mask": torch.rand(1001) > 0.5}
+    plain["transposed"] = torch.randn(1500, 1501).bfloat16().T  # longer than one buffer
+    own = {name: distribute_tensor(whole[name], mesh, each) for name, each in placements.items()}
+    own["partial"] = DTensor.from_local(whole["partial"] / 2, mesh, (Partial(), Replicate()))
+    own[f"stage.{job.rank // 2}"] = distribute_tensor(whole[f"stage.{job.rank // 2}"], mesh["inner"], [Shard(1)])
+    own[f"expert.{job.rank}"] = whole[f"expert.{job.rank}"]
+    job.model, job.publisher = own | plain, Publisher(stream, **options)
+    if job.rank == 0:
+        folder.mkdir()
+        save_file({name: each.contiguous() for name, each in (whole | plain).items()}, folder / "model.safetensors")
+
+
+def local_expert_numbers(job, stream):
+    job.model, job.publisher = {"experts.0.weight": torch.full((4, 4), float(job.rank))}, Publisher(stream)
