@@ -200,7 +200,9 @@ class Node:
         encoding = replace(desk, threads=config.limits.threads_of(len(os.sched_getaffinity(0)), is_head=True))
         self._trainer = TrainerNode(encoding, config, chunks.with_name("shares"), self.replica, self._make_way)
         self._tensors = TensorServer(
-            ShardedSessions(encoding, config, self.publisher, self._trainer, self.replicas, identity.node_key)
+            ShardedSessions(
+                encoding, config, self.publisher, self._trainer, self.replicas, identity.node_key, hosts.published
+            )
         )
         self._stream_tasks: dict[str, list[asyncio.Task[None]]] = {}
         self._tasks = asyncio.TaskGroup()
