@@ -344,7 +344,8 @@ class ChainPlanner:
     def _unlisted_since_snapshot(self, stream: str) -> list[PatchState]:
         """Return the multi-part patches that lack metadata here, except old ones that retention may have deleted."""
         patches = [each for each in self._gossip.routes(stream) if len(each.parts) > 1 and each.attempt in self._series]
-        first = max(((each.epoch, each.version) for each in patches if each.kind is Route.FULL), default=(0, 0))
+        shortcuts = (each for each in self._gossip.routes(stream) if each.kind in (Route.FULL, Route.SKIP))
+        first = max(((each.epoch, each.version) for each in shortcuts), default=(0, 0))
         states = (self._series[each.attempt] for each in patches)
         return [state for state in states if state.version >= first and state.missing_meta()]
 
