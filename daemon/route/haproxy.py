@@ -66,6 +66,7 @@ class RouterConfig:
 global
     stats socket {shlex.quote(str(socket))} mode 600 level admin
     noreuseport
+    fd-hard-limit 262144
     tune.bufsize {self.retry_buffer_bytes:d}
 
 defaults

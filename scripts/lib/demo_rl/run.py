@@ -73,7 +73,7 @@ class Run(transformers.TrainerCallback):
         """Start the step's clock."""
         self._stepped_s = time.monotonic()
 
-    def on_log(self, _args: Any, state: Any, _control: Any, **details: Any) -> None:
+    def on_log(self, *_: Any, **details: Any) -> None:
         """Wait until the step is served, and print it."""
         if "reward" not in details["logs"]:
             return
@@ -81,7 +81,7 @@ class Run(transformers.TrainerCallback):
         served_s, last = time.monotonic() - self._stepped_s, self._publisher.last
         assert last is not None
         methods = [each.method for host in self._publisher.fleet().hosts if host.online for each in host.gateways]
-        number, reward, changed = state.global_step, details["logs"]["reward"], last.changed_fraction
+        number, reward, changed = self._trainer.state.global_step, details["logs"]["reward"], last.changed_fraction
         self.steps.append(
             Step(number, reward, last.version, changed, last.patch_bytes, served_s, methods, dict(self._rollouts))
         )

@@ -8,16 +8,18 @@ from types import SimpleNamespace
 
 import aiohttp
 import pytest
+from click.testing import CliRunner
 from daemon.local.contract_engine import write_weights
 from daemon.local.contract_vllm import ContractVllm
-from daemon.single import head_of, member_of
+from daemon.single import head_of, member_of, until
 from local_fleet import COMMAND, free_port
 from support.certificates import write_certificate
 
 from daemon.gateway import host
+from patchswarm.daemon.cli import main
 from patchswarm.daemon.errors import ConfigError
 from patchswarm.daemon.gateway.access import Access, server_tls
-from patchswarm.daemon.route.haproxy import RouterConfig, RouterError, find_haproxy, run_haproxy
+from patchswarm.daemon.route.haproxy import Haproxy, RouterConfig, RouterError, find_haproxy, run_haproxy
 from patchswarm.daemon.route.workers import Worker
 
 try:
@@ -137,6 +139,25 @@ async def test_tokens_and_certificates_are_checked(site, tmp_path):
     used |= {await served_by(client, authorized) for _ in range(8)}
     assert used == {each.address for each in gateways[:2]}
     assert (await complete(client)).status == 401
+
+
+async def test_an_haproxy_started_from_the_printed_configuration_is_managed(site, root):
+    address, socket, gateway = f"127.0.0.1:{free_port()}", root / "admin", await site.gateway(1)
+    line = ["route", "--stream", "qwen", "--listen", address, "--haproxy-socket", str(socket)]
+    assert "--print-config" in CliRunner().invoke(main, line).stderr  # --listen is not silently ignored
+    (root / "cfg").write_text(CliRunner().invoke(main, [*line, "--print-config"]).stdout)
+    process = await asyncio.create_subprocess_exec(find_haproxy(), "-db", "-f", root / "cfg")
+    try:
+        await until(socket.exists)
+        while True:
+            with contextlib.suppress(RouterError):  # the socket exists before it listens
+                await Haproxy(socket, None).sync([gateway.worker])
+                break
+        async with aiohttp.ClientSession() as session:
+            assert await served_by(host.Gateway(f"http://{address}", session, None)) == gateway.address
+    finally:
+        process.terminate()
+        await process.wait()
 
 
 async def test_a_port_in_use_is_an_error():
