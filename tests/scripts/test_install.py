@@ -244,6 +244,7 @@ with patchswarm.Client().lease("qwen") as lease:
 """
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.skipif(bool(missing()), reason=f"a service manager of its own needs {missing()}")
 def test_daemon_trainer_engine_and_operator_are_four_users(manager, staged):
