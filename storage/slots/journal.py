@@ -103,6 +103,17 @@ def read_journal(path: Path, files: Files) -> list[Touched]:
     return found
 
 
+def read_from(path: Path, start: int, files: Files) -> Generator[tuple[int, list[Touched]], None, None]:
+    """Yield the end offset and contents of each whole entry from offset `start` on. Raises OSError."""
+    fd, end = files.open_read(path), start
+    try:
+        for body in whole_entries(lambda offset, size: _read(files, fd, start + offset, size)):
+            end += len(framed(b"")) + len(body)
+            yield end, _decode(body, path)
+    finally:
+        files.close(fd)
+
+
 def read_backwards(path: Path, files: Files) -> Generator[Touched, None, None]:
     """Yield the same entries newest first, holding one in memory at a time."""
     try:

@@ -23,7 +23,7 @@ from ...protocol.wire.layout import BLOCK_BYTES, Layout
 from ..checkpoint.mapped_files import Bytes, MappedFiles
 from ..errors import SlotStateError
 from ..files import Files, exists, make_folders, remove_file
-from .journal import WHOLE, Journal, Touched, read_backwards
+from .journal import WHOLE, Journal, Touched, read_backwards, read_from
 from .relayout import undo
 from .state import BACKUP_NAME, JOURNAL_NAME, LAYOUT_NAME, write_layout
 
@@ -108,6 +108,70 @@ class UndoLog:
             (self._overflow or self._journal).append([Touched("", 0, 0, data)])
 
 
+class UndoReader:
+    """Reconstructs old blocks of a slot while it is being updated in place. Thread-safe.
+
+    It takes no lock on the slot, so the caller must verify the result.
+    """
+
+    def __init__(self, directory: Path, files: Files) -> None:
+        self._files = files
+        self._position = directory / JOURNAL_NAME, 0
+        self._entries: dict[tuple[int, int], list[tuple[Path, int]]] = {}  # by file and block within it
+        self._lock = threading.Lock()
+
+    def restore(self, file: int, offset: int, data: bytes) -> bytes:
+        """Undo the update in a block that was read before this call. Raises OSError or SlotStateError."""
+        with self._lock:
+            self._index_new_entries()
+            entries = list(self._entries.get((file, offset // BLOCK_BYTES), ()))
+        block = np.frombuffer(data, np.uint8).copy()
+        for path, at in reversed(entries):
+            with closing(read_from(path, at, self._files)) as rest:
+                for touched in next(rest, (0, []))[1]:
+                    _undo_in_block(_decode(touched.undo), file, offset, block)
+        return block.tobytes()
+
+    def _index_new_entries(self) -> None:
+        path, at = self._position
+        for end, entry in read_from(path, at, self._files):
+            for touched in entry:
+                if touched.undo == _CONTINUED:
+                    self._position = Path(touched.path), 0
+                    self._index_new_entries()
+                    return
+                ranges = _decode(touched.undo).segments if touched.undo.startswith(_OLD_VALUES) else ()
+                spans = (
+                    (file, start // BLOCK_BYTES, (start + size - 1) // BLOCK_BYTES) for file, start, size in ranges
+                )
+                for key in {(file, block) for file, first, last in spans for block in range(first, last + 1)}:
+                    self._entries.setdefault(key, []).append(self._position)
+            self._position = path, end
+
+
+def _undo_in_block(record: RecordChanges, file: int, offset: int, block: Bytes) -> None:
+    """Apply the part of an undo record that lies in `block`, which starts at `offset` of `file`."""
+    buffers = {segment: np.empty(segment.size, np.uint8) for segment in record.segments}
+    overlaps = []
+    for (number, start, size), buffer in buffers.items():
+        low, high = max(start, offset), min(start + size, offset + len(block))
+        if number == file and low < high:
+            overlaps.append((buffer[low - start : high - start], block[low - offset : high - offset]))
+    for in_buffer, in_block in overlaps:
+        in_buffer[:] = in_block
+    record.apply(lambda *segment: buffers[Segment(*segment)])
+    for in_buffer, in_block in overlaps:
+        in_block[:] = in_buffer
+
+
+def _decode(undo_data: bytes) -> RecordChanges:
+    """Return the changes that restore saved values. Their segments name files instead of regions."""
+    old = msgspec.msgpack.decode(undo_data[1:], type=_OldValues)
+    positions = None if old.positions is None else np.frombuffer(old.positions, np.uint32).copy()
+    values = np.frombuffer(old.values, f"u{width_bytes(old.kind)}").copy()
+    return RecordChanges(old.kind, tuple(map(Segment._make, old.ranges)), positions, None, values)
+
+
 def roll_back(mapped: MappedFiles, files: Files) -> None:
     """Restore a slot to `mapped.layout` and its old bytes. Remove files that this layout lacks first.
 
@@ -136,9 +200,6 @@ def _undo_journal(path: Path, mapped: MappedFiles, files: Files) -> None:
                     raise SlotStateError(f"{touched.path} is missing, so the interrupted update cannot be rolled back")
                 _undo_journal(Path(touched.path), mapped, files)
             elif touched.undo.startswith(_OLD_VALUES):
-                old = msgspec.msgpack.decode(touched.undo[1:], type=_OldValues)
-                positions = None if old.positions is None else np.frombuffer(old.positions, np.uint32).copy()
-                values = np.frombuffer(old.values, f"u{width_bytes(old.kind)}").copy()
-                RecordChanges(old.kind, tuple(map(Segment._make, old.ranges)), positions, None, values).apply(resolve)
+                _decode(touched.undo).apply(resolve)
             elif touched.size != WHOLE:
                 undo(files, mapped.directory, [touched])  # written by the first release
