@@ -64,8 +64,9 @@ def _compile_in_child(name: str) -> str:
 def _compile_here() -> None:
     """Compile without running any kernel: the target may have instructions that this CPU lacks."""
     from ...protocol.codec.precompile import store_kernels
+    from ...protocol.sharding.blake3_tree import signatures
 
     try:
-        click.echo(store_kernels())
+        click.echo(store_kernels(signatures()))
     except OSError as error:
         sys.exit(str(error))

@@ -46,7 +46,7 @@ from ...storage.errors import (
     StorageError,
 )
 from ...storage.patch.diagnosis import explain_large_patch
-from ...storage.patch.encoder import DiffResult, PatchEncoder
+from ...storage.patch.encoder import DiffResult, PatchEncoder, batch_bytes
 from ...storage.patch.sources import OverwrittenParent, Parent, ParentVerifier
 from ...storage.slots.manager import Slot
 from ...storage.slots.relayout import plan
@@ -231,7 +231,7 @@ class VersionEncoder:
                     codec=self._desk.codec,
                     job_bytes=job_bytes,
                     chunk_bytes=chunk_bytes,
-                    threads=self._desk.threads,
+                    threads=max(1, min(self._desk.threads, self._desk.memory_limit // batch_bytes(self._size))),
                 )
                 try:
                     found = await finish(asyncio.to_thread(diff.run), diff.stop.set)

@@ -11,6 +11,7 @@ from numpy.typing import NDArray
 from ..dtypes import Kind
 from .bands import TABLE_BITS, cheapest_table, plan_cuts, symbol_costs
 from .encode import Draft, EncodedRecord, Histograms, KindEncoder, group_spans, pack_chunk, split_into_chunks
+from .record import MAX_RECORD_BYTES
 from .spans import CodecOptions, EncodedChunk, Span
 from .ulp import LEVELS
 
@@ -57,6 +58,8 @@ class ChunkBuilder:
 
 class _AdaptiveEncoder(KindEncoder):
     """Keeps band cuts and code tables from one call to the next."""
+
+    record_bytes = MAX_RECORD_BYTES  # the caller bounds it by how much it adds at once
 
     def __init__(self, kind: Kind, options: CodecOptions, max_size: int) -> None:
         super().__init__(kind, options, max_size)

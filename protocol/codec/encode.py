@@ -24,6 +24,7 @@ from .spans import CodecOptions, EncodedChunk, Span
 from .ulp import LEVELS, Order, order_of
 
 RECORD_BYTES: Final = 4 << 20  # input of one record
+_FEW_SPANS: Final = 16  # a record of fewer spans may be larger; replaying one costs spans times changes
 _SAMPLE_SHARE: Final = 256  # one element in so many is looked at to place the bands
 _SAMPLE_LEAST: Final = 1 << 16  # but so many at least
 _ALWAYS_SPARSE: Final = 0.04  # share of changed elements up to which no other way is considered
@@ -69,7 +70,7 @@ def drafts_of(spans: Sequence[Span], kind: Kind, limit: int) -> list[Draft]:
         for span in _parts(whole, limit):
             if span.new.size < SMALL and span.old is not None and span.old.tobytes() == span.new.tobytes():
                 continue
-            if size + span.new.size > limit:
+            if size + span.new.size > (limit if len(pieces) + len(small) < _FEW_SPANS else min(limit, RECORD_BYTES)):
                 close()
             size += span.new.size
             if span.new.size < SMALL:
@@ -242,6 +243,8 @@ class Histograms:
 class KindEncoder:
     """Encodes the spans of one kind: they share a table."""
 
+    record_bytes = RECORD_BYTES
+
     def __init__(self, kind: Kind, options: CodecOptions, max_size: int) -> None:
         self.kind = kind
         self.order: Order = order_of(kind)
@@ -260,7 +263,7 @@ class KindEncoder:
 
     def encode_changes(self, spans: Sequence[Span]) -> list[EncodedRecord]:
         """Records for what changed in spans with a parent."""
-        drafts = drafts_of(spans, self.kind, RECORD_BYTES)
+        drafts = drafts_of(spans, self.kind, self.record_bytes)
         return self._encode_drafts(drafts) if drafts else []
 
     def _encode_drafts(self, drafts: Sequence[Draft]) -> list[EncodedRecord]:

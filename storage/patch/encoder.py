@@ -1,6 +1,6 @@
 """Encode a patch in one pass over the new checkpoint.
 
-Each 4 MiB block is read once. While it is in the CPU cache it is hashed, compared with the parent and encoded, and its
+Blocks are read once, up to four at a time. Each batch is hashed, compared with the parent and encoded, and its
 records are decoded into the head's own slot (or into scratch memory) and checked against what was read. So no chunk is
 stored until it is known to produce the right bytes.
 
@@ -24,6 +24,7 @@ import numpy as np
 from blake3 import blake3
 
 from ...protocol.codec.chunk import ChunkBuilder, CodecOptions, EncodedChunk, Span, apply_chunk
+from ...protocol.codec.record import MAX_RECORD_BYTES
 from ...protocol.dtypes import Kind, width_bytes
 from ...protocol.errors import BaseMismatchError, CodecError
 from ...protocol.swarm.patch_state import MAX_CHUNKS
@@ -46,7 +47,17 @@ MIN_PIECE_BYTES: Final = 32 * 1024
 _SPARE: Final = 8
 """One part in so many of a chunk is left for what goes along with a piece."""
 
+_MIN_BATCHES: Final = 64
 _LOWEST: Final = 19
+
+
+def batch_bytes(model_bytes: int) -> int:
+    """Return how much of a model a thread encodes at once in an incremental patch: one to four blocks.
+
+    Each record costs both ends a fixed time under the GIL, which favours large ones. But a joining host loses the
+    blocks of a record that it holds only in part, so a record stays a small share of the model.
+    """
+    return min(max(model_bytes // (_MIN_BATCHES * BLOCK_BYTES), 1) * BLOCK_BYTES, MAX_RECORD_BYTES)
 
 
 class Scratch:
@@ -142,7 +153,9 @@ class DiffResult:
 
 
 @dataclass(frozen=True, slots=True)
-class _Block:
+class _Batch:
+    """Consecutive blocks of one file that are encoded together. `number` is that of the first."""
+
     number: int
     file: int
     offset: int
@@ -153,7 +166,7 @@ class PatchEncoder:
     """Encodes `source` against `parent` (None for a snapshot) into sealed chunks, and writes it to `building`.
 
     Without `building`, chunks are verified in memory. A job covers `job_bytes` of input and yields a chunk, or more if
-    that would exceed `chunk_bytes`. Each thread holds one block and one chunk, whatever the size of a job. With `nice`,
+    that would exceed `chunk_bytes`. Each thread holds one batch and one chunk, whatever the size of a job. With `nice`,
     threads run at the lowest priority.
 
     `seal(ordinal, contents)` encrypts a chunk. Worker threads call `made` with each new chunk and `advanced` with the
@@ -189,6 +202,7 @@ class PatchEncoder:
         self._piece_bytes = min(max(chunk_bytes, MIN_PIECE_BYTES), MAX_CONTENTS - MAX_CONTENTS // _SPARE)
         self._chunk_bytes = self._piece_bytes * _SPARE // (_SPARE - 1)
         self._job_blocks = max(1, job_bytes // BLOCK_BYTES)
+        self._batch_bytes = batch_bytes(source.layout.size) if parent else BLOCK_BYTES
         self._threads = threads
         self._nice = nice
         self._layout: Layout = source.layout
@@ -226,43 +240,49 @@ class PatchEncoder:
         self._result.chunks.sort(key=lambda made: made.ordinal)
         return self._result
 
-    def _jobs(self) -> Iterator[list[_Block]]:
-        job: list[_Block] = []
-        size = 0
-        for number, block in enumerate(self._layout.blocks()):
-            job.append(_Block(number, *block))
-            size += job[-1].size
-            if size > (self._job_blocks - 1) * BLOCK_BYTES:
-                yield job
-                job, size = [], 0
+    def _jobs(self) -> Iterator[list[_Batch]]:
+        job: list[_Batch] = []
+        size = first_block = 0
+        for number, file in enumerate(self._layout.files):
+            offset = 0
+            while offset < file.size:
+                left = (self._job_blocks - size // BLOCK_BYTES) * BLOCK_BYTES
+                length = min(self._batch_bytes, left, file.size - offset)
+                job.append(_Batch(first_block, number, offset, length))
+                offset += length
+                size += length
+                first_block += -(-length // BLOCK_BYTES)
+                if size > (self._job_blocks - 1) * BLOCK_BYTES:
+                    yield job
+                    job, size = [], 0
         if job:
             yield job
 
-    def _job(self, blocks: Sequence[_Block]) -> None:
+    def _job(self, batches: Sequence[_Batch]) -> None:
         clock = _Clock()
         builder = ChunkBuilder(self._codec, self._chunk_bytes)
-        for block in blocks:
+        for batch in batches:
             if self.stop.is_set():
                 raise DiffStoppedError("the publish was stopped")
-            self._encode_block(block, builder, clock)
+            self._encode_batch(batch, builder, clock)
         for chunk in builder.take(flush=True):
             self._keep(chunk, clock)
         with self._lock:
             for stage, seconds in clock.laps.items():
                 self._result.seconds[stage] = self._result.seconds.get(stage, 0.0) + seconds
-        self._advanced(sum(block.size for block in blocks))
+        self._advanced(sum(batch.size for batch in batches))
 
-    def _encode_block(self, block: _Block, builder: ChunkBuilder, clock: _Clock) -> None:
-        data = self._read(block, clock)
-        spans = list(self._spans(block, data))
-        into = self._building or self._scratch(block, spans)
+    def _encode_batch(self, batch: _Batch, builder: ChunkBuilder, clock: _Clock) -> None:
+        data = self._read(batch, clock)
+        spans = list(self._spans(batch, data))
+        into = self._building or self._scratch(batch, spans)
         clock.lap("check parent")
         for group, unmatched_bytes in _groups(spans, self._chunk_bytes):
             trials = builder.add(group)
             clock.lap("encode")
-            self._verify(trials, group, block if len(group) == len(spans) else None, into, clock)
+            self._verify(trials, group, batch if len(group) == len(spans) else None, into, clock)
             with self._lock:
-                self._result.file_bytes[block.file] += sum(len(each.data) for each in trials)
+                self._result.file_bytes[batch.file] += sum(len(each.data) for each in trials)
                 self._result.elements += sum(map(_elements, group))
             for chunk in builder.take(flush=2 * unmatched_bytes >= self._piece_bytes):
                 self._keep(chunk, clock)
@@ -271,7 +291,7 @@ class PatchEncoder:
         self,
         chunks: Sequence[EncodedChunk],
         spans: Sequence[Span],
-        whole: _Block | None,
+        whole: _Batch | None,
         into: SlotWriter | Scratch,
         clock: _Clock,
     ) -> None:
@@ -296,16 +316,17 @@ class PatchEncoder:
         path = self._layout.files[int(self._table.file[spans[0].region])].path
         raise StorageError(f"{path}: a chunk does not decode to the bytes that were read")
 
-    def _has_checksum(self, block: _Block, last: Span) -> bool:
-        """Whether the block's checksum proves it right in the slot. It cannot if an element straddles the end."""
+    def _has_checksum(self, batch: _Batch, last: Span) -> bool:
+        """Whether the batch's checksums prove it right in the slot. They cannot if an element straddles the end."""
         end = self._starts[last.region] + last.offset + len(last.new)
-        if self._building is None or end != block.offset + block.size:
+        if self._building is None or end != batch.offset + batch.size:
             return False
-        found = Checker(self._building.view(block.file, block.offset, block.size).data).digest()
-        return found == self._result.checks[block.number * CHECK_BYTES : (block.number + 1) * CHECK_BYTES]
+        data = self._building.view(batch.file, batch.offset, batch.size).data
+        found = b"".join(Checker(data[at : at + BLOCK_BYTES]).digest() for at in range(0, batch.size, BLOCK_BYTES))
+        return self._result.checks.startswith(found, batch.number * CHECK_BYTES)
 
-    def _scratch(self, block: _Block, spans: Sequence[Span]) -> Scratch:
-        scratch = Scratch([(block.file, block.offset, block.size)], self._table)
+    def _scratch(self, batch: _Batch, spans: Sequence[Span]) -> Scratch:
+        scratch = Scratch([(batch.file, batch.offset, batch.size)], self._table)
         for span in spans:
             if span.old is not None:
                 scratch.fill(span.region, span.offset, span.old)
@@ -332,38 +353,39 @@ class PatchEncoder:
         with self._lock:
             return [made.name for made in self._result.chunks]
 
-    def _read(self, block: _Block, clock: _Clock) -> Bytes:
-        """Read and hash a block. The result has up to 8 more bytes, to complete an element that straddles its end."""
+    def _read(self, batch: _Batch, clock: _Clock) -> Bytes:
+        """Read and hash a batch. The result has up to 8 more bytes, to complete an element that straddles its end."""
         if not hasattr(self._local, "buffer"):
-            self._local.buffer = aligned_buffer(BLOCK_BYTES + STRADDLE)
-        data: Bytes = self._local.buffer[: self._layout.files[block.file].size - block.offset]
-        self._source.read_into(block.file, block.offset, data)
-        clock.lap("read")
-        own = data[: block.size].data
-        at = block.number * DIGEST_BYTES
-        self._result.digests[at : at + DIGEST_BYTES] = blake3(own).digest()
-        at = block.number * CHECK_BYTES
-        self._result.checks[at : at + CHECK_BYTES] = Checker(own).digest()
-        clock.lap("hash")
+            self._local.buffer = aligned_buffer(self._batch_bytes + STRADDLE)
+        size = min(batch.size + STRADDLE, self._layout.files[batch.file].size - batch.offset)
+        data: Bytes = self._local.buffer[:size]
+        for number, at in enumerate(range(0, batch.size, BLOCK_BYTES), batch.number):
+            end = at + BLOCK_BYTES
+            self._source.read_into(batch.file, batch.offset + at, data[at : end if end < batch.size else size])
+            clock.lap("read")
+            own = data[at:end].data
+            self._result.digests[number * DIGEST_BYTES : (number + 1) * DIGEST_BYTES] = blake3(own).digest()
+            self._result.checks[number * CHECK_BYTES : (number + 1) * CHECK_BYTES] = Checker(own).digest()
+            clock.lap("hash")
         return data
 
-    def _spans(self, block: _Block, data: Bytes) -> Iterator[Span]:
-        """The regions' elements that begin in `block`, beside the parent's bytes unless those are not to be trusted."""
-        for region in self._regions(block):
+    def _spans(self, batch: _Batch, data: Bytes) -> Iterator[Span]:
+        """The regions' elements that begin in `batch`, beside the parent's bytes unless those are not to be trusted."""
+        for region in self._regions(batch):
             kind = self._all_regions[region].kind
             width = width_bytes(kind)
             start, whole_size = self._starts[region], self._all_regions[region].size
-            first = -(-max(block.offset - start, 0) // width) * width
-            last = min(-(-(block.offset + block.size - start) // width) * width, whole_size)
+            first = -(-max(batch.offset - start, 0) // width) * width
+            last = min(-(-(batch.offset + batch.size - start) // width) * width, whole_size)
             if first >= last:
                 continue
-            at = start + first - block.offset
+            at = start + first - batch.offset
             old = self._old(region, first, last - first)
             if old is not None:
                 yield Span(region, kind, first, old, data[at : at + last - first])
                 continue
             for piece, size in self._pieces(first, last):
-                begin = start + piece - block.offset
+                begin = start + piece - batch.offset
                 yield Span(region, kind, piece, None, data[begin : begin + size])
 
     def _pieces(self, first: int, last: int) -> Iterator[tuple[int, int]]:
@@ -373,11 +395,11 @@ class PatchEncoder:
         for piece in range(first, last, each):
             yield piece, min(each, last - piece)
 
-    def _regions(self, block: _Block) -> range:
-        """Numbers of the regions that share bytes with the block."""
-        low, high = self._first_regions[block.file : block.file + 2]
-        first = bisect_right(self._starts, block.offset, low, high) - 1
-        return range(first, bisect_left(self._starts, block.offset + block.size, first, high))
+    def _regions(self, batch: _Batch) -> range:
+        """Numbers of the regions that share bytes with the batch."""
+        low, high = self._first_regions[batch.file : batch.file + 2]
+        first = bisect_right(self._starts, batch.offset, low, high) - 1
+        return range(first, bisect_left(self._starts, batch.offset + batch.size, first, high))
 
     def _old(self, region: int, offset: int, size: int) -> Bytes | None:
         if self._trust is None or self._match is None or self._match[region] < 0:

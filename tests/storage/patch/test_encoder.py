@@ -279,3 +279,17 @@ def test_an_encoder_fault_is_caught_before_any_chunk_is_stored(head, monkeypatch
     with pytest.raises(StorageError, match="does not decode"):
         head.publish(job_bytes=64 * BLOCK_BYTES)
     assert head.made == []
+
+
+@pytest.mark.parametrize("job_blocks", [2, 64])
+@pytest.mark.parametrize("aligned", [False, True])
+def test_batches_of_several_blocks_are_hashed_per_block_and_checked_whole(tmp_path, monkeypatch, aligned, job_blocks):
+    monkeypatch.setattr("patchswarm.storage.patch.encoder._MIN_BATCHES", 1)
+    head = Head(tmp_path, elements=5_000_000) if aligned else Head(tmp_path, one=straddling(1), two=straddling(1, 1))
+    (standby,) = [slot for slot in head.stream.slots.slots() if slot.twin]
+    flip(max(standby.path.glob("*.safetensors"), key=lambda path: path.stat().st_size), BLOCK_BYTES + 1000, bit=0)
+    found, slot = head.publish(job_bytes=job_blocks * BLOCK_BYTES)
+    assert bytes(found.digests) == block_digests(head.stream.source(2), 1)
+    assert found.mended_jobs == 1
+    assert head.stream.holds(slot, 2)
+    assert rebuilt(tmp_path, head)
