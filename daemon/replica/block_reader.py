@@ -1,7 +1,7 @@
 """Serve blocks of this host's slots to peers.
 
-A block is read by path without any lock and then checked against the signed digest table. If an update changed it
-meanwhile, the check fails and the request is refused. So a joining peer never delays an update, even of a single slot.
+A block is read by path without any lock and then checked against the signed digest table, so a joining peer never
+delays an update. While a single slot is updated in place, its old blocks are reconstructed from the undo journal.
 """
 
 from __future__ import annotations
@@ -17,9 +17,12 @@ from typing import Final
 
 from ...protocol.ids import digest
 from ...protocol.wire.layout import BLOCK_BYTES
-from ...storage.errors import SlotGoneError
+from ...storage.errors import SlotGoneError, StorageError
+from ...storage.files import Files
 from ...storage.slots.manager import Slot
 from ...storage.slots.partial_copy import first_blocks
+from ...storage.slots.state import BACKUP_NAME
+from ...storage.slots.undo import UndoReader
 from ...storage.verify import DIGEST_BYTES
 from .replica import Replica
 
@@ -40,6 +43,7 @@ class _Reading:
     began_s: float
     last_s: float
     pinned: Slot | None = None
+    undo: UndoReader | None = None
 
 
 class BlockReader:
@@ -55,7 +59,7 @@ class BlockReader:
         With `pin`, a stream with several slots keeps the version while requests keep coming.
         """
         reading = self._reading.get(manifest) or await self._begin(manifest)
-        slot = reading.replica.slots.find(manifest) if reading else None
+        slot = _find(reading.replica, manifest) if reading else None
         if reading is None or slot is None or block >= reading.first_blocks[-1]:
             return None
         reading.last_s = time.monotonic()
@@ -66,12 +70,13 @@ class BlockReader:
                 reading.pinned = slot
         try:
             return await asyncio.to_thread(_read, reading, slot, block)
-        except OSError:
+        except (OSError, StorageError):
+            reading.undo = None
             return None
 
     async def _begin(self, manifest: bytes) -> _Reading | None:
         for replica in self._replicas.values():
-            slot = replica.slots.find(manifest)
+            slot = _find(replica, manifest)
             if slot is None:
                 continue
             digests = await replica.lists.digests_of(manifest)
@@ -96,11 +101,28 @@ class BlockReader:
             asyncio.get_running_loop().call_later(IDLE_S, self._expire, manifest)
 
 
+def _find(replica: Replica, manifest: bytes) -> Slot | None:
+    slot = replica.slots.find(manifest) or replica.slots.overwritten()
+    return slot if slot is not None and slot.manifest == manifest else None
+
+
 def _read(reading: _Reading, slot: Slot, block: int) -> bytes | None:
     file = bisect_right(reading.first_blocks, block) - 1
-    descriptor = os.open(slot.path / slot.layout.files[file].path, os.O_RDONLY | os.O_NONBLOCK)
+    offset = (block - reading.first_blocks[file]) * BLOCK_BYTES
+    expected = reading.digests[block * DIGEST_BYTES : (block + 1) * DIGEST_BYTES]
+    replaced = slot.path / BACKUP_NAME / str(file)
+    descriptor = os.open(
+        replaced if replaced.exists() else slot.path / slot.layout.files[file].path, os.O_RDONLY | os.O_NONBLOCK
+    )
     try:
-        data = os.pread(descriptor, BLOCK_BYTES, (block - reading.first_blocks[file]) * BLOCK_BYTES)
+        data = os.pread(descriptor, BLOCK_BYTES, offset)
     finally:
         os.close(descriptor)
-    return data if digest(data) == reading.digests[block * DIGEST_BYTES : (block + 1) * DIGEST_BYTES] else None
+    if digest(data) == expected:
+        return data
+    undo = reading.undo = reading.undo or UndoReader(slot.path, Files())
+    data = undo.restore(file, offset, data)
+    if digest(data) == expected:
+        return data
+    reading.undo = None  # the update has ended, and its retry would write another journal
+    return None

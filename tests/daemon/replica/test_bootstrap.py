@@ -2,6 +2,7 @@
 
 import asyncio
 import shutil
+import threading
 
 import numpy as np
 import pytest
@@ -9,6 +10,7 @@ from daemon.single import Single, head_of, member_of, until
 from support.checkpoints import files_of, stepped, weights, write
 
 from patchswarm.daemon.replica import bootstrap
+from patchswarm.storage.patch.encoder import PatchEncoder
 from patchswarm.storage.slots.partial_copy import DIRECTORY_NAME
 
 BLOCKS = 8  # six of weights, and two side files
@@ -40,9 +42,9 @@ class Source:
         self.allowed += count
         await until(lambda: len(self.served) == self.allowed, 60)
 
-    async def publish(self, note=b"note"):
+    async def publish(self, note=b"note", changed=0.002):
         self.version += 1
-        self.tensors = stepped(self.tensors, self.random, 0.002)
+        self.tensors = stepped(self.tensors, self.random, changed)
         directory = write(self.root / "trainer" / str(self.version), self.tensors, side={"a/note": note})
         await self.head.publish("s", directory, register_only=self.version == 1)
         self.truth = files_of(directory)
@@ -95,3 +97,29 @@ async def test_a_host_whose_next_patch_exists_nowhere_catches_up_by_blocks(head,
     shutil.rmtree(root / "trainer")
     async with Single(host.home, host.config).running() as again:
         await source.finish(again)
+
+
+@pytest.mark.parametrize("changed", [0.002, 0.5], ids=["sparse", "journal overflows"])
+async def test_a_single_slot_serves_its_old_version_in_the_middle_of_an_update(root, monkeypatch, changed):
+    overwritten, resume, encode = threading.Event(), threading.Event(), PatchEncoder.run
+
+    def encode_and_pause(encoder):
+        result = encode(encoder)
+        overwritten.set()
+        resume.wait(100)
+        return result
+
+    async with head_of(root, slots=1) as head:
+        source = Source(head, root)
+        await source.publish()
+        source.allowed = BLOCKS
+        monkeypatch.setattr(PatchEncoder, "run", encode_and_pause)
+        publishing = asyncio.create_task(source.publish(b"a longer note", changed))
+        try:
+            await until(overwritten.is_set, 60)
+            assert head.node.replicas["s"].slots.is_updating_in_place
+            async with member_of(head, root) as host:
+                assert files_of((await host.committed("s", 1, 60)).path) == source.truth
+        finally:
+            resume.set()
+            await publishing
