@@ -8,7 +8,7 @@ from simulator.report import measure
 from simulator.tcp import Tcp
 from simulator.trust import remembered_signatures
 
-from patchswarm.daemon.publish import version_encoder
+from patchswarm.daemon.publish import chunk_sizing
 from patchswarm.protocol.gossip.topology import SMALL_SITE
 from patchswarm.protocol.scheduler.assignment import build_roster, chunks_for
 
@@ -191,8 +191,8 @@ def test_the_chunk_rule_is_the_daemons():
     head = run(map_, 1).head
     roster = build_roster(head.swarm.gossip.nodes, head.id)
     assert places.chunk_count(10**8, map_) == chunks_for(len(site.borders) for site in roster)
-    assert places.chunk_count(10 * version_encoder.MIN_CHUNK_BYTES, map_) == 10
-    assert places.chunk_count(2000 * version_encoder.MAX_CHUNK_BYTES, map_) == 2000
+    assert places.chunk_count(10 * chunk_sizing.MIN_CHUNK_BYTES, map_) == 10
+    assert places.chunk_count(2000 * chunk_sizing.MAX_CHUNK_BYTES, map_) == 2000
     assert places.chunk_count(1, map_) == 1
 
 

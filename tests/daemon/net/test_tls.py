@@ -122,7 +122,7 @@ async def test_a_certificate_out_of_its_time_does_not_pass(head, tmp_path, now):
 
 async def test_a_forged_ca_of_the_same_name_does_not_pass(head, tmp_path):
     home = make_member(head, tmp_path / "other", signer=Ed25519PrivateKey.generate())
-    with pytest.raises(HomeError, match=r"not by ca\.crt"):
+    with pytest.raises(HomeError, match=r"not signed by ca\.crt"):
         Identity.load(home)
     context = tls.client_context(head.identity.ca_der, home.keys / "node.crt", home.keys / "node.key")
     assert await verdict(head, context) is None
