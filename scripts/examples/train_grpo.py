@@ -12,7 +12,7 @@ import torch
 from datasets import Dataset
 from trl import GRPOConfig, GRPOTrainer
 
-from patchswarm.daemon.local.hooks.trl import FleetRollout, PatchswarmCallback
+from patchswarm.integrations.trl import FleetRollout, PatchswarmCallback
 
 TOPICS = ["foxes", "jazz", "the sea", "chess", "volcanoes", "bread", "trains", "winter"]
 
