@@ -195,11 +195,11 @@ def _tokens(config: LocalConfig) -> dict[str, Right]:
     given = ((config.token, Right.READ), (config.publish_token, Right.PUBLISHER), (config.admin_token, Right.ALL))
     if not config.token or any(0 < len(token) < _MIN_TOKEN for token, _ in given):
         raise ConfigError(
-            f"the local TCP socket needs a token of at least {_MIN_TOKEN} characters; delete its file to have one made"
+            f"the local TCP socket needs a token of at least {_MIN_TOKEN} characters; write a longer one to its file"
         )
     tokens = {token: right for token, right in given if token}
     if len(tokens) < sum(bool(token) for token, _ in given):
-        raise ConfigError("two of the local API's tokens are the same: delete one of the files to regenerate it")
+        raise ConfigError("two of the local API's tokens are the same: write a different one to each file")
     return tokens
 
 

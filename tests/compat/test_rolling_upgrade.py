@@ -73,10 +73,10 @@ async def test_a_mirror_that_the_release_wrote_is_read_without_any_peer(root, tm
         head = add(fleet, "head", released_command())
         set_mirror(head, f"file://{mirror}")
         head.start()
-        host = add(fleet, "host", CURRENT)
-        set_mirror(host, f"file://{mirror}")
         fleet.publish(next(steps), "qwen")
         await until(lambda: said(head, "mirrored"))
+        host = add(fleet, "host", CURRENT)  # it gets the mirror's key when it enrolls
+        set_mirror(host, f"file://{mirror}")
         fleet.publish(latest := next(steps), "qwen")
         await until(lambda: said(head, "mirrored")[-1]["version"] == 2)
         head.stop()

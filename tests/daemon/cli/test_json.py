@@ -1,20 +1,27 @@
 """`--json`: every command has it, and then prints JSON documents, one a line, and nothing else."""
 
+import asyncio
 import json
 import time
 
 import click
 import pytest
 from daemon.nodes import free_port, make_head
+from local_fleet import Node
+from msgspec.structs import replace
 from support.checkpoints import model, write
 
 from patchswarm.daemon import main as daemon_run
 from patchswarm.daemon.cli import app
+from patchswarm.daemon.config.schema import Streams
 from patchswarm.daemon.gateway import main as gateway_run
 from patchswarm.daemon.local.slime import exporter
 from patchswarm.daemon.local.trainer import watcher as trainer_run
 from patchswarm.daemon.local.trainer.watcher import Event
 from patchswarm.daemon.pki import enrollment
+from patchswarm.protocol.wire.manifest import StreamRecord
+from patchswarm.protocol.wire.messages import ObjectKind
+from patchswarm.protocol.wire.signatures import sign
 
 NODE = "ab" * 32
 
@@ -49,6 +56,21 @@ LINES = {
     "write-deltas": "{directory} --stream qwen --once",
     "completion": "bash",
 }
+LIVE = {
+    "fleet": "--stream qwen",
+    "wait": "--stream qwen --until committed",
+    "rollback": "--stream qwen --to 1",
+    "pin": "--stream qwen --version 1",
+    "unpin": "--stream qwen --version 1",
+    "backup": "{directory}/backup.tar.gz",
+    "stream list": "",
+    "stream free": "other --yes",
+    "stream delete": "qwen --yes",
+    "restore": "{directory}/backup.tar.gz",
+    "leave": "--yes",
+}
+"""Commands that run against real daemons, in this order."""
+LONG_RUNNING = {"compile", "route"}
 SILENT = {"daemon", "gateway"}
 """They print nothing: they log, in JSON."""
 
@@ -67,7 +89,7 @@ def stand_ins(monkeypatch, own):
     async def join(_token, home, **_options):
         return enrollment.Joined(own.identity.node_id, own.config, "head:1")
 
-    class Follower:
+    class Exporter:
         def __init__(self, *_):
             self.left = [exporter.Folder(number=1, epoch=1, version=7, manifest="cd", full=True)]
 
@@ -91,12 +113,26 @@ def stand_ins(monkeypatch, own):
     monkeypatch.setattr(daemon_run, "run", lambda _home, log_format: logs.append(log_format))
     monkeypatch.setattr(gateway_run, "run", lambda _section, _socket, _log, log_format: logs.append(log_format))
     monkeypatch.setattr(trainer_run, "run", watch)
-    monkeypatch.setattr(exporter, "Follower", Follower)
+    monkeypatch.setattr(exporter, "Exporter", Exporter)
     return logs
 
 
 def test_there_is_a_line_here_for_every_command():
-    assert LINES.keys() == {name for name, _ in commands()}
+    assert {*LINES, *LIVE, *LONG_RUNNING} == {name for name, _ in commands()}
+    assert [name for name, command in commands() if not any("--json" in each.opts for each in command.params)] == []
+
+
+async def test_commands_that_need_a_fleet_speak_json(head, member, root, tmp_path):
+    await head.publish("qwen", write(tmp_path / "model", model(layers=1, width=16)))
+    await member.committed("qwen", 1)
+    head.node.config = replace(head.config, streams=Streams(("qwen",)))
+    await head.fleet.accept(ObjectKind.STREAM, sign(StreamRecord("other", 1, bytes(32)), head.identity.ca_key))
+    leaving = Node(root, "leaving", "b")
+    await asyncio.to_thread(lambda: leaving.join(Node(root, "head", "a").invite()))
+    for name, arguments in LIVE.items():
+        node = leaving if name == "leave" else Node(root, "restored" if name == "restore" else "head", "a")
+        line = f"{name} {arguments} --json".format(directory=tmp_path).split()
+        assert isinstance(json.loads((await asyncio.to_thread(node.command, *line)).stdout), dict), name
 
 
 @pytest.mark.parametrize("name", LINES)
