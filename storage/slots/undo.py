@@ -27,7 +27,7 @@ from .journal import WHOLE, Journal, Touched, read_backwards, read_from
 from .relayout import undo
 from .state import BACKUP_NAME, JOURNAL_NAME, LAYOUT_NAME, write_layout
 
-MIN_JOURNAL_BYTES: Final = 1 << 20
+MIN_JOURNAL_BYTES: Final = 1 << 16
 _MODEL_SHARE: Final = 20
 _OLD_VALUES: Final = b"V"
 _CONTINUED: Final = b"C"

@@ -75,10 +75,10 @@ class Fleet:
 
     def tamper(self, operation, slot):
         files = sorted(path for path in slot.rglob("[!.]*") if path.is_file())
-        file = self.random.choice(files)
+        file = self.random.choice(files or [slot / "gone"])
         print(f"after version {self.version}: {operation.__name__} {file}")
         self.operations += 1
-        with contextlib.suppress(FileNotFoundError, FileExistsError):  # the daemon, or an earlier operation, was first
+        with contextlib.suppress(FileNotFoundError, FileExistsError):  # an earlier operation is in the way
             operation(slot, file, self.outside / str(self.operations))
         self.outside_tree = exact_tree(self.outside)
 
@@ -87,9 +87,10 @@ class Fleet:
         slots = self.nodes[name].node.replicas[STREAM].slots
         print(name, how.__name__)
         async with how(name):
-            paths = [slot.path for slot in slots.slots()]
-            for path in self.random.sample(paths, self.random.randint(1, len(paths))):
-                self.tamper(operation, path)
+            with slots._lock:  # or the daemon's repairs would make the operations themselves fail
+                paths = [slot.path for slot in slots.slots()]
+                for path in self.random.sample(paths, len(paths))[: self.random.randint(1, 3)]:
+                    self.tamper(operation, path)
         checks = [self.nothing, self.verify, self.pull]
         await self.random.choice(checks if operation is tampering.store_through_a_mapping else [*checks, self.read])(
             name

@@ -1,4 +1,4 @@
-"""The rebuild benchmark: one made-up BF16 model on tmpfs, stepped by a made-up trainer, through the real storage."""
+"""Benchmark applying, verifying and recovering slots with a synthetic BF16 model on tmpfs."""
 
 from __future__ import annotations
 

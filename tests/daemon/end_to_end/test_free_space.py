@@ -176,7 +176,7 @@ def test_an_emptied_slot_dir_is_said_and_filled_again(own_fleet, stream, tmp_pat
     shutil.rmtree(node.home / "slots")
     node.start()
     fleet.check(node, stream, 1, files_of(directory))
-    assert "slot_dir is empty" in node.log.read_text()
+    assert "slot_dir was emptied" in node.log.read_text()
 
 
 def test_another_homes_slot_dir_is_refused_in_one_line(own_fleet, stream, tmp_path):

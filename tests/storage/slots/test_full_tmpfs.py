@@ -80,6 +80,7 @@ def test_one_slot_without_room_for_its_journal_keeps_the_old_version(small):
     (small / "more ballast").write_bytes(bytes(max(0, stream.slots._files.free_bytes(small) - 8192)))
     assert stream.holds(stream.reopen().current(), 1)
     (small / "ballast").unlink()
+    stream.slots.use_scratch(stream.root / "home")  # as in a daemon: the old values of a dense step overflow there
     assert stream.holds(stream.commit(1, 2), 2)
     assert stream.slots.current().manifest == manifest_of(2)
     stream.catalog.close()
