@@ -11,6 +11,7 @@ from pathlib import Path
 
 import click
 
+from patchswarm._aliases import ALIASES
 from patchswarm.daemon.api.server import endpoints
 from patchswarm.daemon.cli.app import main
 
@@ -169,6 +170,8 @@ CHECKS = {"curl": check_curl, "pip": check_pip, "kubectl": check_files, "podman"
 def check_name(dotted):
     """Raise WrongError unless `patchswarm.a.b.name` is a module, or a name that one defines; nothing is imported."""
     parts = dotted.split(".")
+    if parts[1] == "integrations" and (alias := ALIASES.get(".".join(parts[1:3]))):
+        parts[1:3] = alias.modules[0].split(".")
     for count in range(len(parts), 1, -1):
         try:
             spec = importlib.util.find_spec(".".join(parts[:count]))
