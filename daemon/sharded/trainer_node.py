@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import defaultdict
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from pathlib import Path
 from typing import Final
 
@@ -14,6 +14,7 @@ from ...protocol.chain.snapshot_policy import size_of
 from ...protocol.errors import MessageError, SignatureError
 from ...protocol.ids import short
 from ...protocol.sharding.records import Grant
+from ...protocol.wire.manifest import Transition
 from ...protocol.wire.messages import ObjectKind
 from ...protocol.wire.signatures import peek, verify
 from ...storage.errors import SlotGoneError, SlotsBusyError, StorageError
@@ -22,7 +23,7 @@ from ...storage.shares.baseline import Baseline
 from ...storage.shares.batches import BatchLayout
 from ...storage.shares.encoder import SlotParent
 from ..config.schema import Config, Stream
-from ..errors import RefusedError
+from ..errors import ConflictError, RefusedError
 from ..maintenance import going_on
 from ..publish.context import PublishContext
 from ..replica.replica import Replica
@@ -71,9 +72,7 @@ class TrainerNode:
             await asyncio.sleep(_TIDY_S)
             for stream in list(self._baselines):
                 async with self._locks[stream]:
-                    with going_on("could not free the storage of a sharded stream"):
-                        if stream not in self._parts:
-                            await self._tidy(stream)
+                    await self._tidy(stream)
 
     async def layout(self, stream: str, encoded: bytes) -> BatchLayout:
         """Decode a layout, unless it is the one that was used last. Raises LayoutError."""
@@ -106,15 +105,21 @@ class TrainerNode:
 
     def lost_chunks(self, stream: str) -> bool:
         """Return whether this node has lost chunks that it made and that a new host would need."""
-        latest, patches = self._gossip.head_digest(stream), self._fleet.swarm.fetch.stock.series
+        latest = self._gossip.head_digest(stream)
         chain = plan_route(frozenset(), latest, self._gossip.routes(stream), size_of) if latest else None
-        for patch in chain or ():
-            state = patches.get(patch.attempt)
-            for part in patch.parts:
-                own = ((1 << part.count) - 1) << part.first
-                if state and part.node == self._fleet.node and own & state.missing_data():
-                    return True
-        return False
+        if all(self._context.store.has(name) for patch in chain or () for name in self._own_chunks(patch)):
+            return False
+        self._fleet.rescan(stream)  # stop advertising them
+        return True
+
+    def _own_chunks(self, patch: Transition) -> Iterator[bytes]:
+        """Yield the known names of this node's chunks of a patch. The head also makes all metadata."""
+        state = self._fleet.swarm.fetch.stock.series.get(patch.attempt)
+        for part in patch.parts:
+            if patch.parts[0].node == self._fleet.node:
+                yield from (name for blob in part.blobs for name, _ in blob.chunks)
+            if part.node == self._fleet.node and state is not None and state.named == state.expected():
+                yield from (state.entry(part.first + number)[0] for number in range(part.count))
 
     def _verified(self, signed_grant: bytes) -> Grant:
         grant, node = peek(signed_grant, Grant), short(self._fleet.node)
@@ -175,10 +180,15 @@ class TrainerNode:
             part.ranks -= 1
             if not part.ranks and self._parts.get(stream) is part:
                 await self._parts.pop(stream).close()
-                with going_on("could not free the storage of a sharded stream"):
-                    await self._tidy(stream)
+                await self._tidy(stream)
 
     async def _tidy(self, stream: str) -> None:
+        # A conflict means that the replica of a deleted stream is still being removed.
+        with going_on("could not free the storage of a sharded stream"), contextlib.suppress(ConflictError):
+            if stream in self._baselines and stream not in self._parts:
+                await self._free_unused(stream)
+
+    async def _free_unused(self, stream: str) -> None:
         baseline, latest = self._baselines[stream], self._gossip.head(stream)
         if self._gossip.is_deleted(stream) or not self._fleet.swarm.follows(stream) or self._is_whole_again(stream):
             self._fleet.set_seeding(stream, seeding=False)

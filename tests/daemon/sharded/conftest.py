@@ -17,7 +17,7 @@ class Cluster:
     def __init__(self, fleet):
         self.fleet = fleet
         self.head = fleet.nodes["head"] = Node(fleet.root, "head", "trainers")
-        self.mirror = {"mirror": {"url": f"file://{fleet.root}/mirror"}}
+        self.mirror = {"mirror": {"url": f"file://{fleet.root}/mirror"}, "storage": {"retain_versions": 2}}
         (fleet.root / "mirror").mkdir()
         self.head.init()
         configure(self.head, self.mirror | {"stream.snapshots": {"full_every": 2}})

@@ -199,6 +199,25 @@ def test_a_damaged_share_is_sent_whole_once(cluster, four):
     assert is_small(cluster.step(four))
 
 
+def test_a_replaced_node_or_lost_chunks_cause_a_snapshot(cluster, two):
+    def snapshots():
+        return sorted(patch.version for patch in patches(cluster.head, "replaced") if patch.kind == "full")
+
+    two.run(jobs.start, "replaced")
+    cluster.check(cluster.step(two), node := cluster.trainers[2])
+    with cluster.ranks(0, 2) as ranks:
+        ranks.run(jobs.start, "replaced")
+        cluster.step(ranks)
+        cluster.step(ranks)
+        assert snapshots() == [1, 2]
+
+        (node.home / "chunks").rename(cluster.folder())
+        cluster.until(lambda: "deleted by another process" in node.log.read_text())
+        assert is_small(cluster.step(ranks))
+        cluster.step(ranks)
+        assert snapshots() == [1, 2, 4]
+
+
 def test_a_host_on_the_released_commit_follows(cluster, four):
     old = cluster.fleet.add("old", "elsewhere", start=False)
     (old.home / "config.toml").write_text(
@@ -216,7 +235,7 @@ def test_a_host_on_the_released_commit_follows(cluster, four):
 
 @pytest.mark.parametrize(
     ("rank", "message"),
-    [(1, "Hello"), (0, "Granted"), (1, "Joined"), (1, "Freed"), (1, "Sealed"), (0, "Commit"), (0, "Done")],
+    [slow(1, "Hello"), slow(0, "Granted"), slow(1, "Joined"), (1, "Freed"), (1, "Sealed"), (0, "Commit"), (0, "Done")],
 )
 @pytest.mark.parametrize("world", [2, slow(4)])
 def test_a_rank_dies(cluster, world, rank, message):
@@ -244,7 +263,15 @@ def test_a_rank_dies(cluster, world, rank, message):
 
 @pytest.mark.parametrize(
     ("rank", "message"),
-    [(1, "Join"), (1, "Filled"), (1, "Seal"), (2, "Commit"), slow(1, "Hello"), slow(2, "Begin"), slow(2, "Filled")],
+    [
+        slow(1, "Join"),
+        (1, "Filled"),
+        slow(1, "Seal"),
+        (2, "Commit"),
+        slow(1, "Hello"),
+        slow(2, "Begin"),
+        slow(2, "Filled"),
+    ],
 )
 def test_a_daemon_dies(cluster, four, rank, message):
     stream, node = f"daemon-{rank}-{message.lower()}", cluster.trainers[2 - rank]
