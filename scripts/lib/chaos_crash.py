@@ -29,7 +29,8 @@ from local_fleet import LocalFleet, Node, termination_as_exit
 from rich.console import Console
 from trainer import Tensor, write_safetensors
 
-from patchswarm.daemon.local.errors import LocalError
+from patchswarm.daemon.local.connection import DaemonAddress, stream_path
+from patchswarm.daemon.local.errors import LeaseGoneError, LocalError, UnknownLeaseError
 
 STREAM = "chaos"
 TMPFS_MB = 64
@@ -37,6 +38,8 @@ ELEMENTS = {"attention": 2_000_000, "mlp": 3_000_000, "norm": 1_000}
 STEPS_PER_S = 4.0
 LONGEST_LIFE_S = 2.0
 CATCH_UP_S = 120.0
+AIM_S = 5.0
+"""Every other kill waits up to this long for a slot to be half written."""
 
 Sums = dict[str, str]
 """SHA-256 of each file, by its path."""
@@ -56,6 +59,7 @@ class Report:
     recoveries_s: list[float] = field(default_factory=list)
     times_full: int = 0
     caught_up: bool = False
+    kills_during_update: int = 0
 
     @property
     def passed(self) -> bool:
@@ -127,6 +131,7 @@ class Reader:
         self._stop = threading.Event()
         self._seen: set[int] = set()
         self._newest = 0
+        self._unreleased = ""
         self._thread = threading.Thread(target=self._run, name="reader")
 
     def __enter__(self) -> Self:
@@ -145,12 +150,23 @@ class Reader:
                 self._stop.wait(0.02)  # it is dead, or has nothing yet
 
     def _read(self) -> None:
+        if self._unreleased:  # the victim died under this lease, which would keep a single slot from changing
+            address = DaemonAddress(self._victim.home / "patchswarm.sock", "")
+            with (
+                contextlib.suppress(UnknownLeaseError, LeaseGoneError),
+                address.exchange("DELETE", stream_path(STREAM, "leases", self._unreleased), timeout_s=30),
+            ):
+                pass
         with self._victim.client.lease(STREAM, ttl_s=30) as lease:
+            self._unreleased = lease.info.lease
             version = lease.version
             if version < self._newest:
                 self._report.mismatches.append(f"version {version} was served after {self._newest}")
             self._newest = max(version, self._newest)
-            found = sums_of(lease.path)
+            self._compare(version, sums_of(lease.path))
+        self._unreleased = ""
+
+    def _compare(self, version: int, found: Sums) -> None:
         self._report.reads += 1
         self._seen.add(version)
         self._report.versions_read = len(self._seen)
@@ -191,9 +207,14 @@ def run(kills: int, seed: int, root: Path, *, small_tmpfs: bool, say: Console, s
         stack.enter_context(Reader(victim, trainer, report))
         if small_tmpfs:
             stack.enter_context(filling(slots, chance, report))
+        journal = (slots if small_tmpfs else victim.home / "slots") / STREAM / ".building" / ".patchswarm-journal"
         while report.kills < kills:
             time.sleep(chance.uniform(0.0, LONGEST_LIFE_S))
+            aim_until_s = time.monotonic() + AIM_S * (report.kills % 2)
+            while time.monotonic() < aim_until_s and not has_entries(journal):
+                time.sleep(0.001)
             victim.kill()
+            report.kills_during_update += has_entries(journal)
             report.kills += 1
             began_s = time.monotonic()
             victim.start()
@@ -206,6 +227,14 @@ def run(kills: int, seed: int, root: Path, *, small_tmpfs: bool, say: Console, s
         report.published = trainer.newest
         report.caught_up = victim.client.wait(STREAM, trainer.newest, CATCH_UP_S) is not None
     return report
+
+
+def has_entries(journal: Path) -> bool:
+    """Return whether an update has begun to write its slot."""
+    try:
+        return journal.stat().st_size > 0
+    except FileNotFoundError:
+        return False
 
 
 def serving_after(victim: Node, began_s: float) -> float:
@@ -273,7 +302,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         shutil.rmtree(root, ignore_errors=True)
     times = sorted(report.recoveries_s) or [0.0]
     out = Console()
-    out.print(f"kills       {report.kills}")
+    out.print(f"kills       {report.kills}, {report.kills_during_update} of them during an update")
     out.print(f"published   {report.published} versions, {report.versions_read} of them read in {report.reads} reads")
     out.print(f"mismatches  {len(report.mismatches)}")
     out.print(
