@@ -18,6 +18,7 @@ from typing import Final
 
 import msgspec
 
+from ..protocol.wire.messages import ObjectKind
 from .config import schema
 from .config.schema import Config
 from .config.toml import load_tables, read_text, to_toml
@@ -25,7 +26,7 @@ from .errors import BadInputError, reason
 from .home import FORMAT, RESTORED, TOKENS, Home, write_private
 from .net.known_peers import store_peers
 from .pki.identity import Identity, load_for_start, write_token
-from .pki.stored import open_catalog, read_gossip
+from .pki.stored import open_catalog, read_gossip, stored_gossip
 
 MAX_BYTES: Final = 1 << 30
 _PEERS: Final = "peers.json"
@@ -89,6 +90,12 @@ def restore(source: Path, home: Home, changes: Mapping[str, Mapping[str, object]
             write_private(home.root / name, data)
     with home.lock(), open_catalog(home) as catalog:  # opening fills it from the signed log
         store_peers(catalog, tuple(address for each in peers for address in each)[:_MAX_PEERS])
+        # Without these marks, the head would take its own versions for those of a stolen key.
+        gossip = stored_gossip(own, catalog, ObjectKind.HEADER)
+        publisher = own.publisher_key and own.publisher_key.public_key().public_bytes_raw()
+        for stream, record in gossip.streams.items():
+            if record.publisher == publisher and (latest := gossip.head_header(stream)):
+                catalog.raise_mark(stream, latest.epoch, latest.version, latest.digest)
     return load_for_start(home, dt.datetime.now(dt.UTC))
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
 from typing import Any, Final, Generic, TypeVar
@@ -10,6 +11,7 @@ import msgspec
 import structlog
 from aiohttp import web
 
+from ..config.units import parse_duration_s
 from ..local.errors import InvalidRequestError, LocalError, MethodNotAllowedError, UnknownRouteError
 from .auth import Right, check_right
 from .problems import problem_response, told_of
@@ -140,6 +142,9 @@ def _query(request: web.Request, kind: type[Q]) -> Q:
         if name in given:
             raise InvalidRequestError(f"query parameter {name!r} is given more than once", remedy="give it once")
         given[name] = value
+        if name == "wait" or name.endswith("_s"):
+            with contextlib.suppress(ValueError):  # the check below names the parameter
+                given[name] = str(parse_duration_s(value))
     try:
         return msgspec.convert(given, kind, strict=False)
     except msgspec.ValidationError as error:

@@ -91,7 +91,7 @@ def versions(*, stream: str, label: str | None, as_json: bool, home: Home, socke
             v.label or "-",
             format_size(v.size_bytes),
             time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(v.committed_at)) if v.committed_at else "-",
-            ("proven" if v.proven else "unproven") if v.path else "not held",
+            ("proven" if v.proven else "unproven") if v.path else "pinned" if v.pinned else "not held",
             v.manifest[:10],
             *("yes" if v.pinned else "-" for _ in pinned),
         )

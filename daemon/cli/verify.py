@@ -50,7 +50,7 @@ def verify(*, stream: str, repair: bool, as_json: bool, home: Home, socket: Path
             )
             for slot in slots
         ]
-        console.print_columns(("VERSION", "SLOT", "BLOCKS", "BAD", "MENDED", "NOT CHECKED", "PATH"), rows)
+        console.print_columns(("VERSION", "SLOT", "BLOCKS", "BAD", "REPAIRED", "NOT CHECKED", "PATH"), rows)
     wrong = sum(slot.left for slot in slots)
     if wrong:
         raise DamagedError(f"{wrong} blocks of {stream} are damaged and not repaired yet; see 'patchswarm status'")

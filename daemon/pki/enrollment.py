@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import datetime as dt
+import os
 import secrets
 import ssl
 from collections.abc import AsyncIterator, Callable, Mapping
@@ -78,8 +79,8 @@ _REFUSALS: Final[dict[Reason, str]] = {
     Reason.MALFORMED: "the head could not read the request; run the same patchswarm version at both ends",
     Reason.NOT_ISSUER: "the node at this address cannot enroll others; make the token on the head",
     Reason.UNKNOWN: "the token is unknown or was withdrawn; make a new one on the head",
-    Reason.EXPIRED: "the token has expired; make a new one with 'patchswarm invite' on the head",
-    Reason.USED: "the token was used already; make a new one with 'patchswarm invite' on the head",
+    Reason.EXPIRED: "the token has expired; make a new one with 'patchswarm invite' on the head or another issuer",
+    Reason.USED: "the token was used already; make a new one with 'patchswarm invite' on the head or another issuer",
 }
 
 
@@ -403,7 +404,9 @@ async def _exchange(
     except (ssl.SSLError, ProtocolError):
         raise UnreachableError(f"{address}: does not answer like a patchswarm head", remedy=_SEE) from None
     except OSError as error:
-        raise UnreachableError(f"{address}: {error.strerror or error}", remedy=_SEE) from None
+        # asyncio replaces the system's text with "Connect call failed". Resolver errors have negative numbers.
+        cause = os.strerror(error.errno) if error.errno and error.errno > 0 else error.strerror or error
+        raise UnreachableError(f"{address}: {cause}", remedy=_SEE) from None
     finally:
         if writer is not None:
             writer.transport.abort()

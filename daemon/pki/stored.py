@@ -17,9 +17,9 @@ from ..home import Home
 from .identity import Identity
 
 
-def stored_gossip(own: Identity, catalog: Catalog) -> Gossip:
-    """What the catalog holds, verified."""
-    return _verified(own, ((kind, data) for kind, _, data in catalog.objects()))
+def stored_gossip(own: Identity, catalog: Catalog, *also: ObjectKind) -> Gossip:
+    """Return the catalog's verified stream records, node records and revocations, and the kinds in `also`."""
+    return _verified(own, ((kind, data) for kind, _, data in catalog.objects()), *also)
 
 
 def read_gossip(own: Identity, home: Home) -> Gossip:
@@ -38,10 +38,10 @@ def query(home: Home, statement: str, *values: object) -> list[Any]:
         raise HomeError(f"{home.catalog}: {error}; restart the daemon, which repairs it") from None
 
 
-def _verified(own: Identity, objects: Iterable[tuple[int, bytes]]) -> Gossip:
+def _verified(own: Identity, objects: Iterable[tuple[int, bytes]], *also: ObjectKind) -> Gossip:
     gossip = Gossip(own.ca_public_key)
     for kind, data in sorted(objects, key=lambda item: item[0]):
-        if kind in (ObjectKind.STREAM, ObjectKind.NODE, ObjectKind.REVOCATION):
+        if kind in (ObjectKind.STREAM, ObjectKind.NODE, ObjectKind.REVOCATION, *also):
             with contextlib.suppress(ProtocolError):  # the daemon reports damaged records
                 gossip.learn(ObjectKind(kind), data)
     return gossip

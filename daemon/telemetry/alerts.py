@@ -62,6 +62,9 @@ class Alerts:
             return
         yield from alarms(gossip.headers(stream), record.epoch)
         mark = self._publisher.newest_made(stream)
+        seeding = stream in self._fleet.swarm.fetch.routing.seeding
+        if mark is not None and not seeding and self._fleet.view.way_in_bytes(stream) is None:
+            yield "no connected peer offers patches to its latest version, which this head lacks; publish it again"
         if mark is not None and header is not None and (header.epoch, header.version) > mark:
             yield (
                 f"version {header.version} is signed with this node's publisher key, and not by this node: the key is "

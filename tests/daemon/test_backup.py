@@ -62,6 +62,17 @@ async def test_a_restored_head_does_not_publish_while_its_peers_are_unreachable(
         assert (await restored.publish("qwen", checkpoint)).slot.version == 1
 
 
+async def test_a_restored_head_recognizes_its_own_versions_and_says_that_it_lacks_them(head, root):
+    await head.publish("qwen", write(root / "1", model(1)))
+    (root / "backup").write_bytes(backup.create(head.home))
+    await head.stop()
+    backup.restore(root / "backup", home := Home.at(root / "new"), {})
+    async with Single(home, Config.load(home)).running() as restored:
+        problems = "".join(restored.node.service.node().problems)
+        assert "stolen" not in problems
+        assert "publish it again" in problems
+
+
 def archive_of(*names):
     buffer = io.BytesIO()
     with tarfile.open(fileobj=buffer, mode="w:gz") as archive:

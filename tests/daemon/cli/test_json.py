@@ -7,6 +7,7 @@ import time
 import click
 import pytest
 from daemon.nodes import free_port, make_head
+from daemon.single import head_of, member_of
 from local_fleet import Node
 from msgspec.structs import replace
 from support.checkpoints import model, write
@@ -122,7 +123,14 @@ def test_there_is_a_line_here_for_every_command():
     assert [name for name, command in commands() if not any("--json" in each.opts for each in command.params)] == []
 
 
-async def test_commands_that_need_a_fleet_speak_json(head, member, root, tmp_path):
+@pytest.fixture
+async def daemons(root):
+    async with head_of(root) as head, member_of(head, root) as member:
+        yield head, member
+
+
+async def test_commands_that_need_a_fleet_speak_json(daemons, root, tmp_path):
+    head, member = daemons
     await head.publish("qwen", write(tmp_path / "model", model(layers=1, width=16)))
     await member.committed("qwen", 1)
     head.node.config = replace(head.config, streams=Streams(("qwen",)))
