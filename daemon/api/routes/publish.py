@@ -27,7 +27,7 @@ from ..auth import Right
 from ..backend import LocalService
 from ..problems import as_local, told_of
 from ..router import Call, Endpoint, Nothing
-from .publish_advice import explain_unreadable, optimizer_warnings
+from .publish_advice import explain_unreadable, nesting_warnings, optimizer_warnings
 from .streams import STREAM
 
 NDJSON: Final = "application/x-ndjson"
@@ -100,7 +100,7 @@ class PublishEndpoint:
 
     async def _publish(self, call: Call[Nothing, PublishRequest], feed: _Feed) -> PublishResult:
         directory = Path(call.body.directory)
-        warnings = await asyncio.to_thread(optimizer_warnings, directory)
+        warnings = await asyncio.to_thread(lambda: nesting_warnings(directory) + optimizer_warnings(directory))
         try:
             result = await self._service.publish(call.stream, call.body, feed.progress)
         except NotACheckpointError as error:

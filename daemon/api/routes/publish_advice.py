@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from ....storage.checkpoint.file_kinds import OPTIMIZER_STATE, matches
+from ....storage.checkpoint.file_kinds import OPTIMIZER_STATE, is_weights, matches
 from ...config.units import format_size
 from ...local.errors import BadSourceError
 
@@ -39,6 +39,16 @@ def optimizer_warnings(directory: Path) -> list[str]:
     shown = ", ".join(found[:_SHOWN]) + (f" and {len(found) - _SHOWN} more" if len(found) > _SHOWN else "")
     advice = "leave it out with --weights-only or --exclude GLOB"
     return [f"optimizer state is sent to every host ({shown}; {format_size(size)}): {advice}"] if found else []
+
+
+def nesting_warnings(directory: Path) -> list[str]:
+    """Return a warning if the directory looks like the parent of checkpoints instead of one."""
+    paths = [path.relative_to(directory) for path in _paths(directory)]
+    folders = sorted({str(path.parent) for path in paths if is_weights(path.as_posix())})
+    if not folders or "." in folders or not {Path("config.json"), Path("model_index.json")}.isdisjoint(paths):
+        return []
+    shown = ", ".join(folders[:_SHOWN]) + (" and more" if len(folders) > _SHOWN else "")
+    return [f"there are no top-level weights, only checkpoints in subfolders ({shown}): publish one, or use 'watch'"]
 
 
 def _paths(directory: Path) -> Iterator[Path]:

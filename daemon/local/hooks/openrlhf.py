@@ -7,9 +7,7 @@ OpenRLHF has no hooks. Its strategy object travels to every Ray actor, so both f
 
 from __future__ import annotations
 
-import asyncio
 import importlib
-import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, Final
@@ -23,8 +21,6 @@ from .settings import publisher_for, wait_s
 
 ATTRIBUTE: Final = "patchswarm_version"
 """The strategy's attribute that holds the latest version published."""
-
-_POLL_S: Final = 0.05
 
 
 def publish_updates(strategy: Any, stream: str | Publisher | None = None, *, dtype: Any = "auto") -> Any:
@@ -116,24 +112,25 @@ def load_version(worker: Any, stream: str, version: int, timeout_s: float) -> No
 
 
 def _update_engines(engines: Sequence[Any], stream: str, version: int) -> None:
-    # The engine actors have no method for this, and `__ray_call__` does not await coroutines: start a task and poll it.
     ray = importlib.import_module("ray")
-    ray.get([engine.__ray_call__.remote(_start_loading, stream, version, wait_s()) for engine in engines])
-    while not all(ray.get([engine.__ray_call__.remote(_has_loaded) for engine in engines])):
-        time.sleep(_POLL_S)
+    ray.get([engine.__ray_call__.remote(_redirect_update, stream, version, wait_s()) for engine in engines])
+    ray.get([engine.update_weight.remote(None, None, None) for engine in engines])
+    ray.get([engine.reset_prefix_cache.remote() for engine in engines])
 
 
-def _start_loading(engine: Any, *arguments: Any) -> None:
-    async def load() -> bool:
-        await engine.llm.collective_rpc(load_version, args=arguments)
-        await engine.llm.reset_prefix_cache()
-        return True
+def _redirect_update(engine: Any, *arguments: Any) -> None:
+    """Make an engine actor's `update_weight` call `load_version`.
 
-    engine.patchswarm_loading = asyncio.create_task(load())
+    The actor has no general way to reach its workers, and `__ray_call__` runs outside its event loop.
+    """
+    llm = engine.llm
 
+    async def collective_rpc(method: Any, *args: Any, **kwargs: Any) -> Any:
+        if method == "update_weight":
+            return await type(llm).collective_rpc(llm, load_version, args=arguments)
+        return await type(llm).collective_rpc(llm, method, *args, **kwargs)
 
-def _has_loaded(engine: Any) -> bool:
-    return bool(engine.patchswarm_loading.done() and engine.patchswarm_loading.result())
+    llm.collective_rpc = collective_rpc
 
 
 def _gathered(model: Any, *, tensor_parallel: bool) -> Iterator[tuple[str, Any]]:

@@ -103,6 +103,17 @@ def look(directory: Path, match: str, marker: str, exclude: Sequence[str] = DEFA
     return sorted(found, key=lambda each: (each.written_ns, each.path.is_symlink(), each.age))
 
 
+def why_nothing_matches(directory: Path, match: str) -> str | None:
+    """Point out a likely mistake in the arguments when `look` finds nothing. Raises OSError."""
+    entries = [path for path in directory.iterdir() if not path.name.startswith(".")]
+    folders = sorted(path.name for path in entries if path.is_dir())
+    if folders and not fnmatch.filter(folders, match):
+        return f"--match {match!r} matches none of the {len(folders)} folders in {directory}, such as {folders[0]}"
+    if any(is_weights(path.name) for path in entries):
+        return f"{directory} is itself a checkpoint: watch its parent, or use 'patchswarm publish'"
+    return None
+
+
 def _state_of(path: Path, marker: str, exclude: Sequence[str]) -> FolderState | None:
     """Stat a folder's files. Return None if it is empty or vanishes meanwhile."""
     seen = hashlib.sha256()

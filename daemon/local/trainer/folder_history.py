@@ -67,3 +67,9 @@ def reason_to_skip(folder: FolderState, history: Mapping[str, Done], latest: str
     if folder.written_ns < history[latest].written_ns and natural(folder.name) < natural(latest):
         return f"a newer one, {latest}, is already published"
     return None
+
+
+def precedes(folder: FolderState, other: FolderState) -> bool:
+    """Return whether `folder` is an earlier step: by number if the names differ only in numbers, otherwise by time."""
+    mine, theirs = natural(folder.name), natural(other.name)
+    return mine < theirs if mine[::2] == theirs[::2] else folder.written_ns < other.written_ns

@@ -509,6 +509,8 @@ class Publisher:
 
     def _known(self) -> Known | None:
         """Return the latest version's tensors. The remembered ones let a snapshot proceed while the daemon restarts."""
+        if self._retry_s:
+            self._staging()  # learn it while the daemon is up
         try:
             self._last = retrying(
                 lambda: last_layout(self.client, self.stream, self._last), 0.0 if self._last else self._retry_s

@@ -6,7 +6,7 @@ import copy
 import importlib
 import json
 import tempfile
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, Final
 
@@ -75,7 +75,7 @@ def with_tokenizer(inherited: Mapping[str, bytes], tokenizer: Any) -> dict[str, 
     saved = _saved(tokenizer.save_pretrained)
     if _TOKENIZER in saved:
         saved[_TOKENIZER] = _normalized(saved[_TOKENIZER])
-        if _TOKENIZER in files and _normalized(files[_TOKENIZER]) == saved[_TOKENIZER]:
+        if _TOKENIZER in files and saved[_TOKENIZER] in _equivalents(inherited, tokenizer):
             del saved[_TOKENIZER]
     return files | saved
 
@@ -95,6 +95,20 @@ def edited_config(data: bytes, dtype: str | None, **fields: Any) -> bytes:
     if name and not config.get("dtype") and not config.get("torch_dtype"):
         config["dtype"] = name
     return data if config == json.loads(data) else (json.dumps(config, indent=2, sort_keys=True) + "\n").encode()
+
+
+def _equivalents(inherited: Mapping[str, bytes], tokenizer: Any) -> Iterator[bytes]:
+    """Yield the base's tokenizer.json as it is, then as the tokenizer's class rebuilds it on loading."""
+    yield _normalized(inherited[_TOKENIZER])
+    with tempfile.TemporaryDirectory() as folder:
+        for name, data in inherited.items():
+            (Path(folder) / name).write_bytes(data)
+        try:
+            reloaded = type(getattr(tokenizer, "tokenizer", tokenizer)).from_pretrained(folder, local_files_only=True)
+            data = _saved(reloaded.save_pretrained)[_TOKENIZER]
+        except Exception:
+            return
+    yield _normalized(data)
 
 
 def _normalized(data: bytes) -> bytes:

@@ -27,10 +27,20 @@ from ..errors import (
 from ..schemas import PublishResult, VersionInfo
 from ..slime.reader import applied
 from . import staging
-from .discovery import ACKNOWLEDGED, OFFERED, Finished, FolderState, SettleTimer, look, missing, step_of
+from .discovery import (
+    ACKNOWLEDGED,
+    OFFERED,
+    Finished,
+    FolderState,
+    SettleTimer,
+    look,
+    missing,
+    step_of,
+    why_nothing_matches,
+)
 from .errors import StagingError
 from .file_filter import DEFAULT_EXCLUDES
-from .folder_history import is_rewritten, reason_to_skip, sample, stale_shard
+from .folder_history import is_rewritten, precedes, reason_to_skip, sample, stale_shard
 from .saved import Prepared, SavedCheckpoint
 from .watcher_state import Done, Intent, WatcherState, open_record
 
@@ -114,6 +124,7 @@ class Watcher:
         self._clock = clock
         self._timer = SettleTimer(options.finished, options.settle_s)
         self._said: dict[str, str] = {}
+        self._unfinished: list[FolderState] = []
 
     async def run(self, stop: asyncio.Event) -> None:
         """Watch until `stop` is set, or the task is cancelled: what is being published is abandoned then."""
@@ -131,12 +142,19 @@ class Watcher:
         """
         try:
             seen = await asyncio.to_thread(self._look)
+            hint = (
+                None
+                if seen
+                else await asyncio.to_thread(why_nothing_matches, self._options.directory, self._options.match)
+            )
         except OSError as error:
             self._say_once("", "retrying", f"cannot access {error.filename}: {error.strerror}; trying again")
             return False
+        if hint:
+            self._say_once("", "waiting", hint)
         self._forget_vanished(seen)
         try:
-            now = self._clock()
+            now, self._unfinished = self._clock(), []
             ready = [folder for folder in seen if await self._is_ready(folder, now)]
             if not ready:
                 return False
@@ -180,10 +198,15 @@ class Watcher:
             ):  # a marker left by the previous save says nothing about this one
                 folder, lack = replace(folder, marked=False), stale_shard(folder, done)
         if not self._timer.is_finished(folder, now):
+            self._unfinished.append(folder)
             return False
         lack = f"{lack} is still from the previous save" if lack else await asyncio.to_thread(self._missing, folder)
         if lack is not None and not self._options.allow_incomplete:
+            self._unfinished.append(folder)
             self._say_once(folder.name, "waiting", f"waiting for {folder.name}: {lack}")
+            return False
+        if not folder.delta and (later := record.overtaken_by(folder.name)):
+            self._skip(folder, f"a newer one, {later}, was published before it was finished")
             return False
         if why := await asyncio.to_thread(reason_to_skip, folder, record.history, record.latest):
             self._skip(folder, why)
@@ -228,8 +251,7 @@ class Watcher:
         if begun is not None and begun.name == folder.name and begun.stamp in (folder.stamp, folder.content_stamp):
             for version in versions:  # the watcher or the daemon died before the result was recorded
                 if version.label == begun.label and (version.epoch, version.version) > begun.after:
-                    done = _done(folder, outcome="published", version=version.version)
-                    self._record.finish(folder.name, done)
+                    self._record_published(folder, version.version)
                     text = f"{folder.name} was published before, as version {version.version}"
                     self._say(Event("published", text, folder.name, version.version))
                     return
@@ -295,9 +317,13 @@ class Watcher:
         except UnknownStreamError:
             return []
 
+    def _record_published(self, folder: FolderState, version: int) -> None:
+        self._record.overtake((each.name for each in self._unfinished if precedes(each, folder)), folder.name)
+        self._record.finish(folder.name, _done(folder, outcome="published", version=version))
+
     def _note_published(self, folder: FolderState, result: PublishResult) -> None:
         name = folder.name
-        self._record.finish(name, _done(folder, outcome="published", version=result.version))
+        self._record_published(folder, result.version)
         patch, full = result.patch_bytes, result.full_bytes
         text = f"published {name} as version {result.version}: {patch / 1e6:.3f} MB of {full / 1e6:.3f} MB"
         self._say(Event("published", text, name, result.version, patch, full))

@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import os
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Final, Literal
 
@@ -55,6 +55,7 @@ class _State(msgspec.Struct, frozen=True, kw_only=True):
     done: dict[str, Done] = {}
     intent: Intent | None = None
     latest: str | None = None
+    overtaken: dict[str, str] = {}
 
 
 class WatcherState:
@@ -75,6 +76,15 @@ class WatcherState:
     def latest(self) -> str | None:
         """The folder that was published last."""
         return self._state.latest if self._state.latest in self.history else None
+
+    def overtaken_by(self, name: str) -> str | None:
+        """Return the later folder that was published while this one was unfinished, if any."""
+        later = self._state.overtaken.get(name)
+        return later if later == self.latest else None
+
+    def overtake(self, unfinished: Iterable[str], later: str) -> None:
+        """Record the earlier folders that were still unfinished when `later` was published. `finish` saves it."""
+        self._state = msgspec.structs.replace(self._state, overtaken=dict.fromkeys(unfinished, later))
 
     def amend(self, entries: Mapping[str, Done]) -> None:
         """Replace entries without ending a publish."""
@@ -100,7 +110,10 @@ class WatcherState:
         others = {other: each for other, each in self.history.items() if other != name}
         intent = None if self.intent is None or self.intent.name == name else self.intent
         self._save(
-            done={**others, name: done}, intent=intent, latest=name if done.outcome == "published" else self.latest
+            done={**others, name: done},
+            intent=intent,
+            overtaken={other: later for other, later in self._state.overtaken.items() if other != name},
+            latest=name if done.outcome == "published" else self.latest,
         )
 
     def keep(self, names: set[str]) -> None:

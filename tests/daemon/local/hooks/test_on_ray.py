@@ -139,16 +139,20 @@ class Strategy:
 
 
 def test_openrlhfs_broadcast_reaches_an_engine_actor_on_another_host(cluster, fleet, stream, tmp_path, monkeypatch):
-    @ray.remote(num_cpus=0)
-    class Engine:
-        def __init__(self):
-            self.llm, self.model_runner, self.resets = self, SimpleNamespace(model=self), 0
-
+    class Llm:
         def load_weights(self, weights):
             self.weights = {name: tensor.clone() for name, tensor in weights}
 
         async def collective_rpc(self, method, args):
-            await asyncio.to_thread(method, self, *args)
+            await asyncio.to_thread(method, SimpleNamespace(model_runner=SimpleNamespace(model=self)), *args)
+
+    @ray.remote(num_cpus=0)
+    class Engine:
+        def __init__(self):
+            self.llm, self.resets = Llm(), 0
+
+        async def update_weight(self, name, dtype, shape):
+            await self.llm.collective_rpc("update_weight", args=(name, dtype, shape))
 
         async def reset_prefix_cache(self):
             self.resets += 1
@@ -167,6 +171,6 @@ def test_openrlhfs_broadcast_reaches_an_engine_actor_on_another_host(cluster, fl
     for number in (1, 2):
         step(model)
         trainer.broadcast_to_vllm()
-        weights, resets = ray.get(engine.__ray_call__.remote(lambda self: (self.weights, self.resets)))
+        weights, resets = ray.get(engine.__ray_call__.remote(lambda self: (self.llm.weights, self.resets)))
         torch.testing.assert_close(weights, served(model), rtol=0, atol=0)
         assert resets == strategy.patchswarm_version == number

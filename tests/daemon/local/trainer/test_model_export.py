@@ -128,6 +128,14 @@ def test_a_tokenizer_keeps_its_bytes_until_it_changes(publisher, head, base):
     assert transformers.AutoTokenizer.from_pretrained(head.path()).encode("<think>") == [64]
 
 
+def test_a_tokenizer_that_its_class_rebuilds_on_loading_keeps_its_bytes(publisher, head, base):
+    transformers.GPT2Tokenizer(vocab={"a": 0, "b": 1, "ab": 2}, merges=[("a", "b")]).save_pretrained(base)
+    older = json.dumps(document(base / "tokenizer.json") | {"post_processor": None, "decoder": None})
+    (base / "tokenizer.json").write_text(older)
+    publisher.publish_model(load(base), tokenizer=transformers.GPT2Tokenizer.from_pretrained(base))
+    assert (head.path() / "tokenizer.json").read_text() == older
+
+
 @pytest.mark.parametrize("wrapped", [True, False])
 def test_lora_is_published_as_an_adapter(head, staging, base, tmp_path, wrapped):
     peft = pytest.importorskip("peft")

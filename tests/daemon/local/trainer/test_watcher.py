@@ -428,3 +428,34 @@ async def test_prime_rls_handshake(watch, head):
     (folder / ".finished").touch()
     await watch.run()
     assert head.files() == ["config.json", "model.safetensors"]
+
+
+@pytest.mark.parametrize("marked", [True, False])
+async def test_a_folder_that_is_completed_after_later_ones_were_published_is_skipped(watch, head, marked):
+    shard = watch.checkpoint("step_2", shards=2, marked=marked) / "model-00002-of-00002.safetensors"
+    data = shard.read_bytes()
+    shard.unlink()
+    for name in ("step_10", "step_11"):
+        watch.checkpoint(name)
+        await watch.run()
+    shard.write_bytes(data)
+    await watch.run(settle_s=0)
+    assert head.labels() == ["step_10", "step_11"]
+    assert watch.said[-1] == "skipped step_2: a newer one, step_11, was published before it was finished"
+    shutil.rmtree(shard.parent)
+    watch.checkpoint("step_2")
+    await watch.run()
+    assert head.labels()[-1] == "step_2", "a resumed run may still write it again"
+
+
+async def test_a_pattern_that_matches_no_folder_is_pointed_out_once(watch):
+    for name in ("step_1", "step_2"):
+        watch.checkpoint(name)
+    await watch.run(looks=2, match="step-*")
+    assert watch.said == [f"--match 'step-*' matches none of the 2 folders in {watch.directory}, such as step_1"]
+
+
+def test_publishing_the_parent_of_checkpoints_warns(watch, head):
+    folders = [watch.checkpoint(name) for name in ("step_1", "step_2")]
+    assert "subfolders (step_1, step_2)" in head.client.publish(watch.directory, stream=STREAM).warnings[0]
+    assert head.client.publish(folders[0], stream=STREAM).warnings == []
