@@ -10,7 +10,7 @@ import click
 from ..config.units import listen_address
 from ..errors import BadInputError
 from ..home import Home
-from . import completers
+from . import completers, connect
 
 _ENGINES = ("sglang", "vllm", "openai", "none")
 
@@ -87,7 +87,7 @@ def gateway(
             f"--engine-url is given {len(engine_urls)} times: a gateway drives one engine; start one for each"
         )
     place = Home.at(home)
-    config = Config.load(place) if socket is None or place.is_initialised() else Config()
+    config = connect.config_of(place) if socket is None or place.is_initialised() else Config()
     section = msgspec.structs.asdict(config.gateway)
     section |= {name: value for name, value in given.items() if value not in {None, ()}}
     section |= {"engine_url": engine_urls[0]} if engine_urls else {}

@@ -171,7 +171,7 @@ def test_what_cannot_be_is_one_clear_line(arguments, said, code, tmp_path):
 def test_without_a_home_it_says_how_to_get_one(tmp_path):
     result = run("--home", str(tmp_path / "none"))
     assert result.exit_code == Exit.HOME
-    assert "config.toml" in result.output
+    assert "patchswarm init" in result.output
 
 
 def test_a_port_that_is_taken_is_named(node, engine):
