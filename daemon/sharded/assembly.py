@@ -15,12 +15,12 @@ from typing import Final
 
 import structlog
 
-from ...protocol.chain.shortest_path import plan_route
-from ...protocol.chain.snapshot_policy import due_anchors, size_of
+from ...protocol.chain.snapshot_policy import due_anchors
 from ...protocol.errors import MessageError
 from ...protocol.ids import digest, short
 from ...protocol.scheduler.assignment import build_roster, chunks_for, newcomers
 from ...protocol.sharding.block_hashes import PartialHashes
+from ...protocol.sharding.bootstrap_chain import bootstrap_chain
 from ...protocol.sharding.records import MAX_NODES, Grant, PartReceipt, PartReport, SignedPart
 from ...protocol.swarm.patch_state import MAX_CHUNKS
 from ...protocol.wire.encryption import index_entries
@@ -91,13 +91,10 @@ class Assembly:
     def snapshot_due(self, full_every: int) -> bool:
         """Return whether a new host's patch chain is missing, too long, or depends on a node that has left."""
         grant = self.grant
-        patches = [each for each in self._gossip.routes(grant.stream) if each.kind is not Route.BASE]
-        chain = plan_route(frozenset(), grant.parent, patches, size_of) if grant.parent else None
-        if chain is None or any(part.node not in self._nodes for patch in chain for part in patch.parts):
+        chain = bootstrap_chain(self._gossip.routes(grant.stream), grant.parent)
+        if not chain or any(part.node not in self._nodes for patch in chain for part in patch.parts):
             return True
-        return bool(
-            due_anchors(grant.parent, grant.version, patches, frozen=None, anchor_every=0, full_every=full_every)
-        )
+        return bool(due_anchors(grant.parent, grant.version, chain, frozen=None, anchor_every=0, full_every=full_every))
 
     async def commit(self, parts: Sequence[SignedPart]) -> Assembled:
         """Verify the parts, which are in the order of the grant's nodes, then commit and announce the version.

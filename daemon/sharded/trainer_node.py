@@ -9,10 +9,9 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from pathlib import Path
 from typing import Final
 
-from ...protocol.chain.shortest_path import plan_route
-from ...protocol.chain.snapshot_policy import size_of
 from ...protocol.errors import MessageError, SignatureError
 from ...protocol.ids import short
+from ...protocol.sharding.bootstrap_chain import bootstrap_chain
 from ...protocol.sharding.records import Grant
 from ...protocol.wire.manifest import Transition
 from ...protocol.wire.messages import ObjectKind
@@ -105,9 +104,8 @@ class TrainerNode:
 
     def lost_chunks(self, stream: str) -> bool:
         """Return whether this node has lost chunks that it made and that a new host would need."""
-        latest = self._gossip.head_digest(stream)
-        chain = plan_route(frozenset(), latest, self._gossip.routes(stream), size_of) if latest else None
-        if all(self._context.store.has(name) for patch in chain or () for name in self._own_chunks(patch)):
+        chain = bootstrap_chain(self._gossip.routes(stream), self._gossip.head_digest(stream) or b"")
+        if all(self._context.store.has(name) for patch in chain for name in self._own_chunks(patch)):
             return False
         self._fleet.rescan(stream)  # stop advertising them
         return True
