@@ -19,6 +19,7 @@ import structlog
 from ...protocol.chain.shortest_path import plan_route
 from ...protocol.chain.snapshot_policy import size_of
 from ...protocol.errors import SealError
+from ...protocol.sharding.bootstrap_chain import bootstrap_chain
 from ...protocol.wire.manifest import Route, Transition
 from ...storage.chunk_store import ChunkStore
 from ...storage.errors import StorageError
@@ -169,6 +170,8 @@ class Retention:
         is_origin = self._publisher or any(part.node == self._fleet.node for each in known for part in each.parts)
         if is_origin:
             pinned |= entry_routes(known, head)
+            if any(len(each.parts) > 1 for each in known):
+                pinned |= {each.attempt for each in bootstrap_chain(known, head)}
             if limits is self._limits:  # not when the disk is full
                 pinned |= view.needed_by_joiners(stream)
         gone = surplus(here, limits, pinned=pinned, since=since, now=now)
