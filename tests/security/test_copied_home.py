@@ -2,6 +2,7 @@
 
 import contextlib
 import shutil
+import time
 from types import SimpleNamespace
 
 import msgspec
@@ -20,7 +21,7 @@ pytestmark = pytest.mark.timeout(120)
 
 def copy_of(node, root, *, seeds):
     """Another daemon on a copy of the node's home."""
-    shutil.copytree(node.home.root, root, ignore=shutil.ignore_patterns("*.sock", "lock", "s"))
+    shutil.copytree(node.home.root, root, ignore=shutil.ignore_patterns("*.sock", "*.shm", "lock", "s"))
     config = node.config
     replace = msgspec.structs.replace
     listen = f"127.0.0.1:{free_port()}" if config.node.listen else ""
@@ -57,7 +58,7 @@ async def test_a_home_from_a_backup_is_told_and_goes_on(head, fleet, root, monke
     await until(lambda: list(head.fleet.swarm.connected()))
     await member.stop()
     # Its serial and the clock went back: the fleet knows a later record of it.
-    monkeypatch.setattr(node_record, "time", SimpleNamespace(time=lambda: 1_000_000_000.0))
+    monkeypatch.setattr(node_record, "time", SimpleNamespace(time=lambda: 1_000_000_000.0, monotonic=time.monotonic))
     with contextlib.closing(Catalog(member.home.catalog)) as catalog:
         catalog.put("node serial", (1).to_bytes(8, "big"))
         catalog.forget([name for kind, name, _ in catalog.objects() if kind is ObjectKind.NODE])

@@ -124,6 +124,8 @@ async def test_member_that_names_a_victim_makes_nobody_connect_to_it(head, fleet
     head.fleet.doors.reach.resolve = noting
     await until(lambda: list(head.fleet.swarm.connected()))
     own = member.identity
+    await member.stop()
+    await until(lambda: not list(head.fleet.swarm.connected()))  # its last record says that it has stopped
     record = NodeRecord(
         own.node_public_key,
         bytes(16),
@@ -133,7 +135,6 @@ async def test_member_that_names_a_victim_makes_nobody_connect_to_it(head, fleet
         (),
         own.membership,
     )
-    await member.stop()
     head.fleet.publish(ObjectKind.NODE, sign(record, own.node_key))
     await until(lambda: refused)
     assert refused[0] == f"127.0.0.1:{port}"
