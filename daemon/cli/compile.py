@@ -13,6 +13,7 @@ import click
 
 from ...protocol.codec.targets import TARGETS
 from ..errors import DaemonError
+from . import console, options
 
 _NATIVE: Final = "native"
 
@@ -25,7 +26,8 @@ _NATIVE: Final = "native"
     type=click.Choice([*TARGETS, _NATIVE]),
     help="Compile only for this CPU family; repeatable. 'native' is exactly this CPU model. Default: all families.",
 )
-def compile_kernels(targets: tuple[str, ...]) -> None:
+@options.json
+def compile_kernels(*, targets: tuple[str, ...], as_json: bool) -> None:
     """Compile the codec's kernels, so that daemons start in seconds.
 
     Run it after installing or in an image build. It takes about a CPU minute per target. A daemon loads the fastest
@@ -36,8 +38,12 @@ def compile_kernels(targets: tuple[str, ...]) -> None:
     if impossible := set(targets) - {*possible, _NATIVE}:
         raise click.BadParameter(f"{min(impossible)} is not a target for {platform.machine()}", param_hint="--target")
     with ThreadPoolExecutor(len(os.sched_getaffinity(0))) as pool:
-        for line in pool.map(_compile_in_child, dict.fromkeys(targets or possible)):
-            click.echo(line)
+        names = dict.fromkeys(targets or possible)
+        for name, result in zip(names, pool.map(_compile_in_child, names), strict=True):
+            if as_json:
+                console.print_json({"target": name, "result": result})
+            else:
+                click.echo(f"{name}: {result}")
 
 
 def _compile_in_child(name: str) -> str:
@@ -58,7 +64,7 @@ def _compile_in_child(name: str) -> str:
     if done.returncode:
         reason = done.stderr.strip().rpartition("\n")[2] or f"exit status {done.returncode}"
         raise DaemonError(f"cannot compile the kernels for {name}: {reason}")
-    return f"{name}: {done.stdout.strip()}"
+    return done.stdout.strip()
 
 
 def _compile_here() -> None:

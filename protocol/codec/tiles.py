@@ -41,15 +41,13 @@ def key_bits(values: Any) -> Any:
 @helper
 def flag_bands(levels: Any, q: Any, cuts: Any, flags: Any) -> None:
     """Flags of the 64 elements of word q in every band."""
-    above = ~np.uint64(0)
-    last = cuts.size - 1
-    for c in range(last):
-        here = atleast64(levels, q * LANES, cuts[c + 1])
-        # `here` is a subset of `above`. Given `above & ~here`, LLVM carries 64 one-bit lanes around the loop, and
-        # without AVX-512 mask registers it moves them one at a time.
-        flags[np.uint64(c * WORDS + q)] = above - here
-        above = here
-    flags[np.uint64(last * WORDS + q)] = above
+    # Two loops: if one carries a comparison's mask to its next iteration, LLVM keeps it as 64 one-bit lanes, and
+    # without AVX-512 mask registers it moves them one at a time.
+    flags[np.uint64(q)] = ~np.uint64(0)
+    for c in range(1, cuts.size):
+        flags[np.uint64(c * WORDS + q)] = atleast64(levels, q * LANES, cuts[np.uint64(c)])
+    for c in range(1, cuts.size):
+        flags[np.uint64((c - 1) * WORDS + q)] -= flags[np.uint64(c * WORDS + q)]
 
 
 @helper

@@ -13,13 +13,11 @@ import filecmp
 import os
 import re
 import shutil
-import signal
 import subprocess
 import sys
 import tempfile
 import time
 from collections import defaultdict
-from collections.abc import Iterator
 from pathlib import Path
 
 import codec_data
@@ -105,6 +103,7 @@ def run_steps(fleet: LocalFleet, model: Model, slot_dirs: Path, steps: int, *, d
     host, gib = fleet.nodes["host"], steps * model.size_bytes / GIB
     figures: Figures = defaultdict(float)
     before = {name: cpu_seconds(node) for name, node in fleet.nodes.items()}
+    gil_before = {name: gil_seconds(node) for name, node in fleet.nodes.items()}
     for _ in range(steps):
         for name, seconds in zip(("head", "host"), model.step(), strict=True):
             figures[f"{name} baseline"] += seconds / gib
@@ -124,36 +123,31 @@ def run_steps(fleet: LocalFleet, model: Model, slot_dirs: Path, steps: int, *, d
     wait_until_idle(fleet, 1.0)
     for name, node in fleet.nodes.items():
         figures[name] = (cpu_seconds(node) - before[name]) / gib
+        if gil_before[name]:
+            figures[f"{name} GIL"] = (gil_seconds(node) - gil_before[name]) / gib / figures[name]
         status = Path(f"/proc/{node.pid}/status").read_text()
         figures[f"{name} heap MiB"] = int(re.findall(r"RssAnon:\s+(\d+)", status)[0]) / 1024
     return figures
 
 
-@contextlib.contextmanager
-def gil_share(node: Node, figures: Figures) -> Iterator[None]:
-    """Record the time that a daemon holds the GIL, sampled by py-spy, over its CPU time.
-
-    A holder that waits for a core is sampled too, so a busy machine overstates the share.
-    """
-    rate, output = 250, node.home / "gil.txt"
-    program = shutil.which("py-spy", path=Path(sys.executable).parent) or "py-spy"
-    options = f"record --gil --idle --nonblocking --format raw --rate {rate} --pid {node.pid} --output".split()
-    with subprocess.Popen([program, *options, output], stdout=subprocess.PIPE, text=True) as spy:
-        try:
-            assert spy.stdout is not None
-            if not spy.stdout.readline():
-                raise SystemExit("py-spy cannot attach to the daemon: run as root, or pass --no-gil")
-            before = cpu_seconds(node)
-            yield
-        finally:
-            spy.send_signal(signal.SIGINT)
-            said = spy.communicate()[0]
-    # A failed sample met a stack that was changing, so some thread held the GIL.
-    samples, failed = map(int, re.findall(r"Samples: (\d+) Errors: (\d+)", said)[0])
-    figures[f"{node.name} GIL"] = (samples + failed) / rate / (cpu_seconds(node) - before)
+def attach_gil_meter(node: Node) -> None:
+    """Make a node's daemon count its CPU time under the GIL; see gil_meter.c."""
+    if shutil.which("cc") is None:
+        raise SystemExit("measuring the GIL needs a C compiler: install one, or pass --no-gil")
+    library, counter = node.log.with_suffix(".so"), node.log.with_suffix(".gil")
+    source = Path(__file__).with_name("gil_meter.c")
+    subprocess.run(["cc", "-O2", "-shared", "-fPIC", "-o", library, source, "-ldl"], check=True)
+    counter.write_bytes(bytes(8))
+    node.daemon = ("env", f"LD_PRELOAD={library}", f"GIL_METER_FILE={counter}", *node.daemon)
 
 
-def start(fleet: LocalFleet, name: str, slot_dirs: Path, slots: int) -> None:
+def gil_seconds(node: Node) -> float:
+    """Return a daemon's CPU time under the GIL, or 0 without a meter."""
+    counter = node.log.with_suffix(".gil")
+    return int.from_bytes(counter.read_bytes(), sys.byteorder) / 1e9 if counter.exists() else 0.0
+
+
+def start(fleet: LocalFleet, name: str, slot_dirs: Path, slots: int, *, gil: bool) -> None:
     """Start a node that keeps `slots` slots in RAM."""
     node = fleet.nodes[name] = Node(fleet.root, name, "local")
     if name == "head":
@@ -163,7 +157,11 @@ def start(fleet: LocalFleet, name: str, slot_dirs: Path, slots: int) -> None:
     config = node.home / "config.toml"
     text = re.sub(r"(?m)^(slots|slot_dir) = .*\n", "", config.read_text())
     config.write_text(text.replace("[storage]\n", f'[storage]\nslots = {slots}\nslot_dir = "{slot_dirs / name}"\n'))
+    if gil:
+        attach_gil_meter(node)
     node.start()
+    if gil and not 0.5 < gil_seconds(node) / cpu_seconds(node) < 1.05:  # start-up is nearly all Python
+        raise SystemExit("the GIL meter does not work with this Python: pass --no-gil")
 
 
 def measure(arguments: argparse.Namespace, slots: int) -> Figures:
@@ -176,15 +174,12 @@ def measure(arguments: argparse.Namespace, slots: int) -> Figures:
         memory = Path(folder)
         model = Model(memory / "trainer", arguments.size_mib << 20, arguments.changed / 100)
         for name in ("head", "host"):
-            start(fleet, name, memory, slots)
+            start(fleet, name, memory, slots, gil=not arguments.no_gil)
         host = fleet.nodes["host"]
         run_steps(fleet, model, memory, WARM_UP_STEPS)
         figures = run_steps(fleet, model, memory, arguments.steps)
         engine = run_steps(fleet, model, memory, max(2, arguments.steps // 2), deltas=True)
         figures |= {"host with deltas": engine["host"], "host with deltas baseline": engine["host baseline"]}
-        if not arguments.no_gil:
-            with gil_share(fleet.head, figures), gil_share(host, figures):
-                run_steps(fleet, model, memory, max(2, arguments.steps // 4))
         with host.client.lease(STREAM) as lease:
             if not filecmp.cmp(lease.path / model.file.name, model.file, shallow=False):
                 raise SystemExit("the host serves other bytes than were published")
@@ -219,7 +214,7 @@ def main() -> int:
     parser.add_argument("--changed", type=float, default=0.85, help="percent changed per step (default: 0.85)")
     parser.add_argument("--steps", type=int, default=16, help="measured steps (default: 16)")
     parser.add_argument("--slots", type=int, choices=(1, 2), help="measure only this setting")
-    parser.add_argument("--no-gil", action="store_true", help="do not sample the GIL, and print no projection")
+    parser.add_argument("--no-gil", action="store_true", help="do not measure the GIL, and print no projection")
     parser.add_argument("--dir", type=Path, default=Path("/dev/shm"), help="a tmpfs to work in")  # noqa: S108
     arguments = parser.parse_args()
     if min(arguments.steps, arguments.size_mib, arguments.changed) <= 0:
