@@ -32,6 +32,7 @@ EXAMPLES = {
     "docs/http-api.md",
     "docs/integrations.md",
     "docs/python-api.md",
+    "docs/sharded-publishing.md",
     "docs/sparsity.md",
     "docs/streams.md",
     "docs/trainers.md",
