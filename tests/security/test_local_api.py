@@ -117,7 +117,7 @@ async def test_the_nodes_secrets_are_not_published_by_whoever_may_publish(head, 
     home = head.home.root
     (tmp_path / "link").symlink_to(home / "keys")
     for directory in (home / "keys", tmp_path / "link"):
-        with pytest.raises(RefusedError, match="not to be published"):
+        with pytest.raises(RefusedError, match="must not be published"):
             await head.publish("qwen", directory)
 
 

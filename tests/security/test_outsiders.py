@@ -124,7 +124,7 @@ async def test_token_replayed_lets_nobody_in(head, root):
 async def test_token_guessed_lets_nobody_in(head, root):
     token = decode_token(enrollment.invite(head.home, head.identity, head.config, ttl_s=60))
     guess = encode_token(msgspec.structs.replace(token, secret=secrets.token_bytes(32)))
-    with pytest.raises(RefusedError, match="does not know this token"):
+    with pytest.raises(RefusedError, match="token is unknown"):
         await join(guess, root / "x")
 
 

@@ -30,7 +30,8 @@ def plan_checkpoint(
     By default the files equal staged ones. With an `alignment`, as many tensors as possible start at a multiple of it.
     """
     shards = plan(specs, shard_bytes if export.stem == "model" else 2**63)
-    generated, files, weight_map = {}, {}, {}
+    generated, files = {}, {}
+    weight_map: dict[str, str] = {}
     for number, names in enumerate(shards, 1):
         path = shard_name(number, len(shards), export.stem)
         if alignment:
