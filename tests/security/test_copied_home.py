@@ -58,7 +58,7 @@ async def test_a_home_from_a_backup_is_told_and_goes_on(head, fleet, root, monke
     await until(lambda: list(head.fleet.swarm.connected()))
     await member.stop()
     # Its serial and the clock went back: the fleet knows a later record of it.
-    monkeypatch.setattr(node_record, "time", SimpleNamespace(time=lambda: 1_000_000_000.0, monotonic=time.monotonic))
+    monkeypatch.setattr(node_record, "time", SimpleNamespace(time=lambda: time.time() - 600, monotonic=time.monotonic))
     with contextlib.closing(Catalog(member.home.catalog)) as catalog:
         catalog.put("node serial", (1).to_bytes(8, "big"))
         catalog.forget([name for kind, name, _ in catalog.objects() if kind is ObjectKind.NODE])

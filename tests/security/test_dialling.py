@@ -112,7 +112,7 @@ async def test_member_that_names_a_victim_makes_nobody_connect_to_it(head, fleet
     member = await fleet()
     head.fleet.doors.reach = DialPolicy(PUBLIC)  # as on a host that is not a lab on loopback
     refused = []
-    resolve = head.fleet.doors.reach.resolve
+    resolve = head.fleet.doors.reach.resolve_all
 
     async def noting(address):
         try:
@@ -121,7 +121,7 @@ async def test_member_that_names_a_victim_makes_nobody_connect_to_it(head, fleet
             refused.append(address)
             raise
 
-    head.fleet.doors.reach.resolve = noting
+    head.fleet.doors.reach.resolve_all = noting
     await until(lambda: list(head.fleet.swarm.connected()))
     own = member.identity
     await member.stop()
