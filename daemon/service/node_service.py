@@ -330,6 +330,11 @@ class NodeService:
                 lambda: self._try_lease(replica, version, ttl_s, durable=durable), latest=version is None
             )
         except SlotGoneError as error:
+            if replica.stream in self._fleet.swarm.fetch.routing.seeding:
+                raise UnknownVersionError(
+                    f"this trainer node holds only its part of {replica.stream}",
+                    remedy="read it on a rollout host, or set keep_replica for the stream",
+                ) from None
             raise UnknownVersionError(str(error)) from None
 
     async def _try_lease(self, replica: Replica, version: int | None, ttl_s: float, *, durable: bool) -> Lease:

@@ -135,7 +135,7 @@ def train(
         loss = torch.nn.functional.cross_entropy(scores, torch.arange(PAIRS))
         for optimizer in used:
             optimizer.zero_grad()
-        loss.backward()
+        torch.autograd.backward(loss)
         for optimizer in used:
             optimizer.step()
         yield State(_copy(weights), loss.item())

@@ -12,6 +12,7 @@ import os
 import statistics
 import sys
 import time
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
@@ -105,7 +106,7 @@ def measure(tensors: list[codec_data.Tensor], options: CodecOptions, repeats: in
         for target, tensor in zip(targets, tensors, strict=True):
             if not np.array_equal(target, tensor.new):
                 raise SystemExit(f"{tensor.name}: the decoded bytes are not the encoded ones")
-        copied_again, _ = timed(lambda: [np.copyto(t, x.new) for t, x in zip(targets, tensors, strict=True)])
+        copied_again, _ = timed(lambda: list(map(np.copyto, targets, (x.new for x in tensors))))
         copy_time = min(copied, copied_again)
         encodes.append((copy_time / encoded, total / encoded))
         decodes.append((copy_time / decoded, total / decoded))
@@ -130,7 +131,7 @@ def measure_rival(rival: Any, tensors: list[codec_data.Tensor]) -> dict[str, Any
     news = [tensor.new.view(view) for tensor, view in zip(tensors, views, strict=True)]
     targets = [old.copy() for old in olds]
     total = sum(old.nbytes for old in olds)
-    copied, _ = timed(lambda: [np.copyto(target, old) for target, old in zip(targets, olds, strict=True)])
+    copied, _ = timed(lambda: list(map(np.copyto, targets, olds)))
     encoded, result = timed(lambda: rival.encode(olds, news))
     decoded, _ = timed(lambda: rival.apply(result, targets))
     if not all(np.array_equal(target, new) for target, new in zip(targets, news, strict=True)):
@@ -264,7 +265,7 @@ def run_threads(tensors: list[codec_data.Tensor], report: dict[str, Any], target
     chunks = [encode(calls[0::2], options), encode(calls[1::2], options)]
     half = target.size // 2
     old = tensors[0].old
-    jobs = {
+    jobs: dict[str, Callable[[int], object]] = {
         "copy": (lambda i: np.copyto(target[i * half : (i + 1) * half], old[i * half : (i + 1) * half])),
         "decode": (lambda i: apply(chunks[i], [target])),
         "encode": (lambda i: encode(calls[i::2], options)),

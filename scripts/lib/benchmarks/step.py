@@ -62,13 +62,13 @@ class Model:
         compressor, decompressor = zstandard.ZstdCompressor(level=1), zstandard.ZstdDecompressor()
         began = time.thread_time()
         deltas = [
-            (compressor.compress(np.bitwise_xor(old, new, out=scratch).data), xxhash.xxh3_128_digest(new))
+            (compressor.compress(np.bitwise_xor(old, new, out=scratch).data), xxhash.xxh3_128_digest(new.data))
             for old, new in zip(self._old, self._new, strict=True)
         ]
         sent = time.thread_time()
         for old, (delta, checksum) in zip(self._old, deltas, strict=True):
             decompressor.stream_reader(delta).readinto(scratch.data)
-            if xxhash.xxh3_128_digest(np.bitwise_xor(old, scratch, out=old)) != checksum:
+            if xxhash.xxh3_128_digest(np.bitwise_xor(old, scratch, out=old).data) != checksum:
                 raise SystemExit("the baseline produced the wrong bytes")
         return sent - began, time.thread_time() - sent
 
