@@ -18,6 +18,7 @@ from ....protocol.wire.layout import decode_layout
 from ..errors import ConnectionLostError, LocalError, UnknownVersionError
 from ..schemas import PublishProgress, PublishResult
 from ..trainer.arrays import Reader, Spec
+from ..trainer.collective import check_same_stream
 from ..trainer.export import Export
 from ..trainer.layout_check import Known
 from ..trainer.retry import retrying
@@ -147,7 +148,14 @@ class _Attempt:
                 return str(error)
             return self._channel.welcome
 
-        for rank, found in enumerate(self._group.phase("connecting", connect, list)):
+        def compare(ranks: list[tuple[str, messages.Welcome | str]]) -> list[messages.Welcome | str]:
+            check_same_stream([stream for stream, _ in ranks])
+            return [daemon for _, daemon in ranks]
+
+        def introduce() -> tuple[str, messages.Welcome | str]:
+            return self._publisher.stream, connect()
+
+        for rank, found in enumerate(self._group.phase("connecting", introduce, compare)):
             if isinstance(found, str):
                 self._unreachable[rank] = found
             else:

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, TypeVar
 
-from ...errors import DaemonError
+from ...errors import BadInputError, DaemonError
 
 T = TypeVar("T")
 
@@ -20,6 +20,24 @@ def distributed() -> Any:
 def world_size() -> int:
     """Return the number of ranks, which is 1 without a process group."""
     return int(module.get_world_size()) if (module := distributed()) else 1
+
+
+def from_all_ranks(value: T) -> list[T]:
+    """Return every rank's value, in rank order. This is a collective call."""
+    values = [value] * world_size()
+    if len(values) > 1:
+        distributed().all_gather_object(values, value)
+    return values
+
+
+def check_same_stream(streams: Sequence[str]) -> None:
+    """Raise BadInputError unless all ranks name the same stream."""
+    for rank, stream in enumerate(streams):
+        if stream != streams[0]:
+            raise BadInputError(
+                f"nothing was published: rank 0 names the stream {streams[0]!r}, but rank {rank} names {stream!r}",
+                remedy="use one stream on all ranks, or publish(state_dict) for a separate model on each",
+            )
 
 
 def on_rank_zero(step: Callable[[], T], gathers: Iterable[object] = ()) -> T:

@@ -82,7 +82,12 @@ def check_layout(
         if names
     ]
     if parts:
+        widened = not narrowing and any(
+            spec.dtype == "F32" and known.get(name) in (("BF16", spec.shape), ("F16", spec.shape))
+            for name, spec in specs.items()
+        )
+        hint = 'To cast FP32 weights to the published dtypes, pass dtype="auto". ' if widened else ""
         raise LayoutChangedError(
             f"the tensors differ from the latest version of {stream!r}: {'; '.join(parts)}. "
-            "If this is intended, publish with layout_change=True"
+            f"{hint}If the change is intended, publish with layout_change=True"
         )

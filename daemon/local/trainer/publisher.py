@@ -64,6 +64,19 @@ class _Request:
     progress: Callable[[PublishProgress], None] | None = None
     timeout_s: float = RANKS_TIMEOUT_S
 
+    def __post_init__(self) -> None:
+        _check_label(self.label)
+
+
+def _check_label(label: object) -> None:
+    if not isinstance(label, str):
+        raise BadInputError(f"label={label!r} is not a string: pass text, such as label=str(step)")
+
+
+def _check_pairs(source: object) -> None:
+    if hasattr(source, "named_parameters"):
+        raise BadTensorError(f"{type(source).__name__} is a model: use publish_model(model) or publish_model_async")
+
 
 @dataclass(frozen=True)
 class _Staged(Prepared):
@@ -331,6 +344,7 @@ class Publisher:
         that of an earlier, failed attempt. Raises RankMissingError and the errors of `publish`. The staged files are
         removed in any case.
         """
+        _check_label(label)
         self.flush()
         attempt = ranks.default_attempt() if attempt is None else attempt
         root = self._staging()
@@ -466,6 +480,7 @@ class Publisher:
 
     @contextlib.contextmanager
     def _stage_pairs(self, tensors: Iterable[tuple[str, Any]], cast: Cast, request: _Request) -> Iterator[_Staged]:
+        _check_pairs(tensors)
         with staging.own_folder(self._staging(), self.stream) as folder:
             written = self._writer(folder, cast).write_stream(tensors, METADATA)
             self._check(ranks.specs_of(written), request)
@@ -505,6 +520,7 @@ class Publisher:
             self.flush()
             return self._known()
 
+        collective.check_same_stream(collective.from_all_ranks(self.stream))
         return collective.on_rank_zero(begin)
 
     def _known(self) -> Known | None:

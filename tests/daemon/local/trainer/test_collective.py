@@ -1,4 +1,4 @@
-"""Two real ranks publish a tied model in the background, under each of torch's data-parallel wrappers."""
+"""Two real ranks publish together: under each of torch's data-parallel wrappers, and only to one stream."""
 
 import os
 import subprocess
@@ -37,21 +37,47 @@ dist.barrier()
 os._exit(0)
 """
 
+DISAGREE = """
+import os, sys, pytest, torch, torch.distributed as dist
+from patchswarm import Publisher
+from patchswarm.daemon.errors import BadInputError
 
-@pytest.mark.slow
-@pytest.mark.timeout(900)
-def test_every_wrapper_gives_the_base_checkpoint_and_an_error_reaches_both_ranks(head, staging, tmp_path):
-    base = save_base(tmp_path / "base")
+rank = int(sys.argv[1])
+dist.init_process_group("gloo", init_method=f"file://{sys.argv[2]}.store", rank=rank, world_size=2)
+torch.manual_seed(0)
+model, own, shared = torch.nn.Linear(2, 2), Publisher(f"x{rank}"), Publisher("qwen")
+for publish in (own.publish_model, own.publish_model_async):
+    with pytest.raises(BadInputError, match="'x0', but rank 1 names 'x1'"):
+        publish(model)
+shared.publish_model_async(model)
+assert shared.publish_model(model) == 2
+dist.barrier()
+os._exit(0)
+"""
+
+
+def run_ranks(script, head, staging, base):
     env = os.environ | {
         "PATCHSWARM_SOCKET": str(head.socket),
         "PATCHSWARM_STAGING": str(staging),
         "GLOO_SOCKET_IFNAME": "lo",
     }
-    ranks = [subprocess.Popen([sys.executable, "-P", "-c", RANK, rank, base], env=env) for rank in "01"]
+    ranks = [subprocess.Popen([sys.executable, "-P", "-c", script, rank, base], env=env) for rank in "01"]
     try:
         assert [rank.wait() for rank in ranks] == [0, 0]
     finally:
         for rank in ranks:
             rank.kill()
+
+
+def test_ranks_that_name_different_streams_all_get_an_error(head, staging, tmp_path):
+    run_ranks(DISAGREE, head, staging, tmp_path / "ranks")
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+def test_every_wrapper_gives_the_base_checkpoint_and_an_error_reaches_both_ranks(head, staging, tmp_path):
+    base = save_base(tmp_path / "base")
+    run_ranks(RANK, head, staging, base)
     for version in (1, 2, 3, 4):
         assert tensors_of(head.path(version)) == tensors_of(base)

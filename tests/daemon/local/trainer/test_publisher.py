@@ -367,3 +367,16 @@ def test_the_publisher_and_the_hooks_import_neither_numba_nor_torch():
     program = f"from patchswarm import Publisher; import sys, {hooks}; print(*sys.modules)"
     modules = subprocess.check_output([sys.executable, "-P", "-c", program], text=True).split()
     assert {"numba", "torch", "transformers"}.isdisjoint(modules)
+
+
+def test_common_mistakes_name_their_remedy(publisher):
+    torch = pytest.importorskip("torch")
+    model = torch.nn.Linear(2, 2)
+    publisher.publish(model.state_dict(), dtype="bfloat16")
+    with pytest.raises(LayoutChangedError, match='dtype="auto"'):
+        publisher.publish(model.state_dict())
+    with pytest.raises(BadTensorError, match="use publish_model"):
+        publisher.publish(model)
+    with pytest.raises(BadInputError, match="label=3 is not a string"):
+        publisher.publish_model(model, label=3)
+    assert publisher.publish(model.state_dict(), dtype="auto") == 2
