@@ -6,6 +6,7 @@ X-Weight-Version-Min: 7
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from typing import Annotated, Final
 
@@ -28,6 +29,8 @@ HEADERS: Final = {
     "X-Weight-Version-Wait": "wait_s",
 }
 """Header to field. `Any-Of` is a list with commas."""
+_KNOWN: Final = frozenset(header.lower() for header in HEADERS)
+_SIMILAR: Final = re.compile(r"(x[-_])?((min|max|exact)[-_])?weights?[-_]?((min|max|exact)[-_])?version", re.IGNORECASE)
 
 
 class Constraint(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -91,7 +94,17 @@ def _of_body(body: msgspec.Raw | None) -> Constraint:
         ) from None
 
 
+def _check_spelling(name: str) -> None:
+    """Refuse a header that looks like a constraint and would be ignored."""
+    if _SIMILAR.match(name) and name.lower() not in _KNOWN:
+        meant = [header for header, field in HEADERS.items() if field.partition("_")[0] in name.lower()]
+        choices = " or ".join(meant) or "X-Weight-Version-Exact or X-Weight-Version-Min"
+        raise InvalidConstraintError(f"{name[:80]} is not a request header", remedy=f"use {choices}")
+
+
 def _of_headers(headers: Mapping[str, str]) -> Constraint:
+    for name in headers:
+        _check_spelling(name)
     given: dict[str, object] = {}
     for header, field in HEADERS.items():
         text = headers.get(header)

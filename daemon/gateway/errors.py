@@ -93,7 +93,7 @@ class WeightVersionNotReadyError(GatewayError):
         on_its_way: dict[str, Any] | None = None,
         passed: bool = False,
     ) -> None:
-        super().__init__(message)
+        super().__init__(message, remedy="accept a newer version" if passed else None)
         self._fields = {"target_version": target, "applied": applied, "on_its_way": on_its_way}
         self._passed = passed
 

@@ -12,7 +12,7 @@ from typing import Final, Literal
 
 from ..errors import BadInputError
 from ..local.connection import default_socket
-from ..local.engines import tensor_names
+from ..local.engines import model_config, tensor_names
 from ..local.engines.base import Engine, EngineAnswerError, EngineError, EngineRefusedError, Load
 from ..local.engines.plugin_protocol import Commit, Describe, Inspect, Loaded, Reply, Stage, Verify
 
@@ -55,6 +55,8 @@ class Loader:
         self._no_plugin = "the engine has not been checked yet"
         self._base: tensor_names.Shapes = {}
         self._loaded: tensor_names.Shapes = {}
+        self._settings: model_config.Settings = {}
+        """From the engine's start-up config or, if that is unreadable, from the first version that it accepted."""
 
     async def holds(self, manifest: str) -> bool | None:
         """Return whether every worker holds a version, or None if there is no plugin to ask."""
@@ -69,6 +71,17 @@ class Loader:
             return Plan("adapter")
         if load.before is None:
             await self._probe()
+        settings = await asyncio.to_thread(model_config.read_settings, Path(load.path))
+        if self._engine.name != "openai" and (change := model_config.find_change(settings, self._settings)):
+            raise VersionRefusedError(
+                f"version {load.applied.version} cannot be loaded: {change}",
+                remedy=f"restart the engine on this version, from a copy of {load.path}",
+            )
+        plan = await self._choose(load, size_bytes)
+        self._settings = self._settings or settings
+        return plan
+
+    async def _choose(self, load: Load, size_bytes: int) -> Plan:
         if self._no_plugin and self.mode == "delta":
             remedy = "install patchswarm in the engine's environment, or use --update auto"
             raise VersionRefusedError(f"--update delta is not possible: {self._no_plugin}", remedy=remedy)
@@ -111,10 +124,12 @@ class Loader:
         self._no_plugin = await self._engine.probe_plugin()
         self._base = {}
         if not ((await self._engine.running()).label or "").isdecimal():
-            self._loaded = {}
+            self._loaded, self._settings = {}, {}
         if model := await self._engine.base_model():
+            folder = tensor_names.model_folder(model)
+            self._settings = await asyncio.to_thread(model_config.read_settings, folder) or self._settings
             with contextlib.suppress(BadInputError):  # the engine's files may be in another container
-                self._base = await asyncio.to_thread(_shapes, tensor_names.model_folder(model))
+                self._base = await asyncio.to_thread(_shapes, folder)
 
     async def _stage(self, load: Load, size_bytes: int) -> Plan:
         assert load.before is not None

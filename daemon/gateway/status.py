@@ -39,6 +39,8 @@ class StreamInfo(msgspec.Struct, frozen=True, kw_only=True):
     lag: int
     lag_s: float
     on_its_way: dict[str, Any] | None
+    refusal: str = ""
+    """Why the newest held version cannot be loaded."""
 
 
 class MoveInfo(msgspec.Struct, frozen=True):
@@ -81,7 +83,7 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
         cls, engine: str, engine_url: str, quiesce: bool, gate: AdmissionGate, mover: Updater, staleness: Staleness
     ) -> Self:
         """The status of a gateway before an engine."""
-        streams = [_stream(follower, gate) for follower in mover.followers]
+        streams = [_stream(follower, gate, mover.refusal(follower)) for follower in mover.followers]
         reasons = [gate.blocked] if gate.blocked else []
         for follower, info in zip(mover.followers, streams, strict=True):
             reasons += _reasons(follower, info, staleness)
@@ -109,7 +111,7 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
         return cls(ready=True, reasons=[], engine="none", holds=holds)
 
 
-def _stream(follower: Follower, gate: AdmissionGate) -> StreamInfo:
+def _stream(follower: Follower, gate: AdmissionGate, refusal: str) -> StreamInfo:
     applied, status = gate.applied(follower.target.stream), follower.status
     behind_here = 0
     if applied is not None and follower.current is not None and follower.current > applied.order:
@@ -123,6 +125,7 @@ def _stream(follower: Follower, gate: AdmissionGate) -> StreamInfo:
         lag=(status.lag if status else 0) + behind_here,
         lag_s=max(status.lag_s if status else 0.0, follower.waiting_s(applied)),
         on_its_way=follower.on_its_way(),
+        refusal=refusal,
     )
 
 

@@ -94,8 +94,8 @@ class Updater:
         self._lost = ""
         self._paths: dict[str, str | None] = {}
         """The path that the engine should report: that of its last full load."""
-        self._refused: set[str] = set()
-        """Manifests that the engine cannot load. They are tried again after it restarts."""
+        self._refused: dict[str, str] = {}
+        """Manifests that the engine cannot load, with the cause. They are tried again after it restarts."""
         self._unproven: set[str] = set()
         self._retry_at_s = 0.0
         self._retry_s = RETRY_S
@@ -105,6 +105,11 @@ class Updater:
         """There is news of versions."""
         self._news.set()
         self._gate.changed()  # heads decide how long requests wait
+
+    def refusal(self, follower: Follower) -> str:
+        """Return why the newest version of a stream on this host was refused, or ""."""
+        newest = max(follower.held, key=lambda each: (each.epoch, each.version), default=None)
+        return "" if newest is None else self._refused.get(newest.manifest, "")
 
     # -- the loop -------------------------------------------------------------------------------------------
 
@@ -195,6 +200,7 @@ class Updater:
         path = self._paths[stream]
         if running.label != str(applied.version) or running.path not in {None, path}:
             # It was started anew, or somebody else moved it. Its adapters are gone with the weights.
+            self._refused.clear()
             self._lose(f"the engine reports version {running.label!r}, not {applied.version}")
 
     async def _adopt(self, follower: Follower, running: Running) -> None:
@@ -290,7 +296,7 @@ class Updater:
             await self._move(follower.target, version)
         except VersionRefusedError as error:
             self.failure = str(error)
-            self._refused.add(version.manifest)
+            self._refused[version.manifest] = self.failure
             _log.error("version refused", stream=version.stream, version=version.version, reason=self.failure)
         except (EngineError, GroupNotReadyError, LocalError) as error:
             repeated, self.failure = self.failure == str(error), str(error)

@@ -10,7 +10,11 @@ from hypothesis import strategies as st
 from multidict import CIMultiDict
 
 from patchswarm.daemon.gateway.constraint import ANY, Constraint, parse
-from patchswarm.daemon.gateway.errors import ContradictoryConstraintError, InvalidConstraintError
+from patchswarm.daemon.gateway.errors import (
+    ContradictoryConstraintError,
+    InvalidConstraintError,
+    WeightVersionNotReadyError,
+)
 
 versions = st.integers(0, 12)
 maybe = st.none() | versions
@@ -116,3 +120,18 @@ def test_both_may_be_given_but_not_at_odds():
     assert parse(raw({"min_version": 2}), {"X-Weight-Version-Max": "4"}) == Constraint(min_version=2, max_version=4)
     with pytest.raises(ContradictoryConstraintError, match="min_version is 2 in the body and 3 in the headers"):
         parse(raw({"min_version": 2}), {"X-Weight-Version-Min": "3"})
+
+
+@pytest.mark.parametrize(
+    ("name", "meant"),
+    [("X-Weight-Version", "Exact"), ("x-min-weight-version", "Min"), ("Weight-Version-AnyOf", "Any-Of")],
+)
+def test_a_misspelled_header_is_refused_with_the_right_name(name, meant):
+    with pytest.raises(InvalidConstraintError, match=f"use X-Weight-Version-{meant}"):
+        parse(None, CIMultiDict({name: "99"}))
+
+
+@pytest.mark.parametrize("passed", [True, False])
+def test_only_a_retryable_refusal_says_to_try_again(passed):
+    body = WeightVersionNotReadyError("no", target=1, applied=3, passed=passed).body
+    assert ("try again" in body["message"]) == body["retryable"]

@@ -1,0 +1,82 @@
+"""Compare the settings in config.json that change what a model computes. Engines read them only at start-up.
+
+Saving a config again adds, drops and respells keys, so only listed keys that both configs set are compared.
+"""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any, Final
+
+Settings = dict[str, object]
+
+_KEYS: Final = (
+    "attention_multiplier",
+    "attn_logit_softcapping",
+    "embedding_multiplier",
+    "final_logit_softcapping",
+    "head_dim",
+    "hidden_act",
+    "hidden_activation",
+    "layer_norm_eps",
+    "layer_norm_epsilon",
+    "logit_scale",
+    "logits_scaling",
+    "norm_eps",
+    "norm_topk_prob",
+    "num_attention_heads",
+    "num_experts_per_tok",
+    "num_hidden_layers",
+    "num_key_value_heads",
+    "partial_rotary_factor",
+    "query_pre_attn_scalar",
+    "residual_multiplier",
+    "rms_norm_eps",
+    "rope_theta",
+    "routed_scaling_factor",
+    "sliding_window",
+    "use_sliding_window",
+)
+_ROPE_ALIASES: Final = {"mrope": "default", "su": "longrope"}
+
+
+def read_settings(folder: Path) -> Settings:
+    """Return a checkpoint's settings, or {} if it has no readable config.json."""
+    try:
+        config = json.loads((folder / "config.json").read_bytes())
+        text = _settings(config.get("text_config") or config)  # saving can move flat keys into text_config
+        return _settings(config) | {f"text_config.{key}": value for key, value in text.items()}
+    except (OSError, ValueError, AttributeError):
+        return {}
+
+
+def find_change(version: Settings, engine: Settings) -> str | None:
+    """Describe the first setting in which a version differs from the engine, or return None."""
+    for key, value in version.items():
+        if engine.get(key, value) != value:
+            return f"config.json changes {key} from {json.dumps(engine[key])} to {json.dumps(value)}"
+    return None
+
+
+def _settings(config: dict[str, Any]) -> Settings:
+    found: Settings = {key: config[key] for key in _KEYS if config.get(key) is not None}
+    if config.get("use_sliding_window") is False or config.get("use_bidirectional_attention"):
+        found.pop("sliding_window", None)  # transformers rewrites it
+    if config.get("model_type") == "gemma" and found.get("hidden_act") == "gelu":
+        found["hidden_act"] = "gelu_pytorch_tanh"  # transformers corrects this legacy value
+    if "rope_scaling" in config or "rope_parameters" in config:
+        found |= _rope(config.get("rope_scaling") or config.get("rope_parameters") or {"rope_type": "default"})
+    return found
+
+
+def _rope(parameters: dict[str, Any]) -> Settings:
+    found: Settings = {}
+    for key, value in parameters.items():
+        if isinstance(value, dict):  # one table for each layer type
+            found |= {f"{key}.{name}": each for name, each in _rope(value).items()}
+        elif value is not None and key not in {"type", "rope_type"}:
+            found[key if key in _KEYS else f"rope_parameters.{key}"] = value
+    if kind := parameters.get("rope_type") or parameters.get("type"):
+        found["rope_type"] = _ROPE_ALIASES.get(str(kind), str(kind))
+    return found
