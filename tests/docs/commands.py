@@ -18,7 +18,7 @@ from patchswarm.daemon.cli.app import main
 from .markdown import ROOT
 
 FOREIGN = {"cp", "export", "firewall-cmd", "install", "modprobe", "nft", "python3", "sha256sum", "sysctl", "systemctl"}
-FOREIGN |= {"ufw", "vllm"}
+FOREIGN |= {"cat", "ufw", "vllm"}
 """Programs whose own options are not looked at."""
 
 

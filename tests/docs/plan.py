@@ -41,7 +41,6 @@ EXAMPLES = {
 
 _PACKAGING = ("tests/scripts/test_packaging.py",)
 _INSTALL = ("tests/scripts/test_install.py",)
-_GATEWAY = Read("needs the engine itself", ("tests/docs/test_gateway.py", "tests/daemon/gateway/test_command.py"))
 _CLUSTER = Read("needs a cluster", ("tests/scripts/test_k8s.py",))
 _PODMAN = Read("needs podman", ("tests/scripts/test_packaging.py",))
 _WATCHED = Run(until=" as version ")
@@ -98,7 +97,10 @@ SHELL = {
         "patchswarm route": Read("runs until stopped", ("tests/daemon/route/test_haproxy.py",)),
         "patchswarm gateway": Read("needs a certificate", ("tests/daemon/route/test_haproxy.py",)),
     },
-    "docs/simulator.md": {"scripts/simulate": Read("minutes", ("tests/simulation",))},
+    "docs/simulator.md": {
+        "scripts/simulate": Read("minutes", ("tests/simulation",)),
+        "scripts/wan_lab": Read("needs root", ("tests/scripts/test_wan_lab.py",)),
+    },
     "docs/streams.md": {"patchswarm rollback": Run(), "patchswarm pin": Run(), "patchswarm stream": Run()},
     "docs/sparsity.md": {"patchswarm inspect": Run()},
     "docs/trainers.md": {"patchswarm watch": _WATCHED},

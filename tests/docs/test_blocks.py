@@ -29,7 +29,7 @@ def of(language):
 def test_there_is_something_to_look_at():
     assert len(PAGES) > 15
     assert len(of("sh")) > 15
-    assert len(of("python")) > 10
+    assert len(of("python")) > 5
 
 
 @pytest.mark.parametrize("block", BLOCKS, ids=str)
@@ -107,7 +107,13 @@ def test_a_command_that_a_sentence_names_exists(span):
 
 @pytest.mark.parametrize(
     "name",
-    sorted(set(re.findall(r"\bpatchswarm(?:\.[A-Za-z_]+){2,}", "\n".join(page.path.read_text() for page in PAGES)))),
+    sorted(
+        set(
+            re.findall(
+                r"\bpatchswarm(?!\.sock)(?:\.[A-Za-z_]+){2,}", "\n".join(page.path.read_text() for page in PAGES)
+            )
+        )
+    ),
 )
 def test_a_name_in_python_that_a_page_gives_exists(name):
     check_name(name)

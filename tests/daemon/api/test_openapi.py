@@ -24,7 +24,7 @@ include-path-regex = "/events$"
 enabled = false
 
 [[operations]]
-include-path = "/readyz"
+include-path-regex = "/(readyz|rollback)$"  # a rollback finds no free slot once generated leases hold them all
 checks.not_a_server_error.expected-statuses = ["2xx", "4xx", "503"]
 """
 CHECKS = "not_a_server_error,status_code_conformance,content_type_conformance,response_schema_conformance"

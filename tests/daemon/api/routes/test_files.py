@@ -27,7 +27,9 @@ def test_the_files_of_a_version_are_listed_with_their_sizes(api):
     api.commit(1)
     listing = api.ask("GET", V1 + "/files").json()
     assert listing["version"]["manifest"] == api.service.known[1].info.manifest
-    assert listing["files"] == [{"path": name, "size_bytes": (slot(api) / name).stat().st_size} for name in NAMES]
+    assert listing["files"] == [
+        {"path": name, "size_bytes": (slot(api) / name).stat().st_size, "digest": ""} for name in NAMES
+    ]
 
 
 def test_every_file_arrives_byte_for_byte_over_one_connection(api):
