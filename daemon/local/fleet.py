@@ -92,6 +92,8 @@ class Registration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     streams: dict[str, ServedVersion | None] = {}
     problem: str = ""
     """Why the gateway is not ready; empty if it is."""
+    refusals: dict[str, str] = {}
+    """By stream, why the newest version cannot be loaded. The gateway may still be ready with an older one."""
     worker: bool = False
     """This host is part of an engine whose gateway runs elsewhere."""
     ttl_s: Annotated[float, msgspec.Meta(gt=0, le=3600)] = 10.0

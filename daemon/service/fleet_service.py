@@ -17,7 +17,7 @@ from ...protocol.gossip.fleet_table import HostState, Source
 from ...protocol.gossip.report_tree import LocalHost
 from ...protocol.ids import check_stream_name
 from ...protocol.wire.manifest import Subject
-from ...protocol.wire.reports import MAX_TEXT, Order, Role, StreamReport
+from ...protocol.wire.reports import Order, Role, StreamReport
 from ..config.schema import Node
 from ..local.errors import BarrierTimeoutError, InvalidRequestError, UnknownStreamError
 from ..local.fleet import BarrierResult, FleetStatus, Registration, Until
@@ -25,7 +25,7 @@ from ..net.driver import SwarmDriver
 from ..pki.identity import Identity
 from ..replica.replica import Replica
 from ..telemetry.timeline import Timelines
-from .fleet_views import fleet_hosts, timeout_message
+from .fleet_views import fleet_hosts, shortened, timeout_message
 from .gateway_registry import GatewayRegistry
 
 _FIRST_ROUND_S: Final = 2.0
@@ -92,7 +92,7 @@ class FleetService:
         current = replica.current() if replica else None
         committed = current.order if current else None
         failure = replica.failure if replica and committed != self._latest(stream) else None
-        problem = failure.detail.encode(errors="replace").decode()[:MAX_TEXT] if failure else ""
+        problem = shortened(failure.detail if failure else self._gateways.refusal(stream))
         version, publish_ms = self._publishes.get(stream, (None, None))
         moments = self._moments(stream, committed)
         if version == committed or not {"complete", "committed"} <= moments.keys():

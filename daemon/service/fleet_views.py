@@ -8,10 +8,18 @@ from typing import Final
 
 from ...protocol.gossip.fleet_table import HostState
 from ...protocol.ids import short
-from ...protocol.wire.reports import Order
+from ...protocol.wire.reports import MAX_TEXT, Order
 from ..local.fleet import BarrierResult, FleetGateway, FleetHost, Until
 
 _NAMED: Final = 20
+
+
+def shortened(problem: str) -> str:
+    """Fit a problem into a report. A long one ends after a whole word, with an ellipsis."""
+    text = problem.encode(errors="replace").decode()
+    if len(text) <= MAX_TEXT:
+        return text
+    return (text[:MAX_TEXT].rpartition(" ")[0] or text[: MAX_TEXT - 1]) + "…"
 
 
 def fleet_hosts(hosts: Iterable[HostState], published: Sequence[Order]) -> list[FleetHost]:

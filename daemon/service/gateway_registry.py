@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from ...protocol.wire.reports import MAX_GATEWAYS, MAX_TEXT, GatewayReport, Order
 from ..local.errors import InvalidRequestError
 from ..local.fleet import Registration
+from .fleet_views import shortened
 
 
 @dataclass(frozen=True)
@@ -17,6 +18,7 @@ class _Gateway:
     expires_s: float
     worker: bool
     streams: dict[str, GatewayReport]
+    refusals: dict[str, str]
 
 
 class GatewayRegistry:
@@ -54,13 +56,19 @@ class GatewayRegistry:
             if order and last and last.serving:  # a first load measures the engine's start, not an update
                 load_ms = last.load_ms if last.serving == order else self._since_commit_ms(stream, order)
             method = served.method if served else ""
-            streams[stream] = GatewayReport(url, order, registration.problem[:MAX_TEXT], method, load_ms)
-        self._gateways[name] = _Gateway(self._clock() + registration.ttl_s, registration.worker, streams)
+            streams[stream] = GatewayReport(url, order, shortened(registration.problem), method, load_ms)
+        self._gateways[name] = _Gateway(
+            self._clock() + registration.ttl_s, registration.worker, streams, registration.refusals
+        )
         return {*before, *streams}
 
     def of(self, stream: str) -> tuple[GatewayReport, ...]:
         """Return the gateways that follow a stream."""
         return tuple(each.streams[stream] for _, each in sorted(self._live().items()) if stream in each.streams)
+
+    def refusal(self, stream: str) -> str:
+        """Return why a gateway refused the stream's newest version, or ""."""
+        return next((each.refusals[stream] for each in self._live().values() if stream in each.refusals), "")
 
     def has_worker(self) -> bool:
         """Return whether this host is part of an engine whose gateway runs elsewhere."""

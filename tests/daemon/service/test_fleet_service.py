@@ -92,3 +92,12 @@ def test_a_registration_expires_and_a_wildcard_becomes_the_hosts_address():
         assert [(each.url, each.load_ms) for each in registry.of("qwen")] == [("https://gpu-7:8000", load_ms)]
     now_s = 601.0
     assert registry.of("qwen") == ()
+
+
+@pytest.mark.parametrize(
+    ("problem", "shown"), [("engine " * 40, "engine " * 27 + "engine…"), ("x" * 201, "x" * 199 + "…")]
+)
+def test_a_long_problem_ends_at_a_word(problem, shown):
+    registry = GatewayRegistry("gpu-7", lambda *_: None)
+    registry.put("g", serving(1, problem=problem))
+    assert registry.of("qwen")[0].problem == shown
