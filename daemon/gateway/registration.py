@@ -31,7 +31,10 @@ def registration(status: Status, last: Registration, *, blocked: bool) -> Regist
             if not method and status.state != "idle":  # loaded, but the engine has not resumed yet
                 streams[each.stream] = last.streams.get(each.stream)
     problem = "; ".join(status.reasons)[:1000]
-    return Registration(url=last.url, streams=streams, problem=problem, worker=status.engine == "none")
+    refusals = {each.stream: each.refusal[:1000] for each in status.streams if each.refusal}
+    return Registration(
+        url=last.url, streams=streams, problem=problem, refusals=refusals, worker=status.engine == "none"
+    )
 
 
 async def keep_registered(client: AsyncClient, url: str, status: Callable[[], Status], gate: AdmissionGate) -> None:

@@ -1,5 +1,8 @@
 """Delta updates and their fallbacks: a real daemon, and the plugin's real workers on two ranks of the stand-in."""
 
+import asyncio
+import json
+
 import pytest
 
 pytest.importorskip("torch")
@@ -8,7 +11,9 @@ from daemon.local.engines.sharded_model import Model, ModelWorker, checkpoint, s
 from daemon.single import head_of
 
 from daemon.gateway import host
+from patchswarm import AsyncClient
 from patchswarm.daemon.gateway import loader
+from patchswarm.daemon.local.errors import BarrierTimeoutError
 
 
 def weights(version):
@@ -108,3 +113,23 @@ async def test_an_update_that_needs_the_plugin_is_refused_without_it(serve, head
     async with serve(update=mode) as gateway:
         assert reason in (await gateway.until(lambda status: status.last_error)).last_error
     assert vllm.count("/pause") == 0
+
+
+@pytest.mark.parametrize("plugin", [True, False])
+async def test_a_changed_config_is_refused_and_reported_until_the_engine_restarts(serve, head, root, vllm, plugin):
+    for version in (1, 2):
+        folder = save(root / str(version), weights(version))
+        (folder / "weights.txt").write_text(str(version))
+        (folder / "config.json").write_text(json.dumps({"rope_theta": version}))
+    vllm.model, vllm.workers = root / "1", vllm.workers if plugin else ()
+    await head.publish(host.STREAM, root / "1")
+    async with serve() as gateway, AsyncClient(head.config.local.socket) as client, asyncio.timeout(60):
+        await gateway.at(1)
+        await head.publish(host.STREAM, root / "2")
+        while "rope_theta" not in (listed := (await client.fleet(host.STREAM)).hosts[0]).problem:
+            pass
+        assert [(each.ready, each.serving) for each in listed.gateways] == [(True, 1)]  # routers keep using it
+        with pytest.raises(BarrierTimeoutError, match="changes rope_theta from 1 to 2; restart the engine"):
+            await client.wait_fleet(host.STREAM, 2, timeout_s=0)
+        vllm.model, vllm.label = root / "2", vllm.boot_label
+        assert (await gateway.at(2)).streams[0].refusal == ""
