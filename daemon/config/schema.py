@@ -443,7 +443,7 @@ def render(values: Mapping[str, Mapping[str, object]]) -> str:
             for key, default, description in keys_of(Stream):
                 lines += [
                     f"# {description}",
-                    f"# {key} = {to_toml(default or '/models/…') if key == 'base' else default}",
+                    f"# {key} = {to_toml('/models/…' if key == 'base' else default)}",
                 ]
     return "\n".join(lines) + "\n"
 

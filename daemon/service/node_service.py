@@ -106,12 +106,14 @@ class NodeService:
 
     def stream_appeared(self) -> None:
         """Wake those who wait for a stream that this node did not know yet."""
+        self._watch.track(self._replicas)
         self._appeared.set()
         self._appeared = asyncio.Event()
 
     def stream_removed(self, stream: str) -> None:
         """Drop what is cached for a stream."""
         self._deltas.forget(stream)
+        self._watch.track(self._replicas)
 
     # -- streams --------------------------------------------------------------------------------------------
 

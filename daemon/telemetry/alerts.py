@@ -20,7 +20,11 @@ class Alerts:
     def __init__(self, fleet: SwarmDriver, publisher: Publisher) -> None:
         self._fleet = fleet
         self._publisher = publisher
-        self._since_s = time.monotonic()
+        self._since_s: dict[str, float] = {}
+
+    def track(self, streams: Iterable[str]) -> None:
+        """Set the followed streams. A publisher's silence counts from when its stream was first followed."""
+        self._since_s = {stream: self._since_s.get(stream, time.monotonic()) for stream in streams}
 
     def head_age_s(self, stream: str) -> float | None:
         """Seconds since the publisher said which version is the newest, by its clock and ours; None before any word."""
@@ -37,7 +41,7 @@ class Alerts:
         gossip = self._fleet.swarm.gossip
         record, header = gossip.streams.get(stream), gossip.head_header(stream)
         age_s = self.head_age_s(stream)
-        silent_s = time.monotonic() - self._since_s
+        silent_s = time.monotonic() - self._since_s.setdefault(stream, time.monotonic())
         if age_s is not None and age_s > FROZEN_S:
             yield (
                 f"its publisher was last heard {age_s:.0f} s ago: it stopped, this node is cut off from it, or a clock "
@@ -45,7 +49,7 @@ class Alerts:
             )
         elif age_s is None and header is not None and silent_s > FROZEN_S:
             yield (
-                f"its publisher has not been heard for {silent_s:.0f} s, since this node started; "
+                f"its publisher has not been heard for {silent_s:.0f} s, since this node began to follow it; "
                 "what is served may be old"
             )
         beacon = gossip.beacons.get(stream)

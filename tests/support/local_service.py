@@ -27,6 +27,7 @@ from patchswarm.daemon.local.errors import (
     UnknownVersionError,
     VersionNotReadyError,
 )
+from patchswarm.daemon.local.fleet import FleetStatus
 from patchswarm.daemon.local.schemas import (
     HeadInfo,
     LeaseInfo,
@@ -113,6 +114,11 @@ class HeldLease:
     gone: bool = False
 
 
+class EmptyFleet:
+    async def status(self, stream):
+        return FleetStatus(stream=stream, epoch=None, latest=None, hosts=[])
+
+
 class MemoryService:
     """One stream whose versions are directories below `root`. Commit with `commit`, publish with `publishing`."""
 
@@ -122,7 +128,8 @@ class MemoryService:
         self.current: int | None = None
         self.epoch = 1
         self.leases: dict[str, HeldLease] = {}
-        self.hosts: set[str] = set()
+        self.group_hosts: set[str] = set()
+        self.hosts = EmptyFleet()
         self.told = Timelines(lambda *_: None)
         self.on_the_way: list[ChunkMap] = []
         self.renewals: list[str] = []
@@ -221,7 +228,7 @@ class MemoryService:
 
     async def lease(self, stream: str, version: int | None, ttl_s: float, group: Sequence[str] = ()) -> LeaseInfo:
         info = self._find(stream, version).info
-        behind = [host for host in group if host not in self.hosts]
+        behind = [host for host in group if host not in self.group_hosts]
         if behind:
             raise VersionNotReadyError(f"version {info.version} of {stream} is not on all hosts: {behind[0]}")
         lease = LeaseInfo(

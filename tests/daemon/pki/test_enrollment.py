@@ -205,7 +205,9 @@ async def test_a_single_use_token_lets_one_node_in(head, home, tmp_path):
     async with serving(head):
         await enrollment.join(token, home, site="b")
         message = await refused(token, Home.at(tmp_path / "second"))
-    assert message == "the token was used already; make a new one with 'patchswarm invite' on the head"
+    assert (
+        message == "the token was used already; make a new one with 'patchswarm invite' on the head or another issuer"
+    )
 
 
 async def test_a_counted_token_lets_so_many_in_at_once(head, tmp_path):
@@ -224,7 +226,7 @@ async def test_an_expired_token_is_refused(head, home):
     later = Issuer(head.identity, head.home.invites, (), now=lambda: UTC_NOW + dt.timedelta(hours=2))
     async with serving(head, later):
         message = await refused(token, home)
-    assert message == "the token has expired; make a new one with 'patchswarm invite' on the head"
+    assert message == "the token has expired; make a new one with 'patchswarm invite' on the head or another issuer"
     assert uses_left(head) == [1]
 
 
