@@ -40,7 +40,8 @@ def leaf_kernel(function: Any) -> Any:
 
 
 def _compile(function: Any, **options: Any) -> Any:
-    dispatcher: Any = njit(nogil=True, no_cfunc_wrapper=True, **options)(function)
+    options["no_cfunc_wrapper"] = True
+    dispatcher: Any = njit(nogil=True, **options)(function)
     if function.__module__.startswith("patchswarm."):
         dispatcher._cache = KernelCache(function)  # noqa: SLF001 - what njit(cache=True) does, with our cache
     return dispatcher
