@@ -23,6 +23,9 @@ from .shortest_path import plan_route
 _UNOBTAINABLE: Final = 2**50
 """Added to the cost of a transition that lacks chunks of which no connected peer offers any."""
 
+_METADATA_TICKS: Final = 5
+"""Seconds for which a planned patch's metadata may lack an offer. Offers of metadata can trail those of data."""
+
 _NEAR: Final = 4
 """So many bytes that a peer of this site offers count as one that has to cross from another."""
 
@@ -73,6 +76,7 @@ class ChainPlanner:
         self.seeding: set[str] = set()
         """Streams of which this trainer node wants no version, only the metadata that names its own chunks."""
         self.following: dict[str, FollowedStream] = {}
+        self._unoffered: dict[bytes, int] = {}  # attempt -> ticks for which nobody offered its missing metadata
         self._stale: dict[str, float] = {}  # stream -> since when its plan is out of date
 
     def hold(self, stream: str, held: frozenset[bytes], *, lists_first: bool) -> None:
@@ -253,6 +257,8 @@ class ChainPlanner:
         Blobs count where only blobs are missing: versions of one layout share them, so whoever has deleted all of a
         step's chunks goes on to offer those. An offer that is doubted for a while is one still.
         """
+        if self._unoffered.get(series.attempt, 0) >= _METADATA_TICKS:
+            return False
         missing = (series.expected() or 0) & ~series.have.data
         blobs = 0 if missing else series.missing_meta()
         return any(
@@ -260,6 +266,27 @@ class ChainPlanner:
             for offered in (link.offers.said(series.attempt) for link in self._links.values() if not link.gives_nothing)
             if offered is not None
         )
+
+    def tick(self) -> None:
+        """Note the planned patches whose metadata no peer offers. Call it once a second.
+
+        Without its index, a patch's chunks cannot be requested, so a stale offer of them would never be withdrawn.
+        """
+        planned = {leg.attempt for each in self.following.values() for leg in each.route or ()}
+        self._unoffered = {
+            attempt: self._unoffered.get(attempt, 0) + 1
+            for attempt in planned.union(self._unoffered)
+            if self._lacks_metadata_offer(attempt)
+        }
+
+    def _lacks_metadata_offer(self, attempt: bytes) -> bool:
+        series = self._series.get(attempt)
+        blobs = 0 if series is None else series.missing_meta()
+        for link in self._links.values():
+            offered = link.offers.said(attempt) if blobs else None
+            if offered is not None:
+                blobs &= ~offered.meta
+        return bool(blobs)
 
     def _is_whole(self, attempt: bytes) -> bool:
         series = self._series.get(attempt)

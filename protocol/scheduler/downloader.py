@@ -320,6 +320,7 @@ class Downloader:
         self.serving.tick(now_s)
         self.stock.paging.tick(now_s)
         self.plans.tidy(self._is_over)
+        self.routing.tick()
         for stream in self.routing.following:
             self.routing.plan(stream)
         self.stock.trim(self.routing.wanted())
