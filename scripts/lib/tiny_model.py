@@ -70,7 +70,7 @@ class Trainer:
 
     def served(self) -> nn.Module:
         """The model as it is served now, its own copy."""
-        model = new_model(0).to(torch.bfloat16)
+        model: nn.Module = new_model(0).to(torch.bfloat16)
         model.load_state_dict({name: value.to(torch.bfloat16) for name, value in self.model.state_dict().items()})
         return model
 

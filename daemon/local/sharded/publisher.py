@@ -252,7 +252,9 @@ class _Attempt:
                 for _ in gathers or ():  # every rank takes part in every gather, even after an error
                     pass
 
-        result = self._group.phase("publishing", publish, lambda results: next(each for each in results if each))
+        result: PublishResult = self._group.phase(
+            "publishing", publish, lambda results: next(each for each in results if each)
+        )
         return msgspec.structs.replace(result, warnings=[*result.warnings, _GATHERED]) if gathers else result
 
     def _publish_parts(self, plan: _Plan, sending: SendPlan, latest: Known | None) -> PublishResult:

@@ -106,7 +106,7 @@ def _equivalents(inherited: Mapping[str, bytes], tokenizer: Any) -> Iterator[byt
         try:
             reloaded = type(getattr(tokenizer, "tokenizer", tokenizer)).from_pretrained(folder, local_files_only=True)
             data = _saved(reloaded.save_pretrained)[_TOKENIZER]
-        except Exception:
+        except Exception:  # tokenizers raise many types; without a match, the live tokenizer is published
             return
     yield _normalized(data)
 
