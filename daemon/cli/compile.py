@@ -63,7 +63,10 @@ def _compile_in_child(name: str) -> str:
     )
     if done.returncode:
         reason = done.stderr.strip().rpartition("\n")[2] or f"exit status {done.returncode}"
-        raise DaemonError(f"cannot compile the kernels for {name}: {reason}")
+        raise DaemonError(
+            f"cannot compile the kernels for {name}: {reason}",
+            remedy="check that the package or NUMBA_CACHE_DIR is writable",
+        )
     return done.stdout.strip()
 
 

@@ -56,7 +56,10 @@ def verify(*, stream: str, repair: bool, as_json: bool, home: Home, socket: Path
         raise DamagedError(f"{wrong} blocks of {stream} are damaged and not repaired yet; see 'patchswarm status'")
     newest = max(slots, key=lambda slot: (not slot.twin, slot.epoch, slot.version), default=None)
     if newest is not None and newest.problem:
-        raise DamagedError(f"version {newest.version} of {stream} could not be verified: {newest.problem}")
+        raise DamagedError(
+            f"version {newest.version} of {stream} could not be verified: {newest.problem}",
+            remedy="see 'patchswarm status'",
+        )
 
 
 @contextlib.contextmanager

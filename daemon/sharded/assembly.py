@@ -103,13 +103,18 @@ class Assembly:
         """
         self._check_nodes()
         if len(parts) != len(self._nodes):
-            raise RefusedError(f"{len(self._nodes)} nodes were authorised, but {len(parts)} supplied a part")
+            raise RefusedError(
+                f"{len(self._nodes)} nodes were authorised, but {len(parts)} supplied a part", remedy="publish again"
+            )
         reports = await asyncio.to_thread(lambda: list(map(self._report, self._nodes, parts)))
         return await finish(self._commit(reports))
 
     def _check_nodes(self) -> None:
         if len(self._nodes) > MAX_NODES:
-            raise RefusedError(f"{len(self._nodes)} trainer nodes hold weights, but the limit is {MAX_NODES}")
+            raise RefusedError(
+                f"{len(self._nodes)} trainer nodes hold weights, but the limit is {MAX_NODES}",
+                remedy="use fewer trainer nodes",
+            )
         if self._nodes[:1] != (self._fleet.node,) or len(set(self._nodes)) != len(self._nodes):
             raise MessageError("the trainer nodes must be distinct and begin with the head")
         online = self._fleet.swarm.presence.is_online
@@ -123,9 +128,14 @@ class Assembly:
         signed_receipt, report = part
         key = peek(signed_receipt, PartReceipt).node_key
         if digest(key) != node:
-            raise RefusedError(f"node {short(digest(key))} is not authorised to supply the part of node {short(node)}")
+            raise RefusedError(
+                f"node {short(digest(key))} is not authorised to supply the part of node {short(node)}",
+                remedy="check that each rank uses its own node's daemon",
+            )
         if verify(signed_receipt, PartReceipt, key) != PartReceipt(self.grant.attempt, key, digest(report)):
-            raise RefusedError(f"the part of node {short(node)} was altered or belongs to another publish")
+            raise RefusedError(
+                f"the part of node {short(node)} was altered or belongs to another publish", remedy="publish again"
+            )
         return unpack_as(report, PartReport, limit=len(report))
 
     def _roster(self, chunks: int | None, *, incremental: bool) -> tuple[RosterSite, ...]:

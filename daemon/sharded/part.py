@@ -108,7 +108,10 @@ class Part:
 
     def _check_open(self) -> None:
         if self._closed.is_set():
-            raise ConflictError(f"a newer publish to stream {self.grant.stream} has replaced this one")
+            raise ConflictError(
+                f"a newer publish to stream {self.grant.stream} has replaced this one",
+                remedy="run one trainer per stream",
+            )
 
     def _report(self, encoder: ShareEncoder, firsts: Sequence[int]) -> bytes:
         patches = [

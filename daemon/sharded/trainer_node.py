@@ -127,12 +127,18 @@ class TrainerNode:
         except SignatureError:
             raise RefusedError(
                 f"this publish is not signed by the publisher that node {node} knows for stream {grant.stream}: "
-                "all trainer nodes must be in the head's cluster"
+                "all trainer nodes must be in the head's cluster",
+                remedy="check with 'patchswarm peers'",
             ) from None
         if self._fleet.node not in grant.nodes:
-            raise RefusedError(f"the head has not authorised node {node} for this publish")
+            raise RefusedError(
+                f"the head has not authorised node {node} for this publish",
+                remedy="check that each rank uses its own node's daemon",
+            )
         if latest is not None and (latest.epoch, latest.version) >= (grant.epoch, grant.version):
-            raise RefusedError(f"stream {grant.stream} already has version {latest.version}")
+            raise RefusedError(
+                f"stream {grant.stream} already has version {latest.version}", remedy="run one trainer per stream"
+            )
         if not self._fleet.swarm.follows(grant.stream):
             raise RefusedError(f"node {node} does not follow stream {grant.stream}: add it to streams.follow")
         return grant

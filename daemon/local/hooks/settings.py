@@ -87,4 +87,4 @@ def wait_s() -> float:
     try:
         return parse_duration_s(text)
     except ValueError as error:
-        raise BadInputError(f"{WAIT_S}: {error}") from None
+        raise BadInputError(f"{WAIT_S}: {error}", remedy="correct the variable") from None

@@ -56,11 +56,15 @@ class PatchswarmCallback:
         if every_steps is not None and every_steps < 1:
             raise BadInputError(f"every_steps={every_steps}: give a number of steps, or None for saved checkpoints")
         if fp8_block is not None and every_steps is None:
-            raise BadInputError("fp8_block needs every_steps: saved checkpoints are not quantized")
+            raise BadInputError(
+                "fp8_block needs every_steps: saved checkpoints are not quantized", remedy="pass every_steps"
+            )
         try:
             label.format(step=0)
         except (LookupError, ValueError, AttributeError):
-            raise BadInputError(f"label={label!r}: the only placeholder is {{step}}") from None
+            raise BadInputError(
+                f"label={label!r}: the only placeholder is {{step}}", remedy="remove the others"
+            ) from None
         self.version: int | None = None
         self._publisher = stream if isinstance(stream, Publisher) else None
         self._stream = stream if isinstance(stream, str) else None

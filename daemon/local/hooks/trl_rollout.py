@@ -15,7 +15,7 @@ from typing import Any, Final, Protocol
 import aiohttp
 import msgspec
 
-from ...errors import BadInputError, DaemonError
+from ...errors import BadInputError, DaemonError, Exit
 from ..trainer import collective
 from ..trainer.publisher import Publisher
 
@@ -25,6 +25,8 @@ _RETRY_S: Final = 0.5
 
 class RolloutError(DaemonError):
     """A rollout was refused, timed out, or came from weights outside its constraint."""
+
+    exit = Exit.REFUSED
 
 
 class _Callback(Protocol):

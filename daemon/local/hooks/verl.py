@@ -98,7 +98,7 @@ class PatchswarmCheckpointEngine:
         told = [each["after"] for each in metadata if "after" in each]
         if len(told) != 1:
             raise LocalError(
-                f"{len(told)} of {len(metadata)} verl workers are masters", remedy="only actor rank 0 may set is_master"
+                f"{len(told)} of {len(metadata)} verl workers are masters", remedy="set is_master only on actor rank 0"
             )
         return {"after": told * actor_wg_world_size}, {"after": told * rollout_world_size}
 

@@ -41,7 +41,10 @@ class RankGroup:
         try:
             group = self._dist.new_group(backend="gloo", timeout=dt.timedelta(seconds=timeout_s))
         except RuntimeError as error:
-            raise ShardedPublishError(f"not every rank called publish_model within {timeout_s:g} s") from error
+            raise ShardedPublishError(
+                f"not every rank called publish_model within {timeout_s:g} s",
+                remedy="call it on every rank, or raise timeout_s",
+            ) from error
         self._group = weakref.ref(group)  # torch owns it, so destroy_process_group really closes its sockets
         self._close = weakref.finalize(self, _destroy, self._dist, self._group)
         self._close.atexit = False
@@ -98,7 +101,9 @@ class RankGroup:
         if not lost:
             return results, None
         # After a timeout gloo closes every connection, so only the first failure says anything.
-        return results, ShardedPublishError(f"nothing was published: {self._silent(lost[0], doing)}")
+        return results, ShardedPublishError(
+            f"nothing was published: {self._silent(lost[0], doing)}", remedy="check that rank, then publish again"
+        )
 
     def _broadcast(self, value: object) -> None:
         data, deadline = pickle.dumps(value), time.monotonic() + self.timeout_s

@@ -111,7 +111,7 @@ def _local_rows(name: str, tensor: Any) -> tuple[Any, int] | None:
     if local.numel() != count * width:
         raise BadTensorError(
             f"tensor {name!r} has a local shard of shape {list(local.shape)}, but its placements mean {count} rows",
-            remedy="split it as torch.chunk does",
+            remedy="use the shard sizes of torch.chunk",
         )
     return local, first * width
 

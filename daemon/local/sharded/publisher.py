@@ -141,7 +141,9 @@ class _Attempt:
             try:
                 self._job.flush()
             except LocalError as error:  # a retry would hide it
-                raise ShardedPublishError(f"the previous background publish failed: {error}") from error
+                raise ShardedPublishError(
+                    f"the previous background publish failed: {error}", remedy="publish again"
+                ) from error
             try:
                 self._channel = self._resources.enter_context(self._publisher.connect(self._job.timeout_s))
             except NoChannelError as error:
@@ -229,7 +231,10 @@ class _Attempt:
         if has_all and (not sharded or (self._unreachable and one_daemon)):
             return True
         for rank, reason in self._unreachable.items():
-            raise DaemonUnavailableError(f"nothing was published: rank {rank} cannot reach its daemon: {reason}")
+            raise DaemonUnavailableError(
+                f"nothing was published: rank {rank} cannot reach its daemon: {reason}",
+                remedy="start that daemon, or set retry_s",
+            )
         if not any(each.is_head for each in daemons):
             raise ShardedPublishError(
                 f"none of the trainer nodes is the head of stream {self._publisher.stream}",
@@ -247,7 +252,9 @@ class _Attempt:
             try:
                 return self._job.publish_alone(self._export, latest, gathers) if self._is_leader else None
             except LocalError as error:  # not to be retried here: it has been, and it may have been committed
-                raise ShardedPublishError(f"publishing failed on rank {self._group.rank}: {error}") from error
+                raise ShardedPublishError(
+                    f"publishing failed on rank {self._group.rank}: {error}", remedy="see that rank's log"
+                ) from error
             finally:
                 for _ in gathers or ():  # every rank takes part in every gather, even after an error
                     pass

@@ -59,6 +59,6 @@ def on_rank_zero(step: Callable[[], T], gathers: Iterable[object] = ()) -> T:
         pass
     distributed().broadcast_object_list(outcome, src=0)
     if outcome[1] is not None:
-        raise failure or DaemonError(f"publishing failed on rank 0: {outcome[1]}")
+        raise failure or DaemonError(f"publishing failed on rank 0: {outcome[1]}", remedy="see that rank's log")
     result: T = outcome[0]
     return result

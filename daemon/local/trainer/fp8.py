@@ -43,7 +43,10 @@ def quantized(export: Export, model: Any, block: int) -> tuple[Export, dict[str,
     """
     chosen = _choose(export, model, block) if block > 0 else set()
     if not chosen:
-        raise BadInputError(f"fp8_block={block}: the model has no linear layer whose sides are multiples of it")
+        raise BadInputError(
+            f"fp8_block={block}: the model has no linear layer whose sides are multiples of it",
+            remedy="choose a smaller block size",
+        )
     specs: dict[str, Spec] = {}
     groups = []
     for group in export.groups:

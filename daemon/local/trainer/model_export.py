@@ -54,7 +54,10 @@ class ModelExporter:
             try:
                 self._base = name, Base(tensors_in(directory), side_files.inherited_files(directory))
             except OSError as error:
-                raise BadInputError(f"cannot read {error.filename}: {error.strerror}") from None
+                raise BadInputError(
+                    f"cannot read {error.filename}: {error.strerror}",
+                    remedy="check the base checkpoint's path and permissions",
+                ) from None
             self._tokenizer = None
         return self._base[1]
 
@@ -99,7 +102,9 @@ class ModelExporter:
         fields = {}
         if fp8_block is not None:
             if not pretrained:
-                raise BadInputError("fp8_block needs a transformers model without adapters")
+                raise BadInputError(
+                    "fp8_block needs a transformers model without adapters", remedy="publish the merged model"
+                )
             from .fp8 import quantized
 
             export, fields["quantization_config"] = quantized(export, model, fp8_block)

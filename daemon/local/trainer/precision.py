@@ -35,7 +35,7 @@ def regions_in(path: Path) -> tuple[Region, ...]:
     except OSError as error:
         raise BadInputError(f"cannot read {path}: {reason(error)}") from None
     except StorageError as error:
-        raise BadInputError(str(error)) from None
+        raise BadInputError(str(error), remedy="check that the file is complete") from None
 
 
 def tensors_in(directory: Path | None) -> Known:

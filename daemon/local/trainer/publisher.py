@@ -414,7 +414,9 @@ class Publisher:
         try:
             return replace(export, side_files={path: (base / path).read_bytes() for path in side_files_in(base)})
         except OSError as error:
-            raise BadInputError(f"cannot read {error.filename}: {error.strerror}") from None
+            raise BadInputError(
+                f"cannot read {error.filename}: {error.strerror}", remedy="check the path and its permissions"
+            ) from None
 
     def _start(self, snapshot: AbstractContextManager[Prepared], request: _Request) -> Future[int]:
         stack = contextlib.ExitStack()

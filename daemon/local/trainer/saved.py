@@ -88,7 +88,7 @@ class SavedCheckpoint:
         paths = files_below(directory)
         chosen = chosen_files(paths, self.exclude, duplicates=base)
         if paths and not chosen:
-            raise BadInputError(f"every file in {directory} is excluded")
+            raise BadInputError(f"every file in {directory} is excluded", remedy="check the exclusion patterns")
         stamps = _stamps(directory, chosen)
         specs, recast, warnings = self._plan(directory, chosen)
         if len(chosen) == len(paths) and not recast and not copy:
@@ -134,7 +134,7 @@ class SavedCheckpoint:
         if self.dtype is not None and not specs and (other := next(filter(is_weights, paths), None)):
             problem = f"dtype cannot be applied to {other}: only safetensors files can be cast"
             if not is_auto(self.dtype):
-                raise BadInputError(problem)
+                raise BadInputError(problem, remedy="convert it, or pass no dtype")
             warnings.append(problem)
         return specs, {path for path in specs if specs[path] != saved[path]}, warnings
 

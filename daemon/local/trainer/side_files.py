@@ -91,7 +91,7 @@ def edited_config(data: bytes, dtype: str | None, **fields: Any) -> bytes:
     try:
         config = json.loads(data, object_hook=retyped) | fields
     except (ValueError, TypeError) as error:
-        raise BadInputError(f"{CONFIG} is not a JSON object: {error}") from None
+        raise BadInputError(f"{CONFIG} is not a JSON object: {error}", remedy="correct the file") from None
     if name and not config.get("dtype") and not config.get("torch_dtype"):
         config["dtype"] = name
     return data if config == json.loads(data) else (json.dumps(config, indent=2, sort_keys=True) + "\n").encode()

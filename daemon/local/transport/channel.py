@@ -35,7 +35,7 @@ class Channel:
 
     def __init__(self, api_socket: Path | None, stream: str, timeout_s: float | None) -> None:
         if api_socket is None:
-            raise NoChannelError("shared memory needs the daemon's unix socket", remedy="do not connect over TCP")
+            raise NoChannelError("shared memory needs the daemon's unix socket", remedy="use the daemon's Unix socket")
         self._path = socket_path(api_socket.resolve())
         self._timeout_s = timeout_s
         self._broken = False
