@@ -1,5 +1,6 @@
 """What every test shares: hypothesis judges results, never the speed of a shared machine; whole daemons in one loop."""
 
+import gc
 import signal
 
 import pytest
@@ -12,6 +13,12 @@ settings.load_profile("patchswarm")
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     # So a shell starts what it runs in the background, and all that the tests start would be deaf to Ctrl-C, too.
     signal.signal(signal.SIGINT, signal.default_int_handler)
+
+
+def pytest_collection_finish():
+    """Keep the garbage collector from walking torch, transformers and the collected tests again and again."""
+    gc.collect()
+    gc.freeze()
 
 
 @pytest.fixture

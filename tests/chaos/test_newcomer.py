@@ -13,7 +13,7 @@ from wanlab.lab import running
 from wanlab.plan import MBIT, Host, Plan, Site
 from wanlab.swarm import STREAM, Swarm
 
-pytestmark = pytest.mark.timeout(180)
+pytestmark = [pytest.mark.timeout(180), pytest.mark.slow]  # it compares wall times, so it needs an idle machine
 
 WAN = 100 * MBIT
 MODEL_BYTES, STEP_BYTES = 120_000_000, 5_000_000
