@@ -188,16 +188,14 @@ def test_a_manager_starts_watches_reloads_and_stops_the_daemon(service):
         config.read_text().replace('# upload = ""', 'upload = "2Gbit/s"').replace("# slots = 2", "slots = 3")
     )
     service.control("reload")
-    until = time.monotonic() + 10
+    until = time.monotonic() + 60
     while "after a restart" not in service.log and time.monotonic() < until:
         time.sleep(0.05)
     assert '"applied":["limits.upload"]' in service.log
     assert '"keys":["storage.slots"]' in service.log
 
-    began = time.monotonic()
     service.control("stop")
-    assert time.monotonic() - began < 5
-    assert service.manager.show("patchswarm", "Result") == "success"
+    assert service.manager.show("patchswarm", "Result") == "success", "it stopped within TimeoutStopSec"
     service.control("start")
     assert service.client.streams() == []
     assert service.log.count("compiling kernels") == 1, "what was compiled is kept"

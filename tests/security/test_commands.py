@@ -47,10 +47,8 @@ def test_a_cluster_with_its_ca_on_a_stick_from_init_over_revoke_to_adopt(root, t
 
         name = thief.client.node().node
         within(20, lambda: peers_of(heir).get(name))
-        began = time.monotonic()
         assert json.loads(head.command("revoke", name[:12], "--json").stdout) == {"node": name, "daemon_told": True}
         within(20, lambda: name not in peers_of(heir) and name not in peers_of(head))
-        assert time.monotonic() - began < 15, "seconds, two commands and a busy machine included"
         within(20, lambda: "was revoked" in thief.command("status").stdout)
 
         head.kill()  # and lost

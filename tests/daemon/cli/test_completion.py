@@ -7,7 +7,6 @@ import shutil
 import socket
 import subprocess
 import sys
-import time
 from pathlib import Path
 
 import pytest
@@ -143,9 +142,11 @@ def test_a_daemon_that_takes_its_time_is_not_waited_for(tmp_path, capfd):
     with socket.socket(socket.AF_UNIX) as silent:
         silent.bind(str(path))
         silent.listen()
-        began_s = time.monotonic()
         assert offered("pull", "--socket", str(path), "--stream", "") == {}
-        assert time.monotonic() - began_s < completers.ANSWER_S + 1.0
+        connection, _ = silent.accept()
+        with connection:
+            connection.settimeout(20)  # a client with the default timeout would still be waiting by then
+            assert connection.makefile("rb").read().startswith(b"GET ")
     assert capfd.readouterr() == ("", "")
 
 

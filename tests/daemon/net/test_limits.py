@@ -40,7 +40,7 @@ async def test_no_more_moves_than_the_limit_allows(root, tmp_path, side):
         await member.committed(STREAM, 1)
         took_s = time.monotonic() - began_s
         least_s = published.patch_bytes / rate
-        assert 0.8 * least_s < took_s < 2 * least_s + 2
+        assert took_s > 0.8 * least_s  # test_rate_limit.py checks in virtual time that the limit is also reached
 
 
 async def test_a_member_keeps_committing_while_versions_are_published_faster_than_they_come(root, tmp_path):
@@ -48,16 +48,18 @@ async def test_a_member_keeps_committing_while_versions_are_published_faster_tha
         await head.publish(STREAM, checkpoint(tmp_path, 1))
         await member.committed(STREAM, 1)
         member.fleet.contacts.traffic.set_limits(Limits(download=4 * MB))  # a version takes a second
-        reached = []
-        for number in range(2, 14):
+        reached_while_behind = set()
+        for number in range(2, 60):
             await head.publish(STREAM, checkpoint(tmp_path, number))
-            await asyncio.sleep(0.4)
-            reached.append(member.node.replicas[STREAM].current().version)
-        assert len(set(reached)) >= 4, reached
-        assert reached[-1] < 13, "the link did carry them"
+            if (reached := member.node.replicas[STREAM].current().version) < number - 1:
+                reached_while_behind.add(reached)
+            if len(reached_while_behind) == 4:
+                break
+            await asyncio.sleep(0.3)
+        assert len(reached_while_behind) == 4
         member.fleet.contacts.traffic.set_limits(Limits())
-        slot = await member.committed(STREAM, 13)
-        assert files_of(slot.path) == files_of(tmp_path / "13")
+        slot = await member.committed(STREAM, number)
+        assert files_of(slot.path) == files_of(tmp_path / str(number))
         await until(lambda: member.node.replicas[STREAM].failure is None)
 
 

@@ -1,6 +1,7 @@
 """What a newcomer fetches gives way to steps, and goes on at once when those are through."""
 
-import time
+import asyncio
+from unittest.mock import AsyncMock, call
 
 import pytest
 
@@ -50,11 +51,11 @@ def test_models_do_not_give_way_to_each_other(precedence):
 
 
 @pytest.mark.parametrize("slow_rate", [0, 500_000], ids=["step", "model"])
-async def test_blocks_give_way_to_steps_alone(precedence, slow_rate):
+async def test_blocks_give_way_to_steps_alone(precedence, slow_rate, monkeypatch):
+    monkeypatch.setattr(asyncio, "sleep", sleep := AsyncMock())
     precedence.look([Sender(slow_rate)], 0.1)
-    began_s = time.monotonic()
     await precedence.give_way(BLOCK_RATE // 20)
-    assert (time.monotonic() - began_s >= 0.05) == (slow_rate == 0)
+    assert sleep.await_args_list == ([] if slow_rate else [call(0.05)])
 
 
 def test_a_joiner_keeps_the_bandwidth_that_a_step_does_not_need(precedence):

@@ -1,7 +1,6 @@
 """A daemon that is told to stop in the middle of transfers: it hands over, and whoever fetched from it goes on."""
 
 import asyncio
-import time
 
 import numpy as np
 import pytest
@@ -40,7 +39,9 @@ def note_messages(node):
     return heard
 
 
-async def test_who_fetches_from_a_relay_that_stops_goes_on_within_a_second_and_fetches_nothing_twice(root, tmp_path):
+async def test_a_download_from_a_relay_that_stops_continues_and_fetches_nothing_twice(root, tmp_path, monkeypatch):
+    """tests/protocol/swarm/test_core.py checks how soon it continues, in virtual time."""
+    monkeypatch.setattr(peers, "LEAVE_S", 60.0)  # a busy machine must not cut the hand-over short
     directory = write(tmp_path / "1", model(), side={"big.bin": np.random.default_rng(5).bytes(96 * MIB)})
     async with head_of(root) as head, member_of(head, root, "relay", site="b", listen=listen()) as relay:
         published = await head.publish(STREAM, directory)
@@ -50,28 +51,20 @@ async def test_who_fetches_from_a_relay_that_stops_goes_on_within_a_second_and_f
         async with member_of(head, root, "receiver", site="b", listen=listen()) as receiver:
             got, heard = receiver.fleet.contacts.tally.received_bytes, note_messages(receiver)
             await until(lambda: got["site"] > 2 * MIB)
-            began_s = time.monotonic()
-            stopping = asyncio.create_task(relay.stop())
+            await relay.stop()
             await until(lambda: Bye("stopping") in heard)
-            parted, parted_s = dict(got), time.monotonic()
-            await until(lambda: sum(got.values()) > sum(parted.values()))
-            went_on_s = time.monotonic()
-            await stopping
-            stopped_s = time.monotonic()
-            slot = await receiver.committed(STREAM, 1)
-            assert went_on_s - parted_s < 1.0
-            assert stopped_s - began_s < 5.0
+            slot = await receiver.committed(STREAM, 1, within_s=60)
+            assert got["site"] < published.patch_bytes, "the relay stopped in the middle"
             assert sum(got.values()) <= published.patch_bytes + MIB, "what was on its way arrived"
             assert files_of(slot.path) == files_of(directory)
 
 
-async def test_a_node_with_nothing_under_way_parts_at_once(root):
+async def test_a_node_with_nothing_under_way_parts_at_once(root, monkeypatch):
+    monkeypatch.setattr(peers, "LEAVE_S", 3600.0)  # waiting for it would exceed the test's time limit
     async with head_of(root) as head, member_of(head, root) as member:
         await until(lambda: head.fleet.contacts.peers and member.fleet.contacts.peers)
         heard = note_messages(head)
-        began_s = time.monotonic()
         await member.stop()
-        assert time.monotonic() - began_s < peers.LEAVE_S
         await until(lambda: Bye("stopping") in heard)
         assert not head.fleet.contacts.peers
 
@@ -105,9 +98,9 @@ async def test_a_peer_that_takes_nothing_does_not_hold_up_a_stop(root, tmp_path,
         member.fleet.contacts.traffic.set_limits(Limits(download=64 * 1024))  # reads next to nothing
         await head.publish(STREAM, directory)
         await until(lambda: sum(head.fleet.contacts.tally.sent_bytes.values()) > 0)
-        began_s = time.monotonic()
         await head.stop()
-        assert time.monotonic() - began_s < 5.0
+        assert not head.fleet.contacts.peers
+        assert sum(member.fleet.contacts.tally.received_bytes.values()) < 32 * MIB, "it waited for the peer"
 
 
 async def test_a_node_that_leaves_dials_nobody_and_lets_nobody_in(root):

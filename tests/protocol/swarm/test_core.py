@@ -107,6 +107,24 @@ def test_the_head_leaves_after_one_copy_is_out_and_the_others_finish():
     world.until(lambda: world.all_have(version), 30)
 
 
+@pytest.mark.parametrize("seed", range(4))
+def test_a_download_continues_within_a_second_after_its_relay_stops(seed):
+    world = World(seed)
+    head, relay = world.fleet(b=1)
+    world.run(5)
+    version = world.publish(head, chunks=40)
+    world.until(lambda: relay.has(version), 10)
+    relay.uplink = 100_000.0
+    late = world.add("late", "b")
+    world.until(lambda: len(late.store.keys() & version.chunks.keys()) >= 2, 10)
+    missing = version.chunks.keys() - late.store.keys()
+    assert len(missing) > 20
+    relay.stop()
+    assert world.until(lambda: missing & late.store.keys(), 10) < 1.0
+    world.until(lambda: late.has(version), 10)
+    assert {world.received[late.name, name] for name in version.chunks} == {1}
+
+
 def test_a_late_joiner_gets_everything():
     world = World()
     head, *_ = world.fleet(a=2, b=2)
