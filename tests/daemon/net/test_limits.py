@@ -47,12 +47,14 @@ async def test_a_member_keeps_committing_while_versions_are_published_faster_tha
     async with head_of(root) as head, member_of(head, root) as member:
         await head.publish(STREAM, checkpoint(tmp_path, 1))
         await member.committed(STREAM, 1)
-        member.fleet.contacts.traffic.set_limits(Limits(download=4 * MB))  # a version takes a second
-        reached_while_behind = set()
+        rate, reached_while_behind = 16 * MB, set()
         for number in range(2, 60):
             await head.publish(STREAM, checkpoint(tmp_path, number))
             if (reached := member.node.replicas[STREAM].current().version) < number - 1:
                 reached_while_behind.add(reached)
+            else:  # slow the link down until it is slower than this machine's publishes
+                rate = rate * 2 // 3
+                member.fleet.contacts.traffic.set_limits(Limits(download=rate))
             if len(reached_while_behind) == 4:
                 break
             await asyncio.sleep(0.3)
