@@ -116,7 +116,16 @@ def _install_vllm_for_cpu(venv: Path) -> None:
         cpu = _site_packages(venv) / "vllm/platforms/cpu.py"
         _edit(cpu, r"if cls.get_cpu_architecture\(\) == CpuArchEnum.X86 and not HAS_TRITON:", "if False:")
         _edit(cpu, r"(return not HAS_TRITON) and cls.get_cpu_architecture.*", r"\1")
+        _hide_avx512(_site_packages(venv) / "vllm")
         _compile_vllm_kernels(venv, csrc, headers)
+
+
+def _hide_avx512(package: Path) -> None:
+    """Make vLLM take its AVX2 paths on every CPU. It would otherwise look for kernels that are not built here."""
+    for path in package.rglob("*.py"):
+        text, count = re.subn(rb"torch\.cpu\._is_(?:avx512|amx)\w*_supported\(\)", b"False", path.read_bytes())
+        if count:
+            path.write_bytes(text)
 
 
 def _compile_vllm_kernels(venv: Path, csrc: Path, headers: Path) -> None:
