@@ -32,4 +32,4 @@ def _problem(status: StreamStatus | None, query: ReadinessQuery) -> str | None:
         return "nothing committed yet"
     if query.tolerates(status.lag, status.lag_s):
         return None
-    return f"{status.state}, {status.lag} versions behind for {status.lag_s:.0f} s"
+    return f"{status.state}, {status.lag} version{'' if status.lag == 1 else 's'} behind for {status.lag_s:.0f} s"

@@ -1,6 +1,7 @@
 """GET /readyz and the probe, on running nodes."""
 
 import asyncio
+import time
 
 import pytest
 from daemon.single import member_of, until
@@ -43,7 +44,13 @@ async def test_a_probe_tolerates_the_lag_that_it_names(head, member, root, monke
         if step < 2:  # leases on both slots keep the member at version 2
             await member.committed("qwen", step + 1)
             await member.node.service.lease("qwen", step + 1, 600)
-    await until(lambda: member.node.service.status("qwen").lag == 2)
+    service = member.node.service
+    await until(lambda: any(each.version == 4 and "announced" in each.moments for each in service.lives("qwen")))
+    announced_s = time.monotonic()
+    await asyncio.sleep(0.01)
+    waited_s = time.monotonic() - announced_s
+    assert service.status("qwen").lag_s >= waited_s  # counted from the announcement, not from the first query
+    await until(lambda: service.status("qwen").lag == 2)
     monkeypatch.setenv("PATCHSWARM_SOCKET", str(member.config.local.socket))
     for flags, code in {
         "": 1,
