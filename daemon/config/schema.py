@@ -24,7 +24,7 @@ from .units import Rate, Size, is_wildcard, parse_address, with_port
 DEFAULT_PORT: Final = 7340
 
 VERSION: Final = 1
-"""Of what the keys mean. Raised when a key changes its meaning or goes, so that an old file is not misread."""
+"""The schema version. Raise it when a key is removed or changes its meaning, so that old files are not misread."""
 
 
 def _doc(description: str) -> msgspec.Meta:
@@ -62,8 +62,8 @@ class Node(Section, frozen=True):
         tuple[str, ...],
         msgspec.Meta(max_length=8),
         _doc(
-            "HOST:PORTs under which others reach this node, or HOSTs, with the port that it listens on. "
-            "Empty: the listen address, or none if that is a wildcard."
+            "Addresses that peers dial, as HOST:PORT, or HOST for the listening port. "
+            "Empty: the listen address, unless that is a wildcard."
         ),
     ] = ()
     seeds: Annotated[tuple[str, ...], _doc("HOST:PORTs of nodes to dial first.")] = ()
@@ -71,8 +71,7 @@ class Node(Section, frozen=True):
         tuple[str, ...],
         msgspec.Meta(max_length=64),
         _doc(
-            "Networks, as 169.254.7.0/24, to which other nodes may send this one although they are loopback, "
-            "link-local or reserved."
+            "Loopback, link-local or reserved networks in which peers may be dialed anyway, such as '169.254.7.0/24'."
         ),
     ] = ()
     name: Annotated[
@@ -86,7 +85,7 @@ class Node(Section, frozen=True):
             parse_address(address)
         for address in (*self.addresses, *self.seeds):
             if is_wildcard(parse_address(address)[0]):
-                raise ValueError(f"{address!r} is a wildcard, no address that others can dial")
+                raise ValueError(f"{address!r} is a wildcard, which peers cannot dial; write this host's address")
 
     @property
     def addresses(self) -> tuple[str, ...]:
@@ -98,22 +97,22 @@ class Node(Section, frozen=True):
 
 
 class Storage(Section, frozen=True):
-    """Slots, versions and checking."""
+    """Local checkpoints, retention and verification."""
 
     slot_dir: Annotated[
         Path,
-        _doc("Folder of the checkpoints, as <slot_dir>/<stream>/v<N>; relative to the home. RAM for large models."),
+        _doc("Directory for checkpoints (<slot_dir>/<stream>/v<N>), relative to the home. Use RAM for large models."),
     ] = Path("slots")
-    slots: Annotated[Count, _doc("Checkpoints kept materialised per stream: 2 alternate, 1 where space is tight.")] = 2
+    slots: Annotated[Count, _doc("Full copies of the checkpoint per stream. With 1, updates are applied in place.")] = 2
     memory_limit: Annotated[Size, _doc("Memory limit for chunks and patches in flight.")] = Size(512 * 1024 * 1024)
     retain_versions: Annotated[Count, _doc("Versions per stream whose chunks are kept for others to fetch.")] = 16
     retain_bytes: Annotated[Size, _doc("Size limit of those chunks per stream; 0 for no limit.")] = Size(0)
     retain_age_s: Annotated[
-        Seconds, _doc("How long such chunks are kept since this daemon first had them, in seconds; 0 for no limit.")
+        Seconds, _doc("Age limit of those chunks in seconds, from when this daemon got them; 0 for no limit.")
     ] = 0.0
     verify: Annotated[
         Literal["background", "full"],
-        _doc("What verifies a version before its commit: 'background' signed checksums, 'full' BLAKE3 hashes."),
+        _doc("Check before a commit: 'background' uses signed checksums and hashes later; 'full' waits for BLAKE3."),
     ] = "background"
     verify_every_s: Annotated[Seconds, _doc("Each slot is checked in full again at least this often, in seconds.")] = (
         3600.0
@@ -126,8 +125,8 @@ class Storage(Section, frozen=True):
     min_interval_s: Annotated[
         Seconds | Literal["auto"],
         _doc(
-            "Minimum time between two commits of one stream, in seconds; versions in between are applied in one go. "
-            "'auto': on a disk and while nobody reads the stream, the time to write the model at 1 GB/s."
+            "Minimum seconds between two commits of a stream; versions in between are applied together. "
+            "'auto' waits only for slots on disk that nobody reads: 1 s per GB of model."
         ),
     ] = "auto"
 
@@ -153,17 +152,17 @@ class Stream(Section, frozen=True):
 
     base: Annotated[
         Path | None,
-        _doc("A checkpoint directory that is here already: saves the first transfer when its digests match."),
+        _doc("A local copy of the base model. If its hashes match, the first transfer is skipped."),
     ] = None
     anchor_every: Annotated[
         int,
         msgspec.Meta(ge=0, le=512),
-        _doc("On the head: versions between cumulative patches; 0 for never."),
+        _doc("On the head: versions between cumulative patches, which speed up catching up; 0 for never."),
     ] = 16
     full_every: Annotated[
         int,
         msgspec.Meta(ge=0, le=512),
-        _doc("On the head: versions between snapshots; 0 makes one only when the patch chain grows long."),
+        _doc("On the head: versions between full snapshots; 0 makes one only when the patch chain grows long."),
     ] = 0
     keep_replica: Annotated[
         bool, _doc("On a trainer node of a sharded stream: also keep whole versions, for an engine on this host.")
@@ -184,7 +183,7 @@ class Local(Section, frozen=True):
         _doc("What other users may do on the socket; the daemon's own user and root may do everything."),
     ] = ("read", "publish")
     token_file: Annotated[
-        Path, _doc("File with the bearer token with which TCP callers may read and lease; relative to the home.")
+        Path, _doc("File with the bearer token that allows reading and leasing over TCP; relative to the home.")
     ] = Path("token")
     publish_token_file: Annotated[Path, _doc("Token file that also allows publishing over TCP.")] = Path(
         "token-publish"
@@ -212,13 +211,13 @@ class Gateway(Section, frozen=True):
     """The gateway in front of this host's inference engine."""
 
     listen: Annotated[
-        str, _doc("HOST:PORT where the daemon serves it; '' for none. 'patchswarm gateway' serves it by itself.")
+        str, _doc("HOST:PORT of a gateway inside the daemon; '' for none. 'patchswarm gateway' runs one separately.")
     ] = ""
     engine: Annotated[
         Literal["sglang", "vllm", "openai", "none"],
         _doc("The engine type; 'none' on the other hosts of an engine that is spread over several."),
     ] = "sglang"
-    engine_url: Annotated[str, _doc("Where the engine answers, for example 'http://127.0.0.1:30000'.")] = ""
+    engine_url: Annotated[str, _doc("The engine's URL, for example 'http://127.0.0.1:30000'.")] = ""
     stream: Annotated[str, _doc("The stream of the model's weights; '' when only adapters are followed.")] = ""
     loras: Annotated[tuple[str, ...], _doc("LoRA adapters, each as NAME=STREAM.")] = ()
     commit_mode: Annotated[
@@ -230,13 +229,15 @@ class Gateway(Section, frozen=True):
     ] = 0
     max_lag_s: Annotated[Seconds, _doc("Not ready when behind for longer than this, in seconds; 0 for no limit.")] = 0.0
     patience_s: Annotated[
-        Seconds, _doc("How long a request waits for its version when it does not say, in seconds.")
+        Seconds, _doc("Default time that a request waits for the version it requires, in seconds.")
     ] = 30.0
-    drain_s: Annotated[Seconds, _doc("How long requests may hold a new version back before they are cut.")] = 120.0
+    drain_s: Annotated[Seconds, _doc("Seconds that running requests may delay an update before they are aborted.")] = (
+        120.0
+    )
     load_timeout_s: Annotated[Seconds, _doc("Longest time that the engine may take to load a version.")] = 600.0
     read_timeout_s: Annotated[Seconds, _doc("Read timeout for the engine's responses.")] = 3600.0
     body_limit: Annotated[Size, _doc("Largest request body.")] = Size(256 * 1024 * 1024)
-    reload_path: Annotated[str, _doc("Path where an engine of kind 'openai' is told of new weights; '' for none.")] = ""
+    reload_path: Annotated[str, _doc("URL path that makes an 'openai' engine load new weights; '' for none.")] = ""
     group: Annotated[
         tuple[str, ...],
         msgspec.Meta(max_length=64),
@@ -303,7 +304,7 @@ class Limits(Section, frozen=True):
         Count | Literal["auto"],
         _doc(
             "Threads that encode, rebuild or verify one version. "
-            "'auto': on the head one for each core; elsewhere a quarter of the cores, two at least."
+            "'auto': one per core on the head; elsewhere a quarter of the cores, but at least two."
         ),
     ] = "auto"
     congestion: Annotated[
@@ -323,19 +324,19 @@ class Limits(Section, frozen=True):
 
 
 class Mirror(Section, frozen=True):
-    """A store that the publisher fills, for nodes that find no peer with what they need."""
+    """An object store that the head fills, and that nodes read when no peer has a version."""
 
     url: Annotated[
         str,
         _doc(
-            "s3://BUCKET/PATH, gs://…, az://…, file:///DIR, or https://HOST/PATH which is only read; '' for none. "
+            "s3://BUCKET/PATH, gs://…, az://…, file:///DIR, or https://HOST/PATH (read-only); '' for none. "
             "Credentials come from the environment."
         ),
     ] = ""
     poll_s: Annotated[
         float,
         msgspec.Meta(ge=0.1, le=86400),
-        _doc("How often a node that reaches no other one looks there for what is new, in seconds."),
+        _doc("Seconds between polls of the mirror while no peer can supply a version."),
     ] = 5.0
 
     def __post_init__(self) -> None:
@@ -373,8 +374,9 @@ class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         """The configuration that TOML `text` gives to `home`. Raises ConfigError naming file and key."""
         where = str(home.config)
         raw = load_tables(text, where)
-        _check_version(raw.pop("config_version", VERSION), where)  # files of the first days do not say
+        _check_version(raw.pop("config_version", VERSION), where)  # older files have none
         sections = _sections()
+        _refuse_misplaced(raw, where)
         refuse_unknown(raw, [*sections, "stream"], where, "")
         values: dict[str, Any] = {
             name: convert(raw.get(name, {}), kind, where, name) for name, kind in sections.items()
@@ -387,6 +389,23 @@ class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
                 raise ConfigError(f"{where}: stream.{name}: {error}") from None
         values["stream"] = {name: convert(table, Stream, where, f"stream.{name}") for name, table in streams.items()}
         return _resolve(cls(**values), home.root)
+
+
+def _refuse_misplaced(raw: Mapping[str, Any], where: str) -> None:
+    """Raise ConfigError for a valid key under the wrong header, as after appending a line to the file."""
+    keys = {name: set(kind.__struct_fields__) for name, kind in _sections().items()}
+    for section, table in (("", raw), *raw.items()):
+        for key, value in table.items() if isinstance(table, dict) else ():
+            if key in keys.get(section, ()):
+                continue
+            if isinstance(value, dict):
+                places = [f"[stream.{key}]"] if section == "streams" else []
+            else:
+                places = [f"[{name}]" for name, own in keys.items() if key in own]
+                places += ["[stream.NAME]"] if key in Stream.__struct_fields__ else []
+            if places and (section or key != "stream"):
+                name = f"{section}.{key}" if section else key
+                raise ConfigError(f"{where}: unknown key {name}", remedy=f"move it under {' or '.join(places)}")
 
 
 def _resolve(config: Config, root: Path) -> Config:

@@ -67,7 +67,11 @@ def _syntax_advice(text: str, error: str) -> str:
         return "replace the non-breaking space on that line with a plain one"
     if "overwrite" in error or "twice" in error:
         return "keep each table and key once"
-    return 'put text and values with units in straight quotes, as in key = "16GiB"' if "=" in line else "correct it"
+    if "=" not in line:
+        return "write each line as [section], key = value or # comment"
+    if re.search(r"=\s*(true|false|yes|no|on|off)\s*(#|$)", line, re.IGNORECASE):
+        return "write true or false, in lower case"
+    return 'put text and values with units in straight quotes, as in key = "16GiB"'
 
 
 def suspicious_values(path: Path) -> Iterator[str]:
@@ -80,6 +84,25 @@ def suspicious_values(path: Path) -> Iterator[str]:
         value = str(tables.get(section, {}).get(key, ""))
         if value.isdecimal() and 0 < int(value) < 10_000:
             yield f"{section}.{key} = {value} is read as bytes; add a unit, as in '{value}MiB'"
+    for key, value in _strings(tables):
+        if value != value.strip():
+            yield f"{key} = {value!r} begins or ends with a space, which is part of the value; remove it"
+        if value.startswith("$") or "${" in value:
+            yield f"{key} = {value!r} is used as written; environment variables are not expanded"
+        if key in {"node.advertise", "node.seeds"} and "," in value:
+            yield f'{key} = {value!r} is read as one address; write a list, as in ["a:7340", "b:7340"]'
+
+
+def _strings(value: object, key: str = "") -> Iterator[tuple[str, str]]:
+    """Yield every string in parsed TOML, with its dotted key."""
+    if isinstance(value, str):
+        yield key, value
+    elif isinstance(value, list):
+        for each in value:
+            yield from _strings(each, key)
+    elif isinstance(value, dict):
+        for name, each in value.items():
+            yield from _strings(each, f"{key}.{name}" if key else name)
 
 
 def keys_of(kind: type[msgspec.Struct]) -> list[tuple[str, object, str]]:
@@ -102,7 +125,7 @@ def to_toml(value: object) -> str:
 
 
 def refuse_unknown(table: object, known: list[str], where: str, path: str) -> None:
-    """Raise ConfigError for a key that is not `known`, with those that look like it. `where` is the file."""
+    """Raise ConfigError for a key that is not `known`, and suggest similar ones. `where` is the file."""
     for key in table if isinstance(table, dict) else []:
         if key not in known:
             near = difflib.get_close_matches(key, known, n=2)
@@ -111,7 +134,7 @@ def refuse_unknown(table: object, known: list[str], where: str, path: str) -> No
 
 
 def convert(table: object, kind: Any, where: str, path: str) -> Any:
-    """What stands under `path` in the file `where`, as `kind`. Raises ConfigError naming file and key."""
+    """Convert the table at `path` in the file `where` to `kind`. Raises ConfigError naming file and key."""
     if isinstance(kind, type) and issubclass(kind, msgspec.Struct):
         refuse_unknown(table, [field.name for field in msgspec.structs.fields(kind)], where, f"{path}.")
         if isinstance(table, dict):
@@ -127,11 +150,22 @@ def convert(table: object, kind: Any, where: str, path: str) -> Any:
         message, _, inner = str(error).partition(" - at `$")
         message = message.replace("`object`", "a table")
         key = inner.removesuffix("`")
-        if message.startswith("Invalid enum value"):
-            message += f"; choose {' or '.join(map(repr, _choices(get_type_hints(kind)[key[1:].partition('[')[0]])))}"
-        # Errors from our own parsers already show a valid form.
-        remedy = "write what its comment says it takes" if message.startswith("Expected") else ""
+        remedy = _value_advice(message, kind, key.removeprefix(".").partition("[")[0])
         raise ConfigError(f"{where}: {path}{key}: {message}", remedy=remedy) from None
+
+
+def _value_advice(message: str, kind: Any, key: str) -> str:
+    """Return the form to use after a validation error; "" for errors of our own parsers, which already show it."""
+    if message.startswith("Invalid enum value"):
+        hint = get_type_hints(kind)[key]
+        number = " or a number without quotes" if {int, float} & set(get_args(hint)) else ""
+        return f"choose {' or '.join(map(repr, _choices(hint)))}{number}"
+    if not message.startswith("Expected"):
+        return ""
+    if not key:
+        return "write it as a header in brackets, with its keys on the lines below"
+    default = next(default for name, default, _ in keys_of(kind) if name == key)
+    return f"write it like the default, {key} = {to_toml(default)}"
 
 
 def _normalize(key: str, value: object, hint: Any) -> object:

@@ -112,7 +112,8 @@ def test_a_node_advertises_what_others_can_dial(home, text, addresses):
     assert Config.parse(f"[node]\n{text}", home).node.addresses == addresses
 
 
-TYPED = "; write what its comment says it takes"
+TABLE = "; write it as a header in brackets, with its keys on the lines below"
+LIKE = "; write it like the default, "
 
 
 @pytest.mark.parametrize(
@@ -122,11 +123,17 @@ TYPED = "; write what its comment says it takes"
         ("[node]\nsites = 'a'", "unknown key node.sites; did you mean site or seeds?"),
         ("[log]\nxyz = 1", "unknown key log.xyz; use one of level, format, or remove it"),
         ("[stream.qwen]\nbas = '/x'", "unknown key stream.qwen.bas; did you mean base?"),
-        ("[node]\nsite = 3", "node.site: Expected `str`, got `int`" + TYPED),
-        ("node = 3", "node: Expected a table, got `int`" + TYPED),
-        ("stream = 3", "stream: Expected a table, got `int`" + TYPED),
-        ("[storage]\nslots = 0", "storage.slots: Expected `int` >= 1" + TYPED),
-        ("[storage]\nverify_every_s = -1", "storage.verify_every_s: Expected `float` >= 0.0" + TYPED),
+        ("[node]\nsite = 3", "node.site: Expected `str`, got `int`" + LIKE + 'site = ""'),
+        ("node = 3", "node: Expected a table, got `int`" + TABLE),
+        ("stream = 3", "stream: Expected a table, got `int`" + TABLE),
+        ("[storage]\nslots = 0", "storage.slots: Expected `int` >= 1" + LIKE + "slots = 2"),
+        ("[node]\nseeds = [1]", "node.seeds[0]: Expected `str`, got `int`" + LIKE + "seeds = []"),
+        ("[limits]\nthreads = '4'", "limits.threads: Invalid enum value '4'; choose 'auto' or a number without quotes"),
+        ("[log]\nupload = '1Gbps'", "unknown key log.upload; move it under [limits]"),
+        ("listen = ':7340'", "unknown key listen; move it under [node] or [gateway]"),
+        ("[stream]\nbase = '/x'", "unknown key stream.base; move it under [stream.NAME]"),
+        ("[streams.qwen]\nbase = '/x'", "unknown key streams.qwen; move it under [stream.qwen]"),
+        ("[mirror]\npoll_s = 0", "mirror.poll_s: Expected `float` >= 0.1" + LIKE + "poll_s = 5.0"),
         (
             "[log]\nlevel = 'loud'",
             "log.level: Invalid enum value 'loud'; choose 'debug' or 'info' or 'warning' or 'error'",

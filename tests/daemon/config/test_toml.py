@@ -59,6 +59,8 @@ def test_stream_names_with_dots_need_no_quotes(tmp_path):
         ("[stream.'Qwen/Qwen3-8B']", "try 'Qwen-Qwen3-8B'"),
         ("[stream.a.b]\n[stream.'a.b']", "quoted and an unquoted"),
         ("log.level =\u00a0'info'", "non-breaking space"),
+        ("stream.a.keep_replica = True", "true or false, in lower case"),
+        ("[node]\nsite: a", "key = value"),
         ("[log]\n[log]\n", "each table and key once"),
     ],
 )
@@ -73,6 +75,23 @@ def test_ambiguous_values_get_a_warning(tmp_path):
         "limits.upload",
         "storage.retain_bytes",
     ]
+
+
+@pytest.mark.parametrize(
+    ("key", "value", "warning"),
+    [
+        ("storage.slot_dir", "'$SCRATCH/slots'", "not expanded"),
+        ("stream.qwen.base", "'/models/${NAME}'", "not expanded"),
+        ("storage.slot_dir", "' /dev/shm/slots'", "with a space"),
+        ("node.site", "'us-east/a '", "with a space"),
+        ("node.advertise", "['a,b']", "one address"),
+    ],
+)
+def test_text_that_is_taken_literally_gets_a_warning(tmp_path, key, value, warning):
+    load(tmp_path, f"{key} = {value}")
+    (found,) = suspicious_values(tmp_path / "config.toml")
+    assert found.startswith(f"{key} = ")
+    assert warning in found
 
 
 def test_a_daemon_reads_utf8_under_an_ascii_locale(root):
