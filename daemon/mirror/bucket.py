@@ -182,6 +182,11 @@ _CAUSES: Final = {
     "incorrectly configured region": "the bucket is not in AWS_REGION",
     "/latest/api/token": "no credentials in the environment and no instance role (~/.aws is not read)",
     "Connection refused": "connection refused",
+    "failed to lookup address": "the server's name does not resolve",
+    "InvalidContentType": "the server does not speak TLS, so its address may need http://",
+    "InvalidCertificate": "the server's TLS certificate is not trusted",
+    "kind: Timeout": "the request timed out",
+    "EmptySegment": "the path contains '//'",
     "No space left on device": "no space left on device",
     "Read-only file system": "read-only file system",
 }

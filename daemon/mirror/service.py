@@ -60,6 +60,8 @@ class MirrorService:
 
     def problems(self) -> list[str]:
         """Return the current mirror problems, one line each."""
+        if unusable := self._failures.get("check"):
+            return [unusable]  # every stream fails for the same reason
         written = [] if self._writer is None else self._writer.problems()
         return [*self._failures.values(), *written, *self._parts.problems, *self._reader.problems()]
 

@@ -8,10 +8,11 @@ from typing import Final
 from urllib.parse import urlsplit
 
 WEB: Final = ("http", "https")
-"""Schemes of stores that are only read."""
+"""Schemes of read-only stores."""
 
 SCHEMES: Final = ("s3", "gs", "az", "file", *WEB)
 
+_HAS_CREDENTIALS: Final = "url holds credentials or a query: set credentials in the environment (docs/mirror.md)"
 _AWS_KEYS: Final = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY")
 _ENDPOINT_VARIABLES: Final = {
     "s3": ("AWS_ENDPOINT", "AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3"),
@@ -21,10 +22,19 @@ _ENDPOINT_VARIABLES: Final = {
 
 
 def check_url(url: str) -> None:
-    """Raise ValueError unless `url` is one that a mirror may have. What it says quotes no credentials."""
+    """Raise ValueError unless `url` is a valid mirror URL. The message never quotes credentials."""
+    try:
+        _check_parts(url)
+    except ValueError:
+        if "@" in url:  # a "/" in a secret key ends the host early, so the parser does not see a password
+            raise ValueError(_HAS_CREDENTIALS) from None
+        raise
+
+
+def _check_parts(url: str) -> None:
     parts = urlsplit(url)
     if parts.username or parts.password or parts.query or parts.fragment:
-        raise ValueError("url holds credentials or a query: give them in the environment, as docs/mirror.md says")
+        raise ValueError(_HAS_CREDENTIALS)
     if parts.scheme not in SCHEMES:
         raise ValueError(
             f"url {url!r} is not supported: write s3://BUCKET/PATH, gs://…, az://…, file:///DIR or https://…"

@@ -109,6 +109,16 @@ async def test_credentials_are_in_no_error(unfriendly, monkeypatch):
 
 
 @pytest.mark.parametrize(
+    ("scheme", "path", "cause"), [("https", "p", "does not speak TLS"), ("http", "p//q", "contains '//'")]
+)
+async def test_a_typo_is_reported_with_its_cause(unfriendly, monkeypatch, scheme, path, cause):
+    for name, value in {**S3_ENVIRONMENT, "AWS_ENDPOINT_URL": unfriendly.replace("http", scheme)}.items():
+        monkeypatch.setenv(name, value)
+    with pytest.raises(BucketError, match=cause):
+        await Bucket(f"s3://{S3_BUCKET}/{path}").check()
+
+
+@pytest.mark.parametrize(
     ("url", "says"),
     [
         ("ftp://host/path", "is not supported"),
@@ -119,6 +129,9 @@ async def test_credentials_are_in_no_error(unfriendly, monkeypatch):
         ("http://127.0.0.1:90x0/path", "malformed host or port"),
         ("http://127.0.0.1:99999/path", "malformed host or port"),
         ("https://user:hush@host/path", "holds credentials"),
+        ("s3://KEY:hush/hush@bucket/path", "holds credentials"),
+        ("https://user:hush/hush@host/path", "holds credentials"),
+        ("s4://KEY:hush/hush@bucket", "holds credentials"),
         ("https://host/path?signature=hush", "holds credentials"),
     ],
 )
@@ -129,7 +142,7 @@ def test_a_url_that_cannot_be_is_refused_with_the_configuration(url, says, tmp_p
 
 
 @pytest.mark.parametrize(
-    "url", ["s3://b", "gs://b/p", "az://b/p", "file:///srv/mirror", "https://host", "http://h:8/p"]
+    "url", ["s3://b", "gs://b/me@lab", "az://b/p", "file:///srv/mirror", "https://host", "http://h:8/p"]
 )
 def test_urls_of_every_kind_are_taken(url):
     check_url(url)

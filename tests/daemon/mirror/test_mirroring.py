@@ -429,12 +429,14 @@ async def test_a_mirror_that_never_answers_holds_up_no_publish(root, monkeypatch
 async def test_a_mirror_that_is_missing_is_filled_when_it_appears(root, monkeypatch):
     for module in (reader, writer):
         monkeypatch.setattr(module, "MAX_WAIT_S", 0.1)
+    monkeypatch.setattr(service, "RETRY_S", 0.1)
     place = Place(root / "mount")
     head_home, head_config = a_head(root, place)
     async with Single(head_home, head_config).running() as head:
         await published(head, root, 0)
-        await until(lambda: any("is not mirrored" in each for each in head.node.service.node().problems))
-        assert all("no such directory" in each for each in head.node.service.node().problems)
+        await until(head.node._mirroring._writer.problems)
+        (problem,) = head.node.service.node().problems  # not repeated for each stream
+        assert "no such directory" in problem
         place.folder.mkdir()
         await mirrored_up_to(head, 1)
         await until(lambda: not head.node.service.node().problems)
@@ -506,7 +508,7 @@ async def test_a_typo_in_the_environment_is_reported_and_stops_nothing(
     async with Single(*a_head(root, Place(root, "s3://weights"))).running() as head:
         await until(lambda: has_problem(head, name if validated else "the mirror is unusable"))
         await published(head, root, 0)
-        await until(lambda: has_problem(head, "is not mirrored"))
+        await until(head.node._mirroring._writer.problems)
         assert await published(head, root, 1) == 2
 
 
