@@ -55,7 +55,13 @@ def check_right(request: web.Request, right: Right) -> None:
     granted: Right = _granted.get(Right.NONE)
     if right not in granted:
         name = str(right.name).lower()
-        raise ForbiddenError(f"{request.method} {request.path[:200]} requires the {name!r} permission")
+        if isinstance(request.get_extra_info("sockname"), tuple):
+            remedy = (
+                f"send the token from the home's file '{'token-admin' if Right.ADMIN in right else 'token-publish'}'"
+            )
+        else:
+            remedy = f"run as root or the daemon's user, or add {name!r} to local.socket_rights"
+        raise ForbiddenError(f"{request.method} {request.path[:200]} requires the {name!r} permission", remedy=remedy)
 
 
 def token_guard(tokens: Mapping[str, Right], open_path: str) -> Guard:

@@ -83,6 +83,15 @@ async def test_another_user_on_the_socket_has_what_is_configured(tmp_path, root,
             assert (status == 403) == (right not in others), (others, status)
 
 
+async def test_a_refusal_names_the_remedy_for_its_transport(tmp_path, root, monkeypatch):
+    monkeypatch.setattr(auth, "_user", lambda _: 54321)
+    request = "POST", "/v1/streams/qwen/verify"
+    async with api(tmp_path, root, others=Right.PUBLISHER) as running:
+        (_, tcp), (_, unix) = await over_tcp(running, *request, token=READ), await over_unix(running, *request)
+    assert json.loads(tcp)["remedy"] == "send the token from the home's file 'token-admin'"
+    assert json.loads(unix)["remedy"] == "run as root or the daemon's user, or add 'admin' to local.socket_rights"
+
+
 async def test_the_own_user_may_do_everything_on_the_socket(tmp_path, root):
     async with api(tmp_path, root, others=Right.NONE) as running:
         for method, path, _ in RAISES:
