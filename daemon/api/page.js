@@ -99,19 +99,19 @@ function showSummary(fleet, status, hosts) {
   const online = hosts.filter(host => host.online);
   const engines = online.filter(host => host.role !== "worker");
   const lagging = online.filter(host => host.rank <= 1), problems = online.filter(host => host.problem).length;
-  const share = (name, all, test) => {
+  const share = (name, all, test, note) => {
     const count = all.filter(test).length;
-    return fact(name, `${count} of ${all.length}`, count && count === all.length ? "good" : "wait");
+    return fact(name, `${count} of ${all.length}`, count && count === all.length ? "good" : "wait", note);
   };
   const age = status.current?.committed_at && `${duration(Math.max(Date.now() / 1000 - status.current.committed_at, 0))} ago`;
   show(at("now"), [
     fact("Latest version", version(fleet.latest), "", status.lag ? "" : [status.current?.label, age].filter(Boolean).join(", ")),
     engines.some(host => host.engine)
-      ? share("Hosts serving it", engines, host => host.engine && !host.behind)
+      ? share("Hosts serving it", engines, host => host.engine && !host.behind, "loaded in the engine")
       : fact("Hosts serving it", NONE, "soft", "no gateway reports"),
-    share("Hosts that committed it", online, host => host.lag === 0),
+    share("Hosts that committed it", online, host => host.lag === 0, "files are complete"),
     fact("Lagging", lagging.length, problems ? "bad" : lagging.length ? "wait" : "", problems ? `${problems} with a problem` : ""),
-    fact("Departed", hosts.length - online.length),
+    fact("Departed", hosts.length - online.length, "", "stopped or unreachable"),
   ]);
   document.title = `${fleet.stream} ${version(fleet.latest)} · patchswarm`;
 }
@@ -156,13 +156,14 @@ function showHosts() {
   const text = host => [host.name, host.node.slice(0, 10), host.site, host.state, host.group].join(" ").toLowerCase();
   const found = view.hosts.filter(host => words.every(word => text(host).includes(word)));
   found.sort((a, b) => a.rank - b.rank || b.behind - a.behind);
-  const columns = ["Host", "Site", "State", "#Serving", "#Committed", "#Download", "#Rebuild", "#Load", "#Contact", "Gateway"];
+  const columns = ["Host", "Site", "State", "#Serving", "#Committed", "#Download", "#Rebuild", "#Load", "#Last seen", "Gateway"];
   showTable("fleet", columns, (view.allRows ? found : found.slice(0, FIRST_ROWS)).map(host => [
     make("span", { title: `node ${host.node.slice(0, 10)}` }, host.name), host.site || NONE, span(host.tone, host.state),
     version(host.serving), version(host.committed), ...["download", "rebuild", "load"].map(key => duration(host.seconds[key])),
     host.last_contact_s < 1 ? "now" : `${duration(host.last_contact_s)} ago`,
     host.gateways.map(each => each.url + (each.method && ` (${each.method})`)).join("\n") || NONE,
   ]));
+  at("nobody").hidden = found.length > 0 || !view.hosts.length;
   at("more").hidden = found.length <= FIRST_ROWS;
   showText("more", view.allRows ? "Show fewer" : `Show all ${found.length} hosts`);
 }

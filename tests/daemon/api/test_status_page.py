@@ -131,4 +131,6 @@ async def test_3_and_200_hosts_fit_and_the_laggards_come_first(head, root, tmp_p
         assert len(await tab.run(CELLS.format("fleet"))) == 200
         await tab.run("document.querySelectorAll('#sites a')[150].click()")
         assert [row[0] for row in await tab.run(CELLS.format("fleet"))] == ["rollout-150"]
+        await tab.run("at('filter').value = 'typo'; showHosts()")
+        assert await tab.run("at('nobody').checkVisibility()")
         assert tab.complaints == []
