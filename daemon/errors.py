@@ -9,7 +9,7 @@ from typing import ClassVar, Final
 _STEPS: Final = {
     errno.EACCES: "run as its owner, or give this user permission",
     errno.EPERM: "run as its owner, or give this user permission",
-    errno.ENOENT: "check the path, or make what is missing",
+    errno.ENOENT: "check the path, or create it",
     errno.ENOTDIR: "check the path",
     errno.EISDIR: "name a file",
     errno.EEXIST: "choose another name, or move it away",
@@ -96,7 +96,7 @@ class DaemonError(Exception):
 
 
 class BadInputError(DaemonError):
-    """A value, file or token that was is invalid."""
+    """An invalid value, file or token."""
 
     exit = Exit.BAD_INPUT
 
@@ -108,7 +108,7 @@ class HomeError(DaemonError):
 
 
 class ConfigError(HomeError):
-    """config.toml does not say what it may say."""
+    """config.toml is invalid."""
 
 
 class InUseError(DaemonError):
@@ -118,7 +118,7 @@ class InUseError(DaemonError):
 
 
 class UnreachableError(DaemonError):
-    """Nobody answers where somebody should."""
+    """A daemon or issuer does not answer."""
 
     exit = Exit.NOT_RUNNING
 

@@ -146,22 +146,22 @@ def _not_held(stream: str, held: Sequence[int], steps: Sequence[tuple[int, int]]
     """Why these steps cannot be compared: one line that names what is missing and what is here."""
     from ..local.errors import UnknownVersionError
 
-    here = f"held are {', '.join(map(str, sorted(held)))}" if held else "none is held"
+    here = f"it has {', '.join(map(str, sorted(held)))}" if held else "it has none"
     for old, new in steps:
         if new not in held:
             return UnknownVersionError(
-                f"version {new} of {stream!r} is not held here; {here}", remedy="name one of these"
+                f"version {new} of {stream!r} is not on this node; {here}", remedy="name one of these"
             )
         if old == new:
             return UnknownVersionError(
-                f"no version of {stream!r} before {new} is known here; {here}", remedy="give --from"
+                f"this node knows no version of {stream!r} before {new}; {here}", remedy="give --from"
             )
         if old not in held:
             return UnknownVersionError(
-                f"version {old} of {stream!r}, to compare {new} with, is not held here any more; {here}",
-                remedy="keep a lease on it while the next one comes, give --from, or compare copies with --dirs",
+                f"version {old} of {stream!r} is no longer on this node; {here}",
+                remedy=f"run 'patchswarm pull --version {old}' and compare with --dirs, or lease versions to keep them",
             )
-    return UnknownVersionError(f"no version of {stream!r} is held here yet", remedy="wait for one, or use --dirs")
+    return UnknownVersionError(f"no version of {stream!r} is on this node yet", remedy="wait for one, or use --dirs")
 
 
 def _compare(pair: Pair, *, quiet: bool) -> ChangeStats:

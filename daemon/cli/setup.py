@@ -85,7 +85,7 @@ def init(
     multiple=True,
     metavar="HOST:PORT",
     callback=options.addresses,
-    help="An issuer to try before those in the token, such as a head that has moved; repeatable.",
+    help="Enroll at this address first: a head that has moved, or another issuer; repeatable.",
 )
 @options.home
 @click.option(
@@ -194,7 +194,7 @@ def _introduce(home: Home, node_id: bytes, config: Config, *, as_json: bool) -> 
 
 @click.command()
 @options.home
-@click.option("--ttl", "ttl_s", default="24h", type=options.DURATION, help="How long the token is valid.")
+@click.option("--ttl", "ttl_s", default="24h", type=options.POSITIVE_DURATION, help="How long the token is valid.")
 @click.option("--uses", default=1, type=click.IntRange(1, 100_000), help="How many nodes may join with it.")
 @click.option("--list", "listing", is_flag=True, help="Show the invites instead of making one.")
 @click.option("--withdraw", metavar="ID", shell_complete=completers.invites, help="Withdraw an invite, by ID or token.")
@@ -202,8 +202,8 @@ def _introduce(home: Home, node_id: bytes, config: Config, *, as_json: bool) -> 
 def invite(*, home: Home, ttl_s: float, uses: int, listing: bool, withdraw: str | None, as_json: bool) -> None:
     """Print a token for new nodes to join with.
 
-    Run this on the head or another issuer. A single-use token needs this node's daemon when the host joins.
-    A reusable token (--uses 2 or more) works at any issuer.
+    Run this on an issuer: the head, or a node where 'patchswarm issuer' was run. A single-use token needs this
+    node's daemon when the host joins. A reusable token (--uses 2 or more) works at any issuer.
     """
     import time
 

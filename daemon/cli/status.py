@@ -21,7 +21,10 @@ if TYPE_CHECKING:
 @options.home
 @options.socket
 def status(*, watching: bool, as_json: bool, home: Home, socket: Path | None) -> None:
-    """Show the streams, how far behind they are, and the peers."""
+    """Show the streams, how far behind they are, and the peers.
+
+    VERSION is the one on this node. PROVEN means that all its bytes matched the publisher's signed hashes.
+    """
     client = client_of(home, socket)
     if watching:
         from .status_screen import watch
@@ -45,7 +48,10 @@ def status(*, watching: bool, as_json: bool, home: Home, socket: Path | None) ->
 @options.home
 @options.socket
 def peers(*, as_json: bool, home: Home, socket: Path | None) -> None:
-    """List the other nodes of the cluster."""
+    """List the other nodes of the cluster.
+
+    CONNS counts data connections. STRIKES counts a peer's recent late, corrupt or missing chunks.
+    """
     client = client_of(home, socket)
     known = client.peers()
     if as_json:
@@ -113,7 +119,7 @@ def _print_streams(streams: list[StreamStatus]) -> None:
         )
         for s in streams
     ]
-    console.print_columns(("STREAM", "STATE", "VERSION", "HEAD", "LAG", "PROVEN", "PROGRESS"), rows)
+    console.print_columns(("STREAM", "STATE", "VERSION", "LATEST", "LAG", "PROVEN", "PROGRESS"), rows)
     for s in streams:
         if s.last_error:
             click.echo(f"{s.stream}: last error: {console.printable(s.last_error.detail)}")
@@ -145,4 +151,4 @@ def _print_peers(peers: list[PeerStatus], *, with_strikes: bool = False) -> None
         for p in sorted(peers, key=lambda peer: (peer.site, peer.node))
     ]
     strikes = ["STRIKES"] if with_strikes else []
-    console.print_columns(("PEER", "SITE", "LINK", "RTT MS", "UP", "DOWN", "LANES", *strikes, "HEADS"), rows)
+    console.print_columns(("PEER", "SITE", "CONNECTED", "RTT MS", "UP", "DOWN", "CONNS", *strikes, "VERSIONS"), rows)

@@ -73,7 +73,7 @@ def picture(streams: Sequence[StreamStatus], peers: Sequence[PeerStatus], proble
 
 
 def _streams(streams: Sequence[StreamStatus]) -> Table:
-    table = Table("stream", "state", "version", "newest", "behind", "proven", "progress", box=None, header_style="bold")
+    table = Table("stream", "state", "version", "latest", "behind", "proven", "progress", box=None, header_style="bold")
     for s in streams:
         progress: RenderableType = ""
         if s.progress is not None:
@@ -95,7 +95,7 @@ def _streams(streams: Sequence[StreamStatus]) -> Table:
 
 
 def _peers(peers: Sequence[PeerStatus]) -> Table:
-    table = Table("site", "peer", "link", "rtt", "up", "down", "lanes", "has", box=None, header_style="bold")
+    table = Table("site", "peer", "link", "rtt", "up", "down", "conns", "versions", box=None, header_style="bold")
     ordered = sorted(peers, key=lambda peer: (peer.site, peer.node))
     for site, members in groupby(ordered, key=lambda peer: peer.site):
         for number, p in enumerate(members):

@@ -74,7 +74,9 @@ _OUT_OF_TIME: Final = {9, 10}  # OpenSSL's X509_V_ERR_CERT_NOT_YET_VALID and X50
 
 _log: Final = structlog.get_logger(__name__)
 
-_SEE: Final = "check that the issuer's daemon runs and its port is open, or pass --address if it has moved"
+_SEE: Final = (
+    "check that the head's daemon runs and its port is open, or pass --address with its new address or another issuer's"
+)
 _REFUSALS: Final[dict[Reason, str]] = {
     Reason.MALFORMED: "the head could not read the request; run the same patchswarm version at both ends",
     Reason.NOT_ISSUER: "the node at this address cannot enroll others; make the token on the head",
@@ -309,7 +311,8 @@ async def _enroll_anywhere(
             failures.append(error)
     if all(isinstance(each, UnreachableError) for each in failures):
         raise UnreachableError("; ".join(each.args[0] for each in failures), remedy=_SEE)
-    raise RefusedError("; ".join(each.args[0] for each in failures), remedy=failures[-1].remedy)
+    remedy = next(each.remedy for each in failures if isinstance(each, RefusedError))
+    raise RefusedError("; ".join(each.args[0] for each in failures), remedy=remedy)
 
 
 async def _fetch_ca(token: Token, address: str) -> x509.Certificate:
@@ -317,7 +320,7 @@ async def _fetch_ca(token: Token, address: str) -> x509.Certificate:
     async with _exchange(address, tls.joiner_context(None)) as (_, _, greeting):
         if digest(greeting.certificate) != token.authority:
             raise RefusedError(
-                f"{address}: belongs to another cluster than the token; pass --address, or get a new invite"
+                f"{address}: belongs to another cluster than the token", remedy="pass --address, or get a new invite"
             )
         return x509.load_der_x509_certificate(greeting.certificate)
 
@@ -339,9 +342,14 @@ async def _enrol(
                 if node != token.issuer and not (
                     token.grant and issuers.is_issuer(greeting.issuer_proof, node, members)
                 ):
-                    why = "nor another issuer" if token.grant else "and no other accepts a single-use or older token"
+                    if token.grant:
+                        raise RefusedError(
+                            f"{address}: this node cannot enroll hosts",
+                            remedy="pass --address with the head, or with a node where 'patchswarm issuer' was run",
+                        )
                     raise RefusedError(
-                        f"{address}: is not the node that made the token, {why}; pass --address, or get a new invite"
+                        f"{address}: this token works only at the node that created it",
+                        remedy="pass --address with that node, or get a reusable token ('patchswarm invite --uses N')",
                     )
                 public_key = node_key.public_key().public_bytes_raw()
                 possession = Possession(greeting.challenge, token.authority, node, token.invite, public_key)

@@ -212,22 +212,34 @@ def test_verify_shows_what_the_daemon_says_of_its_progress_to_whoever_looks_on(r
 def test_status_shows_streams_errors_and_peers(run, fake):
     assert run("status").stdout.splitlines() == [
         "problem: clock is slow",
-        "STREAM  STATE     VERSION  HEAD  LAG      PROVEN  PROGRESS",
-        "qwen    fetching  7        9     2 (3 s)  yes     fetch 25%",
-        "tiny    waiting   -        -     0        -       -",
+        "STREAM  STATE     VERSION  LATEST  LAG      PROVEN  PROGRESS",
+        "qwen    fetching  7        9       2 (3 s)  yes     fetch 25%",
+        "tiny    waiting   -        -       0        -       -",
         "qwen: last error: no peer had chunk 4",
         "",
-        "PEER        SITE       LINK  RTT MS  UP     DOWN       LANES  HEADS",
-        "ffffffffff  -          no    -       0 B/s  0 B/s      0      -",
-        "eeeeeeeeee  eu-west/b  yes   81.2    0 B/s  2.5 MiB/s  3      qwen 9",
+        "PEER        SITE       CONNECTED  RTT MS  UP     DOWN       CONNS  VERSIONS",
+        "ffffffffff  -          no         -       0 B/s  0 B/s      0      -",
+        "eeeeeeeeee  eu-west/b  yes        81.2    0 B/s  2.5 MiB/s  3      qwen 9",
     ]
+
+
+def test_text_outside_the_locale_is_escaped(tmp_path):
+    arguments = ["init", "--site", "\u6771\u4eac", "--listen", "127.0.0.1:1", "--home", str(tmp_path)]
+    result = CliRunner(charset="latin-1").invoke(app.main, arguments)
+    assert result.exit_code == 0
+    assert r"of site \u6771\u4eac created" in result.stdout
+
+
+def test_an_invite_that_is_expired_at_once_is_refused(tmp_path):
+    result = CliRunner().invoke(app.main, ["invite", "--ttl", "0", "--home", str(tmp_path)])
+    assert "greater than zero" in result.stderr
 
 
 def test_peers_shows_what_is_held_against_each(run, fake, monkeypatch):
     struck = [msgspec.structs.replace(peer, strikes=3) for peer in fake.peers()]
     monkeypatch.setattr(fake, "peers", lambda: struck)
     headers, *rows = [line.split() for line in run("peers").stdout.splitlines()]
-    assert headers[-3:] == ["LANES", "STRIKES", "HEADS"]
+    assert headers[-3:] == ["CONNS", "STRIKES", "VERSIONS"]
     assert [row[-3:] for row in rows] == [["0", "3", "-"], ["3", "qwen", "9"]]
 
 

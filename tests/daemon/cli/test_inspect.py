@@ -212,13 +212,13 @@ class Versions:
 @pytest.mark.parametrize(
     ("held", "arguments", "message"),
     [
-        ([7], [], "version 6 of 'qwen', to compare 7 with, is not held here any more; held are 7; keep a lease on it "),
-        ([5, 7], ["--version", 6], "version 6 of 'qwen' is not held here; held are 5, 7"),
-        ([5, 7], ["--version", 9], "version 9 of 'qwen' is not held here; held are 5, 7"),
-        ([4, 7], ["--version", 4], "no version of 'qwen' before 4 is known here; held are 4, 7; give --from"),
-        ([7], ["--from", 3], "version 3 of 'qwen', to compare 7 with, is not held here any more; held are 7; keep"),
-        ([], ["--version", 7], "version 7 of 'qwen' is not held here; none is held"),
-        ([], [], "no version of 'qwen' is held here yet"),
+        ([7], [], "version 6 of 'qwen' is no longer on this node; it has 7; run 'patchswarm pull --version 6'"),
+        ([5, 7], ["--version", 6], "version 6 of 'qwen' is not on this node; it has 5, 7"),
+        ([5, 7], ["--version", 9], "version 9 of 'qwen' is not on this node; it has 5, 7"),
+        ([4, 7], ["--version", 4], "this node knows no version of 'qwen' before 4; it has 4, 7; give --from"),
+        ([7], ["--from", 3], "version 3 of 'qwen' is no longer on this node; it has 7; run"),
+        ([], ["--version", 7], "version 7 of 'qwen' is not on this node; it has none"),
+        ([], [], "no version of 'qwen' is on this node yet"),
     ],
 )
 def test_a_version_that_is_not_held_is_one_line_that_says_which_are(monkeypatch, tmp_path, held, arguments, message):
@@ -251,7 +251,7 @@ async def test_versions_that_a_real_daemon_holds_are_compared_under_leases(tmp_p
             await head.publish(STREAM, directories[0])
             await member.committed(STREAM, 1)
             _, error = await command(*here, code=Exit.NOT_FOUND)
-            assert error == f"error: no version of {STREAM!r} before 1 is known here; held are 1; give --from\n"
+            assert error == f"error: this node knows no version of {STREAM!r} before 1; it has 1; give --from\n"
 
             await member.node.service.lease(STREAM, 1, 60)
             published = await head.publish(STREAM, directories[1])

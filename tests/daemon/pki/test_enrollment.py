@@ -249,7 +249,7 @@ async def test_a_token_of_another_cluster_is_refused_before_anything_is_sent(hea
 async def test_another_member_at_the_heads_address_never_sees_the_secret(head, home, tmp_path):
     other = Identity.load(make_member(head, tmp_path / "other"))
     async with eavesdropping(head, other) as heard:
-        assert "is not the node that made the token" in await refused(invite(head), home)
+        assert "works only at the node that created it" in await refused(invite(head), home)
         assert [await heard.get(), await heard.get()] == [b"", b""]
 
 
@@ -281,9 +281,7 @@ async def test_what_is_no_token_costs_no_connection(home, text):
 async def test_a_head_that_is_down_is_named(head, home):
     message = await refused(invite(head), home, UnreachableError)
     assert message.startswith(f"{head.config.node.listen}: ")
-    assert message.endswith(
-        "check that the issuer's daemon runs and its port is open, or pass --address if it has moved"
-    )
+    assert message.endswith("or pass --address with its new address or another issuer's")
 
 
 async def test_a_head_that_speaks_something_else_is_named(head, home):
