@@ -328,8 +328,7 @@ class Node:
         match effect:
             case StreamKnown(stream) | HeadMoved(stream):
                 self.follow(stream)
-                if stream in self.replicas:
-                    self.fleet.view.lag(stream, None)  # a version's lag is timed from the first call that sees it
+                self.fleet.view.note_versions(stream)
             case RouteReady(stream, route):
                 if stream in self.replicas:
                     self.replicas[stream].route_ready(route)

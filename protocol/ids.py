@@ -64,6 +64,8 @@ def _suggestion(name: str) -> str:
 
 def check_stream_pattern(pattern: str) -> None:
     """Raise MessageError unless `pattern` is a stream name or a glob of them, with an optional leading `!`."""
+    if "," in pattern:
+        raise MessageError(f"{pattern!r} is not one stream: write a list, as in {re.split(r' *, *', pattern)}")
     if not re.match(_STREAM_NAME, re.sub(r"[*?]|\[!?[\w.-]+\]", "x", pattern.removeprefix("!"))):
         raise MessageError(
             f"stream name {pattern!r} is not allowed: use 1 to 64 letters, digits, '.', '_' or '-', "

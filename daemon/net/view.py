@@ -28,7 +28,7 @@ class View:
         self._swarm = swarm
         self.joins: dict[str, tuple[int, int, int]] = {}
         """The progress of each stream that is being fetched by blocks, as `fetching` returns it."""
-        self._heard: dict[str, dict[tuple[int, int], float]] = {}  # when each version not committed here was first seen
+        self._heard: dict[str, dict[tuple[int, int], float]] = {}  # when each version was first seen
 
     def manifest(self, name: bytes) -> Manifest | None:
         """The manifest with this digest, if it is known."""
@@ -66,18 +66,16 @@ class View:
         """How far (epoch, version) `current`, None for nothing, is behind the newest announced version."""
         if stream in self._swarm.fetch.routing.seeding:
             return Lag(0, 0.0)
-        newer = {
-            (header.epoch, header.version)
-            for header in self._swarm.gossip.headers(stream)
-            if header.subject is Subject.MANIFEST and (current is None or (header.epoch, header.version) > current)
-        }
-        heard = self._heard.setdefault(stream, {})
-        for version in [version for version in heard if version not in newer]:
-            del heard[version]
-        now_s = time.monotonic()
-        for version in newer:
-            heard.setdefault(version, now_s)
-        return Lag(len(newer), now_s - min(heard.values(), default=now_s))
+        self.note_versions(stream)
+        newer = [seen_s for version, seen_s in self._heard[stream].items() if current is None or version > current]
+        return Lag(len(newer), time.monotonic() - min(newer) if newer else 0.0)
+
+    def note_versions(self, stream: str) -> None:
+        """Start the lag clock of each announced version that is new."""
+        known, now_s = self._heard.get(stream, {}), time.monotonic()
+        headers = self._swarm.gossip.headers(stream)
+        versions = ((each.epoch, each.version) for each in headers if each.subject is Subject.MANIFEST)
+        self._heard[stream] = {version: known.get(version, now_s) for version in versions}
 
     def planned(self, stream: str) -> frozenset[bytes]:
         """Attempts that the route to the head goes over."""

@@ -164,6 +164,7 @@ def test_a_wrong_key_is_named(home, text, message):
         ("[storage]\nslot_dir = '~no-such-user/x'", "~no-such-user/x: no such user"),
         ("[node]\nseeds = ['x']", "node: 'x' is not an address"),
         ("[streams]\nfollow = ['a/b']", "streams: stream name 'a/b' is not allowed"),
+        ("[streams]\nfollow = 'a, b'", "'a, b' is not one stream: write a list"),
         ("[stream.'..']\nbase = '/x'", "stream...: stream name '..' is not allowed"),
     ],
 )
