@@ -1,8 +1,8 @@
 """Store sealed chunks as files named by their BLAKE3, in 256 subdirectories.
 
 A chunk is written to a temporary file and renamed, so only a power loss can leave a partial one. Chunks found at
-start-up are therefore hashed before their first use. If another process deletes chunks or directories, the store
-recreates the directories and reports the chunks through `take_lost`.
+start-up are therefore hashed before their first use, and any chunk is hashed again when its last check is TRUST_S old.
+If chunks are damaged or another process deletes them, the store reports them through `take_lost`.
 
 Some removed files are kept and overwritten, which saves allocating their blocks. A recently sent file is not reused,
 because the kernel refers to its pages until the peer has acknowledged them.
@@ -40,6 +40,9 @@ IN_FLIGHT_S: Final = 60.0
 """So long after a file was sent from, some of it may still be on its way. (What takes longer yet, and is written over
 meanwhile, comes as a damaged chunk, and is asked for again.)"""
 
+TRUST_S: Final = 30.0
+"""A chunk is read and sent without hashing for this long after it was written or hashed."""
+
 AT_HAND_BYTES: Final = 256 * 1024 * 1024
 """So much of what was last written or read is in memory still, where the system keeps it for files."""
 
@@ -62,7 +65,7 @@ class ChunkStore:
         self._files = files or Files()
         self._lock = threading.Lock()
         self._sizes: dict[bytes, int] = {}
-        self._trusted: set[bytes] = set()
+        self._hashed_s: dict[bytes, float] = {}
         self._being_read: Counter[bytes] = Counter()
         self._sent_from_s: dict[bytes, float] = {}
         self._at_hand: OrderedDict[bytes, int] = OrderedDict()  # the last used comes last
@@ -119,7 +122,7 @@ class ChunkStore:
         if len(sealed) > MAX_CHUNK_BYTES:
             raise ChunkCorruptError(f"chunk {short(name)} has {len(sealed)} bytes, over the limit of {MAX_CHUNK_BYTES}")
         with self._lock:
-            present = name in self._trusted
+            present = self._is_trusted(name)
             serial = next(self._serial)
         if present and not sync and self._on_disk(name):
             return
@@ -130,7 +133,7 @@ class ChunkStore:
             self._write(name, sealed, serial, sync=sync)
         with self._lock:
             self._remember(name, len(sealed))
-            self._trusted.add(name)
+            self._hashed_s[name] = time.monotonic()
             self._used(name, len(sealed))
 
     def _write(self, name: bytes, sealed: bytes | bytearray | memoryview, serial: int, *, sync: bool) -> None:
@@ -150,20 +153,26 @@ class ChunkStore:
         except ValueError:
             data = b""
         with self._lock:
-            trusted = name in self._trusted and self._sizes.get(name) == len(data)
+            trusted = self._is_trusted(name) and self._sizes.get(name) == len(data)
         if not trusted and digest(data) != name:
             self.remove(name)
+            with self._lock:
+                self._lost.add(name)
             raise ChunkCorruptError(f"chunk {short(name)} in {path} was torn or damaged; removed: fetch it again")
         with self._lock:
             if name in self._sizes:
-                self._trusted.add(name)
+                if not trusted:
+                    self._hashed_s[name] = time.monotonic()
                 self._used(name, len(data))
         return data
 
     def is_at_hand(self, name: bytes) -> bool:
         """Whether a chunk was written or read so lately that `open`, and reading the file, wait for no disk."""
         with self._lock:
-            return name in self._at_hand and name in self._trusted
+            return name in self._at_hand and self._is_trusted(name)
+
+    def _is_trusted(self, name: bytes) -> bool:
+        return time.monotonic() < self._hashed_s.get(name, -math.inf) + TRUST_S
 
     def open(self, name: bytes) -> ChunkFile:
         """A chunk's file, verified as by `get`, to be sent from. Raises as `get` does, and OSError."""
@@ -191,7 +200,7 @@ class ChunkStore:
     def check(self, name: bytes) -> bool:
         """Hash a chunk again, whatever is known of it: False, and it is removed, when it is damaged or missing."""
         with self._lock:
-            self._trusted.discard(name)
+            self._hashed_s.pop(name, None)
         try:
             self.get(name)
         except (ChunkMissingError, ChunkCorruptError):
@@ -264,7 +273,7 @@ class ChunkStore:
         self._folders.update(dict.fromkeys(folders, True))
 
     def take_lost(self) -> list[bytes]:
-        """Return the chunks that another process deleted since the last call.
+        """Return the chunks that were found damaged or deleted since the last call.
 
         It probes the oldest and the newest chunk, and checks the others only after some chunk was found missing.
         """
@@ -348,7 +357,7 @@ class ChunkStore:
         self._sizes[name] = size
 
     def _forget(self, name: bytes) -> None:
-        self._trusted.discard(name)
+        self._hashed_s.pop(name, None)
         self._sent_from_s.pop(name, None)
         self._at_hand_bytes -= self._at_hand.pop(name, 0)
         self._total_bytes -= self._sizes.pop(name, 0)

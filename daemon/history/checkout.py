@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import os
 import time
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -14,8 +14,9 @@ from ...protocol.chain.snapshot_policy import registered_bases
 from ...protocol.wire.manifest import Manifest, Transition
 from ...storage.catalog.database import Catalog
 from ...storage.checkpoint.base import BaseSource, verify_base
-from ...storage.errors import SlotGoneError
+from ...storage.errors import ChunkCorruptError, ChunkMissingError, SlotGoneError
 from ...storage.files import Files
+from ...storage.parallel import for_each
 from ...storage.pins import Checkout, VersionId
 from ...storage.slots.manager import Slot, StreamSlots
 from ...storage.space import Space
@@ -24,6 +25,7 @@ from ..local.errors import UnknownVersionError
 from ..publish.context import PublishContext
 from ..publish.snapshots import base_setting
 from ..replica.builder import VersionBuilder
+from ..replica.patch_reader import read_digests
 from ..replica.replica import Replica
 from ..replica.retention import Retention
 from ..runtime.threads import finish
@@ -57,6 +59,8 @@ class CheckoutBuilder:
             return await self._build(replica, slots, wanted, scratch)
         except SlotGoneError:  # the slot that the chain starts from took a newer version meanwhile
             return await self._build(replica, {}, wanted, scratch)
+        except (ChunkMissingError, ChunkCorruptError):  # peers may still have what this node lost
+            return await self._build(replica, slots, wanted, scratch)
 
     async def _build(self, replica: Replica, slots: dict[bytes, Slot], wanted: VersionId, scratch: Path) -> Checkout:
         starts = self._bases(wanted.stream) | {name: slot.path for name, slot in slots.items()}
@@ -68,7 +72,11 @@ class CheckoutBuilder:
         async with contextlib.AsyncExitStack() as stack:
             stack.enter_context(self._retention.protecting(chain))
             await self._download(wanted, chain)
-            digests = await replica.lists.digests_of(wanted.manifest)
+            await stack.enter_async_context(self._finding_lost_chunks(wanted.stream, chain))
+            if chain:
+                digests: bytes | None = await asyncio.to_thread(read_digests, self._context.store, chain[-1])
+            else:
+                digests = await replica.lists.digests_of(wanted.manifest)
             layout = slots[start].layout if start in slots else await replica.lists.layout_of(start)
             if digests is None or (start and layout is None):
                 raise _not_retained(wanted)
@@ -82,6 +90,19 @@ class CheckoutBuilder:
 
             stack.callback(replica.slot_freed)
             return await finish(asyncio.to_thread(build))
+
+    @contextlib.asynccontextmanager
+    async def _finding_lost_chunks(self, stream: str, chain: Sequence[Transition]) -> AsyncIterator[None]:
+        """If a chunk turns out to be lost, check the whole chain, so that one download replaces all such chunks."""
+        try:
+            yield
+        except (ChunkMissingError, ChunkCorruptError):
+            known = self._fleet.swarm.fetch.stock.series
+            states = [known[patch.attempt] for patch in chain if patch.attempt in known]
+            names = [name for state in states for name, _ in (*state.meta, *state.chunks.values())]
+            await finish(asyncio.to_thread(for_each, self._context.store.check, names, self._context.threads))
+            self._fleet.rescan(stream)
+            raise
 
     def _bases(self, stream: str) -> dict[bytes, Path]:
         """Return the directories of the stream's registered bases, by manifest digest."""

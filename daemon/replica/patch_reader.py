@@ -7,6 +7,8 @@ from collections.abc import Callable, Iterator
 from typing import TypeVar
 
 from ...protocol.bitmap import iterate
+from ...protocol.errors import SealError
+from ...protocol.ids import short
 from ...protocol.wire.encryption import ChunkSealer, index_entries, open_blob
 from ...protocol.wire.layout import Layout, decode_layout, known_layout
 from ...protocol.wire.manifest import BlobRef, Opening, Transition
@@ -58,7 +60,17 @@ def chunk_readers(store: ChunkStore, transition: Transition, applied: int = 0) -
 
 
 def _reader(store: ChunkStore, sealer: ChunkSealer, ordinal: int, name: bytes) -> Callable[[], memoryview]:
-    return lambda: sealer.open(ordinal, store.get(name))
+    def read() -> memoryview:
+        try:
+            return sealer.open(ordinal, store.get(name))
+        except SealError:
+            if store.check(name):
+                raise
+            raise ChunkCorruptError(
+                f"chunk {short(name)} in {store.root} was damaged; removed: fetch it again"
+            ) from None
+
+    return read
 
 
 class MetadataReader:

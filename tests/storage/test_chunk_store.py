@@ -267,3 +267,13 @@ def test_a_chunk_whose_file_vanished_cannot_be_opened_and_is_forgotten(store, tm
     with pytest.raises(ChunkMissingError):
         store.open(NAME)
     assert not store.has(NAME)
+
+
+@pytest.mark.parametrize("use", [ChunkStore.get, ChunkStore.open])
+def test_a_chunk_that_is_damaged_later_is_not_given_out_and_is_reported(store, tmp_path, monkeypatch, use):
+    store.put(NAME, DATA)
+    the_file(tmp_path).write_bytes(DATA[::-1])
+    monkeypatch.setattr(chunk_store, "TRUST_S", 0.0)
+    with pytest.raises(ChunkCorruptError):
+        use(store, NAME)
+    assert store.take_lost() == [NAME]

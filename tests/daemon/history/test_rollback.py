@@ -3,6 +3,7 @@
 import asyncio
 import json
 import shutil
+from pathlib import Path
 
 import msgspec
 import numpy as np
@@ -133,3 +134,21 @@ async def test_a_pin_that_was_edited_is_never_published(head, run, name):
     with pytest.raises(StorageFailedError, match=f"damaged.*{name}"):
         await call(head, "rollback", 1)
     assert (await call(head, "version")).version == 2
+
+
+def overwrite(path):
+    with path.open("r+b") as file:
+        file.write(b"damaged")
+
+
+@pytest.mark.parametrize("harm", [overwrite, Path.unlink])
+async def test_a_rollback_fetches_again_the_chunks_that_the_head_lost(head, root, run, harm):
+    await run.publish(head, 1)
+    async with member_of(head, root) as host:
+        await host.committed("qwen", 1)
+        await run.publish(head, 4, host)
+        steps = [each for each in head.fleet.swarm.fetch.stock.series.values() if each.version[1] in (2, 3)]
+        for name, _ in (entry for each in steps for entry in each.chunks.values()):
+            harm(head.home.chunks / name[:1].hex() / name.hex())
+        await call(head, "rollback", 3)
+        assert files_of((await host.committed("qwen", 6)).path) == run.truth[3]
