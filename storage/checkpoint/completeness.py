@@ -15,10 +15,10 @@ from typing import Any, Final
 
 import msgspec
 
-from ...protocol.wire.layout import Layout, Role
+from ...protocol.wire.layout import File, Layout, Role
 from ..errors import NotACheckpointError
 from . import gguf
-from .file_kinds import is_index, is_weights
+from .file_kinds import is_index, is_weights, matches
 from .reader import Source
 
 _SERIES: Final = (
@@ -27,6 +27,16 @@ _SERIES: Final = (
 )
 """File names that state how many shards there are, and the usual number of the first shard."""
 
+_ENGINE_JSON: Final = (
+    "config.json",
+    "adapter_config.json",
+    "generation_config.json",
+    "tokenizer.json",
+    "tokenizer_config.json",
+)
+"""JSON files that engines parse when they load a checkpoint."""
+
+_JSON_END_BYTES: Final = 256
 _MAX_INDEX_BYTES: Final = 256 * 1024 * 1024
 _ZIP_START: Final = b"PK\x03\x04"
 _ZIP_END: Final = b"PK\x05\x06"
@@ -50,14 +60,27 @@ def check_complete(source: Source, previous: Layout | None) -> None:
     """Raise IncompleteCheckpointError unless `source` can follow `previous`, the stream's latest version."""
     problem = find_problem(source)
     if problem is None and previous is not None and has_weights(previous) and not has_weights(source.layout):
-        problem = "it has no weight file, but the stream's previous version has weights"
+        problem = f"{why_no_weights(source.layout)}, but the stream's previous version has weights"
     if problem is not None:
         raise IncompleteCheckpointError(f"{source.directory} is not a complete checkpoint: {problem}")
 
 
 def has_weights(layout: Layout) -> bool:
     """Return whether any file holds model weights."""
-    return any(is_weights(file.path) for file in layout.files)
+    return any(is_weights(file.path) and not _lacks_tensors(file) for file in layout.files)
+
+
+def _lacks_tensors(file: File) -> bool:
+    """Return whether a safetensors file is only a header, as when a sharded model is saved without gathering it."""
+    return file.path.endswith(".safetensors") and not any(
+        region.role is Role.TENSOR and region.size for region in file.regions
+    )
+
+
+def why_no_weights(layout: Layout) -> str:
+    """Describe a layout for which `has_weights` is false."""
+    empty = next(filter(_lacks_tensors, layout.files), None)
+    return "it has no weight file" if empty is None else f"{empty.path} holds no tensor data"
 
 
 def find_problem(source: Source, *, allow_delta: bool = False) -> str | None:
@@ -80,6 +103,8 @@ def _problems(source: Source) -> Iterator[str]:
             shards = {posixpath.normpath(posixpath.join(folder, name)) for name in set(index.weight_map.values())}
             yield from _index_problems(source.layout, file.path, index, shards)
             unindexed -= shards
+        elif "/" not in file.path and matches(file.path, _ENGINE_JSON):
+            yield from _json_problems(source, number)
     yield from _series_problems(unindexed, {file.path for file in source.layout.files})
 
 
@@ -136,6 +161,18 @@ def _file_problems(source: Source, number: int) -> Iterator[str]:
         length = min(size, _ZIP_END_BYTES + _ZIP_COMMENT_BYTES)
         tail = source.read(number, size - length, length).tobytes()
         if not 0 <= tail.rfind(_ZIP_END) <= length - _ZIP_END_BYTES:
+            yield f"{file.path} is truncated"
+
+
+def _json_problems(source: Source, number: int) -> Iterator[str]:
+    """Check only both ends: a tokenizer has megabytes, and configs may hold NaN, which strict parsers refuse."""
+    file = source.layout.files[number]
+    length = min(file.size, _JSON_END_BYTES)
+    if not length:
+        yield f"{file.path} is empty"
+    elif source.read(number, 0, 1).tobytes() == b"{":
+        end = source.read(number, file.size - length, length).tobytes().rstrip()
+        if end and not end.endswith(b"}"):
             yield f"{file.path} is truncated"
 
 

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final, Literal
 
-from ....storage.checkpoint.completeness import find_problem, has_weights
+from ....storage.checkpoint.completeness import find_problem, has_weights, why_no_weights
 from ....storage.checkpoint.file_kinds import is_index, is_weights, matches
 from ....storage.checkpoint.reader import scan
 from ....storage.errors import StorageError
@@ -122,7 +122,7 @@ def _state_of(path: Path, marker: str, exclude: Sequence[str]) -> FolderState | 
         for folder, folders, files in os.walk(path, followlinks=True):
             folders.sort()
             for name in sorted(files):
-                found = Path(folder, name).stat()
+                found = _stat(Path(folder, name))
                 seen.update(os.fsencode(f"{folder}\0{name}\0{found.st_size} {found.st_mtime_ns} {found.st_ino}\0"))
                 newest = max(newest, found.st_mtime_ns)
                 names[Path(folder, name).relative_to(path).as_posix()] = found.st_size, found.st_mtime_ns
@@ -136,6 +136,14 @@ def _state_of(path: Path, marker: str, exclude: Sequence[str]) -> FolderState | 
     return FolderState(
         path, seen.hexdigest()[:32], newest, bool(markers), indexed, names, chosen, max(markers, default=0)
     )
+
+
+def _stat(path: Path) -> os.stat_result:
+    """Stat a file, or the link itself if it is broken: the completeness check then names it."""
+    try:
+        return path.stat()
+    except OSError:
+        return path.lstat()
 
 
 class SettleTimer:
@@ -185,4 +193,4 @@ def missing(path: Path, *, needs_index: bool = False) -> str | None:
     paths = [file.path for file in source.layout.files]
     if needs_index and any(matches(each, _SHARDS) for each in paths) and not any(map(is_index, paths)):
         return "its shards have no index yet (use --finished settled if the trainer writes none)"
-    return None if has_weights(source.layout) else "it has no weight file"
+    return None if has_weights(source.layout) else why_no_weights(source.layout)

@@ -1,7 +1,8 @@
 """Decide whether a watched folder holds a new checkpoint, or one that was already handled.
 
-Publishing an old folder again would roll the fleet back. Pruning, annotating, touching, renaming or linking a folder
-therefore does not make it new. Writing its weights again does, as a run that resumes from an earlier step will.
+Publishing an old folder again would roll the fleet back. Pruning, annotating, touching, renaming, copying or linking
+a folder therefore does not make it new. Writing its weights again does, as a run that resumes from an earlier step
+will.
 """
 
 from __future__ import annotations
@@ -54,16 +55,19 @@ def reason_to_skip(folder: FolderState, history: Mapping[str, Done], latest: str
     """Say why a finished folder must not become a version, or return None. `latest` was published last."""
     if folder.delta or latest is None:
         return None
+    sampled = sample(folder)
     for name, done in history.items():
         if done.outcome == "refused" or name == folder.name == latest:
             continue
         if name == folder.name:
-            if not done.gone and folder.marker_ns == done.marker_ns and done.sample == sample(folder):
+            if not done.gone and folder.marker_ns == done.marker_ns and done.sample == sampled:
                 return "its weights have not changed"
-        elif all(done.files.get(path) == folder.files[path] for path in folder.chosen) and done.sample == sample(
-            folder
-        ):
-            return f"it is the same checkpoint as {name}"
+        elif done.sample == sampled:
+            same_files = all(done.files.get(path) == folder.files[path] for path in folder.chosen)
+            # A copy such as "best" has new timestamps. A trainer that returns to old weights continues its numbering.
+            old_copy = sampled not in ("", history[latest].sample) and natural(folder.name)[::2] != natural(name)[::2]
+            if same_files or old_copy:
+                return f"it is the same checkpoint as {name}"
     if folder.written_ns < history[latest].written_ns and natural(folder.name) < natural(latest):
         return f"a newer one, {latest}, is already published"
     return None

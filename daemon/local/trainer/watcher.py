@@ -12,6 +12,8 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final, Literal
 
+import msgspec
+
 from ...errors import BadInputError
 from ..aio_client import AsyncClient
 from ..client import Client
@@ -172,15 +174,17 @@ class Watcher:
     def _look(self) -> list[FolderState]:
         options = self._options
         seen = look(options.directory, options.match, options.marker, options.exclude)
-        upgraded = {}
+        amended = {}
         for folder in seen:
             if options.acknowledge and OFFERED in folder.files and ACKNOWLEDGED not in folder.files:
                 (folder.path / ACKNOWLEDGED).touch()
             done = self._record.history.get(folder.name)
             unlisted = done is not None and done.outcome != "refused" and not done.files  # by the first release
             if done and unlisted and (done.stamp == folder.stamp or folder.written_ns <= self._record.opened_mtime_ns):
-                upgraded[folder.name] = _done(folder, outcome=done.outcome, version=done.version, why=done.why)
-        self._record.amend(upgraded)
+                amended[folder.name] = _done(folder, outcome=done.outcome, version=done.version, why=done.why)
+            elif done and done.gone and folder.weights and folder.weights.items() <= done.files.items():
+                amended[folder.name] = msgspec.structs.replace(done, gone=False)  # it is back, not written again
+        self._record.amend(amended)
         return seen
 
     async def _is_ready(self, folder: FolderState, now: float) -> bool:

@@ -6,7 +6,7 @@ import struct
 import pytest
 from support.checkpoints import model, write
 
-from patchswarm.storage.checkpoint.completeness import find_problem
+from patchswarm.storage.checkpoint.completeness import IncompleteCheckpointError, check_complete, find_problem
 from patchswarm.storage.checkpoint.reader import scan
 
 INDEX = "model.safetensors.index.json"
@@ -36,6 +36,9 @@ def index(*shards, **more):
         ({"pytorch_model.bin": b""}, "is empty"),
         ({"pytorch_model.bin": b"PK\x03\x04abc"}, "is truncated"),
         ({"pytorch_model.bin": b"version https://git-lfs.github.com/spec/v1\n"}, "Git LFS pointer"),
+        ({"model.safetensors": SHARD, "tokenizer.json": b""}, "tokenizer.json is empty"),
+        ({"model.safetensors": SHARD, "config.json": b'{"vocab_size": 1'}, "config.json is truncated"),
+        ({"model.safetensors": SHARD, "config.json": b'{"limit": Infinity}\n', "results.json": b""}, None),
         ({INDEX: index(metadata={"delta_encoding": "xor"})}, "--slime-delta"),
         ({"model-00000-of-00002.safetensors": SHARD, "model-00001-of-00002.safetensors": SHARD}, None),
         ({"model-00001-of-00009.safetensors": SHARD, INDEX: index("./model-00001-of-00009.safetensors")}, None),
@@ -52,3 +55,12 @@ def test_what_is_missing_is_named(tmp_path, files, says):
     with scan(tmp_path / "checkpoint") as source:
         problem = find_problem(source)
     assert problem is None if says is None else says in problem
+
+
+@pytest.mark.parametrize("header", [b"{}", b'{"w": {"dtype": "BF16", "shape": [0], "data_offsets": [0, 0]}}'])
+def test_a_weight_file_without_tensor_data_does_not_replace_weights(tmp_path, header):
+    with scan(folder := write(tmp_path / "step", model(layers=1, width=16))) as source:
+        previous = source.layout
+    (folder / "model.safetensors").write_bytes(struct.pack("<Q", len(header)) + header)
+    with scan(folder) as source, pytest.raises(IncompleteCheckpointError, match="holds no tensor data"):
+        check_complete(source, previous)

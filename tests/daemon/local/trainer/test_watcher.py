@@ -332,6 +332,9 @@ HOUSEKEEPING = {
     "renamed": lambda folder: folder.rename(folder.with_name("the_best")),
     "linked": lambda folder: folder.with_name("the_best").symlink_to(folder),
     "copied": lambda folder: shutil.copytree(folder, folder.with_name("the_best")),
+    "copied with new times": lambda folder: shutil.copytree(
+        folder, folder.with_name("best"), copy_function=shutil.copy
+    ),
 }
 
 
@@ -359,6 +362,26 @@ async def test_a_folder_that_was_briefly_absent_or_is_restored_does_not_roll_the
     await watch.run()
     assert head.labels() == ["step_2", "step_3"]
     assert watch.said[-1] == "skipped step_1: a newer one, step_3, is already published"
+    (old / "model.safetensors").touch()
+    await watch.run(settle_s=0)
+    assert watch.said[-1] == "skipped step_2: its weights have not changed"
+
+
+async def test_a_later_step_with_old_weights_is_published(watch, head):
+    old = watch.checkpoint("step_1")
+    watch.checkpoint("step_2")
+    await watch.run()
+    shutil.copytree(old, watch.directory / "step_3", copy_function=shutil.copy)
+    await watch.run()
+    assert head.labels() == ["step_1", "step_2", "step_3"]
+
+
+async def test_a_broken_link_is_named_and_can_be_excluded(watch, head):
+    (watch.checkpoint("step_1") / "log").symlink_to(watch.root / "nowhere")
+    await watch.run()
+    assert watch.said[0].startswith(f"waiting for step_1: cannot read {watch.directory}/step_1/log: No such file")
+    await watch.run(exclude=("log",))
+    assert head.labels() == ["step_1"]
 
 
 async def test_the_state_of_the_first_release_is_honoured(watch, head):
