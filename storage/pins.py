@@ -11,11 +11,13 @@ A pin is assembled in a scratch directory and appears with one rename.
 from __future__ import annotations
 
 import os
+import re
 import secrets
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Final
 
 import msgspec
 
@@ -24,6 +26,8 @@ from ..protocol.wire.layout import Layout, decode_layout
 from .checkpoint.base import verify_base
 from .errors import StorageError
 from .files import Files, remove_tree, sync_folder, write_file
+
+_FOLDER: Final = re.compile(r"([0-9]+)-([0-9]+)")
 
 
 class VersionId(msgspec.Struct, frozen=True):
@@ -63,17 +67,22 @@ class PinStore:
         return folder
 
     def list(self, stream: str) -> list[VersionId]:
-        """Return a stream's pins. Raises StorageError for an unreadable one."""
+        """Return a stream's pins. One whose record is unreadable has no manifest: it can be removed, but not opened."""
         pins = []
-        for record in (self._root / stream).glob("*/pin.json"):
-            with _reading(record.parent):
-                pins.append(msgspec.json.decode(record.read_bytes(), type=VersionId))
+        for folder in (self._root / stream).glob("*"):
+            if name := _FOLDER.fullmatch(folder.name):
+                try:
+                    pins.append(msgspec.json.decode((folder / "pin.json").read_bytes(), type=VersionId))
+                except (OSError, ValueError, msgspec.DecodeError):
+                    pins.append(VersionId(stream, int(name[1]), int(name[2]), b"", "", 0))
         return pins
 
     def open(self, pin: VersionId, threads: int) -> Checkout:
         """Verify every byte of a pin and return it. Raises StorageError if it is damaged."""
         folder = self._folder(pin)
         with _reading(folder):
+            if not pin.manifest:
+                raise StorageError("pin.json cannot be read")
             layout, digests = decode_layout((folder / "layout").read_bytes()), (folder / "digests").read_bytes()
             files = folder / "files"
             verify_base(files, layout, digests, pin.manifest, threads).close()
@@ -124,4 +133,4 @@ def _reading(folder: Path) -> Iterator[None]:
     try:
         yield
     except (OSError, StorageError, ProtocolError, msgspec.DecodeError) as error:
-        raise StorageError(f"the pin in {folder} is damaged ({error}): restore that directory, or delete it") from None
+        raise StorageError(f"the pin in {folder} is damaged ({error}): restore that directory, or unpin it") from None

@@ -45,7 +45,12 @@ class History:
 
     async def pins(self, stream: str) -> list[VersionInfo]:
         """Return the stream's pinned versions."""
-        return [_pinned(pin) for pin in await asyncio.to_thread(self._pins.list, stream)]
+        return [_pinned(pin) for pin in await self._live_pins(stream)]
+
+    async def _live_pins(self, stream: str) -> list[VersionId]:
+        """Return a stream's pins, except those from before a deletion, which are about to be removed."""
+        pins = await asyncio.to_thread(self._pins.list, stream)
+        return [pin for pin in pins if pin.epoch > self._gossip.deleted.get(stream, -1)]
 
     @asynccontextmanager
     async def export(self, stream: str, version: int | None) -> AsyncIterator[Checkout]:
@@ -87,7 +92,7 @@ class History:
         """Return the version with this number in the newest epoch that has one, and whether it is pinned."""
         current = self._service.status(stream).current
         number = current.version if version is None and current else version
-        pins = await asyncio.to_thread(self._pins.list, stream)
+        pins = await self._live_pins(stream)
         known = pins + [
             VersionId(stream, each.epoch, each.version, name, each.label, each.size)
             for name, each in self._gossip.manifests.items()

@@ -60,7 +60,7 @@ class StreamLifecycle:
         """Carry out deletions, also after a restart, and retry streams that could not be opened, until cancelled."""
         while True:
             for stream, epoch in list(self._gossip.deleted.items()):
-                if self._gossip.is_deleted(stream) and self._freed.get(stream) != epoch:
+                if self._freed.get(stream) != epoch:
                     await self._carry_out(stream, epoch)
             for stream in list(self._host.unusable):
                 self._freed.pop(stream, None)
@@ -74,6 +74,8 @@ class StreamLifecycle:
         for stream, cause in sorted(self._blocked.items()):
             if self._gossip.is_deleted(stream):
                 yield f"stream {stream} is deleted, but its files are still here: {cause}"
+            else:
+                yield f"stream {stream} still has files here from before it was deleted: {cause}"
         if len(self._gossip.streams) >= MAX_STREAMS:
             yield f"the cluster has {MAX_STREAMS} streams and ignores further ones: see 'patchswarm stream delete'"
 
@@ -111,7 +113,10 @@ class StreamLifecycle:
         if stream not in self._host.replicas and self._is_stored(stream):
             self._host.follow(stream)  # readers from before a restart renew their leases through the replica
         try:
-            cause = await self._remove(stream)
+            if self._gossip.is_deleted(stream):
+                cause = await self._remove(stream)
+            else:
+                cause = await self._remove_through(stream, epoch)
         except (StorageError, OSError) as error:
             cause = str(error)
         if cause:
@@ -143,6 +148,25 @@ class StreamLifecycle:
         if not self._gossip.is_deleted(stream):  # its name may have been reused meanwhile
             self._host.follow(stream)
         return None
+
+    async def _remove_through(self, stream: str, epoch: int) -> str | None:
+        """Remove what is left of a deleted stream whose name is in use again, or return what prevents it.
+
+        This node was offline or had a lease during the deletion, or the name was reused at once.
+        """
+        replica = self._host.replicas.get(stream)
+        slots = replica.slots if replica else self._open_slots(stream)
+        before = slots and (slots.current(), slots.slots())
+        left = await finish(asyncio.to_thread(slots.delete_through, epoch)) if slots else 0
+        if replica is not None and (replica.current(), replica.slots.slots()) != before:
+            replica.lost()
+            replica.slot_freed()
+        for pin in await asyncio.to_thread(self._pins.list, stream):
+            if pin.epoch <= epoch:
+                if self._host.is_busy(stream):
+                    return "another operation is using it"
+                await finish(asyncio.to_thread(self._pins.remove, pin))
+        return f"{left} slot(s) are still being read" if left else None
 
     def _is_stored(self, stream: str) -> bool:
         return (self._host.config.storage.slot_dir / stream).is_dir()

@@ -99,6 +99,7 @@ class SlotTable:
         self._choosing = 0  # callers that are about to take a slot: no verification begins another run
         self._calm = threading.Condition(self._lock)
         self._mark: Mark | None = None
+        self._deleted_epoch = -1
         self._flagged: set[Directory] = set()  # see `_flag_unsaved_leases`
         self.on_modified: Callable[[str], object] = lambda _detail: None
         """Called from any thread, with the lock held, when a change by another process is found."""
@@ -299,6 +300,21 @@ class SlotTable:
             self._drop(found)
         self._directories.empty_trash()
 
+    def delete_through(self, epoch: int) -> int:
+        """Stop serving the versions of `epoch` and earlier ones, and remove each once its readers are done.
+
+        Returns how many such slots remain.
+        """
+        with self._lock:
+            self._deleted_epoch = epoch
+            self._collect()
+            left = sum(map(self._is_deleted, self._directories.all))
+        self._directories.empty_trash()
+        return left
+
+    def _is_deleted(self, found: Directory) -> bool:
+        return found.state.epoch <= self._deleted_epoch
+
     def forget_vanished(self) -> list[Slot]:
         """Forget slots whose directories are gone, e.g. because a tmpfs was mounted again. Returns them.
 
@@ -338,7 +354,7 @@ class SlotTable:
         raise SlotGoneError(f"version {slot.version} of {slot.stream} is not in {slot.path} any more")
 
     def _servable(self, found: Directory) -> bool:
-        if not (found.is_ready and found.is_whole):
+        if not (found.is_ready and found.is_whole) or self._is_deleted(found):
             return False
         if found is not self._directories.newest() or self._mark is None:
             return True
@@ -447,7 +463,7 @@ class SlotTable:
         self._directories.empty_trash()
 
     def _is_held(self, found: Directory) -> bool:
-        if self._retained[found] and not found.state.withdrawn:
+        if self._retained[found] and not (found.state.withdrawn or self._is_deleted(found)):
             return True
         return self._pins[found] > 0 or (found.is_ready and self._book.is_held(*found.order))
 
@@ -458,9 +474,9 @@ class SlotTable:
         return found is not self._directories.newest() and not self._is_held(found)
 
     def _collect(self) -> None:
-        """Drop what is retired, and what is over the count."""
+        """Drop what is retired or deleted, and what is over the count."""
         for each in list(self._directories.all):
-            if self._is_tainted(each) and self._is_free(each):
+            if (self._is_tainted(each) and self._is_free(each)) or (self._is_deleted(each) and not self._is_held(each)):
                 self._drop(each)
         while len(self._directories.all) > self.count:
             free = [each for each in self._directories.all if self._is_free(each)]

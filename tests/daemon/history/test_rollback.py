@@ -152,3 +152,15 @@ async def test_a_rollback_fetches_again_the_chunks_that_the_head_lost(head, root
             harm(head.home.chunks / name[:1].hex() / name.hex())
         await call(head, "rollback", 3)
         assert files_of((await host.committed("qwen", 6)).path) == run.truth[3]
+
+
+async def test_a_pin_whose_record_is_damaged_blocks_no_other_version_and_can_be_unpinned(head, run):
+    await run.publish(head, 3)
+    await call(head, "pin", 1)
+    (head.home.root / "pins/qwen/1-1/pin.json").write_text("")
+    assert [each.version for each in await call(head, "versions") if each.pinned] == [1]
+    await run.check(head, 2)
+    with pytest.raises(StorageFailedError, match=r"damaged.*pin\.json.*unpin"):
+        await call(head, "rollback", 1)
+    await call(head, "unpin", 1)
+    await run.check(head, 1)

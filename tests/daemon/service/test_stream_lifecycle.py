@@ -13,7 +13,8 @@ from patchswarm import Client
 from patchswarm.daemon.config.schema import Streams
 from patchswarm.daemon.errors import Exit, RefusedError
 from patchswarm.daemon.local import calls
-from patchswarm.daemon.local.errors import InvalidRequestError, UnknownStreamError
+from patchswarm.daemon.local.errors import InvalidRequestError, UnknownStreamError, UnknownVersionError
+from patchswarm.daemon.publish.context import signed
 from patchswarm.protocol.errors import SignatureError
 from patchswarm.protocol.gossip.state import MAX_STREAMS, Gossip
 from patchswarm.protocol.wire.manifest import Head, Header, StreamRecord, Subject
@@ -64,6 +65,30 @@ async def test_delete_respects_leases_frees_every_node_and_is_not_undone(own_fle
     assert head.client.cluster_streams().streams == head.client.streams() == []
     reused = own_fleet.publish(write(tmp_path / "other", model(seed=1, layers=1)), "qwen")
     assert (reused["epoch"], reused["version"]) == (3, 2)
+
+
+async def test_reusing_the_name_does_not_undo_a_deletion_on_a_host_that_was_offline(head, root, checkpoint, tmp_path):
+    async with member_of(head, root) as host:
+        client = Client(host.config.local.socket)
+        await head.publish("qwen", checkpoint)
+        await host.committed("qwen", 1)
+        await asyncio.to_thread(client.pin, "qwen", 1)
+        lease = await asyncio.to_thread(client._ask, calls.lease("qwen", 1, 600, ()))
+    deletion = StreamRecord("qwen", 2, bytes(32), deleted=True)
+    head.node.publisher._desk.announce([signed(ObjectKind.STREAM, deletion, head.identity.ca_key)])
+    await until(lambda: not (head.config.storage.slot_dir / "qwen").exists() and not head.node._lifecycle.freeing)
+    await head.publish("qwen", other := write(tmp_path / "other", model(seed=1, layers=1)))
+
+    async with Single(host.home, host.config).running() as host:
+        assert files_of((await host.committed("qwen", 2)).path) == files_of(other)
+        await until(lambda: "1 slot(s) are still being read" in "".join(host.node.service.node().problems))
+        assert not list(host.home.root.glob("pins/qwen/*"))
+        with pytest.raises(UnknownVersionError):
+            await asyncio.to_thread(client.pull, "qwen", tmp_path / "out", 1)
+        await asyncio.to_thread(client._ask, calls.renew(lease, 600))
+        assert files_of(old := host.home.root / "slots/qwen/v1") == files_of(checkpoint)
+        host.node.replicas["qwen"].slots.release(lease.lease)
+        assert not old.exists()
 
 
 def test_nodes_agree_on_a_deletion_in_every_order_of_arrival():
