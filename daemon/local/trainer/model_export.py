@@ -38,7 +38,8 @@ class Base:
 class ModelExporter:
     """Plans a model's checkpoints. It reads the base checkpoint once, so a trainer may delete that later.
 
-    `base` overrides the directory that the model names, and its configuration files then replace the model's.
+    `base` overrides the directory that the model names, and its configuration files then replace the model's,
+    except for the settings that describe the weights.
     """
 
     def __init__(self, base: Path | None = None) -> None:
@@ -76,7 +77,7 @@ class ModelExporter:
         Every rank of a sharded model must make this call. Raises BadInputError or BadTensorError.
         """
         model, state = (None, model) if isinstance(model, Mapping) else (unwrap(model), _state_dict(model))
-        state = {_WRAPPERS.sub("", name): tensor for name, tensor in state.items()}
+        wrapped, state = state, _without_wrappers(state)
         base = self.base(model)
         adapter = _active_adapter(model)
         pretrained = adapter is None and _is_pretrained(model)
@@ -84,7 +85,8 @@ class ModelExporter:
         if adapter is None:
             state, aliases = _without_ties(model, state)
         else:
-            state = _adapter_state(model, state, adapter, base)
+            # peft looks tensors up by their modules' names, which include a compiled layer's prefix.
+            state = _without_wrappers(_adapter_state(model, state | dict(wrapped), adapter, base))
         for name, tensor in state.items():
             if not hasattr(tensor, "full_tensor") and (problem := problem_of(tensor)):
                 raise BadTensorError(f"tensor {name!r} {problem}")
@@ -117,6 +119,7 @@ class ModelExporter:
         if pretrained:
             configs = side_files.config_files(model)
             files = configs | files if self._given else files | configs
+            files[side_files.CONFIG] = side_files.matching_config(files[side_files.CONFIG], configs[side_files.CONFIG])
             config = side_files.edited_config(files[side_files.CONFIG], main_dtype(known_of(specs)), **fields)
             files[side_files.CONFIG] = config
         # transformers drops some tensors on loading, such as multi-token prediction layers.
@@ -164,6 +167,10 @@ def _state_dict(model: Any) -> dict[str, Any]:
         with model.state_dict_type(model, fsdp.StateDictType.FULL_STATE_DICT, whole):
             return dict(model.state_dict())
     return dict(model.state_dict())
+
+
+def _without_wrappers(state: Mapping[str, Any]) -> dict[str, Any]:
+    return {_WRAPPERS.sub("", name): tensor for name, tensor in state.items()}
 
 
 def _is_pretrained(model: Any) -> bool:

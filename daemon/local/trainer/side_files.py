@@ -80,6 +80,20 @@ def with_tokenizer(inherited: Mapping[str, bytes], tokenizer: Any) -> dict[str, 
     return files | saved
 
 
+def matching_config(given: bytes, own: bytes) -> bytes:
+    """Correct a base checkpoint's config.json if the model, whose config is `own`, was resized or dequantized."""
+    try:
+        config, live = json.loads(given), json.loads(own)
+        if "quantization_config" not in live:
+            config.pop("quantization_config", None)
+        for theirs, ours in ((config, live), (config.get("text_config") or {}, live.get("text_config") or {})):
+            if "vocab_size" in theirs and "vocab_size" in ours:
+                theirs["vocab_size"] = ours["vocab_size"]
+    except (ValueError, TypeError, AttributeError):
+        return given  # `edited_config` reports it
+    return given if config == json.loads(given) else _dumped(config)
+
+
 def edited_config(data: bytes, dtype: str | None, **fields: Any) -> bytes:
     """Set `fields` and the weights' dtype (a safetensors name) in a config.json, which engines take theirs from."""
     name = FLOAT_NAMES.get(dtype or "")
@@ -94,7 +108,11 @@ def edited_config(data: bytes, dtype: str | None, **fields: Any) -> bytes:
         raise BadInputError(f"{CONFIG} is not a JSON object: {error}", remedy="correct the file") from None
     if name and not config.get("dtype") and not config.get("torch_dtype"):
         config["dtype"] = name
-    return data if config == json.loads(data) else (json.dumps(config, indent=2, sort_keys=True) + "\n").encode()
+    return data if config == json.loads(data) else _dumped(config)
+
+
+def _dumped(config: Mapping[str, Any]) -> bytes:
+    return (json.dumps(config, indent=2, sort_keys=True) + "\n").encode()
 
 
 def _equivalents(inherited: Mapping[str, bytes], tokenizer: Any) -> Iterator[bytes]:

@@ -157,3 +157,23 @@ def test_lora_is_published_as_an_adapter(head, staging, base, tmp_path, wrapped)
 def test_shares_hold_a_tied_head_once(base):
     state = load(base).state_dict()
     assert sorted(name for rank in range(2) for name, _ in share(state, rank, 2)) == sorted(tensors_of(base))
+
+
+def test_an_adapter_includes_its_compiled_layers(publisher, head, base, tmp_path):
+    peft = pytest.importorskip("peft")
+    config = peft.LoraConfig(r=2, target_modules=["q_proj"], modules_to_save=["input_layernorm"])
+    model = step(peft.get_peft_model(load(base), config))
+    truth = tensors_of(save_bf16(model, tmp_path / "truth"))
+    layers = model.get_base_model().model.layers
+    layers[0] = torch.compile(layers[0], backend="eager")
+    publisher.publish_model(model)
+    assert tensors_of(head.path()) == truth
+
+
+def test_a_given_config_is_corrected_where_it_contradicts_the_weights(head, staging, base):
+    model = load(base)
+    model.resize_token_embeddings(70, mean_resizing=False)
+    given = document(base / "config.json") | {"note": "kept"}
+    (base / "config.json").write_text(json.dumps(given | {"quantization_config": {"quant_method": "fp8"}}))
+    Publisher(STREAM, client=head.client, staging=staging, side_files=base).publish_model(model)
+    assert document(head.path() / "config.json") == given | {"vocab_size": 70}
