@@ -103,8 +103,10 @@ def _check_spelling(name: str) -> None:
 
 
 def _of_headers(headers: Mapping[str, str]) -> Constraint:
-    for name in headers:
+    for name, sent in headers.items():
         _check_spelling(name)
+        if name.lower() in _KNOWN and sent != headers.get(name):  # `get` returns the first
+            raise InvalidConstraintError(f"{name} is sent more than once, with different values", remedy="send one")
     given: dict[str, object] = {}
     for header, field in HEADERS.items():
         text = headers.get(header)

@@ -55,6 +55,8 @@ class Loader:
         self._no_plugin = "the engine has not been checked yet"
         self._base: tensor_names.Shapes = {}
         self._loaded: tensor_names.Shapes = {}
+        self._dtypes: tensor_names.Dtypes = {}
+        """From the base checkpoint or, if that is unreadable, from the first version that the engine accepted."""
         self._settings: model_config.Settings = {}
         """From the engine's start-up config or, if that is unreadable, from the first version that it accepted."""
 
@@ -68,15 +70,14 @@ class Loader:
     async def plan(self, load: Load, size_bytes: int) -> Plan:
         """Do all that is possible before the pause. Raises VersionRefusedError for a version that must not load."""
         if load.adapter:
+            await self._check_adapter(load)
             return Plan("adapter")
         if load.before is None:
             await self._probe()
-        settings = await asyncio.to_thread(model_config.read_settings, Path(load.path))
+        settings = await asyncio.to_thread(model_config.read_settings, Path(load.path), self._settings)
         if self._engine.name != "openai" and (change := model_config.find_change(settings, self._settings)):
-            raise VersionRefusedError(
-                f"version {load.applied.version} cannot be loaded: {change}",
-                remedy=f"restart the engine on this version, from a copy of {load.path}",
-            )
+            refused = f"version {load.applied.version} cannot be loaded"
+            raise VersionRefusedError(f"{refused}: {change}", remedy=_restart_on(load))
         plan = await self._choose(load, size_bytes)
         self._settings = self._settings or settings
         return plan
@@ -124,12 +125,13 @@ class Loader:
         self._no_plugin = await self._engine.probe_plugin()
         self._base = {}
         if not ((await self._engine.running()).label or "").isdecimal():
-            self._loaded, self._settings = {}, {}
+            self._loaded, self._dtypes, self._settings = {}, {}, {}
         if model := await self._engine.base_model():
             folder = tensor_names.model_folder(model)
             self._settings = await asyncio.to_thread(model_config.read_settings, folder) or self._settings
             with contextlib.suppress(BadInputError):  # the engine's files may be in another container
-                self._base = await asyncio.to_thread(_shapes, folder)
+                self._base, dtypes = await asyncio.to_thread(_tensors, folder)
+                self._dtypes = dtypes or self._dtypes
 
     async def _stage(self, load: Load, size_bytes: int) -> Plan:
         assert load.before is not None
@@ -162,7 +164,9 @@ class Loader:
             return  # its own reload route decides what it accepts
         refused = f"version {load.applied.version} cannot be loaded"
         try:
-            shapes = await asyncio.to_thread(_shapes, Path(load.path))
+            shapes, dtypes = await asyncio.to_thread(_tensors, Path(load.path))
+            if problem := tensor_names.find_requantized(dtypes, self._dtypes):
+                raise VersionRefusedError(f"{refused}: {problem}", remedy=_restart_on(load))
             replies = [] if self._no_plugin else await self._engine.call_plugin(Inspect(load.path))
         except (BadInputError, EngineAnswerError) as error:
             raise VersionRefusedError(f"{refused}: {error.args[0]}") from None
@@ -171,11 +175,28 @@ class Loader:
             raise VersionRefusedError(f"{refused}: {problem}")
         if self._no_plugin and (problem := await self._engine.reload_problem(shapes)):
             raise VersionRefusedError(f"{refused}: {problem}", remedy="install patchswarm in the engine's environment")
-        self._loaded = shapes
+        self._loaded, self._dtypes = shapes, self._dtypes or dtypes
+
+    async def _check_adapter(self, load: Load) -> None:
+        try:
+            shapes, _ = await asyncio.to_thread(tensor_names.read_tensors, Path(load.path))
+        except BadInputError as error:
+            problem = error.args[0]
+        else:
+            problem = self._engine.adapter_problem(shapes)
+        if problem:
+            raise VersionRefusedError(
+                f"version {load.applied.version} cannot be loaded as adapter {load.adapter}: {problem}",
+                remedy="publish the adapter with publish_model",
+            )
 
 
-def _shapes(folder: Path) -> tensor_names.Shapes:
-    shapes = tensor_names.read_shapes(folder)
+def _restart_on(load: Load) -> str:
+    return f"restart the engine on this version, from a copy of {load.path}"
+
+
+def _tensors(folder: Path) -> tuple[tensor_names.Shapes, tensor_names.Dtypes]:
+    shapes, dtypes = tensor_names.read_tensors(folder)
     if tensor_names.has_tied_embeddings(folder):
         shapes.pop("lm_head.weight", None)
-    return shapes
+    return shapes, dtypes

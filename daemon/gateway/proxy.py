@@ -32,7 +32,7 @@ from .errors import (
 )
 from .follower import Follower
 from .request import HOP_HEADERS, ProxiedRequest
-from .request_body import find_constraint, is_upload, parse_body
+from .request_body import find_constraint, form_model, is_upload, parse_body
 from .response_stamp import Mark, Members, StreamStamper, assemble, members, stamp
 from .updater import Updater
 from .version_policy import Applied, has_passed, patience_s
@@ -49,6 +49,7 @@ _KEEP_ALIVE_S: Final = 4.0
 closing is one that failed for no reason."""
 _CONNECT_S: Final = 5.0
 _SAFE: Final = frozenset({"GET", "HEAD", "OPTIONS"})
+_RUNS_MODEL: Final = frozenset({Kind.SALTED, Kind.UNSALTED})
 
 
 class Proxy:
@@ -95,18 +96,29 @@ class Proxy:
         kind = self._engine.routes.kind(request.path)
         if kind is Kind.BLOCKED:
             raise RouteBlockedError(f"{request.path[:200]} controls the engine: only the gateway may call it")
-        runs_model = kind in {Kind.SALTED, Kind.UNSALTED}
+        runs_model = kind in _RUNS_MODEL
         body: Members | None = None
+        fields: Members = {}
         if not request.body_exists or (is_upload(request) and not runs_model):
             exchange = ProxiedRequest(request, request.content if request.body_exists else None)
         else:
             data = await request.read()
             body = parse_body(data, strict=runs_model)
+            fields = form_model(data) if body is None else body
             exchange = ProxiedRequest(request, data, versioned=runs_model and body is not None)
         constraint = find_constraint(request, body or {})
         if request.method in _SAFE and constraint.is_empty and not runs_model:
             return await self._forward(exchange)
-        follower = self._follower(body or {}, constraint)
+        if kind is Kind.STORED:
+            if not constraint.is_empty:
+                raise InvalidConstraintError("a version constraint cannot apply to the output of an earlier request")
+            return await self._forward(exchange)
+        path = request.path.rstrip("/")
+        named = self._engine.adapters(fields, path, request.headers)
+        follower = self._follower(named, constraint)
+        changes: Members = {}
+        if runs_model and follower is not None and follower.target.adapter:
+            changes = self._engine.select_adapter(fields, path, follower.target.adapter)
         stream = follower.target.stream if follower else ""
         try:
             exchange.admission = await self._gate.enter(
@@ -115,7 +127,8 @@ class Proxy:
         except TimeoutError:
             raise await self._refusal(constraint, follower) from None
         try:
-            self._rewrite(exchange, body, kind)
+            self._rewrite(exchange, body, changes, kind)
+            self._gate.unsalted |= len(named) > 1  # admitted under one stream, it must end before any is updated
             return await self._forward(exchange)
         except asyncio.CancelledError:
             exchange.broken = True
@@ -150,26 +163,31 @@ class Proxy:
                     return members(await response.read()) or {}
         return {}
 
-    def _rewrite(self, exchange: ProxiedRequest, body: Members | None, kind: Kind | None) -> None:
-        """Remove the constraint from an admitted request, and key its cached prefixes by the weights."""
+    def _rewrite(self, exchange: ProxiedRequest, body: Members | None, changes: Members, kind: Kind | None) -> None:
+        """Remove the constraint from an admitted request, apply `changes`, and key its caches by the weights."""
         weights = self._gate.all_applied()
-        constrained = body is not None and body.pop("weight_version", None) is not None
-        if body is not None and kind is Kind.SALTED:
-            path = exchange.request.path.rstrip("/")
-            exchange.sent = self._engine.prepare(body, weights if exchange.stream else [], path)
-            exchange.body = assemble(exchange.sent)
-            # /invocations also serves embeddings, which take no cache key.
-            if weights and (path != "/invocations" or "messages" in body or "prompt" in body):
-                return
-        elif body is not None and constrained:
-            exchange.body = assemble(body)
+        if body is not None:
+            constrained = body.pop("weight_version", None) is not None
+            body |= changes
+            if kind is Kind.SALTED:
+                path = exchange.request.path.rstrip("/")
+                exchange.sent = self._engine.prepare(body, weights if exchange.stream else [], path)
+                exchange.body = assemble(exchange.sent)
+                # /invocations also serves embeddings, which take no cache key.
+                takes_key = path != "/invocations" or "messages" in body or "prompt" in body
+                # Unknown weights are drained too, or the engine would label the request with the next version.
+                is_known = exchange.start is not None or not exchange.stream
+                if weights and is_known and takes_key and not self._engine.bypasses_cache_key(body):
+                    return
+            elif constrained or changes:
+                exchange.body = assemble(body)
         if kind is not Kind.PASSIVE:
             self._gate.unsalted = True
 
-    def _follower(self, body: Members, constraint: Constraint) -> Follower | None:
-        """Return the follower of the adapter that a request selects, or of the base model."""
+    def _follower(self, named: set[str], constraint: Constraint) -> Follower | None:
+        """Return the follower of the adapter that a request names, or of the base model."""
         base = self._followers.get("")
-        found = {self._followers.get(name, base) for name in self._engine.adapters(body)}
+        found = {self._followers.get(name, base) for name in named}
         if len(found) == 1:
             return found.pop()
         if not constraint.is_empty:
@@ -227,6 +245,10 @@ class Proxy:
         assert self._session is not None, "enter the proxy's context first"
         request = exchange.request
         path = request.raw_path
+        if request.path.endswith("/") and self._engine.routes.kind(request.path) in _RUNS_MODEL:
+            # After a trailing slash, the engine would redirect the client to its own address.
+            route, mark, query = path.partition("?")
+            path = route.rstrip("/") + mark + query
         if self._engine.renamed and request.path.startswith(_NAMING_ROUTES):
             original, current = exchange.renamed = self._engine.renamed
             if request.path == f"/v1/models/{original}":

@@ -11,12 +11,13 @@ from aiohttp import web
 
 from .constraint import HEADERS, Constraint, parse
 from .errors import InvalidConstraintError, InvalidRequestError
-from .response_stamp import Members, members
+from .response_stamp import Members, encode, members
 
 _FIELD: Final = "weight_version"
 _BARE_FIELDS: Final = frozenset(HEADERS.values()) - {"wait_s"}
 _NESTING: Final = ("sampling_params", "parameters", "options", "extra_body")
 _IN_OTHER_FORMAT: Final = re.compile(rb'"weight_version["\[]|(?:^|&)weight_version[=%\[]')
+_FORM_MODEL: Final = re.compile(rb'; name="?model"?\r\n(?:[^\r]+\r\n){0,4}\r\n([^\r]*)')
 
 
 def is_upload(request: web.Request) -> bool:
@@ -35,6 +36,12 @@ def parse_body(data: bytes, *, strict: bool) -> Members | None:
     if body is None and _IN_OTHER_FORMAT.search(data.replace(b"\0", b"")):  # without NULs, UTF-16 reads as ASCII
         raise _misplaced("a body that is not a UTF-8 JSON object")
     return body
+
+
+def form_model(data: bytes) -> Members:
+    """Return the `model` field of a multipart form, or {}."""
+    match = _FORM_MODEL.search(data)
+    return {"model": encode(match[1].decode(errors="replace"))} if match else {}
 
 
 def find_constraint(request: web.Request, body: Members) -> Constraint:

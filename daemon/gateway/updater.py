@@ -184,6 +184,7 @@ class Updater:
                 for follower in self.followers:
                     if not follower.target.adapter and self._engine.loads:
                         await self._compare(follower, running)
+                await self._compare_adapters()
             except EngineError as error:
                 self.engine_failure = str(error)
             self._settle()
@@ -202,6 +203,15 @@ class Updater:
             # It was started anew, or somebody else moved it. Its adapters are gone with the weights.
             self._refused.clear()
             self._lose(f"the engine reports version {running.label!r}, not {applied.version}")
+
+    async def _compare_adapters(self) -> None:
+        """Notice a restart by the adapters' paths, if there is no version of the base model to notice it by."""
+        targets = [each.target for each in self.followers if self._gate.applied(each.target.stream)]
+        if not all(target.adapter for target in targets):
+            return
+        for target in targets:
+            if (path := await self._engine.adapter_path(target.adapter)) != self._paths[target.stream]:
+                self._forget(target, f"the engine has adapter {target.adapter} from {path}")
 
     async def _adopt(self, follower: Follower, running: Running) -> None:
         """Adopt an engine that an earlier gateway updated, if the plugin or the path confirms its label."""

@@ -24,6 +24,12 @@ def generation_requests(kind, prompt=PROMPT):
     return requests | {"/generate": {"text": prompt, "sampling_params": {"max_new_tokens": 6, "temperature": 0}}}
 
 
+def result_of(answer):
+    """Return what the model produced, without IDs and timestamps."""
+    result = next(answer[key] for key in ("choices", "content", "output", "text", "scores") if key in answer)
+    return result[0]["content"] if "output" in answer else result
+
+
 async def test_a_full_reload_equals_a_fresh_engine_and_keeps_its_name(rig):
     assert await rig.output(1) != rig.fresh
     await rig.restart_gateway(update="full")
@@ -50,12 +56,7 @@ async def test_every_generation_route_honours_constraints_and_is_labelled(rig):
 
 async def test_no_route_reuses_a_prefix_from_older_weights(rig):
     async def generate(requests):
-        results = {}
-        for path in requests:
-            answer = (await rig.ask(path, requests[path])).json()
-            result = next(answer[key] for key in ("choices", "content", "output", "text", "scores") if key in answer)
-            results[path] = result[0]["content"] if "output" in answer else result
-        return results
+        return {path: result_of((await rig.ask(path, body)).json()) for path, body in requests.items()}
 
     if getattr(rig.engine, "plugin", False):  # a delta flushes nothing by itself
         await rig.restart_gateway(update="delta")
@@ -87,6 +88,18 @@ async def test_a_version_with_foreign_tensor_names_is_refused(rig, tmp_path):
         assert await rig.output(1) == before
     await rig.update(rig.checkpoints.final)
     assert await rig.output(4) == rig.fresh
+
+
+async def test_a_version_that_the_running_model_cannot_hold_is_refused(rig, tmp_path):
+    before, first = await rig.output(1), rig.checkpoints.first
+    tensors = models.read_tensors(first)
+    head = {"lm_head.weight": -tensors["model.embed_tokens.weight"]}
+    assert "lm_head" in await rig.update(models.write_variant(first, tmp_path / "untied", tensors | head))
+    assert "is F8_E4M3, but" in await rig.update(models.write_fp8(first, tmp_path / "fp8"))
+    assert await rig.output(1) == before
+    copy = {"lm_head.weight": tensors["model.embed_tokens.weight"].clone()}
+    assert (await rig.update(models.write_variant(first, tmp_path / "tied", tensors | copy))).version == 4
+    assert await rig.output(4) == before
 
 
 async def test_clients_get_neither_the_key_nor_the_control_routes(rig):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from types import TracebackType
 from typing import Any, Final, Protocol, Self
@@ -133,14 +133,26 @@ class Engine(Protocol):
     async def reload_problem(self, tensors: Collection[str]) -> str:
         """Return why reloading these tensors without the plugin would corrupt the model, or ""."""
 
+    def adapter_problem(self, tensors: Collection[str]) -> str:
+        """Return why the engine would skip some of an adapter's tensors, or ""."""
+
+    async def adapter_path(self, name: str) -> str | None:
+        """Return the folder that an adapter was loaded from, or None if the engine does not have it."""
+
     async def abort(self, request: Members) -> None:
         """Abort the request with this body, whose connection is already closed."""
 
     def prepare(self, request: Members, weights: list[Applied], path: str = "") -> Members:
         """Return the request with an ID to abort it by, and a prefix cache key for these weights."""
 
-    def adapters(self, request: Members) -> set[str]:
+    def bypasses_cache_key(self, request: Members) -> bool:
+        """Return whether a request fills a cache that the key from `prepare` does not separate."""
+
+    def adapters(self, request: Members, path: str, headers: Mapping[str, str]) -> set[str]:
         """Return the names that a request may select a LoRA adapter by, one for each distinct batch item."""
+
+    def select_adapter(self, request: Members, path: str, adapter: str) -> Members:
+        """Return the fields to set so that this route uses `adapter`. Raises InvalidRequestError if it cannot."""
 
     async def __aenter__(self) -> Self: ...
 
@@ -201,9 +213,25 @@ class HttpEngine:
         del tensors
         return ""
 
-    def adapters(self, request: Members) -> set[str]:
+    def adapter_problem(self, tensors: Collection[str]) -> str:
+        """Return "": by default, the engine uses all of an adapter or refuses it."""
+        del tensors
+        return ""
+
+    def bypasses_cache_key(self, request: Members) -> bool:
+        """Return False: by default, an update clears the caches that have no key."""
+        del request
+        return False
+
+    def adapters(self, request: Members, path: str, headers: Mapping[str, str]) -> set[str]:
         """Return the request's `model`."""
+        del path, headers
         return {str(member(request, "model") or "")}
+
+    def select_adapter(self, request: Members, path: str, adapter: str) -> Members:
+        """Return {}: by default, the engine reads the name where `adapters` found it."""
+        del request, path, adapter
+        return {}
 
     async def __aenter__(self) -> Self:
         # Each command has its own connection: one that the engine closed meanwhile is no failed load.

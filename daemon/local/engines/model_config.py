@@ -9,6 +9,8 @@ import json
 from pathlib import Path
 from typing import Any, Final
 
+from .tied_head import has_own_head
+
 Settings = dict[str, object]
 
 _KEYS: Final = (
@@ -38,24 +40,33 @@ _KEYS: Final = (
     "sliding_window",
     "use_sliding_window",
 )
+_TIED: Final = "tie_word_embeddings"
 _ROPE_ALIASES: Final = {"mrope": "default", "su": "longrope"}
 
 
-def read_settings(folder: Path) -> Settings:
-    """Return a checkpoint's settings, or {} if it has no readable config.json."""
+def read_settings(folder: Path, engine: Settings | None = None) -> Settings:
+    """Return a checkpoint's settings. If it does not say whether its head is tied, the `engine`'s setting applies."""
     try:
         config = json.loads((folder / "config.json").read_bytes())
-        text = _settings(config.get("text_config") or config)  # saving can move flat keys into text_config
-        return _settings(config) | {f"text_config.{key}": value for key, value in text.items()}
+        text = config.get("text_config") or config  # saving can move flat keys into text_config
+        found = _settings(config) | {f"text_config.{key}": value for key, value in _settings(text).items()}
+        tied = text.get(_TIED) or config.get(_TIED, text.get(_TIED))
     except (OSError, ValueError, AttributeError):
-        return {}
+        found, tied = {}, None
+    if tied is None:
+        tied = (engine or {}).get(_TIED)
+    # Like vLLM and transformers, believe the weights over a config that calls them tied.
+    return found if tied is None else found | {_TIED: bool(tied) and not has_own_head(folder)}
 
 
 def find_change(version: Settings, engine: Settings) -> str | None:
     """Describe the first setting in which a version differs from the engine, or return None."""
     for key, value in version.items():
-        if engine.get(key, value) != value:
-            return f"config.json changes {key} from {json.dumps(engine[key])} to {json.dumps(value)}"
+        if engine.get(key, value) == value:
+            continue
+        if key == _TIED:
+            return f"its lm_head is {'tied to' if value else 'separate from'} the embeddings, unlike the engine's"
+        return f"config.json changes {key} from {json.dumps(engine[key])} to {json.dumps(value)}"
     return None
 
 

@@ -10,7 +10,7 @@ import contextlib
 
 from ...gateway.response_stamp import Members
 from ...gateway.version_policy import Applied
-from .base import NO_PLUGIN, PROBE_S, EngineAnswerError, EngineRefusedError, HttpEngine, Load, Running
+from .base import NO_PLUGIN, PROBE_S, EngineAnswerError, EngineGoneError, EngineRefusedError, HttpEngine, Load, Running
 from .plugin_protocol import Command, Reply
 from .routes import GENERATION, Routes
 
@@ -57,9 +57,13 @@ class OpenAiEngine(HttpEngine):
             )
 
     async def running(self) -> Running:
-        """That it answers, and what it said last: nobody can ask it more."""
-        with contextlib.suppress(EngineRefusedError):  # that is an answer too
-            await self.call("GET", "/v1/models", timeout_s=PROBE_S)
+        """Return the version that the server last confirmed, unless it has been unreachable since."""
+        try:
+            with contextlib.suppress(EngineRefusedError):  # that is an answer too
+                await self.call("GET", "/v1/models", timeout_s=PROBE_S)
+        except EngineGoneError:
+            self._label = None  # it may come back with its start-up weights
+            raise
         return Running(self._label, None)
 
     async def flush(self) -> None:

@@ -6,6 +6,8 @@ import re
 from enum import Enum, auto
 from typing import Final
 
+_STORED: Final = "/v1/responses/{id} /{route}/derender"
+
 
 class Kind(Enum):
     """How the gateway treats a route."""
@@ -17,14 +19,16 @@ class Kind(Enum):
     UNSALTED = auto()
     """Runs the model without a cache key. The next update must drain all requests and flush the cache."""
     PASSIVE = auto()
-    """Returns no new model output."""
+    """Returns no model output."""
+    STORED = auto()
+    """Returns an earlier request's output, whose version the gateway does not know."""
 
 
 class Routes:
     """One engine's routes, given as whitespace-separated paths. `{name}` matches any text."""
 
     def __init__(self, *, blocked: str = "", salted: str = "", unsalted: str = "", passive: str = "") -> None:
-        groups = zip(Kind, (blocked, salted, unsalted, passive), strict=True)
+        groups = zip(Kind, (blocked, salted, unsalted, passive, _STORED), strict=True)
         self._kinds = {path.rstrip("/"): kind for kind, paths in groups for path in paths.split()}
         self._patterns = [(re.sub(r"\{\w+\}", ".+", path), kind) for path, kind in self._kinds.items() if "{" in path]
         self.blocked = frozenset(blocked.split())
@@ -38,7 +42,7 @@ class Routes:
 GENERATION: Final = "/generate /v1/completions /v1/chat/completions /v1/responses /v1/messages /invocations"
 _COMMON_PASSIVE: Final = """
     / /docs /docs/oauth2-redirect /redoc /openapi.json /health /health_generate /ready /ping /metrics /server_info
-    /v1/models /tokenize /detokenize /v1/messages/count_tokens /v1/responses/{id} /start_profile /stop_profile
+    /v1/models /tokenize /detokenize /v1/messages/count_tokens /start_profile /stop_profile
     /checkpoint/status /is_scaling_elastic_ep
 """
 
@@ -60,7 +64,7 @@ VLLM: Final = Routes(
     + """
         /version /load /readyz /is_paused /is_sleeping /weight_info /get_world_size /tokenizer_info /kv_event_sources
         /reset_prefix_cache /reset_mm_cache /reset_encoder_cache /v1/fault_tolerance/status
-        /{route}/render /{route}/derender
+        /{route}/render
     """,
 )
 

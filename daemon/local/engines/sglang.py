@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import contextlib
+import re
 import uuid
+from collections.abc import Mapping
 from typing import Final
 
 import msgspec
 
 from ...gateway.errors import InvalidRequestError
-from ...gateway.response_stamp import Members, encode
+from ...gateway.response_stamp import Members, assemble, encode, members
 from ...gateway.version_policy import Applied
 from .base import (
     NO_PLUGIN,
@@ -28,6 +30,13 @@ from .routes import SGLANG
 
 FLUSH_S: Final = 10.0
 
+_NATIVE_ROUTES: Final = frozenset({"/generate", "/encode", "/classify"})
+_READ_LORA_PATH: Final = _NATIVE_ROUTES | {"/v1/completions", "/v1/chat/completions", "/v1/embeddings", "/invocations"}
+_READ_MODEL: Final = frozenset({"/v1/messages", "/v1/score", "/v2/embed", "/v1/decisions", "/v1/systemone"})
+_VERTEX: Final = "/vertex_generate"
+_MEDIA_PART: Final = re.compile(rb'"type"\s*:\s*"(?:input_)?(?:image|video|audio)')
+"""Quotes inside a JSON string are escaped, so a prompt's text never matches."""
+
 
 class SglangEngine(HttpEngine):
     """One SGLang server."""
@@ -39,7 +48,6 @@ class SglangEngine(HttpEngine):
     blocked_routes = SGLANG.blocked
     key_hint = f"start SGLang with --admin-api-key, and {HttpEngine.key_hint} (both keys if it also has --api-key)"
     _served_name = ""
-    _loaded_adapters: frozenset[str] = frozenset()
 
     async def pause(self, *, idle: bool, keep_cache: bool = False) -> None:
         """Requests stay in the scheduler with their caches: `in_place` is the only mode that loses nothing."""
@@ -53,7 +61,6 @@ class SglangEngine(HttpEngine):
     async def load(self, load: Load, *, full: bool) -> None:
         """POST /update_weights_from_disk, or an adapter under its name."""
         if load.adapter:
-            self._loaded_adapters |= {load.adapter}
             await self._load_adapter(load)
             return
         # flush_cache fails while requests run. Cached prefixes are kept apart
@@ -158,7 +165,7 @@ class SglangEngine(HttpEngine):
 
     def prepare(self, request: Members, weights: list[Applied], path: str = "") -> Members:
         """Set a request ID if there is none, and add the weights to the route's cache key."""
-        changed = request | self._select_adapter(request, path)
+        changed = dict(request)
         if path == "/v1/responses":
             changed.setdefault("request_id", encode(f"resp_{uuid.uuid4().hex}"))
             model = str(member(request, "model"))
@@ -173,21 +180,32 @@ class SglangEngine(HttpEngine):
             changed[field] = encode(keys)
         return changed
 
-    def _select_adapter(self, request: Members, path: str) -> Members:
-        """Name the adapter in the field that this route reads. SGLang would otherwise use the base model."""
-        adapter, *others = self.adapters(request)
-        if others or adapter not in self._loaded_adapters:
-            return {}
-        if path == "/v1/responses":
-            raise InvalidRequestError("SGLang ignores LoRA adapters on /v1/responses: use /v1/chat/completions")
-        if path == "/v1/messages":
-            return {"model": encode(f"base:{adapter}")}
-        return {"lora_path": encode(adapter)}
+    def bypasses_cache_key(self, request: Members) -> bool:
+        """Detect media. SGLang caches their embeddings by content alone, until the next flush."""
+        if any(bytes(request.get(f"{kind}_data", b"null")) != b"null" for kind in ("image", "video", "audio")):
+            return True
+        return any(_MEDIA_PART.search(request[name]) for name in ("messages", "input") if name in request)
 
-    def adapters(self, request: Members) -> set[str]:
-        """Follow SGLang's precedence: `model="base:adapter"`, then `lora_path`, then the model's name."""
-        model = str(member(request, "model") or "")
-        if adapter := model.removeprefix(self._served_name).partition(":")[2].strip():
-            return {adapter}
-        paths = member(request, "lora_path") or model
-        return {str(each or "") for each in (paths if isinstance(paths, list) else [paths])}
+    def adapters(self, request: Members, path: str, headers: Mapping[str, str]) -> set[str]:
+        """Follow SGLang's precedence: `model="base:adapter"` except on native routes, `lora_path`, the model's name."""
+        del headers
+        if path == _VERTEX:
+            request = request | _vertex_parameters(request)
+        model, paths = str(member(request, "model") or ""), member(request, "lora_path")
+        adapter = model.removeprefix(self._served_name).partition(":")[2].strip()
+        names = paths if paths and path in _NATIVE_ROUTES | {_VERTEX} else adapter or paths or model
+        return {str(each or "") for each in (names if isinstance(names, list) else [names])}
+
+    def select_adapter(self, request: Members, path: str, adapter: str) -> Members:
+        """Name the adapter in the field that this route reads. SGLang would otherwise use the base model."""
+        if path in _READ_LORA_PATH:
+            return {"lora_path": encode(adapter)}
+        if path in _READ_MODEL:
+            return {"model": encode(f"base:{adapter}")}
+        if path == _VERTEX:
+            return {"parameters": msgspec.Raw(assemble(_vertex_parameters(request) | {"lora_path": encode(adapter)}))}
+        raise InvalidRequestError(f"SGLang ignores LoRA adapters on {path}: use /v1/chat/completions")
+
+
+def _vertex_parameters(request: Members) -> Members:
+    return members(request.get("parameters", b"")) or {}

@@ -15,9 +15,11 @@ from safetensors import SafetensorError, safe_open
 from ...errors import BadInputError
 
 Shapes = dict[str, list[int]]
+Dtypes = dict[str, str]
 
 _WRAPPERS: Final = frozenset({"_orig_mod", "_fsdp_wrapped_module", "_checkpoint_wrapped_module", "base_layer"})
 _PREFIXES: Final = ("module.", "base_model.model.")
+_UNQUANTIZED: Final = frozenset({"F16", "BF16", "F32", "F64"})
 
 
 def weight_files(folder: Path) -> list[Path]:
@@ -28,16 +30,20 @@ def weight_files(folder: Path) -> list[Path]:
     return sorted(folder.glob("*.safetensors"))
 
 
-def read_shapes(folder: Path) -> Shapes:
-    """Return the shapes of the tensors that an engine needs from a folder. Raises BadInputError."""
+def read_tensors(folder: Path) -> tuple[Shapes, Dtypes]:
+    """Return the shapes and dtypes of the tensors that an engine needs from a folder. Raises BadInputError."""
     shapes: Shapes = {}
+    dtypes: Dtypes = {}
     try:
         for path in weight_files(folder):
             with safe_open(path, "numpy") as file:
-                shapes |= {name: file.get_slice(name).get_shape() for name in file.keys()}  # noqa: SIM118 -- no mapping
+                for name in file.keys():  # noqa: SIM118 -- no mapping
+                    if "rotary_emb." not in name:
+                        header = file.get_slice(name)
+                        shapes[name], dtypes[name] = header.get_shape(), header.get_dtype()
     except (OSError, ValueError, KeyError, TypeError, AttributeError, SafetensorError) as error:
         raise BadInputError(f"{folder}: cannot read the checkpoint ({error})", remedy="publish it again") from None
-    return {name: shape for name, shape in shapes.items() if "rotary_emb." not in name}
+    return shapes, dtypes
 
 
 def model_folder(model: str) -> Path:
@@ -59,6 +65,19 @@ def has_tied_embeddings(folder: Path) -> bool:
         return False
 
 
+def is_wrapped(name: str) -> bool:
+    """Return whether a training wrapper has left a part in a tensor's name."""
+    return name.startswith(_PREFIXES) or not _WRAPPERS.isdisjoint(name.split("."))
+
+
+def find_requantized(version: Dtypes, known: Dtypes) -> str | None:
+    """Describe a tensor that is quantized on only one side, or return None. Engines cast it and ignore its scales."""
+    for name, dtype in version.items():
+        if (dtype in _UNQUANTIZED) != (known.get(name, dtype) in _UNQUANTIZED):
+            return f"tensor {name!r} is {dtype}, but the model has {known[name]}"
+    return None
+
+
 def find_problem(version: Shapes, base: Shapes, loaded: Shapes) -> str | None:
     """Return why an engine cannot hold exactly `version` after loading it, or None.
 
@@ -69,7 +88,7 @@ def find_problem(version: Shapes, base: Shapes, loaded: Shapes) -> str | None:
     known = base or loaded
     unknown, missing = sorted(version.keys() - known.keys()), sorted(known.keys() - version.keys())
     for name in unknown:
-        if name.startswith(_PREFIXES) or _WRAPPERS.intersection(name.split(".")):
+        if is_wrapped(name):
             return f"the name {name!r} comes from a training wrapper"
     if unknown and missing:
         return f"it has the unknown tensor {unknown[0]!r} and lacks {missing[0]!r}"

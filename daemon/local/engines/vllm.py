@@ -6,7 +6,8 @@ Needs VLLM_SERVER_DEV_MODE=1, and VLLM_ALLOW_RUNTIME_LORA_UPDATING=True for adap
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
+from typing import Final
 
 import msgspec
 
@@ -25,6 +26,9 @@ from .base import (
 )
 from .plugin_protocol import METHOD, Command, Describe, Reload, Reply
 from .routes import VLLM
+from .tensor_names import is_wrapped
+
+_ADAPTER_HEADER: Final = "X-Amzn-SageMaker-Adapter-Identifier"
 
 
 class VllmEngine(HttpEngine):
@@ -93,6 +97,17 @@ class VllmEngine(HttpEngine):
         if not weights:
             return request
         return request | {"cache_salt": encode(cache_key(weights, member(request, "cache_salt")))}
+
+    def adapters(self, request: Members, path: str, headers: Mapping[str, str]) -> set[str]:
+        """Return the request's `model`, which SageMaker's header replaces on /invocations."""
+        if path == "/invocations" and (adapter := headers.get(_ADAPTER_HEADER)):
+            return {adapter}
+        return super().adapters(request, path, headers)
+
+    def adapter_problem(self, tensors: Collection[str]) -> str:
+        """Detect wrapper prefixes. vLLM accepts such an adapter, matches no module, and serves the base model."""
+        wrapped = (name for name in sorted(tensors) if is_wrapped(name.removeprefix("base_model.model.")))
+        return next((f"the name {name!r} comes from a training wrapper" for name in wrapped), "")
 
     async def flush(self) -> None:
         """POST /reset_prefix_cache."""

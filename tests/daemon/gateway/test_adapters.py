@@ -2,7 +2,9 @@
 
 import asyncio
 
+import numpy as np
 import pytest
+from safetensors.numpy import save_file
 
 
 @pytest.fixture(params=["sglang", "vllm"])
@@ -90,3 +92,55 @@ async def test_lora_path_names_the_adapter_on_sglangs_own_route(open_gateway, no
     answer = (await gateway.generate(lora_path="poet")).json()
     assert answer["meta_info"]["weight_version_end"] == 11
     assert set(answer["output_ids"]) == {11}
+
+
+async def test_a_gateway_for_adapters_alone_notices_a_restart(open_gateway, node, engine):
+    await node.commit(11, stream="poet")
+    gateway = await open_gateway(engine, stream="", adapters={"poet": "poet"})
+    await gateway.until(lambda s: s.moves)
+    engine.adapters["poet"] = "/given/at/start-up"
+    await gateway.until(lambda s: len(s.moves) == 2)
+    assert engine.adapters == {"poet": str(node.slots / "poet" / "v11")}
+
+
+async def test_a_header_or_a_form_that_names_the_adapter_selects_its_stream(open_gateway, node, vllm):
+    await node.commit(1)
+    await node.commit(11, stream="poet")
+    gateway = await open_gateway(vllm, adapters={"poet": "poet"})
+    await adapter_at(gateway, 11)
+    header = {"X-Amzn-SageMaker-Adapter-Identifier": "poet"}
+    assert (await gateway.ask("/invocations", {"model": "model"}, headers=header)).json()["weight_version"] == "11"
+    assert (await gateway.ask("/v1/completions", {"model": "model"}, headers=header)).json()["weight_version"] == "1"
+    form = b'--b\r\nContent-Disposition: form-data; name="model"\r\n\r\npoet\r\n--b--\r\n'
+    answer = await gateway.ask("/v1/audio/transcriptions", data=form, headers={"X-Weight-Version-Exact": "1"})
+    assert (answer.status, answer.json()["applied"]) == (409, 11)
+
+
+async def test_vllm_is_not_given_an_adapter_whose_names_it_would_skip(open_gateway, node, vllm):
+    await node.commit(1)
+    await node.commit(11, stream="poet")
+    gateway = await open_gateway(vllm, adapters={"poet": "poet"})
+    await adapter_at(gateway, 11)
+    name = "base_model.model.model.layers.0.q_proj.lora_A.weight"
+    for version, prefix in enumerate(["_orig_mod.", "module.", "base_model.model.", ""], start=12):
+        (folder := node.slots / "poet" / f"v{version}").mkdir()
+        save_file({prefix + name: np.ones(1)}, folder / "adapter_model.safetensors")
+        await node.commit(version, stream="poet")
+        if prefix:
+            await gateway.until(lambda s, refused=f"version {version} cannot": refused in (s.last_error or ""))
+            assert vllm.adapters["poet"].endswith("v11")
+    await adapter_at(gateway, 15)
+
+
+async def test_the_first_load_waits_for_requests_on_the_start_up_weights(open_gateway, node, sglang):
+    await node.commit(11, stream="poet")
+    gateway = await open_gateway(sglang, adapters={"poet": "poet"})
+    await gateway.until(lambda s: s.moves)
+    await sglang.allow(0)
+    running = asyncio.create_task(gateway.generate())
+    await sglang.until(lambda: sglang.running)
+    await node.commit(1)
+    await gateway.until(lambda s: s.state == "pausing" or s.applied)
+    await sglang.allow(None)
+    answer = (await running).json()
+    assert (answer["output_ids"], answer["meta_info"]["weight_version"]) == ([0] * 4, "default")

@@ -66,3 +66,15 @@ async def test_without_such_a_path_requests_pass_and_versions_are_refused(open_g
     answer = await gateway.generate("/v1/completions", weight_version={"min_version": 1})
     assert answer.status == 409
     assert "cannot be updated" in answer.json()["message"]
+
+
+async def test_a_restarted_server_is_loaded_again(open_gateway, node, server):
+    await node.commit(1)
+    gateway = await open_gateway(server, reload_path="/weights")
+    await gateway.at(1)
+    await server.stop()
+    await gateway.until(lambda s: "no answer" in str(s.reasons))
+    await server.start()
+    await gateway.until(lambda s: s.ready)
+    answer = (await gateway.generate("/v1/completions", max_tokens=1)).json()
+    assert (answer["choices"][0]["text"], answer["weight_version"]) == ("1 ", "1")

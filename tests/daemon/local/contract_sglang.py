@@ -34,7 +34,8 @@ class ContractSglang(ContractEngine):
         app.router.add_post("/invocations", self.cached("choices", "extra_key"))
         app.router.add_post("/v1/responses", self.cached("output", "extra_key", {"type": "response.incomplete"}))
         app.router.add_post("/v1/messages", self.cached("content", "cache_salt", {"type": "message_delta"}))
-        app.router.add_post("/v1/score", self.cached("scores"))
+        for path in ("/v1/score", "/v1/embeddings", "/vertex_generate"):
+            app.router.add_post(path, self.cached("scores"))
 
     def needs_key(self, path: str) -> bool:
         return any(word in path for word in ("_generation", "weight", "lora", "abort", "flush"))

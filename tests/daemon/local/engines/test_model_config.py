@@ -2,7 +2,9 @@
 
 import json
 
+import numpy as np
 import pytest
+from safetensors.numpy import save_file
 
 from patchswarm.daemon.local.engines.model_config import find_change, read_settings
 
@@ -31,3 +33,27 @@ def test_only_a_change_in_computation_is_named(tmp_path, before, after, key):
 
     change = find_change(settings(after), settings(before))
     assert f"changes {key} from" in change if key else change is None
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "refused"),
+    [
+        ((True, None), (True, 1), False),
+        ((True, 1), (True, None), False),
+        ((True, None), (None, 1), False),
+        ((True, 2), (False, 3), False),
+        ((True, None), (True, 2), True),
+        ((True, 1), (None, 2), True),
+        ((False, 1), (True, None), True),
+    ],
+)
+def test_the_weights_decide_whether_the_head_is_tied(tmp_path, before, after, refused):
+    def settings(tied, head, engine=None):
+        """The embedding holds ones. `tied` is None without a config, and `head` without an lm_head."""
+        tensors = {"model.embed_tokens.weight": 1} | ({"lm_head.weight": head} if head else {})
+        save_file({name: np.full((4, 2), value) for name, value in tensors.items()}, tmp_path / "model.safetensors")
+        (tmp_path / "config.json").write_text("" if tied is None else json.dumps({"tie_word_embeddings": tied}))
+        return read_settings(tmp_path, engine)
+
+    engine = settings(*before)
+    assert (find_change(settings(*after, engine), engine) is not None) == refused
