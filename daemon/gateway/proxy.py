@@ -118,7 +118,8 @@ class Proxy:
         follower = self._follower(named, constraint)
         changes: Members = {}
         if runs_model and follower is not None and follower.target.adapter:
-            changes = self._engine.select_adapter(fields, path, follower.target.adapter)
+            selection = self._engine.select_adapter(fields, path, follower.target.adapter)
+            changes, exchange.added_headers = selection.fields, selection.headers
         stream = follower.target.stream if follower else ""
         try:
             exchange.admission = await self._gate.enter(

@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import re
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
 import msgspec
@@ -44,6 +44,7 @@ class ProxiedRequest:
         self.versioned = versioned
         self.sent: Members | None = None
         """The JSON object that the engine gets, on versioned routes."""
+        self.added_headers: Mapping[str, str] = {}
         self.admission: Admission | None = None
         self.response: web.StreamResponse | None = None
         """The answer, once its head has gone out."""
@@ -75,6 +76,7 @@ class ProxiedRequest:
             del headers["Content-Encoding"]  # aiohttp has decompressed the body
         if not isinstance(self.body, bytes) and (length := self.request.headers.get("Content-Length")) is not None:
             headers["Content-Length"] = length
+        headers.update(self.added_headers)
         return headers
 
     def restore_name(self, data: bytes) -> bytes:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 from collections.abc import Collection, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from types import TracebackType
 from typing import Any, Final, Protocol, Self
 
@@ -86,6 +86,14 @@ class Running:
     path: str | None
 
 
+@dataclass(frozen=True, slots=True)
+class Selection:
+    """The body fields and headers that make a request use an adapter."""
+
+    fields: Members = field(default_factory=dict)
+    headers: Mapping[str, str] = field(default_factory=dict)
+
+
 class Engine(Protocol):
     """One running engine. Every method raises EngineError."""
 
@@ -151,8 +159,8 @@ class Engine(Protocol):
     def adapters(self, request: Members, path: str, headers: Mapping[str, str]) -> set[str]:
         """Return the names that a request may select a LoRA adapter by, one for each distinct batch item."""
 
-    def select_adapter(self, request: Members, path: str, adapter: str) -> Members:
-        """Return the fields to set so that this route uses `adapter`. Raises InvalidRequestError if it cannot."""
+    def select_adapter(self, request: Members, path: str, adapter: str) -> Selection:
+        """Return what to set so that this route uses `adapter`. Raises InvalidRequestError if it cannot."""
 
     async def __aenter__(self) -> Self: ...
 
@@ -228,10 +236,10 @@ class HttpEngine:
         del path, headers
         return {str(member(request, "model") or "")}
 
-    def select_adapter(self, request: Members, path: str, adapter: str) -> Members:
-        """Return {}: by default, the engine reads the name where `adapters` found it."""
+    def select_adapter(self, request: Members, path: str, adapter: str) -> Selection:
+        """Set nothing: by default, the engine reads the name where `adapters` found it."""
         del request, path, adapter
-        return {}
+        return Selection()
 
     async def __aenter__(self) -> Self:
         # Each command has its own connection: one that the engine closed meanwhile is no failed load.

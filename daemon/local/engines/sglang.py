@@ -21,6 +21,7 @@ from .base import (
     HttpEngine,
     Load,
     Running,
+    Selection,
     cache_key,
     checked_replies,
     member,
@@ -196,14 +197,15 @@ class SglangEngine(HttpEngine):
         names = paths if paths and path in _NATIVE_ROUTES | {_VERTEX} else adapter or paths or model
         return {str(each or "") for each in (names if isinstance(names, list) else [names])}
 
-    def select_adapter(self, request: Members, path: str, adapter: str) -> Members:
+    def select_adapter(self, request: Members, path: str, adapter: str) -> Selection:
         """Name the adapter in the field that this route reads. SGLang would otherwise use the base model."""
         if path in _READ_LORA_PATH:
-            return {"lora_path": encode(adapter)}
+            return Selection({"lora_path": encode(adapter)})
         if path in _READ_MODEL:
-            return {"model": encode(f"base:{adapter}")}
+            return Selection({"model": encode(f"base:{adapter}")})
         if path == _VERTEX:
-            return {"parameters": msgspec.Raw(assemble(_vertex_parameters(request) | {"lora_path": encode(adapter)}))}
+            parameters = _vertex_parameters(request) | {"lora_path": encode(adapter)}
+            return Selection({"parameters": msgspec.Raw(assemble(parameters))})
         raise InvalidRequestError(f"SGLang ignores LoRA adapters on {path}: use /v1/chat/completions")
 
 

@@ -20,6 +20,7 @@ from .base import (
     HttpEngine,
     Load,
     Running,
+    Selection,
     cache_key,
     checked_replies,
     member,
@@ -103,6 +104,11 @@ class VllmEngine(HttpEngine):
         if path == "/invocations" and (adapter := headers.get(_ADAPTER_HEADER)):
             return {adapter}
         return super().adapters(request, path, headers)
+
+    def select_adapter(self, request: Members, path: str, adapter: str) -> Selection:
+        """Set SageMaker's header on /invocations. Without it, vLLM discards `model` and uses the base model."""
+        del request
+        return Selection(headers={_ADAPTER_HEADER: adapter} if path == "/invocations" else {})
 
     def adapter_problem(self, tensors: Collection[str]) -> str:
         """Detect wrapper prefixes. vLLM accepts such an adapter, matches no module, and serves the base model."""

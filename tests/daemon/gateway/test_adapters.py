@@ -111,6 +111,8 @@ async def test_a_header_or_a_form_that_names_the_adapter_selects_its_stream(open
     header = {"X-Amzn-SageMaker-Adapter-Identifier": "poet"}
     assert (await gateway.ask("/invocations", {"model": "model"}, headers=header)).json()["weight_version"] == "11"
     assert (await gateway.ask("/v1/completions", {"model": "model"}, headers=header)).json()["weight_version"] == "1"
+    assert (await gateway.ask("/invocations", {"model": "poet"})).json()["weight_version"] == "11"
+    assert vllm.headers[-1].items() >= header.items(), "vLLM reads only the header on this route"
     form = b'--b\r\nContent-Disposition: form-data; name="model"\r\n\r\npoet\r\n--b--\r\n'
     answer = await gateway.ask("/v1/audio/transcriptions", data=form, headers={"X-Weight-Version-Exact": "1"})
     assert (answer.status, answer.json()["applied"]) == (409, 11)
