@@ -29,6 +29,7 @@ ARGUMENTS = {
     "vllm-noplugin": "",
     "vllm-moe": "",
     "vllm-fp8": "",
+    "vllm-blockfp8": "",
     "vllm-tp2": "--tensor-parallel-size 2",
     "sglang-dense": LOADER,
     "sglang-noplugin": "",
@@ -73,7 +74,8 @@ def write_checkpoints(folder, setup):
     paths["middle"] = models.write_step(paths["final"], folder / "middle", seed=2)
     paths["first"] = models.write_step(paths["middle"], folder / "first", seed=3)
     if "fp8" in setup:
-        paths = {name: models.write_fp8(path, folder / f"{name}-fp8") for name, path in paths.items()}
+        quantize = models.write_fp8_view if "block" in setup else models.write_fp8
+        paths = {name: quantize(path, folder / f"{name}-fp8") for name, path in paths.items()}
     for number, path in enumerate(paths.values()):
         write_weights(path, number)  # what the stand-ins load
     return SimpleNamespace(**paths)

@@ -3,7 +3,9 @@
 import base64
 import pickle
 
+import pytest
 import torch
+from engines.test_contract import generation_requests, result_of
 from real_engines import models
 
 from patchswarm.daemon.local.engines import routes, sglang_loader
@@ -47,9 +49,24 @@ class TestLayouts:
         # On a CPU, SGLang pads KV heads instead of replicating them, so its second rank has no attention weights.
         for rank in result["ranks"][: 1 if setup == "sglang-tp2" else None]:
             assert rank["checked"] + rank["unchecked"] == len(models.read_tensors(rig.checkpoints.final))
-            assert rank["unchecked"] == 0 or setup.endswith(("moe", "fp8"))
+            assert rank["unchecked"] == 0 or setup.endswith(("-moe", "-fp8"))
         await rig.update(rig.checkpoints.first)
         assert await rig.output(4) == first  # so the full reload of version 1 was right too
+
+
+class TestFp8View:
+    SETUPS = ("blockfp8",)
+
+    async def test_the_engine_computes_nearly_what_the_bf16_model_does_in_transformers(self, rig):
+        transformers = pytest.importorskip("transformers")
+        tokens = list(range(10, 74))
+        body = {"model": "model", "prompt": tokens, "max_tokens": 1, "echo": True, "logprobs": 0}
+        served = (await rig.ask("/v1/completions", body)).json()["choices"][0]["logprobs"]["token_logprobs"][1:-1]
+        bf16 = rig.checkpoints.first.with_name("first")
+        with torch.no_grad():
+            logits = transformers.AutoModelForCausalLM.from_pretrained(bf16)(torch.tensor([tokens])).logits[0]
+        expected = logits.float().log_softmax(-1)[range(len(tokens) - 1), tokens[1:]]
+        assert (torch.tensor(served) - expected).abs().mean() < 0.1 * expected.std()
 
 
 class TestPlugin:
@@ -132,3 +149,23 @@ class TestAdapters:
         await rig.update(rig.checkpoints.first)
         await rig.update(one, "poems")
         assert await rig.output(3, model="poet") == first
+
+    async def test_every_route_uses_the_weights_that_its_label_names(self, rig, tmp_path):
+        one = models.write_adapter(tmp_path / "one", seed=1)
+        await rig.restart_gateway(adapters={"poet": "poems"})
+        await rig.update(models.write_adapter(tmp_path / "two", seed=2), "poems")
+        await rig.update(one, "poems")
+        requests = generation_requests(rig.engine.kind, "Hello")
+        if rig.engine.kind == "sglang":
+            del requests["/v1/responses"]
+            requests["/v1/score"] = {"query": "Hello", "items": ["a"], "label_token_ids": [1, 2]}
+        for path, body in requests.items():
+            base, poet = [await rig.ask(f"{path}/", body | {"model": name}) for name in ("model", "poet")]
+            assert [each.headers["X-Weight-Version"] for each in (base, poet)] == ["1", "2"], path
+            assert result_of(base.json()) != result_of(poet.json()), path
+        if rig.engine.kind == "vllm":
+            headers = {"Authorization": f"Bearer {rig.engine.key}", "X-Amzn-SageMaker-Adapter-Identifier": "poet"}
+            chat = requests["/invocations"]
+            answer = (await rig.gateway.ask("/invocations", chat, headers=headers)).json()
+            expected = (await rig.ask("/v1/chat/completions", chat | {"model": "poet"})).json()
+            assert (answer["weight_version"], result_of(answer)) == ("2", result_of(expected))

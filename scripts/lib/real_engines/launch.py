@@ -168,11 +168,14 @@ class RealEngine:
 
 
 def _write_entry_points(folder: Path) -> Path:
-    """Declare the project's entry points in `folder`, so that the cached environment serves any checkout."""
+    """Declare this checkout's entry points and the test kernel in `folder`, outside the shared environment."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     info = folder / f"patchswarm-{project['version']}.dist-info"
     info.mkdir(parents=True, exist_ok=True)
     (info / "METADATA").write_text(f"Metadata-Version: 2.1\nName: patchswarm\nVersion: {project['version']}\n")
+    if device() == "cpu":
+        shutil.copy(Path(__file__).with_name("fp8_kernel.py"), folder)
+        project["entry-points"]["vllm.general_plugins"]["fp8_kernel"] = "fp8_kernel:register"
     lines = []
     for group, points in project["entry-points"].items():
         lines += [f"[{group}]", *(f"{name} = {target}" for name, target in points.items())]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib
 import json
 import shutil
 from collections.abc import Mapping
@@ -11,6 +12,8 @@ from typing import Any
 import torch
 from safetensors.torch import load_file, save_file
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers
+
+from patchswarm.daemon.local.trainer.model_export import ModelExporter
 
 HIDDEN, HEAD, LAYERS, EXPERTS = 128, 64, 2, 4
 VOCABULARY = 257
@@ -76,6 +79,15 @@ def write_fp8(source: Path, folder: Path) -> Path:
     config = write_variant(source, folder, tensors) / "config.json"
     scheme = {"quant_method": "fp8", "activation_scheme": "dynamic"}
     config.write_text(json.dumps(json.loads(config.read_text()) | {"quantization_config": scheme}))
+    return folder
+
+
+def write_fp8_view(source: Path, folder: Path) -> Path:
+    """Copy a checkpoint as `publish_model(model, fp8_block=128)` publishes it."""
+    model = importlib.import_module("transformers").AutoModelForCausalLM.from_pretrained(source)
+    export = ModelExporter().export(model, fp8_block=128)
+    write_variant(source, folder, {name: tensor.detach().clone() for name, tensor in export.tensors()})
+    (folder / "config.json").write_bytes(export.side_files["config.json"])
     return folder
 
 
