@@ -13,7 +13,8 @@ import contextlib
 import os
 import secrets
 import threading
-from collections.abc import Callable
+import time
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
@@ -23,7 +24,7 @@ import structlog
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from ...protocol.chain.shortest_path import plan_route
-from ...protocol.chain.snapshot_policy import Anchor, due_anchors, due_renewals, size_of
+from ...protocol.chain.snapshot_policy import Anchor, due_anchors, due_renewals, registered_bases, size_of
 from ...protocol.errors import ProtocolError
 from ...protocol.ids import short
 from ...protocol.wire.encryption import INDEX_ENTRY, ChunkSealer
@@ -51,6 +52,9 @@ BUSY_S: Final = 0.5
 
 RETRY_S: Final = 30.0
 """After an anchor that failed for another reason than a publish."""
+
+LOST_CHAIN_S: Final = 60.0
+"""How long peers get to offer a chain to the latest version that this node lacks, before a snapshot replaces it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,6 +93,7 @@ class Snapshots:
         self._metadata = LostMetadata(desk, replica.slots)
         self._working: _Work | None = None
         self._was_cancelled = False
+        self._chain_lost_s: float | None = None
 
     async def run(self) -> None:
         """Make what is due after each commit, until cancelled."""
@@ -127,7 +132,7 @@ class Snapshots:
     # -- what is due ----------------------------------------------------------------------------------------
 
     async def _look(self) -> bool:
-        """Make what is due. False when it has to wait for a publish."""
+        """Make what is due. False when it has to wait for a publish or for peers."""
         replica = self._replica
         async with replica.building_lock:  # continues as soon as a publish ends, even if the next follows at once
             current = replica.current()
@@ -150,13 +155,29 @@ class Snapshots:
             anchor_every=self._options.anchor_every,
             full_every=self._options.full_every,
         )
+        snapshot = Anchor(Route.FULL, b"")
+        if self._is_chain_lost(current, routes) and snapshot not in due:
+            due.insert(0, snapshot)
         for anchor in due:
             latest = replica.current()
             if latest is None or latest.manifest != current.manifest or self._is_busy():
                 return False  # the rest is decided again for the next version
             if frozen is None or anchor.source != frozen[0] or self._frozen is not None:
                 await self._make(anchor, current)
-        return True
+        return self._chain_lost_s is None
+
+    def _is_chain_lost(self, current: Slot, routes: Iterable[Transition]) -> bool:
+        """Return whether no node has had the chunks of a chain to `current` for LOST_CHAIN_S.
+
+        That happens when the head loses its chunks, or a host takes over. No later version could be rolled back to.
+        """
+        routing = self._desk.fleet.swarm.fetch.routing
+        if routing.obtainable_chain(current.stream, frozenset(registered_bases(routes)), current.manifest) is not None:
+            self._chain_lost_s = None
+            return False
+        if self._chain_lost_s is None:
+            self._chain_lost_s = time.monotonic()
+        return time.monotonic() >= self._chain_lost_s + LOST_CHAIN_S
 
     def _freeze(self, current: Slot) -> None:
         """Hold the last anchor's slot; after a restart the one that was held, if it is still here."""

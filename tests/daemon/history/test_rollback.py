@@ -164,3 +164,18 @@ async def test_a_pin_whose_record_is_damaged_blocks_no_other_version_and_can_be_
         await call(head, "rollback", 1)
     await call(head, "unpin", 1)
     await run.check(head, 1)
+
+
+async def test_a_head_that_lost_its_snapshot_makes_another_and_can_roll_back_again(root, run, monkeypatch):
+    monkeypatch.setattr("patchswarm.daemon.publish.snapshots.LOST_CHAIN_S", 0.0)
+    async with head_of(root, slots=1) as head:
+        await run.publish(head, 2)
+        for folder in head.home.chunks.glob("??"):
+            shutil.rmtree(folder)
+        await until(lambda: not snapshots(head))
+        await run.publish(head, 1)
+        await until(lambda: snapshots(head), 60)
+        await run.publish(head, 2)
+        await call(head, "rollback", 4)
+        assert files_of((await head.committed("qwen", 6)).path) == run.truth[4]
+        assert len(snapshots(head)) == 1
