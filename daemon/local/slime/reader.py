@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import shutil
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
@@ -47,10 +48,13 @@ def applied(folder: Path, client: Client, stream: str, root: Path) -> Iterator[P
     """
     index = read_index(folder)
     try:
-        with client.lease(stream) as lease, staging.own_folder(root, stream) as staged:
-            check_base(stream, lease.info, index)
+        with staging.own_folder(root, stream) as staged:
             out = staged / "files"
-            apply_delta(folder, lease.path, out)
+            with client.lease(stream) as lease:  # it ends before the publish, which may overwrite the only slot
+                check_base(stream, lease.info, index)
+                apply_delta(folder, lease.path, out)
+                with staging.reporting(root):
+                    _copy_links(out)
             staging.share_with_group(out)
             yield out
     except (UnknownStreamError, UnknownVersionError):
@@ -58,6 +62,13 @@ def applied(folder: Path, client: Client, stream: str, root: Path) -> Iterator[P
             f"stream {stream!r} has no version here: publish the checkpoint that the engines were started with first, "
             f"with --label {folder_name(index.base_version)}"
         ) from None
+
+
+def _copy_links(directory: Path) -> None:
+    for link in [path for path in directory.rglob("*") if path.is_symlink()]:
+        target = link.resolve()
+        link.unlink()
+        shutil.copyfile(target, link)
 
 
 def check_base(stream: str, newest: LeaseInfo, index: Index) -> None:

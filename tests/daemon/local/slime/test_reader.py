@@ -136,13 +136,13 @@ def test_a_delta_needs_the_version_that_it_builds_on(head, run, delta, staging):
     assert not any(staging.glob("*/*")), "nothing is left of what was refused"
 
 
-def test_the_version_is_held_while_its_files_are_linked(head, run, delta, staging):
+def test_the_result_does_not_depend_on_the_slot(head, run, delta, staging):
     publish(head, run.base, "weight_v000000")
     with applied(delta, head.client, STREAM, staging) as folder:
         (lease,) = head.api.service.leases.values()
-        assert not lease.gone
-        assert (folder / "config.json").resolve().is_relative_to(head.path())
-    assert lease.gone
+        assert lease.gone
+        shutil.rmtree(head.path())
+        assert files_of(folder) == files_of(run.root / "checkpoint-1")
 
 
 def test_the_base_may_be_any_folder(run, delta, tmp_path):
