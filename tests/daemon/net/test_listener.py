@@ -113,6 +113,7 @@ async def test_who_says_nothing_is_hung_up_on(port, tmp_path, monkeypatch):
     reader, writer = await port.dial()
     assert await closed(reader)
     writer.close()
+    monkeypatch.undo()  # an honest handshake can take longer on a busy machine
     assert await works(port, tmp_path)
 
 
@@ -131,6 +132,7 @@ async def test_a_handshake_that_never_ends_is_hung_up_on(port, tmp_path, monkeyp
     writer.write(b"\x16\x03\x01\x02\x00\x01")
     assert await closed(reader)
     writer.close()
+    monkeypatch.undo()
     assert await works(port, tmp_path)
 
 
