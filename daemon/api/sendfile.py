@@ -84,6 +84,8 @@ class FileSender:
 
     async def _pump(self, transport: asyncio.WriteTransport, span: Span, voided: threading.Event) -> None:
         """Move the span's bytes. The socket is duplicated, so that it stays ours when the transport closes."""
+        if transport.is_closing():
+            raise ConnectionResetError("the reader disconnected")
         connection = transport.get_extra_info("socket")
         if connection.family == AF_UNIX:  # TCP sizes its own
             connection.setsockopt(SOL_SOCKET, SO_SNDBUF, _BUFFER_BYTES)

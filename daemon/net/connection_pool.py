@@ -91,6 +91,8 @@ class ConnectionPool:
             self._dialling[peer] -= 1
             if not self._dialling[peer]:
                 del self._dialling[peer]
+        if transport.is_closing():
+            return
         _tune(transport.get_extra_info("socket"), peer)
         lane.greet(encode_preamble(offer.lane, offer.key))
         self._up(peer, lane)
@@ -104,10 +106,11 @@ class ConnectionPool:
             connection.close()
             return
         _tune(connection, peer)
-        _, lane = await asyncio.get_running_loop().connect_accepted_socket(
+        transport, lane = await asyncio.get_running_loop().connect_accepted_socket(
             lambda: self._make(peer, DataFrameCodec(key, dialler=False)), connection
         )
-        self._up(peer, lane)
+        if not transport.is_closing():
+            self._up(peer, lane)
 
     def _up(self, peer: Peer, lane: DataConnection) -> None:
         peer.lane_up(lane)

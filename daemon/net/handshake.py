@@ -87,7 +87,11 @@ class Handshaker:
             self._failed(address)
             return
         self._unreached.clear()
-        await self._let_in(streams, address)
+        try:
+            await self._let_in(streams, address)
+        except Exception:
+            self._failed(address)  # or the dial would count as running, and never be repeated
+            raise
 
     def _note_failure(self, address: str, why: str) -> None:
         _log.debug("dial failed", address=address, reason=why)
@@ -115,8 +119,11 @@ class Handshaker:
 
     async def _let_in(self, streams: Streams, address: str | None) -> None:
         _, writer = streams
+        if (connection := writer.get_extra_info("socket")) is None:
+            self._turn_away(writer, address, "the peer closed the connection after the handshake")
+            return
         try:
-            writer.get_extra_info("socket").setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             key = tls.peer_node_key(writer.get_extra_info("ssl_object"))
         except (OSError, ValueError) as error:  # gone again, or no node's certificate
             self._turn_away(writer, address, str(error))

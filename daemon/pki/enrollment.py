@@ -353,11 +353,13 @@ async def _enrol(
                     )
                 public_key = node_key.public_key().public_bytes_raw()
                 possession = Possession(greeting.challenge, token.authority, node, token.invite, public_key)
+                if (own_address := writer.get_extra_info("sockname")) is None:
+                    raise ConnectionResetError("the connection closed after the greeting")
+                own_host = str(own_address[0])
                 await _send(writer, Enrol(token.invite, token.secret, sign(possession, node_key), token.grant))
                 answers = await _receive_all(reader)
                 if not answers:
                     raise ConnectionResetError("the connection closed without an answer")
-                own_host = str(writer.get_extra_info("sockname")[0])
         except UnreachableError:
             if not left:
                 raise

@@ -82,6 +82,8 @@ class TensorServer:
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Serve one client. Its disconnection cancels the work."""
         with contextlib.closing(writer):
+            if writer.is_closing():
+                return
             try:
                 allowed, connection = self._may_publish(writer), Connection(reader, writer, self._buffers)
             except OSError as error:

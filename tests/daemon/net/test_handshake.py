@@ -1,6 +1,9 @@
 """Doors: who cannot be reached is said, until somebody is."""
 
+import pytest
 from daemon.single import head_of, member_of, until
+
+from patchswarm.daemon.net import tls
 
 
 async def test_a_node_that_reaches_nobody_names_whom_it_tried_and_why(root):
@@ -18,3 +21,24 @@ async def test_a_node_that_is_in_touch_with_another_has_no_such_problem(root):
         await until(lambda: list(member.fleet.swarm.connected()))
         member.fleet.doors._unreached["elsewhere:1"] = "no answer"
         assert member.fleet.doors.problems() == []
+
+
+@pytest.mark.parametrize("fault", ["closed", "exception"])
+async def test_a_dial_that_fails_right_after_the_handshake_is_repeated(head, root, monkeypatch, capsys, fault):
+    dial_first, dials = tls.dial_first, []
+
+    async def fail_once(*arguments):
+        dials.append(await dial_first(*arguments))
+        reader, writer = dials[-1]
+        if len(dials) == 1:
+            writer.transport.abort()
+            await reader.read()
+            if fault == "exception":
+                monkeypatch.setattr(writer, "get_extra_info", None)
+        return reader, writer
+
+    monkeypatch.setattr(tls, "dial_first", fail_once)
+    async with member_of(head, root) as member:
+        await until(lambda: list(member.fleet.swarm.connected()))
+    assert len(dials) == 2
+    assert ("swarm task failed" in "".join(capsys.readouterr())) == (fault == "exception")
