@@ -190,6 +190,7 @@ class Node:
             PatchInspector(self.fleet, store),
             config.storage.slot_dir,
             self._mirroring.problems if self._mirroring is not None else list,
+            slots=config.storage.slots,
         )
         pins, builder = PinStore(chunks.with_name("pins")), CheckoutBuilder(desk, retention, space, config)
         self._history = History(self.service, self.replicas, self.fleet.swarm.gossip, builder, pins)

@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import ipaddress
 import os
 import socket
 import stat
-from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, asynccontextmanager
+from collections.abc import AsyncIterator, Callable
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
+import structlog
 from aiohttp import web
 
 from ..errors import ConfigError, InUseError, reason
@@ -34,9 +37,12 @@ from .sendfile import FileSender
 from .status_page import PATH as PAGE
 from .status_page import PageEndpoint
 
+_log: Final = structlog.get_logger(__name__)
+
 MAX_PATH_BYTES: Final = 107
 """What fits a sockaddr_un on Linux (108 with its final zero)."""
 _BACKLOG: Final = 128
+SOCKET_CHECK_S: Final = 2.0
 
 _SHUTDOWN_S: Final = 0.5
 """How long a stopping server lets answers finish, and then once more its connections; then they are cut."""
@@ -61,6 +67,35 @@ def listen_unix(path: Path, mode: int) -> socket.socket:
         listener.close()
         raise ConfigError(f"{path}: cannot listen here: {reason(error)}") from None
     return listener
+
+
+@asynccontextmanager
+async def serving_unix(
+    path: Path, mode: int, serve: Callable[[socket.socket], AbstractAsyncContextManager[object]]
+) -> AsyncIterator[None]:
+    """Pass a listener at `path` to `serve`, and a new one whenever the file is deleted. Raises as `listen_unix`."""
+
+    async def listen() -> None:
+        listener = listen_unix(path, mode)
+        stack.callback(remove_unix, path, listener)
+        await stack.enter_async_context(serve(listener))
+
+    async def restore() -> None:
+        while True:
+            await asyncio.sleep(SOCKET_CHECK_S)
+            if not await asyncio.to_thread(os.path.lexists, path):
+                with contextlib.suppress(ConfigError, InUseError):  # its folder is gone too, for now
+                    await listen()
+                    _log.warning("the socket file was deleted and has been created again", path=str(path))
+
+    async with AsyncExitStack() as stack:
+        await listen()
+        restoring = asyncio.create_task(restore())
+        try:
+            yield
+        finally:
+            restoring.cancel()
+            await asyncio.wait([restoring])
 
 
 def listen_tcp(host: str, port: int) -> socket.socket:
@@ -158,10 +193,8 @@ async def serve_local(service: LocalService, config: LocalConfig) -> AsyncIterat
         stack.callback(sender.close)
         stack.callback(service.close)
         table = endpoints(service, sender)
-        unix = listen_unix(config.socket, config.mode)
-        stack.callback(remove_unix, config.socket, unix)
         runner = await stack.enter_async_context(_running(make_app(table, [user_guard(config.others)])))
-        await web.SockSite(runner, unix).start()
+        await stack.enter_async_context(serving_unix(config.socket, config.mode, partial(_site, runner)))
         address: tuple[str, int] | None = None
         if config.tcp is not None:
             tcp = stack.enter_context(listen_tcp(*config.tcp))
@@ -212,3 +245,13 @@ async def _running(app: web.Application) -> AsyncIterator[web.AppRunner]:
         yield runner
     finally:
         await runner.cleanup()
+
+
+@asynccontextmanager
+async def _site(runner: web.AppRunner, listener: socket.socket) -> AsyncIterator[None]:
+    site = web.SockSite(runner, listener)
+    await site.start()
+    try:
+        yield
+    finally:
+        await site.stop()

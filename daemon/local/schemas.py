@@ -373,6 +373,8 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     """What an operator should look at, one line each."""
     slot_dir: str = ""
     """Where the checkpoints lie; a trainer stages its own beside them."""
+    slots: int = 0
+    """The setting `storage.slots`; 0 if the daemon is too old to report it."""
 
 
 class Health(msgspec.Struct, frozen=True):

@@ -88,6 +88,8 @@ class NodeService:
         patches: PatchInspector,
         slot_dir: Path,
         mirror_problems: Callable[[], list[str]],
+        *,
+        slots: int = 0,
     ) -> None:
         self._fleet = fleet
         self._mirror_problems = mirror_problems
@@ -99,6 +101,7 @@ class NodeService:
         self._metrics = metrics
         self._patches = patches
         self._slot_dir = slot_dir
+        self._slots = slots
         self._deltas = DeltaCache(fleet)
         self._threads = Reserved("leases")
         self._appeared = asyncio.Event()
@@ -404,6 +407,7 @@ class NodeService:
                 *self.lifecycle.problems(),
             ],
             slot_dir=str(self._slot_dir),
+            slots=self._slots,
         )
 
     async def accept(self, kind: str, data: bytes) -> bool:

@@ -14,7 +14,6 @@ from __future__ import annotations
 import contextlib
 import os
 import shutil
-import time
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -25,7 +24,7 @@ import msgspec
 from ...errors import BadInputError, InUseError, reason
 from ...runtime.file_lock import alone
 from ..client import Client
-from ..errors import LocalError, UnauthorizedError, UnknownStreamError, UnknownVersionError
+from ..errors import LocalError, UnauthorizedError, UnknownVersionError
 from ..lease import Lease
 from .format import ChecksumName, Encoding, folder_name, number_of
 from .writer import write_delta, write_full
@@ -34,9 +33,6 @@ STATE_NAME: Final = ".patchswarm.json"
 FORMAT: Final = 1
 _MAKING: Final = ".making-"
 LEASE_TTL_S: Final = 60.0
-_BLOCKING_CHECK_S: Final = 1.0
-_ONLY_SLOT: Final = "is the only slot"
-"""Part of the error that a daemon reports while a lease holds up an in-place update."""
 
 
 class Folder(msgspec.Struct, frozen=True, kw_only=True):
@@ -125,7 +121,9 @@ class Exporter:
         Safe to interrupt. Raises the errors of `step`.
         """
         last = self.last
-        if not self._wait_after(last, timeout_s):
+        at_least, epoch = (0, None) if last is None else (last.version + 1, last.epoch)
+        found = self._client.wait(self._stream, at_least, timeout_s, epoch=epoch)
+        if found is None:
             return False
         before = self._hold_last(last)
         with contextlib.ExitStack() as stack:
@@ -135,30 +133,9 @@ class Exporter:
             lease.check()
             if not folder.full:
                 self._held_check()
+            self._single_slot = self._client.node().slots == 1
             self._made = _Made(folder, lease, stack.pop_all())
         return True
-
-    def _wait_after(self, last: Folder | None, timeout_s: float) -> bool:
-        """Wait for a newer version. Stop keeping the last one leased if that prevents the update of a single slot."""
-        at_least, epoch = (0, None) if last is None else (last.version + 1, last.epoch)
-        deadline_s = time.monotonic() + timeout_s
-        while True:
-            left_s = max(deadline_s - time.monotonic(), 0.0)
-            wait_s = left_s if self._held is None else min(left_s, _BLOCKING_CHECK_S)
-            if self._client.wait(self._stream, at_least, wait_s, epoch=epoch) is not None:
-                return True
-            if self._held is not None and self._blocks_update():
-                self._single_slot = True
-                self._let_go()
-            if wait_s == left_s:
-                return False
-
-    def _blocks_update(self) -> bool:
-        try:
-            error = self._client.status(self._stream).last_error
-        except UnknownStreamError:  # it was deleted, and its name may be used again
-            return False
-        return error is not None and _ONLY_SLOT in error.detail
 
     def show(self) -> Folder:
         """Rename the folder from `make` into place, and keep its version leased. Must not be interrupted."""
@@ -178,7 +155,7 @@ class Exporter:
             if folder.full and self._options.full_every:
                 self._prune()
             self._let_go()
-            if not self._single_slot:
+            if not self._single_slot:  # a lease on the only slot would block its next update
                 self._held, self._holding = made.lease, holding.pop_all()
         return folder
 

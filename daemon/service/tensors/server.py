@@ -18,7 +18,7 @@ from ....protocol.sharding.records import BATCH_BYTES
 from ....protocol.wire.layout import Role, decode_layout
 from ...api.auth import Right
 from ...api.problems import told_of
-from ...api.server import listen_unix, remove_unix
+from ...api.server import serving_unix
 from ...errors import ConfigError, ConflictError, InUseError, NotRisingError
 from ...local.errors import (
     ForbiddenError,
@@ -59,14 +59,16 @@ class TensorServer:
         """Listen while the context lasts. If the socket cannot be created, trainers stage files instead."""
         path = messages.socket_path(self._local.socket)
         async with contextlib.AsyncExitStack() as stack:
+            stack.push_async_callback(self._disconnect_all)
             try:
-                listener = listen_unix(path, self._local.mode_bits)
+                await stack.enter_async_context(serving_unix(path, self._local.mode_bits, self._accepting))
             except (ConfigError, InUseError) as error:
                 _log.warning("publishing through shared memory is unavailable", reason=str(error))
-            else:
-                stack.push_async_callback(self._disconnect_all)
-                stack.callback(remove_unix, path, listener)
-                stack.callback((await asyncio.start_unix_server(self._accept, sock=listener)).close)
+            yield
+
+    @contextlib.asynccontextmanager
+    async def _accepting(self, listener: socket.socket) -> AsyncIterator[None]:
+        with contextlib.closing(await asyncio.start_unix_server(self._accept, sock=listener)):
             yield
 
     def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

@@ -1,12 +1,15 @@
 """The API as a whole: health, unknown paths, the token, the sockets it listens on."""
 
+import asyncio
 import http.client
 import socket
 import stat
 
 import pytest
+from daemon.single import head_of, until
 from support.local_service import MemoryService
 
+from patchswarm import Client
 from patchswarm.daemon.api.problems import as_local
 from patchswarm.daemon.api.server import MAX_PATH_BYTES, LocalConfig, endpoints, listen_tcp, listen_unix, serve_local
 from patchswarm.daemon.errors import ConfigError, InUseError
@@ -137,6 +140,20 @@ async def test_the_socket_file_goes_with_the_api(tmp_path):
     async with serve_local(MemoryService(tmp_path), LocalConfig(socket=path)):
         assert path.is_socket()
     assert not path.exists()
+
+
+async def test_deleted_socket_files_are_created_again(root, monkeypatch):
+    monkeypatch.setattr("patchswarm.daemon.api.server.SOCKET_CHECK_S", 0.02)
+    async with head_of(root) as head:
+        api = head.config.local.socket
+        paths = api, api.with_name(f"{api.name}.shm")
+        await until(lambda: all(path.exists() for path in paths))
+        for path in paths:
+            path.unlink()
+        await until(lambda: all(path.exists() for path in paths))
+        assert [stat.S_IMODE(path.stat().st_mode) for path in paths] == [0o660, 0o660]
+        assert (await asyncio.to_thread(Client(api).node)).slots == 2
+    assert not any(path.exists() for path in paths)
 
 
 def test_a_socket_that_a_daemon_answers_on_is_left_alone(api):
