@@ -136,15 +136,17 @@ def check_fit(
     problems = []
     need = slots * model_bytes
     total, memory = files.total_bytes(_there(files, slot_dir)), files.memory_bytes()
+    copies, verb = (f"{slots} slots", "need") if slots > 1 else ("one slot", "needs")
     if need > total:
+        fewer = f", or set slots = {total // model_bytes}" if model_bytes <= total else ""
         problems.append(
-            f"{slot_dir} is a file system of {_gb(total)}; {slots} slots of {_gb(model_bytes)} need {_gb(need)}: "
-            f"enlarge it, or set slots = {max(1, total // max(1, model_bytes))}"
+            f"{slot_dir} is a file system of {_gb(total)}; {copies} of {_gb(model_bytes)} {verb} {_gb(need)}: "
+            f"enlarge it{fewer}"
         )
     if files.is_in_memory(_there(files, slot_dir)) and need + memory_limit_bytes > memory:
         problems.append(
-            f"this host has {_gb(memory)} of memory; {slots} slots of {_gb(model_bytes)} on tmpfs and memory_limit "
-            f"need {_gb(need + memory_limit_bytes)}: put slot_dir on NVMe, or use fewer slots"
+            f"this host has {_gb(memory)} of memory; {copies} of {_gb(model_bytes)} on tmpfs and memory_limit "
+            f"need {_gb(need + memory_limit_bytes)}: put slot_dir on NVMe{', or use fewer slots' if slots > 1 else ''}"
         )
     free = files.free_bytes(_there(files, home))
     chunks = model_bytes + model_bytes // 4

@@ -169,6 +169,11 @@ def test_a_model_that_fits_has_nothing_said_about_it(tmp_path):
     assert fit(tmp_path, total=1100 * GB, memory=64 * GB, free=700 * GB, in_memory=False) == []
 
 
+def test_fewer_slots_are_not_suggested_if_one_does_not_fit(tmp_path):
+    lines = fit(tmp_path, total=400 * GB, memory=2000 * GB, free=1000 * GB, in_memory=True)
+    assert [line.rpartition(": ")[2] for line in lines] == ["enlarge it"]
+
+
 def test_what_will_not_fit_is_said_line_by_line(tmp_path):
     lines = fit(tmp_path, total=600 * GB, memory=1000 * GB, free=100 * GB, in_memory=True)
     assert len(lines) == 3
