@@ -19,7 +19,7 @@ import structlog
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from ...protocol.ids import digest, short
-from ...protocol.scheduler.assignment import build_roster, chunks_for, newcomers
+from ...protocol.scheduler.relay_assignment import build_roster, chunks_for, newcomers
 from ...protocol.wire.encryption import INDEX_ENTRY, ChunkSealer
 from ...protocol.wire.manifest import (
     BlobRef,

@@ -23,8 +23,8 @@ from ...protocol.sharding.bootstrap_chain import bootstrap_chain
 from ...protocol.wire.manifest import Route, Transition
 from ...storage.chunk_store import ChunkStore
 from ...storage.errors import StorageError
-from ...storage.retention import Kept, Limits
-from ...storage.retention import surplus as surplus_of
+from ...storage.retention_policy import Kept, Limits
+from ...storage.retention_policy import surplus as surplus_of
 from ..config.schema import Storage
 from ..net.driver import SwarmDriver
 from .patch_reader import chunk_names

@@ -18,7 +18,7 @@ import structlog
 from ...protocol.chain.snapshot_policy import due_anchors
 from ...protocol.errors import MessageError
 from ...protocol.ids import digest, short
-from ...protocol.scheduler.assignment import build_roster, chunks_for, newcomers
+from ...protocol.scheduler.relay_assignment import build_roster, chunks_for, newcomers
 from ...protocol.sharding.block_hashes import PartialHashes
 from ...protocol.sharding.bootstrap_chain import bootstrap_chain
 from ...protocol.sharding.records import MAX_NODES, Grant, PartReceipt, PartReport, SignedPart

@@ -17,7 +17,7 @@ from collections.abc import Set as AbstractSet
 from typing import Final
 
 from ..ids import digest
-from ..scheduler.assignment import MAX_SITES, borders_of, most_borders
+from ..scheduler.relay_assignment import MAX_SITES, borders_of, most_borders
 from ..swarm.peer import PeerState
 from ..wire.manifest import NodeRecord
 from .state import Gossip

@@ -18,8 +18,8 @@ from ..swarm.effects import Effect, Send
 from ..swarm.patch_state import PatchState
 from ..swarm.peer import PeerState, PendingRequest
 from ..wire.messages import META_ORDINAL, Cancel
-from .assignment import Assignment
 from .picker import HORIZON, Plan, Plans
+from .relay_assignment import Assignment
 
 ENDGAME_S: Final = 0.5
 """For so long nothing has come from other sites when the last chunks are taken from those they were dealt to."""

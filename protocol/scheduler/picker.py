@@ -15,7 +15,7 @@ from ..bitmap import EVERYTHING, bits_of, iterate, lowest, partition
 from ..gossip.state import Gossip
 from ..swarm.patch_state import PatchState
 from ..swarm.peer import HOPE_S, PeerState
-from .assignment import Assignment
+from .relay_assignment import Assignment
 
 HORIZON: Final = 2048
 """Chunks that one decision looks at individually. Bounds its time, and keeps a claim in one frame."""

@@ -13,8 +13,8 @@ from functools import cache
 from ..bitmap import EVERYTHING, iterate, lowest
 from ..gossip.state import Gossip
 from ..gossip.topology import SMALL_SITE, by_site, hubs_of, ring_of
-from ..scheduler.assignment import MANY_BORDERS
 from ..scheduler.picker import HORIZON, Plans
+from ..scheduler.relay_assignment import MANY_BORDERS
 from .patch_state import PatchState
 
 

@@ -10,7 +10,7 @@ from simulator.trust import remembered_signatures
 
 from patchswarm.daemon.publish import chunk_sizing
 from patchswarm.protocol.gossip.topology import SMALL_SITE
-from patchswarm.protocol.scheduler.assignment import build_roster, chunks_for
+from patchswarm.protocol.scheduler.relay_assignment import build_roster, chunks_for
 
 SEEDS = [1, 2]
 

@@ -4,9 +4,9 @@ import random
 from types import SimpleNamespace
 
 from patchswarm.protocol.ids import digest
-from patchswarm.protocol.scheduler.assignment import Assignment, build_roster
 from patchswarm.protocol.scheduler.endgame import RequestRebalancer
 from patchswarm.protocol.scheduler.picker import Plan
+from patchswarm.protocol.scheduler.relay_assignment import Assignment, build_roster
 from patchswarm.protocol.scheduler.requests import Requester
 from patchswarm.protocol.swarm.effects import Send
 from patchswarm.protocol.swarm.patch_state import ChunkSet

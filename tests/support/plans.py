@@ -1,8 +1,8 @@
 """Plans of the borders of one site, in a fleet of a seed and two sites."""
 
 from patchswarm.protocol.ids import digest
-from patchswarm.protocol.scheduler.assignment import Assignment, build_roster
 from patchswarm.protocol.scheduler.picker import Plan
+from patchswarm.protocol.scheduler.relay_assignment import Assignment, build_roster
 from patchswarm.protocol.swarm.peer import PeerState
 from patchswarm.protocol.wire.manifest import NodeRecord
 

@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 
 from patchswarm.protocol.errors import ProtocolError
 from patchswarm.protocol.ids import digest
-from patchswarm.protocol.scheduler.assignment import build_roster
+from patchswarm.protocol.scheduler.relay_assignment import build_roster
 from patchswarm.protocol.swarm.core import Settings, Swarm
 from patchswarm.protocol.swarm.effects import (
     Dial,

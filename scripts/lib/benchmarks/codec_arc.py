@@ -20,7 +20,7 @@ from targets import Target
 
 from patchswarm.daemon.publish.chunk_sizing import plan_sizes
 from patchswarm.protocol.codec.chunk import CodecOptions, apply_chunk
-from patchswarm.protocol.scheduler.assignment import MIN_CHUNKS
+from patchswarm.protocol.scheduler.relay_assignment import MIN_CHUNKS
 from patchswarm.storage.checkpoint.mapped_files import MappedFiles
 from patchswarm.storage.checkpoint.reader import scan
 from patchswarm.storage.chunk_store import ChunkStore

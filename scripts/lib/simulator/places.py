@@ -10,7 +10,7 @@ from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from typing import Final
 
-from patchswarm.protocol.scheduler.assignment import border_count, chunks_for, most_borders
+from patchswarm.protocol.scheduler.relay_assignment import border_count, chunks_for, most_borders
 
 MBIT: Final = 1e6 / 8
 GBIT: Final = 1e9 / 8

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Final
 
-from patchswarm.protocol.scheduler.assignment import build_roster
+from patchswarm.protocol.scheduler.relay_assignment import build_roster
 from patchswarm.protocol.wire.messages import ObjectKind
 
 from .clock import Clock

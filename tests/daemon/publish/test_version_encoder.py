@@ -13,7 +13,7 @@ from support.streams import model, read_tree, write_tree
 
 from patchswarm.daemon.errors import NotRisingError, RefusedError
 from patchswarm.protocol.errors import MessageError
-from patchswarm.protocol.scheduler.assignment import MIN_CHUNKS
+from patchswarm.protocol.scheduler.relay_assignment import MIN_CHUNKS
 from patchswarm.protocol.wire.manifest import Route
 from patchswarm.storage.chunk_store import ChunkStore
 from patchswarm.storage.errors import NoSpaceError, NotACheckpointError, SlotsBusyError

@@ -8,7 +8,7 @@ from patchswarm.daemon.replica.retention import delete_chunks, entry_routes, sur
 from patchswarm.protocol.ids import digest
 from patchswarm.protocol.wire.manifest import Route
 from patchswarm.storage.chunk_store import ChunkStore
-from patchswarm.storage.retention import Limits
+from patchswarm.storage.retention_policy import Limits
 
 NODE = digest(b"head")
 

@@ -10,7 +10,7 @@ from support.versions import key_of, node_record, raw
 from patchswarm.protocol.gossip.state import Gossip
 from patchswarm.protocol.gossip.topology import FAR_LINKS, FULL_MESH, Topology, wanted_links
 from patchswarm.protocol.ids import digest
-from patchswarm.protocol.scheduler.assignment import (
+from patchswarm.protocol.scheduler.relay_assignment import (
     HOME_BORDERS,
     MANY_BORDERS,
     MAX_BORDERS,

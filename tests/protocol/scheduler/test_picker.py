@@ -5,7 +5,6 @@ from support.plans import ALL, BORDERS, COUNT, NODES, OTHER, SEED, link_to, node
 
 from patchswarm.protocol.bitmap import bits_of, iterate
 from patchswarm.protocol.ids import digest
-from patchswarm.protocol.scheduler.assignment import Assignment, build_roster
 from patchswarm.protocol.scheduler.picker import (
     CLAIM_S,
     FIRST_PATIENCE_S,
@@ -15,6 +14,7 @@ from patchswarm.protocol.scheduler.picker import (
     OUTSIDER_RANK,
     Plan,
 )
+from patchswarm.protocol.scheduler.relay_assignment import Assignment, build_roster
 from patchswarm.protocol.swarm.peer import PeerState
 
 

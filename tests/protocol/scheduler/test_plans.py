@@ -5,8 +5,8 @@ from types import SimpleNamespace
 import pytest
 
 from patchswarm.protocol.ids import digest
-from patchswarm.protocol.scheduler.assignment import build_roster
 from patchswarm.protocol.scheduler.picker import EXIT_S, MEETING_S, Plans
+from patchswarm.protocol.scheduler.relay_assignment import build_roster
 from patchswarm.protocol.swarm.peer import PeerState
 from patchswarm.protocol.wire.manifest import NodeRecord
 

@@ -9,8 +9,8 @@ from hypothesis import strategies as st
 
 from patchswarm.protocol.gossip.topology import SMALL_SITE, wanted_links
 from patchswarm.protocol.ids import digest
-from patchswarm.protocol.scheduler.assignment import build_roster
 from patchswarm.protocol.scheduler.picker import Plans
+from patchswarm.protocol.scheduler.relay_assignment import build_roster
 from patchswarm.protocol.swarm.have_fanout import HaveFanout, children_of
 from patchswarm.protocol.swarm.peer import PeerState
 from patchswarm.protocol.wire.manifest import NodeRecord

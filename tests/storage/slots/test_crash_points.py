@@ -26,7 +26,7 @@ from patchswarm.storage.catalog.recovery import open_catalog
 from patchswarm.storage.chunk_store import ChunkStore
 from patchswarm.storage.errors import ChunkCorruptError, ChunkMissingError, StorageError
 from patchswarm.storage.files import Files
-from patchswarm.storage.retention import sweep
+from patchswarm.storage.retention_policy import sweep
 from patchswarm.storage.slots import writer as building_module
 from patchswarm.storage.slots.integrity import SlotTree
 from patchswarm.storage.slots.state import read_layout, read_state, write_state

@@ -24,7 +24,7 @@ from patchswarm.daemon.replica.patch_reader import read_digests
 from patchswarm.daemon.runtime.allocator import keep_loaded
 from patchswarm.protocol.codec.chunk import CodecOptions
 from patchswarm.protocol.gossip.state import WINDOW
-from patchswarm.protocol.scheduler.assignment import build_roster, chunks_for
+from patchswarm.protocol.scheduler.relay_assignment import build_roster, chunks_for
 from patchswarm.protocol.wire import manifest as wire
 from patchswarm.protocol.wire.encryption import INDEX_ENTRY, seal_blob
 from patchswarm.protocol.wire.messages import ObjectKind

@@ -1,7 +1,6 @@
-"""Retention: which kept things go when there are too many, too large or too old.
+"""Select the entries that exceed a count, size or age limit. `daemon.replica.retention` deletes their chunks.
 
-Decisions only; whoever keeps the things deletes them. What is pinned (leased, on a planned route, being fetched, a
-way in that must stay complete) is never chosen, and counts towards the limits.
+Pinned entries are never selected, but count towards the limits.
 """
 
 from __future__ import annotations

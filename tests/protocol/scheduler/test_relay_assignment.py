@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from support.versions import Publisher, key_of
 
 from patchswarm.protocol.ids import digest
-from patchswarm.protocol.scheduler.assignment import (
+from patchswarm.protocol.scheduler.relay_assignment import (
     MAX_BORDERS,
     MAX_PERIOD,
     MAX_SITES,

@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 from patchswarm.protocol.ids import digest
 from patchswarm.storage.chunk_store import ChunkStore
 from patchswarm.storage.errors import StorageError
-from patchswarm.storage.retention import Kept, Limits, space_needed, surplus, sweep
+from patchswarm.storage.retention_policy import Kept, Limits, space_needed, surplus, sweep
 
 
 def things(count=5, size=10):
