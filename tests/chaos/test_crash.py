@@ -9,10 +9,11 @@ import pytest
 
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("slots", ["1", "2"])
-def test_a_daemon_killed_ten_times_serves_only_the_trainers_bytes(tmp_path, slots):
-    assert chaos_crash.main(["--kills", "10", "--slots", slots, "--seed", "20", "--json", str(tmp_path / "out")]) == 0
+@pytest.mark.parametrize("kills", ["4", pytest.param("10", marks=pytest.mark.slow)])
+def test_a_daemon_that_is_killed_repeatedly_serves_only_the_trainers_bytes(tmp_path, slots, kills):
+    assert chaos_crash.main(["--kills", kills, "--slots", slots, "--seed", "20", "--json", str(tmp_path / "out")]) == 0
     report = json.loads((tmp_path / "out").read_text())
-    assert report["kills"] == len(report["recoveries_s"]) == 10
+    assert report["kills"] == len(report["recoveries_s"]) == int(kills)
     assert report["versions_read"] >= 2
     assert not report["mismatches"]
 

@@ -6,12 +6,10 @@ from support.streams import safetensors_bytes, write_tree
 
 
 def test_three_streams_of_163_shards_under_a_limit_of_1024(own_fleet, tmp_path):
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (1024, hard))
-    try:
-        host = own_fleet.add("node", "eu-west/b")
-    finally:
-        resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
+    _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    host = own_fleet.add("node", "eu-west/b", start=False)
+    host.daemon = ("sh", "-c", 'ulimit -Sn 1024 && exec "$@"', "sh", *host.daemon)
+    host.start()
     assert resource.prlimit(host.pid, resource.RLIMIT_NOFILE)[0] == min(hard, 1 << 20)
     for node in (own_fleet.head, host):
         resource.prlimit(node.pid, resource.RLIMIT_NOFILE, (1024, 1024))
