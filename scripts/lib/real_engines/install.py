@@ -22,7 +22,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 VERSIONS = {"vllm": "0.35.0", "sglang": "1.0.1"}
-RECIPE = 1
+RECIPE = 2
 """Increase when the installation steps change, so that cached environments are rebuilt."""
 
 VLLM_KERNELS = (
