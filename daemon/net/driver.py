@@ -327,10 +327,12 @@ class SwarmDriver:
         """Run a task of the fleet; nothing new is begun once the fleet is stopping."""
         guarded = _guarded(work)
         try:
-            self._tasks.create_task(guarded)
+            task = self._tasks.create_task(guarded)
         except RuntimeError:
             guarded.close()
             work.close()
+        else:  # a task that is canceled before its first step never starts `work`
+            task.add_done_callback(lambda _: work.close())
 
     async def _tick(self) -> None:
         loop = asyncio.get_running_loop()

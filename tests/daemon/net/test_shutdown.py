@@ -1,6 +1,7 @@
 """A daemon that is told to stop in the middle of transfers: it hands over, and whoever fetched from it goes on."""
 
 import asyncio
+import inspect
 
 import numpy as np
 import pytest
@@ -112,3 +113,13 @@ async def test_a_node_that_leaves_dials_nobody_and_lets_nobody_in(root):
             await member.fleet.doors.dial(head.config.node.listen)  # returns when the connection has ended
         assert not head.fleet.contacts.peers
         assert not member.fleet.contacts.peers
+
+
+async def test_work_that_is_spawned_as_the_daemon_stops_is_closed(head):
+    """An open coroutine would be reported as never awaited, whenever the garbage collector finds it."""
+    work, before = asyncio.sleep(60), asyncio.all_tasks()
+    head.fleet._spawn(work)
+    (task,) = asyncio.all_tasks() - before
+    task.cancel()
+    await asyncio.wait([task])
+    assert inspect.getcoroutinestate(work) == inspect.CORO_CLOSED
