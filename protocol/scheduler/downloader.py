@@ -208,14 +208,15 @@ class Downloader:
 
     def _heard(self, link: PeerState, have: Have, now_s: float) -> None:
         new = link.offers.remember(have.attempt, have.ranges)
-        plans = self.plans.get(have.attempt)
-        if plans is not None:
-            for plan, ordinals in zip(plans, (new.data, new.meta), strict=True):
-                if ordinals:
-                    plan.heard(link.node, link.site, ordinals, now_s)
         series = self.stock.series.get(have.attempt)
         if series is None:
             return
+        plans = self.plans.get(have.attempt)
+        if plans is not None:
+            # Only chunks that the publisher has named are progress: a peer could invent others without end.
+            for plan, ordinals in zip(plans, (new.data & series.named, new.meta & series.named_meta), strict=True):
+                if ordinals:
+                    plan.heard(link.node, link.site, ordinals, now_s)
         if plans is not None and (link.site != self.site or plans[0].is_home):
             self._advance.begin(series, new.data & plans[0].allowed(link, self.site), link, now_s)
         if series.lacks(new):
@@ -283,13 +284,16 @@ class Downloader:
         if in_advance:
             pass
         elif reject.reason is Reason.MISSING:
-            link.went_back_on(flight.attempt, flight.ordinal, now_s)
+            if link.went_back_on(flight.attempt, flight.ordinal, now_s):
+                for plan in plans or ():
+                    plan.unreliable.add(link.node)
         else:
             link.offers.trust(flight.attempt, flight.ordinal)  # it may have been late, and taken for a false offer
             self._defer(link, flight, now_s)
             if not at_seed:  # which has to turn away whoever is not first
                 link.refused(now_s)
-            self._stepping.give_back(flight)
+            if not link.gives_nothing:  # or a peer that always refuses would undo every takeover
+                self._stepping.give_back(flight)
             self.serving.refused(flight.name, reject.holders)
         if link.site == self.site and (in_advance or reject.reason is not Reason.MISSING):
             self._again_due_s = min(self._again_due_s, now_s + AGAIN_S)

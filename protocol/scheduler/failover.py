@@ -48,7 +48,7 @@ class Failover:
         near, far = self._asking.offered(series, data, seeds=False)
         home = self._asking.offered_by_home_seeds(series, data)
         free = missing & ~near.data
-        benched = self._benched()
+        benched = self._benched(data)
         taken = list(data.step_in(free, far.data, now_s, benched))
         taken += relieve(data, free, far.data, home, now_s)
         if taken:
@@ -68,10 +68,18 @@ class Failover:
             if link.node in failed:
                 link.conduct.broke_offer(now_s)
 
-    def _benched(self) -> frozenset[bytes]:
-        """Members of this site that are not to be counted on."""
-        site = self._site()
-        return frozenset(link.node for link in self._links.values() if link.conduct.is_benched and link.site == site)
+    def _benched(self, plan: Plan) -> frozenset[bytes]:
+        """Return the peers of this site that are not waited for.
+
+        A relay skips only penalized peers, since it takes their chunks at once. Other nodes wait a few seconds first,
+        so they also skip peers that are stalled or keep refusing.
+        """
+        site, is_relay = self._site(), plan.active is not None and plan.active.is_border
+        return frozenset(
+            link.node
+            for link in self._links.values()
+            if link.site == site and (link.conduct.is_benched if is_relay else link.is_doubtful)
+        )
 
     def heard(self, link: PeerState, claim: Claim, now_s: float) -> bool:
         """Take a claim of a peer. Returns whether there is anything to ask for now that was not before.

@@ -24,6 +24,9 @@ LEAST_PATIENCE_S: Final = 3.0
 FIRST_PATIENCE_S: Final = 5.0
 """A border that is alive and brings nothing for so long is stuck. One that is merely slow is helped by stealing."""
 
+MOST_PATIENCE_S: Final = 30.0
+"""Caps the estimate of the time between announcements: a peer could raise it by announcing ever more slowly."""
+
 REFUSED_S: Final = 2.0
 """How long what a seed has refused is not stolen again: another thief has it."""
 
@@ -99,6 +102,9 @@ class Plan:
     patience_s: float = FIRST_PATIENCE_S  # mean time between two pieces of progress
     deviation_s: float = 0.0
     departed: frozenset[str] = frozenset()  # owner sites that went offline: nobody waits for them
+    announced: dict[bytes, int] = field(default_factory=dict)  # peer -> ordinals already counted as its progress
+    unreliable: set[bytes] = field(default_factory=set)  # peers that advertised a chunk and then reported it missing
+    no_relay_since_s: float = math.inf  # since when this node, which is no relay, has trusted none of its site's relays
 
     @property
     def active(self) -> Assignment | None:
@@ -152,11 +158,16 @@ class Plan:
         return link.node in self.seeds or link.site in self.seed_sites
 
     def heard(self, node: bytes, site: str, new: int, now_s: float) -> None:
-        """Note that a peer has new chunks: whoever was dealt them is at work."""
+        """Record the chunks that a peer announces as progress. Each counts once per peer, even across connections."""
+        before = self.announced.get(node, 0)
+        new &= ~before
+        if not new:
+            return
+        self.announced[node] = before | new
         if node == self.exit:
             self.exit_said_s = now_s
         dealing = self.active
-        if dealing is None or not new or node in self.seeds or site in self.seed_sites:
+        if dealing is None or node in self.seeds or site in self.seed_sites:
             return
         if node in dealing.borders:
             self._progressed(node, now_s)
@@ -320,7 +331,9 @@ class Plan:
         if dealing is None:
             return
         wait_s = self._wait_s() if wait_s is None else wait_s
-        trusted = self.alive - benched
+        trusted = self.alive - benched - self.unreliable
+        has_relay = dealing.is_border or not trusted.isdisjoint(dealing.borders)
+        self.no_relay_since_s = math.inf if has_relay else min(self.no_relay_since_s, now_s)
         late_borders = [self._border_late(dealing, each, trusted, wait_s, now_s) for each in range(dealing.columns)]
         late_owners = [self._owner_late(dealing, turn, wait_s, now_s) for turn in range(dealing.period)]
         if not any(late_borders) and not any(late_owners):
@@ -350,7 +363,8 @@ class Plan:
         Twice as long as any chunk took that came here; and where nothing has come to anybody, that is no sign of who is
         to blame: the chunks may be large, or the links slow.
         """
-        wait_s = max(LEAST_PATIENCE_S, self.patience_s + 4 * self.deviation_s, SLOWER * self.most_took_s)
+        estimate_s = min(self.patience_s + 4 * self.deviation_s, MOST_PATIENCE_S)
+        wait_s = max(LEAST_PATIENCE_S, estimate_s, SLOWER * self.most_took_s)
         return wait_s if self.most_took_s or self.progress_s else 2 * wait_s
 
     def _border_late(
@@ -360,6 +374,8 @@ class Plan:
         ordinal = column * dealing.run
         if dealing.rank(ordinal, self.alive) == 0 and dealing.is_border:
             return bool(self.claimed)  # all of it is `mine`, but for what others have claimed
+        if now_s - self.no_relay_since_s >= min(wait_s, LEAST_PATIENCE_S):
+            return True  # not at once: a short stall of this node's own link penalizes every relay
         rank = dealing.rank(ordinal, trusted) + (0 if dealing.is_border else OUTSIDER_RANK)
         if rank == 0:
             return True  # all those before are benched

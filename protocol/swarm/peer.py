@@ -286,10 +286,12 @@ class PeerState:
             self.path.delivered(self.received_bytes - flight.delivered_before, now_s - flight.sent_at_s, now_s)
         return flight
 
-    def went_back_on(self, attempt: bytes, ordinal: int, now_s: float) -> None:
-        """Note that the peer says it has not got a chunk: it may have deleted it since it offered it."""
-        if self.offers.take_back(attempt, ordinal, now_s):
+    def went_back_on(self, attempt: bytes, ordinal: int, now_s: float) -> bool:
+        """Record that the peer reports a chunk missing; it may have deleted it. Returns whether it had offered it."""
+        was_offered = self.offers.take_back(attempt, ordinal, now_s)
+        if was_offered:
             self.conduct.broke_offer(now_s)
+        return was_offered
 
     @property
     def strikes(self) -> int:

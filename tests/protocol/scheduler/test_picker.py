@@ -11,6 +11,7 @@ from patchswarm.protocol.scheduler.picker import (
     HOPE_S,
     LEAST_PATIENCE_S,
     MAX_CLAIMS,
+    MOST_PATIENCE_S,
     OUTSIDER_RANK,
     Plan,
 )
@@ -77,7 +78,7 @@ def test_for_a_stuck_border_the_next_rank_steps_in_and_only_that_one(plans):
     for plan in plans.values():
         for at in range(30):
             for other in others:
-                plan.heard(other, "a", 1, now_s * at / 30)
+                plan.heard(other, "a", 1 << at, now_s * at / 30)
     taken = [set(plan.step_in(ALL & ~plan.mine, ALL, now_s)) for me, plan in plans.items() if me != stuck]
     assert set().union(*taken) <= set(iterate(plans[stuck].mine))
     assert sum(map(len, taken)) == len(set().union(*taken)), "two stepped in for the same chunk"
@@ -94,7 +95,7 @@ def test_for_a_stuck_mate_of_the_seed_the_next_one_steps_in_and_for_nobody_else(
     now_s = LEAST_PATIENCE_S * 1.5
     for at in range(30):
         for other in set(mates) - {stuck, me}:
-            plan.heard(other, "home", 1, now_s * at / 30)
+            plan.heard(other, "home", 1 << at, now_s * at / 30)
     lacking = ALL & ~plan.mine
     assert set(plan.step_in(lacking, ALL, now_s)) == set(iterate(plan.dealt_to(stuck)))
 
@@ -118,6 +119,31 @@ def test_a_member_that_is_no_border_waits_longer_than_any_border():
     wait_s = 2 * FIRST_PATIENCE_S
     assert list(plan.step_in(ALL, ALL, wait_s * (OUTSIDER_RANK - 0.5))) == []
     assert set(plan.step_in(ALL, ALL, wait_s * (OUTSIDER_RANK + 5))) == set(range(COUNT))
+
+
+def test_a_member_that_is_no_border_steps_in_once_it_has_trusted_no_border_for_a_while():
+    plan, everyone = plan_of("a", digest(b"no border")), frozenset(BORDERS["a"])
+    assert list(plan.step_in(ALL, ALL, 0.0, everyone)) == []
+    assert list(plan.step_in(ALL, ALL, 1.0, everyone - {BORDERS["a"][0]})) == []
+    assert list(plan.step_in(ALL, ALL, 2.0, everyone)) == []
+    assert list(plan.step_in(ALL, ALL, 1.9 + LEAST_PATIENCE_S, everyone)) == [], "the wait began again"
+    assert set(plan.step_in(ALL, ALL, 2.0 + LEAST_PATIENCE_S, everyone)) == set(range(COUNT))
+
+
+def test_a_chunk_that_is_announced_again_is_no_progress(plans):
+    me, other, *_ = BORDERS["a"]
+    plans[me].heard(other, "a", 0b01, 1.0)
+    plans[me].heard(other, "a", 0b01, 20.0)
+    assert plans[me].silent_s(other, 21.0) == 20.0
+    plans[me].heard(other, "a", 0b11, 20.0)
+    assert plans[me].silent_s(other, 21.0) == 1.0
+
+
+def test_a_border_that_announces_ever_more_slowly_is_not_waited_for_ever_longer(plans):
+    slow, me, *_ = BORDERS["a"]
+    for at in range(10):
+        plans[me].heard(slow, "a", 1 << at, 2.0**at)
+    assert set(plans[me].step_in(plans[slow].mine, ALL, 2.0**9 + MOST_PATIENCE_S)) == set(iterate(plans[slow].mine))
 
 
 def test_for_a_benched_border_the_next_rank_steps_in_at_once_and_only_that_one(plans):
