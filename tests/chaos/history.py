@@ -14,6 +14,7 @@ from patchswarm.daemon.local.errors import LeaseGoneError, LocalError, UnknownLe
 STREAM = "lab"
 PAUSE_S = 0.1
 WAIT_S = 2.0
+LEASE_S = 10.0  # a lease survives a kill of its daemon, and blocks updates until it expires
 
 
 class History:
@@ -61,7 +62,7 @@ class History:
 
     def _compare(self, node, version):
         try:
-            with node.client.lease(STREAM, version) as lease:
+            with node.client.lease(STREAM, version, LEASE_S) as lease:
                 same = files_of(lease.path) == self.truth[version]
         except (LeaseGoneError, UnknownLeaseError, UnknownVersionError):
             return  # it moved on, or was killed, before the files were read: nothing was promised
