@@ -196,10 +196,13 @@ class LocalFleet:
 
 
 def free_port() -> int:
-    """A TCP port that nobody listens on now."""
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port: int = probe.getsockname()[1]
+    """Reserve a loopback TCP port for a server that binds it with SO_REUSEADDR.
+
+    The port is left in TIME_WAIT, so for a minute the kernel gives it to no other process that asks for a free one.
+    """
+    with socket.create_server(("127.0.0.1", 0)) as server, socket.create_connection(server.getsockname()):
+        server.accept()[0].close()  # the side that closes first enters TIME_WAIT
+        port: int = server.getsockname()[1]
         return port
 
 

@@ -7,7 +7,6 @@ import functools
 import http.server
 import os
 import shutil
-import socket
 import subprocess
 import threading
 import time
@@ -17,6 +16,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from local_fleet import free_port
 
 S3_BUCKET = "weights"
 S3_ENVIRONMENT = {
@@ -51,7 +51,7 @@ def nginx(folder: Path, scratch: Path) -> Iterator[str]:
     program = shutil.which("nginx", path=f"{os.environ.get('PATH', '')}:/usr/sbin")
     if program is None:
         pytest.skip("nginx is not installed: apt-get install nginx-light")
-    port = _free_port()
+    port = free_port()
     scratch.mkdir()
     (scratch / "nginx.conf").write_text(f"""
 daemon off;
@@ -80,7 +80,7 @@ def s3_server(scratch: Path) -> Iterator[dict[str, str]]:
     program = os.environ.get("PATCHSWARM_S3_SERVER") or shutil.which("moto_server")
     if program is None:
         pytest.skip("no S3 server: pip install 'moto[server]' in any environment, PATCHSWARM_S3_SERVER=…/moto_server")
-    port = _free_port()
+    port = free_port()
     url = f"http://127.0.0.1:{port}"
     scratch.mkdir()
     with _running([program, "-H", "127.0.0.1", "-p", str(port)], port, scratch / "said"):
@@ -112,9 +112,3 @@ def _running(command: list[str], port: int, log: Path) -> Iterator[None]:
     finally:
         process.terminate()
         process.wait(30)
-
-
-def _free_port() -> int:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return int(probe.getsockname()[1])
