@@ -278,10 +278,8 @@ def test_a_daemon_that_runs_already(fleet):
 
 
 def test_a_port_in_use(node):
-    with socket.socket() as other:
-        host, port = node.address.split(":")
-        other.bind((host, int(port)))
-        other.listen()
+    host, port = node.address.split(":")
+    with socket.create_server((host, int(port))):
         assert port in refused(node, Exit.IN_USE, "daemon")
 
 
