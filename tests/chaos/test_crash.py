@@ -6,6 +6,8 @@ import os
 import chaos_crash
 import pytest
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("slots", ["1", "2"])

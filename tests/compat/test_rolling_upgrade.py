@@ -9,7 +9,7 @@ from local_fleet import COMMAND, Node
 from support.checkpoints import files_of, model, stepped, write
 from support.released import released_command
 
-pytestmark = pytest.mark.timeout(600)
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(600)]
 CURRENT = (str(COMMAND),)
 
 

@@ -20,6 +20,8 @@ from wanlab.links import Network
 from wanlab.namespaces import missing
 from wanlab.plan import MBIT, Host, Plan, Site, three_sites
 
+pytestmark = pytest.mark.extended
+
 MIB = 2**20
 
 

@@ -12,6 +12,8 @@ from patchswarm.daemon.publish import chunk_sizing
 from patchswarm.protocol.gossip.topology import SMALL_SITE
 from patchswarm.protocol.scheduler.relay_assignment import build_roster, chunks_for
 
+pytestmark = pytest.mark.extended
+
 SEEDS = [1, 2]
 
 

@@ -13,6 +13,8 @@ from patchswarm.daemon.local.connection import DaemonAddress, read_json, stream_
 from patchswarm.daemon.local.errors import LeaseGoneError
 from patchswarm.daemon.local.schemas import LeaseInfo, LeaseRequest
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 def random():

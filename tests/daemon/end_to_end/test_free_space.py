@@ -18,6 +18,8 @@ from patchswarm.daemon.errors import Exit
 from patchswarm.storage.files import Files
 from patchswarm.storage.slots.state import read_state, write_state
 
+pytestmark = pytest.mark.extended
+
 needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="mounting a small tmpfs takes root")
 
 

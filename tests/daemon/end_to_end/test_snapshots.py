@@ -7,6 +7,8 @@ import numpy as np
 import pytest
 from support.checkpoints import files_of, model, stepped, write
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 def random():

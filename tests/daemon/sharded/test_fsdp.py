@@ -22,7 +22,7 @@ transformers = pytest.importorskip("transformers")
 
 from support import sharded_jobs as jobs  # noqa: E402
 
-pytestmark = pytest.mark.timeout(600)
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(600)]
 
 
 def slow(*values):

@@ -32,6 +32,8 @@ from patchswarm.storage.slots.integrity import SlotTree
 from patchswarm.storage.slots.state import read_layout, read_state, write_state
 from patchswarm.storage.verify import block_digests
 
+pytestmark = pytest.mark.extended
+
 ELEMENTS = 3000
 TREES = {
     1: model(1, 0, elements=ELEMENTS),
