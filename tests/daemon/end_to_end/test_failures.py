@@ -6,10 +6,7 @@ from support.checkpoints import files_of, model, stepped, write
 
 from patchswarm.daemon.local.errors import UnknownStreamError
 
-pytestmark = [
-    pytest.mark.extended,
-    pytest.mark.timeout(300),
-]  # a shared machine may be ten times slower than an idle one
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(300)]  # a shared machine may be ten times slower
 
 
 @pytest.fixture
