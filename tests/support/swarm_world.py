@@ -159,6 +159,12 @@ class Host:
         self.say(version.end())
         self.hold(version.digest)
 
+    def publish(self, version: Version) -> None:
+        """Announce, seed and sign a drafted version at once."""
+        self.begin(version)
+        self.seed_pages(version)
+        self.finish(version)
+
     def hold(self, *manifests: bytes) -> None:
         self.held |= set(manifests)
         self.swarm.fetch.hold(self.world.publisher.stream, self.held, lists_first=False, now_s=self.world.now_s)
@@ -322,9 +328,7 @@ class World:
         """Publish the next version at once."""
         version = self.draft(head, **options)
         self._versions.append(version)
-        head.begin(version)
-        head.seed_pages(version)
-        head.finish(version)
+        head.publish(version)
         return version
 
     # -- the network ----------------------------------------------------------------------------------------

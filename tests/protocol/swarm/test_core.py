@@ -72,9 +72,7 @@ def test_each_chunk_crosses_into_a_site_about_once():
 
     world.serve = counting
     version = world.draft(head, chunks=48, after=None)
-    head.begin(version)
-    head.seed_pages(version)
-    head.finish(version)
+    head.publish(version)
     world.until(lambda: world.all_have(version), 10)
     assert all(48 <= count <= 52 for count in crossings.values()), crossings
 
@@ -417,9 +415,7 @@ def test_a_peer_that_offers_what_it_has_not_is_soon_asked_no_more():
     liar.liar = FalseHave(version.attempt, 40)
     liar.store.clear()
     asked_before = world.asked_of[liar.name]
-    head.begin(version)
-    head.seed_pages(version)
-    head.finish(version)
+    head.publish(version)
     honest = [host for host in world.hosts.values() if host is not liar]
     world.until(lambda: world.all_have(version, honest), 30)
     assert world.asked_of[liar.name] - asked_before < 400
@@ -478,9 +474,7 @@ def test_who_claims_everything_and_brings_nothing_only_delays(sites):
     world.run(5)
     version = world.draft(head, chunks=40)
     liar.liar = FalseClaim(version.attempt, 40)
-    head.begin(version)
-    head.seed_pages(version)
-    head.finish(version)
+    head.publish(version)
     world.until(lambda: world.all_have(version), 60)
 
 

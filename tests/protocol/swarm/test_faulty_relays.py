@@ -63,12 +63,6 @@ def site_of_three():
     return world, head, relays, host, version
 
 
-def publish(head, version):
-    head.begin(version)
-    head.seed_pages(version)
-    head.finish(version)
-
-
 @pytest.mark.parametrize("first", ANSWERS)
 @pytest.mark.parametrize("second", ANSWERS)
 @pytest.mark.parametrize("repeats", [False, True])
@@ -77,7 +71,7 @@ def test_relays_that_offer_chunks_and_send_none_are_bypassed(first, second, repe
     for relay, answer in zip(relays, (first, second), strict=True):
         relay.liar = RepeatedOffers(version.attempt) if repeats else FalseOffers()
         answer_with(relay, answer)
-    publish(head, version)
+    head.publish(version)
     world.until(lambda: host.has(version), 25)
     assert {world.received[host.name, name] for name in version.chunks} == {1}
 
@@ -87,7 +81,7 @@ def test_relays_that_are_penalized_already_delay_a_version_by_a_few_seconds():
     for relay in relays:
         host.swarm.conducts.of(relay.node).strike(world.now_s)
         answer_with(relay, None)
-    publish(head, version)
+    head.publish(version)
     world.until(lambda: host.has(version), 5)
 
 
@@ -95,5 +89,5 @@ def test_offers_of_chunks_that_do_not_exist_are_no_progress():
     world, head, relays, host, version = site_of_three()
     for relay in relays:
         relay.liar = InventedProgress(version.attempt)
-    publish(head, version)
+    head.publish(version)
     world.until(lambda: host.has(version), 60)
