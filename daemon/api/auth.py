@@ -17,7 +17,7 @@ from typing import Final
 
 from aiohttp import web
 
-from ..local.errors import ForbiddenError, UnauthorizedError
+from ..client.errors import ForbiddenError, UnauthorizedError
 from .problems import problem_response
 
 _PEER: Final = struct.Struct("3i")

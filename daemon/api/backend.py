@@ -11,7 +11,7 @@ from typing import Protocol
 
 from ...protocol.wire.layout import Layout
 from ...storage.pins import Checkout
-from ..local.schemas import (
+from ..client.schemas import (
     ClusterStreams,
     LeaseInfo,
     PeerStatus,

@@ -10,8 +10,8 @@ from typing import Any, Final
 import msgspec
 from aiohttp import web
 
-from ..local.errors import BodyTooLargeError, ForbiddenError, InvalidRequestError, LocalError, UnauthorizedError
-from ..local.schemas import Problem
+from ..client.errors import BodyTooLargeError, ForbiddenError, InvalidRequestError, LocalError, UnauthorizedError
+from ..client.schemas import Problem
 from .problems import CONTENT_TYPE
 from .router import MAX_VERSION, Call, Endpoint, Nothing
 

@@ -10,8 +10,7 @@ from aiohttp import web
 
 from ...storage import errors as storage
 from ...storage.checkpoint.completeness import IncompleteCheckpointError
-from ..errors import DaemonError, Exit
-from ..local.errors import (
+from ..client.errors import (
     BadSourceError,
     BodyTooLargeError,
     InvalidRequestError,
@@ -27,6 +26,7 @@ from ..local.errors import (
     UnknownVersionError,
     VersionNotRisingError,
 )
+from ..errors import DaemonError, Exit
 
 CONTENT_TYPE: Final = "application/problem+json"
 

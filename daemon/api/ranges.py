@@ -9,7 +9,7 @@ from typing import Final
 from aiohttp import web
 
 from ...protocol.ids import digest
-from ..local.errors import PreconditionFailedError, UnsatisfiableRangeError
+from ..client.errors import PreconditionFailedError, UnsatisfiableRangeError
 from .problems import problem_response
 from .sendfile import FileSender, Span
 

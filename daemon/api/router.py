@@ -11,8 +11,8 @@ import msgspec
 import structlog
 from aiohttp import web
 
+from ..client.errors import InvalidRequestError, LocalError, MethodNotAllowedError, UnknownRouteError
 from ..config.units import parse_duration_s
-from ..local.errors import InvalidRequestError, LocalError, MethodNotAllowedError, UnknownRouteError
 from .auth import Right, check_right
 from .problems import problem_response, told_of
 

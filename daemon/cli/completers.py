@@ -18,8 +18,8 @@ from click.shell_completion import CompletionItem
 from .console import printable
 
 if TYPE_CHECKING:
+    from ..client.client import Client
     from ..home import Home
-    from ..local.client import Client
 
 T = TypeVar("T")
 
@@ -98,7 +98,7 @@ def _quietly(find: Callable[[], Iterable[T]]) -> list[T]:
 
 
 def _client(ctx: click.Context) -> Client:
-    from ..local.client import Client
+    from ..client.client import Client
 
     socket = ctx.params.get("socket")
     if socket is None:

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING
 from ..home import Home
 
 if TYPE_CHECKING:
+    from ..client.client import Client
     from ..config.schema import Config
-    from ..local.client import Client
 
 
 def config_of(home: Home) -> Config:
@@ -30,6 +30,6 @@ def socket_of(home: Home, socket: Path | None) -> Path:
 
 def client_of(home: Home, socket: Path | None) -> Client:
     """Return a client for the daemon on `socket`, or on the home's socket. Raises HomeError."""
-    from ..local.client import Client
+    from ..client.client import Client
 
     return Client(socket_of(home, socket))

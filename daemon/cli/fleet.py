@@ -14,7 +14,7 @@ from . import console, options
 from .connect import client_of
 
 if TYPE_CHECKING:
-    from ..local.fleet import FleetHost, Until
+    from ..client.fleet import FleetHost, Until
 
 
 @click.command()
@@ -89,7 +89,7 @@ def wait(
 
     Departed hosts do not count, and an empty fleet never succeeds. A timeout names the stragglers.
     """
-    from ..local.errors import BarrierTimeoutError
+    from ..client.errors import BarrierTimeoutError
 
     start_s = time.monotonic()
     try:

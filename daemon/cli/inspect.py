@@ -17,9 +17,9 @@ from .connect import client_of
 
 if TYPE_CHECKING:
     from ...storage.patch.change_stats import ChangeStats, ExponentPart, Part
-    from ..local.client import Client
-    from ..local.errors import UnknownVersionError
-    from ..local.schemas import VersionInfo
+    from ..client.client import Client
+    from ..client.errors import UnknownVersionError
+    from ..client.schemas import VersionInfo
 
 
 @dataclass(frozen=True, slots=True)
@@ -144,7 +144,7 @@ def _before(known: Sequence[VersionInfo], number: int) -> int:
 
 def _not_held(stream: str, held: Sequence[int], steps: Sequence[tuple[int, int]]) -> UnknownVersionError:
     """Why these steps cannot be compared: one line that names what is missing and what is here."""
-    from ..local.errors import UnknownVersionError
+    from ..client.errors import UnknownVersionError
 
     here = f"it has {', '.join(map(str, sorted(held)))}" if held else "it has none"
     for old, new in steps:

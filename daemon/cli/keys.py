@@ -160,9 +160,9 @@ def _node(home: Home, text: str) -> bytes:
 def distribute(home: Home, kind: Literal["stream", "revocation"], data: bytes) -> bool:
     """Give a signed object to this home's daemon, or to its catalog when none runs. Whether one does."""
     from ..api.routes import admin as local
+    from ..client.errors import NotRunningError
     from ..config.schema import Config
     from ..errors import InUseError
-    from ..local.errors import NotRunningError
     from ..pki import revocation
 
     try:

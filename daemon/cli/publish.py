@@ -54,16 +54,16 @@ def publish(
 
     Run this on the head node. Every file in DIR is published unless it is excluded.
     """
+    from ..client.schemas import PublishProgress, PublishResult
     from ..config.units import format_size
-    from ..local.schemas import PublishProgress, PublishResult
-    from ..local.trainer.file_filter import DEFAULT_EXCLUDES
-    from ..local.trainer.saved import SavedCheckpoint
+    from ..trainer.file_filter import DEFAULT_EXCLUDES
+    from ..trainer.saved import SavedCheckpoint
 
     client = client_of(home, socket)
     with console.progress(quiet=quiet or as_json) as show, contextlib.ExitStack() as stack:
         if slime_delta:
-            from ..local.slime.reader import applied
-            from ..local.trainer.staging import root_of
+            from ..trainer.slime.reader import applied
+            from ..trainer.staging import root_of
 
             label = label or directory.absolute().name
             directory = stack.enter_context(applied(directory, client, stream, root_of(client, staging)))
@@ -106,7 +106,7 @@ def publish(
 def _refuse_delta(directory: Path) -> None:
     """Packed changes of tensors must not be served as if they were tensors."""
     from ..errors import BadInputError
-    from ..local.trainer.file_filter import is_delta
+    from ..trainer.file_filter import is_delta
 
     if is_delta(directory):
         raise BadInputError(f"{directory} is a slime delta, not a checkpoint: publish it with --slime-delta")

@@ -12,7 +12,7 @@ from . import completers, console, options
 from .connect import client_of
 
 if TYPE_CHECKING:
-    from ..local.schemas import PeerStatus, StreamStatus
+    from ..client.schemas import PeerStatus, StreamStatus
 
 
 @click.command()
@@ -77,8 +77,8 @@ def versions(*, stream: str, label: str | None, as_json: bool, home: Home, socke
     """
     import time
 
+    from ..client.errors import UnknownVersionError
     from ..config.units import format_size
-    from ..local.errors import UnknownVersionError
 
     known = client_of(home, socket).versions(stream)
     if label is not None:

@@ -19,8 +19,8 @@ from ..errors import DaemonError
 from . import console
 
 if TYPE_CHECKING:
-    from ..local.client import Client
-    from ..local.schemas import PeerStatus, StreamStatus
+    from ..client.client import Client
+    from ..client.schemas import PeerStatus, StreamStatus
 
 INTERVAL_S: Final = 1.0
 _TONES: Final = {"current": "green", "error": "bold red"}

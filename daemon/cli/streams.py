@@ -57,9 +57,9 @@ def delete(*, name: str, yes: bool, ca_dir: Path | None, as_json: bool, home: Ho
     from ...protocol.wire.manifest import StreamRecord
     from ...protocol.wire.signatures import sign
     from ..api.routes.admin import spread
+    from ..client.errors import PublishBusyError, UnknownStreamError
+    from ..client.schemas import StreamState
     from ..config.schema import Config
-    from ..local.errors import PublishBusyError, UnknownStreamError
-    from ..local.schemas import StreamState
     from ..pki.identity import Identity
 
     client = client_of(home, None)

@@ -15,7 +15,7 @@ from . import console, options
 from .connect import client_of
 
 if TYPE_CHECKING:
-    from ..local.client import Client
+    from ..client.client import Client
 
 _LOOK_S: Final = 0.2
 
@@ -65,7 +65,7 @@ def verify(*, stream: str, repair: bool, as_json: bool, home: Home, socket: Path
 @contextlib.contextmanager
 def _shown(client: Client, stream: str, *, quiet: bool) -> Iterator[None]:
     """Show how far the daemon has come with a verification, as its status tells."""
-    from ..local.errors import LocalError
+    from ..client.errors import LocalError
 
     if not console.is_watched(quiet=quiet):
         yield

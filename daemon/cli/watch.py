@@ -14,7 +14,7 @@ from . import console, options, publish_options
 from .connect import socket_of
 
 if TYPE_CHECKING:
-    from ..local.trainer.watcher import Event
+    from ..trainer.watcher import Event
 
 
 @click.command("watch")
@@ -83,8 +83,8 @@ def watch(
 
     Prints one line per event. Exits with 0 on SIGTERM or Ctrl-C; an interrupted publish is repeated at the next start.
     """
-    from ..local.trainer.file_filter import DEFAULT_EXCLUDES
-    from ..local.trainer.watcher import Options, run
+    from ..trainer.file_filter import DEFAULT_EXCLUDES
+    from ..trainer.watcher import Options, run
 
     if not directory.is_dir():
         raise BadInputError(f"{directory}: no such directory; give the trainer's output directory")

@@ -17,8 +17,8 @@ from . import console, options
 from .connect import client_of
 
 if TYPE_CHECKING:
-    from ..local.slime.exporter import Folder
-    from ..local.slime.format import ChecksumName, Encoding
+    from ..trainer.slime.exporter import Folder
+    from ..trainer.slime.format import ChecksumName, Encoding
 
 _WAIT_S: Final = 60.0
 _AGAIN_S: Final = 2.0
@@ -92,8 +92,8 @@ def write_deltas(
 
     Exits with 0 on SIGTERM or Ctrl-C, and resumes at the next start.
     """
-    from ..local.errors import ConnectionLostError, LeaseGoneError, NotRunningError, UnknownLeaseError
-    from ..local.slime.exporter import Exporter, Options
+    from ..client.errors import ConnectionLostError, LeaseGoneError, NotRunningError, UnknownLeaseError
+    from ..trainer.slime.exporter import Exporter, Options
 
     settings = Options(encoding=encoding, checksum=checksum, full_every=full_every)
     ending = _Ending()
@@ -122,7 +122,7 @@ def write_deltas(
 
 
 def _said(folder: Folder) -> str:
-    from ..local.slime.format import folder_name
+    from ..trainer.slime.format import folder_name
 
     if folder.number == 0:
         return f"version {folder.version} is the engines' base checkpoint: deltas start from it"

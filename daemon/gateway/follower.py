@@ -10,9 +10,9 @@ from typing import Any, Final
 
 import msgspec
 
-from ..local.aio_client import AsyncClient
-from ..local.errors import LocalError
-from ..local.schemas import StreamStatus, VersionInfo
+from ..client.aio_client import AsyncClient
+from ..client.errors import LocalError
+from ..client.schemas import StreamStatus, VersionInfo
 from .version_policy import Applied, Order
 
 LOOK_S: Final = 1.0

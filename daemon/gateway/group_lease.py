@@ -21,9 +21,9 @@ from typing import Annotated, Any, Final, Self
 import aiohttp
 import msgspec
 
-from ..local.aio_client import AsyncClient, AsyncLease
-from ..local.errors import LocalError
-from ..local.schemas import VersionInfo
+from ..client.aio_client import AsyncClient, AsyncLease
+from ..client.errors import LocalError
+from ..client.schemas import VersionInfo
 from .errors import GroupNotReadyError
 
 PATH: Final = "/patchswarm/holds"

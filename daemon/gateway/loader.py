@@ -10,11 +10,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, Literal
 
+from ..client.connection import default_socket
+from ..engines import tensor_names
+from ..engines.plugin_protocol import Commit, Describe, Inspect, Loaded, Reply, Stage, Verify
 from ..errors import BadInputError
-from ..local.connection import default_socket
-from ..local.engines import model_config, tensor_names
-from ..local.engines.base import Engine, EngineAnswerError, EngineError, EngineRefusedError, Load
-from ..local.engines.plugin_protocol import Commit, Describe, Inspect, Loaded, Reply, Stage, Verify
+from . import model_config
+from .drivers.base import Engine, EngineAnswerError, EngineError, EngineRefusedError, Load
 
 UpdateMode = Literal["auto", "delta", "full"]
 

@@ -16,12 +16,12 @@ import yarl
 from aiohttp import web
 from multidict import CIMultiDict
 
-from ..local.engines.base import Engine, EngineError
-from ..local.engines.routes import GENERATION, Kind
-from ..local.errors import LocalError
+from ..client.errors import LocalError
 from .access import attempts
 from .admission import Admission, AdmissionGate
 from .constraint import Constraint
+from .drivers.base import Engine, EngineError
+from .drivers.routes import GENERATION, Kind
 from .errors import (
     EngineUnavailableError,
     GatewayError,

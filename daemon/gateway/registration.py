@@ -9,9 +9,9 @@ from typing import Final
 
 import structlog
 
-from ..local.aio_client import AsyncClient
-from ..local.errors import LocalError
-from ..local.fleet import Registration, ServedVersion
+from ..client.aio_client import AsyncClient
+from ..client.errors import LocalError
+from ..client.fleet import Registration, ServedVersion
 from .admission import AdmissionGate
 from .status import Status
 

@@ -14,16 +14,16 @@ from typing import Final, Literal, TypeVar
 import msgspec
 from aiohttp import web
 
+from ..client.aio_client import AsyncClient
+from ..client.errors import LocalError
 from ..config.units import parse_address
 from ..errors import BadInputError, ConfigError, InUseError, reason
-from ..local.aio_client import AsyncClient
-from ..local.engines.base import Engine
-from ..local.engines.openai import OpenAiEngine
-from ..local.engines.sglang import SglangEngine
-from ..local.engines.vllm import VllmEngine
-from ..local.errors import LocalError
 from .access import Access
 from .admission import AdmissionGate
+from .drivers.base import Engine
+from .drivers.openai import OpenAiEngine
+from .drivers.sglang import SglangEngine
+from .drivers.vllm import VllmEngine
 from .errors import (
     EngineUnavailableError,
     GatewayError,

@@ -16,7 +16,7 @@ from typing import Final
 import msgspec
 from aiohttp import web
 
-from ..local.errors import LocalError
+from ..client.errors import LocalError
 from .admission import AdmissionGate
 from .errors import EngineUnavailableError, GatewayError, InvalidRequestError
 from .follower import Follower

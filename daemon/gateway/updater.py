@@ -16,13 +16,13 @@ from typing import Final
 
 import structlog
 
+from ..client.aio_client import AsyncLease
+from ..client.errors import LocalError, UnknownVersionError
+from ..client.schemas import VersionInfo
+from ..engines.plugin_protocol import Reply
 from ..errors import DaemonError
-from ..local.aio_client import AsyncLease
-from ..local.engines.base import Engine, EngineAnswerError, EngineError, EngineGoneError, Load, Running
-from ..local.engines.plugin_protocol import Reply
-from ..local.errors import LocalError, UnknownVersionError
-from ..local.schemas import VersionInfo
 from .admission import AdmissionGate, Drain
+from .drivers.base import Engine, EngineAnswerError, EngineError, EngineGoneError, Load, Running
 from .errors import EngineUnavailableError, GroupNotReadyError, WeightVersionMovedError
 from .follower import Follower, Target
 from .group_lease import Group

@@ -20,8 +20,8 @@ from ...storage.parallel import for_each
 from ...storage.pins import Checkout, VersionId
 from ...storage.slots.manager import Slot, StreamSlots
 from ...storage.space import Space
+from ..client.errors import UnknownVersionError
 from ..config.schema import Config, Stream
-from ..local.errors import UnknownVersionError
 from ..publish.context import PublishContext
 from ..publish.snapshots import base_setting
 from ..replica.builder import VersionBuilder

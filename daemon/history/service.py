@@ -11,8 +11,8 @@ from ...protocol.gossip.state import Gossip
 from ...storage.files import Files, remove_tree
 from ...storage.pins import Checkout, PinStore, VersionId
 from ..api.backend import LocalService
-from ..local.errors import NotPublisherError, UnavailableError, UnknownVersionError
-from ..local.schemas import PublishRequest, PublishResult, VersionInfo
+from ..client.errors import NotPublisherError, UnavailableError, UnknownVersionError
+from ..client.schemas import PublishRequest, PublishResult, VersionInfo
 from ..replica.replica import Replica
 from ..runtime.threads import finish
 from .checkout import CheckoutBuilder

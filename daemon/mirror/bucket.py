@@ -19,8 +19,8 @@ from urllib.parse import unquote, urlsplit
 import obstore
 from obstore.store import ObjectStore, from_url
 
+from ..config.mirror_url import WEB, environment_problem
 from ..errors import DaemonError, Exit
-from .url import WEB, environment_problem
 
 CONNECT_TIMEOUT_S: Final = 10
 REQUEST_TIMEOUT_S: Final = 120

@@ -10,8 +10,8 @@ from typing import Final
 
 import structlog
 
-from ..local.aio_client import AsyncClient
-from ..local.errors import LocalError
+from ..client.aio_client import AsyncClient
+from ..client.errors import LocalError
 from .haproxy import Haproxy, RouterConfig, RouterError, run_haproxy
 from .workers import AddressFilter, WorkerSelector
 

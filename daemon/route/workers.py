@@ -13,7 +13,7 @@ from typing import Final
 
 import structlog
 
-from ..local.fleet import FleetStatus
+from ..client.fleet import FleetStatus
 
 _log: Final = structlog.get_logger(__name__)
 

@@ -28,7 +28,7 @@ from ...storage.patch.logged_delta import from_logs
 from ...storage.patch.tensor_delta import Work, common_tensors, compare, write_delta
 from ...storage.slots.manager import Slot
 from ..api.backend import OpenDelta
-from ..local.errors import LoadInFullError, UnavailableError, UnknownVersionError
+from ..client.errors import LoadInFullError, UnavailableError, UnknownVersionError
 from ..net.driver import SwarmDriver
 from ..replica.patch_reader import chunk_readers, read_layout
 from ..replica.replica import Replica

@@ -18,9 +18,9 @@ from ...protocol.gossip.report_tree import LocalHost
 from ...protocol.ids import check_stream_name
 from ...protocol.wire.manifest import Subject
 from ...protocol.wire.reports import Order, Role, StreamReport
+from ..client.errors import BarrierTimeoutError, InvalidRequestError, UnknownStreamError
+from ..client.fleet import BarrierResult, FleetStatus, Registration, Until
 from ..config.schema import Node
-from ..local.errors import BarrierTimeoutError, InvalidRequestError, UnknownStreamError
-from ..local.fleet import BarrierResult, FleetStatus, Registration, Until
 from ..net.driver import SwarmDriver
 from ..pki.identity import Identity
 from ..replica.replica import Replica

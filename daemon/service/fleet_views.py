@@ -9,7 +9,7 @@ from typing import Final
 from ...protocol.gossip.fleet_table import HostState
 from ...protocol.ids import short
 from ...protocol.wire.reports import MAX_TEXT, Order
-from ..local.fleet import BarrierResult, FleetGateway, FleetHost, Until
+from ..client.fleet import BarrierResult, FleetGateway, FleetHost, Until
 
 _NAMED: Final = 20
 

@@ -8,8 +8,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from ...protocol.wire.reports import MAX_GATEWAYS, MAX_TEXT, GatewayReport, Order
-from ..local.errors import InvalidRequestError
-from ..local.fleet import Registration
+from ..client.errors import InvalidRequestError
+from ..client.fleet import Registration
 from .fleet_views import shortened
 
 

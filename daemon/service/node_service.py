@@ -24,8 +24,7 @@ from ..api.backend import HistoryBackend, LifecycleBackend, OpenDelta, OpenVersi
 from ..api.readiness_query import ReadinessQuery
 from ..api.routes.events import ChunkMap, PatchContents, PatchInfo
 from ..api.routes.fleet import FleetBackend
-from ..errors import ConflictError, NotRisingError, RefusedError
-from ..local.errors import (
+from ..client.errors import (
     InvalidRequestError,
     LocalError,
     NotPublisherError,
@@ -35,7 +34,7 @@ from ..local.errors import (
     VersionNotReadyError,
     VersionNotRisingError,
 )
-from ..local.schemas import (
+from ..client.schemas import (
     HeadInfo,
     LastError,
     LeaseInfo,
@@ -52,6 +51,7 @@ from ..local.schemas import (
     VersionInfo,
     VersionLife,
 )
+from ..errors import ConflictError, NotRisingError, RefusedError
 from ..net.driver import SwarmDriver
 from ..publish.publisher import Publisher
 from ..replica.replica import Replica

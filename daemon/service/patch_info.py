@@ -15,7 +15,7 @@ from ...protocol.wire.manifest import Route, Transition
 from ...storage.chunk_store import ChunkStore
 from ...storage.errors import ChunkMissingError
 from ..api.routes.events import ChunkMap, GroupChange, PatchContents, PatchInfo
-from ..local.errors import UnknownVersionError
+from ..client.errors import UnknownVersionError
 from ..net.driver import SwarmDriver
 from ..replica.patch_reader import chunk_readers, read_layout
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from ..api.readiness_query import ReadinessQuery
-from ..local.schemas import Readiness, StreamState, StreamStatus
+from ..client.schemas import Readiness, StreamState, StreamStatus
 
 
 def readiness(streams: Sequence[StreamStatus], query: ReadinessQuery, *, is_head: bool) -> Readiness:

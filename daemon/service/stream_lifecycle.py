@@ -13,9 +13,9 @@ from ...protocol.gossip.state import MAX_STREAMS
 from ...storage.errors import StorageError
 from ...storage.pins import PinStore
 from ...storage.slots.manager import StreamSlots
+from ..client.errors import InvalidRequestError, UnavailableError, UnknownStreamError
+from ..client.schemas import ClusterStream, ClusterStreams
 from ..config.schema import Config
-from ..local.errors import InvalidRequestError, UnavailableError, UnknownStreamError
-from ..local.schemas import ClusterStream, ClusterStreams
 from ..publish.context import PublishContext
 from ..replica.replica import Replica
 from ..replica.retention import delete_chunks

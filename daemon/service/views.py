@@ -7,7 +7,7 @@ import time
 from ...protocol.swarm.peer import PeerState
 from ...protocol.wire.manifest import Manifest, NodeRecord
 from ...storage.slots.manager import Lease, Slot
-from ..local.schemas import LeaseInfo, PeerHead, PeerStatus, PublishResult, SlotCheck, VersionInfo
+from ..client.schemas import LeaseInfo, PeerHead, PeerStatus, PublishResult, SlotCheck, VersionInfo
 from ..net.driver import SwarmDriver
 from ..publish.version_encoder import Published
 from ..replica.replica import Replica

@@ -8,7 +8,7 @@ from prometheus_client.core import GaugeMetricFamily
 from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
-from ..local.fleet import FleetStatus
+from ..client.fleet import FleetStatus
 
 
 class FleetCollector(Collector):

@@ -16,7 +16,7 @@ from typing import Final
 
 import structlog
 
-from ..local.schemas import VersionLife
+from ..client.schemas import VersionLife
 
 _log: Final = structlog.get_logger(__name__)
 

@@ -29,8 +29,8 @@ from local_fleet import LocalFleet, Node, termination_as_exit
 from rich.console import Console
 from trainer import Tensor, write_safetensors
 
-from patchswarm.daemon.local.connection import DaemonAddress, stream_path
-from patchswarm.daemon.local.errors import LeaseGoneError, LocalError, UnknownLeaseError
+from patchswarm.daemon.client.connection import DaemonAddress, stream_path
+from patchswarm.daemon.client.errors import LeaseGoneError, LocalError, UnknownLeaseError
 
 STREAM = "chaos"
 TMPFS_MB = 64

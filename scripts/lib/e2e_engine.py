@@ -29,8 +29,8 @@ from rich.table import Table
 from tiny_model import Trainer, complete, tokens_of, tokens_of_chat
 from torch import nn
 
-from patchswarm.daemon.local.engines import sglang_loader
-from patchswarm.daemon.local.lease import Lease
+from patchswarm.daemon.client.lease import Lease
+from patchswarm.daemon.engines import sglang_loader
 
 HERE = Path(__file__).parent
 STREAM = "tiny"

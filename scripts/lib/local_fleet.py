@@ -16,7 +16,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Self
 
-from patchswarm.daemon.local.client import Client
+from patchswarm.daemon.client.client import Client
 
 COMMAND = Path(sys.executable).parent / "patchswarm"
 """The command of the environment that runs this script, whatever PATH says."""

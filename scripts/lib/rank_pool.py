@@ -21,7 +21,7 @@ PRELOAD = [
     "transformers.models.llama.modeling_llama",
     "transformers.models.qwen3_moe.modeling_qwen3_moe",
     "transformers.models.auto.modeling_auto",
-    "patchswarm.daemon.local.trainer.publisher",
+    "patchswarm.daemon.trainer.publisher",
 ]
 ANSWER_S = 600.0
 

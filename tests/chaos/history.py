@@ -9,7 +9,7 @@ import threading
 
 from support.checkpoints import files_of
 
-from patchswarm.daemon.local.errors import LeaseGoneError, LocalError, UnknownLeaseError, UnknownVersionError
+from patchswarm.daemon.client.errors import LeaseGoneError, LocalError, UnknownLeaseError, UnknownVersionError
 
 STREAM = "lab"
 PAUSE_S = 0.1

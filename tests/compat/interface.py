@@ -20,7 +20,7 @@ from pathlib import Path
 import click
 import msgspec
 
-NEEDS_VLLM = "patchswarm.daemon.local.engines.vllm_transfer"
+NEEDS_VLLM = ".vllm_transfer"
 
 
 def parameters(function):
@@ -61,7 +61,7 @@ def python_api():
     api = {}
     for path in sorted(path for layer in ("daemon", "protocol", "storage") for path in (root / layer).rglob("*.py")):
         name = ".".join(("patchswarm", *path.relative_to(root).with_suffix("").parts)).removesuffix(".__init__")
-        if name == NEEDS_VLLM or name.endswith("__main__"):
+        if name.endswith((NEEDS_VLLM, "__main__")):
             continue
         module, names = importlib.import_module(name), {}
         for top, node in defined_names(ast.parse(path.read_text()).body):

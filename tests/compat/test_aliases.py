@@ -17,7 +17,10 @@ def run(code):
     return subprocess.run([sys.executable, "-P", "-c", code], capture_output=True, text=True, check=True).stdout.strip()
 
 
-@pytest.mark.parametrize("path", ALIASES)
+NEED_AN_ENGINE = (".sglang_worker", ".vllm_worker", ".vllm_transfer")
+
+
+@pytest.mark.parametrize("path", [path for path in ALIASES if not path.endswith(NEED_AN_ENGINE)])
 def test_an_alias_gives_the_very_objects_of_its_targets(path):
     alias = importlib.import_module(f"patchswarm.{path}")
     targets = [importlib.import_module(f"patchswarm.{each}") for each in ALIASES[path].modules]
@@ -45,7 +48,12 @@ def test_the_package_root_exports_the_api_without_numba_or_torch():
 
 
 def test_hooks_have_short_paths():
-    from patchswarm.daemon.local.hooks import slime
+    from patchswarm.daemon.integrations import slime
     from patchswarm.integrations.slime import publish_weights
 
     assert publish_weights is slime.publish_weights
+
+
+def test_the_probe_runs_under_its_released_path():
+    command = [sys.executable, "-P", "-m", "patchswarm.daemon.local.probe", "--help"]
+    assert "readyz" in subprocess.run(command, capture_output=True, text=True, check=True).stdout

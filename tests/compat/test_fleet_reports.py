@@ -5,7 +5,7 @@ from compat.test_rolling_upgrade import CURRENT, add, checkpoints
 from daemon.conftest import Fleet
 from support.released import released_command
 
-from patchswarm.daemon.local.errors import BarrierTimeoutError
+from patchswarm.daemon.client.errors import BarrierTimeoutError
 
 
 @pytest.mark.timeout(600)

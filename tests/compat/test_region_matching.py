@@ -7,7 +7,7 @@ from support.checkpoints import files_of
 from support.released import released_command
 from support.weight_formats import write_gguf, write_ranks, write_torch
 
-from patchswarm.daemon.local.errors import LoadInFullError
+from patchswarm.daemon.client.errors import LoadInFullError
 
 pytestmark = pytest.mark.timeout(600)
 FORMATS = {"ranks": write_ranks, "gguf": write_gguf, "torch": write_torch}

@@ -11,9 +11,9 @@ import pytest
 
 import patchswarm.daemon
 from patchswarm.daemon.api import problems
+from patchswarm.daemon.client.errors import PROBLEMS, LocalError, UnknownVersionError
 from patchswarm.daemon.errors import DaemonError, reason
 from patchswarm.daemon.gateway import errors as gateway
-from patchswarm.daemon.local.errors import PROBLEMS, LocalError, UnknownVersionError
 from patchswarm.daemon.net.dial_policy import ReachError
 from patchswarm.daemon.pki import enrollment
 from patchswarm.daemon.pki.invites import InviteRefusedError

@@ -4,8 +4,8 @@ import pytest
 from daemon.single import member_of, until
 from support.streams import model, read_tree, write_tree
 
-from patchswarm.daemon.local.aio_client import AsyncClient
-from patchswarm.daemon.local.errors import InvalidRequestError, VersionNotReadyError
+from patchswarm.daemon.client.aio_client import AsyncClient
+from patchswarm.daemon.client.errors import InvalidRequestError, VersionNotReadyError
 
 STREAM = "qwen"
 

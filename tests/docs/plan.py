@@ -74,9 +74,9 @@ SHELL = {
     },
     "docs/http-api.md": {"export SOCKET": Run()},
     "docs/integrations.md": {
-        "export PATCHSWARM_STREAM": Read("needs slime", ("tests/daemon/local/hooks/test_slime.py",)),
-        "patchswarm write-deltas": Read("needs SGLang", ("tests/daemon/local/slime/test_exporter.py",)),
-        "python3 -m verl": Read("needs verl", ("tests/daemon/local/hooks/test_on_ray.py",)),
+        "export PATCHSWARM_STREAM": Read("needs slime", ("tests/daemon/integrations/test_slime.py",)),
+        "patchswarm write-deltas": Read("needs SGLang", ("tests/daemon/trainer/slime/test_exporter.py",)),
+        "python3 -m verl": Read("needs verl", ("tests/daemon/integrations/test_on_ray.py",)),
         "patchswarm watch /checkpoints/openrlhf": _WATCHED,
         "patchswarm watch /checkpoints/run17/broadcasts": _WATCHED,
     },

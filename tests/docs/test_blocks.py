@@ -159,7 +159,7 @@ def test_a_line_that_is_wrong_is_found(line):
 
 
 @pytest.mark.parametrize(
-    "name", ["patchswarm.daemon.local.hooks.slime.publish_wights", "patchswarm.daemon.lokal.client"]
+    "name", ["patchswarm.daemon.integrations.slime.publish_wights", "patchswarm.daemon.lokal.client"]
 )
 def test_a_name_that_is_wrong_is_found(name):
     with pytest.raises(WrongError):

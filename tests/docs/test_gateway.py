@@ -5,7 +5,7 @@ import json
 
 import numpy as np
 import pytest
-from daemon.local.contract_sglang import ContractSglang
+from daemon.gateway.drivers.contract_sglang import ContractSglang
 from daemon.single import head_of
 from local_fleet import free_port
 from safetensors.numpy import save_file

@@ -7,7 +7,7 @@ import pytest
 from local_fleet import free_port
 from support.checkpoints import files_of, model, stepped, write
 
-from patchswarm.daemon.local.client import Client
+from patchswarm.daemon.client.client import Client
 
 from .machines import Machine
 from .markdown import Block, Page

@@ -12,9 +12,9 @@ import uuid
 from types import SimpleNamespace
 
 import pytest
-from daemon.local.contract_engine import write_weights
-from daemon.local.contract_sglang import ContractSglang
-from daemon.local.contract_vllm import ContractVllm
+from daemon.gateway.drivers.contract_engine import write_weights
+from daemon.gateway.drivers.contract_sglang import ContractSglang
+from daemon.gateway.drivers.contract_vllm import ContractVllm
 from daemon.single import until
 from real_engines.launch import RealEngine
 

@@ -8,7 +8,8 @@ import torch
 from engines.test_contract import generation_requests, result_of
 from real_engines import models
 
-from patchswarm.daemon.local.engines import routes, sglang_loader
+from patchswarm.daemon.engines import sglang_loader
+from patchswarm.daemon.gateway.drivers import routes
 
 
 async def verify(rig):

@@ -12,13 +12,13 @@ SOUND = {
     "protocol/codec/__init__.py": "",
     "protocol/codec/bits.py": "from ..ids import digest\n",
     "storage/files.py": "import os\nfrom ..protocol.codec import bits\n",
-    "daemon/node.py": "from .net import peer\nfrom .local import api\nfrom .publisher import publish\n",
+    "daemon/node.py": "from .net import peer\nfrom .client import api\nfrom .publisher import publish\n",
     "daemon/cli.py": "def main():\n    from .node import Node\n",
     "daemon/publisher.py": "from ..storage.files import write\nfrom .net.peer import Peer\n",
     "daemon/net/__init__.py": "",
     "daemon/net/peer.py": "import asyncio\nfrom ...protocol.ids import digest\n",
-    "daemon/local/__init__.py": "",
-    "daemon/local/api.py": "from ..publisher import publish\n",
+    "daemon/client/__init__.py": "",
+    "daemon/client/api.py": "from ..publisher import publish\n",
 }
 
 
@@ -60,9 +60,9 @@ def test_a_sound_house_passes(tmp_path):
             "daemon/publisher.py:1: imports daemon.node, which only assembles",
         ),
         (
-            "daemon/local/api.py",
+            "daemon/client/api.py",
             "from ..net.peer import Peer\n",
-            "daemon/local/api.py:1: uses both the peer side and the host side",
+            "daemon/client/api.py:1: uses both the peer side and the host side",
         ),
     ],
 )

@@ -14,7 +14,7 @@ from support.checkpoints import files_of, model, write
 from support.programs import later_program
 from support.systemd import manager_of, missing
 
-from patchswarm.daemon.local.client import Client
+from patchswarm.daemon.client.client import Client
 
 ROOT = Path(__file__).parents[2]
 INSTALL = ROOT / "scripts" / "install"

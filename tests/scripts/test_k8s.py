@@ -14,9 +14,9 @@ kubernetes_validate = pytest.importorskip("kubernetes_validate", reason="not ins
 
 from patchswarm.daemon.cli.app import main  # noqa: E402
 from patchswarm.daemon.cli.setup import init, join  # noqa: E402
+from patchswarm.daemon.client.probe import QUESTIONS  # noqa: E402
 from patchswarm.daemon.config.schema import DEFAULT_PORT  # noqa: E402
 from patchswarm.daemon.config.units import Size  # noqa: E402
-from patchswarm.daemon.local.probe import QUESTIONS  # noqa: E402
 
 ROOT = Path(__file__).parents[2]
 FILES = sorted((ROOT / "scripts/deploy/k8s").glob("*.yaml"))
@@ -118,7 +118,7 @@ def test_the_trainer_sees_the_socket_and_slots_of_the_head():
 def test_probes_ask_what_the_probe_answers():
     for daemon in daemons():
         for name, question in (("startupProbe", "healthz"), ("livenessProbe", "healthz"), ("readinessProbe", "readyz")):
-            assert daemon[name]["exec"]["command"][:4] == ["python", "-m", "patchswarm.daemon.local.probe", question]
+            assert daemon[name]["exec"]["command"][:4] == ["python", "-m", "patchswarm.daemon.client.probe", question]
             assert question in QUESTIONS
         startup = daemon["startupProbe"]
         assert startup["periodSeconds"] * startup["failureThreshold"] >= 600, "as TimeoutStartSec of the unit"

@@ -6,7 +6,7 @@ import pytest
 from daemon.single import Single, until
 
 from patchswarm.daemon.api.routes import admin as local
-from patchswarm.daemon.local.errors import InvalidRequestError
+from patchswarm.daemon.client.errors import InvalidRequestError
 from patchswarm.daemon.pki import revocation
 from patchswarm.protocol.ids import digest
 from patchswarm.protocol.wire.manifest import Revocation

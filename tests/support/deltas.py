@@ -7,8 +7,8 @@ from pathlib import Path
 
 import numpy as np
 
-from patchswarm.daemon.local.delta import Delta
-from patchswarm.daemon.local.tensors import NUMPY, TORCH, storage_shape
+from patchswarm.daemon.client.delta import Delta
+from patchswarm.daemon.client.tensors import NUMPY, TORCH, storage_shape
 from patchswarm.storage.checkpoint.mapped_files import MappedFiles
 from patchswarm.storage.checkpoint.reader import scan
 from patchswarm.storage.files import Files

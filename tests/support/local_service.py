@@ -19,7 +19,7 @@ from safetensors import TensorSpec, serialize
 
 from patchswarm.daemon.api.backend import OpenDelta, OpenVersion
 from patchswarm.daemon.api.routes.events import ChunkMap, GroupChange, PatchContents, PatchInfo
-from patchswarm.daemon.local.errors import (
+from patchswarm.daemon.client.errors import (
     LeaseGoneError,
     LoadInFullError,
     UnknownLeaseError,
@@ -27,8 +27,8 @@ from patchswarm.daemon.local.errors import (
     UnknownVersionError,
     VersionNotReadyError,
 )
-from patchswarm.daemon.local.fleet import FleetStatus
-from patchswarm.daemon.local.schemas import (
+from patchswarm.daemon.client.fleet import FleetStatus
+from patchswarm.daemon.client.schemas import (
     HeadInfo,
     LeaseInfo,
     NodeStatus,

@@ -12,7 +12,7 @@ from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor, Partial, Replicate, Shard, distribute_tensor
 
 from patchswarm import Publisher
-from patchswarm.daemon.local.transport.channel import Channel
+from patchswarm.daemon.trainer.transport.channel import Channel
 
 
 def new_model(kind):

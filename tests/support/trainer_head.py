@@ -10,8 +10,8 @@ import uvloop
 from support.local_service import STREAM
 
 from patchswarm.daemon.api.backend import OpenVersion
-from patchswarm.daemon.local.client import Client
-from patchswarm.daemon.local.schemas import PublishResult, VersionInfo
+from patchswarm.daemon.client.client import Client
+from patchswarm.daemon.client.schemas import PublishResult, VersionInfo
 from patchswarm.protocol.ids import digest
 from patchswarm.storage.checkpoint.reader import scan
 

@@ -7,9 +7,9 @@ from typing import Annotated, Any, Literal, Protocol
 
 import msgspec
 
-from ...local.connection import DaemonAddress, read_json
-from ...local.errors import ForbiddenError, InvalidRequestError
-from ...local.schemas import NodeStatus
+from ...client.connection import DaemonAddress, read_json
+from ...client.errors import ForbiddenError, InvalidRequestError
+from ...client.schemas import NodeStatus
 from ..auth import Right
 from ..router import Call, Endpoint, Nothing
 

@@ -7,7 +7,7 @@ from typing import Annotated, Any
 import msgspec
 from aiohttp import web
 
-from ...local.errors import (
+from ...client.errors import (
     InvalidRequestError,
     LoadInFullError,
     PreconditionFailedError,

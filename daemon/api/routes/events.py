@@ -11,8 +11,8 @@ from typing import Any, Final, Protocol
 import msgspec
 from aiohttp import web
 
-from ...local.errors import InvalidRequestError, UnknownStreamError, UnknownVersionError
-from ...local.schemas import LifeList, StreamStatus, VersionLife
+from ...client.errors import InvalidRequestError, UnknownStreamError, UnknownVersionError
+from ...client.schemas import LifeList, StreamStatus, VersionLife
 from ..router import Call, Endpoint, Nothing
 
 STREAM: Final = "/v1/streams/{stream}"

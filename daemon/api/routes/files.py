@@ -14,7 +14,7 @@ from aiohttp import web
 
 from ....protocol.wire.file_digest import file_digests
 from ....protocol.wire.layout import Layout, Role
-from ...local.errors import (
+from ...client.errors import (
     AmbiguousTensorError,
     InvalidRequestError,
     PreconditionFailedError,
@@ -25,7 +25,7 @@ from ...local.errors import (
     UnknownVersionError,
     UnsatisfiableRangeError,
 )
-from ...local.schemas import FileInfo, FileList, TensorInfo, TensorList
+from ...client.schemas import FileInfo, FileList, TensorInfo, TensorList
 from ...runtime.threads import Reserved
 from ..backend import LocalService, OpenVersion
 from ..ranges import serve_span, strong_etag

@@ -7,9 +7,9 @@ from typing import Annotated, Any, Protocol
 import msgspec
 
 from ....protocol.gossip.barrier import Quorum
-from ...local.errors import BarrierTimeoutError, ForbiddenError, InvalidRequestError, UnknownStreamError
-from ...local.fleet import BarrierResult, FleetStatus, Registration, Until
-from ...local.schemas import MAX_WAIT_S
+from ...client.errors import BarrierTimeoutError, ForbiddenError, InvalidRequestError, UnknownStreamError
+from ...client.fleet import BarrierResult, FleetStatus, Registration, Until
+from ...client.schemas import MAX_WAIT_S
 from ..auth import Right
 from ..router import MAX_VERSION, Call, Endpoint, Nothing
 

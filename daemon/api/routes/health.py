@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from ...local.errors import NotReadyError
-from ...local.schemas import Health, PeerList, Readiness
+from ...client.errors import NotReadyError
+from ...client.schemas import Health, PeerList, Readiness
 from ..backend import LocalService
 from ..readiness_query import ReadinessQuery
 from ..router import Call, Endpoint, Nothing

@@ -9,7 +9,7 @@ from typing import Any, Final
 from aiohttp import web
 
 from ....storage.pins import Checkout
-from ...local.errors import (
+from ...client.errors import (
     ForbiddenError,
     InvalidRequestError,
     NotPublisherError,
@@ -19,7 +19,7 @@ from ...local.errors import (
     UnknownStreamError,
     UnknownVersionError,
 )
-from ...local.schemas import PublishResult, RollbackRequest, VersionInfo
+from ...client.schemas import PublishResult, RollbackRequest, VersionInfo
 from ..auth import Right
 from ..backend import LocalService
 from ..router import Call, Endpoint, Nothing

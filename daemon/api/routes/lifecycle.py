@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from typing import Any
 
-from ...local.errors import (
+from ...client.errors import (
     ForbiddenError,
     InvalidRequestError,
     StorageFailedError,
     UnavailableError,
     UnknownStreamError,
 )
-from ...local.schemas import ClusterStreams
+from ...client.schemas import ClusterStreams
 from ..auth import Right
 from ..backend import LocalService
 from ..router import Call, Endpoint, Nothing

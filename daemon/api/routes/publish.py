@@ -12,7 +12,7 @@ from aiohttp import web
 from ....protocol.errors import MessageError
 from ....protocol.ids import check_stream_name
 from ....storage.errors import NotACheckpointError
-from ...local.errors import (
+from ...client.errors import (
     BadSourceError,
     InvalidRequestError,
     LocalError,
@@ -22,7 +22,7 @@ from ...local.errors import (
     UnknownStreamError,
     VersionNotRisingError,
 )
-from ...local.schemas import PublishLine, PublishProgress, PublishRequest, PublishResult
+from ...client.schemas import PublishLine, PublishProgress, PublishRequest, PublishResult
 from ..auth import Right
 from ..backend import LocalService
 from ..problems import as_local, told_of

@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import Final
 
 from ....storage.checkpoint.file_kinds import OPTIMIZER_STATE, is_weights, matches
+from ...client.errors import BadSourceError
 from ...config.units import format_size
-from ...local.errors import BadSourceError
 
 _SHOWN: Final = 3
 _MAX_PATHS: Final = 100_000

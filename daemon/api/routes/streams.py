@@ -7,7 +7,7 @@ from typing import Annotated, Any, Final
 
 import msgspec
 
-from ...local.errors import (
+from ...client.errors import (
     ForbiddenError,
     InvalidRequestError,
     LeaseGoneError,
@@ -17,7 +17,7 @@ from ...local.errors import (
     UnknownVersionError,
     VersionNotReadyError,
 )
-from ...local.schemas import (
+from ...client.schemas import (
     MAX_WAIT_S,
     LeaseInfo,
     LeaseRequest,

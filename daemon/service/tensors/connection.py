@@ -14,8 +14,8 @@ import msgspec
 from ....protocol.errors import MessageError
 from ....protocol.sharding.records import BATCH_BYTES
 from ....storage.memory_map import map_array
-from ...local.errors import UnavailableError
-from ...local.transport.messages import LENGTH_BYTES, MAX_MESSAGE_BYTES, REVISION, Message, Request, frame
+from ...client.errors import UnavailableError
+from ...trainer.transport.messages import LENGTH_BYTES, MAX_MESSAGE_BYTES, REVISION, Message, Request, frame
 
 M = TypeVar("M", bound=Message)
 

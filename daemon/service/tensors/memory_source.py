@@ -14,8 +14,8 @@ from ....storage.checkpoint.mapped_files import Bytes
 from ....storage.checkpoint.reader import Source
 from ....storage.errors import SourceChangedError
 from ....storage.files import Files
-from ...local.transport.messages import Filled, Read
 from ...runtime.threads import hand_over
+from ...trainer.transport.messages import Filled, Read
 from .connection import Connection
 
 

@@ -19,8 +19,7 @@ from ....protocol.wire.layout import Role, decode_layout
 from ...api.auth import Right
 from ...api.problems import told_of
 from ...api.server import serving_unix
-from ...errors import ConfigError, ConflictError, InUseError, NotRisingError
-from ...local.errors import (
+from ...client.errors import (
     ForbiddenError,
     InvalidRequestError,
     LocalError,
@@ -28,8 +27,9 @@ from ...local.errors import (
     StorageFailedError,
     VersionNotRisingError,
 )
-from ...local.schemas import PublishProgress
-from ...local.transport import messages
+from ...client.schemas import PublishProgress
+from ...errors import ConfigError, ConflictError, InUseError, NotRisingError
+from ...trainer.transport import messages
 from ..views import publish_result
 from .connection import Connection
 from .memory_source import MemorySource

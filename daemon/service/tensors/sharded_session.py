@@ -17,16 +17,16 @@ from ....protocol.sharding.records import Grant
 from ....protocol.wire.messages import ObjectKind
 from ....protocol.wire.signatures import peek
 from ....storage.shares.batches import PlacedBatch
+from ...client.errors import UnknownVersionError
+from ...client.schemas import PublishResult
 from ...config.schema import Config, Stream
-from ...local.errors import UnknownVersionError
-from ...local.schemas import PublishResult
-from ...local.transport import messages
 from ...publish.context import PublishContext
 from ...publish.publisher import Publisher
 from ...replica.replica import Replica
 from ...sharded.assembly import Assembled, Assembly
 from ...sharded.part import Part
 from ...sharded.trainer_node import TrainerNode
+from ...trainer.transport import messages
 from .connection import Connection
 
 _SETTLE_S: Final = 10.0

@@ -83,17 +83,17 @@ spec:
             - {name: cache, mountPath: /var/cache/patchswarm}
             - {name: scratch, mountPath: /tmp}
           startupProbe: # allows for compiling kernels on an unusual CPU
-            exec: {command: [python, -m, patchswarm.daemon.local.probe, healthz]}
+            exec: {command: [python, -m, patchswarm.daemon.client.probe, healthz]}
             periodSeconds: 5
             timeoutSeconds: 10
             failureThreshold: 120
           livenessProbe:
-            exec: {command: [python, -m, patchswarm.daemon.local.probe, healthz]}
+            exec: {command: [python, -m, patchswarm.daemon.client.probe, healthz]}
             periodSeconds: 20
             timeoutSeconds: 10
             failureThreshold: 3
           readinessProbe: # add --stream=NAME for each stream that the engines need
-            exec: {command: [python, -m, patchswarm.daemon.local.probe, readyz, --max-lag-time=2min]}
+            exec: {command: [python, -m, patchswarm.daemon.client.probe, readyz, --max-lag-time=2min]}
             periodSeconds: 10
             timeoutSeconds: 10
       volumes:

@@ -17,7 +17,7 @@ from targets import Target
 
 from benchmarks.end_to_end_today import WAIT_S, delta_folder, full_copy, same
 from benchmarks.rebuild import Trainer
-from patchswarm.daemon.local.schemas import PublishResult
+from patchswarm.daemon.client.schemas import PublishResult
 
 STREAM: Final = "bench"
 SHARE: Final = 0.01

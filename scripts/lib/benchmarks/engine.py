@@ -26,9 +26,9 @@ from safetensors.torch import load_file
 from targets import Target, close
 from trainer import Tensor, write_safetensors
 
-from patchswarm.daemon.local.applying import apply_delta
-from patchswarm.daemon.local.connection import DaemonAddress, stream_path
-from patchswarm.daemon.local.delta import Delta
+from patchswarm.daemon.client.applying import apply_delta
+from patchswarm.daemon.client.connection import DaemonAddress, stream_path
+from patchswarm.daemon.client.delta import Delta
 
 HERE = Path(__file__).parent
 MIB = 1024 * 1024

@@ -15,7 +15,7 @@ from rich.table import Table
 from safetensors.numpy import save_file
 from targets import Target, close
 
-from patchswarm.daemon.local.client import Client
+from patchswarm.daemon.client.client import Client
 
 STREAM = "bench"
 MIB = 2**20

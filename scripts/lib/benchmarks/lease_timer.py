@@ -9,9 +9,9 @@ import json
 import sys
 import time
 
-from patchswarm.daemon.local.calls import ready
-from patchswarm.daemon.local.client import Client
-from patchswarm.daemon.local.connection import DaemonAddress
+from patchswarm.daemon.client.calls import ready
+from patchswarm.daemon.client.client import Client
+from patchswarm.daemon.client.connection import DaemonAddress
 
 
 def main() -> None:

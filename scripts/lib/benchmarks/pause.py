@@ -20,11 +20,11 @@ from real_engines.install import VERSIONS, device, install
 from real_engines.launch import ROOT, RealEngine, isolate
 from targets import Target, close
 
+from patchswarm.daemon.gateway.drivers.base import Load
+from patchswarm.daemon.gateway.drivers.vllm import VllmEngine
 from patchswarm.daemon.gateway.server import GatewayConfig, RunningGateway, serve_gateway
 from patchswarm.daemon.gateway.status import MoveInfo
 from patchswarm.daemon.gateway.version_policy import Applied
-from patchswarm.daemon.local.engines.base import Load
-from patchswarm.daemon.local.engines.vllm import VllmEngine
 
 STREAM = "policy"
 TOKENS = 32

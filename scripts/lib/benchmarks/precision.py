@@ -20,9 +20,9 @@ from typing import Any
 from local_fleet import LocalFleet
 from targets import Target, close
 
-from patchswarm.daemon.local.hooks.trl import PatchswarmCallback
-from patchswarm.daemon.local.trainer.publisher import Publisher
-from patchswarm.daemon.local.trainer.side_files import base_directory
+from patchswarm.daemon.integrations.trl import PatchswarmCallback
+from patchswarm.daemon.trainer.publisher import Publisher
+from patchswarm.daemon.trainer.side_files import base_directory
 
 TOPICS = ("foxes", "jazz", "the sea", "chess", "volcanoes", "bread", "trains", "winter")
 

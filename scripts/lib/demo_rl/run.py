@@ -16,7 +16,7 @@ import transformers
 from safetensors.torch import load_file
 
 from patchswarm.daemon.config.units import format_size
-from patchswarm.daemon.local.hooks.trl import PatchswarmCallback
+from patchswarm.daemon.integrations.trl import PatchswarmCallback
 
 from .cluster import STREAM, Cluster
 

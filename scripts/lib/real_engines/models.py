@@ -13,7 +13,7 @@ import torch
 from safetensors.torch import load_file, save_file
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 
-from patchswarm.daemon.local.trainer.model_export import ModelExporter
+from patchswarm.daemon.trainer.model_export import ModelExporter
 
 HIDDEN, HEAD, LAYERS, EXPERTS = 128, 64, 2, 4
 VOCABULARY = 257

@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from patchswarm.daemon.api.ranges import check_match, choose_range, is_unchanged, range_applies, strong_etag
-from patchswarm.daemon.local.errors import PreconditionFailedError, UnsatisfiableRangeError
+from patchswarm.daemon.client.errors import PreconditionFailedError, UnsatisfiableRangeError
 
 CONTENT = bytes(range(256))
 SIZES = st.integers(0, 300)

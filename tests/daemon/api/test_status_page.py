@@ -7,7 +7,7 @@ from daemon.single import head_of, member_of
 from support.browser import CHROMIUM, tab_of_chromium
 from support.streams import model, write_tree
 
-from patchswarm.daemon.local.fleet import FleetGateway, FleetHost, FleetStatus, Registration, ServedVersion
+from patchswarm.daemon.client.fleet import FleetGateway, FleetHost, FleetStatus, Registration, ServedVersion
 
 STREAM = "qwen"
 

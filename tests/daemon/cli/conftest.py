@@ -8,8 +8,8 @@ from daemon.cli.fakes import FakeClient
 from daemon.nodes import make_head
 
 from patchswarm.daemon.cli import app
+from patchswarm.daemon.client import client as client_module
 from patchswarm.daemon.errors import Exit
-from patchswarm.daemon.local import client as client_module
 
 
 @pytest.fixture

@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from patchswarm.daemon.local.schemas import (
+from patchswarm.daemon.client.schemas import (
     HeadInfo,
     LastError,
     NodeStatus,

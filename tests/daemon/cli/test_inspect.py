@@ -10,9 +10,9 @@ from click.testing import CliRunner
 from support.checkpoints import model, stepped, tensor, write
 
 from patchswarm.daemon.cli import app
+from patchswarm.daemon.client import client as client_module
+from patchswarm.daemon.client.schemas import VersionInfo
 from patchswarm.daemon.errors import Exit
-from patchswarm.daemon.local import client as client_module
-from patchswarm.daemon.local.schemas import VersionInfo
 
 from ..single import head_of, member_of, short_path
 

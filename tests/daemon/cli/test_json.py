@@ -16,10 +16,10 @@ from patchswarm.daemon import main as daemon_run
 from patchswarm.daemon.cli import app
 from patchswarm.daemon.config.schema import Streams
 from patchswarm.daemon.gateway import main as gateway_run
-from patchswarm.daemon.local.slime import exporter
-from patchswarm.daemon.local.trainer import watcher as trainer_run
-from patchswarm.daemon.local.trainer.watcher import Event
 from patchswarm.daemon.pki import enrollment
+from patchswarm.daemon.trainer import watcher as trainer_run
+from patchswarm.daemon.trainer.slime import exporter
+from patchswarm.daemon.trainer.watcher import Event
 from patchswarm.protocol.wire.manifest import StreamRecord
 from patchswarm.protocol.wire.messages import ObjectKind
 from patchswarm.protocol.wire.signatures import sign

@@ -7,9 +7,7 @@ import pytest
 from rich.console import Console
 
 from patchswarm.daemon.cli.status_screen import _pictures, picture, watch
-from patchswarm.daemon.config.units import format_size
-from patchswarm.daemon.errors import DaemonError
-from patchswarm.daemon.local.schemas import (
+from patchswarm.daemon.client.schemas import (
     HeadInfo,
     LastError,
     NodeStatus,
@@ -19,6 +17,8 @@ from patchswarm.daemon.local.schemas import (
     StreamState,
     StreamStatus,
 )
+from patchswarm.daemon.config.units import format_size
+from patchswarm.daemon.errors import DaemonError
 
 BEHIND = StreamStatus(
     stream="qwen",

@@ -8,10 +8,10 @@ import numpy as np
 import pytest
 from support.checkpoints import files_of, model, stepped, write
 
+from patchswarm.daemon.client.connection import DaemonAddress, read_json, stream_path
+from patchswarm.daemon.client.errors import LeaseGoneError
+from patchswarm.daemon.client.schemas import LeaseInfo, LeaseRequest
 from patchswarm.daemon.errors import Exit
-from patchswarm.daemon.local.connection import DaemonAddress, read_json, stream_path
-from patchswarm.daemon.local.errors import LeaseGoneError
-from patchswarm.daemon.local.schemas import LeaseInfo, LeaseRequest
 
 pytestmark = pytest.mark.extended
 

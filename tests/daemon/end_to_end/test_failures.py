@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 from support.checkpoints import files_of, model, stepped, write
 
-from patchswarm.daemon.local.errors import UnknownStreamError
+from patchswarm.daemon.client.errors import UnknownStreamError
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(300)]  # a shared machine may be ten times slower
 

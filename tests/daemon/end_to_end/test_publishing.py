@@ -8,9 +8,9 @@ import pytest
 from support.checkpoints import files_of, model, write
 
 from patchswarm import Publisher
+from patchswarm.daemon.client.errors import BadSourceError, VersionNotReadyError
 from patchswarm.daemon.errors import Exit
-from patchswarm.daemon.local.errors import BadSourceError, VersionNotReadyError
-from patchswarm.daemon.local.slime.exporter import Exporter, Options
+from patchswarm.daemon.trainer.slime.exporter import Exporter, Options
 from patchswarm.integrations.slime import publish_weights, wait_for_weights
 
 pytestmark = pytest.mark.timeout(300)

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 from support.checkpoints import files_of, model, stepped, write
 
-from patchswarm.daemon.local.errors import UnknownVersionError
+from patchswarm.daemon.client.errors import UnknownVersionError
 
 pytestmark = pytest.mark.timeout(300)  # a shared machine may be ten times slower than an idle one
 

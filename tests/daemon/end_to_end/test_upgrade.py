@@ -15,10 +15,10 @@ from daemon.nodes import make_head
 from support.checkpoints import files_of, model, stepped, write
 from support.programs import later_program
 
+from patchswarm.daemon.client.connection import DaemonAddress, read_json, stream_path
+from patchswarm.daemon.client.schemas import LeaseInfo, LeaseRequest, RenewRequest
 from patchswarm.daemon.config.schema import Config
 from patchswarm.daemon.errors import Exit
-from patchswarm.daemon.local.connection import DaemonAddress, read_json, stream_path
-from patchswarm.daemon.local.schemas import LeaseInfo, LeaseRequest, RenewRequest
 from patchswarm.storage.catalog.database import Catalog
 
 pytestmark = pytest.mark.timeout(300)

@@ -3,8 +3,8 @@
 import contextlib
 
 import pytest
-from daemon.local.contract_sglang import ContractSglang
-from daemon.local.contract_vllm import ContractVllm
+from daemon.gateway.drivers.contract_sglang import ContractSglang
+from daemon.gateway.drivers.contract_vllm import ContractVllm
 
 from daemon.gateway import host
 

@@ -10,13 +10,13 @@ from types import SimpleNamespace
 from typing import Any
 
 import aiohttp
-from daemon.local.contract_engine import write_weights
+from daemon.gateway.drivers.contract_engine import write_weights
 
 from patchswarm.daemon.api.server import LocalConfig, serve_local
+from patchswarm.daemon.client.errors import LeaseGoneError, UnknownLeaseError, UnknownStreamError, UnknownVersionError
+from patchswarm.daemon.client.schemas import HeadInfo, LeaseInfo, Readiness, StreamState, StreamStatus, VersionInfo
 from patchswarm.daemon.gateway.server import GatewayConfig, serve_gateway
 from patchswarm.daemon.gateway.status import Status
-from patchswarm.daemon.local.errors import LeaseGoneError, UnknownLeaseError, UnknownStreamError, UnknownVersionError
-from patchswarm.daemon.local.schemas import HeadInfo, LeaseInfo, Readiness, StreamState, StreamStatus, VersionInfo
 from patchswarm.protocol.ids import digest
 
 STREAM = "qwen"

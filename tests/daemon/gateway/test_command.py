@@ -11,7 +11,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 from click.testing import CliRunner
-from daemon.local.contract_sglang import ContractSglang
+from daemon.gateway.drivers.contract_sglang import ContractSglang
 from local_fleet import COMMAND, LocalFleet, clean_environment, free_port
 from safetensors.numpy import save_file
 

@@ -3,7 +3,7 @@
 import asyncio
 
 import pytest
-from daemon.local.contract_sglang import ContractSglang
+from daemon.gateway.drivers.contract_sglang import ContractSglang
 
 LOAD = "/update_weights_from_disk"
 

@@ -7,13 +7,13 @@ import pytest
 
 pytest.importorskip("torch")
 
-from daemon.local.engines.sharded_model import Model, ModelWorker, checkpoint, save
+from daemon.engines.sharded_model import Model, ModelWorker, checkpoint, save
 from daemon.single import head_of
 
 from daemon.gateway import host
 from patchswarm import AsyncClient
+from patchswarm.daemon.client.errors import BarrierTimeoutError
 from patchswarm.daemon.gateway import loader
-from patchswarm.daemon.local.errors import BarrierTimeoutError
 
 
 def weights(version):

@@ -4,8 +4,8 @@ import json
 
 import pytest
 from aiohttp import web
-from daemon.local.contract_engine import read_weights
-from daemon.local.contract_vllm import ContractVllm
+from daemon.gateway.drivers.contract_engine import read_weights
+from daemon.gateway.drivers.contract_vllm import ContractVllm
 
 
 class OtherServer(ContractVllm):

@@ -12,8 +12,8 @@ from daemon.single import Single, head_of, member_of, until
 from support.checkpoints import files_of, model, stepped, write
 
 from patchswarm import Client
+from patchswarm.daemon.client.errors import NotPublisherError, StorageFailedError, UnknownVersionError
 from patchswarm.daemon.config.schema import Stream
-from patchswarm.daemon.local.errors import NotPublisherError, StorageFailedError, UnknownVersionError
 from patchswarm.protocol.wire.manifest import Route
 
 

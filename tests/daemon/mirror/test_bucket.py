@@ -7,11 +7,11 @@ import threading
 import pytest
 from support.mirrors import S3_BUCKET, S3_ENVIRONMENT, s3_server, web_server
 
+from patchswarm.daemon.config.mirror_url import check_url
 from patchswarm.daemon.config.schema import Config
 from patchswarm.daemon.errors import ConfigError
 from patchswarm.daemon.home import Home
 from patchswarm.daemon.mirror.bucket import Bucket, BucketError, NotThereError, TooLongError
-from patchswarm.daemon.mirror.url import check_url
 
 
 @pytest.fixture(params=["file", "s3"])

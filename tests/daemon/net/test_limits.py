@@ -10,8 +10,8 @@ import pytest
 from daemon.single import head_of, member_of, short_path, until
 from support.checkpoints import files_of, model, stepped, write
 
+from patchswarm.daemon.client.client import Client
 from patchswarm.daemon.config.schema import Limits
-from patchswarm.daemon.local.client import Client
 from patchswarm.daemon.runtime.threads import Reserved
 
 STREAM = "qwen"

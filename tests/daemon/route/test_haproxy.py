@@ -9,8 +9,8 @@ from types import SimpleNamespace
 import aiohttp
 import pytest
 from click.testing import CliRunner
-from daemon.local.contract_engine import write_weights
-from daemon.local.contract_vllm import ContractVllm
+from daemon.gateway.drivers.contract_engine import write_weights
+from daemon.gateway.drivers.contract_vllm import ContractVllm
 from daemon.single import head_of, member_of, until
 from local_fleet import COMMAND, free_port
 from support.certificates import write_certificate

@@ -1,6 +1,6 @@
 import pytest
 
-from patchswarm.daemon.local.fleet import FleetGateway, FleetHost, FleetStatus
+from patchswarm.daemon.client.fleet import FleetGateway, FleetHost, FleetStatus
 from patchswarm.daemon.route.workers import WorkerSelector
 
 

@@ -8,8 +8,8 @@ import pytest
 from safetensors import deserialize
 from support.checkpoints import model, stepped, write
 
-from patchswarm.daemon.local import errors
-from patchswarm.daemon.local.errors import UnknownVersionError
+from patchswarm.daemon.client import errors
+from patchswarm.daemon.client.errors import UnknownVersionError
 from patchswarm.daemon.service import delta_cache
 from patchswarm.protocol.errors import BaseMismatchError
 from patchswarm.storage.errors import LoadInFullError, SlotDamagedError

@@ -11,10 +11,10 @@ from support.streams import model, write_tree
 
 from patchswarm import AsyncClient
 from patchswarm.daemon.cli import main
+from patchswarm.daemon.client import fleet as fleet_calls
+from patchswarm.daemon.client.errors import BarrierTimeoutError, InvalidRequestError, UnknownStreamError
+from patchswarm.daemon.client.fleet import Registration, ServedVersion
 from patchswarm.daemon.errors import Exit
-from patchswarm.daemon.local import fleet as fleet_calls
-from patchswarm.daemon.local.errors import BarrierTimeoutError, InvalidRequestError, UnknownStreamError
-from patchswarm.daemon.local.fleet import Registration, ServedVersion
 from patchswarm.daemon.service.gateway_registry import GatewayRegistry
 
 

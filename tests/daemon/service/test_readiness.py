@@ -7,9 +7,9 @@ import pytest
 from daemon.single import member_of, until
 from support.streams import model, write_tree
 
-from patchswarm.daemon.local import probe
-from patchswarm.daemon.local.aio_client import AsyncClient
-from patchswarm.daemon.local.errors import InvalidRequestError
+from patchswarm.daemon.client import probe
+from patchswarm.daemon.client.aio_client import AsyncClient
+from patchswarm.daemon.client.errors import InvalidRequestError
 from patchswarm.protocol.wire.manifest import StreamRecord
 from patchswarm.protocol.wire.messages import ObjectKind
 from patchswarm.protocol.wire.signatures import sign

@@ -10,10 +10,10 @@ from daemon.single import Single, member_of, until
 from support.checkpoints import files_of, model, write
 
 from patchswarm import Client
+from patchswarm.daemon.client import calls
+from patchswarm.daemon.client.errors import InvalidRequestError, UnknownStreamError, UnknownVersionError
 from patchswarm.daemon.config.schema import Streams
 from patchswarm.daemon.errors import Exit, RefusedError
-from patchswarm.daemon.local import calls
-from patchswarm.daemon.local.errors import InvalidRequestError, UnknownStreamError, UnknownVersionError
 from patchswarm.daemon.publish.context import signed
 from patchswarm.protocol.errors import SignatureError
 from patchswarm.protocol.gossip.state import MAX_STREAMS, Gossip

@@ -9,9 +9,9 @@ from daemon.nodes import free_port
 from daemon.single import member_of, until
 from msgspec.structs import replace
 
-from patchswarm.daemon.local.errors import InvalidRequestError, LocalError, NotPublisherError, PublishBusyError
-from patchswarm.daemon.local.transport import messages as m
-from patchswarm.daemon.local.transport.channel import Channel
+from patchswarm.daemon.client.errors import InvalidRequestError, LocalError, NotPublisherError, PublishBusyError
+from patchswarm.daemon.trainer.transport import messages as m
+from patchswarm.daemon.trainer.transport.channel import Channel
 from patchswarm.protocol.dtypes import Kind
 from patchswarm.protocol.ids import digest
 from patchswarm.protocol.sharding.records import Grant, Mode, PartReceipt

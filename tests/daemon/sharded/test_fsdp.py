@@ -15,8 +15,8 @@ from rank_pool import Raised, RankPool
 from support.released import released_command
 
 from patchswarm import Publisher
-from patchswarm.daemon.local.connection import DaemonAddress, stream_path
-from patchswarm.daemon.local.trainer.errors import LayoutChangedError
+from patchswarm.daemon.client.connection import DaemonAddress, stream_path
+from patchswarm.daemon.trainer.errors import LayoutChangedError
 
 transformers = pytest.importorskip("transformers")
 

@@ -6,8 +6,8 @@ import urllib.parse
 
 import pytest
 
-from patchswarm.daemon.local.errors import BadSourceError, VersionNotRisingError
-from patchswarm.daemon.local.schemas import PublishProgress, PublishResult
+from patchswarm.daemon.client.errors import BadSourceError, VersionNotRisingError
+from patchswarm.daemon.client.schemas import PublishProgress, PublishResult
 from patchswarm.storage.errors import SourceChangedError
 
 VERSIONS = "/v1/streams/qwen/versions"

@@ -1,0 +1,93 @@
+"""Health and readiness probe for containers.
+
+    python -m patchswarm.daemon.client.probe healthz
+    python -m patchswarm.daemon.client.probe readyz [--stream NAME]... [--max-lag VERSIONS] [--max-lag-time DURATION]
+
+The socket is PATCHSWARM_SOCKET, or that of PATCHSWARM_HOME. Exits with 0, or with 1 and the reason. It runs every few
+seconds, so it imports no third-party package.
+"""
+
+from __future__ import annotations
+
+import argparse
+import http.client
+import json
+import os
+import socket
+import sys
+import tomllib
+from pathlib import Path
+from typing import Final
+from urllib.parse import urlencode
+
+from ..config.units import parse_duration_s
+
+QUESTIONS: Final = ("healthz", "readyz")
+TIMEOUT_S: Final = 5.0
+LIMIT_BYTES: Final = 65536
+
+
+class _Connection(http.client.HTTPConnection):
+    """HTTP over the unix socket at `path`."""
+
+    def __init__(self, path: Path) -> None:
+        super().__init__("localhost", timeout=TIMEOUT_S)
+        self._path = path
+
+    def connect(self) -> None:
+        self.sock = socket.socket(socket.AF_UNIX)
+        self.sock.settimeout(TIMEOUT_S)
+        self.sock.connect(str(self._path))
+
+
+def ask(path: Path, question: str) -> str:
+    """Request a path; return the reason for a failure, or "" on success."""
+    connection = _Connection(path)
+    try:
+        connection.request("GET", f"/{question}")
+        answer = connection.getresponse()
+        body = answer.read(LIMIT_BYTES)
+    except (OSError, http.client.HTTPException) as error:
+        return f"{path}: {str(error) or type(error).__name__}"
+    finally:
+        connection.close()
+    if answer.status == http.HTTPStatus.OK:
+        return ""
+    try:
+        return str(json.loads(body)["detail"])
+    except (ValueError, KeyError, TypeError):
+        return f"{path}: answers {answer.status}"
+
+
+def _socket() -> Path:
+    if given := os.environ.get("PATCHSWARM_SOCKET"):
+        return Path(given)
+    home = Path(os.environ.get("PATCHSWARM_HOME", "~/.patchswarm")).expanduser()
+    try:
+        config = tomllib.loads((home / "config.toml").read_text(encoding="utf-8-sig"))
+        return home / Path(config["local"]["socket"]).expanduser()
+    except (OSError, ValueError, KeyError, TypeError):
+        return home / "patchswarm.sock"
+
+
+def main(arguments: list[str]) -> int:
+    """Run the probe and return its exit code."""
+    parser = argparse.ArgumentParser(prog="probe", usage="probe healthz|readyz [options]")
+    parser.add_argument("question", choices=QUESTIONS)
+    parser.add_argument("--stream", action="append", default=[], metavar="NAME", help="a required stream; repeatable")
+    parser.add_argument("--max-lag", type=int, metavar="VERSIONS", help="tolerated lag in versions")
+    parser.add_argument("--max-lag-time", type=parse_duration_s, metavar="DURATION", help="tolerated lag, such as 2min")
+    try:
+        given = parser.parse_args(arguments)
+    except SystemExit as stop:
+        return int(stop.code or 0)
+    limits = {"stream": ",".join(given.stream) or None, "max_lag": given.max_lag, "max_lag_s": given.max_lag_time}
+    query = urlencode({key: value for key, value in limits.items() if value is not None})
+    problem = ask(_socket(), f"{given.question}?{query}".rstrip("?"))
+    if problem:
+        print(problem, file=sys.stderr)  # noqa: T201
+    return 1 if problem else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

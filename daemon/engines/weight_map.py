@@ -1,0 +1,193 @@
+"""Patch a live model in checkpoint coordinates, and compare it with a checkpoint."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping
+from dataclasses import dataclass
+from typing import Any, Final
+
+import numpy as np
+import torch
+
+from ..client.delta import Delta
+from ..client.tensors import TORCH
+from .placement import Indices, Placement, extent, model_tensors, trace
+
+Checkpoint = Mapping[str, torch.Tensor]
+
+SAMPLE_REGIONS: Final = 128
+SAMPLE_ELEMENTS: Final = 256
+_BATCH: Final = 1 << 20
+_INTEGERS: Final = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
+
+
+@dataclass(frozen=True, slots=True)
+class Elements:
+    """Values for some elements of one parameter, as integers so that NaN payloads and -0.0 survive."""
+
+    tensor: str
+    target: torch.Tensor
+    indices: torch.Tensor
+    values: torch.Tensor
+
+    def write(self) -> None:
+        """Write the values to the parameter."""
+        device = self.target.device
+        self.target.index_copy_(0, self.indices.to(device), self.values.to(device))
+
+    def match(self) -> bool:
+        """Return whether the parameter holds the values."""
+        return torch.equal(self.target.index_select(0, self.indices.to(self.target.device)).cpu(), self.values)
+
+
+class WeightMap:
+    """Maps one checkpoint layout to one rank's parameters.
+
+    After `calibrate`, each tensor that this rank loads is either `direct` (held as copied, so it can be patched and
+    compared) or `repacked` (transformed by the engine, so it must be reloaded).
+    """
+
+    def __init__(self, model: torch.nn.Module, checkpoint: Checkpoint) -> None:
+        self.trace = trace(model, checkpoint)
+        self.direct: dict[str, list[Placement]] = {}
+        self.repacked: set[str] = set(checkpoint)
+        self._model = model
+        self._layout = _layout(checkpoint)
+        self._formats = {name: _format(tensor) for name, tensor in model_tensors(model).items()}
+        self._random = np.random.default_rng()
+
+    def fits(self, checkpoint: Checkpoint) -> bool:
+        """Return whether a checkpoint has the traced names, shapes and dtypes."""
+        return _layout(checkpoint) == self._layout
+
+    def calibrate(self, checkpoint: Checkpoint) -> list[str]:
+        """Classify the tensors by comparing the model with the checkpoint that it has just loaded.
+
+        Returns the matrices that were direct before and differ now, which means that the load failed.
+        """
+        parameters = model_tensors(self._model)
+        suspect, failed = self.trace.derived | self.trace.unfilled, []
+        for placement in self.trace.placements:
+            parameter = parameters.get(placement.parameter)
+            if parameter is None or _format(parameter) != self._formats[placement.parameter]:
+                suspect.add(placement.parameter)
+                continue
+            sample = self._expect(parameters, checkpoint, placement, self._draw(placement))
+            matrix = len(placement.axes) > 1
+            if not sample.match():
+                suspect.add(placement.parameter)
+                if matrix and placement.tensor in self.direct:
+                    failed.append(placement.tensor)
+            elif matrix and (sample.values == sample.values.median()).float().mean() > 0.9:
+                suspect.add(placement.parameter)  # a constant matrix matches in any element order
+        if not failed:
+            self._classify(suspect)
+        return failed
+
+    def _classify(self, suspect: Collection[str]) -> None:
+        """Engines repack whole modules, so a module's tensors are all direct or all repacked."""
+        names = {id(tensor): name for name, tensor in model_tensors(self._model).items()}
+        modules = {_module(name) for name in suspect}
+        for module in filter(_has_hidden_state, self._model.modules()):
+            modules |= {_module(names[id(tensor)]) for tensor in module.parameters(recurse=False)}
+        placements = self.trace.placements
+        repacked: set[str] = set()
+        while (grown := {each.tensor for each in placements if _module(each.parameter) in modules}) != repacked:
+            repacked = grown
+            modules |= {_module(each.parameter) for each in placements if each.tensor in repacked}
+        self.direct = {}
+        for each in placements:
+            if each.tensor not in repacked:
+                self.direct.setdefault(each.tensor, []).append(each)
+        # A tensor without a placement usually belongs to another rank, but may fill a parameter in an untraced way.
+        self.repacked = self._layout.keys() - self.direct if self.trace.unfilled else repacked | self.trace.opaque
+
+    def translate(self, delta: Delta, base: Checkpoint | None = None) -> list[Elements]:
+        """Return this rank's writes for the direct tensors of a delta, or with `base`, what they overwrite."""
+        parameters = model_tensors(self._model)
+        parts: dict[str, list[Elements]] = {}
+        for name, changed in delta.items():
+            for placement in self.direct.get(name, ()):
+                chosen, targets = placement.locate(changed.indices)
+                if not chosen.size:
+                    continue
+                if base is None:
+                    dtype = getattr(torch, TORCH.get(changed.dtype, "uint8"))
+                    values = torch.from_numpy(changed.values[chosen].view(np.uint8)).view(dtype)
+                else:
+                    values = _take(base[name], changed.indices[chosen])
+                parts.setdefault(placement.parameter, []).append(self._elements(parameters, placement, targets, values))
+        # One write per parameter: a fused one can hold hundreds of experts, and each write is a transfer to the device.
+        return [_joined(parts.pop(parameter)) for parameter in list(parts)]
+
+    def sample(self, checkpoint: Checkpoint) -> list[Elements]:
+        """Draw a new random sample of what the model must hold. Its size does not depend on the model's."""
+        parameters = model_tensors(self._model)
+        placements = [each for group in self.direct.values() for each in group]
+        chosen = [placements[index] for index in self._random.permutation(len(placements))[:SAMPLE_REGIONS]]
+        return [self._expect(parameters, checkpoint, each, self._draw(each)) for each in chosen]
+
+    def everything(self, checkpoint: Checkpoint) -> Iterator[Elements]:
+        """Yield all that the model must hold of the direct tensors, in batches of bounded size."""
+        parameters = model_tensors(self._model)
+        for each in (each for group in self.direct.values() for each in group):
+            for first in range(0, each.size, _BATCH):
+                yield self._expect(parameters, checkpoint, each, np.arange(first, min(first + _BATCH, each.size)))
+
+    def _draw(self, placement: Placement) -> Indices:
+        if placement.size <= SAMPLE_ELEMENTS:
+            return np.arange(placement.size)
+        return self._random.integers(placement.size, size=SAMPLE_ELEMENTS)
+
+    def _expect(
+        self, parameters: Checkpoint, checkpoint: Checkpoint, placement: Placement, ordinals: Indices
+    ) -> Elements:
+        sources, targets = placement.elements(ordinals)
+        values = _take(checkpoint[placement.tensor], sources)
+        return self._elements(parameters, placement, targets, values)
+
+    def _elements(
+        self, parameters: Checkpoint, placement: Placement, targets: Indices, values: torch.Tensor
+    ) -> Elements:
+        parameter = parameters[placement.parameter].data
+        if _format(parameter) != self._formats[placement.parameter]:
+            raise ValueError(f"the engine changed the layout of {placement.parameter}")
+        flat = _bits(parameter.as_strided((extent(parameter),), (1,)))
+        return Elements(placement.tensor, flat, torch.from_numpy(targets), _bits(values.to(parameter.dtype)))
+
+
+def _has_hidden_state(module: torch.nn.Module) -> bool:
+    """Return whether the engine may derive other values from a module's parameters.
+
+    Block-scaled FP8 is used as stored, or is repacked in a way that `calibrate` sees. Other schemes merge or
+    multiply scales depending on their values, so one matching version proves nothing about the next.
+    """
+    if getattr(getattr(module, "cpu_linear", None), "__closure__", None):
+        return True  # vLLM's CPU kernels keep a packed copy there
+    method = getattr(module, "quant_method", None)
+    return not (method is None or "Unquantized" in type(method).__name__ or getattr(method, "block_quant", False))
+
+
+def _joined(parts: list[Elements]) -> Elements:
+    indices, values = torch.cat([part.indices for part in parts]), torch.cat([part.values for part in parts])
+    return Elements(parts[0].tensor, parts[0].target, indices, values)
+
+
+def _take(tensor: torch.Tensor, indices: Indices) -> torch.Tensor:
+    return _bits(tensor.reshape(-1)).index_select(0, torch.from_numpy(indices)).view(tensor.dtype)
+
+
+def _bits(tensor: torch.Tensor) -> torch.Tensor:
+    return tensor.view(_INTEGERS[tensor.element_size()])
+
+
+def _format(tensor: torch.Tensor) -> tuple[Any, ...]:
+    return tensor.dtype, tensor.shape, tensor.stride()
+
+
+def _layout(checkpoint: Checkpoint) -> dict[str, tuple[Any, ...]]:
+    return {name: _format(tensor) for name, tensor in checkpoint.items()}
+
+
+def _module(parameter: str) -> str:
+    return parameter.rpartition(".")[0]

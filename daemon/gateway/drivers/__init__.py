@@ -1,0 +1,1 @@
+"""Drivers that control inference engines over HTTP."""

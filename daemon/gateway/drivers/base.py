@@ -1,0 +1,329 @@
+"""Define the engine driver interface and its HTTP client."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field
+from types import TracebackType
+from typing import Any, Final, Protocol, Self
+
+import aiohttp
+import msgspec
+
+from ...engines.plugin_protocol import Command, Reply
+from ...errors import DaemonError, Exit, UnreachableError
+from ..errors import InvalidRequestError
+from ..response_stamp import Members
+from ..version_policy import Applied
+from .routes import Routes
+
+CONTROL_S: Final = 30.0
+"""Longest wait for an answer to a command that moves no weights."""
+PROBE_S: Final = 5.0
+MAX_ANSWER_BYTES: Final = 4 * 1024 * 1024
+MAX_SAID: Final = 300
+MAX_SALT: Final = 128
+"""The longest `cache_salt` that vLLM accepts."""
+NO_PLUGIN: Final = "the engine does not have the patchswarm plugin"
+
+
+class EngineError(DaemonError):
+    """An engine command failed."""
+
+    remedy = "see the engine's log"
+    exit = Exit.REFUSED
+
+
+class EngineGoneError(EngineError, UnreachableError):
+    """The engine is unreachable, or the connection broke."""
+
+    remedy = "check that the engine is running at this address"
+    exit = Exit.NOT_RUNNING
+
+
+class EngineHungError(EngineError):
+    """The engine did not answer in time."""
+
+    exit = Exit.TIMEOUT
+
+
+class EngineRefusedError(EngineError):
+    """The engine answered with an error."""
+
+    def __init__(self, message: str, status: int) -> None:
+        super().__init__(message)
+        self.status = status
+        self.unauthorized = status in {401, 403}
+
+
+class EngineAnswerError(EngineError):
+    """The engine sent an invalid response or reported the wrong weights."""
+
+
+@dataclass(frozen=True, slots=True)
+class Load:
+    """Weights to load: the directory of one version, leased for as long as the load takes."""
+
+    stream: str
+    path: str
+    applied: Applied
+    """What the engine holds afterwards."""
+    before: Applied | None
+    """What it holds now, when that is known."""
+    adapter: str = ""
+    """Name of the LoRA adapter that the version is; "" for the model's own weights."""
+    idle: bool = False
+    """Whether every request that went through the gateway has ended."""
+
+
+@dataclass(frozen=True, slots=True)
+class Running:
+    """The version label and path that an engine reports, or None if it does not."""
+
+    label: str | None
+    path: str | None
+
+
+@dataclass(frozen=True, slots=True)
+class Selection:
+    """The body fields and headers that make a request use an adapter."""
+
+    fields: Members = field(default_factory=dict)
+    headers: Mapping[str, str] = field(default_factory=dict)
+
+
+class Engine(Protocol):
+    """One running engine. Every method raises EngineError."""
+
+    name: str
+    routes: Routes
+    blocked_routes: frozenset[str]
+    """Paths that change weights or stop generation. Only the gateway may call them."""
+    loads: bool
+    """Whether the engine can load new weights."""
+    pauses: bool
+    """Whether requests can stay in the engine during an update."""
+    renamed: tuple[str, str] | None
+    """The original and the current served model name, if a reload has changed it."""
+
+    async def pause(self, *, idle: bool, keep_cache: bool = False) -> None:
+        """Stop generating. `idle`: requests were drained. `keep_cache`: running requests need no new prefill."""
+
+    async def flush(self) -> None:
+        """Empty the prefix cache of an idle engine."""
+
+    async def load(self, load: Load, *, full: bool) -> None:
+        """Load a whole version. `full` also aborts running requests and clears caches."""
+
+    async def confirm(self, load: Load) -> None:
+        """Raise EngineAnswerError unless the engine reports these weights."""
+
+    async def set_version(self, version: int) -> None:
+        """Set the version that the engine reports."""
+
+    async def resume(self) -> None:
+        """Resume generation."""
+
+    async def running(self) -> Running:
+        """Return the version and path that the engine reports."""
+
+    async def base_model(self) -> str:
+        """Return the folder or repository that the engine started with, or "" if unknown."""
+
+    async def probe_plugin(self) -> str:
+        """Warm up the plugin and return "", or return why it cannot be used."""
+
+    async def call_plugin(self, command: Command) -> list[Reply]:
+        """Run a command on every worker. Raises EngineAnswerError if one of them fails."""
+
+    async def reload_problem(self, tensors: Collection[str]) -> str:
+        """Return why reloading these tensors without the plugin would corrupt the model, or ""."""
+
+    def adapter_problem(self, tensors: Collection[str]) -> str:
+        """Return why the engine would skip some of an adapter's tensors, or ""."""
+
+    async def adapter_path(self, name: str) -> str | None:
+        """Return the folder that an adapter was loaded from, or None if the engine does not have it."""
+
+    async def abort(self, request: Members) -> None:
+        """Abort the request with this body, whose connection is already closed."""
+
+    def prepare(self, request: Members, weights: list[Applied], path: str = "") -> Members:
+        """Return the request with an ID to abort it by, and a prefix cache key for these weights."""
+
+    def bypasses_cache_key(self, request: Members) -> bool:
+        """Return whether a request fills a cache that the key from `prepare` does not separate."""
+
+    def adapters(self, request: Members, path: str, headers: Mapping[str, str]) -> set[str]:
+        """Return the names that a request may select a LoRA adapter by, one for each distinct batch item."""
+
+    def select_adapter(self, request: Members, path: str, adapter: str) -> Selection:
+        """Return what to set so that this route uses `adapter`. Raises InvalidRequestError if it cannot."""
+
+    async def __aenter__(self) -> Self: ...
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None: ...
+
+
+def cache_key(weights: list[Applied], own: str | None) -> str:
+    """Combine the weights' identity with the client's own key, in at most MAX_SALT characters."""
+    versions = ".".join(f"{each.epoch}.{each.version}.{each.manifest[:8]}" for each in weights)
+    key = f"wv{versions};{own or ''}"
+    return key if len(key) <= MAX_SALT else f"wv{hashlib.sha256(key.encode()).hexdigest()}"
+
+
+def member(request: Members, name: str) -> Any:
+    """Decode one field of a request, or return None if it is absent. Raises InvalidRequestError."""
+    try:
+        return msgspec.json.decode(request[name]) if name in request else None
+    except (msgspec.DecodeError, UnicodeDecodeError) as error:
+        raise InvalidRequestError(f"{name}: {error}") from None
+
+
+def checked_replies(results: object) -> list[Reply]:
+    """Decode the workers' replies. Raises EngineAnswerError if there are none or one is a failure."""
+    try:
+        replies = msgspec.convert(results, list[Reply])
+    except msgspec.ValidationError as error:
+        raise EngineAnswerError(f"the plugin sent an invalid reply ({error})") from None
+    if not replies:
+        raise EngineAnswerError("no worker replied")
+    for rank, reply in enumerate(replies):
+        if reply.error:
+            raise EngineAnswerError(f"rank {rank}: {reply.error}")
+    return replies
+
+
+class HttpEngine:
+    """Base class of the drivers: an HTTP client with timeouts that raises EngineError.
+
+    `keys` are bearer tokens for the gateway's own calls. They are tried in turn, because SGLang accepts only its
+    admin key on some routes and only its API key on others.
+    """
+
+    name = "engine"
+    renamed: tuple[str, str] | None = None
+    key_hint = "pass the engine's key with --engine-key-file or $PATCHSWARM_ENGINE_KEY"
+
+    def __init__(self, url: str, *, load_timeout_s: float, keys: tuple[str, ...] = ()) -> None:
+        self._url = url.rstrip("/")
+        self._load_timeout_s = load_timeout_s
+        self._keys = keys
+        self._accepted: dict[str, str] = {}
+        self._session: aiohttp.ClientSession | None = None
+
+    async def reload_problem(self, tensors: Collection[str]) -> str:
+        """Return "": by default, a reload is correct."""
+        del tensors
+        return ""
+
+    def adapter_problem(self, tensors: Collection[str]) -> str:
+        """Return "": by default, the engine uses all of an adapter or refuses it."""
+        del tensors
+        return ""
+
+    def bypasses_cache_key(self, request: Members) -> bool:
+        """Return False: by default, an update clears the caches that have no key."""
+        del request
+        return False
+
+    def adapters(self, request: Members, path: str, headers: Mapping[str, str]) -> set[str]:
+        """Return the request's `model`."""
+        del path, headers
+        return {str(member(request, "model") or "")}
+
+    def select_adapter(self, request: Members, path: str, adapter: str) -> Selection:
+        """Set nothing: by default, the engine reads the name where `adapters` found it."""
+        del request, path, adapter
+        return Selection()
+
+    async def __aenter__(self) -> Self:
+        # Each command has its own connection: one that the engine closed meanwhile is no failed load.
+        self._session = aiohttp.ClientSession(connector=aiohttp.TCPConnector(force_close=True))
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        assert self._session is not None
+        await self._session.close()
+
+    async def call(self, method: str, path: str, body: object = None, *, timeout_s: float = CONTROL_S) -> Any:
+        """Send one request and return its JSON or text. Raises EngineError for any status but 2xx."""
+        for key in sorted(self._keys, key=lambda key: key != self._accepted.get(path)) or [""]:
+            try:
+                answer = await self._send(method, path, body, key, timeout_s)
+            except EngineRefusedError as error:
+                if not error.unauthorized:
+                    raise
+                refusal = error
+            else:
+                self._accepted[path] = key
+                return answer
+        raise EngineRefusedError(f"{refusal}; {self.key_hint}", refusal.status)
+
+    async def optional_table(self, method: str, path: str, body: object = None) -> dict[str, Any]:
+        """Like `table`, but return {} if this engine does not support the call."""
+        try:
+            return await self.table(method, path, body, timeout_s=self._load_timeout_s)
+        except EngineRefusedError as error:
+            if error.unauthorized:
+                raise
+            return {}
+
+    async def _send(self, method: str, path: str, body: object, key: str, timeout_s: float) -> Any:
+        assert self._session is not None, "enter the engine's context first"
+        what = f"{self.name} at {self._url}: {method} {path.partition('?')[0]}"
+        data = None if body is None else msgspec.json.encode(body)
+        headers = {} if data is None else {"Content-Type": "application/json"}
+        if key:
+            headers["Authorization"] = f"Bearer {key}"
+        try:
+            async with (
+                asyncio.timeout(timeout_s),
+                self._session.request(
+                    method, self._url + path, data=data, headers=headers, timeout=aiohttp.ClientTimeout()
+                ) as response,
+            ):
+                answer = await response.content.read(MAX_ANSWER_BYTES)
+                while chunk := await response.content.read(MAX_ANSWER_BYTES):
+                    answer += chunk
+                    if len(answer) > MAX_ANSWER_BYTES:
+                        raise EngineAnswerError(f"{what} answered more than {MAX_ANSWER_BYTES} bytes")
+        except TimeoutError:
+            raise EngineHungError(f"{what} did not answer within {timeout_s:g} s") from None
+        except (aiohttp.ClientError, OSError) as error:
+            raise EngineGoneError(f"{what}: no answer ({error})") from None
+        if not 200 <= response.status < 300:
+            for secret in self._keys:
+                answer = answer.replace(secret.encode(), b"[key]")
+            said = " ".join(answer.decode(errors="replace").split())[:MAX_SAID]
+            raise EngineRefusedError(f"{what} answered {response.status}: {said or 'no reason'}", response.status)
+        try:
+            return msgspec.json.decode(answer)
+        except msgspec.DecodeError:
+            return answer.decode(errors="replace")
+
+    async def table(
+        self, method: str, path: str, body: object = None, *, timeout_s: float = CONTROL_S
+    ) -> dict[str, Any]:
+        """As `call`, for answers that are JSON objects. Raises EngineAnswerError for any other."""
+        answer = await self.call(method, path, body, timeout_s=timeout_s)
+        if not isinstance(answer, dict):
+            raise EngineAnswerError(
+                f"{self.name} at {self._url}: {method} {path} answered {str(answer)[:MAX_SAID]!r}, not a JSON object"
+            )
+        return answer
+
+    async def adapter_path(self, name: str) -> str | None:
+        """Where the LoRA adapter `name` was loaded from, as GET /v1/models says, or None without it."""
+        models = (await self.table("GET", "/v1/models", timeout_s=PROBE_S)).get("data")
+        for model in models if isinstance(models, list) else []:
+            if isinstance(model, dict) and model.get("id") == name:
+                root = model.get("root")
+                return root if isinstance(root, str) else None
+        return None

@@ -1,0 +1,95 @@
+"""Drive a generic OpenAI-compatible server through an optional reload route.
+
+`POST {reload_path}` takes {"model_path", "weight_version"} and returns {"weight_version"} after loading. Without that
+route, requests are forwarded and version constraints are refused.
+"""
+
+from __future__ import annotations
+
+import contextlib
+
+from ...engines.plugin_protocol import Command, Reply
+from ..response_stamp import Members
+from ..version_policy import Applied
+from .base import NO_PLUGIN, PROBE_S, EngineAnswerError, EngineGoneError, EngineRefusedError, HttpEngine, Load, Running
+from .routes import GENERATION, Routes
+
+
+class OpenAiEngine(HttpEngine):
+    """One server that speaks OpenAI's API."""
+
+    name = "openai"
+    pauses = False
+
+    def __init__(self, url: str, *, load_timeout_s: float, reload_path: str = "", keys: tuple[str, ...] = ()) -> None:
+        super().__init__(url, load_timeout_s=load_timeout_s, keys=keys)
+        self._reload_path = reload_path
+        self._label: str | None = None
+        self.loads = bool(reload_path)
+        self.routes = Routes(blocked=reload_path, salted=GENERATION)
+        self.blocked_routes = self.routes.blocked
+
+    async def pause(self, *, idle: bool, keep_cache: bool = False) -> None:
+        """It cannot be paused: the gateway lets requests end first."""
+
+    async def resume(self) -> None:
+        """It was never paused."""
+
+    async def load(self, load: Load, *, full: bool) -> None:
+        """Tell it, and remember what it said."""
+        del full  # there is but one way
+        self._label = None
+        if load.adapter:
+            raise EngineAnswerError(
+                "an engine of kind 'openai' does not support adapters",
+                remedy="leave them out, or serve them with sglang or vllm",
+            )
+        body = {"model_path": load.path, "weight_version": str(load.applied.version)}
+        answer = await self.table("POST", self._reload_path, body, timeout_s=self._load_timeout_s)
+        label = answer.get("weight_version")
+        self._label = label if isinstance(label, str) else None
+
+    async def confirm(self, load: Load) -> None:
+        """The answer to the load must have named the version."""
+        if self._label != str(load.applied.version):
+            raise EngineAnswerError(
+                f"the engine reports version {self._label!r} after loading version {load.applied.version}"
+            )
+
+    async def running(self) -> Running:
+        """Return the version that the server last confirmed, unless it has been unreachable since."""
+        try:
+            with contextlib.suppress(EngineRefusedError):  # that is an answer too
+                await self.call("GET", "/v1/models", timeout_s=PROBE_S)
+        except EngineGoneError:
+            self._label = None  # it may come back with its start-up weights
+            raise
+        return Running(self._label, None)
+
+    async def flush(self) -> None:
+        """Do nothing: the reload route must clear the server's caches."""
+
+    async def set_version(self, version: int) -> None:
+        """Remember the version, since the server has no route for it."""
+        self._label = str(version)
+
+    async def base_model(self) -> str:
+        """Return "": the API does not expose it."""
+        return ""
+
+    async def probe_plugin(self) -> str:
+        """Report that there is no plugin for this kind of server."""
+        return NO_PLUGIN
+
+    async def call_plugin(self, command: Command) -> list[Reply]:
+        """Raise EngineAnswerError."""
+        del command
+        raise EngineAnswerError(NO_PLUGIN)
+
+    async def abort(self, request: Members) -> None:
+        """Closing the connection is all that can be done."""
+
+    def prepare(self, request: Members, weights: list[Applied], path: str = "") -> Members:
+        """Nothing is added that an unknown server might refuse."""
+        del weights, path
+        return request

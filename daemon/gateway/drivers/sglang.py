@@ -1,0 +1,213 @@
+"""Drive SGLang through the routes in `sglang/srt/entrypoints/http_server.py`. Updates need its admin key."""
+
+from __future__ import annotations
+
+import contextlib
+import re
+import uuid
+from collections.abc import Mapping
+from typing import Final
+
+import msgspec
+
+from ...engines.plugin_protocol import METHOD, Command, Describe, Reply
+from ..errors import InvalidRequestError
+from ..response_stamp import Members, assemble, encode, members
+from ..version_policy import Applied
+from .base import (
+    NO_PLUGIN,
+    PROBE_S,
+    EngineAnswerError,
+    EngineRefusedError,
+    HttpEngine,
+    Load,
+    Running,
+    Selection,
+    cache_key,
+    checked_replies,
+    member,
+)
+from .routes import SGLANG
+
+FLUSH_S: Final = 10.0
+
+_NATIVE_ROUTES: Final = frozenset({"/generate", "/encode", "/classify"})
+_READ_LORA_PATH: Final = _NATIVE_ROUTES | {"/v1/completions", "/v1/chat/completions", "/v1/embeddings", "/invocations"}
+_READ_MODEL: Final = frozenset({"/v1/messages", "/v1/score", "/v2/embed", "/v1/decisions", "/v1/systemone"})
+_VERTEX: Final = "/vertex_generate"
+_MEDIA_PART: Final = re.compile(rb'"type"\s*:\s*"(?:input_)?(?:image|video|audio)')
+"""Quotes inside a JSON string are escaped, so a prompt's text never matches."""
+
+
+class SglangEngine(HttpEngine):
+    """One SGLang server."""
+
+    name = "sglang"
+    loads = True
+    pauses = True
+    routes = SGLANG
+    blocked_routes = SGLANG.blocked
+    key_hint = f"start SGLang with --admin-api-key, and {HttpEngine.key_hint} (both keys if it also has --api-key)"
+    _served_name = ""
+
+    async def pause(self, *, idle: bool, keep_cache: bool = False) -> None:
+        """Requests stay in the scheduler with their caches: `in_place` is the only mode that loses nothing."""
+        del idle, keep_cache
+        await self.table("POST", "/pause_generation", {"mode": "in_place"})
+
+    async def resume(self) -> None:
+        """POST /continue_generation."""
+        await self.table("POST", "/continue_generation", {})
+
+    async def load(self, load: Load, *, full: bool) -> None:
+        """POST /update_weights_from_disk, or an adapter under its name."""
+        if load.adapter:
+            await self._load_adapter(load)
+            return
+        # flush_cache fails while requests run. Cached prefixes are kept apart
+        # by extra_key; the flush below only gives their memory back.
+        body = {
+            "model_path": load.path,
+            "weight_version": str(load.applied.version),
+            "abort_all_requests": full,
+            "keep_pause": True,
+            "flush_cache": False,
+        }
+        if full:
+            body["load_format"] = "auto"
+        answer = await self.table("POST", "/update_weights_from_disk", body, timeout_s=self._load_timeout_s)
+        if answer.get("success") is not True:
+            raise EngineAnswerError(f"sglang did not load {load.path}: {answer.get('message', answer)}")
+        if load.idle or full:
+            with contextlib.suppress(EngineRefusedError):  # requests that bypass the gateway are running
+                await self.flush()
+
+    async def flush(self) -> None:
+        """POST /flush_cache."""
+        await self.call("POST", f"/flush_cache?timeout={FLUSH_S:g}", timeout_s=FLUSH_S + PROBE_S)
+
+    async def set_version(self, version: int) -> None:
+        """POST /update_weight_version."""
+        await self.table("POST", "/update_weight_version", {"new_version": str(version), "abort_all_requests": False})
+
+    async def base_model(self) -> str:
+        """Read the launch arguments, and remember the served model name from them."""
+        arguments = await self.optional_table("GET", "/server_info")
+        self._served_name = str(arguments.get("served_model_name") or "")
+        return str(arguments.get("model_path") or "")
+
+    async def probe_plugin(self) -> str:
+        """Send a command. Without the plugin, SGLang rejects the unknown action."""
+        try:
+            await self.call_plugin(Describe())
+        except EngineRefusedError as error:
+            if error.unauthorized:
+                raise
+            return NO_PLUGIN
+        except EngineAnswerError as error:
+            return str(error)
+        return ""
+
+    async def call_plugin(self, command: Command) -> list[Reply]:
+        """Send the command through /weights_checker; see `sglang_plugin`."""
+        body = {"action": METHOD, "names": [msgspec.json.encode(command).decode()]}
+        answer = await self.table("POST", "/weights_checker", body, timeout_s=self._load_timeout_s)
+        try:
+            replicas = [msgspec.json.decode(part, type=list) for part in str(answer.get("message")).split("|")]
+        except msgspec.DecodeError:
+            raise EngineAnswerError(NO_PLUGIN) from None
+        return checked_replies([reply for replica in replicas for reply in replica])
+
+    async def _load_adapter(self, load: Load) -> None:
+        """A duplicate name is rejected, so what has the name goes first; nothing runs on it (see the gate)."""
+        if load.before is not None or await self.adapter_path(load.adapter) is not None:
+            with contextlib.suppress(EngineRefusedError):  # it was not there: loading tells
+                await self.table("POST", "/unload_lora_adapter", {"lora_name": load.adapter})
+        body = {"lora_name": load.adapter, "lora_path": load.path}
+        answer = await self.table("POST", "/load_lora_adapter", body, timeout_s=self._load_timeout_s)
+        loaded = answer.get("loaded_adapters")
+        if answer.get("success") is not True or not isinstance(loaded, dict) or load.adapter not in loaded:
+            raise EngineAnswerError(f"sglang did not load adapter {load.adapter}: {answer}")
+        where = loaded[load.adapter]
+        path = where.get("lora_path") if isinstance(where, dict) else where
+        if path != load.path:
+            raise EngineAnswerError(f"sglang has adapter {load.adapter} from {path}, not from {load.path}")
+
+    async def confirm(self, load: Load) -> None:
+        """Both the label and the path must be the ones given: a label alone can be set without any weights."""
+        if load.adapter:
+            return  # the answer to the load itself named the path
+        running = await self.running()
+        if running.label != str(load.applied.version):
+            raise EngineAnswerError(
+                f"sglang reports version {running.label!r} after loading version {load.applied.version}"
+            )
+        if running.path is not None and running.path != load.path:
+            raise EngineAnswerError(f"sglang reports weights from {running.path}, not from {load.path}")
+
+    async def running(self) -> Running:
+        """GET /model_info, or what it was called before."""
+        try:
+            info = await self.table("GET", "/model_info", timeout_s=PROBE_S)
+        except EngineRefusedError as error:
+            if error.status != 404:
+                raise
+            info = await self.table("GET", "/get_model_info", timeout_s=PROBE_S)
+        name = str(info.get("served_model_name") or self._served_name)
+        self.renamed = (self._served_name, name) if self._served_name not in {"", name} else None
+        label, path = info.get("weight_version"), info.get("model_path")
+        return Running(label if isinstance(label, str) else None, path if isinstance(path, str) else None)
+
+    async def abort(self, request: Members) -> None:
+        """POST /abort_request: closing the connection alone does not end a request that has not been answered yet."""
+        if rid := member(request, "rid") or member(request, "request_id"):
+            for each in rid if isinstance(rid, list) else [rid]:
+                await self.call("POST", "/abort_request", {"rid": each}, timeout_s=PROBE_S)
+
+    def prepare(self, request: Members, weights: list[Applied], path: str = "") -> Members:
+        """Set a request ID if there is none, and add the weights to the route's cache key."""
+        changed = dict(request)
+        if path == "/v1/responses":
+            changed.setdefault("request_id", encode(f"resp_{uuid.uuid4().hex}"))
+            model = str(member(request, "model"))
+            if self.renamed and f"{model}:".startswith(f"{self.renamed[0]}:"):  # only this route checks the name
+                changed["model"] = encode(model.replace(*self.renamed, 1))
+        elif path != "/v1/messages" and not member(request, "rid"):
+            changed["rid"] = encode(uuid.uuid4().hex)
+        if weights:
+            field = "cache_salt" if path == "/v1/messages" else "extra_key"
+            own = member(request, field)
+            keys = [cache_key(weights, each) for each in own] if isinstance(own, list) else cache_key(weights, own)
+            changed[field] = encode(keys)
+        return changed
+
+    def bypasses_cache_key(self, request: Members) -> bool:
+        """Detect media. SGLang caches their embeddings by content alone, until the next flush."""
+        if any(bytes(request.get(f"{kind}_data", b"null")) != b"null" for kind in ("image", "video", "audio")):
+            return True
+        return any(_MEDIA_PART.search(request[name]) for name in ("messages", "input") if name in request)
+
+    def adapters(self, request: Members, path: str, headers: Mapping[str, str]) -> set[str]:
+        """Follow SGLang's precedence: `model="base:adapter"` except on native routes, `lora_path`, the model's name."""
+        del headers
+        if path == _VERTEX:
+            request = request | _vertex_parameters(request)
+        model, paths = str(member(request, "model") or ""), member(request, "lora_path")
+        adapter = model.removeprefix(self._served_name).partition(":")[2].strip()
+        names = paths if paths and path in _NATIVE_ROUTES | {_VERTEX} else adapter or paths or model
+        return {str(each or "") for each in (names if isinstance(names, list) else [names])}
+
+    def select_adapter(self, request: Members, path: str, adapter: str) -> Selection:
+        """Name the adapter in the field that this route reads. SGLang would otherwise use the base model."""
+        if path in _READ_LORA_PATH:
+            return Selection({"lora_path": encode(adapter)})
+        if path in _READ_MODEL:
+            return Selection({"model": encode(f"base:{adapter}")})
+        if path == _VERTEX:
+            parameters = _vertex_parameters(request) | {"lora_path": encode(adapter)}
+            return Selection({"parameters": msgspec.Raw(assemble(parameters))})
+        raise InvalidRequestError(f"SGLang ignores LoRA adapters on {path}: use /v1/chat/completions")
+
+
+def _vertex_parameters(request: Members) -> Members:
+    return members(request.get("parameters", b"")) or {}

@@ -1,0 +1,164 @@
+"""Drive vLLM through the routes in `vllm/entrypoints/rl/online/api_router.py` and /collective_rpc.
+
+Needs VLLM_SERVER_DEV_MODE=1, and VLLM_ALLOW_RUNTIME_LORA_UPDATING=True for adapters.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Collection, Mapping
+from typing import Final
+
+import msgspec
+
+from ...engines.plugin_protocol import METHOD, Command, Describe, Reload, Reply
+from ...engines.tensor_names import is_wrapped
+from ..response_stamp import Members, encode
+from ..version_policy import Applied
+from .base import (
+    NO_PLUGIN,
+    EngineAnswerError,
+    EngineRefusedError,
+    HttpEngine,
+    Load,
+    Running,
+    Selection,
+    cache_key,
+    checked_replies,
+    member,
+)
+from .routes import VLLM
+
+_ADAPTER_HEADER: Final = "X-Amzn-SageMaker-Adapter-Identifier"
+
+
+class VllmEngine(HttpEngine):
+    """One vLLM server."""
+
+    name = "vllm"
+    loads = True
+    pauses = True
+    routes = VLLM
+    blocked_routes = VLLM.blocked
+    _has_plugin = False
+
+    async def pause(self, *, idle: bool, keep_cache: bool = False) -> None:
+        """Pause. By default vLLM clears its caches, so running requests are prefilled again afterwards."""
+        path = f"/pause?mode={'wait' if idle else 'keep'}" + ("&clear_cache=false" if keep_cache else "")
+        await self.table("POST", path, timeout_s=self._load_timeout_s)
+        if (await self.table("GET", "/is_paused")).get("is_paused") is not True:
+            raise EngineAnswerError("vllm did not pause")
+
+    async def resume(self) -> None:
+        """POST /resume."""
+        await self.table("POST", "/resume")
+
+    async def load(self, load: Load, *, full: bool) -> None:
+        """`reload_weights` in every worker, then the label; or an adapter under its name, in place."""
+        if load.adapter:
+            body = {"lora_name": load.adapter, "lora_path": load.path, "load_inplace": load.before is not None or full}
+            try:
+                await self.call("POST", "/v1/load_lora_adapter", body, timeout_s=self._load_timeout_s)
+            except EngineRefusedError as error:
+                if error.status != 400 or body["load_inplace"] or "already been loaded" not in str(error):
+                    raise
+                body["load_inplace"] = True  # a gateway before this one had loaded it
+                await self.call("POST", "/v1/load_lora_adapter", body, timeout_s=self._load_timeout_s)
+            return
+        if self._has_plugin:
+            await self.call_plugin(Reload(load.path))
+        else:
+            await self._rpc("reload_weights", weights_path=load.path, is_checkpoint_format=True)
+        await self.set_version(load.applied.version)
+        # Prefixes are kept apart by cache_salt; this gives their memory back, or does not while requests hold it.
+        await self.call("POST", "/reset_prefix_cache" + ("?reset_running_requests=true" if full else ""))
+
+    async def confirm(self, load: Load) -> None:
+        """The label that the engine says must be the one given, an adapter's path likewise."""
+        if load.adapter:
+            path = await self.adapter_path(load.adapter)
+            if path != load.path:
+                raise EngineAnswerError(f"vllm has adapter {load.adapter} from {path}, not from {load.path}")
+            return
+        label = (await self.running()).label
+        if label != str(load.applied.version):
+            raise EngineAnswerError(f"vllm reports version {label!r} after loading {load.applied.version}")
+
+    async def running(self) -> Running:
+        """GET /weight_info. It waits for the current forward pass, so it gets the longer timeout."""
+        label = (await self.table("GET", "/weight_info")).get("weight_version")
+        return Running(label if isinstance(label, str) else None, None)
+
+    async def abort(self, request: Members) -> None:
+        """Closing the connection is how vLLM is told."""
+
+    def prepare(self, request: Members, weights: list[Applied], path: str = "") -> Members:
+        """Add the weights to `cache_salt`."""
+        del path
+        if not weights:
+            return request
+        return request | {"cache_salt": encode(cache_key(weights, member(request, "cache_salt")))}
+
+    def adapters(self, request: Members, path: str, headers: Mapping[str, str]) -> set[str]:
+        """Return the request's `model`, which SageMaker's header replaces on /invocations."""
+        if path == "/invocations" and (adapter := headers.get(_ADAPTER_HEADER)):
+            return {adapter}
+        return super().adapters(request, path, headers)
+
+    def select_adapter(self, request: Members, path: str, adapter: str) -> Selection:
+        """Set SageMaker's header on /invocations. Without it, vLLM discards `model` and uses the base model."""
+        del request
+        return Selection(headers={_ADAPTER_HEADER: adapter} if path == "/invocations" else {})
+
+    def adapter_problem(self, tensors: Collection[str]) -> str:
+        """Detect wrapper prefixes. vLLM accepts such an adapter, matches no module, and serves the base model."""
+        wrapped = (name for name in sorted(tensors) if is_wrapped(name.removeprefix("base_model.model.")))
+        return next((f"the name {name!r} comes from a training wrapper" for name in wrapped), "")
+
+    async def flush(self) -> None:
+        """POST /reset_prefix_cache."""
+        await self.call("POST", "/reset_prefix_cache?reset_running_requests=true")
+
+    async def set_version(self, version: int) -> None:
+        """POST /update_weight_version."""
+        await self.table("POST", "/update_weight_version", {"new_version": str(version)})
+
+    async def base_model(self) -> str:
+        """Return the first model's `root` in /v1/models, which reloads do not change."""
+        with contextlib.suppress(EngineRefusedError, LookupError, TypeError):  # only /v1 needs the API key
+            return str((await self.table("GET", "/v1/models"))["data"][0]["root"])
+        return ""
+
+    async def probe_plugin(self) -> str:
+        """List the workers' methods first: calling a missing one leaves vLLM's reply queues out of step."""
+        self._has_plugin = False
+        workers = (await self.optional_table("POST", "/collective_rpc", {"method": "__dir__"})).get("results")
+        if not workers or not all(isinstance(methods, list) and METHOD in methods for methods in workers):
+            return NO_PLUGIN
+        if (await self.table("GET", "/get_world_size")).get("world_size") != len(workers):
+            return "with data parallelism, vLLM returns the replies of only one replica"
+        try:
+            await self.call_plugin(Describe())
+        except EngineAnswerError as error:
+            return str(error)
+        self._has_plugin = True
+        return ""
+
+    async def call_plugin(self, command: Command) -> list[Reply]:
+        """Send the command through /collective_rpc."""
+        return checked_replies(await self._rpc(METHOD, message=msgspec.json.encode(command).decode()))
+
+    async def reload_problem(self, tensors: Collection[str]) -> str:
+        """Detect unquantized experts on a CPU, which vLLM does not repack after a reload."""
+        if any(".experts." in name for name in tensors):
+            config = str((await self.optional_table("GET", "/server_info")).get("vllm_config"))
+            if "device_config=cpu" in config and "quantization=None" in config:
+                return "without the plugin, vLLM corrupts MoE experts when it reloads them on a CPU"
+        return ""
+
+    async def _rpc(self, method: str, **kwargs: object) -> list[object]:
+        body = {"method": method, "kwargs": kwargs}
+        results = (await self.table("POST", "/collective_rpc", body, timeout_s=self._load_timeout_s)).get("results")
+        if not isinstance(results, list) or not results:
+            raise EngineAnswerError(f"no vllm worker replied to {method}")
+        return results

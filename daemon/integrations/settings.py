@@ -1,0 +1,90 @@
+"""Read a hook's settings from the trainer's arguments or the environment."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final
+
+from ..client.client import Client
+from ..config.units import parse_duration_s
+from ..errors import BadInputError
+from ..trainer.collective import distributed
+from ..trainer.publisher import Publisher
+from ..trainer.staging import root_of
+
+STREAM: Final = "PATCHSWARM_STREAM"
+REGISTER_BASE: Final = "PATCHSWARM_REGISTER_BASE"
+WAIT_S: Final = "PATCHSWARM_WAIT_S"
+_FALSE: Final = ("", "0", "false", "no", "off")
+_DEFAULT_WAIT_S: Final = 600.0
+
+
+@dataclass(frozen=True)
+class Settings:
+    """The stream, the local daemon and the staging directory of a hook."""
+
+    stream: str
+    socket: str | None = None
+    staging: Path | None = None
+    register_base: bool = False
+    """The hosts have the base checkpoint already, so it is registered and not sent."""
+
+    def client(self) -> Client:
+        """A client of the daemon. Without a socket: the one of the environment, or of the home in ~/.patchswarm."""
+        return Client(self.socket)
+
+    def publisher(self) -> Publisher:
+        """A publisher of the stream."""
+        return Publisher(self.stream, client=self.client(), staging=self.staging)
+
+    def root(self) -> Path:
+        """The staging folder."""
+        return root_of(self.client(), self.staging)
+
+
+def settings_of(args: Any = None) -> Settings:
+    """Read `args.patchswarm_stream` or $PATCHSWARM_STREAM, and likewise socket, staging and register_base.
+
+    Raises BadInputError if no stream is named.
+    """
+    stream = getattr(args, "patchswarm_stream", None) or os.environ.get(STREAM)
+    if not stream:
+        raise BadInputError(
+            f"no stream to publish to: set {STREAM} for the trainer, or patchswarm_stream in its arguments"
+        )
+    staging = getattr(args, "patchswarm_staging", None)
+    base = getattr(args, "patchswarm_register_base", None)
+    return Settings(
+        stream=stream,
+        socket=getattr(args, "patchswarm_socket", None),
+        staging=Path(staging) if staging else None,
+        register_base=os.environ.get(REGISTER_BASE, "").lower() not in _FALSE if base is None else bool(base),
+    )
+
+
+def publisher_for(stream: str | Publisher | None) -> Publisher:
+    """Return the given publisher, or one for a stream's name, or one configured by the environment."""
+    if isinstance(stream, Publisher):
+        return stream
+    return Publisher(stream) if stream else settings_of().publisher()
+
+
+def global_rank() -> int:
+    """Return this process's rank: from torch.distributed, else $RANK, else 0."""
+    if module := distributed():
+        return int(module.get_rank())
+    return int(os.environ.get("RANK", "0"))
+
+
+def wait_s() -> float:
+    """Return how long a hook waits for weights: $PATCHSWARM_WAIT_S, or ten minutes. Raises BadInputError."""
+    text = os.environ.get(WAIT_S) or str(_DEFAULT_WAIT_S)
+    with contextlib.suppress(ValueError):
+        return float(text)
+    try:
+        return parse_duration_s(text)
+    except ValueError as error:
+        raise BadInputError(f"{WAIT_S}: {error}", remedy="correct the variable") from None

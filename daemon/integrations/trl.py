@@ -1,0 +1,181 @@
+"""Publish from TRL, or any other trainer that takes transformers callbacks.
+
+trainer = GRPOTrainer(..., callbacks=[PatchswarmCallback("qwen", every_steps=1, dtype="auto")])
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from concurrent.futures import Future
+from pathlib import Path
+from typing import Any
+
+from ..errors import BadInputError, DaemonError
+from ..trainer import collective
+from ..trainer.publisher import Publisher
+from ..trainer.side_files import base_directory
+from .settings import publisher_for
+from .trl_rollout import FleetRollout, RolloutError
+
+__all__ = ["FleetRollout", "PatchswarmCallback", "RolloutError"]
+
+
+class PatchswarmCallback:
+    """A TrainerCallback that publishes the model. It does not import transformers.
+
+    The model is also published when training begins, so that the fleet never keeps an earlier run's weights.
+
+    Args:
+        stream: A stream's name or a Publisher. The default is $PATCHSWARM_STREAM.
+        every_steps: Publish the live model at this interval. None publishes each saved checkpoint
+            instead, which also works under DeepSpeed ZeRO-3.
+        dtype: See `Publisher.publish`. Pass "auto" unless engines serve the trainer's own dtype.
+        keep: Globs of tensor names that are not cast.
+        label: The versions' label, in which {step} is replaced.
+        fp8_block: See `Publisher.publish_model`. Needs `every_steps`.
+        blocking: With False, training pauses only for the snapshot; see `Publisher.publish_async`.
+        layout_change: Let the run start with other tensor names, shapes or dtypes than the stream has.
+
+    Attributes:
+        version: The latest version published. Ranks other than 0 know it only for a blocking publish of the live model.
+    """
+
+    def __init__(
+        self,
+        stream: str | Publisher | None = None,
+        *,
+        every_steps: int | None = None,
+        dtype: Any = None,
+        keep: tuple[str, ...] = (),
+        label: str = "step {step}",
+        fp8_block: int | None = None,
+        blocking: bool = True,
+        layout_change: bool = False,
+    ) -> None:
+        if every_steps is not None and every_steps < 1:
+            raise BadInputError(f"every_steps={every_steps}: give a number of steps, or None for saved checkpoints")
+        if fp8_block is not None and every_steps is None:
+            raise BadInputError(
+                "fp8_block needs every_steps: saved checkpoints are not quantized", remedy="pass every_steps"
+            )
+        try:
+            label.format(step=0)
+        except (LookupError, ValueError, AttributeError):
+            raise BadInputError(
+                f"label={label!r}: the only placeholder is {{step}}", remedy="remove the others"
+            ) from None
+        self.version: int | None = None
+        self._publisher = stream if isinstance(stream, Publisher) else None
+        self._stream = stream if isinstance(stream, str) else None
+        self._every_steps = every_steps
+        self._dtype = dtype
+        self._keep = keep
+        self._label = label
+        self._fp8_block = fp8_block
+        self._blocking = blocking
+        self._layout_change = layout_change
+
+    @property
+    def publisher(self) -> Publisher:
+        """The publisher. It is made on first use, because the callback may be sent to another host."""
+        if self._publisher is None:
+            self._publisher = publisher_for(self._stream)
+        return self._publisher
+
+    def on_train_begin(
+        self, args: Any, state: Any, control: Any, *, model: Any = None, processing_class: Any = None, **_: Any
+    ) -> Any:
+        """Publish the weights that training starts from, and wait for the version."""
+        if model is None:
+            return control
+        self.publisher.use_base_of(model)
+        saves = self._every_steps is None  # saved checkpoints are not held to the previous layout
+        if saves and collective.world_size() > 1 and hasattr(model, "_fsdp_wrapped_module"):
+            self._publish_start_from_disk(args, state, model, "FSDP1 would gather the model on every rank")
+            return control
+        try:  # by the same route as later steps: changing between gathered and sharded publishing costs a snapshot
+            self._publish_model(
+                model,
+                processing_class,
+                state,
+                blocking=self._blocking and not saves,
+                layout_change=saves or self._layout_change,
+            )
+            self.version = self.publisher.flush()
+        except DaemonError as error:
+            if not saves:
+                raise
+            self._publish_start_from_disk(args, state, model, str(error))
+        return control
+
+    def on_step_end(
+        self, args: Any, state: Any, control: Any, *, model: Any = None, processing_class: Any = None, **_: Any
+    ) -> Any:
+        """Publish the live model if this step is due."""
+        del args
+        if self._every_steps is not None and state.global_step % self._every_steps == 0:
+            self._publish_model(model, processing_class, state, blocking=self._blocking)
+        return control
+
+    def on_save(self, args: Any, state: Any, control: Any, **_: Any) -> Any:
+        """Publish the checkpoint that was just saved, unless the live model is published."""
+        if self._every_steps is None and state.is_world_process_zero:
+            if self._blocking:
+                self.version = self.publisher.publish(_checkpoint(args, state), **self._options(state))
+            else:
+                self._track(self.publisher.publish_async(_checkpoint(args, state), **self._options(state)))
+        return control
+
+    def on_train_end(self, args: Any, state: Any, control: Any, **_: Any) -> Any:
+        """Wait for a background publish."""
+        del args, state
+        if not self._blocking:
+            self.version = self.publisher.flush()
+        return control
+
+    def __getattr__(self, name: str) -> Callable[..., Any]:
+        """Ignore all other events, including those of later transformers releases."""
+        if name.startswith("on_"):
+            return _ignore
+        raise AttributeError(name)
+
+    def _publish_model(
+        self, model: Any, tokenizer: Any, state: Any, *, blocking: bool, layout_change: bool = False
+    ) -> None:
+        if collective.world_size() == 1 and not state.is_world_process_zero:
+            return  # replicas that do not use torch.distributed
+        options = self._options(state) | {"fp8_block": self._fp8_block, "layout_change": layout_change}
+        if blocking:
+            self.version = self.publisher.publish_model(model, tokenizer=tokenizer, **options)
+        else:
+            self._track(self.publisher.publish_model_async(model, tokenizer=tokenizer, **options))
+
+    def _publish_start_from_disk(self, args: Any, state: Any, model: Any, reason: str) -> None:
+        """Publish the checkpoint that the run starts from, for a model that is partitioned or offloaded."""
+        if not state.is_world_process_zero:
+            return
+        folder = _checkpoint(args, state) if state.global_step else base_directory(model)
+        if folder is not None and folder.is_dir() and (state.global_step or not hasattr(model, "peft_config")):
+            self.version = self.publisher.publish(folder, **self._options(state))
+        else:
+            logging.getLogger("patchswarm").warning("the fleet keeps its weights until the first save: %s", reason)
+
+    def _track(self, future: Future[int] | None) -> None:
+        def done(finished: Future[int]) -> None:
+            if finished.exception() is None:
+                self.version = finished.result()
+
+        if future is not None:
+            future.add_done_callback(done)
+
+    def _options(self, state: Any) -> dict[str, Any]:
+        return {"label": self._label.format(step=state.global_step), "dtype": self._dtype, "keep": self._keep}
+
+
+def _checkpoint(args: Any, state: Any) -> Path:
+    return Path(args.output_dir) / f"checkpoint-{state.global_step}"
+
+
+def _ignore(_args: Any, _state: Any, control: Any, **_: Any) -> Any:
+    return control

@@ -1,0 +1,231 @@
+"""Carry verl's weight updates from the actor to its rollout replicas through their hosts' daemons.
+
+Importing this module registers the checkpoint engine "patchswarm" if verl is installed. verl uses it only with
+`trainer.v1.trainer_mode=separate_async`; docs/integrations.md has the command.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import importlib
+import json
+import sys
+from collections.abc import AsyncIterable, AsyncIterator, Iterable, Iterator, Sequence
+from pathlib import Path
+from typing import Any, Final, TypeVar
+
+from ..client.client import Client
+from ..client.errors import LocalError, UnknownStreamError, VersionNotReadyError
+from ..client.schemas import VersionInfo
+from ..trainer.arrays import PIECE_BYTES
+from ..trainer.precision import is_auto, tensors_in
+from ..trainer.publisher import Publisher
+from ..trainer.retry import retrying
+from ..trainer.side_files import CONFIG, local_copy
+from .settings import settings_of, wait_s
+
+BACKEND: Final = "patchswarm"
+
+Order = tuple[int, int]
+"""(epoch, version)."""
+
+T = TypeVar("T")
+
+
+class PatchswarmCheckpointEngine:
+    """A verl CheckpointEngine. Actor rank 0 (`is_master`) publishes, and each rollout worker reads its local copy.
+
+    An update calls prepare, build_topology and init_process_group, which share the latest version so far. Then
+    send_weights and receive_weights run concurrently, and finalize ends it.
+
+    The keyword arguments come from `engine_kwargs.patchswarm`, and most are those of `Publisher` and its `publish`.
+    `side_files` may be the ID of a cached Hugging Face model. `device` is where received tensors go, by default the
+    worker's accelerator. `timeout_s` limits the wait for a version, by default to $PATCHSWARM_WAIT_S.
+    """
+
+    wire_format = "named_tensors"
+
+    def __init__(
+        self,
+        bucket_size: int,
+        *,
+        is_master: bool = False,
+        stream: str | None = None,
+        socket: str | None = None,
+        staging: str | None = None,
+        side_files: str | None = None,
+        dtype: Any = None,
+        keep: Sequence[str] = (),
+        layout_change: bool = False,
+        retry_s: float = 0.0,
+        device: str | None = None,
+        timeout_s: float | None = None,
+    ) -> None:
+        self.is_master = is_master
+        self._stream = stream or settings_of().stream
+        self._client = Client(socket)
+        base = local_copy(str(side_files)) if side_files else None
+        self._publisher = Publisher(
+            self._stream,
+            client=self._client,
+            staging=staging,
+            side_files=base or side_files,
+            piece_bytes=min(bucket_size, PIECE_BYTES),  # two pieces are pinned, and verl's bucket is 2 GiB
+            retry_s=retry_s,
+        )
+        self._options: dict[str, Any] = {"dtype": dtype, "keep": keep, "layout_change": layout_change}
+        self._tied = _tied_copies(base) if base and is_master and is_auto(dtype) else set()
+        self._retry_s = retry_s
+        self._device = device
+        self._timeout_s = wait_s() if timeout_s is None else timeout_s
+        self._after: Order | None = None
+
+    def prepare(self) -> dict[str, Any]:
+        """Return this worker's metadata: on the master, the latest version so far."""
+        if not self.is_master:
+            return {}
+        try:
+            newest = retrying(lambda: self._client.version(self._stream), self._retry_s)
+        except (UnknownStreamError, VersionNotReadyError):
+            return {"after": None}
+        return {"after": (newest.epoch, newest.version)}
+
+    @classmethod
+    def build_topology(
+        cls, actor_wg_world_size: int, rollout_world_size: int, metadata: list[dict[str, Any]]
+    ) -> tuple[dict[str, list[Any]], dict[str, list[Any]]]:
+        """Return each worker's arguments for `init_process_group`. Raises LocalError unless there is one master."""
+        told = [each["after"] for each in metadata if "after" in each]
+        if len(told) != 1:
+            raise LocalError(
+                f"{len(told)} of {len(metadata)} verl workers are masters", remedy="set is_master only on actor rank 0"
+            )
+        return {"after": told * actor_wg_world_size}, {"after": told * rollout_world_size}
+
+    def init_process_group(self, after: Order | None) -> None:
+        """Remember the version that the update must follow. There is no process group."""
+        self._after = None if after is None else (after[0], after[1])
+
+    def finalize(self) -> None:
+        """End an update."""
+        self._after = None
+
+    async def send_weights(
+        self, weights: Iterable[tuple[str, Any]] | AsyncIterable[tuple[str, Any]], global_steps: int | None = None
+    ) -> dict[str, float]:
+        """Publish on the master and return metrics. Other ranks only iterate, to take part in the gathers.
+
+        Raises the errors of `Publisher.publish`.
+        """
+        if not self.is_master:
+            async for _ in _each(weights):
+                pass
+            return {}
+        label = _label(global_steps)
+        if isinstance(weights, AsyncIterable):
+            pulled = _pulled(weights, asyncio.get_running_loop())
+            version = await asyncio.to_thread(self._publish, pulled, label)
+        else:  # the generator's collectives must run on this thread
+            version = self._publish(iter(weights), label)
+        last = self._publisher.last
+        assert last is not None
+        return {
+            "patchswarm/version": float(version),
+            "patchswarm/patch_bytes": float(last.patch_bytes),
+            "patchswarm/changed_fraction": last.changed_fraction,
+        }
+
+    async def receive_weights(self, global_steps: int | None = None) -> AsyncIterator[tuple[str, Any]]:
+        """Yield each tensor of this update's version, from the local daemon.
+
+        Raises VersionNotReadyError on a timeout, and LocalError if another version arrives instead.
+        """
+        version = await asyncio.to_thread(self._wait, _label(global_steps))
+        tensors = self._client.tensors(self._stream, version.version)
+        opened = await asyncio.to_thread(tensors.__enter__)
+        try:
+            for name in opened:
+                # Always a copy: verl still holds its last bucket when the lease has ended.
+                yield name, opened.torch(name).to(self._device or _worker_device(), copy=True)
+        except BaseException as error:
+            await asyncio.to_thread(tensors.__exit__, type(error), error, error.__traceback__)
+            raise
+        await asyncio.to_thread(tensors.__exit__, None, None, None)
+
+    def _publish(self, weights: Iterator[tuple[str, Any]], label: str) -> int:
+        try:
+            pairs = ((name, tensor) for name, tensor in weights if name not in self._tied)
+            return self._publisher.publish(pairs, label=label, **self._options)
+        except Exception:
+            for _ in weights:  # the other ranks wait in these gathers
+                pass
+            raise
+
+    def _wait(self, label: str) -> VersionInfo:
+        epoch, version = self._after or (None, -1)
+        found = self._client.wait(self._stream, version + 1, self._timeout_s, epoch=epoch)
+        if found is None:
+            raise VersionNotReadyError(
+                f"no version of {self._stream!r} after {version} reached this host within {self._timeout_s:g} s",
+                remedy="check that the trainer has published and that this daemon has peers",
+            )
+        if found.label != label:
+            raise LocalError(
+                f"version {found.version} of {self._stream!r} is labelled {found.label!r}, expected {label!r}",
+                remedy="stop any other trainer that publishes to this stream",
+            )
+        return found
+
+
+def _worker_device() -> str:
+    """Return this worker's accelerator. verl passes large tensors on by device IPC, which fails for CPU tensors."""
+    devices = sys.modules.get("verl.utils.device")
+    if devices is None or devices.get_device_name() == "cpu" or not devices.get_torch_device().is_available():
+        return "cpu"
+    return f"{devices.get_device_name()}:{devices.get_device_id()}"
+
+
+def _tied_copies(base: Path) -> set[str]:
+    """Return the name of a tied head that the base checkpoint omits. verl gathers it as a separate tensor."""
+    tied = (base / CONFIG).is_file() and json.loads((base / CONFIG).read_bytes()).get("tie_word_embeddings")
+    return {"lm_head.weight"} - tensors_in(base).keys() if tied else set()
+
+
+def _label(global_steps: int | None) -> str:
+    return "" if global_steps is None else f"step {global_steps}"
+
+
+async def _each(weights: Iterable[T] | AsyncIterable[T]) -> AsyncIterator[T]:
+    if isinstance(weights, AsyncIterable):
+        async for each in weights:
+            yield each
+    else:
+        for each in weights:
+            yield each
+
+
+def _pulled(weights: AsyncIterable[T], loop: asyncio.AbstractEventLoop) -> Iterator[T]:
+    """Iterate over an asynchronous iterable from a thread other than its event loop's."""
+    iterator = aiter(weights)
+    done = object()
+
+    async def step() -> Any:
+        return await anext(iterator, done)
+
+    while (each := asyncio.run_coroutine_threadsafe(step(), loop).result()) is not done:
+        yield each
+
+
+def register() -> bool:
+    """Register the engine with verl as "patchswarm". Return False if verl is not installed."""
+    try:
+        base = importlib.import_module("verl.checkpoint_engine.base")
+    except ModuleNotFoundError as error:
+        if error.name is None or error.name.split(".")[0] != "verl":
+            raise
+        return False
+    base.CheckpointEngineRegistry.register(BACKEND)(PatchswarmCheckpointEngine)
+    return True
+
+
+register()

@@ -1,1 +1,0 @@
-"""The library that engines, trainers and scripts import."""

@@ -1,1 +1,0 @@
-"""Drivers that control inference engines, and the plugins that run in their workers."""

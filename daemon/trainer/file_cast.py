@@ -1,0 +1,74 @@
+"""Convert the tensors of a saved safetensors file to another float dtype, in bounded memory and without torch."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+from collections.abc import Iterator
+from math import prod
+from pathlib import Path
+from typing import Any, BinaryIO, Final
+
+import numpy as np
+from numpy.typing import NDArray
+
+from ...protocol.wire.layout import Region, Role
+from ...storage.checkpoint.safetensors import LENGTH_BYTES
+from .arrays import FLOAT_BYTES, Cast, Spec
+from .precision import regions_in
+from .shard_writer import File, header_bytes
+
+_NUMPY: Final = {"F64": "<f8", "F32": "<f4", "F16": "<f2", "BF16": "<u2"}
+_PIECE_BYTES: Final = 512 * 1024
+"""Small enough for a piece's temporaries to stay in the CPU's cache."""
+
+
+def cast_specs(path: Path, cast: Cast) -> dict[str, Spec]:
+    """Return a file's tensors as they are after `cast`, widest first. Raises BadInputError."""
+    specs = {region.name: _spec(region, cast) for region in regions_in(path) if region.role is Role.TENSOR}
+    return dict(sorted(specs.items(), key=lambda item: -item[1].width_bytes))
+
+
+def cast_file(source: Path, target: Path, specs: dict[str, Spec]) -> None:
+    """Write the tensors of `source` to `target` with the dtypes in `specs`."""
+    regions, places, offset = regions_in(source), {}, 0
+    for region in regions:
+        places[region.name] = region, offset
+        offset += region.size
+    with source.open("rb") as stream:
+        metadata = json.loads(stream.read(regions[0].size)[LENGTH_BYTES:]).get("__metadata__") or {}
+        with contextlib.closing(File(target, header_bytes(specs, metadata), metadata)) as file:
+            for name, spec in specs.items():
+                file.add(name, spec, _pieces(stream, *places[name], spec.dtype))
+            file.finish()
+
+
+def convert(data: bytes, source: str, target: str) -> NDArray[Any]:
+    """Convert little-endian floats between safetensors dtypes, rounding to nearest even as torch does."""
+    values: NDArray[Any] = np.frombuffer(data, _NUMPY[source])
+    if source == "BF16":
+        values = (values.astype("<u4") << 16).view("<f4")
+    with np.errstate(all="ignore"):
+        values = values.astype("<f4" if target == "BF16" else _NUMPY[target], copy=False)
+    if target != "BF16":
+        return values
+    bits = values.view("<u4")
+    rounded: NDArray[Any] = ((bits + (0x7FFF + ((bits >> 16) & 1))) >> 16).astype("<u2")
+    rounded[np.isnan(values)] = 0x7FC0
+    return rounded
+
+
+def _spec(region: Region, cast: Cast) -> Spec:
+    count = prod(region.shape)
+    if target := cast.target(region.name, region.dtype, len(region.shape)):
+        return Spec(target, region.shape, count * FLOAT_BYTES[target], FLOAT_BYTES[target])
+    return Spec(region.dtype, region.shape, region.size, max(1, region.size // max(1, count)))
+
+
+def _pieces(stream: BinaryIO, region: Region, offset: int, dtype: str) -> Iterator[memoryview]:
+    stream.seek(offset)
+    for start in range(0, region.size, _PIECE_BYTES):
+        size = min(_PIECE_BYTES, region.size - start)
+        if len(data := stream.read(size)) < size:
+            return  # the file shrank, which File.add reports
+        yield memoryview(data) if dtype == region.dtype else convert(data, region.dtype, dtype).view(np.uint8).data

@@ -1,0 +1,87 @@
+"""Choose the dtype in which each tensor is published, and detect FP32 master weights.
+
+An optimizer step changes nearly every FP32 master but few of the 16-bit values that engines serve, so publishing
+masters makes patches hundreds of times larger.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from math import prod
+from pathlib import Path
+from typing import Any
+
+from ...protocol.wire.layout import Region, Role
+from ...storage.checkpoint.safetensors import LENGTH_BYTES, file_regions, header_length
+from ...storage.errors import StorageError
+from ..errors import BadInputError, reason
+from .arrays import FLOAT_BYTES, Cast, Spec
+from .layout_check import Known
+
+
+def is_auto(dtype: Any) -> bool:
+    """Return whether `dtype` asks for the base checkpoint's dtypes."""
+    return isinstance(dtype, str) and dtype == "auto"
+
+
+def regions_in(path: Path) -> tuple[Region, ...]:
+    """Read the header of a safetensors file. Raises BadInputError."""
+    try:
+        with path.open("rb") as file:
+            size = path.stat().st_size
+            return file_regions(file.read(header_length(file.read(LENGTH_BYTES), size, str(path))), size, str(path))
+    except OSError as error:
+        raise BadInputError(f"cannot read {path}: {reason(error)}") from None
+    except StorageError as error:
+        raise BadInputError(str(error), remedy="check that the file is complete") from None
+
+
+def tensors_in(directory: Path | None) -> Known:
+    """Return the dtype and shape of each tensor in a directory's readable safetensors files."""
+    paths = [] if directory is None else sorted(directory.glob("*.safetensors"))
+    tensors: dict[str, tuple[str, tuple[int, ...]]] = {}
+    for path in paths:
+        with contextlib.suppress(BadInputError):  # a clone without Git LFS has only pointers to its weights
+            tensors |= {each.name: (each.dtype, each.shape) for each in regions_in(path) if each.role is Role.TENSOR}
+    return tensors
+
+
+def served_layout(base: Known, latest: Known | None) -> Known:
+    """Merge a base checkpoint with the stream's latest version. Either may hold masters, so the narrower dtype wins."""
+    narrower = {
+        name: entry
+        for name, entry in (latest or {}).items()
+        if name not in base or FLOAT_BYTES.get(entry[0], 8) < FLOAT_BYTES.get(base[name][0], 8)
+    }
+    return {**base, **narrower}
+
+
+def main_dtype(tensors: Known) -> str | None:
+    """Return the most common float dtype of 16 bits or more, by number of elements."""
+    elements: Counter[str] = Counter()
+    for dtype, shape in tensors.values():
+        if dtype in FLOAT_BYTES:
+            elements[dtype] += prod(shape)
+    return max(elements, key=elements.__getitem__, default=None)
+
+
+def choose_cast(dtype: Any, keep: Sequence[str], served: Known) -> Cast:
+    """Resolve a `dtype` argument. With "auto", a tensor that `served` lacks gets its main dtype if it is a matrix."""
+    patterns = (keep,) if isinstance(keep, str) else tuple(keep)
+    if not is_auto(dtype):
+        return Cast(dtype, patterns)
+    return Cast(main_dtype(served), patterns, {name: each for name, (each, _) in served.items() if each in FLOAT_BYTES})
+
+
+def master_warnings(specs: Mapping[str, Spec], served: Known, dtype: Any) -> list[str]:
+    """Return a warning if a checkpoint is mostly FP32 although the caller did not ask for that."""
+    if main_dtype({name: (spec.dtype, spec.shape) for name, spec in specs.items()}) != "F32":
+        return []
+    usual = main_dtype(served)
+    if dtype is None and usual in ("BF16", "F16"):
+        return [f'publishing FP32 master weights of a {usual} model makes patches far larger: pass dtype="auto"']
+    if is_auto(dtype) and usual is None:
+        return ['dtype="auto" found no base checkpoint and kept FP32: if engines serve BF16, pass dtype="bfloat16"']
+    return []

@@ -1,0 +1,569 @@
+"""Publish a trainer's weights: a live model, a state dict, the parts of several ranks, or a saved checkpoint.
+
+publisher = Publisher("qwen")
+version = publisher.publish_model(model, tokenizer=tokenizer, label=f"step {step}")
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+import shutil
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import AbstractContextManager
+from dataclasses import dataclass, field, replace
+from functools import partial
+from math import inf, prod
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+
+from ..client.client import Client
+from ..client.fleet import BarrierResult, FleetStatus, Until
+from ..client.schemas import PublishProgress, PublishResult
+from ..errors import BadInputError
+from . import collective, ranks, staging
+from .arrays import PIECE_BYTES, Cast, Reader, Spec
+from .errors import BadTensorError
+from .export import METADATA, Export, export_tensors, gathered, untied
+from .file_filter import DEFAULT_EXCLUDES, copy_side_files, is_delta, side_files_in
+from .layout_check import Known, Last, check_layout, known_of, last_layout
+from .model_export import ModelExporter, unwrap
+from .precision import choose_cast, is_auto, master_warnings, served_layout
+from .retry import TRANSIENT, publish_once, retrying
+from .saved import Prepared, SavedCheckpoint
+from .shard_writer import SHARD_BYTES, Writer, Written
+from .sharded.publisher import Job, ShardedPublisher
+from .transport.channel import Channel, NoChannelError
+from .transport.direct import DirectCheckpoint
+
+__all__ = ["Publisher", "Source", "share", "untied"]
+
+_Tensors = Mapping[str, Any] | Iterable[tuple[str, Any]]
+
+Source = _Tensors | str | os.PathLike[str]
+"""A mapping from name to tensor, an iterable of such pairs, or a checkpoint directory."""
+
+RANKS_TIMEOUT_S: Final = 600.0
+
+_log: Final = logging.getLogger("patchswarm")
+
+
+@dataclass(frozen=True)
+class _Request:
+    """The arguments of one publish. `latest` holds the tensors of the stream's latest version, if there is one."""
+
+    label: str
+    latest: Known | None
+    dtype: Any = None
+    layout_change: bool = False
+    base: bool = False
+    progress: Callable[[PublishProgress], None] | None = None
+    timeout_s: float = RANKS_TIMEOUT_S
+
+    def __post_init__(self) -> None:
+        _check_label(self.label)
+
+
+def _check_label(label: object) -> None:
+    if not isinstance(label, str):
+        raise BadInputError(f"label={label!r} is not a string: pass text, such as label=str(step)")
+
+
+def _check_pairs(source: object) -> None:
+    if hasattr(source, "named_parameters"):
+        raise BadTensorError(f"{type(source).__name__} is a model: use publish_model(model) or publish_model_async")
+
+
+@dataclass(frozen=True)
+class _Staged(Prepared):
+    specs: Mapping[str, Spec] = field(kw_only=True)
+
+
+class Publisher:
+    """Publishes the versions of one stream. Use it from one thread at a time.
+
+    Args:
+        stream: The stream's name.
+        client: The local daemon. By default it is found through the environment.
+        staging: A directory with room for one version, which this process can write and the daemon can read.
+            The default is $PATCHSWARM_STAGING, or `.staging` in the daemon's `slot_dir`. Blocking publishes of a
+            model or a mapping use shared memory instead.
+        side_files: The base checkpoint. Its configuration and tokenizer go into every version made from tensors, and
+            its weights define `dtype="auto"`.
+        shard_bytes: The most tensor bytes in one safetensors file.
+        piece_bytes: How much of a tensor is copied at once. A CUDA device pins twice this much memory.
+        retry_s: How long to retry while the daemon is down or busy. A retry never publishes a version twice.
+
+    Attributes:
+        last: The result of the latest publish. Its warnings are also logged, to the logger "patchswarm".
+    """
+
+    def __init__(
+        self,
+        stream: str,
+        *,
+        client: Client | None = None,
+        staging: str | os.PathLike[str] | None = None,
+        side_files: str | os.PathLike[str] | None = None,
+        shard_bytes: int = SHARD_BYTES,
+        piece_bytes: int = PIECE_BYTES,
+        retry_s: float = 0.0,
+    ) -> None:
+        self.stream = stream
+        self.client = client or Client()
+        self.last: PublishResult | None = None
+        self._root = Path(staging) if staging is not None else None
+        self._side_files = None if side_files is None else Path(side_files)
+        self._shard_bytes = shard_bytes
+        self._retry_s = retry_s
+        self._reader = Reader(piece_bytes)
+        self._exporter = ModelExporter(self._side_files)
+        self._last: Last | None = None
+        self._pending: Future[int] | None = None
+        self._sharded: ShardedPublisher | None = None
+
+    def publish(
+        self,
+        source: Source,
+        *,
+        label: str = "",
+        dtype: Any = None,
+        keep: Sequence[str] = (),
+        layout_change: bool = False,
+        base: bool = False,
+        exclude: Sequence[str] = DEFAULT_EXCLUDES,
+        allow_incomplete: bool = False,
+        progress: Callable[[PublishProgress], None] | None = None,
+    ) -> int:
+        """Publish tensors or a checkpoint directory, and return the new version's number.
+
+        Args:
+            source: torch tensors on any device, numpy arrays or `Raw` bytes by name, or a directory. Tied tensors in
+                a mapping are written once, under the first name.
+            label: Free text for the version, such as the training step.
+            dtype: What floats of 16 bits or more are cast to. "auto" gives each tensor its dtype in the base
+                checkpoint or the latest version, whichever is narrower. None casts nothing.
+            keep: Globs of tensor names that are not cast.
+            layout_change: Allow tensors whose names, shapes or dtypes differ from the latest version's.
+            base: Only register the version, because the hosts already have these bytes.
+            exclude: Globs of a directory's files to leave out. The default drops training state and duplicate weights.
+            allow_incomplete: Publish a directory even if shards or weights are missing.
+            progress: Called while the daemon encodes.
+
+        Raises:
+            BadTensorError: A value is not a whole tensor of a safetensors dtype.
+            LayoutChangedError: The tensors differ from the latest version's.
+            StagingError: The staging directory is full or not writable.
+            LocalError: The daemon refused or could not be reached; see `Client.publish`.
+        """
+        self.flush()
+        if isinstance(source, str | os.PathLike):
+            request = _Request(label, self._known() if is_auto(dtype) else None, dtype, base=base, progress=progress)
+            saved = self._saved(Path(source), request, exclude, keep)
+            return self._record(
+                saved.publish(lambda path: self._send(path, request, allow_incomplete=allow_incomplete), base=base)
+            )
+        request = _Request(label, self._known(), dtype, layout_change, base, progress)
+        cast = self._cast(request, keep)
+        if isinstance(source, Mapping):
+            return self._record(self._publish_export(export_tensors(source, cast), request))
+        with self._stage_pairs(source, cast, request) as staged:
+            return self._record(self._send_staged(staged, request))
+
+    def publish_model(
+        self,
+        model: Any,
+        *,
+        tokenizer: Any = None,
+        label: str = "",
+        dtype: Any = "auto",
+        keep: Sequence[str] = (),
+        fp8_block: int | None = None,
+        layout_change: bool = False,
+        timeout_s: float = RANKS_TIMEOUT_S,
+        progress: Callable[[PublishProgress], None] | None = None,
+    ) -> int:
+        """Publish the checkpoint that `model.save_pretrained` would write, and return the new version's number.
+
+        The model may be compiled or wrapped for data parallelism. A PEFT model publishes its active adapter, and any
+        other torch module its state dict. Under torch.distributed every rank makes this call and gets the same number,
+        or an error if another rank does not respond within `timeout_s`. A rank may also pass a mapping of its tensors.
+
+        `tokenizer` (or a processor) replaces the base checkpoint's. With `fp8_block`, usually 128, linear layers are
+        published as FP8 with one scale per square block of that side. See `publish` for the rest, and for errors.
+        """
+        if not 0 < timeout_s < inf:
+            raise BadInputError(f"timeout_s={timeout_s}: give a positive number of seconds")
+
+        def export(latest: Known | None) -> Export:
+            return self._exporter.export(
+                model, tokenizer=tokenizer, dtype=dtype, keep=keep, fp8_block=fp8_block, latest=latest
+            )
+
+        request = _Request(label, None, dtype, layout_change, progress=progress, timeout_s=timeout_s)
+        if collective.world_size() > 1:
+            return self._record(self._publish_distributed(export, request))
+        request = replace(request, latest=self._begin())
+        return self._record(self._publish_export(export(request.latest), request))
+
+    def publish_async(
+        self,
+        source: Source,
+        *,
+        label: str = "",
+        dtype: Any = None,
+        keep: Sequence[str] = (),
+        layout_change: bool = False,
+        exclude: Sequence[str] = DEFAULT_EXCLUDES,
+    ) -> Future[int]:
+        """Copy `source` to staging, then publish it on a thread. Return a future of the version's number.
+
+        The source may change as soon as this returns. Only one publish runs at a time: the next call, like `flush`,
+        waits for this one and raises its error. See `publish` for the arguments.
+        """
+        self.flush()
+        request = _Request(label, self._known(), dtype, layout_change)
+        if isinstance(source, str | os.PathLike):
+            return self._start(self._saved(Path(source), request, exclude, keep).prepared(copy=True), request)
+        cast = self._cast(request, keep)
+        if isinstance(source, Mapping):
+            export = export_tensors(source, cast)
+            return self._start(self._stage_export(export, export.tensors(), request), request)
+        return self._start(self._stage_pairs(source, cast, request), request)
+
+    def publish_model_async(
+        self,
+        model: Any,
+        *,
+        tokenizer: Any = None,
+        label: str = "",
+        dtype: Any = "auto",
+        keep: Sequence[str] = (),
+        fp8_block: int | None = None,
+        layout_change: bool = False,
+    ) -> Future[int] | None:
+        """Do `publish_model` in the background, as `publish_async` does.
+
+        Under torch.distributed every rank makes this call. Rank 0 takes the snapshot, and the others get None.
+        """
+        request = _Request(label, self._begin(), dtype, layout_change)
+        export = self._exporter.export(
+            model, tokenizer=tokenizer, dtype=dtype, keep=keep, fp8_block=fp8_block, latest=request.latest
+        )
+        tensors = export.tensors()
+
+        def start() -> None:
+            self._start(self._stage_export(export, tensors, request), request)
+
+        collective.on_rank_zero(start, tensors)
+        return self._pending
+
+    def flush(self) -> int | None:
+        """Wait for a background publish and raise its error. Return the last version that this object published."""
+        if (pending := self._pending) is not None:
+            pending.exception()
+            self._pending = None
+            pending.result()
+        return None if self.last is None else self.last.version
+
+    def wait_fleet(
+        self,
+        version: int | None = None,
+        *,
+        hosts: int | str = "all",
+        until: Until = "serving",
+        timeout_s: float | None = 60.0,
+    ) -> BarrierResult:
+        """Wait until enough hosts have a version, as `Client.wait_fleet`. Raises BarrierTimeoutError.
+
+        The default version is the last one that this object published, including a background publish.
+        """
+        wanted = self.flush() if version is None else version
+        return self.client.wait_fleet(self.stream, wanted, hosts=hosts, until=until, timeout_s=timeout_s)
+
+    def fleet(self) -> FleetStatus:
+        """List the version that each host has committed and serves."""
+        return self.client.fleet(self.stream)
+
+    def use_base_of(self, model: Any) -> None:
+        """Take `dtype="auto"` from the checkpoint that `model` was loaded from, for saved checkpoints too."""
+        self._exporter.base(unwrap(model))
+
+    def stage(
+        self,
+        tensors: Mapping[str, Any] | Iterable[tuple[str, Any]],
+        *,
+        rank: int,
+        world: int,
+        label: str,
+        attempt: str | None = None,
+        dtype: Any = None,
+        keep: Sequence[str] = (),
+    ) -> None:
+        """Write this rank's tensors to a staging directory that all ranks share, for `commit`.
+
+        All ranks pass the same `label` and `attempt`. The attempt separates runs that reuse labels, and defaults to
+        torchrun's run ID and restart count. `dtype="auto"` follows `side_files`, or without it the latest version.
+        Raises BadTensorError or StagingError.
+        """
+        if not 0 <= rank < world:
+            raise BadInputError(f"rank={rank} of world={world}: give a rank from 0 to world - 1")
+        known = self._known() if is_auto(dtype) and self._side_files is None else None
+        cast = self._cast(_Request(label, known, dtype), keep)
+        attempt = ranks.default_attempt() if attempt is None else attempt
+        folder = staging.ranks_folder(self._staging(), self.stream, label, attempt)
+        mine = staging.rank_folder(folder, rank)
+        try:
+            if isinstance(tensors, Mapping):
+                export = export_tensors(tensors, cast)
+                written = self._writer(mine, cast).write_planned(export.specs, export.tensors(), export.metadata)
+            else:
+                written = self._writer(mine, cast).write_stream(tensors, METADATA)
+            ranks.mark_done(mine, world, written)
+        except BaseException:
+            shutil.rmtree(mine, ignore_errors=True)
+            raise
+
+    def commit(
+        self,
+        *,
+        world: int,
+        label: str,
+        attempt: str | None = None,
+        layout_change: bool = False,
+        timeout_s: float = RANKS_TIMEOUT_S,
+        progress: Callable[[PublishProgress], None] | None = None,
+    ) -> int:
+        """Publish what `world` ranks have staged under `label`, and return the version's number.
+
+        One rank calls this, after a barrier. Without a barrier it waits up to `timeout_s`, and the label must not be
+        that of an earlier, failed attempt. Raises RankMissingError and the errors of `publish`. The staged files are
+        removed in any case.
+        """
+        _check_label(label)
+        self.flush()
+        attempt = ranks.default_attempt() if attempt is None else attempt
+        root = self._staging()
+        folder = staging.ranks_folder(root, self.stream, label, attempt)
+        staging.remove_older_ranks(root, self.stream, folder)
+        try:
+            written = ranks.gather([folder / f"rank-{rank:05}" for rank in range(world)], timeout_s)
+            request = _Request(label, self._known(), layout_change=layout_change, progress=progress)
+            self._check(ranks.specs_of(written), request)
+            return self._record(self._send_staged(self._assemble(written, folder, request), request))
+        finally:
+            shutil.rmtree(folder, ignore_errors=True)
+
+    # -- sending ---------------------------------------------------------------------------------------------
+
+    def _publish_export(self, export: Export, request: _Request) -> PublishResult:
+        """Publish through shared memory, or through staged files if the daemon offers none."""
+        self._check(export.specs, request, export.omitted)
+
+        def publish(version: int | None) -> PublishResult:
+            try:
+                channel = Channel(self.client.socket, self.stream, None)
+            except NoChannelError:
+                with self._stage_export(export, export.tensors(), request) as staged:
+                    return self._send_once(staged.path, request, version)
+            with channel:
+                return DirectCheckpoint(self._with_side_files(export), self._reader, self._shard_bytes).publish(
+                    channel, label=request.label, version=version, base=request.base, progress=request.progress
+                )
+
+        result = publish_once(self.client, self.stream, request.label, publish, self._retry_s)
+        self._last = Last(result.manifest, known_of(export.specs))
+        return msgspec.structs.replace(result, warnings=[*self._warnings(export.specs, request), *result.warnings])
+
+    def _publish_distributed(self, plan: Callable[[Known | None], Export], request: _Request) -> PublishResult:
+        def check(export: Export, specs: Mapping[str, Spec], latest: Known | None) -> list[str]:
+            self._check(specs, replace(request, latest=latest), export.omitted)
+            return self._warnings(specs, replace(request, latest=latest))
+
+        def publish_alone(
+            export: Export, latest: Known | None, gathers: Iterable[tuple[str, Any]] | None
+        ) -> PublishResult:
+            if gathers is None:
+                return self._publish_export(export, replace(request, latest=latest))
+            with self._stage_export(export, gathers, replace(request, latest=latest)) as staged:
+                return self._send_staged(staged, request)
+
+        self._sharded = self._sharded or ShardedPublisher(
+            self.stream, self.client.socket, self._reader, self._shard_bytes, self._retry_s
+        )
+        job = Job(
+            request.label,
+            request.timeout_s,
+            request.progress,
+            flush=self.flush,
+            latest=self._known,
+            export=lambda latest: self._with_side_files(plan(latest)),
+            check=check,
+            publish_alone=publish_alone,
+        )
+        return self._sharded.publish(job)
+
+    def _with_side_files(self, export: Export) -> Export:
+        base = self._side_files
+        if base is None or export.side_files:
+            return export
+        try:
+            return replace(export, side_files={path: (base / path).read_bytes() for path in side_files_in(base)})
+        except OSError as error:
+            raise BadInputError(
+                f"cannot read {error.filename}: {error.strerror}", remedy="check the path and its permissions"
+            ) from None
+
+    def _start(self, snapshot: AbstractContextManager[Prepared], request: _Request) -> Future[int]:
+        stack = contextlib.ExitStack()
+        staged = stack.enter_context(snapshot)
+
+        def finish() -> int:
+            try:
+                with stack:
+                    return self._record(self._send_staged(staged, request))
+            except Exception as error:  # the program may end without looking at the future
+                _log.error("publishing %r to stream %s failed: %s", request.label, self.stream, error)
+                raise
+
+        executor = ThreadPoolExecutor(1, "patchswarm-publish")  # the interpreter waits for its thread at exit
+        self._pending = executor.submit(finish)
+        executor.shutdown(wait=False)
+        return self._pending
+
+    def _send_staged(self, staged: Prepared, request: _Request) -> PublishResult:
+        result = self._send(staged.path, request)
+        if isinstance(staged, _Staged):
+            self._last = Last(result.manifest, known_of(staged.specs))
+        return staged.finish(result)
+
+    def _send(self, directory: Path, request: _Request, *, allow_incomplete: bool = False) -> PublishResult:
+        publish = partial(self._send_once, directory, request, allow_incomplete=allow_incomplete)
+        return publish_once(self.client, self.stream, request.label, publish, self._retry_s)
+
+    def _send_once(
+        self, directory: Path, request: _Request, version: int | None, *, allow_incomplete: bool = False
+    ) -> PublishResult:
+        return self.client.publish(
+            directory,
+            stream=self.stream,
+            version=version,
+            label=request.label,
+            base=request.base,
+            allow_incomplete=allow_incomplete,
+            progress=request.progress,
+        )
+
+    def _record(self, result: PublishResult) -> int:
+        for warning in result.warnings:
+            if self.last is None or warning not in self.last.warnings:
+                _log.warning("stream %s, version %d: %s", self.stream, result.version, warning)
+        self.last = result
+        return result.version
+
+    # -- staging ---------------------------------------------------------------------------------------------
+
+    def _saved(self, path: Path, request: _Request, exclude: Sequence[str], keep: Sequence[str]) -> SavedCheckpoint:
+        if is_delta(path):
+            raise BadInputError(f"{path} is a slime delta, not a checkpoint: use 'patchswarm publish --slime-delta'")
+        served = self._served(request)
+        return SavedCheckpoint(path, self.client, self.stream, self._staging(), exclude, request.dtype, keep, served)
+
+    @contextlib.contextmanager
+    def _stage_export(self, export: Export, tensors: Iterable[tuple[str, Any]], request: _Request) -> Iterator[_Staged]:
+        self._check(export.specs, request, export.omitted)
+        with staging.own_folder(self._staging(), self.stream) as folder:
+            writer = self._writer(folder, export.cast, single_file=export.stem != "model")
+            yield self._assemble(writer.write_planned(export.specs, tensors, export.metadata), folder, request, export)
+
+    @contextlib.contextmanager
+    def _stage_pairs(self, tensors: Iterable[tuple[str, Any]], cast: Cast, request: _Request) -> Iterator[_Staged]:
+        _check_pairs(tensors)
+        with staging.own_folder(self._staging(), self.stream) as folder:
+            written = self._writer(folder, cast).write_stream(tensors, METADATA)
+            self._check(ranks.specs_of(written), request)
+            yield self._assemble(written, folder, request)
+
+    def _assemble(
+        self, written: list[Written], folder: Path, request: _Request, export: Export | None = None
+    ) -> _Staged:
+        files, specs = folder / "files", ranks.specs_of(written)
+        with staging.reporting(folder):
+            files.mkdir(exist_ok=True)
+            ranks.assemble(written, files)
+            for name, data in export.side_files.items() if export else ():
+                (files / name).parent.mkdir(parents=True, exist_ok=True)
+                (files / name).write_bytes(data)
+            if export and export.stem != "model":
+                (files / "model.safetensors").rename(files / f"{export.stem}.safetensors")
+            if self._side_files is not None and not (export and export.side_files):
+                copy_side_files(self._side_files, files)
+            staging.share_with_group(folder)
+        return _Staged(files, self._warnings(specs, request), specs=specs)
+
+    def _writer(self, folder: Path, cast: Cast, *, single_file: bool = False) -> Writer:
+        shard_bytes = 2**63 if single_file else self._shard_bytes
+        return Writer(folder, "part", shard_bytes=shard_bytes, reader=self._reader, cast=cast)
+
+    def _staging(self) -> Path:
+        self._root = retrying(lambda: staging.root_of(self.client, self._root), self._retry_s)
+        return self._root
+
+    # -- comparing with the latest version -------------------------------------------------------------------
+
+    def _begin(self) -> Known | None:
+        """Finish a background publish, and give every rank the tensors that the next version must match."""
+
+        def begin() -> Known | None:
+            self.flush()
+            return self._known()
+
+        collective.check_same_stream(collective.from_all_ranks(self.stream))
+        return collective.on_rank_zero(begin)
+
+    def _known(self) -> Known | None:
+        """Return the latest version's tensors. The remembered ones let a snapshot proceed while the daemon restarts."""
+        if self._retry_s:
+            self._staging()  # learn it while the daemon is up
+        try:
+            self._last = retrying(
+                lambda: last_layout(self.client, self.stream, self._last), 0.0 if self._last else self._retry_s
+            )
+        except TRANSIENT:
+            if self._last is None or not self._retry_s:
+                raise
+        return None if self._last is None else self._last.known
+
+    def _served(self, request: _Request) -> Known:
+        return served_layout(self._exporter.base().tensors, request.latest)
+
+    def _cast(self, request: _Request, keep: Sequence[str]) -> Cast:
+        return choose_cast(request.dtype, keep, self._served(request) if is_auto(request.dtype) else {})
+
+    def _warnings(self, specs: Mapping[str, Spec], request: _Request) -> list[str]:
+        return master_warnings(specs, self._served(request), request.dtype)
+
+    def _check(self, specs: Mapping[str, Spec], request: _Request, omitted: frozenset[str] = frozenset()) -> None:
+        if not specs:
+            raise BadTensorError(f"there is no tensor to publish in stream {self.stream!r}")
+        if request.latest is not None and not request.layout_change:
+            check_layout(self.stream, request.latest, specs, omitted=omitted, narrowing=is_auto(request.dtype))
+
+
+def share(tensors: Mapping[str, Any], rank: int, world: int) -> Iterator[tuple[str, Any]]:
+    """Yield this rank's part of a state dict that all ranks have, for `Publisher.stage`. Parts are of similar size.
+
+    Tied tensors are yielded once. DTensors are gathered one at a time, so every rank must iterate to the end, over the
+    same names in the same order.
+    """
+    loads = [0] * world
+    for name, tensor in untied(tensors)[0].items():
+        owner = loads.index(min(loads))
+        loads[owner] += prod(tensor.shape) * int(tensor.dtype.itemsize)
+        whole = gathered(tensor)
+        if owner == rank:
+            yield name, whole

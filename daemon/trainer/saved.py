@@ -1,0 +1,174 @@
+"""Prepare a saved checkpoint for the daemon: drop excluded files, cast weights, and copy what it cannot read."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import posixpath
+import shutil
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from ...storage.checkpoint.file_kinds import is_weights
+from ..client.client import Client
+from ..client.errors import BadSourceError
+from ..client.schemas import PublishResult
+from ..errors import BadInputError, reason
+from . import staging
+from .arrays import Cast, Spec
+from .file_filter import INDEX_SUFFIX, chosen_files, files_below
+from .layout_check import Known, known_of, last_layout
+from .precision import choose_cast, is_auto, main_dtype, master_warnings
+from .side_files import CONFIG, edited_config
+
+
+@dataclass(frozen=True)
+class Prepared:
+    """The directory to hand to the daemon, and what the publisher should be warned of."""
+
+    path: Path
+    warnings: Sequence[str] = ()
+
+    def finish(self, result: PublishResult) -> PublishResult:
+        """Return the daemon's result with these warnings added."""
+        return msgspec.structs.replace(result, warnings=[*self.warnings, *result.warnings])
+
+
+@dataclass(frozen=True)
+class SavedCheckpoint:
+    """A checkpoint directory, and how it becomes a version. `served` is the reference for `dtype="auto"`."""
+
+    directory: Path
+    client: Client
+    stream: str
+    staging: Path | None = None
+    exclude: Sequence[str] = ()
+    dtype: Any = None
+    keep: Sequence[str] = ()
+    served: Known = field(default_factory=dict)
+
+    def with_dtype(self, dtype: str | None, keep: Sequence[str]) -> SavedCheckpoint:
+        """Return this checkpoint with a cast, in which "auto" follows the stream's latest version."""
+        latest = last_layout(self.client, self.stream, None) if is_auto(dtype) else None
+        return replace(self, dtype=dtype, keep=keep, served=latest.known if latest else {})
+
+    def publish(self, send: Callable[[Path], PublishResult], *, base: bool = False) -> PublishResult:
+        """Call `send` with the prepared directory, and again with a copy if the daemon cannot read the files.
+
+        A `base` is never copied and keeps its duplicate weights, because the daemon reads it again later.
+        """
+        try:
+            with self.prepared(base=base) as prepared:
+                return prepared.finish(send(prepared.path))
+        except BadSourceError as error:
+            if base or not self.needs_copy(error):
+                raise
+        with self.prepared(copy=True) as prepared:
+            return prepared.finish(send(prepared.path))
+
+    def needs_copy(self, error: BadSourceError) -> bool:
+        """Return whether the daemon failed on files that exist for this process: it has another user or mounts."""
+        return "unreadable" in error.context and os.access(self.directory, os.R_OK | os.X_OK)
+
+    @contextlib.contextmanager
+    def prepared(self, *, copy: bool = False, base: bool = False) -> Iterator[Prepared]:
+        """Yield the directory itself if nothing has to change, otherwise links and rewritten files in staging.
+
+        With `copy`, the result does not depend on the original files. Raises BadInputError or StagingError.
+        """
+        directory = Path(os.path.abspath(self.directory))  # noqa: PTH100 -- keeps symlinks as given
+        if not (self.exclude or self.dtype is not None or self.served or copy):
+            yield Prepared(directory)
+            return
+        paths = files_below(directory)
+        chosen = chosen_files(paths, self.exclude, duplicates=base)
+        if paths and not chosen:
+            raise BadInputError(f"every file in {directory} is excluded", remedy="check the exclusion patterns")
+        stamps = _stamps(directory, chosen)
+        specs, recast, warnings = self._plan(directory, chosen)
+        if len(chosen) == len(paths) and not recast and not copy:
+            yield Prepared(directory, warnings)
+            return
+        if base:
+            warnings.append(
+                "the daemon cannot reread a filtered or cast base later: prefer a directory that needs neither"
+            )
+        root = staging.root_of(self.client, self.staging)
+        with staging.own_folder(root, self.stream) as folder:
+            files = folder / "files"
+            with staging.reporting(root):
+                files.mkdir()
+                for path in chosen:
+                    (files / path).parent.mkdir(parents=True, exist_ok=True)
+                    if not (recast and _rewrite(directory, files, path, specs, recast)):
+                        (shutil.copyfile if copy else os.symlink)(directory / path, files / path)
+                staging.share_with_group(files)
+            if _stamps(directory, chosen_files(files_below(directory), self.exclude, duplicates=base)) != stamps:
+                raise BadSourceError(f"{directory} changed while it was read")
+            try:
+                yield Prepared(files, warnings)
+            except BadSourceError as error:
+                if copy and "unreadable" in error.context:
+                    raise
+                detail = error.detail.replace(str(files), str(directory))
+                raise BadSourceError(detail, remedy=error.remedy, **error.context) from None
+
+    def _plan(self, directory: Path, paths: Sequence[str]) -> tuple[dict[str, dict[str, Spec]], set[str], list[str]]:
+        """Return the tensors of each safetensors file after the cast, the files that it changes, and warnings."""
+        if self.dtype is None and not self.served:
+            return {}, set(), []
+        from .file_cast import cast_specs  # imports numpy
+
+        cast = choose_cast(self.dtype, self.keep, self.served)
+        try:
+            saved = {path: cast_specs(directory / path, Cast()) for path in paths if path.endswith(".safetensors")}
+        except BadInputError as error:
+            raise BadSourceError(str(error)) from None
+        specs = saved if self.dtype is None else {path: cast_specs(directory / path, cast) for path in saved}
+        warnings = master_warnings(_merged(specs, ""), self.served, self.dtype)
+        if self.dtype is not None and not specs and (other := next(filter(is_weights, paths), None)):
+            problem = f"dtype cannot be applied to {other}: only safetensors files can be cast"
+            if not is_auto(self.dtype):
+                raise BadInputError(problem, remedy="convert it, or pass no dtype")
+            warnings.append(problem)
+        return specs, {path for path in specs if specs[path] != saved[path]}, warnings
+
+
+def _rewrite(directory: Path, files: Path, path: str, specs: Mapping[str, dict[str, Spec]], recast: set[str]) -> bool:
+    """Write a file that the cast changes: weights, their index or their configuration. False for any other."""
+    from .file_cast import cast_file
+
+    folder, name = posixpath.split(path)
+    if path in recast:
+        cast_file(directory / path, files / path, specs[path])
+    elif name == CONFIG:
+        dtype = main_dtype(known_of(_merged(specs, folder)))
+        (files / path).write_bytes(edited_config((directory / path).read_bytes(), dtype))
+    elif name.endswith(INDEX_SUFFIX):
+        tensors = _merged(specs, folder)
+        try:
+            index = json.loads((directory / path).read_bytes())
+            index["metadata"]["total_size"] = sum(tensors[each].size_bytes for each in index["weight_map"])
+        except (ValueError, KeyError, TypeError):
+            return False  # the daemon's completeness check judges this index
+        (files / path).write_text(json.dumps(index, indent=2) + "\n", encoding="utf-8")
+    else:
+        return False
+    return True
+
+
+def _merged(specs: Mapping[str, Mapping[str, Spec]], folder: str) -> dict[str, Spec]:
+    return {name: spec for path in specs if posixpath.dirname(path) == folder for name, spec in specs[path].items()}
+
+
+def _stamps(directory: Path, paths: Sequence[str]) -> dict[str, tuple[int, int, int]]:
+    try:
+        found = {path: (directory / path).stat() for path in paths}
+    except OSError as error:
+        raise BadSourceError(f"cannot read {error.filename}: {reason(error)}") from None
+    return {path: (each.st_ino, each.st_size, each.st_mtime_ns) for path, each in found.items()}

@@ -1,0 +1,141 @@
+"""Manage the staging directories in which a version is written before the daemon reads it.
+
+    ROOT/.lock, .lock-UID     held, per user, while directories are created or removed
+    ROOT/STREAM.one-RANDOM/   one process's version; the process holds `lock` in it
+    ROOT/STREAM.ranks-ID/     a version that several ranks write; ID hashes its label and attempt
+        rank-00002/           a rank's files, and `done.json`, which lists them and is written last
+    .../files/                the checkpoint to publish
+
+The stream's next publish removes the directories of dead processes.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import hashlib
+import os
+import secrets
+import shutil
+import stat
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+from ..client.client import Client
+from .errors import StagingError
+
+ENVIRONMENT: Final = "PATCHSWARM_STAGING"
+DEFAULT_NAME: Final = ".staging"
+"""In a slot directory, where it can be no stream's."""
+_LOCK: Final = "lock"
+
+
+def root_of(client: Client, given: Path | None = None) -> Path:
+    """Return the staging root: `given`, $PATCHSWARM_STAGING, or `.staging` in the daemon's `slot_dir`.
+
+    Raises LocalError if the daemon has to be asked and does not answer.
+    """
+    if given is not None:
+        return given
+    if named := os.environ.get(ENVIRONMENT):
+        return Path(named)
+    return Path(client.node().slot_dir) / DEFAULT_NAME
+
+
+@contextlib.contextmanager
+def own_folder(root: Path, stream: str) -> Iterator[Path]:
+    """A fresh folder for one version of one process, removed at the end; those of dead processes are removed first."""
+    with reporting(root), _locked(root) as owner:
+        _remove_dead(root, stream, owner)
+        folder = root / f"{stream}.one-{secrets.token_hex(6)}"
+        folder.mkdir()
+        share_with_group(folder)
+        holder = os.open(folder / _LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        fcntl.flock(holder, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    try:
+        yield folder
+    finally:
+        shutil.rmtree(folder, ignore_errors=True)
+        os.close(holder)
+
+
+def share_with_group(folder: Path) -> None:
+    """Let the group read a staged tree whatever the umask is, for a daemon that runs as another user."""
+    for path in (folder, *folder.rglob("*")):
+        mode = path.lstat().st_mode
+        needed = stat.S_IRGRP | (stat.S_IXGRP if stat.S_ISDIR(mode) else 0)
+        if not stat.S_ISLNK(mode) and mode & needed != needed:
+            path.chmod(stat.S_IMODE(mode) | needed)
+
+
+def ranks_folder(root: Path, stream: str, label: str, attempt: str) -> Path:
+    """The folder that all ranks of one version use: the same on each, whoever makes it."""
+    name = hashlib.sha256(f"{label}\x00{attempt}".encode()).hexdigest()[:16]
+    folder = root / f"{stream}.ranks-{name}"
+    with reporting(root), _locked(root):
+        folder.mkdir(exist_ok=True)
+    return folder
+
+
+def rank_folder(folder: Path, rank: int) -> Path:
+    """An empty folder for a rank's files: what an earlier try of the rank left in it is removed."""
+    mine = folder / f"rank-{rank:05}"
+    with reporting(folder):
+        shutil.rmtree(mine, ignore_errors=True)
+        mine.mkdir()
+    return mine
+
+
+def remove_older_ranks(root: Path, stream: str, than: Path) -> None:
+    """Remove what ranks left of versions that were begun before `than`: nobody will commit those any more."""
+    with contextlib.suppress(OSError), _locked(root):
+        began = than.stat().st_ctime_ns
+        for folder in root.glob(f"{stream}.ranks-*"):
+            if folder != than and _newest(folder) < began:
+                shutil.rmtree(folder, ignore_errors=True)
+
+
+def _newest(folder: Path) -> int:
+    """When something was last made in a folder of ranks or in one of its ranks."""
+    return max(path.stat().st_ctime_ns for path in (folder, *folder.glob("rank-*"), *folder.glob("rank-*/*")))
+
+
+def _remove_dead(root: Path, stream: str, owner: int) -> None:
+    for folder in root.glob(f"{stream}.one-*"):
+        try:
+            if folder.stat().st_uid != owner:
+                continue
+            holder = os.open(folder / _LOCK, os.O_RDWR | os.O_CLOEXEC)
+        except OSError:  # died between making the folder and its lock
+            shutil.rmtree(folder, ignore_errors=True)
+            continue
+        try:
+            fcntl.flock(holder, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            shutil.rmtree(folder, ignore_errors=True)
+        except BlockingIOError:
+            pass  # its process lives
+        finally:
+            os.close(holder)
+
+
+@contextlib.contextmanager
+def _locked(root: Path) -> Iterator[int]:
+    """Take this user's lock on `root`, and yield the owner that the file system gives this user's files."""
+    root.mkdir(parents=True, exist_ok=True)
+    name = f".{_LOCK}" if root.stat().st_uid == os.geteuid() else f".{_LOCK}-{os.geteuid()}"
+    handle = os.open(root / name, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+    try:
+        fcntl.flock(handle, fcntl.LOCK_EX)
+        yield os.fstat(handle).st_uid
+    finally:
+        os.close(handle)
+
+
+@contextlib.contextmanager
+def reporting(root: Path) -> Iterator[None]:
+    """Turn an OSError into a StagingError that names the path."""
+    try:
+        yield
+    except OSError as error:
+        raise StagingError(f"{error.filename or root}: cannot stage here: {error.strerror}") from None

@@ -1,0 +1,114 @@
+"""Connect to the local daemon's tensor socket and map its buffers."""
+
+from __future__ import annotations
+
+import contextlib
+import mmap
+import os
+import socket
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final, Self, TypeVar
+
+import msgspec
+
+from ....protocol.sharding.records import BATCH_BYTES
+from ...client.errors import ConnectionLostError, LocalError, NotRunningError
+from .messages import LENGTH_BYTES, REVISION, Answer, Failed, Hello, Message, Welcome, frame, socket_path
+
+M = TypeVar("M", bound=Message)
+
+_CLOSE_S: Final = 10.0
+_DECODER: Final = msgspec.msgpack.Decoder(Answer)
+
+
+class NoChannelError(NotRunningError):
+    """There is no tensor socket: the daemon is down, is of an older release, or is reached over TCP."""
+
+
+class Channel:
+    """One connection. Closing it abandons a publish that is not committed.
+
+    `timeout_s` bounds each wait for the daemon. Every method raises LocalError: the daemon's own, or
+    ConnectionLostError. The constructor also raises NoChannelError.
+    """
+
+    def __init__(self, api_socket: Path | None, stream: str, timeout_s: float | None) -> None:
+        if api_socket is None:
+            raise NoChannelError("shared memory needs the daemon's unix socket", remedy="use the daemon's Unix socket")
+        self._path = socket_path(api_socket.resolve())
+        self._timeout_s = timeout_s
+        self._broken = False
+        with contextlib.ExitStack() as stack:
+            self._socket = stack.enter_context(socket.socket(socket.AF_UNIX))
+            self._socket.settimeout(timeout_s)
+            self._incoming = stack.enter_context(self._socket.makefile("rb"))
+            memory = self._connect()
+            self.buffers = [memory[at : at + BATCH_BYTES] for at in range(0, len(memory), BATCH_BYTES)]
+            self.welcome = self.call(Hello(stream, timeout_s and 3 * timeout_s), Welcome)
+            self._resources = stack.pop_all()
+
+    def send(self, message: Message) -> None:
+        """Send a message."""
+        with self._reporting():
+            self._socket.sendall(frame(message))
+
+    def receive(self, kind: type[M]) -> M:
+        """Return the next message, which must be of this kind."""
+        with self._reporting():
+            answer = _DECODER.decode(self._read(int.from_bytes(self._read(LENGTH_BYTES), "little")))
+        if isinstance(answer, Failed):
+            raise LocalError.of(answer.problem)
+        if not isinstance(answer, kind):
+            raise LocalError(f"the daemon sent {type(answer).__name__} instead of {kind.__name__}")
+        return answer
+
+    def call(self, message: Message, kind: type[M]) -> M:
+        """Send a message and return its answer."""
+        self.send(message)
+        return self.receive(kind)
+
+    def close(self) -> None:
+        """Disconnect, and wait until the daemon has released the stream, so that a retry does not find it busy."""
+        with self._resources, contextlib.suppress(OSError):
+            self.buffers = []
+            self._socket.shutdown(socket.SHUT_WR)
+            self._socket.settimeout(_CLOSE_S)
+            while not self._broken and self._socket.recv(65536):
+                pass
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def _connect(self) -> memoryview:
+        try:
+            self._socket.connect(os.fspath(self._path))
+        except OSError as error:
+            raise NoChannelError(f"no daemon answers at {self._path} ({error.strerror or error})") from None
+        with self._reporting():
+            revision, descriptors, _, _ = socket.recv_fds(self._socket, 1, 1)
+        try:
+            if revision != REVISION or not descriptors:
+                raise NoChannelError(f"the daemon at {self._path} offers no shared memory to this release")
+            return memoryview(mmap.mmap(descriptors[0], 0))
+        finally:
+            for descriptor in descriptors:
+                os.close(descriptor)
+
+    def _read(self, size: int) -> bytes:
+        data = self._incoming.read(size)
+        if len(data) != size:
+            raise ConnectionResetError
+        return data
+
+    @contextlib.contextmanager
+    def _reporting(self) -> Iterator[None]:
+        try:
+            yield
+        except OSError as error:
+            self._broken = True
+            what = f"did not answer within {self._timeout_s} s" if isinstance(error, TimeoutError) else "disconnected"
+            raise ConnectionLostError(f"the daemon at {self._path} {what}") from None

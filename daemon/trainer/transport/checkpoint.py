@@ -1,0 +1,48 @@
+"""Lay out a Hugging Face checkpoint without writing it."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from ....protocol.dtypes import Kind
+from ....protocol.wire.layout import File, Layout, Region, Role
+from ....storage.checkpoint.safetensors import LENGTH_BYTES, file_regions
+from ..arrays import Spec
+from ..export import Export
+from ..ranks import INDEX_NAME, shard_index, shard_name
+from ..shard_writer import header_of, plan
+
+
+@dataclass(frozen=True)
+class PlannedCheckpoint:
+    """A layout, and the bytes of the safetensors headers and the shard index, by path."""
+
+    layout: Layout
+    generated: Mapping[str, bytes]
+
+
+def plan_checkpoint(
+    export: Export, specs: Mapping[str, Spec], shard_bytes: int, alignment: int = 0
+) -> PlannedCheckpoint:
+    """Lay out the tensors of `specs` with the metadata and side files of `export`.
+
+    By default the files equal staged ones. With an `alignment`, as many tensors as possible start at a multiple of it.
+    """
+    shards = plan(specs, shard_bytes if export.stem == "model" else 2**63)
+    generated, files = {}, {}
+    weight_map: dict[str, str] = {}
+    for number, names in enumerate(shards, 1):
+        path = shard_name(number, len(shards), export.stem)
+        if alignment:
+            names.sort(key=lambda name: specs[name].size_bytes % alignment != 0)
+        header = header_of({name: specs[name] for name in names}, export.metadata)
+        header += b" " * (-(LENGTH_BYTES + len(header)) % (alignment or LENGTH_BYTES))
+        generated[path] = len(header).to_bytes(LENGTH_BYTES, "little") + header
+        files[path] = file_regions(header, len(generated[path]) + sum(specs[name].size_bytes for name in names), path)
+        weight_map |= dict.fromkeys(names, path)
+    if len(shards) > 1:
+        generated[INDEX_NAME] = shard_index(weight_map, sum(spec.size_bytes for spec in specs.values()))
+    for path, data in {**export.side_files, **generated}.items():
+        files.setdefault(path, (Region(Role.BLOB, Kind.BYTES, len(data)),) if data else ())
+    return PlannedCheckpoint(Layout(tuple(File(path, files[path]) for path in sorted(files))), generated)

@@ -1,0 +1,106 @@
+"""Publish one process's tensors without staging them: the daemon asks for byte ranges as it encodes."""
+
+from __future__ import annotations
+
+import itertools
+from bisect import bisect_right
+from collections.abc import Callable
+from typing import Any, Final
+
+from ....protocol.wire.layout import Role
+from ...client.schemas import PublishProgress, PublishResult
+from ..arrays import Reader
+from ..export import Export
+from .channel import Channel
+from .checkpoint import plan_checkpoint
+from .messages import Done, Filled, Message, Progress, Publish, Read
+from .ranges import copy_range
+
+_IDLE_BYTES: Final = 256 * 1024 * 1024
+
+
+def _whole(tensor: Any) -> Any:
+    """Unwrap a DTensor, whose only shard this process holds."""
+    return tensor.to_local() if hasattr(tensor, "to_local") else tensor
+
+
+class _Outputs:
+    """Gives the checkpoint's tensors in any order.
+
+    A group that needs converting is kept in host memory while one of its outputs is partly read, which bounds such
+    groups by the daemon's threads. Others are kept up to _IDLE_BYTES.
+    """
+
+    def __init__(self, export: Export) -> None:
+        self._export = export
+        self._group_of = {name: number for number, group in enumerate(export.groups) for name in group.outputs}
+        self._converted: dict[int, dict[str, Any]] = {}
+        self._unread: dict[str, int] = {}
+
+    def take(self, name: str, size: int) -> Any:
+        """Return the tensor of which `size` bytes are about to be read."""
+        number = self._group_of[name]
+        group = self._export.groups[number]
+        if group.views is not None:
+            return group.views[name].of(_whole(*group.inputs.values()))
+        if number not in self._converted:
+            self._evict()
+            outputs = group.convert({key: _whole(tensor) for key, tensor in group.inputs.items()})
+            self._converted[number] = {key: tensor.cpu() for key, tensor in outputs}
+        if (left := self._unread.pop(name, self._export.specs[name].size_bytes) - size) > 0:
+            self._unread[name] = left
+        return self._converted[number][name]
+
+    def _evict(self) -> None:
+        busy, kept = {self._group_of[name] for name in self._unread}, 0
+        for number in [each for each in reversed(self._converted) if each not in busy]:
+            kept += sum(tensor.nbytes for tensor in self._converted[number].values())
+            if kept > _IDLE_BYTES:
+                del self._converted[number]
+
+
+class DirectCheckpoint:
+    """The files of an export, readable at any offset. The tensors must not change while it is in use."""
+
+    def __init__(self, export: Export, reader: Reader, shard_bytes: int) -> None:
+        planned = plan_checkpoint(export, export.specs, shard_bytes)
+        self.layout = planned.layout
+        self._specs = export.specs
+        self._reader = reader
+        self._outputs = _Outputs(export)
+        self._contents = {**export.side_files, **planned.generated}
+        self._ends = [list(itertools.accumulate(each.size for each in file.regions)) for file in self.layout.files]
+
+    def read_into(self, number: int, offset: int, out: memoryview) -> None:
+        """Fill `out` with bytes of the layout's file `number`."""
+        file, ends = self.layout.files[number], self._ends[number]
+        while len(out):
+            index = bisect_right(ends, offset)
+            region, size = file.regions[index], min(len(out), ends[index] - offset)
+            if region.role is Role.TENSOR:
+                tensor, within = self._outputs.take(region.name, size), offset - (ends[index] - region.size)
+                copy_range(self._reader, region.name, tensor, self._specs[region.name], within, out[:size])
+            else:
+                out[:size] = self._contents[file.path][offset : offset + size]
+            offset, out = offset + size, out[size:]
+
+    def publish(
+        self,
+        channel: Channel,
+        *,
+        label: str,
+        version: int | None,
+        base: bool,
+        progress: Callable[[PublishProgress], None] | None,
+    ) -> PublishResult:
+        """Answer the daemon's reads until it has committed the version. Raises what `Client.publish` raises."""
+        channel.send(Publish(self.layout.encode(), label, version, base))
+        while True:
+            match channel.receive(Message):
+                case Read(buffer, file, offset, size):
+                    self.read_into(file, offset, channel.buffers[buffer][:size])
+                    channel.send(Filled(buffer))
+                case Progress(done) if progress is not None:
+                    progress(done)
+                case Done(result):
+                    return result

@@ -1,0 +1,190 @@
+"""Define the messages of the tensor socket, a unix socket beside the API's. One connection carries one publish.
+
+The daemon first sends one byte with the descriptor of a sealed memfd, which holds a few buffers of BATCH_BYTES. After
+that, each message is a 4-byte little-endian length and a MessagePack array. `Failed` may replace any answer.
+
+    always         Hello -> Welcome
+    one process    Publish -> (Read -> Filled | Progress)* -> Done
+    sharded        [Begin -> Granted]  Join -> Joined  Start  (Filled -> Freed)* -> Encoded
+                   [Seal -> Sealed]  [Commit -> Done]
+    other          Describe -> Described, or Await -> Done
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated, Final
+
+import msgspec
+
+from ....protocol.ids import Counter, Digest, Ordinal
+from ....protocol.sharding.records import Batch, Mode, SignedPart
+from ....protocol.wire.manifest import Label
+from ...client.schemas import Problem, PublishProgress, PublishResult
+
+REVISION: Final = b"\x01"
+"""The byte that comes with the descriptor."""
+
+LENGTH_BYTES: Final = 4
+MAX_MESSAGE_BYTES: Final = 2**31
+
+
+def socket_path(api_socket: Path) -> Path:
+    """Return the tensor socket's path."""
+    return api_socket.with_name(api_socket.name + ".shm")
+
+
+class Message(msgspec.Struct, frozen=True, array_like=True, tag=True):
+    """The base of all messages."""
+
+
+class Hello(Message, frozen=True):
+    """Names the stream. A sharded publish is abandoned after `timeout_s` without a message."""
+
+    stream: str
+    timeout_s: Annotated[float, msgspec.Meta(gt=0)] | None
+
+
+class Welcome(Message, frozen=True):
+    """Describes the node, and the layout root and number of parts of the latest version that it knows."""
+
+    node: bytes
+    is_head: bool
+    layout: bytes
+    parts: int
+
+
+class Failed(Message, frozen=True):
+    """Ends the publish."""
+
+    problem: Problem
+
+
+class Done(Message, frozen=True):
+    """The version is committed."""
+
+    result: PublishResult
+
+
+class Describe(Message, frozen=True):
+    """Asks for the latest version's tensors, which a trainer node has no slot for."""
+
+
+class Described(Message, frozen=True):
+    """The dtype and shape of each tensor, if they are known."""
+
+    tensors: dict[str, tuple[str, tuple[int, ...]]] | None
+
+
+class Await(Message, frozen=True):
+    """Asks whether the publish of this grant was committed, waiting up to `timeout_s` for its manifest."""
+
+    grant: bytes
+    timeout_s: float
+
+
+class Publish(Message, frozen=True):
+    """Publishes a checkpoint whose bytes this process supplies on request."""
+
+    layout: bytes
+    label: Label
+    version: Counter | None
+    base: bool
+
+
+class Read(Message, frozen=True):
+    """Asks for a range of a file at the start of a buffer."""
+
+    buffer: int
+    file: int
+    offset: int
+    size: int
+
+
+class Progress(Message, frozen=True):
+    """Reports how much is encoded."""
+
+    progress: PublishProgress
+
+
+class Filled(Message, frozen=True):
+    """A buffer holds the range that was asked for, or the rank's next batch."""
+
+    buffer: Ordinal
+
+
+class Freed(Message, frozen=True):
+    """A buffer can take another batch."""
+
+    buffer: int
+
+
+class Begin(Message, frozen=True):
+    """Asks the head to authorise these nodes."""
+
+    layout: bytes
+    label: Label
+    nodes: list[Digest]
+
+
+class Granted(Message, frozen=True):
+    """The signed grant and stream records."""
+
+    grant: bytes
+    records: list[bytes]
+    snapshot_due: bool
+
+
+class Join(Message, frozen=True):
+    """Announces the batches that this rank will send, in order."""
+
+    granted: Granted
+    layout: bytes
+    batches: list[Batch]
+
+
+class Joined(Message, frozen=True):
+    """How many of those bytes the node has in the parent version, and whether it has lost chunks that hosts need."""
+
+    known_bytes: int
+    lost_chunks: bool
+
+
+class Start(Message, frozen=True):
+    """Says which patches to make."""
+
+    mode: Mode
+
+
+class Encoded(Message, frozen=True):
+    """The rank's batches are encoded. The node's last rank to finish gets the number of chunks in each patch."""
+
+    counts: list[int] | None
+
+
+class Seal(Message, frozen=True):
+    """Gives the index of the node's first chunk in each patch."""
+
+    firsts: list[Ordinal]
+
+
+class Sealed(Message, frozen=True):
+    """The node's part is durable."""
+
+    part: SignedPart
+
+
+class Commit(Message, frozen=True):
+    """Asks the head to sign the version."""
+
+    parts: list[SignedPart]
+
+
+Request = Hello | Describe | Await | Publish | Filled | Begin | Join | Start | Seal | Commit
+Answer = Welcome | Failed | Done | Described | Read | Progress | Freed | Granted | Joined | Encoded | Sealed
+
+
+def frame(message: Message) -> bytes:
+    """Encode a message with its length."""
+    body = msgspec.msgpack.encode(message)
+    return len(body).to_bytes(LENGTH_BYTES, "little") + body

@@ -1,0 +1,38 @@
+"""Copy a byte range of a tensor into a buffer, in the checkpoint's dtype."""
+
+from __future__ import annotations
+
+from math import prod
+from typing import Any
+
+from ..arrays import FLOAT_BYTES, Cast, Raw, Reader, Spec
+from ..errors import BadTensorError
+
+
+def copy_range(reader: Reader, name: str, tensor: Any, spec: Spec, offset: int, out: memoryview) -> None:
+    """Fill `out` with the tensor's row-major bytes from `offset`, counted after the cast to `spec.dtype`.
+
+    Raises BadTensorError if the tensor is too short.
+    """
+    if isinstance(tensor, Raw):
+        out[:] = memoryview(tensor.data).cast("B")[offset : offset + len(out)]
+        return
+    first, skip = divmod(offset, spec.width_bytes)
+    elements = _elements(tensor, first, -(-(offset + len(out)) // spec.width_bytes))
+    for piece in reader.pieces(name, elements, Cast(spec.dtype if spec.dtype in FLOAT_BYTES else None)):
+        wanted, skip = piece[skip : skip + len(out)], 0
+        out[: len(wanted)] = wanted
+        out = out[len(wanted) :]
+    if len(out):
+        raise BadTensorError(f"tensor {name!r} has fewer bytes than {spec} takes")
+
+
+def _elements(tensor: Any, first: int, end: int) -> Any:
+    """Return a run of elements. Of a tensor that is not contiguous, only the rows that hold them are copied."""
+    if len(tensor.shape) < 2:
+        return tensor.reshape(-1)[first:end]
+    width = prod(tensor.shape[1:])
+    row, before = first // width, first // width * width
+    if end - before <= width:
+        return _elements(tensor[row], first - before, end - before)
+    return tensor[row : -(-end // width)].reshape(-1)[first - before : end - before]

@@ -1,0 +1,90 @@
+"""One process publishes through shared memory."""
+
+import asyncio
+import os
+
+import numpy as np
+import pytest
+from daemon.nodes import make_head
+from daemon.single import Single
+from msgspec.structs import replace
+
+from patchswarm import Client, Publisher
+from patchswarm.daemon.client.errors import ForbiddenError, NotPublisherError
+from patchswarm.daemon.service.tensors import server
+from patchswarm.daemon.trainer.arrays import Cast, Raw, Reader
+from patchswarm.daemon.trainer.export import export_tensors
+from patchswarm.daemon.trainer.transport.channel import Channel
+from patchswarm.daemon.trainer.transport.direct import DirectCheckpoint
+from patchswarm.daemon.trainer.transport.messages import socket_path
+
+
+def state():
+    rng = np.random.default_rng(0)
+    return {
+        "large": rng.standard_normal((2200, 1001), np.float32),
+        "permuted": rng.standard_normal((7, 50, 31), np.float32).transpose(2, 0, 1),
+        "strided": np.arange(3000)[::3],
+        "scalar": np.array(1.5, np.float32),
+        "empty": np.zeros((0, 4), np.float32),
+        "raw": Raw("BF16", (3,), b"abcdef"),
+    }
+
+
+def files(slot):
+    return {file.path: (slot.path / file.path).read_bytes() for file in slot.layout.files}
+
+
+async def test_nothing_is_staged_and_the_files_equal_staged_ones(head, root):
+    client, options = Client(head.config.local.socket), {"shard_bytes": 1 << 20, "piece_bytes": 100_000}
+    (root / "no-staging").touch()
+    direct = Publisher("direct", client=client, staging=root / "no-staging", **options)
+    await asyncio.to_thread(direct.publish, state(), dtype="float16")
+    socket_path(client.socket).unlink()  # as with a daemon of the first release
+    await asyncio.to_thread(Publisher("staged", client=client, **options).publish, state(), dtype="float16")
+
+    assert files(await head.committed("direct", 1)) == files(await head.committed("staged", 1))
+
+
+def test_a_range_may_begin_and_end_inside_an_element():
+    tensors = state()
+    del tensors["large"]
+    checkpoint = DirectCheckpoint(export_tensors(tensors, Cast("float16")), Reader(64), 1 << 30)
+    whole, pieces = (memoryview(bytearray(checkpoint.layout.size)) for _ in range(2))
+    checkpoint.read_into(0, 0, whole)
+    for at in reversed(range(0, len(pieces), 211)):
+        checkpoint.read_into(0, at, pieces[at : at + 211])
+
+    assert pieces == whole
+    assert tensors["permuted"].astype(np.float16).tobytes() in bytes(whole)
+
+
+async def test_a_trainer_that_fails_midway_leaves_no_version_and_can_retry_at_once(head, monkeypatch):
+    publisher, read_into = Publisher("s", client=Client(head.config.local.socket)), DirectCheckpoint.read_into
+
+    def failing(self, file, offset, out):
+        if offset >= 4 << 20:
+            raise MemoryError
+        read_into(self, file, offset, out)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(DirectCheckpoint, "read_into", failing)
+        with pytest.raises(MemoryError):
+            await asyncio.to_thread(publisher.publish, state())
+
+    assert await asyncio.to_thread(publisher.publish, state()) == 1
+
+
+async def test_only_the_head_publishes(member):
+    with pytest.raises(NotPublisherError, match="no publisher key"):
+        await asyncio.to_thread(Publisher("s", client=Client(member.config.local.socket)).publish, state())
+
+
+async def test_another_user_needs_the_right_to_publish(root, monkeypatch):
+    made = make_head(root / "head")
+    config = replace(made.config, local=replace(made.config.local, socket_rights=("read",)))
+    monkeypatch.setattr(server, "_user", lambda _: os.geteuid() + 1)
+    async with Single(made.home, config).running():
+        assert socket_path(config.local.socket).stat().st_mode == config.local.socket.stat().st_mode
+        with pytest.raises(ForbiddenError, match="socket_rights"):
+            await asyncio.to_thread(Channel, config.local.socket, "s", 60)
