@@ -83,7 +83,6 @@ SHELL = {
     "docs/mirror.md": {"pip": Read("the tests run in such an environment", _PACKAGING)},
     "docs/operations.md": {
         "sudo scripts/install  ": Read("needs systemd", _INSTALL),
-        "sudo scripts/install\n": Read("needs systemd", _INSTALL),
         "sudo sysctl": Read("changes the host's kernel"),
         "install -d": Run(),
         "patchswarm backup": Run(),
@@ -104,6 +103,7 @@ SHELL = {
     "docs/streams.md": {"patchswarm rollback": Run(), "patchswarm pin": Run(), "patchswarm stream": Run()},
     "docs/sparsity.md": {"patchswarm inspect": Run()},
     "docs/trainers.md": {"patchswarm watch": _WATCHED},
+    "docs/upgrading.md": {"sudo scripts/install": Read("needs systemd", _INSTALL)},
 }
 
 
