@@ -1,26 +1,33 @@
 """Describe the public interface of the importable patchswarm as JSON.
 
-`interface.json` is this program's output for commit b788435:
+`interfaces/` holds this program's output for each released commit. The files are frozen. To add a release, run:
 
-    PYTHONPATH=CHECKOUT/.tooling python -P tests/compat/interface.py > tests/compat/interface.json
+    PYTHONPATH=CHECKOUT/.tooling python -P tests/compat/interface.py > tests/compat/interfaces/COMMIT.json
 """
 
 import ast
+import asyncio
+import contextlib
 import enum
 import importlib
 import inspect
 import json
+import re
 import socket
 import subprocess
 import sys
 import tempfile
 import time
+import tomllib
+import typing
 from pathlib import Path
+from unittest import mock
 
 import click
 import msgspec
+from aiohttp import web
 
-NEEDS_VLLM = ".vllm_transfer"
+NEED_AN_ENGINE = (".vllm_transfer", ".vllm_worker", ".sglang_worker")
 
 
 def parameters(function):
@@ -56,24 +63,65 @@ def defined_names(body):
             yield from ((each.id, node) for each in node.targets if isinstance(each, ast.Name))
 
 
-def python_api():
-    root = Path(importlib.import_module("patchswarm.daemon").__file__).parents[1]
-    api = {}
-    for path in sorted(path for layer in ("daemon", "protocol", "storage") for path in (root / layer).rglob("*.py")):
-        name = ".".join(("patchswarm", *path.relative_to(root).with_suffix("").parts)).removesuffix(".__init__")
-        if name.endswith((NEEDS_VLLM, "__main__")):
+def package_root():
+    return Path(importlib.import_module("patchswarm.daemon").__file__).parents[1]
+
+
+def sources():
+    """Return the path of each module in the three layers, by module name."""
+    root = package_root()
+    paths = sorted(path for layer in ("daemon", "protocol", "storage") for path in (root / layer).rglob("*.py"))
+    return {
+        ".".join(("patchswarm", *path.relative_to(root).with_suffix("").parts)).removesuffix(".__init__"): path
+        for path in paths
+    }
+
+
+def public_names(name, path):
+    """Return the signature of each name that a module defines or lists in `__all__`, and of its classes' members."""
+    module = importlib.import_module(name)
+    names = {each: signature(getattr(module, each)) for each in vars(module).get("__all__", ())}
+    for top, node in defined_names(ast.parse(path.read_text()).body):
+        if top.startswith("_"):
             continue
-        module, names = importlib.import_module(name), {}
-        for top, node in defined_names(ast.parse(path.read_text()).body):
-            if top.startswith("_"):
-                continue
-            value = getattr(module, top)
-            names[top] = signature(value)
-            for member, _ in defined_names(node.body if isinstance(node, ast.ClassDef) else ()):
-                if not member.startswith("_") and hasattr(value, member):
-                    names[f"{top}.{member}"] = signature(getattr(value, member))
-        api[name] = names
+        value = getattr(module, top)
+        names[top] = signature(value)
+        for member, _ in defined_names(node.body if isinstance(node, ast.ClassDef) else ()):
+            if not member.startswith("_") and hasattr(value, member):
+                names[f"{top}.{member}"] = signature(getattr(value, member))
+    return names
+
+
+def python_api():
+    """Return the names of each importable path. Modules that import an engine are listed without names."""
+    api = {"patchswarm": public_names("patchswarm", package_root() / "__init__.py")}
+    for name, path in sources().items():
+        if "._" not in name:
+            api[name] = {} if name.endswith(NEED_AN_ENGINE) else public_names(name, path)
+    for path, alias in importlib.import_module("patchswarm._aliases").ALIASES.items():
+        name = f"patchswarm.{path}"
+        names = api.setdefault(name, {})
+        if path.startswith("integrations."):
+            for target in alias.modules:
+                names |= api[f"patchswarm.{target}"]
+        names |= {old: signature(getattr(importlib.import_module(name), old)) for old in alias.renamed}
     return api
+
+
+def entry_points():
+    project = tomllib.loads((package_root() / "pyproject.toml").read_text())["project"]
+    return {"console_scripts": project["scripts"], **project["entry-points"]}
+
+
+def spelled_names():
+    """Return the environment variables and HTTP headers that the source spells out, and the exit codes."""
+    text = "".join(path.read_text() for path in sources().values())
+    exits = importlib.import_module("patchswarm.daemon.errors").Exit
+    return {
+        "variables": sorted(set(re.findall(r'"(PATCHSWARM_[A-Z_]+)"', text))),
+        "headers": sorted(set(re.findall(r'"((?:X-Weight|X-Patchswarm|Patchswarm)-[A-Za-z-]+)"', text))),
+        "exit codes": [f"{each.name}={each.value}" for each in exits],
+    }
 
 
 def commands(command=None, name="patchswarm"):
@@ -87,10 +135,51 @@ def commands(command=None, name="patchswarm"):
     return found
 
 
+def struct_fields(*types):
+    """Return the encoded field names of these structs and of every struct inside them."""
+    found = {}
+    for kind in types:
+        if inspect.isclass(kind) and issubclass(kind, msgspec.Struct):
+            fields = msgspec.structs.fields(kind)
+            found[kind.__name__] = [field.encode_name for field in fields]
+            found |= struct_fields(*(field.type for field in fields))
+        else:
+            found |= struct_fields(*typing.get_args(kind))
+    return found
+
+
 def config_keys():
-    config = importlib.import_module("patchswarm.daemon.config")
-    sections = ("Config", "Node", "Storage", "Streams", "Stream", "Local", "Gateway", "Limits", "Mirror", "Log")
-    return {name: [field.encode_name for field in msgspec.structs.fields(getattr(config, name))] for name in sections}
+    return struct_fields(importlib.import_module("patchswarm.daemon.config").Config)
+
+
+def gateway_api():
+    """Start a gateway of each role and return their routes, their JSON fields and their error responses."""
+    server, status, constraint, group, errors = (
+        importlib.import_module(f"patchswarm.daemon.gateway.{name}")
+        for name in ("server", "status", "constraint", "group_lease", "errors")
+    )
+
+    async def routes(**settings):
+        with mock.patch.object(web, "AppRunner", wraps=web.AppRunner) as runner:
+            async with server.serve_gateway(server.GatewayConfig(listen=("127.0.0.1", 0), **settings)):
+                app = runner.call_args.args[0]
+                return sorted(f"{each.method} {each.resource.canonical}" for each in app.router.routes())
+
+    with tempfile.TemporaryDirectory(dir="/tmp") as folder, socket.socket() as no_engine:
+        no_engine.bind(("127.0.0.1", 0))
+        no_daemon, url = Path(folder) / "patchswarm.sock", f"http://127.0.0.1:{no_engine.getsockname()[1]}"
+        leader = routes(engine="sglang", engine_url=url, socket=no_daemon, stream="a", wait_on_update_calls=True)
+        found = {"leader": asyncio.run(leader)}
+        found["member"] = asyncio.run(routes(engine="none", socket=no_daemon, token="t" * 16))
+    return {
+        "gateway routes": found,
+        "gateway fields": struct_fields(status.Status, constraint.Constraint, group.Hold, group.Renewal, group.Held),
+        "gateway errors": {
+            name: [kind.status]
+            for name, kind in vars(errors).items()
+            if inspect.isclass(kind) and issubclass(kind, errors.GatewayError)
+        },
+    }
 
 
 def http_api():
@@ -140,7 +229,16 @@ def free_port():
 
 
 if __name__ == "__main__":
-    interface = {"commands": commands(), "config": config_keys(), **http_api(), "python": python_api()}
+    with contextlib.redirect_stdout(sys.stderr):
+        interface = {
+            "commands": commands(),
+            "config": config_keys(),
+            "entry points": entry_points(),
+            "names": spelled_names(),
+            **http_api(),
+            **gateway_api(),
+            "python": python_api(),
+        }
     sections = (
         f'"{section}": {{\n' + ",\n".join(f"{json.dumps(k)}: {json.dumps(v)}" for k, v in entries.items()) + "\n}"
         for section, entries in interface.items()

@@ -1,14 +1,18 @@
-"""A program written against the released commit keeps working: the interface may only grow."""
+"""A program written against a released commit keeps working: the interface may only grow."""
 
-import importlib
+import importlib.util
 import json
+import pkgutil
 from operator import attrgetter
 from pathlib import Path
 
 import pytest
 from compat import interface
 
-RELEASED = json.loads(Path(__file__).with_name("interface.json").read_text())
+RELEASES = {path.stem: json.loads(path.read_text()) for path in Path(__file__).with_name("interfaces").glob("*.json")}
+
+# Old import paths may warn; they must still work.
+pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
 
 
 def accepts_the_same_calls(old, new):
@@ -22,9 +26,21 @@ def accepts_the_same_calls(old, new):
     )
 
 
-def missing(released, current):
-    gone = [name for name in released if name not in current]
-    return gone + [(name, each) for name in released for each in released[name] if each not in current.get(name, ())]
+def released(section):
+    """Return a section's entries in all releases, as (commit, name, value)."""
+    entries = [(commit, *entry) for commit, each in RELEASES.items() for entry in each.get(section, {}).items()]
+    assert entries, section
+    return sorted(entries)
+
+
+def missing(section, current):
+    gone = [(commit, name) for commit, name, _ in released(section) if name not in current]
+    return gone + [
+        (commit, name, each)
+        for commit, name, members in released(section)
+        for each in members
+        if each not in current.get(name, ())
+    ]
 
 
 @pytest.mark.parametrize(
@@ -44,32 +60,59 @@ def test_the_signature_check_tells_additions_from_breaks(old, new, compatible):
     assert accepts_the_same_calls(old, new) is compatible
 
 
-@pytest.mark.parametrize("path", RELEASED["python"])
-def test_released_names_import_and_accept_the_same_calls(path):
-    module, broken = importlib.import_module(path), []
-    for name, old in RELEASED["python"][path].items():
+def breaks(path, names):
+    try:
+        if path.endswith(interface.NEED_AN_ENGINE) and importlib.util.find_spec(path):
+            return
+        module = importlib.import_module(path)
+    except ImportError as error:
+        yield f"{path} does not import: {error}"
+        return
+    for name, old in names.items():
         try:
             new = interface.signature(attrgetter(name)(module))
         except AttributeError:
-            broken.append(f"{name} is gone")
+            yield f"{path}.{name} is gone"
             continue
         if old is not None and (new is None or not accepts_the_same_calls(old, new)):
-            broken.append(f"{name}({old}) became ({new})")
-    assert not broken, broken
+            yield f"{path}.{name}({old}) became ({new})"
+
+
+def test_a_lost_module_name_or_parameter_is_reported():
+    assert not list(breaks("json", {"loads": "s"}))
+    assert len(list(breaks("json", {"no_such_name": None, "loads": "text"}))) == 2
+    assert len(list(breaks("patchswarm.no_such_module", {}))) == 1
+
+
+@pytest.mark.parametrize("commit", sorted(RELEASES))
+def test_released_names_import_and_accept_the_same_calls(commit):
+    broken = [each for path, names in RELEASES[commit]["python"].items() for each in breaks(path, names)]
+    assert not broken, "\n".join(broken)
 
 
 def test_released_commands_keep_their_flags_and_require_no_new_ones():
     current = interface.commands()
-    for command, flags in RELEASED["commands"].items():
+    for _, command, flags in released("commands"):
         assert {flag.rstrip("!") for flag in flags} <= {flag.rstrip("!") for flag in current[command]}, command
         assert {flag for flag in current[command] if flag.endswith("!")} <= set(flags), command
 
 
 def test_released_config_keys_remain():
-    assert missing(RELEASED["config"], interface.config_keys()) == []
+    assert missing("config", interface.config_keys()) == []
 
 
-def test_released_routes_fields_and_metrics_remain():
-    for section, current in interface.http_api().items():
-        assert RELEASED[section]
-        assert missing(RELEASED[section], current) == []
+def test_released_variables_headers_and_exit_codes_remain():
+    assert missing("names", interface.spelled_names()) == []
+
+
+def test_released_entry_points_remain_and_lead_to_the_same_functions():
+    current = interface.entry_points()
+    for _, group, targets in released("entry points"):
+        for name, target in targets.items():
+            assert pkgutil.resolve_name(target) is pkgutil.resolve_name(current[group][name])
+
+
+@pytest.mark.parametrize("describe", [interface.http_api, interface.gateway_api])
+def test_released_routes_fields_and_metrics_remain(describe):
+    for section, current in describe().items():
+        assert missing(section, current) == []
