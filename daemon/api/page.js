@@ -86,7 +86,7 @@ function assess(host) {
   const has = engine ? host.serving : host.committed;
   const group = has == null ? "no version" : `${engine ? "serving" : "committed"} v${has}`;
   const result = (rank, tone, state, label = group) => ({ ...host, engine, behind, rank, tone, state, group: label });
-  if (!host.online) return result(5, "soft", "departed", "departed");
+  if (!host.online) return result(5, "soft", "offline", "offline");
   if (host.problem) return result(0, "bad", host.problem, "with a problem");
   if (host.source === "pending") return result(2, "soft", "no report yet", "no report yet");
   if (behind === Infinity) return result(1, "wait", "no version yet");
@@ -111,7 +111,7 @@ function showSummary(fleet, status, hosts) {
       : fact("Hosts serving it", NONE, "soft", "no gateway reports"),
     share("Hosts that committed it", online, host => host.lag === 0, "files are complete"),
     fact("Lagging", lagging.length, problems ? "bad" : lagging.length ? "wait" : "", problems ? `${problems} with a problem` : ""),
-    fact("Departed", hosts.length - online.length, "", "stopped or unreachable"),
+    fact("Offline", hosts.length - online.length, "", "stopped or unreachable"),
   ]);
   document.title = `${fleet.stream} ${version(fleet.latest)} · patchswarm`;
 }

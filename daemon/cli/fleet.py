@@ -48,7 +48,7 @@ def _row(host: FleetHost) -> list[str]:
 
 def _state(host: FleetHost) -> str:
     if not host.online:
-        return "departed"
+        return "offline"
     if host.problem:
         return host.problem
     if host.source == "pending":
@@ -87,7 +87,7 @@ def wait(
 ) -> None:
     """Wait until enough hosts have committed or serve a version.
 
-    Departed hosts do not count, and an empty fleet never succeeds. A timeout names the stragglers.
+    Offline hosts do not count, and an empty fleet never succeeds. A timeout names the stragglers.
     """
     from ..client.errors import BarrierTimeoutError
 

@@ -12,7 +12,7 @@ from ..client.fleet import FleetStatus
 
 
 class FleetCollector(Collector):
-    """Collects the streams that `fleets()` returns. Departed hosts are counted but have no series of their own."""
+    """Collects the streams that `fleets()` returns. Offline hosts are counted but have no series of their own."""
 
     def __init__(self, fleets: Callable[[], Iterable[FleetStatus]]) -> None:
         self._fleets = fleets
@@ -20,7 +20,7 @@ class FleetCollector(Collector):
     def collect(self) -> Iterable[Metric]:
         """Return the current values."""
         labels = ("host", "node", "site")
-        counts = _gauge("hosts", "Rollout hosts: online, departed, and committed or serving at the latest", "state")
+        counts = _gauge("hosts", "Rollout hosts: online, offline (departed), committed or serving the latest", "state")
         committed = _gauge("committed_version", "Version that a host has committed", *labels)
         serving = _gauge("serving_version", "Oldest version that a host's engines serve", *labels)
         contact = _gauge("last_contact_seconds", "Time since the last contact with a host", *labels)

@@ -48,7 +48,7 @@ async def publish(head, root, step):
 
 
 def fleet_of(count):
-    """Return a fleet at version 42 in which some hosts lag, fail or have departed."""
+    """Return a fleet at version 42 in which some hosts lag, fail or are offline."""
     rng, sites = random.Random(1), ["ap-south/c", "eu-north/a", "eu-west/b", "us-east/a", "us-west/d"]
     common = {"source": "report", "epoch": 1, "last_contact_s": 2.4}
     head = {"name": "trainer-0", "node": "0" * 64, "site": sites[3], "role": "publisher", "online": True}
