@@ -1,0 +1,36 @@
+"""The generated reference pages match the code."""
+
+import re
+
+import pytest
+import reference_pages
+
+from patchswarm.daemon.config.schema import Config, render
+from patchswarm.daemon.home import Home
+
+from .markdown import ROOT
+
+PAGES = reference_pages.pages()
+
+
+@pytest.mark.parametrize("name", PAGES)
+def test_the_page_is_up_to_date(name):
+    written = (reference_pages.FOLDER / name).read_text(encoding="utf-8")
+    assert written == PAGES[name], f"docs/reference/{name} is out of date; run scripts/write_reference"
+
+
+def test_the_documented_defaults_parse_to_the_real_ones():
+    lines = []
+    for line in PAGES["configuration.md"].splitlines():
+        if section := re.fullmatch(r"## `(\[.+\])`", line):
+            lines.append(section[1])
+        elif row := re.match(r"\| `(\w+)` \| .+? \| `(.+?)` \|", line):
+            lines.append(f"{row[1]} = {row[2]}")
+    home = Home(ROOT)
+    assert Config.parse("\n".join(lines), home) == Config.parse("[stream.NAME]", home)
+
+
+def test_every_key_of_a_new_configuration_file_is_documented():
+    keys = re.findall(r"^# (\w+) = ", render({}), re.MULTILINE)
+    assert keys
+    assert re.findall(r"^\| `(\w+)` \|", PAGES["configuration.md"], re.MULTILINE) == keys
