@@ -28,8 +28,7 @@ from ...protocol.chain.snapshot_policy import Anchor, due_anchors, due_renewals,
 from ...protocol.errors import ProtocolError
 from ...protocol.ids import short
 from ...protocol.wire.encryption import INDEX_ENTRY, ChunkSealer
-from ...protocol.wire.manifest import Header, Opening, OpeningPart, Route, Subject, Transition, TransitionPart
-from ...protocol.wire.messages import ObjectKind
+from ...protocol.wire.manifest import Opening, OpeningPart, Route, Transition, TransitionPart
 from ...storage.checkpoint.base import BaseSource
 from ...storage.errors import BaseDiffersError, SlotGoneError, StorageError
 from ...storage.files import Files
@@ -41,8 +40,9 @@ from ..config.schema import Stream
 from ..replica.patch_reader import read_digests, read_layout
 from ..replica.replica import Replica
 from ..runtime.threads import finish
+from ._announcement import Announcer
 from .chunk_sizing import plan_sizes
-from .context import PublishContext, Signed, signed
+from .context import PublishContext
 from .lost_metadata import LostMetadata
 
 _log: Final = structlog.get_logger(__name__)
@@ -84,7 +84,7 @@ class Snapshots:
     ) -> None:
         self._replica = replica
         self._desk = desk
-        self._key = key
+        self._announcer = Announcer(desk, key)
         self._options = options
         self._is_busy = is_busy
         self._reserve = reserve
@@ -213,13 +213,8 @@ class Snapshots:
         record = msgspec.structs.replace(
             base, epoch=current.epoch, version=current.version, attempt=secrets.token_bytes(16)
         )
-        self._desk.announce(self._announcement(record))
+        self._announcer.announce(record)
         _log.info("base renewed", stream=base.stream, base=short(base.target), version=current.version)
-
-    def _announcement(self, transition: Transition) -> list[Signed]:
-        record = signed(ObjectKind.TRANSITION, transition, self._key)
-        header = Header(Subject.TRANSITION, transition.stream, transition.epoch, transition.version, record[1])
-        return [signed(ObjectKind.HEADER, header, self._key), record]
 
     async def _make(self, anchor: Anchor, target: Slot, into: Transition | None = None) -> None:
         view, stream = self._desk.fleet.view, self._replica.stream
@@ -267,8 +262,7 @@ class Snapshots:
         if bytes(found.digests) != digests:
             await asyncio.to_thread(self._discard, [made.name for made in found.chunks])
             raise StorageError(f"{target.path} has a corrupt block and must be repaired first")
-        objects = await asyncio.to_thread(self._sign, anchor, target, into, opening, found)
-        self._desk.announce(objects)
+        self._announcer.announce(await asyncio.to_thread(self._describe, anchor, target, into, opening, found))
         _log.info(
             "snapshot created",
             stream=target.stream,
@@ -348,9 +342,9 @@ class Snapshots:
         for name in names:
             self._desk.store.remove(name)
 
-    def _sign(
+    def _describe(
         self, anchor: Anchor, target: Slot, into: Transition, opening: Opening, found: DiffResult
-    ) -> list[Signed]:
+    ) -> Transition:
         desk = self._desk
         desk.store.sync(made.name for made in found.chunks)
         index = desk.keep_blob(b"".join(INDEX_ENTRY.pack(made.name, made.size) for made in found.chunks))
@@ -359,7 +353,7 @@ class Snapshots:
         part = TransitionPart(
             desk.fleet.node, opening.parts[0].key, 0, len(found.chunks), size, lists.layout, lists.digests, index
         )
-        transition = Transition(
+        return Transition(
             target.stream,
             target.epoch,
             target.version,
@@ -370,7 +364,6 @@ class Snapshots:
             (part,),
             into.checksums,
         )
-        return self._announcement(transition)
 
 
 def base_setting(manifest: bytes) -> str:

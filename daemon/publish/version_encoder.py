@@ -23,17 +23,14 @@ from ...protocol.scheduler.relay_assignment import build_roster, chunks_for, new
 from ...protocol.wire.encryption import INDEX_ENTRY, ChunkSealer
 from ...protocol.wire.manifest import (
     BlobRef,
-    Header,
     Manifest,
     ManifestPart,
     Opening,
     OpeningPart,
     Route,
-    Subject,
     Transition,
     TransitionPart,
 )
-from ...protocol.wire.messages import ObjectKind
 from ...storage.checkpoint.mapped_files import MappedFiles
 from ...storage.checkpoint.match_keys import with_match_keys
 from ...storage.checkpoint.reader import Source
@@ -43,7 +40,6 @@ from ...storage.errors import (
     NotACheckpointError,
     SlotDamagedError,
     SlotsBusyError,
-    StorageError,
 )
 from ...storage.patch.diagnosis import explain_large_patch
 from ...storage.patch.encoder import DiffResult, PatchEncoder, batch_bytes
@@ -55,8 +51,9 @@ from ...storage.verify import block_digests
 from ..replica.patch_reader import read_digests
 from ..replica.replica import Replica
 from ..runtime.threads import finish, hand_over, owned
+from ._announcement import Announcer
 from .chunk_sizing import MAX_SNAPSHOT_BYTES, MIN_CHUNK_BYTES, plan_sizes
-from .context import PublishContext, Signed, signed
+from .context import PublishContext, Signed
 from .index_pages import IndexPages
 
 _log: Final = structlog.get_logger(__name__)
@@ -121,6 +118,7 @@ class VersionEncoder:
         self._draft = draft
         self._replica = replica
         self._key = key
+        self._announcer = Announcer(desk, key)
         self._progress = progress
         self._make_way = make_way
         self._size = draft.source.layout.size
@@ -207,9 +205,9 @@ class VersionEncoder:
         draft = self._draft
         parent, building = await self._begin(draft.parent)
         try:
-            opening, announcement = self._opening()
+            opening = self._opening()
             if self._draft.streamed:
-                self._announce(announcement)
+                self._announce(opening)
             pages = IndexPages(opening, self._key, self._desk.fleet, streamed=self._draft.streamed)
             loop = asyncio.get_running_loop()
             sealer = ChunkSealer(opening, 0)
@@ -238,7 +236,7 @@ class VersionEncoder:
                 finally:
                     pages.close()
             if not self._draft.streamed:
-                self._announce(announcement)
+                self._announce(opening)
             pages.flush()
             if draft.parent is not None:
                 self._warnings = await asyncio.to_thread(
@@ -274,12 +272,11 @@ class VersionEncoder:
                     await finish(asyncio.to_thread(self._replica.withdraw, source))
                 raise
 
-    def _opening(self) -> tuple[Opening, list[Signed]]:
-        """The opening, and what announces it."""
+    def _opening(self) -> Opening:
         draft, node = self._draft, self._desk.fleet.node
         nodes = self._desk.fleet.swarm.presence.assignable(draft.stream)
         assert self._layout is not None
-        opening = Opening(
+        return Opening(
             draft.stream,
             draft.epoch,
             draft.version,
@@ -294,11 +291,9 @@ class VersionEncoder:
                 newcomers(nodes, draft.stream, node) if draft.parent is not None else frozenset(),
             ),
         )
-        body = signed(ObjectKind.OPENING, opening, self._key)
-        return opening, [self._header(Subject.OPENING, body), body]
 
-    def _announce(self, opening: list[Signed]) -> None:
-        self._desk.announce(opening)
+    def _announce(self, opening: Opening) -> None:
+        self._announcer.announce(opening)
         draft = self._draft
         _log.info("announced", stream=draft.stream, version=draft.version, attempt=short(draft.attempt))
 
@@ -345,47 +340,25 @@ class VersionEncoder:
         """Commit, then announce: from here on the version exists."""
         began = time.perf_counter()
         draft = self._draft
+
+        def persist(objects: list[Signed]) -> Slot:
+            self._desk.catalog.put_objects(objects)
+            return building.commit(draft.epoch, draft.version, transition.target, draft.label, proven=True)
+
         try:
-            slot, transition, objects = await asyncio.to_thread(
-                self._commit, building, found, register_only=register_only
-            )
+            manifest, transition = await asyncio.to_thread(self._describe, found, register_only=register_only)
+            slot = await self._announcer.commit(manifest, [transition], persist)
         except Exception:
+            await asyncio.to_thread(building.abort)
             await self._give_up()
             raise
-        for kind, _, data in objects:
-            self._desk.fleet.publish(kind, data)
         self._replica.committed(slot)
         self._replica.make_twin_of((transition,))
         self._seconds["commit"] = time.perf_counter() - began
-        _log.info("published", stream=draft.stream, version=draft.version, manifest=short(slot.manifest))
         return slot, transition
 
-    def _commit(
-        self, building: SlotWriter, found: DiffResult, *, register_only: bool
-    ) -> tuple[Slot, Transition, list[Signed]]:
-        """Sign, make durable, commit. In one thread from end to end: no cancellation comes between these."""
-        draft = self._draft
-        objects: list[Signed] = []
-        try:
-            manifest, transition, objects = self._sign(found, register_only=register_only)
-            self._desk.catalog.put_objects(objects)
-            slot = building.commit(draft.epoch, draft.version, manifest, draft.label, proven=True)
-        except BaseException:
-            self._take_back(objects)
-            building.abort()
-            raise
-        return slot, transition, objects
-
-    def _take_back(self, objects: list[Signed]) -> None:
-        """Not announced yet: a restart must not find a version that its publisher was told has failed."""
-        try:
-            self._desk.catalog.forget([name for _, name, _ in objects], durable=True)
-        except StorageError as error:
-            _log.error(
-                "cannot remove a failed version from the catalog", version=self._draft.version, reason=str(error)
-            )
-
-    def _sign(self, found: DiffResult, *, register_only: bool) -> tuple[bytes, Transition, list[Signed]]:
+    def _describe(self, found: DiffResult, *, register_only: bool) -> tuple[Manifest, Transition]:
+        """Make the chunks and metadata blobs durable, and return the version's manifest and patch record."""
         draft, desk = self._draft, self._desk
         assert self._layout is not None
         desk.store.sync(made.name for made in found.chunks)
@@ -401,21 +374,11 @@ class VersionEncoder:
             digests,
             index,
         )
-        manifest = signed(
-            ObjectKind.MANIFEST,
-            Manifest(
-                draft.stream,
-                draft.epoch,
-                draft.version,
-                self._head,
-                draft.attempt,
-                draft.label,
-                self._size,
-                (ManifestPart(self._layout.root, digests.root),),
-            ),
-            self._key,
+        roots = (ManifestPart(self._layout.root, digests.root),)
+        manifest = Manifest(
+            draft.stream, draft.epoch, draft.version, self._head, draft.attempt, draft.label, self._size, roots
         )
-        target = manifest[1]
+        target = self._announcer.digest(manifest)
         if register_only:
             kind, source = Route.BASE, target
         elif draft.parent is None:
@@ -423,16 +386,9 @@ class VersionEncoder:
         else:
             kind, source = Route.STEP, draft.parent.manifest
         checksums = digest(found.checks) if found.checks else b""
-        transition = Transition(
+        return manifest, Transition(
             draft.stream, draft.epoch, draft.version, kind, source, target, draft.attempt, (part,), checksums
         )
-        record = signed(ObjectKind.TRANSITION, transition, self._key)
-        headers = [self._header(Subject.MANIFEST, manifest), self._header(Subject.TRANSITION, record)]
-        return target, transition, [*headers, manifest, record]
-
-    def _header(self, subject: Subject, body: Signed) -> Signed:
-        header = Header(subject, self._draft.stream, self._draft.epoch, self._draft.version, body[1])
-        return signed(ObjectKind.HEADER, header, self._key)
 
     def _result(self, slot: Slot, transition: Transition, found: DiffResult) -> Published:
         return Published(

@@ -11,9 +11,7 @@ import contextlib
 import secrets
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Final
-
-import structlog
+from functools import partial
 
 from ...protocol.chain.snapshot_policy import due_anchors
 from ...protocol.errors import MessageError
@@ -27,29 +25,25 @@ from ...protocol.wire.encryption import index_entries
 from ...protocol.wire.layout import Layout
 from ...protocol.wire.manifest import (
     BlobRef,
-    Header,
     Manifest,
     ManifestPart,
     Opening,
     OpeningPart,
     RosterSite,
     Route,
-    Subject,
     Transition,
     TransitionPart,
 )
-from ...protocol.wire.messages import ObjectKind
 from ...protocol.wire.serialization import unpack_as
 from ...protocol.wire.signatures import peek, sign, verify
 from ...storage.catalog.database import Mark
 from ...storage.errors import StorageError
 from ...storage.shares.batches import BatchLayout
 from ..errors import RefusedError
-from ..publish.context import PublishContext, Signed, signed
+from ..publish._announcement import Announcer
+from ..publish.context import PublishContext, Signed
 from ..publish.publisher import Reservation
 from ..runtime.threads import finish
-
-_log: Final = structlog.get_logger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,6 +66,7 @@ class Assembly:
         self._fleet = context.fleet
         self._gossip = context.fleet.swarm.gossip
         self._reserved = reserved
+        self._announcer = Announcer(context, reserved.key)
         self._label = label
         self._layout = layout
         self._nodes = tuple(nodes)
@@ -145,21 +140,13 @@ class Assembly:
         return build_roster(nodes, head, chunks, newcomers(nodes, stream, head) if incremental else frozenset())
 
     async def _commit(self, reports: Sequence[PartReport]) -> Assembled:
-        objects: list[Signed] = []
         try:
             manifest, patches = await asyncio.to_thread(self._describe, reports)
-            objects = self._announcement(ObjectKind.OPENING, self._opening(patches[0]))
-            objects += self._announcement(ObjectKind.MANIFEST, manifest)
-            for patch in patches:
-                objects += self._announcement(ObjectKind.TRANSITION, patch)
-            await asyncio.to_thread(self._persist, objects, patches[0].target)
+            persist = partial(self._persist, patches[0].target)
+            await self._announcer.commit(manifest, patches, persist, opening=self._opening(patches[0]))
         except Exception:
-            await asyncio.to_thread(self._discard, objects)
+            await asyncio.to_thread(self._discard)
             raise
-        for kind, _, data in objects:
-            self._fleet.publish(kind, data)
-        name = short(patches[0].target)
-        _log.info("published", stream=manifest.stream, version=manifest.version, manifest=name, parts=len(reports))
         elements, changed = sum(each.elements for each in reports), sum(each.changed for each in reports)
         return Assembled(manifest, patches[0], elements, changed)
 
@@ -174,7 +161,7 @@ class Assembly:
         roots = tuple(ManifestPart(layout.root, digests.root) for layout, digests in metadata)
         version = grant.stream, grant.epoch, grant.version
         manifest = Manifest(*version, self._latest, grant.attempt, self._label, self._layout.size, roots)
-        _, target, _ = signed(ObjectKind.MANIFEST, manifest, self._reserved.key)
+        target = self._announcer.digest(manifest)
         patches = []
         for number, (attempt, source) in enumerate(grant.patches(mode)):
             parts, first = [], 0
@@ -206,19 +193,12 @@ class Assembly:
         version = patch.stream, patch.epoch, patch.version
         return Opening(*version, patch.source, patch.attempt, self._layout.size, parts, roster)
 
-    def _announcement(self, kind: ObjectKind, value: Opening | Manifest | Transition) -> list[Signed]:
-        body = signed(kind, value, self._reserved.key)
-        header = Header(Subject[kind.name], value.stream, value.epoch, value.version, body[1])
-        return [signed(ObjectKind.HEADER, header, self._reserved.key), body]
-
-    def _persist(self, objects: list[Signed], manifest: bytes) -> None:
+    def _persist(self, manifest: bytes, objects: list[Signed]) -> None:
         self._context.store.sync(self._stored)
         grant = self.grant
         self._context.commit_without_slot(grant.stream, Mark(grant.epoch, grant.version, manifest), objects)
 
-    def _discard(self, objects: list[Signed]) -> None:
-        """Keep a restart from finding a version whose publish was reported as failed."""
+    def _discard(self) -> None:
         with contextlib.suppress(StorageError, OSError):  # the caller reports the first error
-            self._context.catalog.forget([name for _, name, _ in objects], durable=True)
             for name in self._stored:
                 self._context.store.remove(name)

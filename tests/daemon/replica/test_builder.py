@@ -80,7 +80,7 @@ async def test_what_comes_to_nothing_is_undone(head, member, root, almost, monke
         raise NoSpaceError("no room for the signature")
 
     with monkeypatch.context() as patched:
-        patched.setattr(VersionEncoder, "_sign", no_room)
+        patched.setattr(VersionEncoder, "_describe", no_room)
         publishing = asyncio.create_task(head.publish(STREAM, write_tree(root / "trainer" / "2", model(1, 1))))
         await applied(member)
         almost.set()
