@@ -13,13 +13,9 @@ from pathlib import Path
 from typing import Final
 
 import msgspec
-import numpy as np
 import xxhash
 
-from ...protocol.codec.chunk import RecordChanges
-from ...protocol.codec.record import Segment
-from ...protocol.codec.ulp import order_of
-from ...protocol.dtypes import Kind
+from .._undo_record import Undo
 from ..checkpoint.mapped_files import Bytes
 from ..files import Files, named, write_file
 from ..memory_map import map_array
@@ -37,27 +33,6 @@ class State(msgspec.Struct, frozen=True):
     checksums: dict[str, bytes] = {}
     chunks: list[bytes] = []
     """The chunks that this node stored for it."""
-
-
-class Undo(msgspec.Struct, frozen=True, array_like=True):
-    """The values that a record overwrites in (offset, size) ranges of a batch. Without `positions`, all their bytes."""
-
-    kind: Kind
-    ranges: list[tuple[int, int]]
-    positions: bytes | None
-    values: bytes
-
-    def restore(self, batch: Bytes) -> None:
-        """Write the values back."""
-        if self.positions is None:
-            values = np.frombuffer(self.values, np.uint8)
-            for at, size in self.ranges:
-                batch[at : at + size], values = values[:size], values[size:]
-            return
-        segments = tuple(Segment(0, at, size) for at, size in self.ranges)
-        old = np.frombuffer(self.values, order_of(self.kind).dtype)
-        changes = RecordChanges(self.kind, segments, np.frombuffer(self.positions, np.uint32), None, old)
-        changes.apply(lambda _, at, size: batch[at : at + size])
 
 
 def checksum(data: Bytes | bytes) -> bytes:

@@ -13,15 +13,17 @@ from typing import Final
 
 import numpy as np
 
-from ...protocol.codec.chunk import ChunkBuilder, CodecOptions, EncodedChunk, RecordChanges, Span, decode_records
+from ...protocol.codec.chunk import ChunkBuilder, CodecOptions, EncodedChunk, Span, decode_records
+from ...protocol.codec.record import Segment
 from ...protocol.dtypes import BITS
 from ...protocol.sharding.block_hashes import PartialHashes
 from ...protocol.sharding.records import Mode
 from ...protocol.wire.layout import Layout, match_regions
+from .._undo_record import undo_of_record
 from ..checkpoint.mapped_files import Bytes
 from ..errors import StorageError
 from ..patch.sources import Parent, ParentVerifier
-from .baseline import Baseline, Undo, checksum
+from .baseline import Baseline, checksum
 from .batches import BatchLayout, PlacedBatch
 from .spool import Spool
 
@@ -165,17 +167,14 @@ class ShareEncoder:
             at = batch.locate(region, offset, size)
             return target[at : at + size]
 
+        def place(segment: Segment) -> tuple[int, int]:
+            return batch.locate(*segment), segment.size
+
         records = [record for chunk in chunks for record in decode_records(chunk.data, resolve, write=not undoable)]
         if undoable and records:
-            self._baseline.log(batch.key, batch.size, [_undo(record, batch, target) for record in records])
+            undos = [undo for record in records for undo in undo_of_record(record, place, resolve)]
+            self._baseline.log(batch.key, batch.size, undos)
             for record in records:
                 record.apply(resolve)
         if not np.array_equal(target.view(np.uint64), new.view(np.uint64)):
             raise StorageError("a chunk does not decode to the tensors that it was made from")
-
-
-def _undo(record: RecordChanges, batch: PlacedBatch, old: Bytes) -> Undo:
-    ranges = [(batch.locate(*segment), segment.size) for segment in record.segments]
-    if record.positions is None or record.old is None:
-        return Undo(record.kind, ranges, None, b"".join(old[at : at + size].data for at, size in ranges))
-    return Undo(record.kind, ranges, record.positions.tobytes(), record.old.tobytes())

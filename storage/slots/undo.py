@@ -10,6 +10,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Sequence
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -18,8 +19,8 @@ import numpy as np
 
 from ...protocol.codec.changes import RecordChanges
 from ...protocol.codec.record import Segment
-from ...protocol.dtypes import Kind, width_bytes
 from ...protocol.wire.layout import BLOCK_BYTES, Layout
+from .._undo_record import Undo, undo_of_record, undo_of_segment
 from ..checkpoint.mapped_files import Bytes, MappedFiles
 from ..errors import SlotStateError
 from ..files import Files, exists, make_folders, remove_file
@@ -32,15 +33,6 @@ _MODEL_SHARE: Final = 20
 _OLD_VALUES: Final = b"V"
 _CONTINUED: Final = b"C"
 _REPLACED: Final = -1
-
-
-class _OldValues(msgspec.Struct, array_like=True):
-    """Values at `positions`, or everywhere, in `ranges`: (file number before the update, offset, size)."""
-
-    kind: Kind
-    ranges: list[tuple[int, int, int]]
-    positions: memoryview | None
-    values: memoryview
 
 
 class UndoLog:
@@ -59,18 +51,13 @@ class UndoLog:
 
     def save(self, record: RecordChanges, mapped: MappedFiles) -> None:
         """Save the values that `record` is about to overwrite. Raises NoSpaceError."""
-        if record.positions is None or record.old is None or record.changed > BLOCK_BYTES:
-            for segment in record.segments:
-                self.save_range(segment, mapped)
-        else:
-            ranges = [self._range(segment, mapped) for segment in record.segments]
-            self._append(_OldValues(record.kind, ranges, record.positions.data, record.old.data))
+        for old in undo_of_record(record, partial(self._range, mapped), mapped.resolve):
+            self._append(old)
 
-    def save_range(self, segment: Segment, mapped: MappedFiles) -> None:
+    def save_range(self, mapped: MappedFiles, segment: Segment) -> None:
         """Save every byte of a range. Raises NoSpaceError."""
-        for at in range(0, segment.size, BLOCK_BYTES):
-            part = Segment(segment.region, segment.offset + at, min(BLOCK_BYTES, segment.size - at))
-            self._append(_OldValues(Kind.BYTES, [self._range(part, mapped)], None, mapped.resolve(*part).data))
+        for old in undo_of_segment(segment, partial(self._range, mapped), mapped.resolve):
+            self._append(old)
 
     def back_up(self, paths: Sequence[str]) -> None:
         """Move the original files among `paths` out of the way of a new layout."""
@@ -87,11 +74,11 @@ class UndoLog:
         if self._overflow is not None:
             self._overflow.remove()
 
-    def _range(self, segment: Segment, mapped: MappedFiles) -> tuple[int, int, int]:
+    def _range(self, mapped: MappedFiles, segment: Segment) -> tuple[int, int, int]:
         file, offset = mapped.table.place(*segment)
         return self._originals.get(mapped.layout.files[file].path, _REPLACED), offset, segment.size
 
-    def _append(self, old: _OldValues) -> None:
+    def _append(self, old: Undo) -> None:
         if all(file == _REPLACED for file, _, _ in old.ranges):
             return
         data = _OLD_VALUES + msgspec.msgpack.encode(old)
@@ -165,11 +152,7 @@ def _undo_in_block(record: RecordChanges, file: int, offset: int, block: Bytes) 
 
 
 def _decode(undo_data: bytes) -> RecordChanges:
-    """Return the changes that restore saved values. Their segments name files instead of regions."""
-    old = msgspec.msgpack.decode(undo_data[1:], type=_OldValues)
-    positions = None if old.positions is None else np.frombuffer(old.positions, np.uint32).copy()
-    values = np.frombuffer(old.values, f"u{width_bytes(old.kind)}").copy()
-    return RecordChanges(old.kind, tuple(map(Segment._make, old.ranges)), positions, None, values)
+    return msgspec.msgpack.decode(undo_data[1:], type=Undo).changes()
 
 
 def roll_back(mapped: MappedFiles, files: Files) -> None:
