@@ -3,12 +3,16 @@
 An alias is a module that forwards attribute reads and writes to the modules that hold the code. If a real module or
 package has the alias's path, it loads as usual and forwards only the names that it lacks.
 
+Using an alias gives a DeprecationWarning, unless its path is in `DOCUMENTED`. The mechanism comes first in this file,
+and the tables last.
+
 Every `import patchswarm.*` runs this file, health probes included, so it imports only the standard library.
 """
 
 from __future__ import annotations
 
 import sys
+import warnings
 from collections.abc import Iterator, Sequence
 from importlib import import_module
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
@@ -16,6 +20,7 @@ from types import CodeType, ModuleType
 from typing import Any, Final, NamedTuple
 
 _PREFIX: Final = "patchswarm."
+_IMPORT_SYSTEM: Final = (__name__, "importlib", "importlib._bootstrap", "importlib._bootstrap_external")
 
 
 class Alias(NamedTuple):
@@ -29,6 +34,140 @@ def _to(*modules: str, **renamed: str) -> Alias:
     return Alias(modules, renamed)
 
 
+def _targets(path: str) -> Iterator[ModuleType]:
+    return (import_module(_PREFIX + each) for each in ALIASES[path.removeprefix(_PREFIX)].modules)
+
+
+def _locate(alias: ModuleType, name: str) -> tuple[ModuleType, str] | None:
+    """Return the module that holds `name` and the name it has there. Submodules of the alias are not forwarded."""
+    path = alias.__name__
+    if name.startswith("__") or PathFinder.find_spec(f"{path}.{name}", vars(alias).get("__path__", [])):
+        return None
+    current = ALIASES[path.removeprefix(_PREFIX)].renamed.get(name, name)
+    return next(((module, current) for module in _targets(path) if current in vars(module)), None)
+
+
+def _is_deprecated(path: str) -> bool:
+    return path.removeprefix(_PREFIX) not in DOCUMENTED
+
+
+def _warn(old: str, new: str) -> None:
+    """Warn at the nearest line outside the import system, which no fixed `stacklevel` finds."""
+    frame = sys._getframe()  # noqa: SLF001
+    while frame.f_back and frame.f_globals.get("__name__") in _IMPORT_SYSTEM:
+        frame = frame.f_back
+    scope = frame.f_globals
+    warnings.warn_explicit(
+        f"{old} is deprecated: it is now {new}. Only the names in patchswarm and patchswarm.integrations are public.",
+        DeprecationWarning,
+        frame.f_code.co_filename,
+        frame.f_lineno,
+        scope.get("__name__", "<string>"),
+        scope.setdefault("__warningregistry__", {}),
+    )
+
+
+class _AliasModule(ModuleType):
+    def __getattr__(self, name: str) -> Any:
+        if name == "__all__":
+            return [each for each in dir(self) if not each.startswith("_")]
+        if found := _locate(self, name):
+            module, current = found
+            # An old path has warned when it was imported. A path that still exists has not.
+            if (current != name or "__file__" in vars(self)) and _is_deprecated(self.__name__):
+                _warn(f"{self.__name__}.{name}", f"{module.__name__}.{current}")
+            return getattr(module, current)
+        raise AttributeError(f"module {self.__name__!r} has no attribute {name!r}")
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        # A patch applied through an old path must reach the code that uses the name.
+        module, name = self._holder(name)
+        vars(module)[name] = value
+
+    def __delattr__(self, name: str) -> None:
+        module, current = self._holder(name)
+        ModuleType.__delattr__(module, current)
+        # unittest.mock undoes a patch by deleting the name and then setting it again.
+        vars(self).setdefault("__deleted__", {})[name] = module, current
+
+    def _holder(self, name: str) -> tuple[ModuleType, str]:
+        if name in vars(self):
+            return self, name
+        return vars(self).get("__deleted__", {}).get(name) or _locate(self, name) or (self, name)
+
+    def __dir__(self) -> list[str]:
+        renamed = ALIASES[self.__name__.removeprefix(_PREFIX)].renamed
+        return sorted({*vars(self), *renamed, *(name for module in _targets(self.__name__) for name in vars(module))})
+
+
+class _AliasLoader(SourceFileLoader):
+    """Loads an alias. Its `path` is empty unless a real module has the same name."""
+
+    def create_module(self, spec: ModuleSpec) -> ModuleType:
+        return _AliasModule(spec.name)
+
+    def get_code(self, fullname: str) -> CodeType | None:
+        if self.path:
+            return super().get_code(fullname)
+        # `python -m OLD.PATH` asks for the code, and runs it as `__main__`.
+        target = _PREFIX + ALIASES[fullname.removeprefix(_PREFIX)].modules[0]
+        return compile(f"import runpy; runpy.run_module({target!r}, run_name='__main__')", fullname, "exec")
+
+    def exec_module(self, module: ModuleType) -> None:
+        if self.path:
+            super().exec_module(module)
+            return
+        targets = [each.__name__ for each in _targets(self.name)]  # some hooks register themselves on import
+        if targets and _is_deprecated(self.name):
+            _warn(self.name, " and ".join(targets))
+
+
+class AliasFinder:
+    """The entry in `sys.meta_path` that finds aliases."""
+
+    @staticmethod
+    def find_spec(name: str, path: Sequence[str] | None, _target: ModuleType | None = None, /) -> ModuleSpec | None:
+        """Return the spec of an alias, or None for any other module."""
+        alias = ALIASES.get(name.removeprefix(_PREFIX)) if name.startswith(_PREFIX) else None
+        if alias is None:
+            return None
+        real = PathFinder.find_spec(name, path)
+        if real is None or real.origin is None:
+            return ModuleSpec(name, _AliasLoader(name, ""), is_package=not alias.modules)
+        real.loader = _AliasLoader(name, real.origin)
+        return real
+
+
+def install() -> None:
+    """Enable the aliases in this process."""
+    if AliasFinder not in sys.meta_path:
+        sys.meta_path.insert(0, AliasFinder)
+
+
+DOCUMENTED: Final = frozenset(
+    (
+        "integrations.miles",
+        "integrations.openrlhf",
+        "integrations.slime",
+        "integrations.trl",
+        "integrations.verl",
+        "daemon.local.aio_client",
+        "daemon.local.applying",
+        "daemon.local.client",
+        "daemon.local.engines.sglang_loader",
+        "daemon.local.engines.sglang_plugin",
+        "daemon.local.engines.vllm_plugin",
+        "daemon.local.hooks.miles",
+        "daemon.local.hooks.openrlhf",
+        "daemon.local.hooks.slime",
+        "daemon.local.hooks.trl",
+        "daemon.local.hooks.verl",
+        "daemon.local.probe",
+        "daemon.local.trainer.publisher",
+    )
+)
+"""The aliases that a release's docs, deployment files or entry points have named. They never warn."""
+
 ALIASES: Final = {
     # Short paths for the framework hooks.
     "integrations": _to(),
@@ -37,7 +176,7 @@ ALIASES: Final = {
     "integrations.slime": _to("daemon.integrations.slime"),
     "integrations.trl": _to("daemon.integrations.trl"),
     "integrations.verl": _to("daemon.integrations.verl"),
-    # Paths and names of the first release.
+    # Paths and names of commit b788435.
     "daemon.ahead": _to("daemon.replica.builder", Ahead="EarlyBuild"),
     "daemon.anchors": _to("daemon.publish.snapshots", Anchors="Snapshots"),
     "daemon.attending": _to("daemon.systemd"),
@@ -363,87 +502,3 @@ ALIASES: Final = {
     "daemon.mirror.url": _to("daemon.config.mirror_url"),
 }
 """Aliases by their path below `patchswarm`."""
-
-
-def _targets(path: str) -> Iterator[ModuleType]:
-    return (import_module(_PREFIX + each) for each in ALIASES[path.removeprefix(_PREFIX)].modules)
-
-
-def _locate(alias: ModuleType, name: str) -> tuple[ModuleType, str] | None:
-    """Return the module that holds `name` and the name it has there. Submodules of the alias are not forwarded."""
-    path = alias.__name__
-    if name.startswith("__") or PathFinder.find_spec(f"{path}.{name}", vars(alias).get("__path__", [])):
-        return None
-    current = ALIASES[path.removeprefix(_PREFIX)].renamed.get(name, name)
-    return next(((module, current) for module in _targets(path) if current in vars(module)), None)
-
-
-class _AliasModule(ModuleType):
-    def __getattr__(self, name: str) -> Any:
-        if name == "__all__":
-            return [each for each in dir(self) if not each.startswith("_")]
-        if found := _locate(self, name):
-            return getattr(*found)
-        raise AttributeError(f"module {self.__name__!r} has no attribute {name!r}")
-
-    def __setattr__(self, name: str, value: Any) -> None:
-        # A patch applied through an old path must reach the code that uses the name.
-        module, name = self._holder(name)
-        vars(module)[name] = value
-
-    def __delattr__(self, name: str) -> None:
-        module, current = self._holder(name)
-        ModuleType.__delattr__(module, current)
-        # unittest.mock undoes a patch by deleting the name and then setting it again.
-        vars(self).setdefault("__deleted__", {})[name] = module, current
-
-    def _holder(self, name: str) -> tuple[ModuleType, str]:
-        if name in vars(self):
-            return self, name
-        return vars(self).get("__deleted__", {}).get(name) or _locate(self, name) or (self, name)
-
-    def __dir__(self) -> list[str]:
-        renamed = ALIASES[self.__name__.removeprefix(_PREFIX)].renamed
-        return sorted({*vars(self), *renamed, *(name for module in _targets(self.__name__) for name in vars(module))})
-
-
-class _AliasLoader(SourceFileLoader):
-    """Loads an alias. Its `path` is empty unless a real module has the same name."""
-
-    def create_module(self, spec: ModuleSpec) -> ModuleType:
-        return _AliasModule(spec.name)
-
-    def get_code(self, fullname: str) -> CodeType | None:
-        if self.path:
-            return super().get_code(fullname)
-        # `python -m OLD.PATH` asks for the code, and runs it as `__main__`.
-        target = _PREFIX + ALIASES[fullname.removeprefix(_PREFIX)].modules[0]
-        return compile(f"import runpy; runpy.run_module({target!r}, run_name='__main__')", fullname, "exec")
-
-    def exec_module(self, module: ModuleType) -> None:
-        if self.path:
-            super().exec_module(module)
-        else:
-            list(_targets(self.name))  # some hooks register themselves when they are imported
-
-
-class AliasFinder:
-    """The entry in `sys.meta_path` that finds aliases."""
-
-    @staticmethod
-    def find_spec(name: str, path: Sequence[str] | None, _target: ModuleType | None = None, /) -> ModuleSpec | None:
-        """Return the spec of an alias, or None for any other module."""
-        alias = ALIASES.get(name.removeprefix(_PREFIX)) if name.startswith(_PREFIX) else None
-        if alias is None:
-            return None
-        real = PathFinder.find_spec(name, path)
-        if real is None or real.origin is None:
-            return ModuleSpec(name, _AliasLoader(name, ""), is_package=not alias.modules)
-        real.loader = _AliasLoader(name, real.origin)
-        return real
-
-
-def install() -> None:
-    """Enable the aliases in this process."""
-    if AliasFinder not in sys.meta_path:
-        sys.meta_path.insert(0, AliasFinder)

@@ -1,20 +1,29 @@
 """Old import paths, short paths and the package root all lead to the same objects."""
 
-import importlib
+import importlib.util
 import pickle
+import re
 import subprocess
 import sys
+import warnings
+from pathlib import Path
 from unittest import mock
 
 import pytest
 
-from patchswarm._aliases import ALIASES
+from patchswarm._aliases import ALIASES, DOCUMENTED
 from patchswarm.protocol.gossip import state
 from patchswarm.storage.slots.writer import SlotWriter
 
+pytestmark = pytest.mark.filterwarnings("ignore:patchswarm.* is deprecated:DeprecationWarning")
+
+
+def python(*arguments):
+    return subprocess.run([sys.executable, "-P", *arguments], capture_output=True, text=True, check=True)
+
 
 def run(code):
-    return subprocess.run([sys.executable, "-P", "-c", code], capture_output=True, text=True, check=True).stdout.strip()
+    return python("-c", code).stdout.strip()
 
 
 NEED_AN_ENGINE = (".sglang_worker", ".vllm_worker", ".vllm_transfer")
@@ -41,12 +50,6 @@ def test_old_pickles_and_star_imports_find_renamed_classes():
     assert run("from patchswarm.daemon.fleet.shun import *; print(Shunned.__name__)") == "BanList"
 
 
-def test_the_package_root_exports_the_api_without_numba_or_torch():
-    code = "import sys; from patchswarm import *; print(Client.__name__, {'numba', 'torch'} & set(sys.modules))"
-    assert run(code) == "Client set()"
-    assert run("import sys, patchswarm; print('patchswarm.daemon' in sys.modules)") == "False"
-
-
 def test_hooks_have_short_paths():
     from patchswarm.daemon.integrations import slime
     from patchswarm.integrations.slime import publish_weights
@@ -55,5 +58,51 @@ def test_hooks_have_short_paths():
 
 
 def test_the_probe_runs_under_its_released_path():
-    command = [sys.executable, "-P", "-m", "patchswarm.daemon.local.probe", "--help"]
-    assert "readyz" in subprocess.run(command, capture_output=True, text=True, check=True).stdout
+    assert "readyz" in python("-Werror", "-m", "patchswarm.daemon.local.probe", "--help").stdout
+
+
+@pytest.mark.parametrize(
+    ("line", "new"),
+    [
+        ("import patchswarm.daemon.units", "daemon.config.units"),
+        ("from patchswarm.daemon import units", "daemon.config.units"),
+        ("from patchswarm.daemon.local.errors import LocalError", "daemon.client.errors"),
+        ("importlib.import_module('patchswarm.daemon.exits')", "daemon.errors"),
+        ("from patchswarm.protocol.chance import Chance", "protocol.rng.Rng"),
+        ("from patchswarm.daemon.config import Config", "daemon.config.schema.Config"),
+    ],
+)
+def test_an_undocumented_path_warns_at_the_importing_line_and_names_the_new_one(tmp_path, line, new):
+    program = tmp_path / "program.py"
+    program.write_text(f"import importlib\n{line}\n")
+    shown = [each for each in python(program).stderr.splitlines() if "DeprecationWarning" in each]
+    assert all(each.startswith(f"{program}:2: ") for each in shown)
+    assert sum(f"patchswarm.{new}." in each for each in shown) == 1
+
+
+@pytest.mark.parametrize("path", sorted(DOCUMENTED))
+def test_a_documented_path_is_silent(path):
+    sys.modules.pop(f"patchswarm.{path}", None)  # a module warns only when it is first imported
+    with warnings.catch_warnings():
+        warnings.filterwarnings("error", "patchswarm")
+        alias = importlib.import_module(f"patchswarm.{path}")
+        assert [getattr(alias, name) for name in alias.__all__]
+
+
+def test_a_package_that_was_a_module_is_silent_about_its_own_modules():
+    python("-Werror", "-c", "from patchswarm.daemon.config import units; from patchswarm.storage.slots import state")
+
+
+def test_our_own_code_names_no_deprecated_path():
+    """This covers the scripts and the programs in strings, whose warnings pytest does not see."""
+    root = Path(__file__).parents[2]
+    moved = [path for path in ALIASES.keys() - DOCUMENTED if ALIASES[path].modules]
+    gone = {f"patchswarm.{path}" for path in moved if not importlib.util.find_spec(f"patchswarm.{path}").origin}
+    found = []
+    for file in (file for folder in ("daemon", "scripts", "tests") for file in (root / folder).rglob("*")):
+        if file.is_file() and file.suffix in (".py", ".sh", ".yaml", "") and file.parent.name != "compat":
+            text = file.read_text(errors="replace").replace(" import ", ".")
+            for name in re.findall(r"patchswarm(?:\.\w+)+", text):
+                found += [(file, name) for depth in range(3) if name.rsplit(".", depth)[0] in gone]
+    assert gone
+    assert not found

@@ -104,7 +104,7 @@ def test_it_installs_beside_python_daemon_and_both_work(wheel, tmp_path):
     pip("--python", python, "install", "--quiet", "--no-deps", wheel)
     # Everything else that patchswarm needs is taken from this environment: its own installation is not on that path.
     program = (
-        "import daemon, patchswarm.daemon.cli, patchswarm.storage.chunks\n"
+        "import daemon, patchswarm.daemon.cli, patchswarm.storage.chunk_store\n"
         "assert daemon.DaemonContext and patchswarm.daemon.cli.main\n"
         "print(daemon.__file__, patchswarm.daemon.__file__, sep='\\n')"
     )

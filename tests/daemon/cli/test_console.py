@@ -11,7 +11,7 @@ from patchswarm.daemon.cli import console
 
 SHOW = """
 import sys
-from patchswarm.daemon import console
+from patchswarm.daemon.cli import console
 with console.progress(quiet="quiet" in sys.argv) as show:
     for stage, total in (("read", 100), ("encode", 0), ("send", 50)):
         for done in (0, total // 2, total):
@@ -68,7 +68,7 @@ def test_elsewhere_nothing_is_shown(capsys):
 def test_rates_and_the_time_that_is_left_are_shown():
     code = """
 import time
-from patchswarm.daemon import console
+from patchswarm.daemon.cli import console
 with console.progress(quiet=False) as show:
     show("read", 0, 4 << 20)
     for mib in (1, 2, 3):
@@ -86,7 +86,7 @@ print("done")
 def test_steps_that_cannot_be_measured_are_named_on_a_terminal():
     code = """
 import time
-from patchswarm.daemon import console
+from patchswarm.daemon.cli import console
 with console.steps(quiet=False) as told:
     for step in ("looking for the head", "enrolling"):
         told(step)

@@ -9,7 +9,7 @@ import pytest
 
 PROGRAM = """
 import resource, sys
-from patchswarm.daemon import memory
+from patchswarm.daemon.runtime import allocator as memory
 if sys.argv[1] == "kept":
     assert memory.keep_freed()
 def taken():

@@ -90,7 +90,7 @@ async def test_closed_threads_finish_what_they_have_and_take_no_more():
 ENDING = """
 import asyncio, sys, time
 from pathlib import Path
-from patchswarm.daemon.threads import Workers
+from patchswarm.daemon.runtime.threads import Workers
 
 def work():
     Path(sys.argv[1]).write_text("half")

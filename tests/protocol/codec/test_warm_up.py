@@ -63,7 +63,7 @@ FIRST_CHUNK = """
 import sys
 import numpy as np
 from patchswarm.protocol.codec.chunk import CodecOptions, Span, apply_chunk, encode_spans, warm_up
-from patchswarm.protocol.elements import Kind
+from patchswarm.protocol.dtypes import Kind
 warm_up()
 before = set(sys.modules)
 new = np.arange(9_000, dtype=np.uint8)

@@ -10,7 +10,7 @@ PROGRAM = """
 import mmap, os, sys
 import numpy as np
 from blake3 import blake3
-from patchswarm.storage.cut_files import outlive_cut_files
+from patchswarm.storage.checkpoint.sigbus import outlive_cut_files
 
 path, case, size = sys.argv[1], sys.argv[2], 1 << 20
 with open(path, "w+b") as file:
