@@ -2,10 +2,12 @@
 
 import gc
 import signal
+import subprocess
 
 import pytest
 from daemon.single import head_of, member_of, short_path
 from hypothesis import settings
+from support import forking
 
 settings.register_profile("patchswarm", deadline=None, print_blob=True)
 settings.load_profile("patchswarm")
@@ -13,6 +15,23 @@ settings.load_profile("patchswarm")
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     # So a shell starts what it runs in the background, and all that the tests start would be deaf to Ctrl-C, too.
     signal.signal(signal.SIGINT, signal.default_int_handler)
+
+
+def pytest_addoption(parser):
+    parser.addoption("--real-start", action="store_true", help="start every command and daemon without the fork server")
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_protocol(item):
+    """Fork the commands and daemons that a test and its fixtures start (see support/forking.py)."""
+    with pytest.MonkeyPatch.context() as patch:
+        if not (item.config.getoption("--real-start") or item.get_closest_marker("real_start")):
+            patch.setattr(subprocess, "Popen", forking.Popen)
+        return (yield)
+
+
+def pytest_unconfigure():
+    forking.close_servers()
 
 
 def pytest_collection_finish():

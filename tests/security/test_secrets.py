@@ -55,6 +55,7 @@ def test_what_holds_keys_does_not_print_them(root):
         assert not any(form in said.encode() for form in forms(key.private_bytes_raw()))
 
 
+@pytest.mark.real_start
 def test_running_daemons_write_no_secret_into_logs_or_process_titles(root, tmp_path):
     with LocalFleet(root) as fleet:
         head = fleet.add_head()
