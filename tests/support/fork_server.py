@@ -3,6 +3,7 @@
 `support.forking` starts it and passes a socket as its standard input. It ends when that socket closes.
 """
 
+import atexit
 import gc
 import importlib
 import io
@@ -15,7 +16,7 @@ import sys
 import tempfile
 import time
 
-PRELOAD = ["patchswarm.daemon.cli", "patchswarm.daemon.node", "uvloop"]
+PRELOAD = ["patchswarm.daemon.cli", "patchswarm.daemon.node", "rich.console", "uvloop"]
 MESSAGE_BYTES = 1 << 20
 
 
@@ -70,21 +71,37 @@ def reopened(stream, mode):
     return io.TextIOWrapper(binary, stream.encoding, stream.errors, "\n", by_line, unbuffered)
 
 
+def leave(codes):
+    """End before the interpreter takes its modules apart, which would copy most of the pages shared with the server."""
+    if codes:
+        sys.stdout.flush()
+        sys.stderr.flush()
+        os._exit(codes[0])
+
+
 def main():
+    codes = []
+    atexit.register(leave, codes)  # the first to be registered runs last, after threads are joined
     gc.disable()
     for name in PRELOAD:
         importlib.import_module(name)
     importlib.import_module("patchswarm.protocol.codec.chunk").warm_up()
+    importlib.import_module("patchswarm").Client  # noqa: B018 -- loads the client, wherever this release keeps it
     gc.freeze()
     gc.enable()
     with socket.socket(fileno=os.dup(0)) as control:
         request, descriptors = serve(control)
     inherit(request, descriptors)
     sys.argv = request["argv"]
-    if request["is_module"]:
-        runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
-    else:
-        runpy.run_path(sys.argv[0], run_name="__main__")
+    try:
+        if request["is_module"]:
+            runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
+        else:
+            runpy.run_path(sys.argv[0], run_name="__main__")
+    except SystemExit as end:
+        if isinstance(end.code, int):
+            codes.append(end.code)
+        raise
 
 
 if __name__ == "__main__":
