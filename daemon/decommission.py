@@ -9,7 +9,6 @@ import asyncio
 import contextlib
 import os
 import select
-import shutil
 import signal
 import socket
 import struct
@@ -17,24 +16,56 @@ import time
 from pathlib import Path
 from typing import Final
 
-from ..storage.slots.root import HOME_KEY, MARKER_NAME, home_of
-from ..storage.slots.state import STATE_NAME
+from ..protocol.wire.messages import ObjectKind
+from ..storage.slots.root import HOME_KEY, home_of
+from ._copies import Copies
+from ._inventory import Inventory, delete
+from .client.client import Client
+from .client.errors import LocalError
 from .config.schema import Config
 from .errors import InUseError, RefusedError
-from .home import RESTORED, TOKENS, Home
+from .home import Home
 from .pki.identity import Identity
 from .pki.offline_record import announce_left
-from .pki.stored import open_catalog, query, stored_gossip
+from .pki.stored import open_catalog, query, read_gossip, stored_gossip
+from .trainer.transport.messages import socket_path
 
 STOP_TIMEOUT_S: Final = 60.0
 
 
 def check(home: Home, *, force: bool) -> None:
-    """Raise RefusedError, unless `force` is set, if leaving would destroy a cluster key or leased weights."""
+    """Raise RefusedError, unless `force` is set, if leaving would destroy a cluster key or weights that are needed."""
     home.check()
     own = Identity.load(home)
     if force:
         return
+    _check_keys_and_leases(home, own)
+    config = Config.load(home)
+    causes = _reported_only_copies(own, config)
+    _refuse(_stored_only_copies(home, own, config) if causes is None else causes)
+
+
+def leave(home: Home, *, force: bool) -> tuple[bytes, bool]:
+    """Leave the cluster. Returns the node ID and whether a peer was told. Raises DaemonError or OSError."""
+    own, config = Identity.load(home), Config.load(home)
+    # A running daemon knows more than its catalog, such as what the mirror holds. Its answer settles these.
+    settled = set() if force else _stored_only_copies(home, own, config)
+    check(home, force=force)
+    try:
+        with home.lock():
+            pass  # no daemon runs here; one on the socket would belong to another home
+    except InUseError:
+        _stop_daemon(config.local.socket)
+    with home.lock():
+        if not force:  # a lease or a version may have arrived while the daemon stopped
+            _check_keys_and_leases(home, own)
+            _refuse(_stored_only_copies(home, own, config) - settled)
+        announced = asyncio.run(announce_left(home, own, config))
+        _delete_state(home, own, config)
+    return own.node_id, announced
+
+
+def _check_keys_and_leases(home: Home, own: Identity) -> None:
     if own.ca_key or own.publisher_key:
         key = "the CA's key" if own.ca_key else "a publisher key"
         raise RefusedError(f"leaving would delete {key}; run 'patchswarm backup' first, then pass --force")
@@ -43,30 +74,30 @@ def check(home: Home, *, force: bool) -> None:
         raise RefusedError(f"a lease is held on {', '.join(streams)}; stop the engine first, or pass --force")
 
 
-def leave(home: Home, *, force: bool) -> tuple[bytes, bool]:
-    """Leave the cluster. Returns the node ID and whether a peer was told. Raises DaemonError or OSError."""
-    own, config = Identity.load(home), Config.load(home)
+def _refuse(only_copies: set[str]) -> None:
+    if only_copies:
+        raise RefusedError(f"{min(only_copies)}, or pass --force")
+
+
+def _reported_only_copies(own: Identity, config: Config) -> set[str] | None:
+    """Ask this home's daemon what exists only here. Return None if it is not running, or is too old to say."""
+    client = Client(config.local.socket)
     try:
-        with home.lock():
-            pass  # no daemon runs here; one on the socket would belong to another home
-    except InUseError:
-        _stop_daemon(config.local.socket)
-    with home.lock():
-        check(home, force=force)
-        announced = asyncio.run(announce_left(home, own, config))
-        _delete_slots(home, own, config.storage.slot_dir)
-        # In this order an interrupted run leaves either a home that can leave again or a directory that can join.
-        for path in (
-            home.chunks,
-            home.root / "pins",
-            home.root / "watch",
-            home.root / "patchswarm.sock",
-            *home.root.glob("catalog.*"),
-        ):
-            _delete(path)
-        for name in ("format", "group-token", "keys", "invites", "config.toml", RESTORED, *TOKENS, "lock"):
-            _delete(home.root / name)
-    return own.node_id, announced
+        if client.node().node != own.node_id.hex():
+            return None
+        causes = [each.only_copy for each in client.cluster_streams().streams]
+    except LocalError:
+        return None
+    return None if None in causes else set(filter(None, causes))
+
+
+def _stored_only_copies(home: Home, own: Identity, config: Config) -> set[str]:
+    """Say what exists only here, according to what the daemon last heard."""
+    gossip = read_gossip(own, home, ObjectKind.HEADER, ObjectKind.MANIFEST, ObjectKind.TRANSITION)
+    online = {node for node, record in gossip.nodes.items() if not record.stopped}
+    copies = Copies(gossip, own.node_id, Inventory(home.root, config.storage.slot_dir), online, {})
+    marks = {row[0]: row[1:] for row in query(home, "SELECT stream, epoch, version FROM marks")}
+    return {copies.only_here(stream, marks.get(stream)) for stream in gossip.streams} - {""}
 
 
 def _stop_daemon(path: Path) -> None:
@@ -87,27 +118,17 @@ def _stop_daemon(path: Path) -> None:
         os.close(process)
 
 
-def _delete_slots(home: Home, own: Identity, slot_dir: Path) -> None:
-    """Delete this home's streams from the slot directory, which may hold other files too."""
+def _delete_state(home: Home, own: Identity, config: Config) -> None:
+    """Delete all of the node's state. The home and the slot directory may hold other files too, which stay."""
+    slot_dir = config.storage.slot_dir
     with open_catalog(home) as catalog:
         gossip, home_id = stored_gossip(own, catalog), catalog.get(HOME_KEY)
-    if home_id is None or home_of(slot_dir) != home_id:
-        return
-    for name in (*gossip.streams, *gossip.deleted):
-        for path in list((slot_dir / name).glob("*")):
-            if path.name.startswith((".building", ".trash-", ".patchswarm")) or (path / STATE_NAME).exists():
-                _delete(path)
+    is_ours, streams = home_id is not None and home_of(slot_dir) == home_id, {*gossip.streams, *gossip.deleted}
+    if config.local.socket.parent == home.root:
+        delete((config.local.socket, socket_path(config.local.socket)))
+    delete(Inventory(home.root, slot_dir if is_ours else None).everything(streams))
+    emptied = [slot_dir / stream for stream in streams] if is_ours else []
+    emptied += [folder for folder in (slot_dir, *slot_dir.parents) if home.root in folder.parents]
+    for folder in emptied:
         with contextlib.suppress(OSError):
-            (slot_dir / name).rmdir()
-    for name in (".staging", MARKER_NAME):
-        _delete(slot_dir / name)
-    if slot_dir.parent == home.root:
-        with contextlib.suppress(OSError):
-            slot_dir.rmdir()
-
-
-def _delete(path: Path) -> None:
-    if path.is_dir() and not path.is_symlink():
-        shutil.rmtree(path)
-    else:
-        path.unlink(missing_ok=True)
+            folder.rmdir()

@@ -5,7 +5,8 @@ config.toml         see `config.schema`
 keys/  0700         node.key node.crt ca.crt membership; on the head also ca.key publisher.key (all 0600)
 invites/  0700      the invites that this node knows, and their uses
 token*              bearer tokens of the local TCP API (0600): token, token-publish, token-admin
-catalog.sqlite catalog.signed chunks/ slots/ pins/ patchswarm.sock lock
+
+`_inventory` lists the state that is added later.
 """
 
 from __future__ import annotations
@@ -27,6 +28,8 @@ _FORMAT_LINE: Final = "patchswarm home "
 TOKENS: Final = ("token", "token-publish", "token-admin")
 RESTORED: Final = "restored"
 """Marks a home that was restored from a backup and has not published since."""
+WATCH: Final = "watch"
+"""The folder in which `patchswarm watch` keeps its state."""
 _OWN_NAMES: Final = {"config.toml", "keys", "invites", "lock", "group-token", RESTORED, *TOKENS}
 _VOLUME_NAMES: Final = {"lost+found", ".snapshot", ".snapshots", ".zfs"}
 """Entries that file systems create at the root of an empty volume."""
@@ -181,7 +184,7 @@ class Home:
                 return
             for folder, folders, files, parent in os.fwalk(self.root.resolve()):
                 if Path(folder) == self.root.resolve():
-                    folders[:] = [name for name in folders if name in _OWN_NAMES]
+                    folders[:] = [name for name in folders if name in _OWN_NAMES or name == WATCH]
                     files[:] = [name for name in files if name in _OWN_NAMES or name.startswith(("format", "catalog."))]
                 for name in (*folders, *files):
                     with contextlib.suppress(OSError):  # a symlink, which root must not follow here

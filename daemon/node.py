@@ -48,6 +48,7 @@ from .pki.identity import Identity
 from .publish.context import PublishContext
 from .publish.heartbeat import Heartbeat
 from .publish.publisher import Publisher
+from .publish.restore_guard import Backup, wait_for_peers
 from .publish.snapshots import Snapshots
 from .replica.block_reader import BlockReader
 from .replica.bootstrap import Bootstrap
@@ -191,9 +192,11 @@ class Node:
             config.storage.slot_dir,
             self._mirroring.problems if self._mirroring is not None else list,
             slots=config.storage.slots,
+            backup=Backup.of(catalog),
         )
         pins, builder = PinStore(chunks.with_name("pins")), CheckoutBuilder(desk, retention, space, config)
-        self._history = History(self.service, self.replicas, self.fleet.swarm.gossip, builder, pins)
+        catch_up = partial(wait_for_peers, self.fleet.swarm, chunks.parent)
+        self._history = History(self.service, self.replicas, self.fleet.swarm.gossip, builder, pins, catch_up)
         self._lifecycle = StreamLifecycle(self, desk, pins)
         self.service.history, self.service.lifecycle = self._history, self._lifecycle
         self.service.hosts = hosts

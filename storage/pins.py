@@ -67,15 +67,12 @@ class PinStore:
         return folder
 
     def list(self, stream: str) -> list[VersionId]:
-        """Return a stream's pins. One whose record is unreadable has no manifest: it can be removed, but not opened."""
-        pins = []
-        for folder in (self._root / stream).glob("*"):
-            if name := _FOLDER.fullmatch(folder.name):
-                try:
-                    pins.append(msgspec.json.decode((folder / "pin.json").read_bytes(), type=VersionId))
-                except (OSError, ValueError, msgspec.DecodeError):
-                    pins.append(VersionId(stream, int(name[1]), int(name[2]), b"", "", 0))
-        return pins
+        """Return a stream's pins."""
+        return list_pins(self._root, stream)
+
+    def files_of(self, pin: VersionId) -> Path:
+        """Return the directory with a pin's checkpoint, without verifying it."""
+        return self._folder(pin) / "files"
 
     def open(self, pin: VersionId, threads: int) -> Checkout:
         """Verify every byte of a pin and return it. Raises StorageError if it is damaged."""
@@ -84,7 +81,7 @@ class PinStore:
             if not pin.manifest:
                 raise StorageError("pin.json cannot be read")
             layout, digests = decode_layout((folder / "layout").read_bytes()), (folder / "digests").read_bytes()
-            files = folder / "files"
+            files = self.files_of(pin)
             verify_base(files, layout, digests, pin.manifest, threads).close()
             present = {str(path.relative_to(files)) for path in files.rglob("*") if not path.is_dir()}
             if extra := present - {file.path for file in layout.files}:
@@ -126,6 +123,18 @@ class PinStore:
 
     def _folder(self, pin: VersionId) -> Path:
         return self._root / pin.stream / f"{pin.epoch}-{pin.version}"
+
+
+def list_pins(root: Path, stream: str) -> list[VersionId]:
+    """Return a stream's pins. One whose record is unreadable has no manifest: it can be removed, but not opened."""
+    pins = []
+    for folder in (root / stream).glob("*"):
+        if name := _FOLDER.fullmatch(folder.name):
+            try:
+                pins.append(msgspec.json.decode((folder / "pin.json").read_bytes(), type=VersionId))
+            except (OSError, ValueError, msgspec.DecodeError):
+                pins.append(VersionId(stream, int(name[1]), int(name[2]), b"", "", 0))
+    return pins
 
 
 @contextmanager

@@ -85,7 +85,7 @@ class LifecycleBackend(Protocol):
     def cluster_streams(self) -> ClusterStreams:
         """Describe every stream."""
 
-    async def free(self, stream: str) -> None:
+    async def free(self, stream: str, *, force: bool = False) -> None:
         """Delete the local data of an unfollowed stream."""
 
     def problems(self) -> Iterator[str]:

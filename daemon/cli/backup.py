@@ -18,7 +18,7 @@ from . import console, options
 @options.home
 @options.json
 def backup(*, file: Path, force: bool, home: Home, as_json: bool) -> None:
-    """Save this node's keys, tokens, invites and signed records.
+    """Save this node's keys, configuration, signed records and watcher state.
 
     FILE is a .tar.gz archive with private keys and no weights; '-' is standard output. The daemon may be running.
     """

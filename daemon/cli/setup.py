@@ -267,7 +267,7 @@ def _withdraw(home: Home, text: str) -> str:
 @click.command()
 @options.home
 @click.option("--yes", "-y", is_flag=True, help="Do not ask for confirmation.")
-@click.option("--force", is_flag=True, help="Leave despite active leases, or a CA or publisher key in the home.")
+@click.option("--force", is_flag=True, help="Leave despite leases, a head's keys, or the only copy of a version.")
 @options.json
 def leave(*, home: Home, yes: bool, force: bool, as_json: bool) -> None:
     """Remove this host from the cluster.

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import time
 from pathlib import Path
+from typing import TYPE_CHECKING, Final
 
 import click
 
@@ -10,6 +12,11 @@ from ..home import Home
 from . import completers, console, keys, options
 from .connect import client_of
 
+if TYPE_CHECKING:
+    from ..client.client import Client
+    from ..client.schemas import ClusterStreams
+
+_CATCH_UP_S: Final = 20.0
 _name = click.argument("name", callback=options.stream_argument, shell_complete=completers.streams)
 _yes = click.option("--yes", "-y", is_flag=True, help="Do not ask for confirmation.")
 
@@ -63,7 +70,7 @@ def delete(*, name: str, yes: bool, ca_dir: Path | None, as_json: bool, home: Ho
     from ..pki.identity import Identity
 
     client = client_of(home, None)
-    cluster = client.cluster_streams()
+    cluster = _caught_up(client)
     found = next((each for each in cluster.streams if each.stream == name and not each.deleted), None)
     if found is None:
         raise UnknownStreamError(f"the cluster has no stream {name!r}", remedy="see 'patchswarm stream list'")
@@ -84,17 +91,33 @@ def delete(*, name: str, yes: bool, ca_dir: Path | None, as_json: bool, home: Ho
         click.echo(f"deleted stream {name}; each node frees its space once its leases have ended")
 
 
+def _caught_up(client: Client) -> ClusterStreams:
+    """List the streams once a restored head knows their epochs. A deletion of an older epoch would have no effect."""
+    from ..client.errors import UnavailableError
+
+    deadline_s = time.monotonic() + _CATCH_UP_S
+    while (cluster := client.cluster_streams()).catching_up:
+        if time.monotonic() > deadline_s:
+            raise UnavailableError(
+                "this head was restored from a backup and reaches no peer",
+                remedy="start a peer, or delete the file 'restored' in the home if nothing happened after the backup",
+            )
+        time.sleep(0.2)
+    return cluster
+
+
 @stream.command()
 @_name
 @_yes
+@click.option("--force", is_flag=True, help="Free it even if this node may have the only copy of a version.")
 @options.json
 @options.home
 @options.socket
-def free(*, name: str, yes: bool, as_json: bool, home: Home, socket: Path | None) -> None:
+def free(*, name: str, yes: bool, force: bool, as_json: bool, home: Home, socket: Path | None) -> None:
     """Delete this node's slots, chunks and pins of a stream that it no longer follows."""
     client = client_of(home, socket)
     console.confirm(f"Delete this node's slots, chunks and pins of {name}?", yes=yes)
-    client.free_stream(name)
+    client.free_stream(name, force=force)
     if as_json:
         console.print_json({"stream": name, "stored": False})
     else:

@@ -137,9 +137,9 @@ def cluster_streams() -> ApiCall[ClusterStreams]:
     return ApiCall("GET", "/v1/cluster/streams", ClusterStreams)
 
 
-def free_stream(stream: str) -> ApiCall[bytes]:
+def free_stream(stream: str, *, force: bool = False) -> ApiCall[bytes]:
     """Delete the local data of an unfollowed stream."""
-    return ApiCall("DELETE", stream_path(stream, "data"), bytes, wait_s=None)
+    return ApiCall("DELETE", stream_path(stream, "data"), bytes, {"force": "true"} if force else {}, wait_s=None)
 
 
 def peers() -> ApiCall[PeerList]:

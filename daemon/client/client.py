@@ -222,12 +222,13 @@ class Client:
         """Return all streams of the cluster, whether this node follows them or not."""
         return self._ask(calls.cluster_streams())
 
-    def free_stream(self, stream: str) -> None:
+    def free_stream(self, stream: str, *, force: bool = False) -> None:
         """Delete this node's slots, chunks and pins of a stream.
 
-        Raises InvalidRequestError if the node follows the stream, or UnavailableError while a lease holds it.
+        Raises InvalidRequestError if the node follows the stream or, without `force`, may have the only copy of a
+        version. Raises UnavailableError while a lease holds the stream.
         """
-        with self._exchange(calls.free_stream(stream)):
+        with self._exchange(calls.free_stream(stream, force=force)):
             pass
 
     def publish(

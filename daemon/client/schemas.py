@@ -55,6 +55,8 @@ class VersionInfo(msgspec.Struct, frozen=True, kw_only=True):
     committed_at: float | None = None
     pinned: bool = False
     """In the list of versions: whether this node keeps a copy beyond retention."""
+    content: str = ""
+    """In the list of versions: the digest of its digest table, which is equal for versions with the same bytes."""
 
 
 class RollbackRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -73,6 +75,8 @@ class ClusterStream(msgspec.Struct, frozen=True, kw_only=True):
     followed: bool
     stored: bool
     deleted: bool
+    only_copy: str | None = None
+    """What of it may exist on this node alone; "" if nothing does, and null if the daemon is too old to say."""
 
 
 class ClusterStreams(msgspec.Struct, frozen=True, kw_only=True):
@@ -81,6 +85,10 @@ class ClusterStreams(msgspec.Struct, frozen=True, kw_only=True):
     streams: list[ClusterStream]
     outdated_nodes: list[str]
     """Nodes whose release cannot delete streams."""
+    deletions: dict[str, int] = {}
+    """The epoch of each stream's last deletion, even if its name is in use again."""
+    catching_up: bool = False
+    """This node was restored from a backup, and no peer has yet told it what happened since."""
 
 
 class VersionLife(msgspec.Struct, frozen=True, kw_only=True):

@@ -6,7 +6,8 @@ import asyncio
 import contextlib
 import os
 import time
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -46,8 +47,12 @@ class CheckoutBuilder:
         self._space = space
         self._config = config
 
-    async def build(self, replica: Replica, wanted: VersionId, scratch: Path) -> Checkout:
+    async def build(
+        self, replica: Replica, wanted: VersionId, scratch: Path, pins: Mapping[bytes, Path] | None = None
+    ) -> Checkout:
         """Build and verify a version in the empty directory `scratch`.
+
+        `pins` are the directories of pinned versions by manifest digest. A chain starts there if it can nowhere else.
 
         Raises:
             UnknownVersionError: Neither this node nor its peers retain a patch chain to it.
@@ -55,16 +60,22 @@ class CheckoutBuilder:
 
         """
         slots = {slot.manifest: slot for slot in replica.slots.slots() if slot.proven and not slot.twin}
+        build = partial(self._build, replica, wanted, scratch, pins or {})
         try:
-            return await self._build(replica, slots, wanted, scratch)
+            return await build(slots)
         except SlotGoneError:  # the slot that the chain starts from took a newer version meanwhile
-            return await self._build(replica, {}, wanted, scratch)
+            return await build({})
         except (ChunkMissingError, ChunkCorruptError):  # peers may still have what this node lost
-            return await self._build(replica, slots, wanted, scratch)
+            return await build(slots)
 
-    async def _build(self, replica: Replica, slots: dict[bytes, Slot], wanted: VersionId, scratch: Path) -> Checkout:
+    async def _build(
+        self, replica: Replica, wanted: VersionId, scratch: Path, pins: Mapping[bytes, Path], slots: dict[bytes, Slot]
+    ) -> Checkout:
         starts = self._bases(wanted.stream) | {name: slot.path for name, slot in slots.items()}
         chain = self._fleet.swarm.fetch.routing.obtainable_chain(wanted.stream, frozenset(starts), wanted.manifest)
+        if chain is None and pins:
+            starts = {**pins, **starts}
+            chain = self._fleet.swarm.fetch.routing.obtainable_chain(wanted.stream, frozenset(starts), wanted.manifest)
         manifest = self._fleet.view.manifest(wanted.manifest)
         if chain is None or manifest is None:
             raise _not_retained(wanted)

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager
+from pathlib import Path
 
 from ...protocol.gossip.state import Gossip
 from ...storage.files import Files, remove_tree
@@ -13,13 +14,17 @@ from ...storage.pins import Checkout, PinStore, VersionId
 from ..api.backend import LocalService
 from ..client.errors import NotPublisherError, UnavailableError, UnknownVersionError
 from ..client.schemas import PublishRequest, PublishResult, VersionInfo
+from ..errors import RefusedError
 from ..replica.replica import Replica
 from ..runtime.threads import finish
 from .checkout import CheckoutBuilder
 
 
 class History:
-    """The older versions of this node's streams. Implements `api.backend.HistoryBackend`."""
+    """The older versions of this node's streams. Implements `api.backend.HistoryBackend`.
+
+    `catch_up` waits until a restored head knows the versions that are newer than its backup.
+    """
 
     def __init__(
         self,
@@ -28,7 +33,9 @@ class History:
         gossip: Gossip,
         builder: CheckoutBuilder,
         pins: PinStore,
+        catch_up: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
+        self._catch_up = catch_up
         self._service = service
         self._replicas = replicas
         self._gossip = gossip
@@ -52,6 +59,9 @@ class History:
         pins = await asyncio.to_thread(self._pins.list, stream)
         return [pin for pin in pins if pin.epoch > self._gossip.deleted.get(stream, -1)]
 
+    async def _pinned_files(self, stream: str) -> dict[bytes, Path]:
+        return {pin.manifest: self._pins.files_of(pin) for pin in await self._live_pins(stream) if pin.manifest}
+
     @asynccontextmanager
     async def export(self, stream: str, version: int | None) -> AsyncIterator[Checkout]:
         """Provide a verified copy of a retained version while the context lasts."""
@@ -60,6 +70,11 @@ class History:
 
     async def rollback(self, stream: str, version: int, label: str) -> PublishResult:
         """Publish a retained version's files as the next version."""
+        if self._catch_up is not None:
+            try:
+                await self._catch_up()
+            except RefusedError as error:
+                raise NotPublisherError(str(error), remedy="") from None
         if not self._service.status(stream).publisher:
             raise NotPublisherError(f"this node does not publish {stream}", remedy="run the rollback on its head")
         async with self._changing, self._checkout(*await self._find(stream, version)) as checkout:
@@ -112,7 +127,7 @@ class History:
                 yield await asyncio.to_thread(self._pins.open, wanted, replica.threads)
             else:
                 scratch = self._pins.make_scratch()
-                yield await self._builder.build(replica, wanted, scratch)
+                yield await self._builder.build(replica, wanted, scratch, await self._pinned_files(wanted.stream))
         finally:
             self._readers -= Counter([wanted])
             if scratch is not None:

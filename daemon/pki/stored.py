@@ -22,9 +22,9 @@ def stored_gossip(own: Identity, catalog: Catalog, *also: ObjectKind) -> Gossip:
     return _verified(own, ((kind, data) for kind, _, data in catalog.objects()), *also)
 
 
-def read_gossip(own: Identity, home: Home) -> Gossip:
-    """Return the catalog's verified stream records, node records and revocations. The daemon may be running."""
-    return _verified(own, query(home, "SELECT kind, data FROM objects"))
+def read_gossip(own: Identity, home: Home, *also: ObjectKind) -> Gossip:
+    """Return what `stored_gossip` does. The daemon may be running."""
+    return _verified(own, query(home, "SELECT kind, data FROM objects"), *also)
 
 
 def query(home: Home, statement: str, *values: object) -> list[Any]:

@@ -54,6 +54,7 @@ from ..client.schemas import (
 from ..errors import ConflictError, NotRisingError, RefusedError
 from ..net.driver import SwarmDriver
 from ..publish.publisher import Publisher
+from ..publish.restore_guard import Backup
 from ..replica.replica import Replica
 from ..replica.scrubber import Scrubber
 from ..runtime.threads import Reserved, finish
@@ -90,6 +91,7 @@ class NodeService:
         mirror_problems: Callable[[], list[str]],
         *,
         slots: int = 0,
+        backup: Backup | None = None,
     ) -> None:
         self._fleet = fleet
         self._mirror_problems = mirror_problems
@@ -105,7 +107,7 @@ class NodeService:
         self._deltas = DeltaCache(fleet)
         self._threads = Reserved("leases")
         self._appeared = asyncio.Event()
-        self._watch = Alerts(fleet, publisher)
+        self._watch = Alerts(fleet, publisher, backup)
 
     def stream_appeared(self) -> None:
         """Wake those who wait for a stream that this node did not know yet."""
@@ -180,7 +182,10 @@ class NodeService:
         replica = self._replica(stream)
         slots = {slot.manifest: slot for slot in replica.slots.slots() if not slot.twin}
         known = [
-            version_info(replica, slots[name]) if name in slots else known_version(name, manifest)
+            msgspec.structs.replace(
+                version_info(replica, slots[name]) if name in slots else known_version(name, manifest),
+                content=manifest.parts[0].digests.hex(),
+            )
             for name, manifest in self._manifests(stream)
         ]
         pins = {pin.manifest: pin for pin in await self.history.pins(stream)}

@@ -13,10 +13,13 @@ from ...protocol.gossip.state import MAX_STREAMS
 from ...storage.errors import StorageError
 from ...storage.pins import PinStore
 from ...storage.slots.manager import StreamSlots
+from .._copies import Copies
+from .._inventory import Inventory, delete
 from ..client.errors import InvalidRequestError, UnavailableError, UnknownStreamError
 from ..client.schemas import ClusterStream, ClusterStreams
 from ..config.schema import Config
 from ..publish.context import PublishContext
+from ..publish.restore_guard import is_catching_up
 from ..replica.replica import Replica
 from ..replica.retention import delete_chunks
 from ..runtime.threads import finish
@@ -51,6 +54,8 @@ class StreamLifecycle:
         self._context = context
         self._gossip = context.fleet.swarm.gossip
         self._pins = pins
+        self._inventory = Inventory(context.store.root.parent, host.config.storage.slot_dir)
+        self._started_s = time.monotonic()
         self._freed: dict[str, int] = {}  # stream -> epoch of the deletion that is carried out
         self._blocked: dict[str, str] = {}
         self.freeing: set[str] = set()
@@ -81,7 +86,7 @@ class StreamLifecycle:
 
     def cluster_streams(self) -> ClusterStreams:
         """Describe every stream of the cluster, and deleted ones that still have files here."""
-        gossip, streams = self._gossip, []
+        gossip, copies, streams = self._gossip, self._copies(), []
         for name in sorted(gossip.streams.keys() | self._blocked.keys()):
             record, latest = gossip.streams.get(name), gossip.head_header(name)
             streams.append(
@@ -90,15 +95,28 @@ class StreamLifecycle:
                     epoch=record.epoch if record else gossip.deleted[name],
                     version=latest.version if latest else None,
                     followed=self._host.config.streams.follows(name),
-                    stored=self._is_stored(name),
+                    stored=self._is_stored(name) or bool(self._inventory.of_stream(name)),
                     deleted=record is None,
+                    only_copy=self._only_copy(copies, name) if record else "",
                 )
             )
         outdated = sorted(node.hex() for node, record in gossip.nodes.items() if not record.revision)
-        return ClusterStreams(streams=streams, outdated_nodes=outdated)
+        catching_up = is_catching_up(self._context.fleet.swarm, self._inventory.home, self._started_s)
+        return ClusterStreams(
+            streams=streams, outdated_nodes=outdated, deletions=dict(gossip.deleted), catching_up=catching_up
+        )
 
-    async def free(self, stream: str) -> None:
-        """Delete this node's slots, chunks and pins of a stream that it does not follow."""
+    def _copies(self) -> Copies:
+        swarm = self._context.fleet.swarm
+        online, mirrored = swarm.presence.online().keys(), swarm.fetch.routing.mirrored
+        return Copies(self._gossip, self._context.fleet.node, self._inventory, online, mirrored)
+
+    def _only_copy(self, copies: Copies, stream: str) -> str:
+        mark = self._context.catalog.mark(stream)
+        return copies.only_here(stream, (mark.epoch, mark.version) if mark else None)
+
+    async def free(self, stream: str, *, force: bool = False) -> None:
+        """Delete this node's state of a stream that it does not follow; only with `force` if a version is lost."""
         if stream not in self._gossip.streams:
             raise UnknownStreamError(f"the cluster has no stream {stream!r}", remedy="see 'patchswarm stream list'")
         if self._host.config.streams.follows(stream):
@@ -106,6 +124,8 @@ class StreamLifecycle:
                 f"this node follows {stream} and would download it again",
                 remedy=f'add "!{stream}" to streams.follow in config.toml and restart the daemon first',
             )
+        if not force and (only_copy := self._only_copy(self._copies(), stream)):
+            raise InvalidRequestError(f"{only_copy}, or pass --force (API: force)", remedy="")
         if cause := await finish(self._remove(stream)):
             raise UnavailableError(f"stream {stream} cannot be freed: {cause}", remedy="try again later")
 
@@ -140,6 +160,7 @@ class StreamLifecycle:
                 await finish(asyncio.to_thread(slots.destroy))
                 _log.info("stream freed", stream=stream)
             await asyncio.to_thread(self._pins.remove_stream, stream)
+            await asyncio.to_thread(lambda: delete(self._inventory.of_stream(stream)))
             if not self._host.config.streams.follows(stream):  # the swarm drops the chunks of a followed one
                 await asyncio.to_thread(delete_chunks, self._context.store, self._gossip.routes(stream), ())
             await asyncio.to_thread(self._context.store.free_spares)

@@ -32,6 +32,8 @@ from .part import Part
 _TIDY_S: Final = 1.0
 _SEEDING: Final = "seeding"
 """A file in a stream's folder that makes the role survive a restart."""
+_EPOCH: Final = "epoch"
+"""A file there with the share's epoch, which shows whether a deletion covers it once the name is in use again."""
 
 
 class TrainerNode:
@@ -156,6 +158,7 @@ class TrainerNode:
             for name in pending.chunks if failed else ():
                 self._context.store.remove(name)
             baseline.rewind(grant.parent_attempt)
+            (baseline.folder / _EPOCH).write_bytes(b"%d" % grant.epoch)
             if len(grant.nodes) > 1:
                 (baseline.folder / _SEEDING).touch()
             else:
@@ -194,7 +197,7 @@ class TrainerNode:
 
     async def _free_unused(self, stream: str) -> None:
         baseline, latest = self._baselines[stream], self._gossip.head(stream)
-        if self._gossip.is_deleted(stream) or not self._fleet.swarm.follows(stream) or self._is_whole_again(stream):
+        if self._is_deleted(stream) or not self._fleet.swarm.follows(stream) or self._is_whole_again(stream):
             self._fleet.set_seeding(stream, seeding=False)
             self._layouts.pop(stream, None)
             await finish(asyncio.to_thread(self._baselines.pop(stream).destroy))
@@ -203,6 +206,13 @@ class TrainerNode:
                 await finish(asyncio.to_thread(baseline.confirm, latest.attempt))
             if stream in self._fleet.swarm.fetch.routing.seeding:
                 await self._drop_old_slots(self._replica(stream))
+
+    def _is_deleted(self, stream: str) -> bool:
+        """Return whether the share belongs to a deleted stream, of whose name there may be a new one."""
+        if stream in self._gossip.deleted:
+            with contextlib.suppress(FileNotFoundError, ValueError):
+                return int((self._folder / stream / _EPOCH).read_bytes()) <= self._gossip.deleted[stream]
+        return self._gossip.is_deleted(stream)
 
     def _is_whole_again(self, stream: str) -> bool:
         """Return whether a seeding node holds the whole latest version, as the head does after an ordinary publish."""

@@ -9,6 +9,7 @@ from typing import Final
 from ...protocol.gossip.equivocation import alarms
 from ..net.driver import SwarmDriver
 from ..publish.publisher import Publisher
+from ..publish.restore_guard import Backup
 
 FROZEN_S: Final = 60.0
 """Age of the publisher's last word from which on it is an alarm: six beacons are missing then."""
@@ -17,7 +18,8 @@ FROZEN_S: Final = 60.0
 class Alerts:
     """Reports the problems of this node's streams."""
 
-    def __init__(self, fleet: SwarmDriver, publisher: Publisher) -> None:
+    def __init__(self, fleet: SwarmDriver, publisher: Publisher, backup: Backup | None = None) -> None:
+        self._backup = backup
         self._fleet = fleet
         self._publisher = publisher
         self._since_s: dict[str, float] = {}
@@ -64,12 +66,21 @@ class Alerts:
             )
         if record is None:
             return
-        yield from alarms(gossip.headers(stream), record.epoch)
+        backup = self._backup if self._publisher.owns(stream) else None
+        backup_had = backup.latest.get(stream, (0, 0)) if backup else (0, 0)
+        yield from alarms(gossip.headers(stream), record.epoch, str(backup or ""), backup_had)
         mark = self._publisher.newest_made(stream)
         seeding = stream in self._fleet.swarm.fetch.routing.seeding
         if mark is not None and not seeding and self._fleet.view.way_in_bytes(stream) is None:
             yield "no connected peer offers patches to its latest version, which this head lacks; publish it again"
-        if mark is not None and header is not None and (header.epoch, header.version) > mark:
+        if mark is None or header is None or (header.epoch, header.version) <= mark:
+            return
+        if backup is not None and mark <= backup_had:
+            yield (
+                f"version {header.version} is newer than {backup}, from which this head was restored; "
+                "the head is fetching it from its peers"
+            )
+        else:
             yield (
                 f"version {header.version} is signed with this node's publisher key, and not by this node: the key is "
                 "stolen, or the home is a copy or an old backup; 'patchswarm publisher rotate' replaces the key"

@@ -28,6 +28,8 @@ from .errors import StagingError
 ENVIRONMENT: Final = "PATCHSWARM_STAGING"
 DEFAULT_NAME: Final = ".staging"
 """In a slot directory, where it can be no stream's."""
+SUFFIXES: Final = (".one-" + "[0-9a-f]" * 12, ".ranks-" + "[0-9a-f]" * 16)
+"""Globs for what follows the stream in a directory's name."""
 _LOCK: Final = "lock"
 
 
@@ -94,6 +96,18 @@ def remove_older_ranks(root: Path, stream: str, than: Path) -> None:
         for folder in root.glob(f"{stream}.ranks-*"):
             if folder != than and _newest(folder) < began:
                 shutil.rmtree(folder, ignore_errors=True)
+
+
+def is_held(folder: Path) -> bool:
+    """Return whether a staging directory is another user's, or is locked by a process that still runs."""
+    try:
+        if os.geteuid() not in (0, folder.stat().st_uid):
+            return True
+        with (folder / _LOCK).open("rb") as lock:
+            fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    except OSError as error:
+        return not isinstance(error, FileNotFoundError)
+    return False
 
 
 def _newest(folder: Path) -> int:

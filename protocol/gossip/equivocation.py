@@ -1,4 +1,4 @@
-"""Detect announcements that imply a stolen publisher key, or two head nodes sharing one."""
+"""Detect announcements that imply a stolen publisher key, two heads sharing one, or an old backup."""
 
 from __future__ import annotations
 
@@ -12,14 +12,24 @@ JUMP: Final = 2**32
 """Versions left out in one go: no trainer's counter does that."""
 
 
-def alarms(headers: Iterable[Header], epoch: int) -> list[str]:
-    """What is wrong with the versions announced in this epoch of a stream, one line each."""
+def alarms(headers: Iterable[Header], epoch: int, backup: str = "", backup_had: tuple[int, int] = (0, 0)) -> list[str]:
+    """What is wrong with the versions announced in this epoch of a stream, one line each.
+
+    On a restored head, `backup` names the backup, and `backup_had` is the latest (epoch, version) in it.
+    """
     said: dict[int, set[bytes]] = {}
     for header in headers:
         if header.subject is Subject.MANIFEST and header.epoch == epoch:
             said.setdefault(header.version, set()).add(header.digest)
     found = [
-        f"version {version} was signed {len(digests)} times with different contents: two heads have the publisher key"
+        f"version {version} was signed {len(digests)} times with different contents: "
+        + (
+            f"this head was restored from {backup}, which is older than that version, and may have used its number "
+            "again; publish once more so that all hosts agree. If nothing was published between the backup and the "
+            "restore, run 'patchswarm publisher rotate'"
+            if backup and (epoch, version) > backup_had
+            else "the head was restored from an old backup, or two heads have the publisher key"
+        )
         for version, digests in sorted(said.items())
         if len(digests) > 1
     ]

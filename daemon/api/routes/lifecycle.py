@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+import msgspec
+
 from ...client.errors import (
     ForbiddenError,
     InvalidRequestError,
@@ -16,6 +18,12 @@ from ..auth import Right
 from ..backend import LocalService
 from ..router import Call, Endpoint, Nothing
 from .streams import STREAM
+
+
+class _FreeQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """Query of DELETE …/data. With `force`, even the only copy of a version is deleted."""
+
+    force: bool = False
 
 
 class LifecycleEndpoints:
@@ -41,7 +49,7 @@ class LifecycleEndpoints:
                 STREAM + "/data",
                 "Delete this node's slots, chunks and pins of a stream that it does not follow",
                 self.free,
-                Nothing,
+                _FreeQuery,
                 Nothing,
                 status=204,
                 problems=(
@@ -59,6 +67,6 @@ class LifecycleEndpoints:
         """GET /v1/cluster/streams."""
         return self._service.lifecycle.cluster_streams()
 
-    async def free(self, call: Call[Nothing, Nothing]) -> None:
+    async def free(self, call: Call[_FreeQuery, Nothing]) -> None:
         """DELETE …/data."""
-        await self._service.lifecycle.free(call.stream)
+        await self._service.lifecycle.free(call.stream, force=call.query.force)
