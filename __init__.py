@@ -1,6 +1,7 @@
 """Deliver a trainer's weights to every rollout host, bit for bit.
 
-The names below load on first use, so importing the package imports neither numba nor torch.
+`__all__` and the modules of `patchswarm.integrations` are the public API, which docs/python-api.md describes.
+Everything else is internal. The names load on first use, so importing the package imports no third-party module.
 """
 
 from importlib import import_module
@@ -8,31 +9,188 @@ from typing import TYPE_CHECKING
 
 from patchswarm import _aliases
 
-__all__ = ["AsyncClient", "Client", "Lease", "LocalError", "Publisher", "apply_delta", "share"]
+__version__ = "0.2.0"
 
-_EXPORTS = {
-    "AsyncClient": "client.aio_client",
-    "Client": "client.client",
-    "Lease": "client.lease",
-    "LocalError": "client.errors",
-    "Publisher": "trainer.publisher",
-    "apply_delta": "client.applying",
-    "share": "trainer.publisher",
+__all__ = [
+    "AmbiguousTensorError",
+    "AsyncClient",
+    "AsyncLease",
+    "BadInputError",
+    "BadSourceError",
+    "BadTensorError",
+    "BarrierResult",
+    "BarrierTimeoutError",
+    "BaseMismatchError",
+    "BodyTooLargeError",
+    "Changed",
+    "Client",
+    "ClusterStream",
+    "ClusterStreams",
+    "CodecError",
+    "ConnectionLostError",
+    "DaemonUnavailableError",
+    "Delta",
+    "FleetGateway",
+    "FleetHost",
+    "FleetStatus",
+    "ForbiddenError",
+    "HeadInfo",
+    "InvalidRequestError",
+    "LastError",
+    "LayoutChangedError",
+    "LeaderLostError",
+    "Lease",
+    "LeaseGoneError",
+    "LeaseInfo",
+    "LoadInFullError",
+    "LocalError",
+    "MethodNotAllowedError",
+    "NodeStatus",
+    "NotPublisherError",
+    "NotReadyError",
+    "NotRunningError",
+    "PeerHead",
+    "PeerStatus",
+    "PreconditionFailedError",
+    "Problem",
+    "Progress",
+    "PublishBusyError",
+    "PublishProgress",
+    "PublishResult",
+    "Publisher",
+    "RankMissingError",
+    "Raw",
+    "Readiness",
+    "Registration",
+    "RolloutError",
+    "ServedVersion",
+    "ShardedPublishError",
+    "SlotCheck",
+    "StagingError",
+    "StorageFailedError",
+    "StreamState",
+    "StreamStatus",
+    "TensorInfo",
+    "TensorList",
+    "Tensors",
+    "UnauthorizedError",
+    "UnavailableError",
+    "UnknownFileError",
+    "UnknownLeaseError",
+    "UnknownRouteError",
+    "UnknownStreamError",
+    "UnknownTensorError",
+    "UnknownVersionError",
+    "UnsatisfiableRangeError",
+    "VersionInfo",
+    "VersionLife",
+    "VersionNotReadyError",
+    "VersionNotRisingError",
+    "apply_delta",
+    "share",
+]
+
+_MODULE_OF = {
+    "AsyncClient": "daemon.client.aio_client",
+    "AsyncLease": "daemon.client.aio_client",
+    "Changed": "daemon.client.delta",
+    "Client": "daemon.client.client",
+    "Delta": "daemon.client.delta",
+    "Lease": "daemon.client.lease",
+    "Publisher": "daemon.trainer.publisher",
+    "Raw": "daemon.trainer.arrays",
+    "RolloutError": "daemon.integrations.trl_rollout",
+    "Tensors": "daemon.client.tensors",
+    "apply_delta": "daemon.client.applying",
+    "share": "daemon.trainer.publisher",
 }
 
+# Errors and result types are looked up in these modules, which are cheap to import.
+_DEFINITIONS = (
+    "daemon.client.errors",
+    "daemon.client.schemas",
+    "daemon.client.fleet",
+    "daemon.errors",
+    "daemon.trainer.errors",
+    "daemon.trainer.sharded.errors",
+    "protocol.errors",
+)
+
 if TYPE_CHECKING:
-    from .daemon.client.aio_client import AsyncClient
+    from .daemon.client.aio_client import AsyncClient, AsyncLease
     from .daemon.client.applying import apply_delta
     from .daemon.client.client import Client
-    from .daemon.client.errors import LocalError
+    from .daemon.client.delta import Changed, Delta
+    from .daemon.client.errors import (
+        AmbiguousTensorError,
+        BadSourceError,
+        BarrierTimeoutError,
+        BodyTooLargeError,
+        ConnectionLostError,
+        ForbiddenError,
+        InvalidRequestError,
+        LeaseGoneError,
+        LoadInFullError,
+        LocalError,
+        MethodNotAllowedError,
+        NotPublisherError,
+        NotReadyError,
+        NotRunningError,
+        PreconditionFailedError,
+        PublishBusyError,
+        StorageFailedError,
+        UnauthorizedError,
+        UnavailableError,
+        UnknownFileError,
+        UnknownLeaseError,
+        UnknownRouteError,
+        UnknownStreamError,
+        UnknownTensorError,
+        UnknownVersionError,
+        UnsatisfiableRangeError,
+        VersionNotReadyError,
+        VersionNotRisingError,
+    )
+    from .daemon.client.fleet import BarrierResult, FleetGateway, FleetHost, FleetStatus, Registration, ServedVersion
     from .daemon.client.lease import Lease
+    from .daemon.client.schemas import (
+        ClusterStream,
+        ClusterStreams,
+        HeadInfo,
+        LastError,
+        LeaseInfo,
+        NodeStatus,
+        PeerHead,
+        PeerStatus,
+        Problem,
+        Progress,
+        PublishProgress,
+        PublishResult,
+        Readiness,
+        SlotCheck,
+        StreamState,
+        StreamStatus,
+        TensorInfo,
+        TensorList,
+        VersionInfo,
+        VersionLife,
+    )
+    from .daemon.client.tensors import Tensors
+    from .daemon.errors import BadInputError
+    from .daemon.integrations.trl_rollout import RolloutError
+    from .daemon.trainer.arrays import Raw
+    from .daemon.trainer.errors import BadTensorError, LayoutChangedError, RankMissingError, StagingError
     from .daemon.trainer.publisher import Publisher, share
+    from .daemon.trainer.sharded.errors import DaemonUnavailableError, LeaderLostError, ShardedPublishError
+    from .protocol.errors import BaseMismatchError, CodecError
 else:  # hidden from type checkers, so that they still report a misspelled name
 
     def __getattr__(name: str) -> object:
-        if name not in _EXPORTS:
-            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        return getattr(import_module(f".daemon.{_EXPORTS[name]}", __name__), name)
+        if name in __all__:
+            for path in (_MODULE_OF[name],) if name in _MODULE_OF else _DEFINITIONS:
+                if name in vars(module := import_module(f".{path}", __name__)):
+                    return getattr(module, name)
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
 
 def __dir__() -> list[str]:

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Sequence
-from importlib.metadata import version as version_of
 from typing import Any, Final
 
 import msgspec
 from aiohttp import web
 
+from ... import __version__
 from ..client.errors import BodyTooLargeError, ForbiddenError, InvalidRequestError, LocalError, UnauthorizedError
 from ..client.schemas import Problem
 from .problems import CONTENT_TYPE
@@ -58,7 +58,7 @@ def document(table: Sequence[Endpoint[Any, Any]]) -> dict[str, Any]:
         "openapi": "3.1.0",
         "info": {
             "title": "patchswarm local API",
-            "version": version_of("patchswarm"),
+            "version": __version__,
             "description": "Answers on a unix socket, and on loopback TCP with a bearer token. Problems are RFC 9457.",
         },
         "paths": paths,

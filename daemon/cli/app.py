@@ -12,6 +12,7 @@ from typing import Any
 
 import click
 
+from ... import __version__
 from ..errors import DaemonError, Exit, reason, table
 from . import backup, fleet, inspect, keys, publish, pull, rollback, setup, status, streams, verify
 from .compile import compile_kernels
@@ -66,7 +67,7 @@ def _explain(error: BaseException) -> tuple[str, Exit]:
     },
     epilog="\b\nExit codes:\n" + table(),
 )
-@click.version_option(package_name="patchswarm", prog_name="patchswarm")
+@click.version_option(__version__, prog_name="patchswarm")
 def main() -> None:
     """Carry a trainer's new weights to every rollout host, exactly, in seconds.
 

@@ -15,7 +15,8 @@ from typing import Any, Final, Protocol
 import aiohttp
 import msgspec
 
-from ..errors import BadInputError, DaemonError, Exit
+from ..client.errors import LocalError
+from ..errors import BadInputError, Exit
 from ..trainer import collective
 from ..trainer.publisher import Publisher
 
@@ -23,9 +24,12 @@ _RETRIED: Final = frozenset({409, 429, 502, 503, 504})
 _RETRY_S: Final = 0.5
 
 
-class RolloutError(DaemonError):
+class RolloutError(LocalError):
     """A rollout was refused, timed out, or came from weights outside its constraint."""
 
+    slug = "rollout-failed"
+    title = "The rollout failed"
+    remedy = ""
     exit = Exit.REFUSED
 
 

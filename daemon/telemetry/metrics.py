@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import shutil
 from collections.abc import Iterable, Mapping
-from importlib.metadata import version as version_of
 from typing import Final
 
 from prometheus_client import CollectorRegistry, Histogram, generate_latest
@@ -12,6 +11,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, InfoM
 from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
+from ... import __version__
 from ..net.driver import SwarmDriver
 from ..replica.replica import Replica
 from .timeline import TimelineEvent
@@ -54,7 +54,7 @@ class Metrics:
 
     def collect(self) -> Iterable[Metric]:
         """What the registry asks for."""
-        yield InfoMetricFamily("patchswarm", "This daemon", {"version": version_of("patchswarm")})
+        yield InfoMetricFamily("patchswarm", "This daemon", {"version": __version__})
         yield from self._traffic()
         yield from self._peers()
         yield from self._versions()

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from ..errors import BadInputError, DaemonError, Exit
+from ..client.errors import LocalError
+from ..errors import BadInputError, Exit
 
 
 class BadTensorError(BadInputError):
@@ -15,14 +16,19 @@ class LayoutChangedError(BadInputError):
     """The state dict has other names, shapes or dtypes than the version before it."""
 
 
-class StagingError(DaemonError):
+class StagingError(LocalError):
     """The staging directory is full or not writable."""
 
+    slug = "staging-failed"
+    title = "The staging directory cannot be written"
     remedy = "free some space, or choose a writable directory with --staging, staging= or PATCHSWARM_STAGING"
     exit = Exit.HOME
 
 
-class RankMissingError(DaemonError):
+class RankMissingError(LocalError):
     """A rank has not finished its part of a version: nothing is published without it."""
 
+    slug = "rank-missing"
+    title = "A rank did not finish its part"
+    remedy = ""
     exit = Exit.TIMEOUT

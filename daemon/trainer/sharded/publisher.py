@@ -17,6 +17,7 @@ from ....protocol.sharding.records import Mode, SignedPart
 from ....protocol.wire.layout import decode_layout
 from ...client.errors import ConnectionLostError, LocalError, UnknownVersionError
 from ...client.schemas import PublishProgress, PublishResult
+from ...errors import BadInputError
 from ..arrays import Reader, Spec
 from ..collective import check_same_stream
 from ..export import Export
@@ -140,6 +141,8 @@ class _Attempt:
         def connect() -> messages.Welcome | str:
             try:
                 self._job.flush()
+            except BadInputError:
+                raise
             except LocalError as error:  # a retry would hide it
                 raise ShardedPublishError(
                     f"the previous background publish failed: {error}", remedy="publish again"
@@ -251,6 +254,8 @@ class _Attempt:
         def publish() -> PublishResult | None:
             try:
                 return self._job.publish_alone(self._export, latest, gathers) if self._is_leader else None
+            except BadInputError:
+                raise
             except LocalError as error:  # not to be retried here: it has been, and it may have been committed
                 raise ShardedPublishError(
                     f"publishing failed on rank {self._group.rank}: {error}", remedy="see that rank's log"
