@@ -6,6 +6,7 @@ import os
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from ..client._discovery import find_daemon
 from ..home import Home
 
 if TYPE_CHECKING:
@@ -25,7 +26,9 @@ def config_of(home: Home) -> Config:
 
 def socket_of(home: Home, socket: Path | None) -> Path:
     """Return `socket`, or the home's socket if it is None. Raises HomeError."""
-    return socket or config_of(home).local.socket
+    if socket is None:
+        config_of(home)  # a command says what is wrong with its home, instead of trying the default socket
+    return Path(find_daemon(socket, home=home.root))
 
 
 def client_of(home: Home, socket: Path | None) -> Client:

@@ -97,7 +97,7 @@ def gateway(
         settings = msgspec.convert(section, Gateway, dec_hook=_as_given)
     except msgspec.ValidationError as error:
         raise BadInputError(f"gateway: {error}", remedy="see 'patchswarm gateway --help'") from None
-    run(settings, socket or config.local.socket, config.log, "json" if as_json else None)
+    run(settings, connect.socket_of(place, socket), config.log, "json" if as_json else None)
 
 
 def _as_given(kind: type[Any], value: object) -> Any:

@@ -12,7 +12,7 @@ from ..config.units import parse_address
 from ..errors import BadInputError
 from ..home import Home
 from . import options
-from .connect import config_of
+from .connect import config_of, socket_of
 
 _FILE: Final = click.Path(exists=True, dir_okay=False, resolve_path=True, path_type=Path)
 
@@ -91,4 +91,4 @@ def route(
     config = config_of(home) if socket is None or home.is_initialised() else Config()
     logs.configure(config.log.level, "json" if as_json else config.log.format)
     allows = DialPolicy(config.node).allows
-    asyncio.run(main.route(socket or config.local.socket, stream, router, haproxy_socket, allows, max_lag))
+    asyncio.run(main.route(socket_of(home, socket), stream, router, haproxy_socket, allows, max_lag))

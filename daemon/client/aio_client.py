@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 import time
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
@@ -14,13 +15,19 @@ import aiohttp
 import msgspec
 import yarl
 
+from ..errors import BadInputError
+from ..runtime.threads import finish
 from . import calls
+from ._discovery import find_daemon
+from ._reading import not_arrived, open_tensors
 from .calls import ApiCall
-from .connection import DaemonAddress, decode, default_socket, error_of
+from .client import Client
+from .connection import DaemonAddress, decode, error_of
 from .errors import BarrierTimeoutError, ConnectionLostError, LocalError, NotReadyError, VersionNotReadyError
 from .fleet import BarrierCall, BarrierResult, FleetStatus, Registration, Until, fleet_call, register_call
 from .lease import RENEWALS_PER_TTL, Hold
 from .schemas import (
+    ClusterStreams,
     NodeStatus,
     PeerStatus,
     PublishProgress,
@@ -28,12 +35,14 @@ from .schemas import (
     Readiness,
     SlotCheck,
     StreamStatus,
+    TensorList,
     VersionInfo,
     VersionLife,
 )
 
 if TYPE_CHECKING:
     from .delta import Delta
+    from .tensors import Tensors
 
 T = TypeVar("T")
 
@@ -41,7 +50,7 @@ T = TypeVar("T")
 class AsyncConnection:
     """Connections to one daemon, kept open between requests."""
 
-    def __init__(self, address: Path | str, token: str, timeout_s: float) -> None:
+    def __init__(self, address: Path | str | None, token: str, timeout_s: float) -> None:
         self._address = DaemonAddress(address, token)
         self._timeout_s = timeout_s
         self._session: aiohttp.ClientSession | None = None
@@ -65,7 +74,8 @@ class AsyncConnection:
     @asynccontextmanager
     async def exchange(self, ask: ApiCall[Any]) -> AsyncIterator[aiohttp.ClientResponse]:
         """Send one request; the context gives its answer, the body unread. As `DaemonAddress.exchange`."""
-        assert self._session is not None, "enter the client's context first"
+        if self._session is None or self._session.closed:
+            raise BadInputError("the client is not open: use it inside 'async with AsyncClient() as client'")
         given = {name: str(value) for name, value in ask.query.items() if value is not None}
         url = yarl.URL(self._address.origin + ask.path, encoded=True)
         data = None if ask.body is None else msgspec.json.encode(ask.body)
@@ -141,7 +151,11 @@ class AsyncClient:
     """
 
     def __init__(self, socket: Path | str | None = None, *, token: str = "", timeout_s: float = 30.0) -> None:
-        self._connection = AsyncConnection(default_socket() if socket is None else socket, token, timeout_s)
+        address = find_daemon(socket)
+        self._connection = AsyncConnection(address, token, timeout_s)
+        self._blocking = Client(address, token=token, timeout_s=timeout_s)
+        self.socket = self._blocking.socket
+        """The daemon's Unix socket, or None if it is reached over TCP."""
 
     async def __aenter__(self) -> Self:
         await self._connection.open()
@@ -194,6 +208,60 @@ class AsyncClient:
     ) -> AsyncLease:
         """An async context manager that holds a version's directory, as `Client.lease`."""
         return AsyncLease(self._connection, stream, version, ttl_s, group)
+
+    @asynccontextmanager
+    async def tensors(self, stream: str, version: int | None = None, ttl_s: float = 60.0) -> AsyncIterator[Tensors]:
+        """Map a version's tensors under a lease, for `async with`. See `Client.tensors`."""
+        async with self.lease(stream, version, ttl_s) as lease:
+            with open_tensors(lease, await self.tensor_list(stream, lease.version)) as tensors:
+                yield tensors
+
+    async def tensor_list(self, stream: str, version: int | None = None) -> TensorList:
+        """Return the names, dtypes, shapes and locations of a version's tensors. None means the current version."""
+        return await self._connection.ask(calls.tensors(stream, version))
+
+    async def pull(
+        self,
+        stream: str,
+        out: Path | str,
+        version: int | None = None,
+        wait_s: float = 0.0,
+        *,
+        progress: Callable[[int, int], None] | None = None,
+    ) -> VersionInfo:
+        """Copy a version's files into a directory, as `Client.pull`.
+
+        The files are written in a thread, and `progress` is called on the event loop. Cancelling stops the copy at the
+        next bytes that arrive, and removes what was written.
+        """
+        from .pull import check_free
+
+        await asyncio.to_thread(check_free, Path(out))  # before any waiting
+        if wait_s and await self.wait(stream, version or 0, wait_s) is None:
+            raise not_arrived(stream, version, wait_s, await self.streams())
+        loop, cancelled = asyncio.get_running_loop(), threading.Event()
+
+        async def report(done_bytes: int, total_bytes: int) -> None:
+            if progress is not None:
+                progress(done_bytes, total_bytes)
+
+        def advanced(done_bytes: int, total_bytes: int) -> None:
+            if progress is not None:
+                asyncio.run_coroutine_threadsafe(report(done_bytes, total_bytes), loop).result()
+            if cancelled.is_set():
+                raise ConnectionLostError("the pull was cancelled")  # `finish` raises the cancellation instead
+
+        copying = asyncio.to_thread(self._blocking.pull, stream, out, version, progress=advanced)
+        return await finish(copying, cancelled.set)
+
+    async def cluster_streams(self) -> ClusterStreams:
+        """Return all streams of the cluster, whether this node follows them or not."""
+        return await self._connection.ask(calls.cluster_streams())
+
+    async def free_stream(self, stream: str) -> None:
+        """Delete this node's slots, chunks and pins of a stream that it does not follow. See `Client.free_stream`."""
+        async with self._connection.exchange(calls.free_stream(stream)):
+            pass
 
     async def publish(
         self,

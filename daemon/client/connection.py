@@ -14,20 +14,19 @@ from typing import Final, TypeVar
 import msgspec
 
 from ..errors import BadInputError
+from . import _discovery
 from .errors import ConnectionLostError, LocalError, NotRunningError, UnauthorizedError
 from .schemas import Problem
 
-SOCKET_NAME: Final = "patchswarm.sock"
+SOCKET_NAME: Final = _discovery.SOCKET_NAME
 _CONNECT_S: Final = 5.0
 
 T = TypeVar("T")
 
 
 def default_socket() -> Path:
-    """$PATCHSWARM_SOCKET, or the socket in $PATCHSWARM_HOME, or the one in ~/.patchswarm."""
-    if path := os.environ.get("PATCHSWARM_SOCKET"):
-        return Path(path)
-    return Path(os.environ.get("PATCHSWARM_HOME") or "~/.patchswarm").expanduser() / SOCKET_NAME
+    """Return the socket that `Client()` uses."""
+    return Path(_discovery.find_daemon())
 
 
 def stream_path(stream: str, *parts: str | int) -> str:
@@ -58,20 +57,24 @@ def decode(body: bytes, kind: type[T]) -> T:
 
 
 class DaemonAddress:
-    """Where a daemon answers: a unix socket's path, or "http://HOST:PORT" with a bearer token."""
+    """Where a daemon answers: a unix socket's path, or "http://HOST:PORT" with a bearer token. None finds it."""
 
-    def __init__(self, address: Path | str, token: str) -> None:
+    def __init__(self, address: Path | str | None, token: str) -> None:
+        address = _discovery.find_daemon(address)
         self.path: Path | None = Path(address)
         """The unix socket, or None for TCP."""
         self.origin = "http://localhost"
         self.headers = {"Accept": "application/json"} | ({"Authorization": f"Bearer {token}"} if token else {})
         self._host, self._port = "localhost", 0
-        if isinstance(address, str) and "://" in address:
-            url = urllib.parse.urlsplit(address)
-            if url.scheme != "http" or not url.hostname or not url.port:
+        if isinstance(address, str):
+            try:
+                url = urllib.parse.urlsplit(address)
+                self._host, self._port = url.hostname or "", url.port or 0
+            except ValueError:  # a malformed port or IPv6 address
+                url = None
+            if url is None or url.scheme != "http" or not self._host or not self._port:
                 raise BadInputError(f"{address!r} is not a daemon address; give a socket's path or http://HOST:PORT")
             self.path, self.origin = None, f"http://{url.netloc}"
-            self._host, self._port = url.hostname, url.port
 
     def __str__(self) -> str:
         return self.origin if self.path is None else str(self.path)

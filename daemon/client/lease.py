@@ -9,6 +9,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Final, Self, TypeVar
 
+from ..errors import BadInputError
 from . import calls
 from .calls import ApiCall
 from .connection import DaemonAddress, decode
@@ -32,7 +33,8 @@ class Hold:
     @property
     def info(self) -> LeaseInfo:
         """What the daemon last said of the lease."""
-        assert self._info is not None, "the lease is taken by entering its context"
+        if self._info is None:
+            raise BadInputError("the lease has not been taken: use it in a 'with' or 'async with' statement")
         return self._info
 
     @property

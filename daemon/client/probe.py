@@ -3,7 +3,7 @@
     python -m patchswarm.daemon.client.probe healthz
     python -m patchswarm.daemon.client.probe readyz [--stream NAME]... [--max-lag VERSIONS] [--max-lag-time DURATION]
 
-The socket is PATCHSWARM_SOCKET, or that of PATCHSWARM_HOME. Exits with 0, or with 1 and the reason. It runs every few
+It finds the daemon's socket as `Client` does, and exits with 0, or with 1 and the reason. It runs every few
 seconds, so it imports no third-party package.
 """
 
@@ -12,15 +12,14 @@ from __future__ import annotations
 import argparse
 import http.client
 import json
-import os
 import socket
 import sys
-import tomllib
 from pathlib import Path
 from typing import Final
 from urllib.parse import urlencode
 
 from ..config.units import parse_duration_s
+from ._discovery import find_daemon
 
 QUESTIONS: Final = ("healthz", "readyz")
 TIMEOUT_S: Final = 5.0
@@ -59,17 +58,6 @@ def ask(path: Path, question: str) -> str:
         return f"{path}: answers {answer.status}"
 
 
-def _socket() -> Path:
-    if given := os.environ.get("PATCHSWARM_SOCKET"):
-        return Path(given)
-    home = Path(os.environ.get("PATCHSWARM_HOME", "~/.patchswarm")).expanduser()
-    try:
-        config = tomllib.loads((home / "config.toml").read_text(encoding="utf-8-sig"))
-        return home / Path(config["local"]["socket"]).expanduser()
-    except (OSError, ValueError, KeyError, TypeError):
-        return home / "patchswarm.sock"
-
-
 def main(arguments: list[str]) -> int:
     """Run the probe and return its exit code."""
     parser = argparse.ArgumentParser(prog="probe", usage="probe healthz|readyz [options]")
@@ -83,7 +71,7 @@ def main(arguments: list[str]) -> int:
         return int(stop.code or 0)
     limits = {"stream": ",".join(given.stream) or None, "max_lag": given.max_lag, "max_lag_s": given.max_lag_time}
     query = urlencode({key: value for key, value in limits.items() if value is not None})
-    problem = ask(_socket(), f"{given.question}?{query}".rstrip("?"))
+    problem = ask(Path(find_daemon()), f"{given.question}?{query}".rstrip("?"))
     if problem:
         print(problem, file=sys.stderr)  # noqa: T201
     return 1 if problem else 0

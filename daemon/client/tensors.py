@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import mmap
-import os
 from collections.abc import Iterable, Iterator, Mapping
 from math import prod
 from pathlib import Path
@@ -11,7 +10,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 import numpy as np
 
-from .errors import AmbiguousTensorError, UnknownTensorError
+from ..errors import Exit
+from .errors import AmbiguousTensorError, StorageFailedError, UnknownTensorError
 from .schemas import TensorInfo, VersionInfo
 
 if TYPE_CHECKING:
@@ -61,6 +61,13 @@ TORCH: Final[dict[str, str]] = {
 }
 
 
+class _UnreadableSlotError(StorageFailedError, OSError):
+    """A file of the leased version cannot be opened or mapped."""
+
+    remedy = "give this process read access to the daemon's slot_dir, under the same path as the daemon sees it"
+    exit = Exit.HOME
+
+
 class Tensors(Mapping[str, "NDArray[Any]"]):
     """Name to read-only numpy array over the leased slot's files.
 
@@ -94,6 +101,10 @@ class Tensors(Mapping[str, "NDArray[Any]"]):
         array.flags.writeable = False
         return array.reshape(storage_shape(info.shape, count))
 
+    def get(self, name: str, default: Any = None) -> Any:
+        """Return the tensor, or `default` if the version has none of this name."""
+        return self[name] if name in self else default  # noqa: SIM401 -- this is `get`
+
     def info(self, name: str) -> TensorInfo:
         """Where a tensor stands, and its dtype and shape. Raises UnknownTensorError or AmbiguousTensorError."""
         found = self._infos.get(name)
@@ -125,11 +136,13 @@ class Tensors(Mapping[str, "NDArray[Any]"]):
     def _map(self, file: str) -> mmap.mmap:
         """The file, mapped once. Private and copy-on-write, because torch takes no read-only memory."""
         if file not in self._mapped:
-            descriptor = os.open(self._path / file, os.O_RDONLY | os.O_CLOEXEC)
             try:
-                self._mapped[file] = mmap.mmap(descriptor, 0, access=mmap.ACCESS_COPY)
-            finally:
-                os.close(descriptor)
+                with (self._path / file).open("rb") as opened:
+                    self._mapped[file] = mmap.mmap(opened.fileno(), 0, access=mmap.ACCESS_COPY)
+            except OSError as error:
+                unreadable = _UnreadableSlotError(f"{self._path / file}: cannot map it: {error.strerror}")
+                unreadable.errno = error.errno
+                raise unreadable from error
         return self._mapped[file]
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from pathlib import Path
 from typing import Any
 
 import msgspec
@@ -35,7 +34,7 @@ def move_in_place(model: torch.nn.Module, move: Move, *, rank: int, world: int, 
 
     Raises LocalError if there is no such delta, and BadInputError if it does not fit. The model is then unchanged.
     """
-    client = Client(None if move.socket is None else _address(move.socket), token=move.token)
+    client = Client(move.socket, token=move.token)
     with client.tensors(move.stream, move.start) as base:
         delta = client.delta(move.stream, move.start, move.end)
         if hasattr(model, "load_weights"):
@@ -72,10 +71,6 @@ def _apply_traced(model: torch.nn.Module, base: Checkpoint, delta: Delta) -> int
         for elements in writes:
             elements.write()
     return sum(elements.indices.numel() for elements in writes)
-
-
-def _address(text: str) -> Path | str:
-    return text if "://" in text else Path(text)
 
 
 def _is_here(name: str, parameters: dict[str, Any]) -> bool:

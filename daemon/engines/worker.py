@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import os
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -16,6 +15,7 @@ import torch
 from safetensors import safe_open
 
 from ..client import calls
+from ..client._discovery import find_daemon
 from ..client.connection import DaemonAddress
 from ..client.delta import Delta, buffer_for, whole
 from .plugin_protocol import Command, Commit, Describe, Inspect, Loaded, Reload, Reply, Stage, Verify
@@ -177,8 +177,7 @@ def _prepare(weights: WeightMap, command: Stage) -> _Staged:
 
 
 def _fetch(command: Stage) -> Delta:
-    socket = os.environ.get("PATCHSWARM_SOCKET") or command.socket
-    daemon = DaemonAddress(socket if "://" in socket else Path(socket), "")
+    daemon = DaemonAddress(find_daemon(hint=command.socket), "")
     call = calls.delta(command.stream, command.start, command.end)
     with daemon.exchange(call.method, call.path, query=call.query, timeout_s=_DAEMON_TIMEOUT_S) as response:
         if command.max_bytes is not None and (response.length or 0) > command.max_bytes:

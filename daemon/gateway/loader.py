@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, Literal
 
-from ..client.connection import default_socket
+from ..client._discovery import find_daemon
 from ..engines import tensor_names
 from ..engines.plugin_protocol import Commit, Describe, Inspect, Loaded, Reply, Stage, Verify
 from ..errors import BadInputError
@@ -51,7 +51,8 @@ class Loader:
     ) -> None:
         self.mode = mode
         self._engine = engine
-        self._socket = str(socket if "://" in str(socket) else Path(socket or default_socket()).absolute())
+        address = find_daemon(socket)
+        self._socket = address if isinstance(address, str) else str(address.absolute())
         self._timeout_s = timeout_s
         self._no_plugin = "the engine has not been checked yet"
         self._base: tensor_names.Shapes = {}

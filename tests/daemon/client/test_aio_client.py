@@ -1,14 +1,22 @@
 """The async client against the real API."""
 
 import asyncio
+import errno
+import inspect
+from pathlib import Path
 
 import pytest
+from daemon.single import head_of
 from support.local_service import STREAM
+from support.streams import model, read_tree, write_tree
 
 from patchswarm.daemon.client.aio_client import AsyncClient
+from patchswarm.daemon.client.client import Client
 from patchswarm.daemon.client.errors import (
     BadSourceError,
+    InvalidRequestError,
     LeaseGoneError,
+    LocalError,
     NotRunningError,
     UnauthorizedError,
     UnknownStreamError,
@@ -162,3 +170,69 @@ async def test_a_version_is_found_by_its_label(api, client):
     await until(api, lambda service: service.waiters == 1)
     api.commit(2, label="second")
     assert (await waiting).version == 2
+
+
+def test_it_has_every_method_and_argument_of_the_blocking_client():
+    def members(client):
+        found = {name: getattr(client, name) for name in dir(client) if name[0] != "_" or name == "__init__"}
+        return {name: inspect.signature(each).parameters if callable(each) else each for name, each in found.items()}
+
+    assert members(AsyncClient("api.sock")) == members(Client("api.sock"))
+
+
+async def test_outside_its_context_it_says_how_to_use_it(api, client):
+    with pytest.raises(BadInputError, match="async with"):
+        await AsyncClient(api.api.socket).streams()
+    with pytest.raises(BadInputError, match="async with"):
+        _ = client.lease(STREAM).path
+
+
+async def test_tensors_are_those_of_the_blocking_client(api, client):
+    api.commit(1)
+    blocking = Client(api.api.socket)
+    assert await client.tensor_list(STREAM) == blocking.tensor_list(STREAM)
+    async with client.tensors(STREAM) as tensors:
+        with blocking.tensors(STREAM) as expected:
+            assert tensors["model.fp8"].tobytes() == expected.get("model.fp8").tobytes()
+        assert tensors.get("no such tensor") is None
+
+
+async def test_a_slot_that_this_process_cannot_open_is_named(api, client):
+    api.commit(1)
+    async with client.tensors(STREAM) as tensors:
+        (Path(tensors.version.path) / "model-2.safetensors").unlink()
+        with pytest.raises(LocalError, match=r"model-2\.safetensors.*slot_dir") as raised:
+            tensors["model.fp8"]
+    assert isinstance(raised.value, OSError)
+    assert raised.value.errno == errno.ENOENT
+
+
+async def test_a_pull_copies_the_version_and_reports_on_the_loop(api, client, tmp_path):
+    api.commit(1)
+    seen = []
+    version = await client.pull(
+        STREAM, tmp_path / "out", 1, 30, progress=lambda *sizes: seen.append((*sizes, asyncio.get_running_loop()))
+    )
+    assert read_tree(tmp_path / "out") == read_tree(Path(version.path))
+    assert seen[-1] == (version.size_bytes, version.size_bytes, asyncio.get_running_loop())
+    with pytest.raises(BadInputError, match="empty"):
+        await client.pull(STREAM, tmp_path / "out", 2, 3600)
+    with pytest.raises(VersionNotReadyError, match="version 2"):
+        await client.pull(STREAM, tmp_path / "later", 2, 0.01)
+
+
+async def test_a_cancelled_pull_leaves_nothing(api, client, tmp_path):
+    api.commit(1)
+    (tmp_path / "out").mkdir()
+    pulling = asyncio.ensure_future(client.pull(STREAM, tmp_path / "out", progress=lambda *_: pulling.cancel()))
+    with pytest.raises(asyncio.CancelledError):
+        await pulling
+    assert not list((tmp_path / "out").iterdir())
+
+
+async def test_it_lists_the_streams_of_the_cluster_and_frees_only_unfollowed_ones(root):
+    async with head_of(root) as head, AsyncClient(head.config.local.socket) as client:
+        await head.publish(STREAM, write_tree(root / "trainer", model(1)))
+        assert [(each.stream, each.followed) for each in (await client.cluster_streams()).streams] == [(STREAM, True)]
+        with pytest.raises(InvalidRequestError, match=STREAM):
+            await client.free_stream(STREAM)

@@ -414,7 +414,9 @@ def test_over_tcp_the_token_opens_the_door(api):
         Client(f"http://{host}:{port}", token="wrong").ready()
 
 
-@pytest.mark.parametrize("address", ["https://localhost:1", "http://localhost", "ftp://x:1", "http://:80"])
+@pytest.mark.parametrize(
+    "address", ["https://localhost:1", "http://localhost", "ftp://x:1", "http://:80", "http://x:port", "http://[::1"]
+)
 def test_an_address_that_is_none_is_refused(address):
     with pytest.raises(BadInputError, match="address"):
         Client(address)
