@@ -1,7 +1,7 @@
 """Measure the codec's patch size and speed beside other delta codecs.
 
 The parts are Gaussian weights (synthetic), training steps of all-MiniLM-L6-v2 (real), and steps of SmolLM2 against
-Fireworks' ARC (arc). They need about 6 GiB of memory, or 4 with --quick. Rates are for one thread and include planning,
+Fireworks' ARC and XOR + zstd (arc). They need about 6 GiB of memory. Rates are for one thread and include planning,
 tables, checksums and framing. Each is the median ratio to np.copyto of the same bytes in the same run.
 """
 
@@ -23,10 +23,9 @@ from targets import Target, close
 
 from patchswarm.protocol.change_stats import bound_bytes
 from patchswarm.protocol.codec.chunk import ChunkBuilder, CodecOptions, Span, apply_chunk, warm_up
-from patchswarm.protocol.dtypes import BITS, Kind
+from patchswarm.protocol.dtypes import Kind
 
 from .codec_arc import run_arc
-from .codec_rivals import RIVALS
 
 BANDS = (1, 4, 12)
 CALL_BYTES = 64 << 20  # input of one chunk
@@ -37,7 +36,6 @@ INDEX_BYTES = 48  # a chunk's name, size and framing on an index page
 PAYLOAD_SHARE = {1: 0.60, 4: 0.92, 12: 0.95}
 ALL_SHARE_REAL = {1: 0.56, 4: 0.88, 12: 0.90}
 ALL_SHARE_SYNTHETIC = {1: 0.60, 4: 0.92, 12: 0.95}
-AGAINST_NEMO = {1: 1.3, 4: 2.0, 12: 2.05}
 DECODE = {0.003: {1: 2.0, 4: 0.8, 12: 0.5}, 0.01: {1: 0.8, 4: 0.55, 12: 0.4}, 0.025: {1: 0.6, 4: 0.45, 12: 0.33}}
 ENCODE = {0.003: {1: 0.6, 4: 0.4, 12: 0.25}, 0.01: {1: 0.5, 4: 0.35, 12: 0.25}}
 
@@ -124,31 +122,10 @@ def measure(tensors: list[codec_data.Tensor], options: CodecOptions, repeats: in
     }
 
 
-def measure_rival(rival: Any, tensors: list[codec_data.Tensor]) -> dict[str, Any]:
-    """The same for a public codec, once."""
-    views = [f"u{max(1, BITS[tensor.kind] // 8)}" for tensor in tensors]
-    olds = [tensor.old.view(view) for tensor, view in zip(tensors, views, strict=True)]
-    news = [tensor.new.view(view) for tensor, view in zip(tensors, views, strict=True)]
-    targets = [old.copy() for old in olds]
-    total = sum(old.nbytes for old in olds)
-    copied, _ = timed(lambda: list(map(np.copyto, targets, olds)))
-    encoded, result = timed(lambda: rival.encode(olds, news))
-    decoded, _ = timed(lambda: rival.apply(result, targets))
-    if not all(np.array_equal(target, new) for target, new in zip(targets, news, strict=True)):
-        raise SystemExit(f"{rival.name} does not give back what went in")
-    return {
-        "bytes": rival.size(result),
-        "encode_ratio": copied / encoded,
-        "encode_gbps": total / encoded / 1e9,
-        "decode_ratio": copied / decoded,
-        "decode_gbps": total / decoded / 1e9,
-    }
-
-
 def line(name: str, case: dict[str, Any], total: int, changed: int, bound: float) -> str:
-    """One codec's row."""
-    share = f"{case['payload'] / case['bytes']:6.1%}" if "payload" in case else "      "
-    of_bound = f"{bound / case['payload']:6.1%}" if "payload" in case else "      "
+    """Format one row of figures."""
+    share = f"{case['payload'] / case['bytes']:6.1%}"
+    of_bound = f"{bound / case['payload']:6.1%}"
     return (
         f"  {name:34s} {case['bytes']:>11,} B {total / case['bytes']:7.1f}x {8 * case['bytes'] / max(1, changed):7.2f}"
         f" b/chg | payload {of_bound} all {bound / case['bytes']:6.1%} of bound, payload {share} of all"
@@ -161,7 +138,7 @@ def run_real(quick: bool, report: dict[str, Any], targets: list[Target]) -> None
     """The transitions of a trained model in all its forms."""
     rates = (1e-6, 1e-5) if quick else (1e-6, 3e-6, 1e-5)
     forms = ("BF16", "F8_E4M3") if quick else ("BF16", "F16", "F8_E4M3", "INT4")
-    shares: dict[int, list[tuple[float, float, float]]] = {bands: [] for bands in BANDS}
+    shares: dict[int, list[tuple[float, float]]] = {bands: [] for bands in BANDS}
     for rate in rates:
         before, after = codec_data.last_transition(rate, 8 if quick else 24)
         for form in forms:
@@ -184,25 +161,18 @@ def run_real(quick: bool, report: dict[str, Any], targets: list[Target]) -> None
                 ours["weights_payload_share"] = weight_bound / alone["payload"] if alone["payload"] else 1.0
                 case[f"bands {bands}"] = ours
                 print(line(f"patchswarm, {bands} bands", ours, total, changed, bound))
-            for rival in RIVALS:
-                if quick and "patch-from" in rival.name:
-                    continue
-                case[rival.name] = measure_rival(rival, tensors)
-                print(line(rival.name, case[rival.name], total, changed, bound), flush=True)
             report[name] = case
-            nemo = next(case[rival.name]["bytes"] for rival in RIVALS if "NeMo" in rival.name)
             for bands in BANDS:
                 ours = case[f"bands {bands}"]
                 if form == "BF16":
-                    shares[bands].append((bound / ours["payload"], bound / ours["with_index"], nemo / ours["bytes"]))
+                    shares[bands].append((bound / ours["payload"], bound / ours["with_index"]))
                 elif bands == 4 and form != "F16":
                     targets.append(Target(f"{name} payload share", ours["weights_payload_share"], 0.92, at_most=False))
     for bands in BANDS:
-        payload, everything, nemo = (min(values) for values in zip(*shares[bands], strict=True))
+        payload, everything = (min(values) for values in zip(*shares[bands], strict=True))
         targets += [
             Target(f"MiniLM payload share, {bands} bands", payload, PAYLOAD_SHARE[bands], at_most=False),
             Target(f"MiniLM everything, {bands} bands", everything, ALL_SHARE_REAL[bands], at_most=False),
-            Target(f"against NeMo-RL, {bands} bands", nemo, AGAINST_NEMO[bands], at_most=False, unit="x"),
         ]
 
 
