@@ -17,8 +17,8 @@ from patchswarm.daemon.cli.app import main
 
 from .markdown import ROOT
 
-FOREIGN = {"cp", "export", "firewall-cmd", "install", "modprobe", "nft", "python3", "sha256sum", "sysctl", "systemctl"}
-FOREIGN |= {"cat", "ufw", "vllm"}
+FOREIGN = {"cat", "cp", "export", "hf", "install", "ln", "modprobe", "python", "python3", "sed", "sysctl", "systemctl"}
+FOREIGN |= {"cd", "echo", "jobs", "kill", "sleep", "source", "vllm"}
 """Programs whose own options are not looked at."""
 
 
@@ -27,7 +27,8 @@ class WrongError(Exception):
 
 
 def lines_of(text):
-    """Logical lines of a script: continued ones joined; comments, empty ones and a function's frame left out."""
+    """Logical lines of a script: without comments, empty lines, here-documents and a function's frame."""
+    text = re.sub(r"<<'EOF'\n.*?\nEOF$", "", text, flags=re.DOTALL | re.MULTILINE)
     joined = re.sub(r"\\\n\s*", " ", text)
     lines = (re.sub(r"\s+# .*", "", line).strip() for line in joined.split("\n"))
     return [line for line in lines if line and not re.match(r"#|\w+\(\) \{$|\}$", line)]
@@ -35,6 +36,7 @@ def lines_of(text):
 
 def commands_of(line):
     """The commands in a line, each as its words: pipes, lists and redirections taken apart."""
+    line = re.sub(r" 2>(&1)?", lambda found: "" if found[1] else " >", line)
     lexer = shlex.shlex(line, posix=True, punctuation_chars="|&;<>(){}")
     lexer.whitespace_split = True
     found, words, skip = [], [], False
@@ -52,9 +54,9 @@ def commands_of(line):
 
 
 def _own(words):
-    """The command itself: without assignments, `sudo -u USER`, and what starts it in a pod or a container."""
+    """The command itself: without assignments, loop keywords, `sudo -u USER`, and what starts it in a container."""
     while words:
-        if re.match(r"[A-Z_]+=", words[0]):
+        if re.match(r"[A-Z_]+=", words[0]) or words[0] in {"until", "do", "done"}:
             words = words[1:]
         elif words[0] == "sudo":
             words = words[3:] if words[1] == "-u" else words[1:]

@@ -22,8 +22,8 @@ class Read:
     tests: tuple[str, ...] = ()
 
 
-WALKS = ("README.md", "docs/quickstart.md")
-"""Pages that are walked through from nothing, on two machines."""
+WALKS = ("README.md", "docs/tutorial.md")
+"""Pages whose blocks are pasted into one shell, starting from nothing."""
 
 TALES = ("docs/gateway.md", "docs/operations.md")
 """Pages whose blocks are run by a test that knows what happens between them."""
@@ -48,22 +48,26 @@ _WATCHED = Run(until=" as version ")
 SHELL = {
     "README.md": {
         "scripts/demo": Read("minutes, and an environment of its own", ("tests/scripts/test_demo.py",)),
-        "pip install .": Read("the tests run in such an environment", _PACKAGING),
-        "patchswarm init": Run(),
-        "patchswarm join": Run("rollout"),
-        "patchswarm publish": Run(),
-        "export": Run("rollout"),
-    },
-    "docs/quickstart.md": {
         "python3 -m venv": Read("the tests run in such an environment", _PACKAGING),
-        "sudo nft": Read("changes the host's firewall"),
-        "sudo install": Read("makes a folder of the host's"),
-        "export PATCHSWARM_HOME=/var/lib/patchswarm\npatchswarm init": Run(),
-        "export PATCHSWARM_HOME=/var/lib/patchswarm\npatchswarm join": Run("rollout"),
-        "patchswarm publish /checkpoints/step-4200": Run(),
-        "patchswarm pull": Run("rollout"),
-        "patchswarm publish /checkpoints/step-4201": Run(),
-        "curl": Run("rollout"),
+        "cd ": Run(),
+        "python - ": Run(),
+    },
+    "docs/tutorial.md": {
+        "python3 -m venv ~/patchswarm-tutorial/env": Read("the tests run in such an environment", _PACKAGING),
+        "python3 -m venv ~/patchswarm-tutorial/vllm": Read("needs a GPU"),
+        **dict.fromkeys(("XDG_CACHE_HOME", "VLLM_"), Read("needs the engine", ("tests/engines/test_real.py",))),
+        "cd ": Read("downloads a model"),
+        "patchswarm init --home": Run(),
+        "patchswarm invite": Run(),
+        "patchswarm publish": Run(),
+        "patchswarm gateway": Run(),
+        "curl -s http": Run(),
+        "python train.py": Run(),
+        "curl -s -X POST": Read("needs the engine's plugin", ("tests/engines/test_real.py",)),
+        "patchswarm wait": Run(),
+        "patchswarm route": Run(),
+        "kill": Run(),
+        **dict.fromkeys(("patchswarm init --site", "patchswarm join"), Read("needs two machines")),
     },
     "docs/deploy.md": {"podman build": _PODMAN, "run()": _PODMAN, "kubectl apply": _CLUSTER, "kubectl exec": _CLUSTER},
     "docs/engines.md": dict.fromkeys(("VLLM_", "SGLANG_"), Read("needs the engine", ("tests/engines/test_real.py",))),
@@ -111,7 +115,7 @@ def plan_of(block):
     """What becomes of a shell or Python block. Fails when nobody has said so."""
     if block.language == "python":
         assert block.page in {*WALKS, *EXAMPLES}, f"{block}: put the page into EXAMPLES in tests/docs/plan.py"
-        return Run("rollout" if block.page in WALKS else "head")
+        return Run()
     found = [what for start, what in SHELL.get(block.page, {}).items() if block.text.startswith(start)]
     assert len(found) == 1, f"{block}: say in tests/docs/plan.py what becomes of {block.text.splitlines()[0]!r}"
     return found[0]

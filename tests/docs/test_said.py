@@ -27,36 +27,28 @@ def test_a_command_is_on_some_page(name):
     assert any(re.search(rf"patchswarm {name}\b", page.path.read_text()) for page in pages()), name
 
 
-def measured():
-    """Rows of the README's table of figures: each figure, and the page that the row links to."""
+def headline_figures():
+    """The figures, with their units, in the README's table of measurements."""
     table = Page("README.md").path.read_text().partition("## Measured")[2].partition("\n\n## ")[0]
-    for row in table.splitlines():
-        if link := re.search(r"\((docs/\w+\.md)\)", row):
-            if not row.startswith("| "):
-                continue
-            figures = re.findall(r"(?<![\w.-])\d+\.\d+|\b\d+x", " ".join(row.split(" | ")[1:3]))
-            yield from ((link[1], figure) for figure in figures)
+    return re.findall(r"\b\d[\d.,]* (?:s|[kMG]i?B)\b", table)
 
 
-@pytest.mark.parametrize(("page", "figure"), [*measured()])
-def test_a_figure_in_the_readme_stands_on_the_page_that_it_comes_from(page, figure):
-    assert re.search(rf"(?<![\d.]){re.escape(figure)}(?!\d)", (ROOT / page).read_text())
-
-
-def test_there_are_figures():
-    assert len([*measured()]) > 10
+def test_every_headline_figure_stands_on_the_benchmarks_page():
+    figures, page = headline_figures(), (ROOT / "docs" / "benchmarks.md").read_text()
+    assert len(figures) > 5
+    assert [each for each in figures if not re.search(rf"(?<![\d.,]){re.escape(each)}\b", page)] == []
 
 
 def messages():
-    """The messages in the first column of the quickstart's last table."""
-    table = Page("docs/quickstart.md").path.read_text().partition("## When it does not work")[2]
+    """The messages in the first column of the tutorial's last table."""
+    table = Page("docs/tutorial.md").path.read_text().partition("## When it does not work")[2]
     for row in table.splitlines():
         if row.startswith("| "):
             yield from (span for span in re.findall(r"`([^`]+)`", row.split(" | ")[0]) if " " in span)
 
 
 @pytest.mark.parametrize("message", [*messages()])
-def test_a_message_that_the_quickstart_explains_is_one_that_is_given(message):
+def test_a_message_that_the_tutorial_explains_is_one_that_is_given(message):
     assert message in SOURCE or message == os.strerror(errno.ECONNREFUSED)
 
 

@@ -1,30 +1,86 @@
-"""The pages that begin with nothing end with what they promise: two machines, a version, and the same bytes on both."""
+"""The README's quick start and the tutorial work as pasted into one shell. Only their ports are changed."""
+
+import asyncio
+import contextlib
+import importlib
+import json
+import os
+import re
+import shutil
+import signal
 
 import numpy as np
 import pytest
-from local_fleet import free_port
-from support.checkpoints import files_of, model, stepped, write
+from local_fleet import COMMAND, clean_environment, free_port
+from safetensors.numpy import load_file
 
-from .machines import Machine
+from daemon.gateway.drivers import contract_vllm
+
 from .markdown import Page
-from .plan import WALKS, Run, plan_of
+from .plan import Run, plan_of
 
 
-@pytest.mark.timeout(180)
-@pytest.mark.parametrize("name", WALKS)
-def test_the_page_leads_from_nothing_to_a_pull_that_is_the_trainers_bytes(name, root):
-    tensors = model(1)
-    truth = files_of(write(root / "checkpoints" / "step-4200", tensors))
-    write(root / "checkpoints" / "step-4201", stepped(tensors, np.random.default_rng(1)))
-    addresses = {machine: f"127.0.0.1:{free_port()}" for machine in ("head", "rollout")}
-    said: dict[str, str] = {}
-    machines = {machine: Machine(root, machine, addresses, said=said) for machine in addresses}
+def script_of(name):
+    """Join the blocks that the plan runs. A Python block is saved as train.py."""
+    return "".join(
+        block.text if block.language == "sh" else f"cat >train.py <<'EOF'\n{block.text}EOF\n"
+        for block in Page(name).blocks
+        if block.language in {"sh", "python"} and isinstance(plan_of(block), Run)
+    )
+
+
+async def paste(script, folder, ports):
+    """Run a script in `folder`, stopping at the first failure, and return its output. Its background jobs must end."""
+    ports |= {port: free_port() for port in set(re.findall(r"127\.0\.0\.1:(\d+)", script)) - set(ports)}
+    script = re.sub(r"(?<=127\.0\.0\.1:)\d+", lambda port: str(ports[port[0]]), script)
+    script = script.replace("curl -s ", "curl -sS --fail-with-body ")
+    environment = {"PATH": f"{COMMAND.parent}:{os.environ['PATH']}", "TMPDIR": str(folder), "HF_HUB_OFFLINE": "1"}
+    with (folder / "output").open("w") as output:
+        shell = await asyncio.create_subprocess_exec(
+            *("bash", "-eo", "pipefail", "-c", f"{script}wait"),
+            cwd=folder,
+            env=clean_environment() | environment,
+            stdin=asyncio.subprocess.DEVNULL,
+            stdout=output,
+            stderr=output,
+            start_new_session=True,
+        )
     try:
-        for block in Page(name).blocks:
-            if block.language in {"sh", "python"} and isinstance(run := plan_of(block), Run):
-                machine = machines[run.on]
-                machine.python(block) if block.language == "python" else machine.shell(block, run.until)
+        with contextlib.suppress(TimeoutError):
+            await asyncio.wait_for(shell.wait(), 540)
     finally:
-        for machine in machines.values():
-            machine.close()
-    assert files_of(root / "rollout-weights") == truth
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(shell.pid, signal.SIGKILL)
+    printed = (folder / "output").read_text()
+    assert await shell.wait() == 0, printed + "".join(log.read_text()[-2000:] for log in folder.rglob("*.log"))
+    return printed
+
+
+@pytest.mark.timeout(600)
+async def test_the_quick_start_sends_small_patches_and_ends_with_the_published_weights(root):
+    printed = await paste(script_of("README.md"), root, {})
+
+    whole, *patches = (int(size.replace(",", "")) for size in re.findall(r"version \d: ([\d,]+) bytes", printed))
+    assert len(patches) == 2
+    assert all(0 < size < whole / 100 for size in patches)
+    weights = np.random.default_rng(0).normal(size=(2048, 2048)).astype(np.float16)
+    for step in range(3):
+        weights.flat[step::500] *= 1.001
+    (pulled,) = root.glob("*/weights/*.safetensors")
+    assert np.array_equal(load_file(pulled)["layer.weight"], weights)
+
+
+@pytest.mark.timeout(600)
+@pytest.mark.skipif(shutil.which("haproxy") is None, reason="HAProxy is not installed")
+async def test_the_tutorial_trains_on_rollouts_from_each_published_version(root, monkeypatch):
+    """A tiny model replaces the download, and a stand-in for vLLM answers with the version folder that it loaded."""
+    pytest.importorskip("transformers")
+    pytest.importorskip("openai")
+    model = importlib.import_module("real_engines.models").write_model(root / "model")
+    monkeypatch.setattr(contract_vllm, "read_weights", lambda path: int(path.rpartition("/v")[2]))
+    async with contract_vllm.ContractVllm(model) as engine:
+        printed = await paste(script_of("docs/tutorial.md"), root, {"8000": engine.port})
+
+    assert re.findall(r"version (\d), published (\d)", printed) == [("2", "3"), ("3", "4"), ("4", "5")]
+    answers = [json.JSONDecoder().raw_decode(printed, found.start())[0] for found in re.finditer('{"id"', printed)]
+    assert [(each["weight_version"], each["choices"][0]["text"][0]) for each in answers] == [("1", "1"), ("5", "5")]
