@@ -12,16 +12,19 @@ from pathlib import Path
 
 import pytest
 
+import patchswarm
+
 ROOT = Path(__file__).parents[2]
 CONTAINERFILE = (ROOT / "scripts/deploy/container/Containerfile").read_text()
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
+PUBLIC = "daemon/integrations/_public"
 FLOORS = ("daemon", "protocol", "storage")
 
 
 def modules():
     """Every Python file of the three floors, as it lies in an installation."""
     files = [path for floor in FLOORS for path in (ROOT / floor).rglob("*.py")] + list(ROOT.glob("*.py"))
-    return {f"patchswarm/{path.relative_to(ROOT)}" for path in files}
+    return {f"patchswarm/{path.relative_to(ROOT)}".replace(PUBLIC, "integrations") for path in files}
 
 
 def copied():
@@ -60,9 +63,10 @@ def wheel(tmp_path_factory):
 def test_every_package_is_named_where_it_is_installed_from():
     packages = {f"patchswarm.{'.'.join(path.parent.relative_to(ROOT).parts)}" for path in ROOT.glob("*/**/__init__.py")}
     house = {each for each in packages if each.split(".")[1] in FLOORS}
-    assert set(PROJECT["tool"]["setuptools"]["packages"]) == house | {"patchswarm"}
+    house.remove(f"patchswarm.{PUBLIC.replace('/', '.')}")
+    assert set(PROJECT["tool"]["setuptools"]["packages"]) == house | {"patchswarm", "patchswarm.integrations"}
     folders = PROJECT["tool"]["setuptools"]["package-dir"]
-    assert folders == {"patchswarm": "."}
+    assert folders == {"patchswarm": ".", "patchswarm.integrations": PUBLIC}
 
 
 def test_extras_are_those_that_the_docs_name():
@@ -90,6 +94,53 @@ def test_the_wheel_says_what_it_is(wheel):
     assert "License-Expression: Apache-2.0" in text
     assert "Requires-Python: >=3.11" in text
     assert "Provides-Extra: mirror" in text
+
+
+def test_the_package_reports_the_version_of_its_wheel(wheel):
+    assert patchswarm.__version__ == wheel.name.split("-")[1]
+
+
+@pytest.fixture
+def installed(wheel, tmp_path):
+    """The Python of an environment that has the wheel and nothing else."""
+    venv.create(tmp_path / "env", with_pip=False)
+    zipfile.ZipFile(wheel).extractall(next(tmp_path.glob("env/lib/*/site-packages")))
+    return tmp_path / "env/bin/python"
+
+
+def test_the_installed_hooks_are_files_that_give_the_same_objects(installed):
+    program = (
+        "import patchswarm.daemon.integrations.slime as code, patchswarm.integrations.slime as public\n"
+        "assert public.publish_weights is code.publish_weights and public.settings_of is code.settings_of\n"
+        "print(public.__file__)"
+    )
+    environment = {"PYTHONPATH": sysconfig.get_path("purelib")}
+    done = subprocess.run([installed, "-PWerror", "-c", program], env=environment, capture_output=True, check=True)
+    assert done.stdout.strip().endswith(b"site-packages/patchswarm/integrations/slime.py")
+
+
+USER_PROGRAM = """\
+import patchswarm
+from patchswarm.integrations import miles, openrlhf, slime, verl
+from patchswarm.integrations.trl import PatchswarmCallback
+
+hooks = miles.publish_weights, openrlhf.publish_updates, verl.PatchswarmCheckpointEngine
+try:
+    version: patchswarm.VersionInfo = patchswarm.Client().version("qwen")
+except patchswarm.LocalError as error:
+    remedy: str = error.remedy
+PatchswarmCallback("policy", every_steps="one")
+slime.wait_for_weights("/deltas")
+patchswarm.Clint()
+"""
+
+
+def test_a_type_checker_sees_the_installed_api_and_its_hooks(installed, tmp_path):
+    (tmp_path / "program.py").write_text(USER_PROGRAM)
+    mypy = [sys.executable, "-m", "mypy", "--strict", "--python-executable", installed, "program.py"]
+    said = subprocess.run(mypy, cwd=tmp_path, capture_output=True, text=True, check=False).stdout
+    found = re.findall(r"^program.py:(\d+): error: .*\[(.+)\]$", said, re.MULTILINE)
+    assert found == [("10", "arg-type"), ("11", "call-arg"), ("12", "attr-defined")], said
 
 
 @pytest.mark.slow
