@@ -11,6 +11,7 @@ import msgspec
 import structlog
 from aiohttp import web
 
+from ..client._text import check_text
 from ..client.errors import InvalidRequestError, LocalError, MethodNotAllowedError, UnknownRouteError
 from ..config.units import parse_duration_s
 from .auth import Right, check_right
@@ -141,6 +142,7 @@ def _query(request: web.Request, kind: type[Q]) -> Q:
     for name, value in request.query.items():
         if name in given:
             raise InvalidRequestError(f"query parameter {name!r} is given more than once", remedy="give it once")
+        check_text(f"query parameter {name!a}:", value)
         given[name] = value
         if name == "wait" or name.endswith("_s"):
             with contextlib.suppress(ValueError):  # the check below names the parameter
@@ -160,7 +162,7 @@ async def _body(request: web.Request, kind: type[B]) -> B:
         return msgspec.json.decode(data or b"{}", type=kind)
     except msgspec.ValidationError as error:
         raise InvalidRequestError(f"body: {_said(error)}") from None
-    except msgspec.DecodeError as error:
+    except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise InvalidRequestError(f"body: not JSON ({error})", remedy="send a JSON object") from None
 
 

@@ -19,7 +19,7 @@ from .compile import compile_kernels
 from .completion import completion
 from .console import printable
 from .gateway import gateway
-from .options import ENVIRONMENT_PREFIX, name_environment_variables
+from .options import ENVIRONMENT_PREFIX, name_environment_variables, require_utf8
 from .route import route
 from .watch import watch
 from .write_deltas import write_deltas
@@ -52,6 +52,9 @@ def _explain(error: BaseException) -> tuple[str, Exit]:
         error = known.exceptions[0]
     if isinstance(error, DaemonError):
         return " ".join(str(error).split()), error.exit
+    if isinstance(error, UnicodeEncodeError) and error.encoding == "utf-8":  # a path that has to be stored or sent
+        line = error.object[error.object.rfind("\n", 0, error.start) + 1 :].partition("\n")[0]
+        return f"{line!a} is not valid UTF-8; choose another name", Exit.BAD_INPUT
     if isinstance(error, OSError) and error.strerror:
         return f"{error.filename}: {reason(error)}" if error.filename else reason(error), Exit.UNEXPECTED
     return f"unexpected {type(error).__name__}: {error}; PATCHSWARM_DEBUG=1 shows where", Exit.UNEXPECTED
@@ -108,3 +111,4 @@ for _command in (
 ):
     main.add_command(_command)
 name_environment_variables(main)
+require_utf8(main)

@@ -82,6 +82,26 @@ def name_environment_variables(group: click.Group, prefix: str = ENVIRONMENT_PRE
                 option.envvar = f"{prefix}_{name}_{max(option.opts, key=len).lstrip('-')}".upper().replace("-", "_")
 
 
+class _Text(click.types.StringParamType):
+    """Text that is read as UTF-8, also under an ASCII locale."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        try:
+            return super().convert(value, param, ctx).encode(errors="surrogateescape").decode()
+        except UnicodeError:
+            self.fail("the text is not valid UTF-8", param, ctx)
+
+
+def require_utf8(group: click.Group) -> None:
+    """Refuse text that is not UTF-8 in every option and argument. File names may hold any bytes."""
+    for command in group.commands.values():
+        if isinstance(command, click.Group):
+            require_utf8(command)
+        for parameter in command.params:
+            if parameter.type is click.STRING and parameter.metavar not in {"DIR", "FILE", "GLOB"}:
+                parameter.type = _Text()
+
+
 def addresses(_ctx: click.Context, _parameter: click.Parameter, value: Any) -> Any:
     """Validate a HOST:PORT option, single or repeated."""
     for address in value if isinstance(value, tuple) else (value,) if value else ():

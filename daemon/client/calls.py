@@ -11,6 +11,7 @@ from typing import Any, Final, Generic, TypeVar
 
 import msgspec
 
+from ._text import check_text
 from .connection import decode, stream_path
 from .errors import ConnectionLostError, LocalError, NotReadyError
 from .schemas import (
@@ -53,6 +54,10 @@ class ApiCall(Generic[T]):
     body: msgspec.Struct | None = None
     wait_s: float | None = 0.0
     """How much longer than usual the daemon may take; None: as long as it wants."""
+
+    def __post_init__(self) -> None:
+        for name, value in (*self.query.items(), *(msgspec.structs.asdict(self.body) if self.body else {}).items()):
+            check_text(name, value)
 
     def timeout_s(self, usual_s: float) -> float | None:
         """Longest wait for a byte of the answer."""

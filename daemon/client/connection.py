@@ -15,6 +15,7 @@ import msgspec
 
 from ..errors import BadInputError
 from . import _discovery
+from ._text import check_text
 from .errors import ConnectionLostError, LocalError, NotRunningError, UnauthorizedError
 from .schemas import Problem
 
@@ -31,6 +32,7 @@ def default_socket() -> Path:
 
 def stream_path(stream: str, *parts: str | int) -> str:
     """The path of something in a stream, every part escaped; slashes in a part stay what they are."""
+    check_text("the name", (stream, *parts))
     quoted = (urllib.parse.quote(str(part)) for part in parts)
     return "/".join(("/v1/streams", urllib.parse.quote(stream, safe=""), *quoted))
 
