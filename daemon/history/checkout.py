@@ -4,14 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
 import time
 from collections.abc import AsyncIterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Final
 
-from ...protocol.chain.snapshot_policy import registered_bases
 from ...protocol.wire.manifest import Manifest, Transition
 from ...storage.catalog.database import Catalog
 from ...storage.checkpoint.base import BaseSource, verify_base
@@ -23,8 +21,8 @@ from ...storage.slots.manager import Slot, StreamSlots
 from ...storage.space import Space
 from ..client.errors import UnknownVersionError
 from ..config.schema import Config, Stream
+from ..publish._bases import Bases
 from ..publish.context import PublishContext
-from ..publish.snapshots import base_setting
 from ..replica.builder import VersionBuilder
 from ..replica.patch_reader import read_digests
 from ..replica.replica import Replica
@@ -71,7 +69,8 @@ class CheckoutBuilder:
     async def _build(
         self, replica: Replica, wanted: VersionId, scratch: Path, pins: Mapping[bytes, Path], slots: dict[bytes, Slot]
     ) -> Checkout:
-        starts = self._bases(wanted.stream) | {name: slot.path for name, slot in slots.items()}
+        bases, _ = await Bases(self._context, replica, self._config.stream.get(wanted.stream, Stream())).check()
+        starts = bases | {name: slot.path for name, slot in slots.items()}
         chain = self._fleet.swarm.fetch.routing.obtainable_chain(wanted.stream, frozenset(starts), wanted.manifest)
         if chain is None and pins:
             starts = {**pins, **starts}
@@ -114,18 +113,6 @@ class CheckoutBuilder:
             await finish(asyncio.to_thread(for_each, self._context.store.check, names, self._context.threads))
             self._fleet.rescan(stream)
             raise
-
-    def _bases(self, stream: str) -> dict[bytes, Path]:
-        """Return the directories of the stream's registered bases, by manifest digest."""
-        bases = registered_bases(self._fleet.swarm.gossip.routes(stream))
-        configured = self._config.stream.get(stream, Stream()).base if len(bases) == 1 else None
-        found = {}
-        for name in bases:
-            published = self._context.catalog.get(base_setting(name))
-            path = Path(os.fsdecode(published)) if published else configured
-            if path is not None and path.is_dir():
-                found[name] = path
-        return found
 
     async def _download(self, wanted: VersionId, chain: Sequence[Transition]) -> None:
         fetch, attempts = self._fleet.swarm.fetch, {patch.attempt for patch in chain}

@@ -8,10 +8,15 @@ will.
 from __future__ import annotations
 
 import hashlib
+import os
 from collections.abc import Mapping
+from pathlib import Path
 from typing import Final
 
+from ...protocol import ids
 from ...storage.checkpoint.file_kinds import is_index, is_weights, matches
+from ...storage.checkpoint.reader import scan
+from ...storage.verify import block_digests
 from .discovery import FolderState, natural
 from .watcher_state import Done
 
@@ -32,6 +37,12 @@ def sample(folder: FolderState) -> str:
     except OSError:
         return ""
     return digest.hexdigest()[:32]
+
+
+def content_of(checkpoint: Path) -> str:
+    """Return the `VersionInfo.content` of a version with these files. Reads them all. Raises StorageError, OSError."""
+    with scan(checkpoint) as source:
+        return ids.digest(block_digests(source, len(os.sched_getaffinity(0)))).hex()
 
 
 def is_rewritten(folder: FolderState, done: Done, *, latest: bool) -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 import signal
 import time
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
@@ -14,18 +15,22 @@ from typing import Any, Final, Literal
 
 import msgspec
 
+from ...storage.errors import StorageError
+from ..client._text import check_label
 from ..client.aio_client import AsyncClient
 from ..client.client import Client
 from ..client.errors import (
     BadSourceError,
     ConnectionLostError,
+    InvalidRequestError,
     NotRunningError,
     PublishBusyError,
     StorageFailedError,
     UnavailableError,
+    UnknownRouteError,
     UnknownStreamError,
 )
-from ..client.schemas import PublishResult, VersionInfo
+from ..client.schemas import ClusterStreams, PublishResult, VersionInfo
 from ..errors import BadInputError
 from . import staging
 from .discovery import (
@@ -41,7 +46,7 @@ from .discovery import (
 )
 from .errors import StagingError
 from .file_filter import DEFAULT_EXCLUDES
-from .folder_history import is_rewritten, precedes, reason_to_skip, sample, stale_shard
+from .folder_history import content_of, is_rewritten, precedes, reason_to_skip, sample, stale_shard
 from .saved import Prepared, SavedCheckpoint
 from .slime.reader import applied
 from .watcher_state import Done, Intent, WatcherState, open_record
@@ -117,7 +122,7 @@ class Watcher:
         say: Say,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        options.label_of("step_1")  # fail early on a bad template
+        check_label(options.label_of("step_1"))  # fail early on a bad template
         self._options = options
         self._client = client
         self._leases = leases
@@ -127,6 +132,8 @@ class Watcher:
         self._timer = SettleTimer(options.finished, options.settle_s)
         self._said: dict[str, str] = {}
         self._unfinished: list[FolderState] = []
+        self._misnamed: set[str] = set()
+        self._is_starting = True
 
     async def run(self, stop: asyncio.Event) -> None:
         """Watch until `stop` is set, or the task is cancelled: what is being published is abandoned then."""
@@ -154,22 +161,90 @@ class Watcher:
             return False
         if hint:
             self._say_once("", "waiting", hint)
+        seen = [folder for folder in seen if self._is_named_well(folder)]
         self._forget_vanished(seen)
         try:
+            if self._is_starting and not await self._start():
+                return False
             now, self._unfinished = self._clock(), []
             ready = [folder for folder in seen if await self._is_ready(folder, now)]
             if not ready:
                 return False
-            if self._options.newest_only and self._skip_older(ready):
+            if await self._caught_up() is None:
+                return False
+            versions = await self._versions()
+            if await self._pass_published(ready, versions) or (self._options.newest_only and self._skip_older(ready)):
                 return True
-            await self._publish(ready[0])
+            await self._publish(ready[0], versions)
         except PASSING as error:
             self._say_once("", "retrying", f"{error}; trying again")
             return False
         self._said.pop("", None)
         return True
 
-    # -- selecting-------------------------------------------------------------------------------------------
+    # -- comparing the state with the stream -----------------------------------------------------------------
+
+    async def _caught_up(self) -> ClusterStreams | None:
+        """Return the cluster's streams, or None while a restored head may not know their latest versions."""
+        try:
+            cluster = await asyncio.to_thread(self._leases.cluster_streams)
+        except UnknownRouteError:  # this daemon can neither delete a stream nor be restored
+            return ClusterStreams(streams=[], outdated_nodes=[])
+        if cluster.catching_up:
+            text = "waiting for a peer: this head was restored from a backup and may not know the latest version"
+            self._say_once("", "waiting", text)
+        return None if cluster.catching_up else cluster
+
+    async def _start(self) -> bool:
+        """Begin afresh if the stream was deleted since the last publish. Return False to be called again.
+
+        Only a start does this. A running watcher would undo every deletion at once.
+        """
+        if (last := self._record.last_published) is not None:
+            if (cluster := await self._caught_up()) is None:
+                return False
+            deletion = cluster.deletions.get(self._options.stream, 0)
+            if last.epoch < deletion and (last.epoch or all(v.version != last.version for v in await self._versions())):
+                self._record.clear()
+                text = f"stream {self._options.stream} was deleted, so every finished folder is published again"
+                self._say(Event("warning", f"warning: {text}"))
+        self._is_starting = False
+        return True
+
+    def _unrecorded(self, folder: FolderState, versions: Sequence[VersionInfo]) -> list[VersionInfo]:
+        """Return the versions with a folder's label that are newer than all that the state knows."""
+        label, last = self._options.label_of(folder.name), self._record.last_published
+        return [v for v in versions if v.label == label and (last is None or last.precedes(v.epoch, v.version))]
+
+    async def _pass_published(self, ready: list[FolderState], versions: Sequence[VersionInfo]) -> bool:
+        """Pass over what the stream has though the state does not say so. Return whether a folder was passed over.
+
+        Publishing those folders again would take the fleet back through old steps. A label does not prove much,
+        because another run may use the same names. So the newest such folder is compared byte for byte, and is
+        published if it differs. Either way it supersedes the folders before it.
+        """
+        labelled = [each for each in ready if self._unrecorded(each, versions) and not each.delta]
+        if not labelled:
+            return False
+        newest = labelled[-1]
+        older = ready[: ready.index(newest)]
+        candidates = self._unrecorded(newest, versions)
+        content = await self._content(newest) if any(each.content for each in candidates) else None
+        same = next((each for each in candidates if each.content == content), None)
+        for folder in older:
+            self._skip(folder, f"the stream already has a version with the label of a newer one, {newest.name}")
+        if same is not None:
+            self._note_published_before(newest, same)
+        return bool(older) or same is not None
+
+    async def _content(self, folder: FolderState) -> str | None:
+        try:
+            async with self._in_thread(self._prepared(folder, copy=False)) as prepared:
+                return await asyncio.to_thread(content_of, prepared.path)
+        except (BadSourceError, BadInputError, StorageError, OSError):  # the publish says what is wrong
+            return None
+
+    # -- selecting ------------------------------------------------------------------------------------------
 
     def _look(self) -> list[FolderState]:
         options = self._options
@@ -186,6 +261,20 @@ class Watcher:
                 amended[folder.name] = msgspec.structs.replace(done, gone=False)  # it is back, not written again
         self._record.amend(amended)
         return seen
+
+    def _is_named_well(self, folder: FolderState) -> bool:
+        """Return whether a folder's name can be recorded and gives a valid label. Report it once if not."""
+        name = os.fsencode(folder.name).decode(errors="backslashreplace")
+        try:
+            folder.name.encode()
+            check_label(self._options.label_of(folder.name))
+        except (UnicodeError, InvalidRequestError) as error:
+            why = "its name is not valid UTF-8; rename it" if isinstance(error, UnicodeError) else error
+            if name not in self._misnamed:
+                self._misnamed.add(name)
+                self._say(Event("refused", f"refused {name}: {why}", name))
+            return False
+        return True
 
     async def _is_ready(self, folder: FolderState, now: float) -> bool:
         """Return whether a folder holds a finished checkpoint that is due to be published."""
@@ -248,16 +337,13 @@ class Watcher:
 
     # -- publishing ------------------------------------------------------------------------------------------
 
-    async def _publish(self, folder: FolderState) -> None:
+    async def _publish(self, folder: FolderState, versions: Sequence[VersionInfo]) -> None:
         label = self._options.label_of(folder.name)
-        versions = await self._versions()
         begun = self._record.intent
         if begun is not None and begun.name == folder.name and begun.stamp in (folder.stamp, folder.content_stamp):
             for version in versions:  # the watcher or the daemon died before the result was recorded
                 if version.label == begun.label and (version.epoch, version.version) > begun.after:
-                    self._record_published(folder, version.version)
-                    text = f"{folder.name} was published before, as version {version.version}"
-                    self._say(Event("published", text, folder.name, version.version))
+                    self._note_published_before(folder, version)
                     return
         else:
             after = (versions[0].epoch, versions[0].version) if versions else (0, 0)
@@ -265,6 +351,9 @@ class Watcher:
         try:
             result = await self._send(folder, label)
         except (BadSourceError, BadInputError) as error:
+            if folder.delta and (known := self._unrecorded(folder, versions)):  # the stream has moved past its base
+                self._note_published_before(folder, known[0])
+                return
             self._record.finish(folder.name, Done(stamp=folder.stamp, outcome="refused", why=str(error)))
             self._say(Event("refused", f"refused {folder.name}: {error}", folder.name))
             return
@@ -321,13 +410,20 @@ class Watcher:
         except UnknownStreamError:
             return []
 
-    def _record_published(self, folder: FolderState, version: int) -> None:
+    def _record_published(self, folder: FolderState, version: VersionInfo | PublishResult) -> None:
         self._record.overtake((each.name for each in self._unfinished if precedes(each, folder)), folder.name)
-        self._record.finish(folder.name, _done(folder, outcome="published", version=version))
+        self._record.finish(
+            folder.name, _done(folder, outcome="published", epoch=version.epoch, version=version.version)
+        )
+
+    def _note_published_before(self, folder: FolderState, version: VersionInfo) -> None:
+        self._record_published(folder, version)
+        text = f"{folder.name} was published before, as version {version.version}"
+        self._say(Event("published", text, folder.name, version.version))
 
     def _note_published(self, folder: FolderState, result: PublishResult) -> None:
         name = folder.name
-        self._record_published(folder, result.version)
+        self._record_published(folder, result)
         patch, full = result.patch_bytes, result.full_bytes
         text = f"published {name} as version {result.version}: {patch / 1e6:.3f} MB of {full / 1e6:.3f} MB"
         self._say(Event("published", text, name, result.version, patch, full))

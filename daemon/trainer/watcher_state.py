@@ -1,7 +1,8 @@
 """Persist a watcher's progress, so that a restart neither repeats nor misses a folder.
 
 The intent to publish is recorded first, with the latest version at that time. After a crash, a newer version with the
-folder's label shows that the publish succeeded.
+folder's label shows that the publish succeeded. The state may be lost, or restored from a backup, so the watcher also
+compares it with the stream before every publish.
 """
 
 from __future__ import annotations
@@ -37,6 +38,12 @@ class Done(msgspec.Struct, frozen=True, kw_only=True):
     written_ns: int = 0
     gone: bool = False
     """The folder has been absent since. It is remembered in case it returns, as after a remount."""
+    epoch: int = 0
+    """The epoch of `version`; 0 in entries of older releases."""
+
+    def precedes(self, epoch: int, version: int) -> bool:
+        """Return whether a version of the stream is newer than the one that this folder became."""
+        return (self.epoch or epoch, self.version or 0) < (epoch, version)
 
 
 class Intent(msgspec.Struct, frozen=True, kw_only=True):
@@ -77,6 +84,12 @@ class WatcherState:
         """The folder that was published last."""
         return self._state.latest if self._state.latest in self.history else None
 
+    @property
+    def last_published(self) -> Done | None:
+        """The outcome of the folder that became the newest version."""
+        published = (done for done in self.history.values() if done.outcome == "published")
+        return max(published, key=lambda done: (done.epoch, done.version or 0), default=None)
+
     def overtaken_by(self, name: str) -> str | None:
         """Return the later folder that was published while this one was unfinished, if any."""
         later = self._state.overtaken.get(name)
@@ -116,6 +129,10 @@ class WatcherState:
             latest=name if done.outcome == "published" else self.latest,
         )
 
+    def clear(self) -> None:
+        """Forget every folder, so that all are published again."""
+        self._save(done={}, intent=None, latest=None, overtaken={})
+
     def keep(self, names: set[str]) -> None:
         """Mark all other folders as gone, and forget the oldest of those."""
         gone = [name for name in self.history if name not in names]
@@ -154,7 +171,7 @@ def open_record(folder: Path, stream: str, directory: Path) -> Iterator[WatcherS
 
 
 def _read(path: Path, stream: str, directory: Path) -> _State:
-    fresh = _State(format=FORMAT, stream=stream, directory=str(directory))
+    fresh = _State(format=FORMAT, stream=stream, directory=os.fsencode(directory).decode(errors="replace"))
     try:
         state = msgspec.json.decode(path.read_bytes(), type=_State)
     except FileNotFoundError:

@@ -29,6 +29,7 @@ from patchswarm.daemon.client.errors import (
 )
 from patchswarm.daemon.client.fleet import FleetStatus
 from patchswarm.daemon.client.schemas import (
+    ClusterStreams,
     HeadInfo,
     LeaseInfo,
     NodeStatus,
@@ -119,6 +120,11 @@ class EmptyFleet:
         return FleetStatus(stream=stream, epoch=None, latest=None, hosts=[])
 
 
+class NoHistory:
+    def cluster_streams(self):
+        return ClusterStreams(streams=[], outdated_nodes=[])
+
+
 class MemoryService:
     """One stream whose versions are directories below `root`. Commit with `commit`, publish with `publishing`."""
 
@@ -130,6 +136,7 @@ class MemoryService:
         self.leases: dict[str, HeldLease] = {}
         self.group_hosts: set[str] = set()
         self.hosts = EmptyFleet()
+        self.lifecycle = NoHistory()
         self.told = Timelines(lambda *_: None)
         self.on_the_way: list[ChunkMap] = []
         self.renewals: list[str] = []
