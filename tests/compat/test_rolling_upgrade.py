@@ -1,26 +1,37 @@
-"""A fleet whose homes and mirror the released commit wrote keeps working while its nodes are upgraded one by one."""
+"""A fleet whose homes and mirror a released commit wrote keeps working while its nodes are upgraded one by one."""
+
+import shutil
 
 import numpy as np
 import pytest
 from daemon.conftest import Fleet
 from daemon.mirror.test_end_to_end import said, set_mirror
+from daemon.sharded.conftest import configure
 from daemon.single import until
 from local_fleet import COMMAND, Node
 from support.checkpoints import files_of, model, stepped, write
-from support.released import released_command
+from support.released import FIRST, RELEASES, SECOND, released_command
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(600)]
 CURRENT = (str(COMMAND),)
 
 
-def add(fleet, name, program, token=None):
+def add(fleet, name, program, token=None, **settings):
     node = fleet.nodes[name] = Node(fleet.root, name, f"region/{name}")
     node.use(program)
     if name == "head":
         node.init()
     else:
         node.join(token or fleet.head.invite())
+    if settings:
+        configure(node, settings)
     return node
+
+
+def switch(node, program):
+    node.stop()
+    node.use(program)
+    node.start()
 
 
 def checkpoints(folder):
@@ -36,12 +47,14 @@ def weight_inodes(node):
         return {path.name: path.stat().st_ino for path in lease.path.glob("*.safetensors")}
 
 
+@pytest.mark.parametrize("release", RELEASES)
 @pytest.mark.parametrize("order", [("a", "head", "b"), pytest.param(("head", "b", "a"), marks=pytest.mark.slow)])
-def test_every_node_serves_every_version_throughout_a_rolling_upgrade(root, tmp_path, order):
-    released, steps = released_command(), checkpoints(tmp_path)
+def test_every_node_serves_every_version_throughout_a_rolling_upgrade(root, tmp_path, order, release):
+    released, steps = released_command(release), checkpoints(tmp_path)
+    one_slot = {} if release == FIRST else {"storage": {"slots": 1}}
     with Fleet(root) as fleet:
-        for name in ("head", "a", "b"):
-            add(fleet, name, released).start()
+        for name, settings in {"head": {}, "a": one_slot, "b": {}}.items():
+            add(fleet, name, released, **settings).start()
         old_token = fleet.head.invite()
         for _ in range(3):
             result = fleet.publish(latest := next(steps), "qwen")
@@ -49,9 +62,7 @@ def test_every_node_serves_every_version_throughout_a_rolling_upgrade(root, tmp_
         for name in order:
             node = fleet.nodes[name]
             identity, inodes = node.client.node().node, weight_inodes(node)
-            node.stop()
-            node.use(CURRENT)
-            node.start()
+            switch(node, CURRENT)
             fleet.check(node, "qwen", result["version"], files_of(latest))
             assert (node.client.node().node, weight_inodes(node)) == (identity, inodes)
             node.command("verify", "--stream", "qwen")
@@ -66,16 +77,56 @@ def test_every_node_serves_every_version_throughout_a_rolling_upgrade(root, tmp_
         assert not any(peer.strikes for node in fleet.running() for peer in node.client.peers())
 
 
-async def test_a_mirror_that_the_release_wrote_is_read_without_any_peer(root, tmp_path):
+def test_a_head_with_one_slot_rolls_back_to_a_pin_of_the_other_release(root, tmp_path):
+    released, steps = released_command(SECOND), checkpoints(tmp_path)
+    with Fleet(root) as fleet:
+        (head := add(fleet, "head", released, storage={"slots": 1, "retain_versions": 1})).start()
+        add(fleet, "host", released, storage={"slots": 1}).start()
+        for program in (CURRENT, released):  # the upgrade, and the way back
+            version = fleet.publish(pinned := next(steps), "qwen")["version"]
+            head.client.pin("qwen", version)
+            for _ in range(2):
+                fleet.publish(next(steps), "qwen")
+            switch(head, program)
+            assert version in {each.version for each in head.client.versions("qwen") if each.pinned}
+            assert head.client.rollback("qwen", version).version == version + 3
+            for node in fleet.running():
+                fleet.check(node, "qwen", version + 3, files_of(pinned))
+        head.command("verify", "--stream", "qwen")
+
+
+def test_a_backup_of_the_release_is_restored_and_leads_its_hosts(root, tmp_path):
+    released, steps = released_command(SECOND), checkpoints(tmp_path)
+    with Fleet(root) as fleet:
+        (head := add(fleet, "head", released)).start()
+        add(fleet, "old", released).start()
+        fleet.publish(next(steps), "qwen")
+        token = head.invite()
+        head.command("backup", root / "head.tgz")
+        fleet.publish(latest := next(steps), "qwen")
+        head.kill()
+        shutil.rmtree(head.home)
+
+        head.use(CURRENT)
+        head.command("restore", root / "head.tgz")
+        head.start()
+        fleet.check(head, "qwen", 2, files_of(latest))
+        add(fleet, "new", CURRENT, token).start()
+        assert fleet.publish(next(steps), "qwen")["version"] == 3
+
+
+@pytest.mark.parametrize(("writer", "reader"), [(FIRST, None), (SECOND, None), (None, SECOND)])
+async def test_a_mirror_of_one_release_is_read_by_another_without_any_peer(root, tmp_path, writer, reader):
+    writer, reader = (released_command(each) if each else CURRENT for each in (writer, reader))
     mirror, steps = tmp_path / "mirror", checkpoints(tmp_path)
     mirror.mkdir()
     with Fleet(root) as fleet:
-        head = add(fleet, "head", released_command())
+        head = add(fleet, "head", writer)
         set_mirror(head, f"file://{mirror}")
         head.start()
         fleet.publish(next(steps), "qwen")
         await until(lambda: said(head, "mirrored"))
-        host = add(fleet, "host", CURRENT)  # it gets the mirror's key when it enrolls
+        host = add(fleet, "host", reader)  # it gets the mirror's key when it enrolls
         set_mirror(host, f"file://{mirror}")
         fleet.publish(latest := next(steps), "qwen")
         await until(lambda: said(head, "mirrored")[-1]["version"] == 2)

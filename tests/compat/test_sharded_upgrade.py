@@ -1,0 +1,61 @@
+"""A sharded stream that commit 907d539 began goes on while its trainer nodes, hosts and library are upgraded."""
+
+import sys
+from importlib.util import find_spec
+
+import pytest
+from compat.test_rolling_upgrade import CURRENT, add, checkpoints, switch
+from daemon.conftest import WAIT_S, Fleet
+from daemon.mirror.test_end_to_end import said
+from daemon.sharded.conftest import Cluster, tensors
+from support.plain_job import job
+from support.released import SECOND, released_command, released_python
+
+pytestmark = [
+    pytest.mark.extended,
+    pytest.mark.timeout(900),
+    pytest.mark.skipif(not find_spec("torch"), reason="needs torch"),
+]
+
+
+def check(host, version, folder):
+    assert host.client.wait("qwen", version, WAIT_S)
+    with host.client.lease("qwen", version) as lease:
+        assert tensors(lease.path) == tensors(folder) != {}
+
+
+@pytest.mark.parametrize("order", [("trainer", "head"), pytest.param(("head", "trainer"), marks=pytest.mark.slow)])
+def test_a_sharded_stream_keeps_its_small_patches_throughout_a_rolling_upgrade(root, tmp_path, order):
+    released, steps = released_command(SECOND), checkpoints(tmp_path)
+    (root / "mirror").mkdir()
+    mirror = {"url": f"file://{root}/mirror", "poll_s": 0.2}
+    with Fleet(root) as fleet:
+        for name, program in {"head": released, "trainer": released, "old": released, "new": CURRENT}.items():
+            add(fleet, name, program, mirror=mirror).start()
+        head, trainer, *hosts = fleet.nodes.values()
+        sockets = [node.home / "patchswarm.sock" for node in (head, trainer)]
+
+        def step(publish):
+            version, share = publish(folder := next(steps))
+            assert version == 1 or share < 0.1
+            for host in hosts:
+                check(host, version, folder)
+            return version, folder
+
+        with job(released_python(SECOND), sockets, "qwen") as publish:
+            step(publish)
+            step(publish)
+            assert [node.client.status("qwen").state for node in (head, trainer)] == ["seeding"] * 2
+            for name in order:
+                switch(fleet.nodes[name], CURRENT)
+                step(publish)
+        with job((sys.executable, "-P"), sockets, "qwen") as publish:
+            version, folder = step(publish)
+        assert version == 5
+
+        Cluster.until(lambda: said(head, "mirrored")[-1]["version"] == 5)
+        late = add(fleet, "late", CURRENT, mirror=mirror)
+        for node in fleet.running():
+            node.stop()
+        late.start()
+        check(late, version, folder)

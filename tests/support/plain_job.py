@@ -1,0 +1,53 @@
+"""A sharded trainer whose ranks hold whole tensors. It needs only torch, and runs with any release of the library."""
+
+import contextlib
+import os
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+
+@contextlib.contextmanager
+def job(python, sockets, stream):
+    """Run one rank beside each daemon.
+
+    Yields a function that publishes a folder's tensors, and returns the version and the patch's share of the model.
+    """
+
+    def publish(folder):
+        for rank in ranks:
+            print(folder, file=rank.stdin, flush=True)
+        ((version, share),) = {tuple(rank.stdout.readline().split()) for rank in ranks}
+        return int(version), float(share)
+
+    with contextlib.ExitStack() as stack:
+        store, ranks = stack.enter_context(tempfile.TemporaryDirectory()), []
+        for number, socket in enumerate(sockets):
+            command = [*python, __file__, stream, f"{store}/store", str(number), str(len(sockets))]
+            environment = os.environ | {"PATCHSWARM_SOCKET": str(socket), "GLOO_SOCKET_IFNAME": "lo"}
+            pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
+            ranks.append(stack.enter_context(subprocess.Popen(command, env=environment, **pipes)))
+            stack.callback(ranks[-1].kill)
+        yield publish
+
+
+def run_rank(stream, store, rank, world):
+    import torch
+    from safetensors.torch import load_file
+
+    from patchswarm import Publisher
+
+    torch.set_num_threads(1)
+    torch.distributed.init_process_group("gloo", init_method=f"file://{store}", rank=rank, world_size=world)
+    publisher = Publisher(stream)
+    for line in sys.stdin:
+        tensors = {}
+        for path in Path(line.strip()).glob("*.safetensors"):
+            tensors |= load_file(path)
+        version = publisher.publish_model(dict(sorted(tensors.items())[rank::world]), timeout_s=120)
+        print(version, publisher.last.patch_bytes / publisher.last.full_bytes, flush=True)
+
+
+if __name__ == "__main__":
+    run_rank(sys.argv[1], sys.argv[2], int(sys.argv[3]), int(sys.argv[4]))
