@@ -6,6 +6,7 @@ quote requests, so only their status and error code are passed on.
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import os
 import re
@@ -13,7 +14,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from datetime import timedelta
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 from urllib.parse import unquote, urlsplit
 
 import obstore
@@ -27,6 +28,11 @@ REQUEST_TIMEOUT_S: Final = 120
 """For one chunk of 4 MiB: 35 kB/s."""
 
 RETRIES: Final = 2
+
+_DELETES_PER_BATCH: Final = 1000  # the most that one S3 request takes
+_CONCURRENT_DELETES: Final = 16
+_CACHE_FOREVER: Final = "public, max-age=31536000, immutable"
+_REVALIDATE: Final = "no-cache"
 
 _STATUS: Final = re.compile(r"status code: (\d{3}[ A-Za-z]*)")
 
@@ -45,7 +51,7 @@ class NotThereError(BucketError):
 
 
 class AccessDeniedError(BucketError):
-    """The store denied access to an object, which may not exist."""
+    """The store denied access. S3 also answers so for a missing object, if the caller may not list the bucket."""
 
     exit = Exit.REFUSED
 
@@ -71,34 +77,42 @@ class Bucket:
     def __init__(self, url: str) -> None:
         self.url = url
         self._scheme = urlsplit(url).scheme
-        self._store: ObjectStore | None = None
+        self._stores: dict[bool, ObjectStore] = {}  # by whether bulk deletes are disabled
 
     @property
     def is_writable(self) -> bool:
         """Whether objects can be put there: a web server is only read."""
         return self._scheme not in WEB
 
-    def _open(self) -> ObjectStore:
-        if self._store is None:
-            if self._scheme == "file":
-                if not Path(
-                    unquote(urlsplit(self.url).path)
-                ).is_dir():  # a mount that is missing must not be written to
-                    raise BucketError(f"{self.url}: no such directory", remedy="make it, or mount it")
-                self._store = from_url(self.url)
-            elif problem := environment_problem(self.url, os.environ):
-                raise BucketError(f"{self.url}: {problem}", remedy="correct it and restart the daemon")
-            else:
-                self._store = from_url(
-                    self.url,
-                    client_options={
-                        "allow_http": True,  # the contents are encrypted and signed
-                        "connect_timeout": f"{CONNECT_TIMEOUT_S}s",
-                        "timeout": f"{REQUEST_TIMEOUT_S}s",
-                    },
-                    retry_config={"max_retries": RETRIES, "retry_timeout": timedelta(seconds=REQUEST_TIMEOUT_S)},
-                )
-        return self._store
+    def _open(self, *, single_deletes: bool = False) -> ObjectStore:
+        # Unless it is told otherwise, obstore deletes even one S3 object with a bulk request.
+        single_deletes &= self._scheme == "s3"
+        if single_deletes not in self._stores:
+            self._stores[single_deletes] = self._connect(**{"disable_bulk_delete": True} if single_deletes else {})
+        return self._stores[single_deletes]
+
+    def _connect(self, **settings: Any) -> ObjectStore:
+        if self._scheme == "file":
+            self._require_directory()
+            return from_url(self.url)
+        if problem := environment_problem(self.url, os.environ):
+            raise BucketError(f"{self.url}: {problem}", remedy="correct it and restart the daemon")
+        store: ObjectStore = from_url(
+            self.url,
+            client_options={
+                "allow_http": True,  # the contents are encrypted and signed
+                "connect_timeout": f"{CONNECT_TIMEOUT_S}s",
+                "timeout": f"{REQUEST_TIMEOUT_S}s",
+            },
+            retry_config={"max_retries": RETRIES, "retry_timeout": timedelta(seconds=REQUEST_TIMEOUT_S)},
+            **settings,
+        )
+        return store
+
+    def _require_directory(self) -> None:
+        """Refuse a missing directory. obstore would create it, and fill the disk below a missing mount."""
+        if not Path(unquote(urlsplit(self.url).path)).is_dir():
+            raise BucketError(f"{self.url}: no such directory", remedy="make it, or mount it")
 
     async def check(self) -> None:
         """Raise BucketError if the store is unreachable, has no such bucket or rejects the credentials."""
@@ -120,32 +134,55 @@ class Bucket:
                 data += part
             return Got(bytes(data), found.meta["e_tag"] or "")
 
-    async def put(self, path: str, data: bytes | bytearray) -> None:
-        """Write or replace an object. Raises BucketError."""
+    async def put(self, path: str, data: bytes | bytearray, *, immutable: bool = False) -> None:
+        """Write or replace an object. Caches must revalidate it unless it is `immutable`. Raises BucketError."""
         with self._errors(path):
-            await obstore.put_async(self._open(), path, data)
+            if self._scheme == "file":  # a directory has no place for headers
+                await asyncio.to_thread(self._require_directory)
+                await obstore.put_async(self._open(), path, data)
+            else:
+                caching = _CACHE_FOREVER if immutable else _REVALIDATE
+                await obstore.put_async(self._open(), path, data, attributes={"Cache-Control": caching})
 
     async def delete(self, paths: Iterable[str]) -> None:
-        """Delete objects, ignoring missing ones. Raises BucketError."""
-        for path in paths:
-            with contextlib.suppress(NotThereError), self._errors(path):
-                await obstore.delete_async(self._open(), path)
+        """Delete objects in batches, ignoring missing ones. Raises BucketError."""
+        paths = list(paths)
+        for start in range(0, len(paths), _DELETES_PER_BATCH):
+            batch = paths[start : start + _DELETES_PER_BATCH]
+            try:
+                with self._errors(batch[0]):
+                    await obstore.delete_async(self._open(), batch)
+            except BucketError:
+                # Some stores have no bulk delete, and say so in many ways. Others stop at the first missing object.
+                for at in range(0, len(batch), _CONCURRENT_DELETES):
+                    await asyncio.gather(*map(self._delete_one, batch[at : at + _CONCURRENT_DELETES]))
+
+    async def _delete_one(self, path: str) -> None:
+        with contextlib.suppress(NotThereError), self._errors(path):
+            await obstore.delete_async(self._open(single_deletes=True), path)
 
     async def size(self, path: str) -> int | None:
-        """Return an object's size, or None if it is missing. Raises BucketError."""
-        with contextlib.suppress(NotThereError), self._errors(path):
+        """Return an object's size, or None if it is missing or access to it is denied. Raises BucketError."""
+        with contextlib.suppress(NotThereError, AccessDeniedError), self._errors(path):
             return (await obstore.head_async(self._open(), path))["size"]
         return None
 
     async def sizes(self, folder: str) -> dict[str, int]:
         """Return the size of every object below a prefix, by the last part of its path. Raises BucketError."""
-        with contextlib.suppress(NotThereError), self._errors(folder):
-            return {
-                meta["path"].rpartition("/")[2]: meta["size"]
-                async for batch in obstore.list(self._open(), f"{folder}/")
-                for meta in batch
-            }
-        return {}
+        try:
+            with self._errors(folder):
+                if self._scheme == "file":
+                    await asyncio.to_thread(self._require_directory)
+                return {
+                    meta["path"].rpartition("/")[2]: meta["size"]
+                    async for batch in obstore.list(self._open(), f"{folder}/")
+                    for meta in batch
+                }
+        except NotThereError:
+            return {}
+        except AccessDeniedError as error:
+            error.remedy = "give this node permission to list the mirror (s3:ListBucket on S3)"
+            raise
 
     @contextlib.contextmanager
     def _errors(self, path: str) -> Iterator[None]:
@@ -169,7 +206,9 @@ class Bucket:
             return NotThereError(f"{self.url}/{path}: not found")
         status = _STATUS.search(text)
         cause = f"the store returned {status[1].strip()}" if status else _KINDS.get(kind, "invalid URL or settings")
-        return (AccessDeniedError if kind == "PermissionDeniedError" else BucketError)(f"{self.url}/{path}: {cause}")
+        # obstore has no error type for a denied listing.
+        is_denied = kind == "PermissionDeniedError" or (status is not None and status[1].startswith("403"))
+        return (AccessDeniedError if is_denied else BucketError)(f"{self.url}/{path}: {cause}")
 
 
 _CAUSES: Final = {

@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import time
 from collections.abc import Iterator
 from typing import Final
 
 from ...protocol.ids import short
+from ...protocol.sharding.bootstrap_chain import bootstrap_chain
 from ...protocol.wire.manifest import MirrorRecord, Transition, TransitionPart
 from ...protocol.wire.mirror_index import chunk_path
 from ...storage.errors import StorageError
 from ..net.driver import SwarmDriver
-from .bucket import Bucket, BucketError
+from . import _audit
+from .bucket import AccessDeniedError, Bucket, BucketError
 
 POLL_S: Final = 0.5
 RETRY_S: Final = 10.0
@@ -33,6 +36,18 @@ def _chunks(fleet: SwarmDriver, patch: Transition, part: TransitionPart) -> list
     return [state.entry(ordinal) for ordinal in range(part.first, part.first + part.count)]
 
 
+def _current(fleet: SwarmDriver, stream: str, patches: list[Transition]) -> list[Transition]:
+    """Select the patches from the snapshot on that a new host starts from.
+
+    Only these are uploaded again when the mirror loses them. The head may have deleted older ones on purpose.
+    """
+    gossip = fleet.swarm.gossip
+    head = gossip.head_digest(stream)
+    chain = bootstrap_chain(gossip.routes(stream), head) if head and patches else []
+    start = min(((each.epoch, each.version) for each in chain), default=(0, 0))
+    return [each for each in patches if (each.epoch, each.version) >= start]
+
+
 class PartUploader:
     """Uploads the parts that this node made for other nodes' streams. `run` is its task."""
 
@@ -40,6 +55,7 @@ class PartUploader:
         self._bucket = bucket
         self._fleet = fleet
         self._done: set[tuple[bytes, bytes]] = set()  # the mirror's place and the publish id
+        self._audit_at_s: dict[bytes, float] = {}  # by the mirror's place
         self.problems: list[str] = []
 
     async def run(self) -> None:
@@ -55,22 +71,39 @@ class PartUploader:
     async def _upload_new(self) -> None:
         fleet = self._fleet
         self._done = {each for each in self._done if each[1] in fleet.swarm.fetch.stock.series}
+        records = list(fleet.swarm.gossip.mirrors.values())
+        self._audit_at_s = {each.place: self._audit_at_s.get(each.place, 0.0) for each in records}
+        for record in records:
+            await self._upload_stream(record)
+
+    async def _upload_stream(self, record: MirrorRecord) -> None:
+        fleet = self._fleet
+        present: dict[bytes, int] = {}
+        if time.monotonic() >= self._audit_at_s[record.place] and self._own_parts(record.stream):
+            with contextlib.suppress(AccessDeniedError):  # then each chunk is looked up by itself
+                present = (await _audit.list_contents(self._bucket, record)).chunks
+            patches = list(_sharded(fleet, record.stream))
+            self._done -= {(record.place, patch.attempt) for patch in _current(fleet, record.stream, patches)}
+            count = sum(part.count for patch in patches for part in patch.parts)
+            self._audit_at_s[record.place] = time.monotonic() + _audit.interval_s(count)
         due = [
-            (record, patch.attempt, _chunks(fleet, patch, part))
-            for stream, record in fleet.swarm.gossip.mirrors.items()
-            for patch in _sharded(fleet, stream)
-            for part in patch.parts[1:]
-            if part.node == fleet.node and (record.place, patch.attempt) not in self._done
+            (patch.attempt, [(name, size) for name, size in _chunks(fleet, patch, part) if present.get(name) != size])
+            for patch, part in self._own_parts(record.stream)
+            if (record.place, patch.attempt) not in self._done
         ]
-        for record, attempt, chunks in due:
+        for attempt, chunks in due:
             for at in range(0, len(chunks), _REQUESTS):
                 await asyncio.gather(*(self._upload(record, *chunk) for chunk in chunks[at : at + _REQUESTS]))
             self._done.add((record.place, attempt))
 
+    def _own_parts(self, stream: str) -> list[tuple[Transition, TransitionPart]]:
+        patches = _sharded(self._fleet, stream)
+        return [(patch, part) for patch in patches for part in patch.parts[1:] if part.node == self._fleet.node]
+
     async def _upload(self, record: MirrorRecord, name: bytes, size: int) -> None:
         path = chunk_path(record, name)
         if await self._bucket.size(path) != size and (data := await self._fleet.contacts.load(name)) is not None:
-            await self._bucket.put(path, data)
+            await self._bucket.put(path, data, immutable=True)
 
 
 class RemoteParts:
@@ -95,20 +128,29 @@ class RemoteParts:
     async def check(self, record: MirrorRecord, sizes: dict[bytes, int]) -> None:
         """Look for awaited chunks, and add them to `sizes`, the mirror's known contents. Raises BucketError."""
         self._arrived &= self._fleet.swarm.fetch.stock.series.keys()
+        pending = self.patches(record.stream, arrived=False)
+        current = {patch.attempt for patch in _current(self._fleet, record.stream, pending)}
         due = {
             patch.attempt: [
                 (part.node, *chunk) for part in patch.parts[1:] for chunk in _chunks(self._fleet, patch, part)
             ]
-            for patch in self.patches(record.stream, arrived=False)
+            for patch in pending
         }
         before, awaited = self._awaited.get(record.stream, {}), {}
         for attempt, chunks in due.items():
-            absent = await self._first_absent(record, [each for each in chunks if sizes.get(each[1]) != each[2]], sizes)
+            unseen = [each for each in chunks if sizes.get(each[1]) != each[2]]
+            if unseen and attempt not in current:
+                continue  # no node uploads it again; if it is merely late, the next listing finds it
+            absent = await self._first_absent(record, unseen, sizes)
             if absent is None:
                 self._arrived.add(attempt)
             else:
                 awaited[absent] = before.get(absent, time.monotonic())
         self._awaited[record.stream] = awaited
+
+    def recheck(self, stream: str) -> None:
+        """Count none of the stream's patches as arrived until the next `check`."""
+        self._arrived -= {patch.attempt for patch in _sharded(self._fleet, stream)}
 
     def problems(self) -> list[str]:
         """Name the trainer nodes whose uploads have stalled."""

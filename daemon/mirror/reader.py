@@ -14,6 +14,7 @@ from typing import Final
 
 import structlog
 
+from ...protocol.backoff import doubled
 from ...protocol.errors import ProtocolError
 from ...protocol.ids import short
 from ...protocol.swarm.mirror_fallback import Order
@@ -23,7 +24,7 @@ from ...protocol.wire.mirror_index import MAX_LIST_BYTES, chunk_path, list_path,
 from ...protocol.wire.signatures import object_digest
 from ..net.chunk_io import Kept
 from ..net.driver import SwarmDriver
-from .bucket import Bucket, BucketError, NotThereError, TooLongError
+from .bucket import AccessDeniedError, Bucket, BucketError, NotThereError, TooLongError
 
 _log: Final = structlog.get_logger(__name__)
 
@@ -99,7 +100,7 @@ class Reader:
             return True
         wait_s = self._poll_s if self._is_needed(stream) else CALM * self._poll_s
         if failures := self._failures.get(stream):
-            wait_s = max(wait_s, min(2.0**failures, MAX_WAIT_S))
+            wait_s = max(wait_s, doubled(1.0, failures, MAX_WAIT_S))
         return time.monotonic() - looked_s >= wait_s
 
     def _is_needed(self, stream: str) -> bool:
@@ -116,21 +117,27 @@ class Reader:
             if stream in mirrored
         ]
 
-    async def look(self, stream: str, record: MirrorRecord) -> None:
-        """Learn what the mirror's list of a stream says, if it has changed. Raises BucketError and ProtocolError."""
+    async def look(self, stream: str, record: MirrorRecord, *, must_exist: bool = False) -> None:
+        """Learn the records in a stream's index, if it has changed. Raises BucketError and ProtocolError.
+
+        A missing index is no error unless it `must_exist`.
+        """
         is_first = stream not in self._looked_s
         self._looked_s[stream] = time.monotonic()
         known, tag = self._tags.get(stream, (None, ""))
         try:
             got = await self._bucket.get(list_path(record), MAX_LIST_BYTES, tag if known == record else "")
-        except NotThereError:
+        except (NotThereError, AccessDeniedError) as error:
+            if must_exist:
+                raise
             self._fleet.swarm.fetch.mirrored.holds(stream, frozenset())
             self._failures.pop(stream, None)
             self._problems.pop(stream, None)
             self._tags.pop(stream, None)
             if not self._owns(stream) and (not is_first or self._is_needed(stream)):
+                denied = _or_denied(error)
                 self._problems[stream] = (
-                    f"{self._bucket.url} has no index for it; check that mirror.url matches the head's, "
+                    f"{self._bucket.url} has no index for it{denied}; check that mirror.url matches the head's, "
                     "or wait for the head's first upload"
                 )
             return
@@ -174,9 +181,10 @@ class Reader:
         try:
             kept = await self._take(order)
             arrived, lacks = kept is Kept.STORED, kept is Kept.DAMAGED
-        except (NotThereError, TooLongError):
+        except (NotThereError, TooLongError, AccessDeniedError) as error:
             lacks = True
-            self._tell(order.stream, "the mirror lacks a chunk that its index lists", chunk=short(order.name))
+            denied = _or_denied(error)
+            self._tell(order.stream, f"the mirror lacks a chunk that its index lists{denied}", chunk=short(order.name))
         except BucketError as error:
             self._tell(order.stream, f"could not read the mirror: {error}")
         finally:
@@ -203,3 +211,8 @@ class Reader:
             _log.warning("mirror", stream=stream, what=what, **more)
         if self._is_needed(stream):
             self._report(stream, what)
+
+
+def _or_denied(error: BucketError) -> str:
+    """Name the other cause of a 403, which S3 also sends for a missing object to a node that may not list."""
+    return ", or this node may not read it (403)" if isinstance(error, AccessDeniedError) else ""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Final
 
 import structlog
@@ -54,7 +55,7 @@ class MirrorService:
         self._parts = PartUploader(bucket, desk.fleet)
         self._writer = None
         if key is not None and bucket.is_writable:
-            self._writer = Writer(bucket, desk, key, owns, self._reader.look)
+            self._writer = Writer(bucket, desk, key, owns, partial(self._reader.look, must_exist=True))
         elif key is not None:
             _log.warning("an http(s) mirror is read-only: use an s3, gs, az or file URL to mirror this node's streams")
 

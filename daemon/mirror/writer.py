@@ -1,8 +1,9 @@
 """Copy the publisher's streams to the mirror in the background.
 
 Chunks are uploaded before the index that lists them. Chunks that retention removed leave the index first and are
-deleted later. After a restart the mirror is listed again. The catalog only keeps each stream's prefix, so that a
-deleted stream can be removed from the mirror.
+deleted later, by a second task, so that no version waits for deletes. That task also lists the mirror regularly, and
+whatever has gone missing is uploaded again. The catalog only keeps each stream's prefix, so that a deleted stream can
+be removed from the mirror.
 """
 
 from __future__ import annotations
@@ -18,14 +19,16 @@ import msgspec
 import structlog
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
+from ...protocol.backoff import doubled
 from ...protocol.chain.shortest_path import plan_route
 from ...protocol.errors import ProtocolError, SealError
 from ...protocol.wire.manifest import MirrorRecord, Route, Transition
 from ...protocol.wire.messages import ObjectKind
-from ...protocol.wire.mirror_index import NONCE_BYTES, LaterKeyError, chunk_path, chunks_path, list_path, seal_list
+from ...protocol.wire.mirror_index import NONCE_BYTES, LaterKeyError, chunk_path, list_path, seal_list
 from ...storage.errors import StorageError
 from ..publish.context import PublishContext, signed
 from ..runtime.threads import finish
+from . import _audit
 from .bucket import Bucket, BucketError
 from .parts import RemoteParts
 
@@ -40,6 +43,7 @@ BEACON_S: Final = 30.0
 
 MAX_WAIT_S: Final = 60.0
 UPLOADS: Final = 4
+_LIST_EVERY_VERSION_UP_TO: Final = 5000  # chunks: five list requests
 _WRITTEN_KEY: Final = "mirrored streams"
 
 
@@ -52,6 +56,42 @@ class _Place:
     said: frozenset[bytes] | None = None  # attempts in the list, as this daemon wrote it
     beacon_at: int = 0  # Unix second of the beacon in it
     unnamed: dict[bytes, float] = field(default_factory=dict)  # chunks there that the list does not name, since when
+    deleting: frozenset[bytes] = frozenset()
+    index_bytes: int | None = None  # size of the index that this daemon wrote
+    listed_s: float = field(default_factory=time.monotonic)
+    surprises: int = 0  # listings that differed from `sizes`
+    handled: int = 0  # of the surprises
+    lost: int = 0  # objects that went missing and have not been replaced yet
+
+
+class _Retries:
+    """Runs one kind of work for each stream, and backs off while it fails."""
+
+    def __init__(self, warning: str) -> None:
+        self.errors: dict[str, str] = {}
+        self._warning = warning
+        self._next: dict[str, tuple[int, float]] = {}  # failures in a row, and the time of the next attempt
+
+    def keep(self, streams: set[str]) -> None:
+        """Forget all other streams."""
+        self.errors = {stream: error for stream, error in self.errors.items() if stream in streams}
+        self._next = {stream: entry for stream, entry in self._next.items() if stream in streams}
+
+    async def attempt(self, stream: str, work: Callable[[str], Awaitable[None]]) -> None:
+        """Run `work`, unless it failed a short time ago."""
+        failures, again_s = self._next.get(stream, (0, 0.0))
+        if time.monotonic() < again_s:
+            return
+        try:
+            await work(stream)
+        except (BucketError, ProtocolError, StorageError) as error:
+            self._next[stream] = failures + 1, time.monotonic() + doubled(2.0, failures, MAX_WAIT_S)
+            if self.errors.get(stream) != str(error):
+                self.errors[stream] = str(error)
+                _log.warning(self._warning, stream=stream, reason=str(error))
+        else:
+            self._next.pop(stream, None)
+            self.errors.pop(stream, None)
 
 
 class Writer:
@@ -72,42 +112,63 @@ class Writer:
         self._look = look
         self._parts = RemoteParts(bucket, desk.fleet)
         self._places: dict[str, _Place] = {}
-        self._again_s: dict[str, float] = {}
-        self._failures: dict[str, int] = {}
-        self._said: dict[str, str] = {}
+        self._writes = _Retries("could not write to the mirror; will retry")
+        self._upkeep = _Retries("could not list or clean up the mirror; will retry")
+        self._writing: str | None = None  # the stream
+        self._remembering = asyncio.Lock()
         stored = desk.catalog.get(_WRITTEN_KEY)
         self._written = msgspec.msgpack.decode(stored, type=dict[str, MirrorRecord]) if stored else {}
 
     async def run(self) -> None:
         """Mirror until cancelled."""
-        while True:
-            fleet = self._desk.fleet
-            streams = {*filter(self._owns, fleet.swarm.gossip.streams), *filter(self._is_deleted, self._written)}
-            self._said = {stream: what for stream, what in self._said.items() if stream in streams}
-            for stream in sorted(streams):
-                # Two daemons with one home would write over each other.
-                if time.monotonic() >= self._again_s.get(stream, 0.0) and not fleet.standing.is_copied:
-                    await self._try(stream)
-            await asyncio.sleep(TURN_S)
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self._repeat(self._writes, self._write))
+            tasks.create_task(self._repeat(self._upkeep, self._maintain))
 
     def problems(self) -> list[str]:
         """Streams that are not mirrored, and why."""
+        lost = {
+            stream: f"{place.lost} of its objects vanished from the mirror and have not been uploaded again yet"
+            for stream, place in self._places.items()
+            if place.lost
+        }
+        unmirrored = lost | self._writes.errors
         return [
-            f"stream {stream} is not mirrored: {what}" for stream, what in self._said.items()
-        ] + self._parts.problems()
+            *(f"stream {stream} is not mirrored: {what}" for stream, what in unmirrored.items()),
+            *(
+                f"the mirror of stream {stream} cannot be listed or cleaned up: {what}"
+                for stream, what in self._upkeep.errors.items()
+                if stream not in self._writes.errors
+            ),
+            *self._parts.problems(),
+        ]
 
-    async def _try(self, stream: str) -> None:
-        try:
-            await (self._delete(stream) if self._is_deleted(stream) else self._bring(stream))
-        except (BucketError, ProtocolError, StorageError) as error:
-            failures = self._failures[stream] = self._failures.get(stream, 0) + 1
-            self._again_s[stream] = time.monotonic() + min(2.0**failures, MAX_WAIT_S)
-            if self._said.get(stream) != str(error):
-                self._said[stream] = str(error)
-                _log.warning("could not write to the mirror; will retry", stream=stream, reason=str(error))
-        else:
-            self._failures.pop(stream, None)
-            self._said.pop(stream, None)
+    async def _repeat(self, retries: _Retries, work: Callable[[str], Awaitable[None]]) -> None:
+        fleet = self._desk.fleet
+        while True:
+            streams = {*filter(self._owns, fleet.swarm.gossip.streams), *filter(self._is_deleted, self._written)}
+            retries.keep(streams)
+            for stream in sorted(streams):
+                if not fleet.standing.is_copied:  # two daemons with one home would write over each other
+                    await retries.attempt(stream, work)
+            await asyncio.sleep(TURN_S)
+
+    async def _write(self, stream: str) -> None:
+        if self._owns(stream) and not self._is_deleted(stream):
+            self._writing = stream
+            try:
+                await self._bring(stream)
+            finally:
+                self._writing = None
+
+    async def _maintain(self, stream: str) -> None:
+        if self._is_deleted(stream):
+            if self._writing != stream:  # an upload in progress would outlive the deletion
+                await self._delete(stream)
+        elif place := self._places.get(stream):
+            if time.monotonic() - place.listed_s >= _audit.interval_s(len(place.sizes)):
+                await self._compare(place)
+            await self._delete_stale(place)
 
     def _is_deleted(self, stream: str) -> bool:
         """Return whether the mirror still holds a deleted stream of this name."""
@@ -116,16 +177,19 @@ class Writer:
 
     async def _delete(self, stream: str) -> None:
         record = self._written[stream]
-        names = _by_name(await self._bucket.sizes(chunks_path(record)))
-        await self._bucket.delete([list_path(record), *(chunk_path(record, name) for name in names)])
         self._places.pop(stream, None)
-        await self._remember({name: each for name, each in self._written.items() if name != stream})
+        await self._bucket.delete([list_path(record)])
+        names = (await _audit.list_contents(self._bucket, record)).chunks
+        await self._bucket.delete(chunk_path(record, name) for name in names)
+        await self._remember(stream, None)
         _log.info("deleted stream removed from the mirror", stream=stream, chunks=len(names))
 
-    async def _remember(self, written: dict[str, MirrorRecord]) -> None:
-        if written != self._written:
-            await finish(asyncio.to_thread(self._desk.catalog.put, _WRITTEN_KEY, msgspec.msgpack.encode(written)))
-            self._written = written
+    async def _remember(self, stream: str, record: MirrorRecord | None) -> None:
+        async with self._remembering:
+            written = {name: each for name, each in (self._written | {stream: record}).items() if each is not None}
+            if written != self._written:
+                await finish(asyncio.to_thread(self._desk.catalog.put, _WRITTEN_KEY, msgspec.msgpack.encode(written)))
+                self._written = written
 
     async def _bring(self, stream: str) -> None:
         """Have the mirror hold what is complete here. Raises BucketError, ProtocolError and StorageError."""
@@ -139,18 +203,27 @@ class Writer:
         transitions = self._complete(stream)  # the list may have told of more
         if not transitions or self._is_done(stream, place, transitions):
             return
-        sizes = self._sizes(transitions)
-        missing = [name for name, size in sizes.items() if place.sizes.get(name) != size]
-        await self._upload(place, missing)
+        surprises, sizes = place.surprises, self._sizes(transitions)
+        if not place.deleting.isdisjoint(sizes):
+            return  # the delete could overtake an upload
+        place.unnamed = {name: since_s for name, since_s in place.unnamed.items() if name not in sizes}
+        await self._upload(place, [name for name, size in sizes.items() if place.sizes.get(name) != size])
+        if place.said != frozenset(each.attempt for each in transitions):
+            await self._confirm(place, sizes)
         if self._is_deleted(stream) or any(place.sizes.get(name) != size for name, size in sizes.items()):
-            return  # some were deleted here meanwhile: another look
+            return  # some were deleted meanwhile, here or there: another look
         await self._say(stream, place, transitions)
-        await self._clear(place, sizes | self._sizes(self._parts.patches(stream, arrived=False)))
+        named, now_s = sizes | self._sizes(self._parts.patches(stream, arrived=False)), time.monotonic()
+        stale = (name for name in (*place.sizes, *place.unnamed) if name not in named)
+        place.unnamed = {name: place.unnamed.get(name, now_s) for name in stale}
+        place.handled = surprises
+        if place.surprises == surprises:
+            place.lost = 0
 
     def _is_done(self, stream: str, place: _Place, transitions: list[Transition]) -> bool:
         """Whether everything is as it should be: looked at twice a second, so without counting chunks."""
         named = frozenset(each.attempt for each in transitions)
-        return named == place.said and not place.unnamed and not self._is_old(stream, place)
+        return named == place.said and place.handled == place.surprises and not self._is_old(stream, place)
 
     def _is_old(self, stream: str, place: _Place) -> bool:
         """Whether the list's beacon is to be replaced by a newer one."""
@@ -170,18 +243,19 @@ class Writer:
     async def _place(self, stream: str) -> _Place:
         """The stream's place, seen at first for what is in it already."""
         record = self._record(stream)
-        await self._remember({**self._written, stream: record})
+        await self._remember(stream, record)
         place = self._places.get(stream)
         if place is None:
+            found = await _audit.list_contents(self._bucket, record)
             try:
-                # A head that was restored from a backup learns here what it had published since.
-                await self._look(stream, record)
+                if found.index_bytes is not None:
+                    # A head that was restored from a backup learns here what it had published since.
+                    await self._look(stream, record)
             except LaterKeyError:
                 raise  # somebody else is the publisher now
             except SealError as error:
                 _log.warning("replacing the mirror's unreadable index", stream=stream, reason=str(error))
-            found = await self._bucket.sizes(chunks_path(record))
-            place = self._places[stream] = _Place(record, _by_name(found))
+            place = self._places[stream] = _Place(record, found.chunks)
         elif place.record != record:
             place.record, place.said = record, None
         return place
@@ -216,7 +290,7 @@ class Writer:
                 if data is None or errors:
                     return
                 try:
-                    await self._bucket.put(chunk_path(place.record, name), data)
+                    await self._bucket.put(chunk_path(place.record, name), data, immutable=True)
                 except BucketError as error:
                     errors.append(error)
                     return
@@ -240,26 +314,61 @@ class Writer:
         if beacon is not None:
             objects.append((ObjectKind.BEACON, beacon[1]))
         sealed = await asyncio.to_thread(seal_list, objects, place.record, secrets.token_bytes(NONCE_BYTES))
+        place.index_bytes = None
         await self._bucket.put(list_path(place.record), sealed)
+        place.index_bytes = len(sealed)
         is_news, place.said = attempts != place.said, attempts
         place.beacon_at = beacon[0].at if beacon is not None else 0
         if is_news:
             newest = max(each.version for each in transitions)
             _log.info("mirrored", stream=stream, version=newest, transitions=len(transitions), chunks=len(place.sizes))
 
-    async def _clear(self, place: _Place, named: dict[bytes, int]) -> None:
-        """Delete what the list has not named for a while."""
+    async def _confirm(self, place: _Place, sizes: dict[bytes, int]) -> None:
+        """Look for lost chunks before a new index promises them.
+
+        Listing a large mirror would delay the version, so there the oldest chunk stands for all: a lifecycle rule
+        deletes it first.
+        """
+        if len(place.sizes) > _LIST_EVERY_VERSION_UP_TO:
+            oldest, size = next(iter(sizes.items()))
+            if await self._bucket.size(chunk_path(place.record, oldest)) == size:
+                return
+        await self._compare(place)
+
+    async def _compare(self, place: _Place) -> None:
+        """List the mirror and correct what `place` says of it. Uploads and deletes may run meanwhile."""
+        expected, stale, index = dict(place.sizes), set(place.unnamed), place.index_bytes
+        found = await _audit.list_contents(self._bucket, place.record)
+        place.listed_s = time.monotonic()
+        changed = [name for name, size in expected.items() if found.chunks.get(name) != size and name in place.sizes]
+        lost = sum(name not in place.unnamed for name in changed)
+        for name in changed:
+            del place.sizes[name]
+        unknown = found.chunks.keys() - expected.keys() - stale - place.sizes.keys()
+        place.sizes |= {name: found.chunks[name] for name in unknown}
+        if index == place.index_bytes and index not in (None, found.index_bytes):
+            place.index_bytes, lost = None, lost + 1
+        if lost or unknown:
+            place.surprises += 1
+        if lost:
+            place.said, place.lost = None, place.lost + lost
+            self._parts.recheck(place.record.stream)
+            _log.warning(
+                "objects vanished from the mirror; uploading them again",
+                stream=place.record.stream,
+                objects=lost,
+                remedy="exempt mirror.url from the bucket's lifecycle rules",
+            )
+
+    async def _delete_stale(self, place: _Place) -> None:
+        """Delete the chunks that the index has not named for a while."""
         now_s = time.monotonic()
-        place.unnamed = {name: place.unnamed.get(name, now_s) for name in place.sizes if name not in named}
-        for name in [name for name, since_s in place.unnamed.items() if now_s - since_s >= GRACE_S]:
-            await self._bucket.delete([chunk_path(place.record, name)])
-            del place.sizes[name], place.unnamed[name]
-
-
-def _by_name(found: dict[str, int]) -> dict[bytes, int]:
-    """Sizes by the chunk's name; whatever else lies there is not ours, and stays."""
-    sizes = {}
-    for text, size in found.items():
-        if len(text) == 64 and all(letter in "0123456789abcdef" for letter in text):
-            sizes[bytes.fromhex(text)] = size
-    return sizes
+        place.deleting = frozenset(name for name, since_s in place.unnamed.items() if now_s - since_s >= GRACE_S)
+        try:
+            for name in place.deleting:
+                place.sizes.pop(name, None)
+            await self._bucket.delete(chunk_path(place.record, name) for name in place.deleting)
+            for name in place.deleting:
+                place.unnamed.pop(name, None)
+        finally:
+            place.deleting = frozenset()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import http.client
 import http.server
 import os
 import shutil
@@ -32,10 +33,9 @@ class _Quiet(http.server.SimpleHTTPRequestHandler):
 
 
 @contextlib.contextmanager
-def web_server(folder: Path) -> Iterator[str]:
-    """A plain web server for `folder`; its URL."""
-    server = http.server.ThreadingHTTPServer(("127.0.0.1", 0), functools.partial(_Quiet, directory=folder))
-    thread = threading.Thread(target=server.serve_forever, daemon=True)
+def serving(server: http.server.HTTPServer) -> Iterator[str]:
+    """Run a server in a thread; its URL."""
+    thread = threading.Thread(target=server.serve_forever, args=(0.02,), daemon=True)
     thread.start()
     try:
         yield f"http://127.0.0.1:{server.server_port}"
@@ -43,6 +43,11 @@ def web_server(folder: Path) -> Iterator[str]:
         server.shutdown()
         thread.join()
         server.server_close()
+
+
+def web_server(folder: Path) -> contextlib.AbstractContextManager[str]:
+    """A plain web server for `folder`; its URL."""
+    return serving(http.server.ThreadingHTTPServer(("127.0.0.1", 0), functools.partial(_Quiet, directory=folder)))
 
 
 @contextlib.contextmanager
@@ -112,3 +117,41 @@ def _running(command: list[str], port: int, log: Path) -> Iterator[None]:
     finally:
         process.terminate()
         process.wait(30)
+
+
+class S3Front(http.server.ThreadingHTTPServer):
+    """A proxy that gives an S3 server the habits of other stores. It records each request's method."""
+
+    request_queue_size = 64
+
+    def __init__(self, upstream: str) -> None:
+        super().__init__(("127.0.0.1", 0), _Relay)
+        self.upstream = upstream.removeprefix("http://")
+        self.requests: list[str] = []
+        self.may_list = True
+        self.hides_missing = False  # answer 403 for a missing object, as S3 does without list permission
+        self.bulk_delete_status = 0  # the error that a bulk delete gets
+
+
+class _Relay(_Quiet):
+    def relay(self) -> None:
+        front, body = self.server, self.rfile.read(int(self.headers.get("Content-Length", 0)))
+        front.requests.append(self.command)
+        if front.bulk_delete_status and "?delete" in self.path:
+            return self.send_error(front.bulk_delete_status)
+        if not front.may_list and "list-type" in self.path:
+            return self.send_error(403)
+        with contextlib.closing(http.client.HTTPConnection(front.upstream, timeout=60)) as upstream:
+            upstream.request(self.command, self.path, body, dict(self.headers))
+            answer = upstream.getresponse()
+            data = answer.read()
+        if answer.status == 404 and front.hides_missing:
+            return self.send_error(403)
+        self.send_response_only(answer.status)
+        for name, value in answer.getheaders():
+            self.send_header(name, value)
+        self.end_headers()
+        self.wfile.write(data)
+        return None
+
+    do_GET = do_HEAD = do_PUT = do_POST = do_DELETE = relay  # noqa: N815 -- the base class's names

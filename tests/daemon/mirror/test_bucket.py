@@ -1,29 +1,26 @@
 """One store seen through obstore: what is put is got, what is wrong is one clear line without credentials."""
 
 import contextlib
+import shutil
 import socket
 import threading
 
 import pytest
-from support.mirrors import S3_BUCKET, S3_ENVIRONMENT, s3_server, web_server
+from support.mirrors import S3_BUCKET, S3_ENVIRONMENT, web_server
 
 from patchswarm.daemon.config.mirror_url import check_url
 from patchswarm.daemon.config.schema import Config
 from patchswarm.daemon.errors import ConfigError
 from patchswarm.daemon.home import Home
-from patchswarm.daemon.mirror.bucket import Bucket, BucketError, NotThereError, TooLongError
+from patchswarm.daemon.mirror.bucket import AccessDeniedError, Bucket, BucketError, NotThereError, TooLongError
 
 
 @pytest.fixture(params=["file", "s3"])
-def bucket(request, tmp_path, monkeypatch):
-    with contextlib.ExitStack() as stack:
-        if request.param == "file":
-            (tmp_path / "a store").mkdir()
-            yield Bucket(f"file://{tmp_path}/a%20store")
-        else:
-            for name, value in stack.enter_context(s3_server(tmp_path / "s3")).items():
-                monkeypatch.setenv(name, value)
-            yield Bucket(f"s3://{S3_BUCKET}/a/path")
+def bucket(request, tmp_path):
+    if request.param == "s3":
+        return Bucket(request.getfixturevalue("s3").mirror_url)
+    (tmp_path / "a store").mkdir()
+    return Bucket(f"file://{tmp_path}/a%20store")
 
 
 async def test_what_is_put_is_got_listed_and_deleted(bucket):
@@ -36,6 +33,52 @@ async def test_what_is_put_is_got_listed_and_deleted(bucket):
     await bucket.delete(["place/chunks/ab/abcd", "place/chunks/ab/never"])
     with pytest.raises(NotThereError):
         await bucket.get("place/chunks/ab/abcd", 100)
+
+
+async def test_missing_objects_do_not_end_a_batch_of_deletes(bucket):
+    for number in range(1, 40, 2):
+        await bucket.put(f"place/{number}", b"x")
+    await bucket.delete(f"place/{number}" for number in range(39))
+    assert await bucket.sizes("place") == {"39": 1}
+
+
+async def test_a_thousand_deletes_take_one_request(s3):
+    bucket = Bucket(s3.mirror_url)
+    for name in ("0", "1499", "kept"):
+        await bucket.put(f"place/{name}", b"x")
+    s3.requests.clear()
+    await bucket.delete(f"place/{number}" for number in range(1500))
+    assert s3.requests == ["POST"] * 2
+    assert await bucket.sizes("place") == {"kept": 1}
+
+
+@pytest.mark.parametrize("answer", [400, 403, 404, 405, 501, "configured"])
+async def test_a_store_without_bulk_delete_gets_single_deletes(s3, monkeypatch, answer):
+    if answer == "configured":
+        monkeypatch.setenv("AWS_DISABLE_BULK_DELETE", "true")
+    else:
+        s3.bulk_delete_status = answer
+    bucket = Bucket(s3.mirror_url)
+    for name in "abc":
+        await bucket.put(f"place/{name}", b"x")
+    await bucket.delete(["place/a", "place/b"])
+    assert s3.requests.count("DELETE") == 2
+    assert await bucket.sizes("place") == {"c": 1}
+
+
+async def test_a_delete_that_fails_in_both_ways_is_an_error():
+    with pytest.raises(BucketError, match="refused"):
+        await Bucket("s3://nowhere").delete(["a", "b"])
+
+
+async def test_without_list_permission_a_missing_object_has_no_size_and_a_listing_names_the_permission(s3):
+    s3.may_list, s3.hides_missing = False, True
+    bucket = Bucket(s3.mirror_url)
+    await bucket.check()
+    await bucket.put("place/a", b"x")
+    assert [await bucket.size(path) for path in ("place/a", "place/b")] == [1, None]
+    with pytest.raises(AccessDeniedError, match="s3:ListBucket"):
+        await bucket.sizes("place")
 
 
 async def test_an_object_that_has_not_changed_is_not_sent_again(bucket):
@@ -71,6 +114,10 @@ async def test_a_folder_that_is_missing_is_not_made(tmp_path):
             await doing
     (tmp_path / "mount").mkdir()
     await bucket.put("place/objects", b"")
+    shutil.rmtree(tmp_path / "mount")
+    for doing in (bucket.put("place/objects", b""), bucket.sizes("place")):
+        with pytest.raises(BucketError, match="no such directory"):
+            await doing
 
 
 @pytest.fixture

@@ -6,19 +6,23 @@ import asyncio
 import contextlib
 import shutil
 import sys
+import urllib.request
 
 import msgspec
 import pytest
 from daemon.nodes import Head, make_head, make_member
 from daemon.single import Single, until
-from support.mirrors import S3_BUCKET, nginx, s3_server, web_server
+from support.checkpoints import model as tensors_of
+from support.checkpoints import write
+from support.mirrors import S3_BUCKET, nginx, web_server
+from support.plain_job import job
 from support.streams import model, read_tree, write_tree
 
 from patchswarm.daemon import maintenance
 from patchswarm.daemon.config.schema import Config, Mirror
 from patchswarm.daemon.errors import BadInputError
 from patchswarm.daemon.home import Home
-from patchswarm.daemon.mirror import bucket, reader, service, writer
+from patchswarm.daemon.mirror import _audit, bucket, parts, reader, service, writer
 from patchswarm.daemon.net.chunk_io import Kept
 from patchswarm.daemon.pki import enrollment
 from patchswarm.daemon.pki.identity import Identity
@@ -27,7 +31,7 @@ from patchswarm.protocol.errors import SealError
 from patchswarm.protocol.swarm import mirror_fallback
 from patchswarm.protocol.wire.manifest import Revocation, StreamRecord
 from patchswarm.protocol.wire.messages import ObjectKind
-from patchswarm.protocol.wire.mirror_index import open_list
+from patchswarm.protocol.wire.mirror_index import chunk_path, list_path, open_list
 from patchswarm.protocol.wire.signatures import sign
 
 STREAM = "secret-run"
@@ -158,7 +162,7 @@ async def publish_more(head, root, *steps):
 
 
 @pytest.fixture(params=["file", "web", "nginx", "s3"])
-def anywhere(request, root, place, monkeypatch):
+def anywhere(request, root, place):
     """The mirror in each kind of store."""
     with contextlib.ExitStack() as stack:
         match request.param:
@@ -167,9 +171,7 @@ def anywhere(request, root, place, monkeypatch):
             case "nginx":
                 place.read = stack.enter_context(nginx(place.folder, root / "nginx"))
             case "s3":
-                for name, value in stack.enter_context(s3_server(root / "s3")).items():
-                    monkeypatch.setenv(name, value)
-                place.write = place.read = f"s3://{S3_BUCKET}/fleet"
+                place.write = place.read = request.getfixturevalue("s3").mirror_url
         yield place
 
 
@@ -403,9 +405,9 @@ async def test_a_restart_copies_only_what_is_not_there_yet(root, place, monkeypa
     put = []
     true_put = writer.Bucket.put
 
-    async def counted(bucket, path, data):
+    async def counted(bucket, path, data, **options):
         put.append(path.rpartition("/")[2])
-        await true_put(bucket, path, data)
+        await true_put(bucket, path, data, **options)
 
     monkeypatch.setattr(writer.Bucket, "put", counted)
     await publish_more(head, root)
@@ -415,7 +417,7 @@ async def test_a_restart_copies_only_what_is_not_there_yet(root, place, monkeypa
 
 
 async def test_a_mirror_that_never_answers_holds_up_no_publish(root, monkeypatch):
-    async def forever(*_):
+    async def forever(*_, **__):
         await asyncio.Event().wait()
 
     for name in ("get", "put", "sizes"):
@@ -488,6 +490,186 @@ async def test_without_the_package_the_daemon_says_what_to_install(root, place, 
         Single(head_home, head_config)
 
 
+# -- losses and slow deletes ---------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def frequent_listings(monkeypatch):
+    monkeypatch.setattr(_audit, "MIN_INTERVAL_S", 0.05)
+    monkeypatch.setattr(_audit, "SECONDS_PER_CHUNK", 0)
+
+
+def sizes_in(place):
+    with contextlib.suppress(FileNotFoundError):  # a temporary file was renamed
+        return {path: len(data) for path, data in place.chunks.items()}
+    return None
+
+
+def opens(place, head):
+    with contextlib.suppress(ValueError, SealError):
+        return open_list(place.list.read_bytes(), head.fleet.swarm.gossip.mirrors[STREAM])
+    return None
+
+
+async def starts_from_nothing(root, member, steps):
+    for lost in ("chunks", "slots"):
+        shutil.rmtree(member[0].root / lost)
+    async with Single(*member).running() as cut_off:
+        return whole(root, steps, await cut_off.committed(STREAM, steps + 1))
+
+
+LOSSES = {
+    "a chunk": lambda place: next(iter(place.chunks)).unlink(),
+    "a cut chunk": lambda place: next(iter(place.chunks)).write_bytes(b"cut"),
+    "the index": lambda place: place.list.unlink(),
+    "a cut index": lambda place: place.list.write_bytes(b"cut"),
+    "everything": lambda place: shutil.rmtree(place.list.parent),
+}
+
+
+@pytest.mark.usefixtures("frequent_listings")
+async def test_what_the_mirror_loses_is_uploaded_again_while_nothing_is_published(root, place):
+    head, member = await with_one_version(root, place)
+    async with Single(*head).running() as running:
+        await mirrored_up_to(running, await published(running, root, 1))
+        before = sizes_in(place)
+        for lose in LOSSES.values():
+            lose(place)
+            await until(lambda: sizes_in(place) == before and opens(place, running))
+            await until(lambda: not running.node.service.node().problems)
+    assert await starts_from_nothing(root, member, 1)
+
+
+@pytest.mark.parametrize("limit", [5000, 0], ids=["small", "large"])
+async def test_a_version_counts_as_mirrored_only_once_expired_chunks_are_back(root, place, monkeypatch, limit):
+    monkeypatch.setattr(writer, "_LIST_EVERY_VERSION_UP_TO", limit)
+    head, member = await with_one_version(root, place)
+    async with Single(*head).running() as running:
+        await mirrored_up_to(running, 1)
+        for path in place.chunks:
+            path.unlink()
+        await mirrored_up_to(running, await published(running, root, 1))
+    assert await starts_from_nothing(root, member, 1)
+
+
+@pytest.mark.usefixtures("frequent_listings")
+async def test_a_loss_that_the_head_cannot_replace_shows_in_its_status(root, place, monkeypatch):
+    async with Single(*a_head(root, place)).running() as head:
+        await mirrored_up_to(head, await published(head, root, 0))
+        monkeypatch.setattr(writer.Writer, "_complete", lambda *_: [])
+        LOSSES["a chunk"](place)
+        await until(lambda: has_problem(head, "vanished"))
+
+
+@pytest.mark.extended
+@pytest.mark.usefixtures("frequent_listings")
+async def test_trainer_nodes_upload_their_lost_parts_again_with_or_without_list_permission(root, s3, monkeypatch):
+    pytest.importorskip("torch")
+    monkeypatch.setattr(parts, "POLL_S", 0.05)
+    s3.hides_missing = True
+    place, store, listing = Place(root, s3.mirror_url), bucket.Bucket(s3.mirror_url), bucket.Bucket.sizes
+    async with (
+        Single(*a_head(root, place)).running() as head,
+        Single(*a_member(root, head.home, head.config, place)).running() as trainer,
+    ):
+        sockets = [node.config.local.socket for node in (head, trainer)]
+        with job((sys.executable, "-P"), sockets, STREAM) as publish:
+            await asyncio.to_thread(publish, write(root / "1", tensors_of()))
+        await mirrored_up_to(head, 1)
+        record = head.fleet.swarm.gossip.mirrors[STREAM]
+        before = (await _audit.list_contents(store, record)).chunks
+        assert not all(map(head.store.has, before))
+
+        async def denied_to_the_trainer(self, folder):
+            if self is trainer.node._mirroring._bucket:
+                raise bucket.AccessDeniedError(folder)
+            return await listing(self, folder)
+
+        for sizes in (listing, denied_to_the_trainer):
+            monkeypatch.setattr(bucket.Bucket, "sizes", sizes)
+            await store.delete([list_path(record), *(chunk_path(record, name) for name in before)])
+            async with asyncio.timeout(60):
+                while (found := await _audit.list_contents(store, record)).chunks != before or not found.index_bytes:
+                    pass
+        await until(lambda: not head.node.service.node().problems and not trainer.node.service.node().problems)
+
+
+@pytest.mark.parametrize("fault", ["hang", "fail"])
+async def test_versions_are_mirrored_while_deletes_hang_or_fail(root, place, monkeypatch, fault):
+    monkeypatch.setattr(writer, "GRACE_S", 0.0)
+    monkeypatch.setattr(writer, "MAX_WAIT_S", 0.05)
+    began, healed, delete = asyncio.Event(), asyncio.Event(), bucket.Bucket.delete
+
+    async def faulty(self, paths):
+        if paths := list(paths):
+            began.set()
+            if fault == "fail" and not healed.is_set():
+                raise bucket.AccessDeniedError("no deletes today")
+            await healed.wait()
+            await delete(self, paths)
+
+    head, _ = await with_one_version(root, place)
+    stale = [place.list.parent / "chunks" / "00" / f"{number:064x}" for number in range(50)]
+    stale[0].parent.mkdir(exist_ok=True)
+    for path in stale:
+        path.touch()
+    monkeypatch.setattr(bucket.Bucket, "delete", faulty)
+    async with Single(*head).running() as running:
+        await until(began.is_set)
+        await mirrored_up_to(running, await published(running, root, 1))
+        assert has_problem(running, "no deletes today") == (fault == "fail")
+        assert not has_problem(running, "not mirrored")
+        healed.set()
+        await until(lambda: not any(path.exists() for path in stale) and not running.node.service.node().problems)
+
+
+# -- S3 ------------------------------------------------------------------------------------------------------
+
+
+async def test_caches_must_revalidate_the_index_and_may_keep_chunks(root, s3, s3_endpoint):
+    def cache_control(path):
+        url = f"{s3_endpoint}/{s3.mirror_url.removeprefix('s3://')}/{path}"
+        signed = {"Authorization": "AWS4-HMAC-SHA256 Credential=test/20260101/us-east-1/s3/aws4_request"}
+        with urllib.request.urlopen(urllib.request.Request(url, headers=signed), timeout=30) as answer:
+            return answer.headers["Cache-Control"]
+
+    async with Single(*a_head(root, Place(root, s3.mirror_url))).running() as head:
+        await mirrored_up_to(head, await published(head, root, 0))
+        record = head.fleet.swarm.gossip.mirrors[STREAM]
+        chunks = chunks_of(head, head.fleet.view.complete(STREAM))
+    assert cache_control(list_path(record)) == "no-cache"
+    assert {"immutable" in cache_control(chunk_path(record, name)) for name in chunks} == {True}
+
+
+async def test_a_403_for_a_missing_object_counts_as_missing(root, s3):
+    s3.hides_missing = True
+    head, member = await with_one_version(root, Place(root, s3.mirror_url))
+    store = bucket.Bucket(s3.mirror_url)
+    async with Single(*head).running() as running:
+        await mirrored_up_to(running, await published(running, root, 1))
+        record = running.fleet.swarm.gossip.mirrors[STREAM]
+    await store.delete(chunk_path(record, name) for name in (await _audit.list_contents(store, record)).chunks)
+    s3.may_list = False
+    async with Single(*member).running() as cut_off:
+        await until(lambda: "lacks a chunk" in str(cut_off.node.service.status(STREAM).last_error))
+        await store.delete([list_path(record)])
+        await until(lambda: has_problem(cut_off, "no index") and has_problem(cut_off, "403"))
+
+
+async def test_a_head_that_may_not_read_the_index_does_not_replace_it(root, place, monkeypatch):
+    """It may be a restored head, and the index may be the only record of its later versions."""
+
+    async def denied(_self, path, *_):
+        raise bucket.AccessDeniedError(f"{path}: 403")
+
+    head, _ = await with_one_version(root, place)
+    before = place.files
+    monkeypatch.setattr(bucket.Bucket, "get", denied)
+    async with Single(*head).running() as running:
+        await until(lambda: has_problem(running, "not mirrored") and has_problem(running, "403"))
+    assert place.files == before
+
+
 # -- mistakes ------------------------------------------------------------------------------------------------
 
 
@@ -512,12 +694,10 @@ async def test_a_typo_in_the_environment_is_reported_and_stops_nothing(
         assert await published(head, root, 1) == 2
 
 
-async def test_a_wrong_bucket_is_named_before_any_stream_exists(root, monkeypatch):
-    with s3_server(root / "s3") as environment:
-        monkeypatch.setenv("AWS_ENDPOINT_URL", environment["AWS_ENDPOINT_URL"])
-        await bucket.Bucket(f"s3://{S3_BUCKET}").check()
-        async with Single(*a_head(root, Place(root, "s3://wieghts"))).running() as head:
-            await until(lambda: has_problem(head, "s3://wieghts: the bucket does not exist"))
+async def test_a_wrong_bucket_is_named_before_any_stream_exists(root, s3):
+    await bucket.Bucket(f"s3://{S3_BUCKET}").check()
+    async with Single(*a_head(root, Place(root, "s3://wieghts"))).running() as head:
+        await until(lambda: has_problem(head, "s3://wieghts: the bucket does not exist"))
 
 
 async def test_a_reader_with_a_wrong_path_says_so(root, place):
