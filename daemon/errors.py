@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import errno
 from enum import IntEnum
-from typing import ClassVar, Final
+from typing import TYPE_CHECKING, Any, ClassVar, Final
+
+if TYPE_CHECKING:
+    from ._problem import Problem
 
 _STEPS: Final = {
     errno.EACCES: "run as its owner, or give this user permission",
@@ -95,9 +98,62 @@ class DaemonError(Exception):
         return f"{message}; {self.remedy}" if self.remedy else message
 
 
-class BadInputError(DaemonError):
+class LocalError(DaemonError):
+    """The base class of the public API's errors. It says what went wrong, and what to do about it.
+
+    `remedy` is what to do about this one, without which the class says it; "" where the detail does already.
+    `context` holds JSON values that say more, for programs.
+    """
+
+    slug: str = "internal-error"
+    title: str = "Internal daemon error"
+    status: int = 500
+    remedy: str = "see the daemon's log, and report what it says there"
+
+    def __init__(self, detail: str, *, remedy: str | None = None, **context: Any) -> None:
+        super().__init__(detail, remedy=remedy)
+        self.detail = detail
+        self.context = context
+
+    @property
+    def problem(self) -> Problem:
+        """The document that says this to the other end."""
+        from ._problem import PROBLEM_PREFIX, Problem  # brings msgspec, which slows the start of every command
+
+        return Problem(
+            type=PROBLEM_PREFIX + self.slug,
+            title=self.title,
+            status=self.status,
+            detail=self.detail,
+            remedy=self.remedy,
+            context=self.context,
+        )
+
+    @staticmethod
+    def of(problem: Problem) -> LocalError:
+        """The error that `problem` came from; a LocalError with its slug and status when this version knows none."""
+        kinds = (kind for kind in LocalError.__subclasses__() if vars(kind).get("slug") == problem.slug)
+        error = next(kinds, LocalError)(problem.detail, remedy=problem.remedy)
+        error.slug, error.title, error.status = problem.slug, problem.title, problem.status
+        error.context = problem.context
+        return error
+
+
+class InProcessError(LocalError):
+    """An error that arises in the calling process. The HTTP API has no problem type for it."""
+
+    remedy = ""
+
+    def __init__(self, message: str, *, remedy: str | None = None) -> None:
+        super().__init__(message, remedy=remedy)
+
+
+class BadInputError(InProcessError):
     """An invalid value, file or token."""
 
+    slug = "bad-input"
+    title = "The input is invalid"
+    status = 400
     exit = Exit.BAD_INPUT
 
 

@@ -26,7 +26,7 @@ from ..client.errors import (
     UnknownVersionError,
     VersionNotRisingError,
 )
-from ..errors import DaemonError, Exit
+from ..errors import DaemonError, Exit, InProcessError
 
 CONTENT_TYPE: Final = "application/problem+json"
 
@@ -70,7 +70,7 @@ _HTTP: Final[dict[int, type[LocalError]]] = {
 
 def as_local(error: Exception) -> LocalError | None:
     """The problem that `error` stands for, or None for one that nobody foresaw: a bug, to be logged as such."""
-    if isinstance(error, LocalError):
+    if isinstance(error, LocalError) and not isinstance(error, InProcessError):
         return error
     if isinstance(error, storage.StorageError):
         problem, remedy = next((problem, remedy) for kind, problem, remedy in _STORAGE if isinstance(error, kind))

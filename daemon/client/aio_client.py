@@ -258,9 +258,9 @@ class AsyncClient:
         """Return all streams of the cluster, whether this node follows them or not."""
         return await self._connection.ask(calls.cluster_streams())
 
-    async def free_stream(self, stream: str) -> None:
+    async def free_stream(self, stream: str, *, force: bool = False) -> None:
         """Delete this node's slots, chunks and pins of a stream that it does not follow. See `Client.free_stream`."""
-        async with self._connection.exchange(calls.free_stream(stream)):
+        async with self._connection.exchange(calls.free_stream(stream, force=force)):
             pass
 
     async def publish(

@@ -19,8 +19,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from . import calls
+from ._reading import not_arrived, open_tensors
 from .calls import ApiCall
-from .connection import DaemonAddress, default_socket, read_json
+from .connection import DaemonAddress, read_json
 from .errors import BarrierTimeoutError, LocalError, NotReadyError, UnknownVersionError, VersionNotReadyError
 from .fleet import BarrierCall, BarrierResult, FleetStatus, Registration, Until, fleet_call, register_call
 from .lease import Lease
@@ -55,13 +56,13 @@ class Client:
 
     Args:
         socket: The path of the daemon's Unix socket, or "http://HOST:PORT". Defaults to $PATCHSWARM_SOCKET, then
-            $PATCHSWARM_HOME/patchswarm.sock, then ~/.patchswarm/patchswarm.sock.
+            the socket that is configured in the home, which is $PATCHSWARM_HOME or ~/.patchswarm.
         token: The bearer token, for TCP.
         timeout_s: How long the daemon may stay silent during an ordinary call.
     """
 
     def __init__(self, socket: Path | str | None = None, *, token: str = "", timeout_s: float = 30.0) -> None:
-        self._address = DaemonAddress(default_socket() if socket is None else socket, token)
+        self._address = DaemonAddress(socket, token)
         self.socket = self._address.path
         """The daemon's unix socket, or None if it is reached over TCP."""
         self._timeout_s = timeout_s
@@ -124,19 +125,11 @@ class Client:
     @contextlib.contextmanager
     def tensors(self, stream: str, version: int | None = None, ttl_s: float = 60.0) -> Iterator[Tensors]:
         """A version's tensors as a mapping from name to numpy array, zero-copy, under a lease; see `Tensors`."""
-        from .tensors import Tensors  # brings numpy
-
-        with self.lease(stream, version, ttl_s) as lease:
-            listing = self._ask(calls.tensors(stream, lease.version))
-            if listing.version.manifest != lease.info.manifest:
-                raise LocalError(
-                    f"version {lease.version} of {stream!r} changed while it was opened", remedy="try again"
-                )
-            tensors = Tensors(lease.path, listing.version, listing.tensors)
-            try:
-                yield tensors
-            finally:
-                tensors.release()
+        with (
+            self.lease(stream, version, ttl_s) as lease,
+            open_tensors(lease, self.tensor_list(stream, lease.version)) as tensors,
+        ):
+            yield tensors
 
     def delta(self, stream: str, start: int, end: int | None = None) -> Delta:
         """What changes from version `start`, which must be held here, to `end`, the current one for None; see `Delta`.
@@ -184,10 +177,7 @@ class Client:
 
         check_free(Path(out))  # before any waiting
         if wait_s and self.wait(stream, version or 0, wait_s) is None:
-            wanted = "any version" if version is None else f"version {version}"
-            followed = sorted(each.stream for each in self.streams())
-            unheard = "" if stream in followed else f"; nobody has announced it, only {', '.join(followed) or 'none'}"
-            raise VersionNotReadyError(f"stream {stream!r} has not had {wanted} here within {wait_s:g} s{unheard}")
+            raise not_arrived(stream, version, wait_s, self.streams())
         try:
             with self.lease(stream, version) as lease:
                 return pull_files(self._address, lease.info, Path(out), timeout_s=self._timeout_s, progress=progress)

@@ -5,48 +5,10 @@ Each class has a stable `slug`, which ends the problem document's `type`, an HTT
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Final
 
-from ..errors import DaemonError, Exit
-from .schemas import PROBLEM_PREFIX, Problem
-
-
-class LocalError(DaemonError):
-    """A request that could not be met: what went wrong, and what to do about it.
-
-    `remedy` is what to do about this one, without which the class says it; "" where the detail does already.
-    `context` holds JSON values that say more, for programs.
-    """
-
-    slug: str = "internal-error"
-    title: str = "Internal daemon error"
-    status: int = 500
-    remedy: str = "see the daemon's log, and report what it says there"
-
-    def __init__(self, detail: str, *, remedy: str | None = None, **context: Any) -> None:
-        super().__init__(detail, remedy=remedy)
-        self.detail = detail
-        self.context = context
-
-    @property
-    def problem(self) -> Problem:
-        """The document that says this to the other end."""
-        return Problem(
-            type=PROBLEM_PREFIX + self.slug,
-            title=self.title,
-            status=self.status,
-            detail=self.detail,
-            remedy=self.remedy,
-            context=self.context,
-        )
-
-    @staticmethod
-    def of(problem: Problem) -> LocalError:
-        """The error that `problem` came from; a LocalError with its slug and status when this version knows none."""
-        error = PROBLEMS.get(problem.slug, LocalError)(problem.detail, remedy=problem.remedy)
-        error.slug, error.title, error.status = problem.slug, problem.title, problem.status
-        error.context = problem.context
-        return error
+from ..errors import Exit
+from ..errors import LocalError as LocalError  # noqa: PLC0414 -- exported with its subclasses
 
 
 class NotRunningError(LocalError):
@@ -319,7 +281,7 @@ class StorageFailedError(LocalError):
     exit = Exit.UNEXPECTED
 
 
-_CLASSES: Final[tuple[type[LocalError], ...]] = (LocalError, *LocalError.__subclasses__())
+_CLASSES: Final = (LocalError, *(kind for kind in LocalError.__subclasses__() if kind.__module__ == __name__))
 
 PROBLEMS: Final = {error.slug: error for error in _CLASSES}
 """Every problem by its slug. Slugs are part of the API: they are added, never renamed."""

@@ -7,35 +7,18 @@ refuse fields they do not know; readers of answers ignore them, so answers may g
 from __future__ import annotations
 
 from enum import StrEnum
-from typing import Annotated, Any, Final
+from typing import Annotated, Final
 
 import msgspec
 
-PROBLEM_PREFIX: Final = "urn:patchswarm:problem:"
-"""What every problem's `type` starts with; its slug follows (see `errors`)."""
+from .._problem import PROBLEM_PREFIX as PROBLEM_PREFIX  # noqa: PLC0414 -- exported from here too
+from .._problem import Problem as Problem  # noqa: PLC0414
 
 MAX_WAIT_S: Final = 3600.0
 MAX_TTL_S: Final = 86400.0
 
 _Number = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
 _TtlSeconds = Annotated[float, msgspec.Meta(gt=0, le=MAX_TTL_S)]
-
-
-class Problem(msgspec.Struct, frozen=True, kw_only=True):
-    """What went wrong (RFC 9457, application/problem+json). `remedy` and `context` are our extension members."""
-
-    type: str
-    title: str
-    status: int
-    detail: str
-    remedy: str = ""
-    """What to do about it; "" where the detail says it."""
-    context: dict[str, Any] = {}
-
-    @property
-    def slug(self) -> str:
-        """The last word of `type`, stable for programs."""
-        return self.type.removeprefix(PROBLEM_PREFIX)
 
 
 class VersionInfo(msgspec.Struct, frozen=True, kw_only=True):

@@ -15,8 +15,7 @@ from typing import Any, Final, Protocol
 import aiohttp
 import msgspec
 
-from ..client.errors import LocalError
-from ..errors import BadInputError, Exit
+from ..errors import BadInputError, Exit, InProcessError
 from ..trainer import collective
 from ..trainer.publisher import Publisher
 
@@ -24,12 +23,11 @@ _RETRIED: Final = frozenset({409, 429, 502, 503, 504})
 _RETRY_S: Final = 0.5
 
 
-class RolloutError(LocalError):
+class RolloutError(InProcessError):
     """A rollout was refused, timed out, or came from weights outside its constraint."""
 
     slug = "rollout-failed"
     title = "The rollout failed"
-    remedy = ""
     exit = Exit.REFUSED
 
 

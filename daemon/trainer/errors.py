@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from ..client.errors import LocalError
-from ..errors import BadInputError, Exit
+from ..errors import BadInputError, Exit, InProcessError
 
 
 class BadTensorError(BadInputError):
@@ -16,7 +15,7 @@ class LayoutChangedError(BadInputError):
     """The state dict has other names, shapes or dtypes than the version before it."""
 
 
-class StagingError(LocalError):
+class StagingError(InProcessError):
     """The staging directory is full or not writable."""
 
     slug = "staging-failed"
@@ -25,10 +24,9 @@ class StagingError(LocalError):
     exit = Exit.HOME
 
 
-class RankMissingError(LocalError):
+class RankMissingError(InProcessError):
     """A rank has not finished its part of a version: nothing is published without it."""
 
     slug = "rank-missing"
     title = "A rank did not finish its part"
-    remedy = ""
     exit = Exit.TIMEOUT

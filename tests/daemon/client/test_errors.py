@@ -1,0 +1,34 @@
+"""LocalError catches the errors of the calling process too, and they keep their exit codes and HTTP types."""
+
+import pickle
+
+import pytest
+
+import patchswarm
+from patchswarm import BadInputError, InvalidRequestError, LocalError
+from patchswarm.daemon.api.problems import as_local
+from patchswarm.daemon.errors import DaemonError, Exit
+
+
+@pytest.mark.parametrize(
+    ("name", "code"),
+    [
+        ("BadInputError", Exit.BAD_INPUT),
+        ("LayoutChangedError", Exit.BAD_INPUT),
+        ("StagingError", Exit.HOME),
+        ("ShardedPublishError", Exit.TIMEOUT),
+        ("RolloutError", Exit.REFUSED),
+    ],
+)
+def test_an_error_of_the_calling_process_keeps_its_code_and_survives_the_way_to_another_rank(name, code):
+    error = pickle.loads(pickle.dumps(getattr(patchswarm, name)("cause", remedy="cure")))
+    assert isinstance(error, LocalError)
+    assert isinstance(error, DaemonError)
+    assert (error.exit, error.detail, str(error)) == (code, "cause", "cause; cure")
+
+
+def test_bad_input_inside_the_daemon_reaches_the_caller_as_an_invalid_request():
+    problem = as_local(BadInputError("cause")).problem
+    assert (problem.slug, problem.status) == ("invalid-request", 400)
+    error = LocalError.of(problem)
+    assert (type(error), str(error)) == (InvalidRequestError, "cause")
