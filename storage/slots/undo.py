@@ -54,7 +54,7 @@ class UndoLog:
         for old in undo_of_record(record, partial(self._range, mapped), mapped.resolve):
             self._append(old)
 
-    def save_range(self, mapped: MappedFiles, segment: Segment) -> None:
+    def save_range(self, segment: Segment, mapped: MappedFiles) -> None:
         """Save every byte of a range. Raises NoSpaceError."""
         for old in undo_of_segment(segment, partial(self._range, mapped), mapped.resolve):
             self._append(old)
