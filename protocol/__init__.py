@@ -1,1 +1,4 @@
-"""The protocol layer: the codec and all decisions, without I/O, a clock or randomness."""
+"""The protocol layer: the codec and all decisions, without sockets, a clock or randomness.
+
+The only files that it reads and writes are the codec's compiled kernels; see `codec/kernel_cache.py`.
+"""
