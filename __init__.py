@@ -7,7 +7,7 @@ Everything else is internal. The names load on first use, so importing the packa
 from importlib import import_module
 from typing import TYPE_CHECKING
 
-from patchswarm import _aliases
+from patchswarm import _aliases, _renamed
 
 __version__ = "0.2.0"
 
@@ -198,3 +198,4 @@ def __dir__() -> list[str]:
 
 
 _aliases.install()
+_renamed.install()

@@ -44,7 +44,12 @@ def _locate(alias: ModuleType, name: str) -> tuple[ModuleType, str] | None:
     if name.startswith("__") or PathFinder.find_spec(f"{path}.{name}", vars(alias).get("__path__", [])):
         return None
     current = ALIASES[path.removeprefix(_PREFIX)].renamed.get(name, name)
-    return next(((module, current) for module in _targets(path) if current in vars(module)), None)
+    for module in _targets(path):
+        if current in vars(module):
+            return module, current
+        if module is not alias and isinstance(module, _AliasModule) and (found := _locate(module, current)):
+            return found  # the name has changed again since the move
+    return None
 
 
 def _is_deprecated(path: str) -> bool:
@@ -97,7 +102,8 @@ class _AliasModule(ModuleType):
 
     def __dir__(self) -> list[str]:
         renamed = ALIASES[self.__name__.removeprefix(_PREFIX)].renamed
-        return sorted({*vars(self), *renamed, *(name for module in _targets(self.__name__) for name in vars(module))})
+        others = (module for module in _targets(self.__name__) if module is not self)
+        return sorted({*vars(self), *renamed, *(name for module in others for name in dir(module))})
 
 
 class _AliasLoader(SourceFileLoader):
@@ -500,5 +506,53 @@ ALIASES: Final = {
     "daemon.local.transport.messages": _to("daemon.trainer.transport.messages"),
     "daemon.local.transport.ranges": _to("daemon.trainer.transport.ranges"),
     "daemon.mirror.url": _to("daemon.config.mirror_url"),
+    # Modules that kept their paths, with names that changed after commit 907d539.
+    "daemon.net.congestion": _to("daemon.net.congestion", hold_little="limit_unsent"),
+    "daemon.net.handshake": _to("daemon.net.handshake", MAX_LINKS="MAX_CONNECTIONS_PER_NODE"),
+    "daemon.net.node_record": _to("daemon.net.node_record", OUTDO_S="SUPERSEDE_S"),
+    "daemon.net.peer": _to("daemon.net.peer", LANE_RETRY_S="REOFFER_S", SECOND_LANE_S="SECOND_CONNECTION_S"),
+    "daemon.net.uploader": _to("daemon.net.uploader", LANE_WAIT_S="TLS_FALLBACK_S", UNSURE_BYTES="UNCONFIRMED_BYTES"),
+    "daemon.replica.bootstrap": _to(
+        "daemon.replica.bootstrap", PATIENCE_LOOKS="PATIENCE_POLLS", STRANDED_LOOKS="STRANDED_POLLS"
+    ),
+    "daemon.replica.builder": _to("daemon.replica.builder", APPLIED_LEGS="MAX_STANDBY_PATCHES"),
+    "daemon.replica.scrubber": _to(
+        "daemon.replica.scrubber", LISTS_WAIT_S="DIGESTS_WAIT_S", MEND_BLOCKS="REPAIR_BLOCKS"
+    ),
+    "protocol.scheduler.downloader": _to("protocol.scheduler.downloader", AGAIN_S="RETRY_S", TURN_S="CHECK_S"),
+    "protocol.scheduler.endgame": _to(
+        "protocol.scheduler.endgame",
+        LEFT_TO_OWNER="SPARED_CHUNKS",
+        BEGINS_S="WARM_UP_S",
+        HOME_SPARED_S="ORIGIN_SPARED_S",
+    ),
+    "protocol.scheduler.picker": _to(
+        "protocol.scheduler.picker",
+        "protocol.scheduler._plan_parts",
+        HOPE_S="FORWARD_WAIT_S",
+        ROSTER_S="ASSIGNMENT_WAIT_S",
+        MEETING_S="CONNECT_GRACE_S",
+    ),
+    "protocol.scheduler.relay_assignment": _to(
+        "protocol.scheduler.relay_assignment",
+        MAX_BORDERS="MAX_RELAYS",
+        MANY_BORDERS="LARGE_SITE_RELAYS",
+        HOME_BORDERS="ORIGIN_SITE_RELAYS",
+        CHUNKS_PER_BORDER="CHUNKS_PER_RELAY",
+        NO_CROWD="MIN_FLEET_RELAYS",
+        most_borders="max_relays",
+        border_count="relay_count",
+        borders_of="relays_of",
+        build_roster="assign_relays",
+    ),
+    "protocol.scheduler.requests": _to("protocol.scheduler.requests", SLOW_MATE_S="SLOW_NEIGHBOR_S"),
+    "protocol.swarm.availability": _to("protocol.swarm.availability", MAX_SERIES="MAX_PATCHES"),
+    "protocol.swarm.block_transfer": _to(
+        "protocol.swarm.block_transfer", BLOCKS_PER_LINK="BLOCKS_PER_PEER", SERVED_PER_LINK="SERVED_PER_PEER"
+    ),
+    "protocol.swarm.index_relay": _to("protocol.swarm.index_relay", TOLD="COPIES_PER_SITE", UNHEARD_S="RESEND_S"),
+    "protocol.swarm.peer": _to("protocol.swarm.peer", HOPE_S="FORWARD_WAIT_S", MIN_FLIGHTS="MIN_REQUESTS"),
+    "protocol.swarm.peer_score": _to("protocol.swarm.peer_score", BENCH_S="PENALTY_S", MAX_BENCH_S="MAX_PENALTY_S"),
+    "protocol.swarm.request_window": _to("protocol.swarm.request_window", MIN_FLIGHTS="MIN_REQUESTS"),
 }
 """Aliases by their path below `patchswarm`."""

@@ -32,14 +32,14 @@ class Maintenance:
 
     def __init__(
         self,
-        fleet: SwarmDriver,
+        driver: SwarmDriver,
         replicas: Mapping[str, Replica],
         store: ChunkStore,
         room: Reservations,
         retention: Retention,
         storage: Storage,
     ) -> None:
-        self._fleet = fleet
+        self._driver = driver
         self._replicas = replicas
         self._store = store
         self._room = room
@@ -57,7 +57,7 @@ class Maintenance:
             await asyncio.sleep(LEASE_CHECK_S)
             for replica, gone in await asyncio.to_thread(_look_after_slots, list(self._replicas.values())):
                 with going_on("slot maintenance failed"):
-                    replica.slots_looked_after(gone)
+                    replica.slots_maintained(gone)
             with going_on("chunk store not checked"):
                 await self._replace_lost_chunks()
             with going_on("freeing disk space failed"):
@@ -78,7 +78,7 @@ class Maintenance:
             await self._retention.shrink(replica)
         await self._retention.sweep(at_once=True)
         for stream in list(self._room.short):
-            self._fleet.rescan(stream)  # asks for room once more
+            self._driver.rescan(stream)  # asks for room once more
         for stream, what in self._room.short.items():
             if stream in self._replicas:
                 self._replicas[stream].report(what)
@@ -121,7 +121,7 @@ def _look_after_slots(replicas: list[Replica]) -> list[tuple[Replica, list[Slot]
     looked_after = []
     for replica in replicas:
         with going_on("slot maintenance failed"):
-            looked_after.append((replica, replica.look_after_slots()))
+            looked_after.append((replica, replica.maintain_slots()))
     return looked_after
 
 

@@ -19,21 +19,21 @@ class BanList:
     """Recent protocol violations by node key. Times are monotonic seconds."""
 
     def __init__(self) -> None:
-        self._offences: dict[bytes, tuple[int, float]] = {}  # node key -> how many, and when the last was
+        self._violations: dict[bytes, tuple[int, float]] = {}  # node key -> how many, and when the last was
 
-    def offended(self, node_key: bytes, now_s: float) -> None:
+    def add_violation(self, node_key: bytes, now_s: float) -> None:
         """Note an offence."""
         self._forgive(now_s)
-        count, _ = self._offences.pop(node_key, (0, 0.0))
-        self._offences[node_key] = count + 1, now_s
-        while len(self._offences) > MAX_NODES:
-            del self._offences[next(iter(self._offences))]
+        count, _ = self._violations.pop(node_key, (0, 0.0))
+        self._violations[node_key] = count + 1, now_s
+        while len(self._violations) > MAX_NODES:
+            del self._violations[next(iter(self._violations))]
 
-    def is_shunned(self, node_key: bytes, now_s: float) -> bool:
+    def is_banned(self, node_key: bytes, now_s: float) -> bool:
         """Whether a node is not let in yet."""
-        count, at_s = self._offences.get(node_key, (0, 0.0))
+        count, at_s = self._violations.get(node_key, (0, 0.0))
         return count > 0 and now_s < at_s + doubled(FIRST_S, count - 1, LAST_S)
 
     def _forgive(self, now_s: float) -> None:
-        for key in [key for key, (_, at_s) in self._offences.items() if now_s > at_s + FORGIVEN_S]:
-            del self._offences[key]
+        for key in [key for key, (_, at_s) in self._violations.items() if now_s > at_s + FORGIVEN_S]:
+            del self._violations[key]

@@ -55,23 +55,23 @@ class BlockTransferDriver:
     def __init__(
         self,
         swarm: Swarm,
-        traffic: ChunkIo,
-        precedence: TrafficPriority,
-        carry_out: Callable[[], None],
+        chunk_io: ChunkIo,
+        priority: TrafficPriority,
+        run_effects: Callable[[], None],
         now: Callable[[], float],
     ) -> None:
-        self.read: ReadBlock = _nothing
+        self.read: ReadBlock = _no_block
         """Set by the node: how a block is read from a slot."""
         self._swarm = swarm
-        self._traffic = traffic
-        self._precedence = precedence
-        self._carry_out = carry_out
+        self._chunk_io = chunk_io
+        self._priority = priority
+        self._run_effects = run_effects
         self._now = now
         self._jobs: dict[bytes, _Job] = {}
         self._pieces: dict[tuple[int, int], bytearray] = {}
         self._sending = asyncio.Semaphore(SENT_AT_ONCE)
         self._sending_each: WeakKeyDictionary[Peer, asyncio.Semaphore] = WeakKeyDictionary()
-        self._turns: WeakValueDictionary[bytes, asyncio.Lock] = WeakValueDictionary()
+        self._download_locks: WeakValueDictionary[bytes, asyncio.Lock] = WeakValueDictionary()
 
     async def fetch(self, manifest: bytes, numbers: Iterable[int], digests: bytes) -> dict[int, bytes]:
         """Return verified blocks of a version, leaving out those that no peer serves."""
@@ -97,12 +97,12 @@ class BlockTransferDriver:
         Returns how many came. With `pin`, peers are asked to keep the version meanwhile.
         """
         blocks, left, count = self._swarm.blocks, set(numbers), 0
-        async with self._turns.setdefault(manifest, asyncio.Lock()):
+        async with self._download_locks.setdefault(manifest, asyncio.Lock()):
             job = self._jobs[manifest] = _Job(digests)
             try:
                 blocks.want(manifest, left, self._now(), pin=pin)
-                self._carry_out()
-                while not left <= blocks.given_up(manifest):
+                self._run_effects()
+                while not left <= blocks.unobtainable(manifest):
                     arrival = None
                     with contextlib.suppress(TimeoutError):
                         async with asyncio.timeout(LOOK_S):
@@ -127,18 +127,18 @@ class BlockTransferDriver:
 
     def _close(self, number: int, request: int, *, good: bool) -> None:
         self._swarm.blocks.arrived(number, request, self._now(), good=good)
-        self._carry_out()
+        self._run_effects()
 
     def take(self, number: int, piece: BlockPiece) -> bytearray | None:
         """Take a piece of a block that was asked of a link; the whole block with its last one, to be `check`ed.
 
         Raises ProtocolError when pieces do not follow each other.
         """
-        asked = self._swarm.blocks.flight(number, piece.request)
+        asked = self._swarm.blocks.pending_block(number, piece.request)
         if asked is None:
             self._pieces.pop((number, piece.request), None)
             return None  # nobody waits for it any more
-        self._swarm.blocks.moved(number, self._now())
+        self._swarm.blocks.note_progress(number, self._now())
         key = (number, piece.request)
         body = self._pieces.setdefault(key, bytearray())
         if piece.offset != len(body) or len(body) + len(piece.data) > piece.size:
@@ -148,7 +148,7 @@ class BlockTransferDriver:
 
     async def check(self, number: int, request: int, body: bytearray) -> None:
         """Verify a block that has come, and give it to who waits for it."""
-        asked = self._swarm.blocks.flight(number, request)
+        asked = self._swarm.blocks.pending_block(number, request)
         job = self._jobs.get(asked[0]) if asked is not None else None
         if asked is None:
             return
@@ -158,7 +158,7 @@ class BlockTransferDriver:
         block = asked[1]
         name = await asyncio.to_thread(digest, body)
         good = name == job.digests[DIGEST_BYTES * block : DIGEST_BYTES * (block + 1)]
-        self._swarm.blocks.hold_off(self._now() + self._traffic.book_download(len(body)))
+        self._swarm.blocks.hold_off(self._now() + self._chunk_io.book_download(len(body)))
         if good and self._jobs.get(asked[0]) is job:
             job.verified.put_nowait((number, request, block, bytes(body)))
         else:
@@ -175,8 +175,8 @@ class BlockTransferDriver:
                     return
                 for offset in range(0, len(data), PIECE_BYTES):
                     piece = data[offset : offset + PIECE_BYTES]
-                    await self._precedence.give_way(len(piece))
-                    await self._traffic.may_leave(len(piece))
+                    await self._priority.give_way(len(piece))
+                    await self._chunk_io.throttle_upload(len(piece))
                     peer.send(BlockPiece(request, offset, len(data), piece))
                     async with asyncio.timeout(DRAIN_S):
                         await peer.drained()
@@ -187,11 +187,11 @@ class BlockTransferDriver:
         finally:
             self._swarm.blocks.served(peer.number)
 
-    def gone(self, number: int) -> None:
+    def peer_lost(self, number: int) -> None:
         """A link is gone: so is what had come of its blocks."""
         for key in [key for key in self._pieces if key[0] == number]:
             del self._pieces[key]
 
 
-async def _nothing(_manifest: bytes, _block: int, **_: bool) -> bytes | None:
+async def _no_block(_manifest: bytes, _block: int, **_: bool) -> bytes | None:
     return None

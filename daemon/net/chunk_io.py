@@ -42,19 +42,19 @@ class ChunkIo:
     """Reads, verifies and stores chunks in threads. Pauses all of `lanes()` while the write queue is full."""
 
     def __init__(
-        self, store: ChunkStore, limits: Limits, memory_limit: int, lanes: Callable[[], list[DataConnection]]
+        self, store: ChunkStore, limits: Limits, memory_limit: int, connections: Callable[[], list[DataConnection]]
     ) -> None:
         self._store = store
         self._most_waiting = min(memory_limit // 4, WAITING_BYTES)
-        self._lanes = lanes
+        self._connections = connections
         self._threads = Workers(_THREADS, "chunks")
         self._upload = RateLimiter(limits.upload)
         self._download = RateLimiter(limits.download)
         self._pending_bytes = 0
         self._paused_until_s = 0.0
-        self._looking_again = False
+        self._resume_scheduled = False
         self._closed = False
-        self.is_holding_back = False
+        self.is_paused = False
         """Whether lanes are kept from reading: nobody can send anything then."""
 
     def set_limits(self, limits: Limits) -> None:
@@ -70,7 +70,7 @@ class ChunkIo:
     async def open(self, name: bytes) -> ChunkFile | None:
         """A chunk's file to send from, once the upload limit lets it go; None when it is gone."""
         try:
-            await self.may_leave(self._store.size(name))
+            await self.throttle_upload(self._store.size(name))
             if not self._store.is_at_hand(name):
                 await self._read(name)  # a disk may take its time, and the event loop has none to give
             return self._store.open(name)
@@ -81,7 +81,7 @@ class ChunkIo:
     async def load(self, name: bytes) -> bytes | None:
         """Sealed bytes of a chunk once the upload limit lets it go; None when it is gone."""
         try:
-            await self.may_leave(self._store.size(name))
+            await self.throttle_upload(self._store.size(name))
             return await self._read(name)
         except (StorageError, OSError) as error:
             _log.warning("chunk cannot be served", reason=str(error))
@@ -92,7 +92,7 @@ class ChunkIo:
             raise StorageError("this node is stopping")
         return await self._threads.do(partial(self._store.get, name))
 
-    async def may_leave(self, size: int) -> None:
+    async def throttle_upload(self, size: int) -> None:
         """Count bytes that are about to leave, and wait until the upload limit lets them go."""
         wait_s = self._upload.book(size, time.monotonic())
         if wait_s:
@@ -102,17 +102,17 @@ class ChunkIo:
         """Count bytes that have come; returns the seconds until the download limit lets more come."""
         return self._download.book(size, time.monotonic())
 
-    def came(self, size: int) -> None:
+    def count_received(self, size: int) -> None:
         """Count a chunk that has arrived and will be given to `keep`."""
         self._pending_bytes += size
         now_s = time.monotonic()
         wait_s = self.book_download(size)
         if wait_s:
             self._paused_until_s = now_s + wait_s
-            self._read_on()  # too early: looks again when the time has come
+            self._resume_reading()  # too early: looks again when the time has come
         if wait_s or self._pending_bytes > self._most_waiting:
-            self.is_holding_back = True
-            for lane in self._lanes():
+            self.is_paused = True
+            for lane in self._connections():
                 lane.pause_reading()
 
     async def allowed(self) -> None:
@@ -130,22 +130,22 @@ class ChunkIo:
             return Kept.NO_ROOM
         finally:
             self._pending_bytes -= len(body)
-            self._read_on()
+            self._resume_reading()
         return Kept.STORED
 
-    def _read_on(self) -> None:
+    def _resume_reading(self) -> None:
         """Let lanes read again, once the store has caught up and the download limit allows."""
         early_s = self._paused_until_s - time.monotonic()
         if early_s > 0:  # also when a timer fires a little before its time: look again, or nobody ever would
-            if not self._looking_again:
-                self._looking_again = True
-                asyncio.get_running_loop().call_later(early_s + _TIMER_SLACK_S, self._look_again)
+            if not self._resume_scheduled:
+                self._resume_scheduled = True
+                asyncio.get_running_loop().call_later(early_s + _TIMER_SLACK_S, self._retry_resume)
             return
         if self._pending_bytes <= self._most_waiting // 2:
-            self.is_holding_back = False
-            for lane in self._lanes():
+            self.is_paused = False
+            for lane in self._connections():
                 lane.resume_reading()
 
-    def _look_again(self) -> None:
-        self._looking_again = False
-        self._read_on()
+    def _retry_resume(self) -> None:
+        self._resume_scheduled = False
+        self._resume_reading()

@@ -179,13 +179,13 @@ class Uplink(RetiredUplinkMembers):
         """What is known of the path to a node at a site; where the site has no name, nothing yet."""
         return Congestion(self, self._paths.setdefault(site, Path(site)) if site else Path(site), node)
 
-    def bear_loss(self) -> None:
+    def mark_lossy(self) -> None:
         """Note that a path from here loses packets, seen or heard."""
         self._lossy_until_s = self.clock() + LOSSY_S
 
     def hear(self, node: bytes, path: Path) -> None:
         """Take a node's word that packets get lost: with one witness more others are told."""
-        self.bear_loss()
+        self.mark_lossy()
         self._witnesses[node] = self.clock(), path
 
     def witness(self, node: bytes, path: Path) -> None:
@@ -197,7 +197,7 @@ class Uplink(RetiredUplinkMembers):
             for _, where in self._witnesses.values():
                 self.tell(where)
 
-    def recant(self, node: bytes) -> None:
+    def retract_witness(self, node: bytes) -> None:
         """Note that what a lane to a node had lost was only late."""
         self._witnesses.pop(node, None)
 
@@ -230,7 +230,7 @@ class Congestion:
         self.uplink = uplink
         self._path = path
         self._node = node
-        self._stands_at_s = math.inf  # then a loss is told to the node, which was not only late
+        self._confirmed_at_s = math.inf  # then a loss is told to the node, which was not only late
 
     def hear(self) -> None:
         """Note that the node says that packets get lost between its site and another."""
@@ -249,7 +249,7 @@ class Congestion:
             self.uplink.select(connection, self.uplink.setting.encode())
         return lossy
 
-    def begin_anew(self, connection: socket.socket) -> None:
+    def restart_bbr(self, connection: socket.socket) -> None:
         """Have a connection that bears loss forget when it last saw the path empty: after a pause it is.
 
         Ten seconds after that BBR next to stops for a fifth of a second, to see it again: not in the middle of a
@@ -271,10 +271,10 @@ class Congestion:
         if resent < 0:  # it was not lost, but late
             path.stray = max(path.stray + resent, 0)
             path.losses = max(path.losses + resent, path.stray)
-            self.uplink.recant(self._node)
-            self._stands_at_s = math.inf
-        if self.uplink.clock() >= self._stands_at_s:
-            self._stands_at_s = math.inf
+            self.uplink.retract_witness(self._node)
+            self._confirmed_at_s = math.inf
+        if self.uplink.clock() >= self._confirmed_at_s:
+            self._confirmed_at_s = math.inf
             self.uplink.strayed(self._node)
         if resent <= 0 or now.is_near:
             return now
@@ -283,7 +283,7 @@ class Congestion:
         was_short = before.queue_was_short and now.acked_bytes - before.acked_bytes > IDLE_BYTES
         is_stray = was_short and now.queue_was_short and resent <= MOST_STRAY
         if is_stray and not self.uplink.has_told(path):
-            self._stands_at_s = self.uplink.clock() + STANDS_ROUNDS * now.rtt_s
+            self._confirmed_at_s = self.uplink.clock() + STANDS_ROUNDS * now.rtt_s
         self._lost(is_stray=is_stray)
         return now
 
@@ -292,7 +292,7 @@ class Congestion:
         path.losses += 1
         path.stray += is_stray
         if path.stray >= max(LEAST_STRAY, path.losses / STRAY_SHARE):
-            self.uplink.bear_loss()
+            self.uplink.mark_lossy()
             path.losses = path.stray = 0
         if is_stray:
             self.uplink.witness(self._node, path)
@@ -307,14 +307,14 @@ def read(connection: socket.socket) -> Reading | None:
     """Ask the kernel; None where it does not say."""
     try:
         info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _INFO_BYTES).ljust(_INFO_BYTES, b"\0")
-        *fields, there_us, here_us, in_vain = _FIELDS.unpack(info)
+        *fields, there_us, here_us, spurious = _FIELDS.unpack(info)
     except (OSError, ValueError, AttributeError, struct.error):  # uvloop says ValueError of what is closed
         return None
     segment, unacked, rtt_us, var_us, window, resent, acked, unsent, least_us, sent = fields
     return Reading(
         rtt_us / 1e6,
         least_us / 1e6,
-        resent - in_vain,
+        resent - spurious,
         acked,
         window * segment,
         var_us / 1e6,
@@ -331,7 +331,7 @@ def limit_rate(connection: socket.socket, rate: int) -> None:
         connection.setsockopt(socket.SOL_SOCKET, _SO_MAX_PACING_RATE, struct.pack("=Q", rate))
 
 
-def hold_little(connection: socket.socket, rate: float) -> None:
+def limit_unsent(connection: socket.socket, rate: float) -> None:
     """Have the kernel take no more than leaves soon at `rate`, bytes per second."""
     with contextlib.suppress(OSError, AttributeError):
         unsent = max(int(rate * UNSENT_S), LEAST_UNSENT_BYTES)

@@ -53,7 +53,7 @@ class ConnectionPool:
         opened: Callable[[DataConnection], None] = lambda _: None,
     ) -> None:
         self._limit = limit
-        self._make = make
+        self._create = make
         self._opened = opened
         self._dialling: Counter[Peer] = Counter()
         self._offers: dict[bytes, tuple[Peer, bytes, float]] = {}
@@ -64,9 +64,9 @@ class ConnectionPool:
         pending = sum(offered is peer for offered, _, _ in self._offers.values())
         if peer.address is not None or len(peer.lanes) + pending >= self._limit:
             return
-        lane, key = secrets.token_bytes(16), secrets.token_bytes(32)
-        self._offers[lane] = (peer, key, time.monotonic() + OFFER_S)
-        peer.send(LaneOffer(lane, key))
+        offer_id, key = secrets.token_bytes(16), secrets.token_bytes(32)
+        self._offers[offer_id] = (peer, key, time.monotonic() + OFFER_S)
+        peer.send(LaneOffer(offer_id, key))
 
     async def dial(self, peer: Peer, offer: LaneOffer) -> None:
         """Dial a lane that a peer, which we dialled, has offered."""
@@ -79,8 +79,8 @@ class ConnectionPool:
         try:
             host, port = peer.remote
             async with asyncio.timeout(DIAL_TIMEOUT_S):
-                transport, lane = await asyncio.get_running_loop().create_connection(
-                    lambda: self._make(peer, DataFrameCodec(offer.key, dialler=True)), host, port
+                transport, data_connection = await asyncio.get_running_loop().create_connection(
+                    lambda: self._create(peer, DataFrameCodec(offer.key, dialler=True)), host, port
                 )
         except (OSError, TimeoutError) as error:
             _log.info(
@@ -94,8 +94,8 @@ class ConnectionPool:
         if transport.is_closing():
             return
         _tune(transport.get_extra_info("socket"), peer)
-        lane.greet(encode_preamble(offer.lane, offer.key))
-        self._up(peer, lane)
+        data_connection.send_preamble(encode_preamble(offer.lane, offer.key))
+        self._up(peer, data_connection)
 
     async def accept(self, connection: socket.socket, preamble: bytes) -> None:
         """Take a connection that says it is a lane we offered, and close any other."""
@@ -106,15 +106,15 @@ class ConnectionPool:
             connection.close()
             return
         _tune(connection, peer)
-        transport, lane = await asyncio.get_running_loop().connect_accepted_socket(
-            lambda: self._make(peer, DataFrameCodec(key, dialler=False)), connection
+        transport, data_connection = await asyncio.get_running_loop().connect_accepted_socket(
+            lambda: self._create(peer, DataFrameCodec(key, dialler=False)), connection
         )
         if not transport.is_closing():
-            self._up(peer, lane)
+            self._up(peer, data_connection)
 
-    def _up(self, peer: Peer, lane: DataConnection) -> None:
-        peer.lane_up(lane)
-        self._opened(lane)
+    def _up(self, peer: Peer, data_connection: DataConnection) -> None:
+        peer.add_connection(data_connection)
+        self._opened(data_connection)
 
     def _claim(self, preamble: bytes) -> tuple[Peer, bytes]:
         """The offer that a preamble answers, which ends with it. Raises FrameError."""
@@ -129,17 +129,17 @@ class ConnectionPool:
 
     def _expire(self) -> None:
         now_s = time.monotonic()
-        for lane in [lane for lane, (_, _, until_s) in self._offers.items() if until_s <= now_s]:
-            del self._offers[lane]
+        for offer_id in [offer_id for offer_id, (_, _, until_s) in self._offers.items() if until_s <= now_s]:
+            del self._offers[offer_id]
 
 
 class ConnectionMonitor:
     """Polls TCP statistics of `lanes()` ten times a second while any of them is sending."""
 
-    def __init__(self, lanes: Callable[[], Iterable[DataConnection]], precedence: TrafficPriority) -> None:
-        self._lanes = lanes
+    def __init__(self, connections: Callable[[], Iterable[DataConnection]], priority: TrafficPriority) -> None:
+        self._connections = connections
         self._sent = asyncio.Event()
-        self._precedence = precedence
+        self._priority = priority
 
     def sent(self) -> None:
         """Note that something was given to a lane."""
@@ -153,10 +153,10 @@ class ConnectionMonitor:
             sending = True
             while sending:
                 await asyncio.sleep(LOOK_S)
-                lanes = list(self._lanes())
-                sending = sum(lane.watch() for lane in lanes) > 0
+                connections = list(self._connections())
+                sending = sum(each.watch() for each in connections) > 0
                 now_s = time.monotonic()
-                self._precedence.look(lanes, now_s)
+                self._priority.update(connections, now_s)
 
 
 def _tune(connection: socket.socket, peer: Peer) -> None:

@@ -22,7 +22,7 @@ from ...protocol.errors import FrameError
 from ...protocol.wire.data_frames import HEADER_BYTES, MAX_PADDING_BYTES, MAX_PROBES, PADDING, DataFrameCodec
 from ...protocol.wire.encryption import unfilled
 from ...storage.chunk_store import ChunkFile
-from .congestion import UNLIMITED, Congestion, Reading, hold_little, limit_rate, read
+from .congestion import UNLIMITED, Congestion, Reading, limit_rate, limit_unsent, read
 from .retired import RetiredConnectionMembers
 
 _log: Final = structlog.get_logger(__name__)
@@ -90,13 +90,13 @@ class DataConnection(asyncio.BufferedProtocol, RetiredConnectionMembers):
         self._sent_at_s = 0.0
         self._queued_at_s = -math.inf  # when a queue was seen last on the path
         self._capped_at_s = -math.inf
-        self._bears_loss = False
+        self._uses_bbr = False
         self._padding_left = MAX_PADDING_BYTES  # peers of revision 0 pad new connections
         self._probes_left = 0
-        self._turn = asyncio.Lock()
+        self._send_lock = asyncio.Lock()
         self._writable = asyncio.Event()
         self._writable.set()
-        self.came_bytes = 0
+        self.received_bytes = 0
         """Bytes that have come so far, headers, padding and parts of chunks included."""
         self.is_fresh = True
         """Whether no chunk has been sent over it yet."""
@@ -125,7 +125,7 @@ class DataConnection(asyncio.BufferedProtocol, RetiredConnectionMembers):
 
     def buffer_updated(self, nbytes: int) -> None:
         """Bytes came."""
-        self.came_bytes += nbytes
+        self.received_bytes += nbytes
         self._filled += nbytes
         if self._filled < len(self._target):
             if self._target is not self._header:
@@ -205,7 +205,7 @@ class DataConnection(asyncio.BufferedProtocol, RetiredConnectionMembers):
     @property
     def has_more(self) -> bool:
         """Whether some of what is being sent has not gone to the kernel yet."""
-        return self._turn.locked()
+        return self._send_lock.locked()
 
     @property
     def is_sending(self) -> bool:
@@ -224,8 +224,8 @@ class DataConnection(asyncio.BufferedProtocol, RetiredConnectionMembers):
     def hurry(self) -> None:
         """Send as fast as the path allows again, after a time at a lower pace: BBR would take that for the path's."""
         self.pace(UNLIMITED)
-        if self._bears_loss:
-            self._congestion.begin_anew(self._out)
+        if self._uses_bbr:
+            self._congestion.restart_bbr(self._out)
 
     async def ready(self) -> None:
         """Wait until the first bytes of a chunk can leave, or the lane has gone."""
@@ -242,7 +242,7 @@ class DataConnection(asyncio.BufferedProtocol, RetiredConnectionMembers):
             asyncio.get_running_loop().remove_writer(self._out)
             self._writable.set()
 
-    def greet(self, preamble: bytes) -> None:
+    def send_preamble(self, preamble: bytes) -> None:
         """Say, before all else, which lane this is: what the side that has dialled does."""
         with contextlib.suppress(OSError):  # the lane has ended already, as will be heard
             self._out.send(preamble)
@@ -250,26 +250,26 @@ class DataConnection(asyncio.BufferedProtocol, RetiredConnectionMembers):
     async def send(self, name: bytes, chunk: ChunkFile) -> bool:
         """Send a chunk, to the last byte that the kernel takes. Returns False when the lane has gone."""
         self.is_fresh = False
-        async with self._turn:
+        async with self._send_lock:
             self._probes_left = MAX_PROBES
             self.began_at_s = time.monotonic()
-            if self._bears_loss and time.monotonic() - self._sent_at_s > PAUSE_S:
-                self._congestion.begin_anew(self._out)
+            if self._uses_bbr and time.monotonic() - self._sent_at_s > PAUSE_S:
+                self._congestion.restart_bbr(self._out)
             header = self._codec.header(name, chunk.size)
 
-            def begin(offset: int) -> int:
+            def send_header(offset: int) -> int:
                 return self._out.send(header[offset:], socket.MSG_MORE)
 
-            def go_on(offset: int) -> int:
+            def send_body(offset: int) -> int:
                 return os.sendfile(self._out.fileno(), chunk.descriptor, offset, chunk.size - offset)
 
-            return await self._hand_over(HEADER_BYTES, begin) and await self._hand_over(chunk.size, go_on)
+            return await self._write_all(HEADER_BYTES, send_header) and await self._write_all(chunk.size, send_body)
 
     def read(self) -> Reading | None:
         """What the kernel says of the connection, None when it is gone."""
         return read(self._out) if self._transport is not None else None
 
-    async def _hand_over(self, size: int, move: Callable[[int], int]) -> bool:
+    async def _write_all(self, size: int, move: Callable[[int], int]) -> bool:
         """Have the kernel take `size` bytes; `move(offset)` gives it some from there on and says how many."""
         done = 0
         while done < size:
@@ -297,11 +297,11 @@ class DataConnection(asyncio.BufferedProtocol, RetiredConnectionMembers):
         """
         if self._transport is None:
             return False
-        if self.path_is_lossy != self._bears_loss:
-            self._bears_loss = self._congestion.choose(self._out)
+        if self.path_is_lossy != self._uses_bbr:
+            self._uses_bbr = self._congestion.choose(self._out)
             self.pace(UNLIMITED)
             now = read(self._out)
-            if self._bears_loss and now is not None and not now.is_near:
+            if self._uses_bbr and now is not None and not now.is_near:
                 self._lossy()
         if time.monotonic() - self._sent_at_s > WATCH_S and not self.is_full:
             return False
@@ -311,7 +311,7 @@ class DataConnection(asyncio.BufferedProtocol, RetiredConnectionMembers):
             self._judged = self._congestion.look(self._judged or before, self._reading)
             if not self._reading.is_near:
                 passed_s = max(self._read_at_s - since_s, 1e-3)
-                hold_little(self._out, (self._reading.acked_bytes - before.acked_bytes) / passed_s)
+                limit_unsent(self._out, (self._reading.acked_bytes - before.acked_bytes) / passed_s)
                 if not self._reading.queue_is_short:
                     self._queued_at_s = self._read_at_s
                 # Behind a smaller window the kernel is still widening the buffers.
@@ -327,7 +327,7 @@ class DataConnection(asyncio.BufferedProtocol, RetiredConnectionMembers):
         A lost packet is missed when a later one arrives. Behind the last one nothing does, and the kernel waits for a
         timer: for half a second, and now and then for two.
         """
-        if not self._probes_left or self._turn.locked() or not self._poll.poll(0):
+        if not self._probes_left or self._send_lock.locked() or not self._poll.poll(0):
             return
         self._probes_left -= 1
         with contextlib.suppress(OSError):  # the lane has ended already, as will be heard

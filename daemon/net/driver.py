@@ -95,29 +95,29 @@ class SwarmDriver:
         self.swarm = Swarm(settings, store.has, random.Random(secrets.randbits(64)))  # noqa: S311
         self.view = View(self.swarm)
         self.node = identity.node_id
-        self.contacts = Peers(self.swarm, config, store, self._carry_out, self._spawn, local, self._renewal)
+        self.peers = Peers(self.swarm, config, store, self._run_effects, self._spawn, local, self._on_renewal)
         self._store = store
         self._catalog = catalog
         self._local = local
         self._server_tls = identity.server_tls()
         client_tls = identity.client_tls()
         self._record = OwnRecord(identity, catalog, config.node.site, config.node.addresses)
-        self.standing = CertificateRenewal(
+        self.renewal = CertificateRenewal(
             identity,
             self.swarm,
             self._record,
             (self._server_tls, client_tls),
-            self.contacts.tell,
-            self._say_record,
-            dial=lambda address: self._do(Dial(address)),
+            self.peers.tell,
+            self._announce_record,
+            dial=lambda address: self._run_effect(Dial(address)),
         )
         self._record_due: asyncio.TimerHandle | None = None
         self._cluster = ClusterView(identity, issuer.invites, self.swarm.gossip, self.publish)
         issuer = replace(issuer, introduce=self.swarm.gossip.introductions, cluster=self._cluster)
-        self.doors = Handshaker(
-            self.swarm, issuer, client_tls, DialPolicy(config.node), self.contacts.meet, self._dial_failed
+        self.handshaker = Handshaker(
+            self.swarm, issuer, client_tls, DialPolicy(config.node), self.peers.run_peer, self._dial_failed
         )
-        self._ledger = GossipStore(catalog)
+        self._gossip_store = GossipStore(catalog)
         self._wake = asyncio.Event()
         self._wakes_s = 0.0  # when the core is called next without being asked
         self._tasks = asyncio.TaskGroup()
@@ -136,27 +136,27 @@ class SwarmDriver:
             async with self._tasks:
                 self._restore()
                 self._tasks.create_task(self._tick())
-                self._tasks.create_task(self.contacts.lane_watch.run())
-                self._tasks.create_task(self.standing.run())
+                self._tasks.create_task(self.peers.monitor.run())
+                self._tasks.create_task(self.renewal.run())
                 self._tasks.create_task(self._cluster.run())
-                self._tasks.create_task(self._ledger.run())
+                self._tasks.create_task(self._gossip_store.run())
                 if listening is not None:
-                    accepting = Listener(listening, self._server_tls, self.doors.accept, self.contacts.lane_desk.accept)
+                    accepting = Listener(listening, self._server_tls, self.handshaker.accept, self.peers.pool.accept)
                     self._tasks.create_task(accepting.run())
                 yield
         finally:
             if self._record_due is not None:
                 self._record_due.cancel()
-            self.contacts.close()
+            self.peers.close()
 
     async def leave(self) -> None:
         """Part from every peer in good order, before `running` ends: nothing is begun from now on."""
         self._leaving = True
-        self.swarm.fetch.hold_off(self._now() + 2 * LEAVE_S)
-        self.swarm.fetch.serving.stop()
-        self._record.stopped = not self.standing.is_copied  # a copy of this home keeps running under the same id
-        self._say_record()
-        await self.contacts.leave()
+        self.swarm.downloader.hold_off(self._now() + 2 * LEAVE_S)
+        self.swarm.downloader.uploader.stop()
+        self._record.stopped = not self.renewal.is_copied  # a copy of this home keeps running under the same id
+        self._announce_record()
+        await self.peers.leave()
 
     def _restore(self) -> None:
         """Learn again what the catalog holds; what is superseded there is forgotten."""
@@ -169,18 +169,18 @@ class SwarmDriver:
         self._catalog.forget([name for _, name, _ in held if self.swarm.gossip.get(name) is None])
         for effect in self.swarm.effects():
             if not isinstance(effect, Persist | Forget):
-                self._do(effect)
+                self._run_effect(effect)
         earlier = self.swarm.gossip.nodes.get(self.node)
         if earlier is not None:  # said in an earlier life
-            self._record.outdo(earlier.serial)
-        self._say_record()
+            self._record.supersede(earlier.serial)
+        self._announce_record()
 
     # -- what this host tells the fleet ---------------------------------------------------------------------
 
     def publish(self, kind: ObjectKind, data: bytes) -> None:
         """Give the fleet a signed object made here. It is durable already."""
         self.swarm.publish(kind, data, self._now())
-        self._carry_out()
+        self._run_effects()
 
     async def accept(self, kind: ObjectKind, data: bytes) -> bool:
         """Take a stream record or a revocation; durable when this returns. Whether it is new.
@@ -202,121 +202,121 @@ class SwarmDriver:
 
     def problems(self) -> list[str]:
         """Return what keeps this node from connecting, downloading or using its TCP settings."""
-        return [*self.doors.problems(), *self.view.problems(), *self.contacts.uplink.problems()]
+        return [*self.handshaker.problems(), *self.view.problems(), *self.peers.uplink.problems()]
 
     def add_page(self, signed: bytes) -> None:
         """Give the fleet an index page made here."""
-        self.swarm.fetch.add_page(signed, -1, self._now())
-        self._carry_out()
+        self.swarm.downloader.add_index_page(signed, -1, self._now())
+        self._run_effects()
 
     def stored(self, name: bytes) -> None:
         """A chunk made here is in the store."""
-        self.swarm.fetch.stored(name, self._now())
-        self._carry_out()
+        self.swarm.downloader.stored(name, self._now())
+        self._run_effects()
 
-    def hold(self, stream: str, held: frozenset[bytes], *, lists_first: bool = False) -> None:
+    def hold(self, stream: str, held: frozenset[bytes], *, metadata_first: bool = False) -> None:
         """Say which manifests this host has the bytes of."""
-        self.swarm.fetch.hold(stream, held, lists_first=lists_first, now_s=self._now())
-        self._carry_out()
+        self.swarm.downloader.hold(stream, held, metadata_first=metadata_first, now_s=self._now())
+        self._run_effects()
 
     def mark_bad(self, stream: str, attempt: bytes) -> None:
         """Leave a transition out of every route from now on."""
-        self.swarm.fetch.mark_bad(stream, attempt, self._now())
-        self._carry_out()
+        self.swarm.downloader.mark_bad(stream, attempt, self._now())
+        self._run_effects()
 
     def rescan(self, stream: str) -> None:
         """The store lost something: look what is missing, and fetch it."""
-        self.swarm.fetch.rescan(stream, self._now())
-        self._carry_out()
+        self.swarm.downloader.rescan(stream, self._now())
+        self._run_effects()
 
     def restore(self, stream: str, names: frozenset[bytes]) -> bool:
         """Chunks of these names left the store: fetch again what was whole with them. Whether anything was."""
-        hit = self.swarm.fetch.stock.whole_with(stream, names)
+        hit = self.swarm.downloader.inventory.complete_with(stream, names)
         if hit:
-            self.swarm.fetch.routing.restore(stream, hit)
+            self.swarm.downloader.planner.restore(stream, hit)
             self.rescan(stream)
         return bool(hit)
 
-    def want_lists(self, stream: str, manifests: frozenset[bytes]) -> None:
+    def want_metadata(self, stream: str, manifests: frozenset[bytes]) -> None:
         """Fetch the lists of the transitions to these versions, whatever the route is."""
-        self.swarm.fetch.routing.want_lists(stream, manifests)
-        self.swarm.fetch.request(self._now())
-        self._carry_out()
+        self.swarm.downloader.planner.want_metadata(stream, manifests)
+        self.swarm.downloader.request(self._now())
+        self._run_effects()
 
     def follow_partial(self, stream: str, manifest: bytes) -> None:
         """Fetch a version's metadata and the patches after it, for a copy made from blocks. b"" ends this."""
-        self.swarm.fetch.routing.follow_partial(stream, manifest)
-        self.swarm.fetch.request(self._now())
-        self._carry_out()
+        self.swarm.downloader.planner.follow_partial(stream, manifest)
+        self.swarm.downloader.request(self._now())
+        self._run_effects()
 
     def forget_chunks(self, attempt: bytes) -> None:
         """The chunks of a transition were deleted here."""
-        self.swarm.fetch.deleted(attempt)
+        self.swarm.downloader.deleted(attempt)
 
     def give_up(self, attempt: bytes) -> None:
         """An attempt made here came to nothing: its chunks go."""
-        self.swarm.fetch.give_up(attempt)
-        self._carry_out()
+        self.swarm.downloader.give_up(attempt)
+        self._run_effects()
 
     def set_head(self, head: Head) -> None:
         """Say in this node's record which version it has committed; in a large fleet not at once, nor each time."""
         self._record.set_head(head)
         if self._record_due is None:
-            wait_s = self.standing.said_s + len(self.swarm.gossip.lively()) / NODES_PER_SECOND - self._now()
-            self._record_due = asyncio.get_running_loop().call_later(max(wait_s, 0.0), self._say_record)
+            wait_s = self.renewal.said_s + len(self.swarm.gossip.lively()) / NODES_PER_SECOND - self._now()
+            self._record_due = asyncio.get_running_loop().call_later(max(wait_s, 0.0), self._announce_record)
 
     def unfollow(self, stream: str) -> None:
         """Stop fetching a stream and advertising a version of it."""
-        self.swarm.fetch.routing.unfollow(stream)
+        self.swarm.downloader.planner.unfollow(stream)
         self._record.drop_head(stream)
-        self._say_record()
+        self._announce_record()
 
     def set_seeding(self, stream: str, *, seeding: bool) -> None:
         """Switch between following a stream and only seeding this node's own parts of it."""
-        routing = self.swarm.fetch.routing
-        if seeding != (stream in routing.seeding):
-            routing.seeding ^= {stream}
-            routing.discard_plan(stream)
-            self._say_record()
+        planner = self.swarm.downloader.planner
+        if seeding != (stream in planner.seeding):
+            planner.seeding ^= {stream}
+            planner.discard_plan(stream)
+            self._announce_record()
 
-    def _say_record(self) -> None:
+    def _announce_record(self) -> None:
         self._record.follow = tuple(self.swarm.settings.follow)
-        self._record.seeding = tuple(sorted(self.swarm.fetch.routing.seeding))
+        self._record.seeding = tuple(sorted(self.swarm.downloader.planner.seeding))
         self._record_due = None
-        self.standing.said_s = self._now()
-        self.swarm.tell_time(int(time.time()), self._now())  # the record is checked against this time
+        self.renewal.said_s = self._now()
+        self.swarm.set_unix_time(int(time.time()), self._now())  # the record is checked against this time
         self.swarm.announce(self._record.sign(), self._now())
-        self._carry_out()
+        self._run_effects()
 
     # -- effects --------------------------------------------------------------------------------------------
 
     def flush(self) -> None:
         """Run the effects of a direct call into `swarm`."""
-        self._carry_out()
+        self._run_effects()
 
-    def _carry_out(self) -> None:
+    def _run_effects(self) -> None:
         """Do what the core wants done. Called after every call into it."""
         for effect in self.swarm.effects():
-            self._do(effect)
+            self._run_effect(effect)
         if self.swarm.wake_s() < self._wakes_s:
             self._wake.set()
 
-    def _do(self, effect: Effect) -> None:
+    def _run_effect(self, effect: Effect) -> None:
         match effect:
             case Send() | Serve() | Withdraw() | ServeBlock() | Hangup():
-                self.contacts.carry_out(effect)
+                self.peers.run_effect(effect)
             case Dial(address):
                 if not self._leaving:
-                    self._spawn(self.doors.dial(address))
+                    self._spawn(self.handshaker.dial(address))
             case Persist(kind, name, data):
-                self._ledger.keep(kind, name, data)
+                self._gossip_store.keep(kind, name, data)
             case Forget(digests):
-                self._ledger.forget(digests)
+                self._gossip_store.forget(digests)
             case SiteFound(site):
                 self._record.site = site
-                self._say_record()
+                self._announce_record()
             case Rival(incarnation, serial):
-                self.standing.rival(incarnation, serial)
+                self.renewal.rival(incarnation, serial)
             case IndexHere(attempt):
                 self._spawn(self._open_index(attempt))
                 self._local(effect)
@@ -336,17 +336,17 @@ class SwarmDriver:
 
     async def _tick(self) -> None:
         loop = asyncio.get_running_loop()
-        looked_s = 0.0
+        reported_s = 0.0
         while True:
             now_s = self._now()
-            if now_s >= looked_s + LOOK_S:
-                looked_s = now_s
-                self.contacts.report_progress(now_s)
+            if now_s >= reported_s + LOOK_S:
+                reported_s = now_s
+                self.peers.report_progress(now_s)
             if self._record.clock_stepped:
                 _log.warning("the system clock was set; signing a new node record")
-                self._say_record()
+                self._announce_record()
             self.swarm.tick(now_s)
-            self._carry_out()
+            self._run_effects()
             self._wake.clear()
             self._wakes_s = self.swarm.wake_s()
             due = loop.call_later(max(self._wakes_s - self._now(), 0.001), self._wake.set)
@@ -354,24 +354,24 @@ class SwarmDriver:
             due.cancel()
 
     async def _open_index(self, attempt: bytes) -> None:
-        series = self.swarm.fetch.stock.series.get(attempt)
-        if series is None or series.transition is None:
+        patch = self.swarm.downloader.inventory.patches.get(attempt)
+        if patch is None or patch.transition is None:
             return
-        for number, part in enumerate(series.transition.parts):
+        for number, part in enumerate(patch.transition.parts):
             try:
                 pieces = [await asyncio.to_thread(self._store.get, name) for name, _ in part.index.chunks]
                 data = await asyncio.to_thread(open_blob, part.index, pieces)
-                await self._in_slices(self.swarm.fetch.load_index(attempt, number, data, self._now()))
+                await self._in_slices(self.swarm.downloader.load_index(attempt, number, data, self._now()))
             except (ChunkMissingError, ChunkCorruptError) as error:
-                _log.warning("chunk index is missing from the store", stream=series.stream, reason=str(error))
-                self.rescan(series.stream)
+                _log.warning("chunk index is missing from the store", stream=patch.stream, reason=str(error))
+                self.rescan(patch.stream)
                 return
             except (StorageError, ProtocolError, OSError) as error:
-                _log.error("could not read a chunk index", stream=series.stream, reason=str(error))
-                series.is_evicted = not isinstance(error, ProtocolError)  # read again while the patch is wanted
+                _log.error("could not read a chunk index", stream=patch.stream, reason=str(error))
+                patch.is_evicted = not isinstance(error, ProtocolError)  # read again while the patch is wanted
                 return
-        self.swarm.fetch.request(self._now())
-        self._carry_out()
+        self.swarm.downloader.request(self._now())
+        self._run_effects()
 
     async def _in_slices(self, slices: Iterator[None]) -> None:
         """Run at most one slice per turn of the event loop, however many indexes load at once after a restart."""
@@ -383,13 +383,13 @@ class SwarmDriver:
 
     def _dial_failed(self, address: str) -> None:
         self.swarm.dial_failed(address, self._now())
-        self._carry_out()
+        self._run_effects()
 
-    def _renewal(self, number: int, message: Renew | Renewed) -> None:
+    def _on_renewal(self, number: int, message: Renew | Renewed) -> None:
         if isinstance(message, Renewed):
-            self._spawn(self.standing.renewed(message))
+            self._spawn(self.renewal.renewed(message))
         else:
-            self.standing.asked(number)
+            self.renewal.asked(number)
 
     # -- what no link brought -------------------------------------------------------------------------------
 
@@ -401,17 +401,17 @@ class SwarmDriver:
                 self.swarm.publish(kind, data, self._now())
             except ProtocolError as error:
                 refused.append(str(error))
-        self._carry_out()
+        self._run_effects()
         return refused
 
     def mirror_holds(self, stream: str, attempts: frozenset[bytes]) -> None:
         """Say of which transitions of a stream a mirror has every chunk."""
-        self.swarm.fetch.mirrored.holds(stream, attempts)
-        self._carry_out()
+        self.swarm.downloader.mirror_fallback.holds(stream, attempts)
+        self._run_effects()
 
     async def keep(self, name: bytes, body: bytearray) -> Kept:
         """Verify a chunk that no peer brought, and keep it."""
-        kept = await self.contacts.intake.take(name, body)
+        kept = await self.peers.receiver.take(name, body)
         if kept is Kept.STORED:
             self.stored(name)
         return kept

@@ -31,7 +31,7 @@ _OUTSIDE_VALIDITY: Final = (9, 10)  # X509_V_ERR_CERT_NOT_YET_VALID, X509_V_ERR_
 MAX_JOINERS: Final = 32
 """Strangers in the join exchange at a time; `serve_join` ends each in time."""
 
-MAX_LINKS: Final = 4
+MAX_CONNECTIONS_PER_NODE: Final = 4
 """Control connections of one node at a time; all but one are about to be closed."""
 
 MAX_NAMED: Final = 3
@@ -50,25 +50,25 @@ class Handshaker:
         swarm: Swarm,
         issuer: Issuer,
         client_tls: ssl.SSLContext,
-        reach: DialPolicy,
-        meet: Callable[[bytes, Streams, str | None], Awaitable[bool]],
+        dial_policy: DialPolicy,
+        run_peer: Callable[[bytes, Streams, str | None], Awaitable[bool]],
         failed: Callable[[str], None],
     ) -> None:
         self._swarm = swarm
         self._issuer = issuer
         self._client_tls = client_tls
-        self.reach = reach
-        self.shunned = BanList()
+        self.dial_policy = dial_policy
+        self.bans = BanList()
         self.joiners = PendingHandshakes()
         """Strangers in the join exchange."""
-        self._meet = meet
+        self._run_peer = run_peer
         self._failed = failed
         self._unreached: dict[str, str] = {}  # the last addresses that nobody answered at, and why
 
     def problems(self) -> list[str]:
         """Explain why this node has no peer, if it has none and has tried to connect."""
         skew = self._swarm.clock_skew
-        if any(link.node not in skew for link in self._swarm.connected()):
+        if any(peer.node not in skew for peer in self._swarm.connected()):
             return []
         if problem := skew.problem(time.monotonic()):
             return [problem]
@@ -79,7 +79,7 @@ class Handshaker:
     async def dial(self, address: str) -> None:
         """Connect to `address` and run the connection until it closes."""
         try:
-            places = await self.reach.resolve_all(address)  # the resolver has its own, longer timeouts
+            places = await self.dial_policy.resolve_all(address)  # the resolver has its own, longer timeouts
             async with asyncio.timeout(DIAL_TIMEOUT_S + STAGGER_S * (len(places) - 1)):
                 streams = await tls.dial_first(places, self._client_tls, STAGGER_S)
         except (OSError, TimeoutError, ValueError) as error:  # a gossiped address may be anything (UnicodeError too)
@@ -88,7 +88,7 @@ class Handshaker:
             return
         self._unreached.clear()
         try:
-            await self._let_in(streams, address)
+            await self._admit(streams, address)
         except Exception:
             self._failed(address)  # or the dial would count as running, and never be repeated
             raise
@@ -102,7 +102,7 @@ class Handshaker:
         """Take a connection whose handshake has passed."""
         match tls.classify(writer.get_extra_info("ssl_object")):
             case tls.Member():
-                await self._let_in((reader, writer), None)
+                await self._admit((reader, writer), None)
             case tls.Joiner():
                 await self._serve_join(reader, writer)
             case tls.Refused(why):
@@ -117,25 +117,25 @@ class Handshaker:
         except TimeoutError:
             _log.info("enrollment connection closed", reason="too many concurrent enrollments")
 
-    async def _let_in(self, streams: Streams, address: str | None) -> None:
+    async def _admit(self, streams: Streams, address: str | None) -> None:
         _, writer = streams
         if (connection := writer.get_extra_info("socket")) is None:
-            self._turn_away(writer, address, "the peer closed the connection after the handshake")
+            self._refuse(writer, address, "the peer closed the connection after the handshake")
             return
         try:
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             key = tls.peer_node_key(writer.get_extra_info("ssl_object"))
         except (OSError, ValueError) as error:  # gone again, or no node's certificate
-            self._turn_away(writer, address, str(error))
+            self._refuse(writer, address, str(error))
             return
-        if self.shunned.is_shunned(key, time.monotonic()):
-            self._turn_away(writer, address, "the node is temporarily banned for a protocol violation")
-        elif sum(link.node_key == key for link in self._swarm.links.values()) >= MAX_LINKS:
-            self._turn_away(writer, address, "too many connections from this node")
-        elif await self._meet(key, streams, address):
-            self.shunned.offended(key, time.monotonic())
+        if self.bans.is_banned(key, time.monotonic()):
+            self._refuse(writer, address, "the node is temporarily banned for a protocol violation")
+        elif sum(peer.node_key == key for peer in self._swarm.peers.values()) >= MAX_CONNECTIONS_PER_NODE:
+            self._refuse(writer, address, "too many connections from this node")
+        elif await self._run_peer(key, streams, address):
+            self.bans.add_violation(key, time.monotonic())
 
-    def _turn_away(self, writer: asyncio.StreamWriter, address: str | None, reason: str) -> None:
+    def _refuse(self, writer: asyncio.StreamWriter, address: str | None, reason: str) -> None:
         _log.debug("connection refused", address=address, reason=reason)
         writer.transport.abort()
         if address is not None:

@@ -21,7 +21,7 @@ import structlog
 from ...protocol.wire.data_frames import MAGIC, PREAMBLE_BYTES
 from ..config.units import parse_address
 from ..errors import InUseError, reason
-from . import tls as secured
+from . import tls as tls_setup
 
 _log: Final = structlog.get_logger(__name__)
 
@@ -41,27 +41,27 @@ class PendingHandshakes:
     """The unauthenticated connections, one task each."""
 
     def __init__(self) -> None:
-        self._here: dict[asyncio.Timeout, str] = {}  # to the address it comes from; oldest first
+        self._pending: dict[asyncio.Timeout, str] = {}  # to the address it comes from; oldest first
 
     def __len__(self) -> int:
-        return len(self._here)
+        return len(self._pending)
 
     @asynccontextmanager
     async def place(self, host: str, *, among: int, limit_s: float | None = None) -> AsyncIterator[None]:
         """A place among so many, for so long. Raises TimeoutError when that is over, or another takes the place."""
-        async with asyncio.timeout(limit_s) as patience:
-            self._here[patience] = host
-            if len(self._here) > among:
-                self._make_way()
+        async with asyncio.timeout(limit_s) as timeout:
+            self._pending[timeout] = host
+            if len(self._pending) > among:
+                self._evict_one()
             try:
                 yield
             finally:
-                self._here.pop(patience, None)
+                self._pending.pop(timeout, None)
 
-    def _make_way(self) -> None:
-        ((most, _),) = Counter(self._here.values()).most_common(1)  # of several such, the one that came first
-        oldest = next(each for each, host in self._here.items() if host == most)
-        del self._here[oldest]
+    def _evict_one(self) -> None:
+        ((most, _),) = Counter(self._pending.values()).most_common(1)  # of several such, the one that came first
+        oldest = next(each for each, host in self._pending.items() if host == most)
+        del self._pending[oldest]
         with contextlib.suppress(RuntimeError):  # it is about to go anyway: its time is up in this very turn
             oldest.reschedule(asyncio.get_running_loop().time())
 
@@ -94,11 +94,11 @@ def bind(address: str) -> socket.socket:
 class Listener:
     """Accepts until cancelled. `control` receives TLS connections, `lane` receives data connections."""
 
-    def __init__(self, listening: socket.socket, tls: ssl.SSLContext, control: Control, lane: Plain) -> None:
+    def __init__(self, listening: socket.socket, tls: ssl.SSLContext, control: Control, data: Plain) -> None:
         self._listening = listening
         self._tls = tls
         self._control = control
-        self._lane = lane
+        self._data = data
         self._half_open = PendingHandshakes()
 
     async def run(self) -> None:
@@ -114,9 +114,9 @@ class Listener:
                         _log.warning("accept failed", reason=str(error))
                         await asyncio.sleep(0.1)
                         continue
-                    tasks.create_task(self._one(accepted))
+                    tasks.create_task(self._serve(accepted))
 
-    async def _one(self, accepted: socket.socket) -> None:
+    async def _serve(self, accepted: socket.socket) -> None:
         try:
             accepted.setblocking(False)
             accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -124,13 +124,13 @@ class Listener:
             async with self._half_open.place(host, among=MAX_HALF_OPEN, limit_s=FIRST_BYTES_S):
                 first = await _peek(accepted)
                 if first == _TLS_HANDSHAKE:
-                    reader, writer = await secured.answer(accepted, self._tls)
+                    reader, writer = await tls_setup.answer(accepted, self._tls)
                 else:
                     preamble = await _read_exactly(accepted, PREAMBLE_BYTES)
             if first == _TLS_HANDSHAKE:
                 await self._control(reader, writer)
             else:
-                await self._lane(accepted, preamble)
+                await self._data(accepted, preamble)
         except (OSError, TimeoutError, EOFError) as error:
             # A stranger, a scan or a broken path (ssl.SSLError is an OSError): nothing of ours is wrong.
             _log.debug("connection refused", reason=str(error) or type(error).__name__)

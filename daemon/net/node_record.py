@@ -19,7 +19,7 @@ from ..pki.issuers import proof_of
 
 _SERIAL: Final = "node serial"
 _SERIALS_PER_START: Final = 1 << SERIAL_BITS
-OUTDO_S: Final = 10
+SUPERSEDE_S: Final = 10
 """By how many seconds another life is outdone: more than it can have said late."""
 
 _CLOCK_STEP_S: Final = 60.0
@@ -68,9 +68,9 @@ class OwnRecord:
         """Stop advertising a stream."""
         self._heads.pop(stream, None)
 
-    def outdo(self, serial: int) -> None:
+    def supersede(self, serial: int) -> None:
         """Let what is signed from now on be later than a record that another life of this node has signed."""
-        self._serial = max(self._serial, serial + OUTDO_S * _SERIALS_PER_START)
+        self._serial = max(self._serial, serial + SUPERSEDE_S * _SERIALS_PER_START)
 
     @property
     def clock_stepped(self) -> bool:

@@ -35,7 +35,7 @@ from .uploader import PeerUploader, Source
 
 _log: Final = structlog.get_logger(__name__)
 
-LANE_RETRY_S: Final = 5.0
+REOFFER_S: Final = 5.0
 """How long a peer is without lanes before another is offered to it."""
 
 MAX_QUEUED_BYTES: Final = 4 * 1024 * 1024
@@ -44,14 +44,14 @@ MAX_QUEUED_BYTES: Final = 4 * 1024 * 1024
 GROWTH_S: Final = 0.2
 """How often it is looked whether more lanes would carry more."""
 
-SECOND_LANE_S: Final = 1.0
+SECOND_CONNECTION_S: Final = 1.0
 """How long the side that has dialled waits for the other to offer a second lane on a path that loses packets."""
 
 HANG_UP_S: Final = 0.5
 """How long the other side has to hang up after a goodbye."""
 
 _READ_BYTES: Final = 256 * 1024
-_WORDS_AT_ONCE: Final = 64
+_MESSAGES_PER_TURN: Final = 64
 """Messages of one peer that are heard before others have their turn."""
 
 
@@ -98,15 +98,15 @@ class Peer:
         self.congestion = unshared()
         """What is known of the path, together with the other peers of the site."""
         self.upload = Meter()
-        self.broke_rule = False
+        self.violated_protocol = False
         self._owner = owner
         self._reader = reader
         self._writer = writer
         self._tasks = asyncio.TaskGroup()
-        self.sending = PeerUploader(owner, self)
+        self.uploader = PeerUploader(owner, self)
         self._pieces: dict[int, bytearray] = {}
-        self._allowance = MessageLimit(time.monotonic())
-        self._came_bytes = 0  # over TLS, and over lanes that are gone
+        self._message_limit = MessageLimit(time.monotonic())
+        self._received_bytes = 0  # over TLS, and over lanes that are gone
         self._closed = asyncio.Event()
 
     @property
@@ -118,9 +118,9 @@ class Peer:
         return str(name[0]), int(name[1])
 
     @property
-    def came_bytes(self) -> int:
+    def received_bytes(self) -> int:
         """Bytes of chunks that have come from the peer so far, parts of chunks included."""
-        return self._came_bytes + sum(lane.came_bytes for lane in self.lanes)
+        return self._received_bytes + sum(connection.received_bytes for connection in self.lanes)
 
     def read(self) -> Reading | None:
         """What the kernel says of the control connection, None when it is gone."""
@@ -130,9 +130,9 @@ class Peer:
         """Read and serve until either side closes. Logs the peer's fault or the path's end; raises neither."""
         try:
             async with self._tasks:
-                self._tasks.create_task(self.sending.run_secure())
-                self._tasks.create_task(self.sending.run_without_lanes())
-                self._tasks.create_task(self._widen())
+                self._tasks.create_task(self.uploader.run_secure())
+                self._tasks.create_task(self.uploader.run_tls_fallback())
+                self._tasks.create_task(self._grow_pool())
                 try:
                     await self._read()
                 finally:
@@ -140,7 +140,7 @@ class Peer:
         except* EOFError:
             _log.debug("connection closed by the peer", peer=self.number)
         except* ProtocolError as errors:
-            self.broke_rule = True
+            self.violated_protocol = True
             _log.warning("peer violated the protocol", peer=self.number, reason=str(errors.exceptions[0]))
         except* OSError as errors:
             _log.debug("connection lost", peer=self.number, reason=str(errors.exceptions[0]))
@@ -154,7 +154,7 @@ class Peer:
         """Queue a control message; a peer that lets too much pile up is closed."""
         if self._writer.is_closing():
             return
-        self._allowance.answered(message, time.monotonic())
+        self._message_limit.charge_reply(message, time.monotonic())
         self._write(message)
         if self._writer.transport.get_write_buffer_size() > MAX_QUEUED_BYTES:
             _log.warning("send queue overflowed, closing the connection", peer=self.number)
@@ -165,14 +165,14 @@ class Peer:
 
     async def finish(self) -> None:
         """Wait until the peer has all that is being sent to it, and has closed its lanes."""
-        await self.sending.finish()
-        await asyncio.gather(*(lane.finish() for lane in self.lanes))
+        await self.uploader.finish()
+        await asyncio.gather(*(connection.finish() for connection in self.lanes))
 
     def close(self) -> None:
         """Close the connection and its lanes; `run` then returns."""
         self._closed.set()
-        for lane in list(self.lanes):
-            lane.close()
+        for connection in list(self.lanes):
+            connection.close()
         self._writer.transport.abort()
 
     async def flush(self) -> None:
@@ -194,26 +194,26 @@ class Peer:
         """Wait until the network has taken what was sent. Raises OSError once the connection is gone."""
         await self._writer.drain()
 
-    def lane_up(self, lane: DataConnection) -> None:
+    def add_connection(self, connection: DataConnection) -> None:
         """A lane to this peer is open; closed at once when the peer has gone meanwhile."""
         if self._closed.is_set():
-            lane.close()
+            connection.close()
             return
-        serving = self.sending.run_lane(lane)
+        upload = self.uploader.run_connection(connection)
         try:
-            self._tasks.create_task(serving)
+            self._tasks.create_task(upload)
         except RuntimeError:  # the group is ending this very moment
-            serving.close()
-            lane.close()
+            upload.close()
+            connection.close()
             return
-        self.lanes.append(lane)
+        self.lanes.append(connection)
 
-    def lane_down(self, lane: DataConnection) -> None:
+    def remove_connection(self, connection: DataConnection) -> None:
         """A lane to this peer is gone."""
-        if lane in self.lanes:
-            self.lanes.remove(lane)
-            self._came_bytes += lane.came_bytes
-            self.sending.lane_down()
+        if connection in self.lanes:
+            self.lanes.remove(connection)
+            self._received_bytes += connection.received_bytes
+            self.uploader.connection_closed()
 
     # -- reading --------------------------------------------------------------------------------------------
 
@@ -221,13 +221,13 @@ class Peer:
         decoder = FrameDecoder()
         while data := await self._reader.read(_READ_BYTES):
             for count, body in enumerate(decoder.feed(data), 1):
-                if not count % _WORDS_AT_ONCE:
+                if not count % _MESSAGES_PER_TURN:
                     await asyncio.sleep(0)
                 message = decode_message(body)
                 now_s = time.monotonic()
-                self._allowance.heard(message, now_s)
+                self._message_limit.charge(message, now_s)
                 self._dispatch(message)
-                wait_s = self._allowance.wait_s(now_s)
+                wait_s = self._message_limit.wait_s(now_s)
                 if wait_s:
                     await asyncio.sleep(wait_s)
         raise EOFError
@@ -256,7 +256,7 @@ class Peer:
     def _add_piece(self, piece: Piece) -> None:
         asked = self._owner.piece_of(self, piece.request)
         if asked is None:
-            self._allowance.unasked(time.monotonic())
+            self._message_limit.charge_unrequested(time.monotonic())
             return  # it came by another way meanwhile
         name, size = asked
         if piece.request not in self._pieces:
@@ -266,44 +266,46 @@ class Peer:
         if piece.size != size or piece.offset != len(body) or len(body) + len(piece.data) > size:
             raise ProtocolError(f"pieces of chunk {short(name)} are out of order")
         body += piece.data
-        self._came_bytes += len(piece.data)
+        self._received_bytes += len(piece.data)
         if len(body) == size:
             del self._pieces[piece.request]
             self._owner.chunk_came(self, None, name, body)
 
     # -- lanes ----------------------------------------------------------------------------------------------
 
-    async def _widen(self) -> None:
+    async def _grow_pool(self) -> None:
         """Ask for more lanes while those there are hold chunks up.
 
         Where the last lane has broken, the side that offers them offers another now and then.
         """
-        widening, without_s = PoolSizer(), 0.0
+        sizer, without_s = PoolSizer(), 0.0
         while True:
-            await self.sending.something_to_do()
+            await self.uploader.wait_for_work()
             await asyncio.sleep(GROWTH_S)
             without_s = 0.0 if self.lanes else without_s + GROWTH_S
-            if without_s >= LANE_RETRY_S and self.address is None:
+            if without_s >= REOFFER_S and self.address is None:
                 without_s = 0.0
                 self._owner.offer_lane(self)
             now_s = time.monotonic()
-            more = widening.more(self.lanes, self.upload.rate(now_s), now_s, has_backlog=self.sending.has_backlog)
+            more = sizer.connections_to_add(
+                self.lanes, self.upload.rate(now_s), now_s, has_backlog=self.uploader.has_backlog
+            )
             for _ in range(more):
-                self._more_lanes()
+                self._add_data_connection()
 
-    def add_second_lane(self) -> None:
+    def add_second_connection(self) -> None:
         """Have one more if there is but one: a packet that gets lost holds up all that comes behind it on its lane.
 
         Both ends find that out, and whoever was dialled offers it. The other asks only where none comes.
         """
-        wait_s = 0.0 if self.address is None else SECOND_LANE_S
+        wait_s = 0.0 if self.address is None else SECOND_CONNECTION_S
         asyncio.get_running_loop().call_later(wait_s, self._add_if_one)
 
     def _add_if_one(self) -> None:
         if len(self.lanes) == 1:
-            self._more_lanes()
+            self._add_data_connection()
 
-    def _more_lanes(self) -> None:
+    def _add_data_connection(self) -> None:
         if self.address is None:
             self._owner.offer_lane(self)
         else:

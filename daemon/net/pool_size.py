@@ -28,29 +28,31 @@ class PoolSizer:
     """Sizes the connection pool of one peer. Times are monotonic seconds."""
 
     def __init__(self) -> None:
-        self._looked_at_s = self._tried_at_s = self._grown_at_s = -math.inf
+        self._polled_at_s = self._tried_at_s = self._grown_at_s = -math.inf
         self._count = 0  # lanes at the last look
         self._rate = 0.0  # before they last grew
 
-    def more(self, lanes: Sequence[DataConnection], rate: float, now_s: float, *, has_backlog: bool) -> int:
+    def connections_to_add(
+        self, connections: Sequence[DataConnection], rate: float, now_s: float, *, has_backlog: bool
+    ) -> int:
         """Lanes to add to those that carry `rate`, bytes per second. Call it a few times a second while they do."""
-        if len(lanes) < self._count:
+        if len(connections) < self._count:
             self._rate = 0.0  # those that are left would never beat it
-        if now_s - self._looked_at_s > TRIAL_S:
+        if now_s - self._polled_at_s > TRIAL_S:
             self._tried_at_s = now_s  # when a version begins chunks always wait
-        self._count, self._looked_at_s = len(lanes), now_s
+        self._count, self._polled_at_s = len(connections), now_s
         is_due = now_s - self._tried_at_s >= TRIAL_S
         if is_due:
             self._tried_at_s = now_s
-        if not lanes or now_s - self._grown_at_s < TRIAL_S or rate <= GAIN * self._rate:
+        if not connections or now_s - self._grown_at_s < TRIAL_S or rate <= GAIN * self._rate:
             return 0
-        if any(lane.path_is_full for lane in lanes):
+        if any(connection.path_is_full for connection in connections):
             return 0
-        if 2 * sum(lane.is_capped for lane in lanes) >= len(lanes):
+        if 2 * sum(connection.is_capped for connection in connections) >= len(connections):
             growth = CAPPED_GROWTH
-        elif is_due and has_backlog and all(lane.is_full for lane in lanes):
+        elif is_due and has_backlog and all(connection.is_full for connection in connections):
             growth = 2
         else:
             return 0
         self._rate, self._grown_at_s = rate, now_s
-        return (growth - 1) * len(lanes)
+        return (growth - 1) * len(connections)

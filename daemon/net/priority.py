@@ -30,23 +30,24 @@ class TrafficPriority:
     """Paces low-priority connections while a high-priority one is short of bandwidth."""
 
     def __init__(self) -> None:
-        self._is_taken = False
+        self._is_contended = False
         self._slowed: set[DataConnection] = set()
 
-    def look(self, lanes: Iterable[DataConnection], now_s: float) -> None:
+    def update(self, connections: Iterable[DataConnection], now_s: float) -> None:
         """See what leaves, ten times a second while anything does."""
-        busy = [lane for lane in lanes if lane.is_sending]
-        self._is_taken = any(
-            not lane.slow_rate and lane.is_contended and now_s - lane.began_at_s < SLOW_S for lane in busy
+        busy = [connection for connection in connections if connection.is_sending]
+        self._is_contended = any(
+            not connection.slow_rate and connection.is_contended and now_s - connection.began_at_s < SLOW_S
+            for connection in busy
         )
-        slowed = {lane for lane in busy if lane.slow_rate} if self._is_taken else set()
-        for lane in slowed:
-            lane.pace(lane.slow_rate)
-        for lane in self._slowed - slowed:
-            lane.hurry()
+        slowed = {connection for connection in busy if connection.slow_rate} if self._is_contended else set()
+        for connection in slowed:
+            connection.pace(connection.slow_rate)
+        for connection in self._slowed - slowed:
+            connection.hurry()
         self._slowed = slowed
 
     async def give_way(self, size: int) -> None:
         """Wait before so many bytes of a block leave, if something that does not give way is leaving."""
-        if self._is_taken:
+        if self._is_contended:
             await asyncio.sleep(size / BLOCK_RATE)

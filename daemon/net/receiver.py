@@ -35,53 +35,53 @@ class Receiver:
     def __init__(
         self,
         swarm: Swarm,
-        traffic: ChunkIo,
-        tally: TransferStats,
+        chunk_io: ChunkIo,
+        stats: TransferStats,
         local: Callable[[ChunkStored], None],
         spawn: Callable[[Coroutine[object, object, None]], None],
-        carry_out: Callable[[], None],
+        run_effects: Callable[[], None],
     ) -> None:
         self._swarm = swarm
-        self._traffic = traffic
-        self._tally = tally
+        self._chunk_io = chunk_io
+        self._stats = stats
         self._local = local
         self._spawn = spawn
-        self._carry_out = carry_out
+        self._run_effects = run_effects
 
-    def came(
-        self, link: int, scope: Scope, lane: DataConnection | None, name: bytes, body: bytearray | memoryview
+    def receive(
+        self, number: int, scope: Scope, connection: DataConnection | None, name: bytes, body: bytearray | memoryview
     ) -> None:
         """Take a chunk's unverified bytes; `lane` is None when they came over TLS."""
-        self._swarm.chunk_here(link, name)
-        self._traffic.came(len(body))
-        self._spawn(self._keep(link, scope, lane, name, body))
+        self._swarm.chunk_received(number, name)
+        self._chunk_io.count_received(len(body))
+        self._spawn(self._keep(number, scope, connection, name, body))
 
     async def take(self, name: bytes, body: bytearray) -> Kept:
         """Verify a chunk that no peer brought, and keep it; the core is still to be told."""
-        self._traffic.came(len(body))
+        self._chunk_io.count_received(len(body))
         return await self._store(name, body, "wan")
 
     async def _keep(
-        self, link: int, scope: Scope, lane: DataConnection | None, name: bytes, body: bytearray | memoryview
+        self, number: int, scope: Scope, connection: DataConnection | None, name: bytes, body: bytearray | memoryview
     ) -> None:
         kept = await self._store(name, body, scope)
         now_s = time.monotonic()
         match kept:
             case Kept.STORED:
-                self._swarm.chunk_arrived(link, name, now_s, intact=True, secure=lane is None)
+                self._swarm.chunk_arrived(number, name, now_s, intact=True, secure=connection is None)
             case Kept.DAMAGED:
-                _log.warning("damaged chunk", peer=link, over="TLS" if lane is None else "lane")
-                if lane is not None:
-                    lane.close()
-                self._swarm.chunk_arrived(link, name, now_s, intact=False, secure=lane is None)
+                _log.warning("damaged chunk", peer=number, over="TLS" if connection is None else "lane")
+                if connection is not None:
+                    connection.close()
+                self._swarm.chunk_arrived(number, name, now_s, intact=False, secure=connection is None)
             case Kept.NO_ROOM:
-                self._swarm.fetch.hold_off(now_s + FULL_DISK_WAIT_S)
-                self._swarm.chunk_not_kept(link, name, now_s)
-        self._carry_out()
+                self._swarm.downloader.hold_off(now_s + FULL_DISK_WAIT_S)
+                self._swarm.chunk_not_stored(number, name, now_s)
+        self._run_effects()
 
     async def _store(self, name: bytes, body: bytearray | memoryview, scope: Scope) -> Kept:
-        kept = await self._traffic.keep(name, body)
-        self._tally.count(kept, len(body), scope)
+        kept = await self._chunk_io.keep(name, body)
+        self._stats.count(kept, len(body), scope)
         if kept is Kept.STORED:
             self._local(ChunkStored(name))
         return kept

@@ -15,10 +15,10 @@ from .data_connection import DataConnection
 from .priority import CHUNK_S, LEAST_RATE
 from .stats import Meter
 
-LANE_WAIT_S: Final = 2.0
+TLS_FALLBACK_S: Final = 2.0
 """How long chunks wait for a lane before they go over TLS."""
 
-UNSURE_BYTES: Final = 16 * 1024 * 1024
+UNCONFIRMED_BYTES: Final = 16 * 1024 * 1024
 """Of what was written to a lane, the last so many bytes may still be on their way."""
 
 MAX_SERVING: Final = 4096
@@ -65,23 +65,23 @@ class PeerUploader:
         self._source = source
         self._peer = peer
         self._began_s = time.monotonic()
-        self._over_lanes: asyncio.Queue[tuple[int, bytes]] = asyncio.Queue(MAX_SERVING)
+        self._plain: asyncio.Queue[tuple[int, bytes]] = asyncio.Queue(MAX_SERVING)
         self._secure: asyncio.Queue[tuple[int, bytes]] = asyncio.Queue(MAX_SERVING)
         self._queued: dict[int, bytes] = {}  # requests in either queue that were not withdrawn
         self._busy = asyncio.Event()  # a chunk waits for a lane, or there is none
         self._busy.set()
-        self._turns_away = False
-        self._leaving_now = 0  # chunks
-        self._at_rest = asyncio.Event()
-        self._at_rest.set()
+        self._is_stopping = False
+        self._sending_count = 0  # chunks
+        self._idle = asyncio.Event()
+        self._idle.set()
 
     def serve(self, request: int, name: bytes, *, secure: bool) -> None:
         """Queue a chunk; while this node leaves, turn the request away."""
-        if self._turns_away:
+        if self._is_stopping:
             self._peer.send(Reject(request, Reason.STOPPING))
             self._source.chunk_left(self._peer, name)
             return
-        queue = self._secure if secure else self._over_lanes
+        queue = self._secure if secure else self._plain
         if queue.full() or request in self._queued:
             self._peer.send(Reject(request, Reason.BUSY))
             self._source.chunk_left(self._peer, name)
@@ -97,10 +97,10 @@ class PeerUploader:
             self._peer.send(Reject(request, Reason.BUSY))
             self._source.chunk_left(self._peer, name)
 
-    def turn_away(self) -> None:
+    def reject_all(self) -> None:
         """Reject all that is queued, and whatever is asked from now on: this node leaves."""
-        self._turns_away = True
-        for queue in (self._over_lanes, self._secure):
+        self._is_stopping = True
+        for queue in (self._plain, self._secure):
             while not queue.empty():
                 request, name = queue.get_nowait()
                 if self._queued.pop(request, None) is not None:
@@ -108,42 +108,44 @@ class PeerUploader:
 
     async def finish(self) -> None:
         """Wait until the network has all that has begun to leave."""
-        await self._at_rest.wait()
+        await self._idle.wait()
 
     @property
     def has_backlog(self) -> bool:
         """Whether chunks wait for a lane."""
-        return not self._over_lanes.empty()
+        return not self._plain.empty()
 
-    async def something_to_do(self) -> None:
+    async def wait_for_work(self) -> None:
         """Wait until a chunk waits for a lane, or there is none: with fifty idle peers each look would be a wake."""
-        if self._peer.lanes and self._over_lanes.empty():
+        if self._peer.lanes and self._plain.empty():
             self._busy.clear()
             await self._busy.wait()
 
-    def lane_down(self) -> None:
+    def connection_closed(self) -> None:
         """There is a lane less: look again."""
         self._busy.set()
 
-    async def run_lane(self, lane: DataConnection) -> None:
+    async def run_connection(self, connection: DataConnection) -> None:
         """Serve over one lane as long as it lasts.
 
         What was written to a lane that broke may have arrived or not: all of it is rejected, which the peer minds only
         for what it still waits for, and asks for again, elsewhere or here.
         """
-        unsure: deque[tuple[int, int]] = deque()
-        gone = asyncio.ensure_future(lane.gone.wait())
+        unconfirmed: deque[tuple[int, int]] = deque()
+        gone = asyncio.ensure_future(connection.gone.wait())
         try:
-            while lane in self._peer.lanes:
-                await lane.ready()  # a chunk stays in the queue until its first bytes can leave: it may be withdrawn
+            while connection in self._peer.lanes:
+                await (
+                    connection.ready()
+                )  # a chunk stays in the queue until its first bytes can leave: it may be withdrawn
                 request, name = await self._next(gone)
                 if name is None:
                     break
                 if self._queued.pop(request, None) is not None:
-                    await self._over_lane(lane, request, name, unsure)
+                    await self._over_connection(connection, request, name, unconfirmed)
         finally:
             gone.cancel()
-        for request, _ in unsure if not self._turns_away else ():  # the goodbye that follows says it for all
+        for request, _ in unconfirmed if not self._is_stopping else ():  # the goodbye that follows says it for all
             self._peer.send(Reject(request, Reason.BUSY))
 
     async def run_secure(self) -> None:
@@ -159,47 +161,49 @@ class PeerUploader:
                     await self._over_tls(request, sealed)
             self._source.chunk_left(self._peer, name)
 
-    async def run_without_lanes(self) -> None:
+    async def run_tls_fallback(self) -> None:
         """Move chunks to TLS while no lane works: some firewalls let only the control connection through."""
         while True:
-            await self.something_to_do()
-            await asyncio.sleep(LANE_WAIT_S / 4)
-            if self._peer.lanes or time.monotonic() - self._began_s < LANE_WAIT_S:
+            await self.wait_for_work()
+            await asyncio.sleep(TLS_FALLBACK_S / 4)
+            if self._peer.lanes or time.monotonic() - self._began_s < TLS_FALLBACK_S:
                 continue
-            while not self._over_lanes.empty() and not self._secure.full():
-                self._secure.put_nowait(self._over_lanes.get_nowait())
+            while not self._plain.empty() and not self._secure.full():
+                self._secure.put_nowait(self._plain.get_nowait())
 
-    async def _over_lane(self, lane: DataConnection, request: int, name: bytes, unsure: deque[tuple[int, int]]) -> None:
+    async def _over_connection(
+        self, connection: DataConnection, request: int, name: bytes, unconfirmed: deque[tuple[int, int]]
+    ) -> None:
         with self._handing_over():
             chunk = await self._source.open(name)
             self._answer(request, None if chunk is None else chunk.size)
             self._source.chunk_left(self._peer, name)  # what has begun to leave has left, as far as others wait for it
             if chunk is not None:
-                unsure.append((request, chunk.size))
-                while sum(size for _, size in unsure) > UNSURE_BYTES + chunk.size:
-                    unsure.popleft()
-                slow_rate = max(int(chunk.size / CHUNK_S / len(self._peer.lanes or [lane])), LEAST_RATE)
-                lane.slow_rate = slow_rate if self._source.gives_way(self._peer, name) else 0
+                unconfirmed.append((request, chunk.size))
+                while sum(size for _, size in unconfirmed) > UNCONFIRMED_BYTES + chunk.size:
+                    unconfirmed.popleft()
+                slow_rate = max(int(chunk.size / CHUNK_S / len(self._peer.lanes or [connection])), LEAST_RATE)
+                connection.slow_rate = slow_rate if self._source.gives_way(self._peer, name) else 0
                 with contextlib.closing(chunk):
-                    await lane.send(name, chunk)
+                    await connection.send(name, chunk)
 
     @contextlib.contextmanager
     def _handing_over(self) -> Iterator[None]:
         """As long as a chunk is being handed to the network."""
-        self._leaving_now += 1
-        self._at_rest.clear()
+        self._sending_count += 1
+        self._idle.clear()
         try:
             yield
         finally:
-            self._leaving_now -= 1
-            if not self._leaving_now:
-                self._at_rest.set()
+            self._sending_count -= 1
+            if not self._sending_count:
+                self._idle.set()
 
     async def _next(self, gone: asyncio.Future[Any]) -> tuple[int, bytes | None]:
         """The next chunk to send, or no name once the lane is gone."""
-        if not self._over_lanes.empty():
-            return self._over_lanes.get_nowait()
-        getting = asyncio.ensure_future(self._over_lanes.get())
+        if not self._plain.empty():
+            return self._plain.get_nowait()
+        getting = asyncio.ensure_future(self._plain.get())
         try:
             await asyncio.wait((getting, gone), return_when=asyncio.FIRST_COMPLETED)
             return getting.result() if getting.done() else (0, None)

@@ -28,7 +28,7 @@ class View:
         self._swarm = swarm
         self.joins: dict[str, tuple[int, int, int]] = {}
         """The progress of each stream that is being fetched by blocks, as `fetching` returns it."""
-        self._heard: dict[str, dict[tuple[int, int], float]] = {}  # when each version was first seen
+        self._first_seen_s: dict[str, dict[tuple[int, int], float]] = {}  # when each version was first seen
 
     def manifest(self, name: bytes) -> Manifest | None:
         """The manifest with this digest, if it is known."""
@@ -36,51 +36,53 @@ class View:
 
     def transition_to(self, stream: str, manifest: bytes) -> Transition | None:
         """A transition that leads to a version and whose lists are here: a step if there is one."""
-        found = [each for each in self.listed(stream) if each.target == manifest]
+        found = [each for each in self.with_metadata(stream) if each.target == manifest]
         return min(found, key=lambda each: each.kind, default=None)
 
-    def listed(self, stream: str) -> list[Transition]:
+    def with_metadata(self, stream: str) -> list[Transition]:
         """Transitions of a stream whose lists (layout, digest table, index) are all in the store."""
-        series = self._swarm.fetch.stock.series
+        patches = self._swarm.downloader.inventory.patches
         return [
             each
             for each in self._swarm.gossip.routes(stream)
-            if each.attempt in series and not series[each.attempt].missing_meta()
+            if each.attempt in patches and not patches[each.attempt].missing_meta()
         ]
 
     def complete(self, stream: str) -> list[Transition]:
         """Transitions of a stream of which every chunk is in the store, lists included."""
-        series = self._swarm.fetch.stock.series
+        patches = self._swarm.downloader.inventory.patches
         return [
             each
             for each in self._swarm.gossip.routes(stream)
-            if each.attempt in series and series[each.attempt].complete()
+            if each.attempt in patches and patches[each.attempt].complete()
         ]
 
-    def lists_pending(self, stream: str) -> bool:
+    def metadata_pending(self, stream: str) -> bool:
         """Whether lists are being fetched that a local base could be compared with."""
-        wanted = self._swarm.fetch.routing.wanted_lists()
+        wanted = self._swarm.downloader.planner.wanted_metadata()
         return any(each.stream == stream and each.missing_meta() for each in wanted)
 
     def lag(self, stream: str, current: tuple[int, int] | None) -> Lag:
         """How far (epoch, version) `current`, None for nothing, is behind the newest announced version."""
-        if stream in self._swarm.fetch.routing.seeding:
+        if stream in self._swarm.downloader.planner.seeding:
             return Lag(0, 0.0)
         self.note_versions(stream)
-        newer = [seen_s for version, seen_s in self._heard[stream].items() if current is None or version > current]
+        newer = [
+            seen_s for version, seen_s in self._first_seen_s[stream].items() if current is None or version > current
+        ]
         return Lag(len(newer), time.monotonic() - min(newer) if newer else 0.0)
 
     def note_versions(self, stream: str) -> None:
         """Start the lag clock of each announced version that is new."""
-        known, now_s = self._heard.get(stream, {}), time.monotonic()
+        known, now_s = self._first_seen_s.get(stream, {}), time.monotonic()
         headers = self._swarm.gossip.headers(stream)
         versions = ((each.epoch, each.version) for each in headers if each.subject is Subject.MANIFEST)
-        self._heard[stream] = {version: known.get(version, now_s) for version in versions}
+        self._first_seen_s[stream] = {version: known.get(version, now_s) for version in versions}
 
     def planned(self, stream: str) -> frozenset[bytes]:
         """Attempts that the route to the head goes over."""
-        following = self._swarm.fetch.routing.following.get(stream)
-        return frozenset(leg.attempt for leg in (following.route or ())) if following else frozenset()
+        following = self._swarm.downloader.planner.following.get(stream)
+        return frozenset(step.attempt for step in (following.route or ())) if following else frozenset()
 
     def needed_by_joiners(self, stream: str) -> set[bytes]:
         """Return the publish ids of the chains that connected peers have begun and not yet committed.
@@ -88,7 +90,7 @@ class View:
         A newer snapshot makes such a chain redundant, but deleting it would throw those peers back to the start.
         """
         gossip, needed = self._swarm.gossip, set()
-        for node, begun in self._swarm.fetch.serving.bootstraps.items():
+        for node, begun in self._swarm.downloader.uploader.bootstraps.items():
             if stream not in begun or node not in gossip.nodes:
                 continue
             start = begun[stream].epoch, begun[stream].version
@@ -104,35 +106,35 @@ class View:
 
     def is_usable(self, stream: str, route: Iterable[Transition]) -> bool:
         """Whether no leg of a route was found bad."""
-        following = self._swarm.fetch.routing.following.get(stream)
-        return following is None or all(leg.attempt not in following.bad for leg in route)
+        following = self._swarm.downloader.planner.following.get(stream)
+        return following is None or all(step.attempt not in following.bad for step in route)
 
     def fetching(self, stream: str) -> tuple[int, int, int] | None:
         """(version, bytes here, bytes in all) of the route that is being fetched, None when nothing is."""
         if stream in self.joins:
             return self.joins[stream]
-        series = self._swarm.fetch.stock.series
-        legs = [series[attempt] for attempt in self.planned(stream) if attempt in series]
-        total = sum(part.size for leg in legs if leg.transition for part in leg.transition.parts)
-        missing = sum(leg.missing_bytes() for leg in legs)
+        patches = self._swarm.downloader.inventory.patches
+        chain = [patches[attempt] for attempt in self.planned(stream) if attempt in patches]
+        total = sum(part.size for step in chain if step.transition for part in step.transition.parts)
+        missing = sum(step.missing_bytes() for step in chain)
         if not missing:
             return None
-        return max(leg.version[1] for leg in legs), max(total - missing, 0), total
+        return max(step.version[1] for step in chain), max(total - missing, 0), total
 
     def coming(self, stream: str, current: bytes) -> PatchState | None:
         """The next version's series, once its layout is here: what the route to the head is, or what a head is making.
 
         It starts from the version `current`, or from nothing when that is empty.
         """
-        if stream in self._swarm.fetch.routing.seeding:
+        if stream in self._swarm.downloader.planner.seeding:
             return None
-        table = self._swarm.fetch.stock.series
-        following = self._swarm.fetch.routing.following.get(stream)
+        table = self._swarm.downloader.inventory.patches
+        following = self._swarm.downloader.planner.following.get(stream)
         if following is not None and following.partial:
             return None
         if following is not None and following.route:
-            leg = following.route[0]
-            found = [table[leg.attempt]] if leg.attempt in table and leg.source == current else []
+            step = following.route[0]
+            found = [table[step.attempt]] if step.attempt in table and step.source == current else []
         else:
             found = [
                 each
@@ -142,20 +144,20 @@ class View:
         ready = [each for each in found if not each.lacks_layout() and not self._is_ours(each)]
         return max(ready, key=lambda each: each.version, default=None)
 
-    def _is_ours(self, series: PatchState) -> bool:
-        of = series.transition or series.opening
+    def _is_ours(self, patch: PatchState) -> bool:
+        of = patch.transition or patch.opening
         return of is not None and any(part.node == self._swarm.node for part in of.parts)
 
-    def way_in_bytes(self, stream: str) -> int | None:
+    def chain_bytes_left(self, stream: str) -> int | None:
         """Bytes still to fetch of the route to the head, None when there is none that peers offer."""
-        return self._swarm.fetch.routing.way_in_bytes(stream)
+        return self._swarm.downloader.planner.way_in_bytes(stream)
 
     def has_chunks(self, transition: Transition) -> bool:
         """Whether any chunk of a transition is here."""
-        series = self._swarm.fetch.stock.series.get(transition.attempt)
-        if series is not None and len(transition.parts) > 1 and self._is_ours(series) and not series.missing_meta():
+        patch = self._swarm.downloader.inventory.patches.get(transition.attempt)
+        if patch is not None and len(transition.parts) > 1 and self._is_ours(patch) and not patch.missing_meta():
             return True  # this node's own part may be empty
-        return series is not None and bool(series.have.data)
+        return patch is not None and bool(patch.have.data)
 
     def sites(self) -> int:
         """Return the number of sites with an online node, at least one."""
@@ -163,7 +165,7 @@ class View:
 
     def problems(self) -> Iterator[str]:
         """Describe each download that cannot finish because its origin went offline with chunks nobody else has."""
-        planner = self._swarm.fetch.routing
+        planner = self._swarm.downloader.planner
         for stream in planner.following:
             patch, count = planner.unavailable(stream) or (None, 0)
             if patch is None or patch.transition is None:

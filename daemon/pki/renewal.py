@@ -85,7 +85,7 @@ class CertificateRenewal:
         """Look after all of this until cancelled."""
         while True:
             now = dt.datetime.now(dt.UTC)
-            self._swarm.tell_time(int(time.time()), time.monotonic())
+            self._swarm.set_unix_time(int(time.time()), time.monotonic())
             if time.monotonic() - self.said_s > REFRESH_S:
                 self._say_record()
             if not 0 <= self._life(now) < RENEW_AT:
@@ -148,7 +148,7 @@ class CertificateRenewal:
         else:
             _log.warning("peers hold a newer record for this node ID: was its home restored, or copied?")
         self._rivals.add(incarnation)
-        self._record.outdo(serial)
+        self._record.supersede(serial)
         self._say_record()
 
     # -- ours -----------------------------------------------------------------------------------------------
@@ -210,7 +210,7 @@ class CertificateRenewal:
 
     def asked(self, number: int) -> None:
         """Issue a new certificate to the member on this link, if this node can."""
-        link, now_s = self._swarm.links.get(number), time.monotonic()
+        link, now_s = self._swarm.peers.get(number), time.monotonic()
         if link is None or link.record is None or self._own.issuing is None:
             return
         self._issued = {node: at for node, at in self._issued.items() if now_s - at < ISSUE_EVERY_S}

@@ -80,7 +80,7 @@ class Announcer:
 
         objects, result = await asyncio.to_thread(sign_and_persist)
         for kind, _, data in objects:
-            self._context.fleet.publish(kind, data)
+            self._context.driver.publish(kind, data)
         name, parts = short(patches[0].target), len(manifest.parts)
         _log.info("published", stream=manifest.stream, version=manifest.version, manifest=name, parts=parts)
         return result

@@ -25,7 +25,7 @@ Signed = tuple[ObjectKind, bytes, bytes]
 class PublishContext:
     """The swarm, storage and limits shared by everything that makes versions and patches."""
 
-    fleet: SwarmDriver
+    driver: SwarmDriver
     store: ChunkStore
     catalog: Catalog
     codec: CodecOptions
@@ -36,7 +36,7 @@ class PublishContext:
         """Make signed records durable, then gossip them."""
         self.catalog.put_objects(objects)
         for kind, _, data in objects:
-            self.fleet.publish(kind, data)
+            self.driver.publish(kind, data)
 
     def keep_blob(self, data: bytes, *, sync: bool = True) -> BlobRef:
         """Encrypt a metadata blob under a fresh key and store its chunks; with `sync`, durably."""
@@ -48,7 +48,7 @@ class PublishContext:
     def mark(self, stream: str) -> Mark | None:
         """Return the latest version that this node committed, with or without a slot."""
         signing, committed = (self._stored_mark(f"{stage}/{stream}") for stage in ("signing", "signed"))
-        if signing is not None and signing.manifest in self.fleet.swarm.gossip.manifests:
+        if signing is not None and signing.manifest in self.driver.swarm.gossip.manifests:
             committed = signing
         return max(filter(None, (self.catalog.mark(stream), committed)), default=None)
 

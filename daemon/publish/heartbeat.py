@@ -24,9 +24,9 @@ _log: Final = structlog.get_logger(__name__)
 class Heartbeat:
     """Signs a heartbeat for each stream that this node publishes. `run` is its task."""
 
-    def __init__(self, publisher: Publisher, fleet: SwarmDriver, key: Ed25519PrivateKey) -> None:
+    def __init__(self, publisher: Publisher, driver: SwarmDriver, key: Ed25519PrivateKey) -> None:
         self._publisher = publisher
-        self._fleet = fleet
+        self._driver = driver
         self._key = key
 
     async def run(self) -> None:
@@ -40,9 +40,9 @@ class Heartbeat:
 
     def say(self, unix_s: int) -> None:
         """Send one heartbeat per stream."""
-        if self._fleet.standing.is_copied:
+        if self._driver.renewal.is_copied:
             return
-        gossip = self._fleet.swarm.gossip
+        gossip = self._driver.swarm.gossip
         for stream, record in list(gossip.streams.items()):
             head = gossip.head_header(stream)
             if head is None or head.epoch != record.epoch or not self._publisher.owns(stream):
@@ -51,4 +51,4 @@ class Heartbeat:
             if made is not None and made < (head.epoch, head.version):
                 continue  # someone else signed it with this key
             beacon = Beacon(stream, head.epoch, head.version, head.digest, unix_s)
-            self._fleet.publish(ObjectKind.BEACON, sign(beacon, self._key))
+            self._driver.publish(ObjectKind.BEACON, sign(beacon, self._key))

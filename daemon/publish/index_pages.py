@@ -21,10 +21,10 @@ LAST_DELAY_S: Final = 0.2
 class IndexPages:
     """Sends a page when it is full, or shortly after its first entry. Unless `streamed`, pages wait for `flush`."""
 
-    def __init__(self, opening: Opening, key: Ed25519PrivateKey, fleet: SwarmDriver, *, streamed: bool) -> None:
+    def __init__(self, opening: Opening, key: Ed25519PrivateKey, driver: SwarmDriver, *, streamed: bool) -> None:
         self._opening = opening
         self._key = key
-        self._fleet = fleet
+        self._driver = driver
         self._waiting: dict[int, StoredChunk] = {}
         self._next = 0
         self._timer: asyncio.TimerHandle | None = None
@@ -62,6 +62,6 @@ class IndexPages:
         opening = self._opening
         entries = b"".join(INDEX_ENTRY.pack(made.name, made.size) for made in batch)
         page = IndexPage(opening.stream, opening.attempt, 0, batch[0].ordinal, entries)
-        self._fleet.add_page(sign(page, self._key))
+        self._driver.add_page(sign(page, self._key))
         for made in batch:
-            self._fleet.stored(made.name)
+            self._driver.stored(made.name)

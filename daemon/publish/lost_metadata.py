@@ -34,7 +34,7 @@ class LostMetadata:
 
     def is_missing(self, slot: Slot) -> bool:
         """Return whether patches to this version are known but none has its metadata here."""
-        view = self._context.fleet.view
+        view = self._context.driver.view
         missing = view.transition_to(slot.stream, slot.manifest) is None and bool(self._records(slot))
         self._since = {slot.manifest: self._since.get(slot.manifest, time.monotonic())} if missing else {}
         return missing
@@ -50,7 +50,7 @@ class LostMetadata:
         return await finish(asyncio.to_thread(self._recreate, slot, self._records(slot)[0]))
 
     def _records(self, slot: Slot) -> list[Transition]:
-        return [each for each in self._context.fleet.swarm.gossip.routes(slot.stream) if each.target == slot.manifest]
+        return [each for each in self._context.driver.swarm.gossip.routes(slot.stream) if each.target == slot.manifest]
 
     def _recreate(self, slot: Slot, record: Transition) -> Transition:
         with self._slots.hold(slot) as files:

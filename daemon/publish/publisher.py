@@ -55,12 +55,12 @@ class Publisher:
     def __init__(
         self,
         identity: Identity,
-        desk: PublishContext,
+        context: PublishContext,
         replica: Callable[[str], Replica],
         make_way: Callable[[str], Awaitable[bool]],
     ) -> None:
         self._identity = identity
-        self._desk = desk
+        self._context = context
         self._replica = replica
         self._make_way = make_way
         self._busy: set[str] = set()
@@ -101,7 +101,7 @@ class Publisher:
                     parent = self._parent(stream, replica)
                     draft = Draft(
                         stream,
-                        self._desk.fleet.swarm.gossip.streams[stream].epoch,
+                        self._context.driver.swarm.gossip.streams[stream].epoch,
                         number,
                         label,
                         secrets.token_bytes(16),
@@ -111,26 +111,28 @@ class Publisher:
                         self._checks_of(stream, parent),
                         streamed,
                     )
-                    making = VersionEncoder(self._desk, draft, replica, key, progress, partial(self._make_way, stream))
+                    making = VersionEncoder(
+                        self._context, draft, replica, key, progress, partial(self._make_way, stream)
+                    )
                     made = await making.run(register_only=register_only)
                     self._checks[stream] = made.slot.manifest, made.checks
             if register_only and not isinstance(directory, Source):
                 # Cumulative patches from the base are made later, from these files.
-                self._desk.catalog.put(base_setting(made.slot.manifest), os.fsencode(directory))
+                self._context.catalog.put(base_setting(made.slot.manifest), os.fsencode(directory))
             return made
 
     @asynccontextmanager
     async def reserve(self, stream: str, version: int | None = None) -> AsyncIterator[Reservation]:
         """Hold the sole right to publish the next version. Raises RefusedError, ConflictError, MessageError."""
         check_stream_name(stream)
-        await wait_for_peers(self._desk.fleet.swarm, self._identity.keys.parent)
-        if self._desk.fleet.standing.is_copied:
+        await wait_for_peers(self._context.driver.swarm, self._identity.keys.parent)
+        if self._context.driver.renewal.is_copied:
             raise RefusedError(
                 "another daemon runs with the keys of this node, from a copy of its home, so their versions could "
                 "conflict: stop one, delete its home, and restart the other"
             )
         key = self._publisher_key(stream)
-        if not self._desk.fleet.swarm.follows(stream):
+        if not self._context.driver.swarm.follows(stream):
             raise RefusedError(f"this node does not follow stream {stream}: add it to streams.follow in config.toml")
         if stream in self._busy:
             raise ConflictError(f"a publish to stream {stream} is in progress: wait for it to finish")
@@ -156,12 +158,12 @@ class Publisher:
     def owns(self, stream: str) -> bool:
         """Whether this node publishes the stream."""
         key = self._identity.publisher_key
-        record = self._desk.fleet.swarm.gossip.streams.get(stream)
+        record = self._context.driver.swarm.gossip.streams.get(stream)
         return key is not None and record is not None and record.publisher == key.public_key().public_bytes_raw()
 
     def is_head_of(self, stream: str) -> bool:
         """Return whether this node publishes the stream, or would create it."""
-        if stream in self._desk.fleet.swarm.gossip.streams:
+        if stream in self._context.driver.swarm.gossip.streams:
             return self.owns(stream)
         return self._identity.publisher_key is not None
 
@@ -170,10 +172,10 @@ class Publisher:
 
         The result is None during a publish, in an epoch without versions, and for another node's stream.
         """
-        record, mark = self._desk.fleet.swarm.gossip.streams.get(stream), self._desk.mark(stream)
+        record, mark = self._context.driver.swarm.gossip.streams.get(stream), self._context.mark(stream)
         if record is None or stream in self._busy or not self.owns(stream):
             return None
-        head = self._desk.fleet.swarm.gossip.head_header(stream)
+        head = self._context.driver.swarm.gossip.head_header(stream)
         if head is None or head.epoch != record.epoch:
             return None
         return (mark.epoch, mark.version) if mark is not None else (0, 0)
@@ -184,7 +186,11 @@ class Publisher:
 
     def holds_back(self, stream: str) -> bool:
         """Return whether background snapshots must wait: during a publish, or on a sharded or foreign stream."""
-        return stream in self._busy or not self.owns(stream) or stream in self._desk.fleet.swarm.fetch.routing.seeding
+        return (
+            stream in self._busy
+            or not self.owns(stream)
+            or stream in self._context.driver.swarm.downloader.planner.seeding
+        )
 
     def _publisher_key(self, stream: str) -> Ed25519PrivateKey:
         key = self._identity.publisher_key
@@ -193,8 +199,8 @@ class Publisher:
                 "this node has no publisher key: publish on the head, where 'patchswarm init' ran, or see "
                 "'patchswarm publisher adopt'"
             )
-        record = self._desk.fleet.swarm.gossip.streams.get(stream)
-        if record is None and len(self._desk.fleet.swarm.gossip.streams) >= MAX_STREAMS:
+        record = self._context.driver.swarm.gossip.streams.get(stream)
+        if record is None and len(self._context.driver.swarm.gossip.streams) >= MAX_STREAMS:
             raise RefusedError(
                 f"cannot create stream {stream}: the cluster has {MAX_STREAMS} streams, which is the limit; "
                 "remove a finished one with 'patchswarm stream delete'"
@@ -212,11 +218,11 @@ class Publisher:
         return key
 
     def _next_version(self, stream: str, asked: int | None) -> int:
-        head = self._desk.fleet.swarm.gossip.head(stream)
-        mark = self._desk.mark(stream)
-        record = self._desk.fleet.swarm.gossip.streams.get(stream)
+        head = self._context.driver.swarm.gossip.head(stream)
+        mark = self._context.mark(stream)
+        record = self._context.driver.swarm.gossip.streams.get(stream)
         reached = max((each.epoch for each in (mark, head) if each is not None), default=0)
-        if self._desk.fleet.swarm.gossip.is_deleted(stream) or (record is not None and 0 < reached < record.epoch):
+        if self._context.driver.swarm.gossip.is_deleted(stream) or (record is not None and 0 < reached < record.epoch):
             return self._first_of_epoch(stream, asked)
         if mark is not None and (head is None or (head.epoch, head.version) < (mark.epoch, mark.version)):
             raise RefusedError(
@@ -243,18 +249,18 @@ class Publisher:
         """Return a new epoch's first version, which continues the numbering unless a stolen key exhausted it."""
         if asked is not None:
             return asked
-        before = (self._desk.mark(stream), self._desk.fleet.swarm.gossip.head(stream))
+        before = (self._context.mark(stream), self._context.driver.swarm.gossip.head(stream))
         return max((each.version for each in before if each and each.version < _RUN_UP), default=_FIRST_VERSION - 1) + 1
 
     def _begin_stream(self, stream: str, key: Ed25519PrivateKey) -> int:
         """Have the CA bind a new stream's name to this node's key. Return the stream's epoch."""
-        if stream not in self._desk.fleet.swarm.gossip.streams:
+        if stream not in self._context.driver.swarm.gossip.streams:
             assert self._identity.ca_key is not None
             record = StreamRecord(
-                stream, self._desk.fleet.swarm.gossip.next_epoch(stream), key.public_key().public_bytes_raw()
+                stream, self._context.driver.swarm.gossip.next_epoch(stream), key.public_key().public_bytes_raw()
             )
-            self._desk.announce([signed(ObjectKind.STREAM, record, self._identity.ca_key)])
-        return self._desk.fleet.swarm.gossip.streams[stream].epoch
+            self._context.announce([signed(ObjectKind.STREAM, record, self._identity.ca_key)])
+        return self._context.driver.swarm.gossip.streams[stream].epoch
 
     def _checks_of(self, stream: str, parent: Slot | None) -> bytes:
         made, checks = self._checks.get(stream, (b"", b""))
@@ -262,13 +268,13 @@ class Publisher:
 
     def _parent(self, stream: str, replica: Replica) -> Slot | None:
         """Return the slot with the latest version. Without one, the next version is a snapshot."""
-        head = self._desk.fleet.swarm.gossip.head_digest(stream)
+        head = self._context.driver.swarm.gossip.head_digest(stream)
         slot = None if head is None else replica.slots.find(head)
-        record = self._desk.fleet.swarm.gossip.streams.get(stream)
+        record = self._context.driver.swarm.gossip.streams.get(stream)
         here = replica.current()
-        deleted = self._desk.fleet.swarm.gossip.deleted.get(stream, 0)
+        deleted = self._context.driver.swarm.gossip.deleted.get(stream, 0)
         if slot is None and here is not None and record is not None and deleted < here.epoch < record.epoch:
-            known = self._desk.fleet.swarm.gossip.head(stream)
+            known = self._context.driver.swarm.gossip.head(stream)
             if known is None or known.epoch < record.epoch:
                 slot = here  # a new epoch continues from the local version, whatever the old key signed later
         return None if slot is None or slot.withdrawn or slot.suspect else slot

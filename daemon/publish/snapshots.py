@@ -76,21 +76,21 @@ class Snapshots:
     def __init__(
         self,
         replica: Replica,
-        desk: PublishContext,
+        context: PublishContext,
         key: Ed25519PrivateKey,
         options: Stream,
         is_busy: Callable[[], bool],
         reserve: Callable[[int], Reservation],
     ) -> None:
         self._replica = replica
-        self._desk = desk
-        self._announcer = Announcer(desk, key)
+        self._context = context
+        self._announcer = Announcer(context, key)
         self._options = options
         self._is_busy = is_busy
         self._reserve = reserve
         self._frozen: Slot | None = None
         self._lost: set[bytes] = set()  # bases whose files are not where they were
-        self._metadata = LostMetadata(desk, replica.slots)
+        self._metadata = LostMetadata(context, replica.slots)
         self._working: _Work | None = None
         self._was_cancelled = False
         self._chain_lost_s: float | None = None
@@ -142,7 +142,7 @@ class Snapshots:
             if into := await self._metadata.recreate(current):
                 await self._make(Anchor(Route.FULL, b""), current, into)
             return False
-        routes = self._desk.fleet.swarm.gossip.routes(replica.stream)
+        routes = self._context.driver.swarm.gossip.routes(replica.stream)
         for base in due_renewals(current.order, routes):
             self._renew(base, current)
         self._freeze(current)
@@ -171,7 +171,7 @@ class Snapshots:
 
         That happens when the head loses its chunks, or a host takes over. No later version could be rolled back to.
         """
-        routing = self._desk.fleet.swarm.fetch.routing
+        routing = self._context.driver.swarm.downloader.planner
         if routing.obtainable_chain(current.stream, frozenset(registered_bases(routes)), current.manifest) is not None:
             self._chain_lost_s = None
             return False
@@ -184,7 +184,7 @@ class Snapshots:
         slots = self._replica.slots
         if self._frozen is not None or slots.count < 3 or not self._options.anchor_every:
             return
-        kept = self._desk.catalog.get(self._setting)
+        kept = self._context.catalog.get(self._setting)
         slot = slots.find(kept) if kept else None
         self._move_frozen(current if slot is None or slot.twin else slot)
 
@@ -197,7 +197,7 @@ class Snapshots:
         with contextlib.suppress(SlotGoneError):
             slots.pin(slot)
             before, self._frozen = self._frozen, slot
-            self._desk.catalog.put(self._setting, slot.manifest)
+            self._context.catalog.put(self._setting, slot.manifest)
             if before is not None:
                 slots.unpin(before)
             self._replica.slot_freed()
@@ -217,7 +217,7 @@ class Snapshots:
         _log.info("base renewed", stream=base.stream, base=short(base.target), version=current.version)
 
     async def _make(self, anchor: Anchor, target: Slot, into: Transition | None = None) -> None:
-        view, stream = self._desk.fleet.view, self._replica.stream
+        view, stream = self._context.driver.view, self._replica.stream
         into = into or view.transition_to(stream, target.manifest)
         source = view.transition_to(stream, anchor.source) if anchor.source else None
         if into is None or (anchor.source and source is None):
@@ -233,14 +233,14 @@ class Snapshots:
             anchor.source,
             attempt,
             target.layout.size,
-            (OpeningPart(self._desk.fleet.node, key, 0, layout),),
+            (OpeningPart(self._context.driver.node, key, 0, layout),),
             (),
         )
         slots = self._replica.slots
         slots.pin(target)
         work = self._working = _Work(anchor, self._most_bytes(anchor, target))
         try:
-            digests = await asyncio.to_thread(read_digests, self._desk.store, into)
+            digests = await asyncio.to_thread(read_digests, self._context.store, into)
             with contextlib.ExitStack() as stack:
                 parent = None
                 if source is not None:
@@ -274,22 +274,22 @@ class Snapshots:
 
     def _most_bytes(self, anchor: Anchor, target: Slot) -> int:
         """What an anchor may come to: a skip no more than the steps that it takes the place of, if they are known."""
-        routes = self._desk.fleet.swarm.gossip.routes(self._replica.stream)
+        routes = self._context.driver.swarm.gossip.routes(self._replica.stream)
         steps = [each for each in routes if each.kind is Route.STEP]
         way = plan_route(frozenset((anchor.source,)), target.manifest, steps, size_of) if anchor.source else None
         return target.layout.size if way is None else sum(map(size_of, way))
 
     def _parent(self, stack: contextlib.ExitStack, anchor: Anchor, source: Transition) -> Parent | None:
         """The bytes that the anchor starts from, held as long as the stack; None when they are not here."""
-        digests = read_digests(self._desk.store, source)
+        digests = read_digests(self._context.store, source)
         slot = self._replica.slots.find(anchor.source)
         if slot is not None:
             return Parent(stack.enter_context(self._replica.slots.hold(slot)), digests)
-        kept = self._desk.catalog.get(base_setting(anchor.source))
+        kept = self._context.catalog.get(base_setting(anchor.source))
         if kept is None:
             self._miss(anchor, "its directory is not recorded")
             return None
-        layout = read_layout(self._desk.store, source)
+        layout = read_layout(self._context.store, source)
         try:
             base = BaseSource(Path(os.fsdecode(kept)), layout, anchor.source, Files())
         except BaseDiffersError as error:
@@ -306,7 +306,7 @@ class Snapshots:
     async def _encode(
         self, files: HeldSlot, parent: Parent | None, opening: Opening, room: Reservation, work: _Work
     ) -> DiffResult:
-        desk = self._desk
+        context = self._context
         made: list[bytes] = []
 
         def keep(chunk: StoredChunk) -> None:
@@ -315,20 +315,20 @@ class Snapshots:
 
         share = min(max(work.most_bytes, 1) / max(files.layout.size, 1), 1.0)
         job_bytes, chunk_bytes = plan_sizes(
-            files.layout.size, share, 64 * desk.fleet.view.sites(), incremental=parent is not None
+            files.layout.size, share, 64 * context.driver.view.sites(), incremental=parent is not None
         )
         diff = PatchEncoder(
             files,
             parent,
             None,
-            desk.store,
+            context.store,
             ChunkSealer(opening, 0).seal,
             made=keep,
             advanced=lambda _: None,
-            codec=desk.codec,
+            codec=context.codec,
             job_bytes=job_bytes,
             chunk_bytes=chunk_bytes,
-            threads=max(1, desk.threads // 2),
+            threads=max(1, context.threads // 2),
             nice=self._replica.slots.count > 2 if parent is None else not self._was_cancelled,
         )
         diff.stop = work.stop
@@ -340,18 +340,18 @@ class Snapshots:
 
     def _discard(self, names: list[bytes]) -> None:
         for name in names:
-            self._desk.store.remove(name)
+            self._context.store.remove(name)
 
     def _describe(
         self, anchor: Anchor, target: Slot, into: Transition, opening: Opening, found: DiffResult
     ) -> Transition:
-        desk = self._desk
-        desk.store.sync(made.name for made in found.chunks)
-        index = desk.keep_blob(b"".join(INDEX_ENTRY.pack(made.name, made.size) for made in found.chunks))
+        context = self._context
+        context.store.sync(made.name for made in found.chunks)
+        index = context.keep_blob(b"".join(INDEX_ENTRY.pack(made.name, made.size) for made in found.chunks))
         size = sum(made.size for made in found.chunks)
         lists = into.parts[0]
         part = TransitionPart(
-            desk.fleet.node, opening.parts[0].key, 0, len(found.chunks), size, lists.layout, lists.digests, index
+            context.driver.node, opening.parts[0].key, 0, len(found.chunks), size, lists.layout, lists.digests, index
         )
         return Transition(
             target.stream,

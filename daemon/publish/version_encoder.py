@@ -19,7 +19,7 @@ import structlog
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from ...protocol.ids import digest, short
-from ...protocol.scheduler.relay_assignment import build_roster, chunks_for, newcomers
+from ...protocol.scheduler.relay_assignment import assign_relays, chunks_for, newcomers
 from ...protocol.wire.encryption import INDEX_ENTRY, ChunkSealer
 from ...protocol.wire.manifest import (
     BlobRef,
@@ -107,25 +107,25 @@ class VersionEncoder:
 
     def __init__(
         self,
-        desk: PublishContext,
+        context: PublishContext,
         draft: Draft,
         replica: Replica,
         key: Ed25519PrivateKey,
         progress: Callable[[int, int], None],
         make_way: Callable[[], Awaitable[bool]],
     ) -> None:
-        self._desk = desk
+        self._context = context
         self._draft = draft
         self._replica = replica
         self._key = key
-        self._announcer = Announcer(desk, key)
+        self._announcer = Announcer(context, key)
         self._progress = progress
         self._make_way = make_way
         self._size = draft.source.layout.size
         self._done_bytes = 0
         self._layout: BlobRef | None = None
         self._seconds: dict[str, float] = {}
-        gossip, view = desk.fleet.swarm.gossip, desk.fleet.view
+        gossip, view = context.driver.swarm.gossip, context.driver.view
         # Asked here, on the event loop: what the fleet knows must not be read from a thread.
         self._head = gossip.head_digest(draft.stream) or b""
         self._known = None if draft.parent is None else view.transition_to(draft.stream, draft.parent.manifest)
@@ -165,24 +165,24 @@ class VersionEncoder:
         source.layout = with_match_keys(source.layout, parent.layout if parent else None, old_peers=self._old_peers)
         if self._known is not None:
             ref = self._known.parts[0].layout
-            if ref.root == source.layout.root() and all(self._desk.store.check(name) for name, _ in ref.chunks):
+            if ref.root == source.layout.root() and all(self._context.store.check(name) for name, _ in ref.chunks):
                 return ref
         return self._keep_list(source.layout.encode())
 
     def _keep_list(self, data: bytes) -> BlobRef:
-        ref = self._desk.keep_blob(data)
+        ref = self._context.keep_blob(data)
         self._lists += [name for name, _ in ref.chunks]
         return ref
 
     async def _give_up(self) -> None:
         """Leave nothing of the attempt in the store. Peers drop what they have of it with the next opening."""
-        self._desk.fleet.give_up(self._draft.attempt)
+        self._context.driver.give_up(self._draft.attempt)
         await finish(asyncio.to_thread(self._discard))
 
     def _discard(self) -> None:
         for name in [*self._lists, *(self._diff.names if self._diff else ())]:
             try:
-                self._desk.store.remove(name)
+                self._context.store.remove(name)
             except OSError as error:
                 _log.warning("cannot remove a chunk of an aborted publish", chunk=short(name), reason=str(error))
 
@@ -193,7 +193,7 @@ class VersionEncoder:
         draft = self._draft
         building = self._replica.slots.begin(draft.source.layout, draft.source)
         try:
-            found = DiffResult(bytearray(building.digests(self._desk.threads)))
+            found = DiffResult(bytearray(building.digests(self._context.threads)))
             draft.source.check_unchanged()
         except BaseException:
             building.abort()
@@ -208,7 +208,7 @@ class VersionEncoder:
             opening = self._opening()
             if self._draft.streamed:
                 self._announce(opening)
-            pages = IndexPages(opening, self._key, self._desk.fleet, streamed=self._draft.streamed)
+            pages = IndexPages(opening, self._key, self._context.driver, streamed=self._draft.streamed)
             loop = asyncio.get_running_loop()
             sealer = ChunkSealer(opening, 0)
             with contextlib.ExitStack() as stack:
@@ -222,14 +222,14 @@ class VersionEncoder:
                     draft.source,
                     parent,
                     building,
-                    self._desk.store,
+                    self._context.store,
                     sealer.seal,
                     made=lambda made: hand_over(loop, pages.add, made),
                     advanced=lambda size: hand_over(loop, self._advance, size),
-                    codec=self._desk.codec,
+                    codec=self._context.codec,
                     job_bytes=job_bytes,
                     chunk_bytes=chunk_bytes,
-                    threads=max(1, min(self._desk.threads, self._desk.memory_limit // batch_bytes(self._size))),
+                    threads=max(1, min(self._context.threads, self._context.memory_limit // batch_bytes(self._size))),
                 )
                 try:
                     found = await finish(asyncio.to_thread(diff.run), diff.stop.set)
@@ -273,8 +273,8 @@ class VersionEncoder:
                 raise
 
     def _opening(self) -> Opening:
-        draft, node = self._draft, self._desk.fleet.node
-        nodes = self._desk.fleet.swarm.presence.assignable(draft.stream)
+        draft, node = self._draft, self._context.driver.node
+        nodes = self._context.driver.swarm.presence.assignable(draft.stream)
         assert self._layout is not None
         return Opening(
             draft.stream,
@@ -284,7 +284,7 @@ class VersionEncoder:
             draft.attempt,
             self._size,
             (OpeningPart(node, draft.key, 0, self._layout),),
-            build_roster(
+            assign_relays(
                 nodes,
                 node,
                 int(self._patch_share() * self._size / MIN_CHUNK_BYTES),
@@ -299,7 +299,7 @@ class VersionEncoder:
 
     def _prepare_parent(self, slot: Slot) -> Parent:
         """Collect what verifies the parent, before an update in place can move or overwrite any of it."""
-        layout, threads = self._draft.source.layout, self._desk.threads
+        layout, threads = self._draft.source.layout, self._context.threads
         with self._replica.slots.hold(slot) as files:
             checks = self._draft.parent_checks
             parent = Parent(files, b"" if checks else self._parent_digests(files), checks)
@@ -311,8 +311,8 @@ class VersionEncoder:
         """Read the parent's digest table, or recompute it if the chunk store lost it."""
         if self._known is not None:
             with contextlib.suppress(ChunkMissingError, ChunkCorruptError):
-                return read_digests(self._desk.store, self._known)
-        digests = block_digests(files, self._desk.threads)
+                return read_digests(self._context.store, self._known)
+        digests = block_digests(files, self._context.threads)
         if not self._digest_roots or digest(digests) in self._digest_roots:
             return digests
         return bytes(len(digests))  # some block is damaged, and there is no telling which: none will match
@@ -342,7 +342,7 @@ class VersionEncoder:
         draft = self._draft
 
         def persist(objects: list[Signed]) -> Slot:
-            self._desk.catalog.put_objects(objects)
+            self._context.catalog.put_objects(objects)
             return building.commit(draft.epoch, draft.version, transition.target, draft.label, proven=True)
 
         try:
@@ -353,19 +353,19 @@ class VersionEncoder:
             await self._give_up()
             raise
         self._replica.committed(slot)
-        self._replica.make_twin_of((transition,))
+        self._replica.update_standby((transition,))
         self._seconds["commit"] = time.perf_counter() - began
         return slot, transition
 
     def _describe(self, found: DiffResult, *, register_only: bool) -> tuple[Manifest, Transition]:
         """Make the chunks and metadata blobs durable, and return the version's manifest and patch record."""
-        draft, desk = self._draft, self._desk
+        draft, context = self._draft, self._context
         assert self._layout is not None
-        desk.store.sync(made.name for made in found.chunks)
+        context.store.sync(made.name for made in found.chunks)
         digests = self._keep_list(bytes(found.digests))
         index = self._keep_list(b"".join(INDEX_ENTRY.pack(made.name, made.size) for made in found.chunks))
         part = TransitionPart(
-            desk.fleet.node,
+            context.driver.node,
             draft.key,
             0,
             len(found.chunks),

@@ -79,7 +79,7 @@ class BlockReader:
             slot = _find(replica, manifest)
             if slot is None:
                 continue
-            digests = await replica.lists.digests_of(manifest)
+            digests = await replica.metadata.digests_of(manifest)
             if digests is not None and manifest not in self._reading:
                 now_s = time.monotonic()
                 self._reading[manifest] = _Reading(replica, digests, first_blocks(slot.layout), now_s, now_s)

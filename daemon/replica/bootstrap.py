@@ -27,10 +27,10 @@ from .replica import Replica
 _log: Final = structlog.get_logger(__name__)
 
 LOOK_S: Final = 0.5
-PATIENCE_LOOKS: Final = 5
+PATIENCE_POLLS: Final = 5
 """Consecutive polls without a usable chain before a join starts: gossip and offers arrive in pieces."""
 
-STRANDED_LOOKS: Final = 60
+STRANDED_POLLS: Final = 60
 """The same for a host that serves an older version, for which a chain is far cheaper."""
 
 RETRY_S: Final = 15.0
@@ -49,9 +49,9 @@ MAX_SETBACKS: Final = 3
 class Bootstrap:
     """Fetches one stream's checkpoint by blocks when necessary. `run` is its task."""
 
-    def __init__(self, replica: Replica, fleet: SwarmDriver) -> None:
+    def __init__(self, replica: Replica, driver: SwarmDriver) -> None:
         self._replica = replica
-        self._fleet = fleet
+        self._driver = driver
         self._stream = replica.stream
         self._copy = PartialCopy(replica.slots.directory / DIRECTORY_NAME, replica.threads)
 
@@ -65,7 +65,7 @@ class Bootstrap:
                 _log.warning("could not join by blocks", stream=self._stream, reason=str(error))
                 self._replica.report(f"could not copy the checkpoint from peers, will resume: {error}")
                 if isinstance(error, ChunkMissingError | ChunkCorruptError):
-                    self._fleet.rescan(self._stream)
+                    self._driver.rescan(self._stream)
                 await asyncio.sleep(RETRY_S)
 
     # -- deciding -------------------------------------------------------------------------------------------
@@ -79,14 +79,14 @@ class Bootstrap:
                 return
             if (
                 is_begun
-                and self._fleet.view.way_in_bytes(self._stream) is not None
-                and self._fleet.swarm.gossip.head(self._stream)
+                and self._driver.view.chain_bytes_left(self._stream) is not None
+                and self._driver.swarm.gossip.head(self._stream)
             ):
                 await finish(asyncio.to_thread(self._copy.remove))  # only a chain is on offer, and it needs the space
                 is_begun = False
             polls = polls + 1 if served == self._served() and self._is_stuck() else 0
             served = self._served()
-            if polls >= (STRANDED_LOOKS if self._replica.slots.slots() else PATIENCE_LOOKS):
+            if polls >= (STRANDED_POLLS if self._replica.slots.slots() else PATIENCE_POLLS):
                 return
 
     def _served(self) -> tuple[int, int]:
@@ -94,9 +94,9 @@ class Bootstrap:
 
     def _can_join(self) -> bool:
         """Return whether a connected peer advertises a newer version than this host has, and nothing is being built."""
-        if self._stream in self._fleet.swarm.fetch.routing.seeding or self._replica.slots.is_updating_in_place:
+        if self._stream in self._driver.swarm.downloader.planner.seeding or self._replica.slots.is_updating_in_place:
             return False
-        offered = self._fleet.view.manifest(self._newest_offered())
+        offered = self._driver.view.manifest(self._newest_offered())
         return (
             offered is not None
             and (offered.epoch, offered.version) > self._served()
@@ -104,7 +104,7 @@ class Bootstrap:
         )
 
     def _is_stuck(self) -> bool:
-        latest, cost = self._fleet.swarm.gossip.head(self._stream), self._fleet.view.way_in_bytes(self._stream)
+        latest, cost = self._driver.swarm.gossip.head(self._stream), self._driver.view.chain_bytes_left(self._stream)
         if latest is None:
             return False
         if self._replica.slots.slots():
@@ -114,13 +114,13 @@ class Bootstrap:
     # -- copying --------------------------------------------------------------------------------------------
 
     async def _join(self) -> None:
-        fleet, replica, copy = self._fleet, self._replica, self._copy
+        driver, replica, copy = self._driver, self._replica, self._copy
         saved = await asyncio.to_thread(copy.saved_manifest)
         try:
             await self._open(saved if self._has_metadata(saved) else self._newest_offered())
             _log.info("fetching blocks", stream=self._stream, version=self._manifest().version, resumed=copy.present)
             await self._download()
-            async with replica.quietly():
+            async with replica.exclusive():
                 manifest = self._manifest()
                 if (manifest.epoch, manifest.version) > self._served():
                     replica.rebuilt(copy.manifest)
@@ -137,25 +137,25 @@ class Bootstrap:
             await finish(asyncio.to_thread(copy.remove))
         finally:
             copy.close()
-            fleet.view.joins.pop(self._stream, None)
-            fleet.follow_partial(self._stream, b"")
+            driver.view.joins.pop(self._stream, None)
+            driver.follow_partial(self._stream, b"")
 
     async def _open(self, name: bytes) -> None:
         """Start from version `name`, with whatever blocks of it are on disk."""
-        self._fleet.follow_partial(self._stream, name)
+        self._driver.follow_partial(self._stream, name)
         deadline_s = time.monotonic() + RETRY_S
-        while (patch := self._fleet.view.transition_to(self._stream, name)) is None:
-            if any(link.flights for link in self._fleet.swarm.connected()):
+        while (patch := self._driver.view.transition_to(self._stream, name)) is None:
+            if any(peer.requests for peer in self._driver.swarm.connected()):
                 deadline_s += REFUSED_S * 0.9  # a large digest table on a slow link gets up to ten times as long
             if time.monotonic() > deadline_s:
                 raise StorageError(f"timed out fetching metadata for version {self._manifest(name).version}")
             await asyncio.sleep(REFUSED_S)
-        async with self._replica.quietly():
+        async with self._replica.exclusive():
             await finish(asyncio.to_thread(self._allocate, patch))
 
     async def _download(self) -> None:
         """Alternate between fetching blocks and applying new patches until the copy is complete and verified."""
-        copy, fleet = self._copy, self._fleet
+        copy, driver = self._copy, self._driver
         progress_s, before, setbacks = time.monotonic(), copy.present, 0
         while True:
             self._show_progress()
@@ -163,18 +163,18 @@ class Bootstrap:
             if not missing:
                 if await finish(asyncio.to_thread(copy.verify)):
                     return
-            elif (pin or not self._next_patch()) and await fleet.contacts.blocks.download(
+            elif (pin or not self._next_patch()) and await driver.peers.blocks.download(
                 copy.manifest, missing, copy.digests, self._write, pin=pin
             ):
                 progress_s = time.monotonic()
             elif patch := self._next_patch():
                 has_gained = copy.present > before
                 await finish(asyncio.to_thread(self._advance, patch))
-                fleet.follow_partial(self._stream, copy.manifest)
+                driver.follow_partial(self._stream, copy.manifest)
                 if has_gained:
                     setbacks = setbacks + 1 if copy.present <= before else 0
                 before, progress_s = copy.present, time.monotonic()
-            elif time.monotonic() - progress_s < RETRY_S or fleet.view.way_in_bytes(self._stream):
+            elif time.monotonic() - progress_s < RETRY_S or driver.view.chain_bytes_left(self._stream):
                 await asyncio.sleep(REFUSED_S)
             elif self._newest_offered() != copy.manifest and self._can_join():  # no patch leads on from this version
                 await self._open(self._newest_offered())
@@ -187,7 +187,7 @@ class Bootstrap:
         self._show_progress()
 
     def _show_progress(self) -> None:
-        self._fleet.view.joins[self._stream] = (
+        self._driver.view.joins[self._stream] = (
             self._manifest().version,
             self._copy.present_bytes,
             self._copy.layout.size,
@@ -195,24 +195,24 @@ class Bootstrap:
 
     def _newest_offered(self) -> bytes:
         """Return the newest version that a connected peer advertises. The latest one may have died with its origin."""
-        manifests = self._fleet.swarm.gossip.manifests
+        manifests = self._driver.swarm.gossip.manifests
         names = {
-            head.manifest for link in self._fleet.swarm.connected() if link.record for head in link.record.all_heads
+            head.manifest for peer in self._driver.swarm.connected() if peer.record for head in peer.record.all_heads
         }
         known = [name for name in names if name in manifests and manifests[name].stream == self._stream]
         return max(known, key=lambda name: (manifests[name].epoch, manifests[name].version), default=b"")
 
     def _has_metadata(self, name: bytes) -> bool:
         return (
-            self._fleet.view.manifest(name) is not None
-            and self._fleet.view.transition_to(self._stream, name) is not None
+            self._driver.view.manifest(name) is not None
+            and self._driver.view.transition_to(self._stream, name) is not None
         )
 
     def _next_patch(self) -> Transition | None:
-        return self._fleet.swarm.fetch.routing.next_for_partial(self._stream)
+        return self._driver.swarm.downloader.planner.next_for_partial(self._stream)
 
     def _manifest(self, name: bytes | None = None) -> Manifest:
-        manifest = self._fleet.view.manifest(self._copy.manifest if name is None else name)
+        manifest = self._driver.view.manifest(self._copy.manifest if name is None else name)
         if manifest is None:
             raise StorageError("the version being copied is no longer announced")
         return manifest

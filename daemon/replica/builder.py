@@ -44,7 +44,7 @@ AT_A_TIME: Final = 4
 work."""
 
 
-APPLIED_LEGS: Final = 4
+MAX_STANDBY_PATCHES: Final = 4
 """A twin is copied when the route is longer: each transition looks at the whole model, as copying it does, once."""
 
 PROOF_BYTES: Final = 32 << 20
@@ -54,9 +54,9 @@ _log: Final = structlog.get_logger(__name__)
 
 
 @dataclass(slots=True)
-class _Begun:
+class _Started:
     attempt: bytes
-    building: SlotWriter
+    writer: SlotWriter
     firsts: list[int]
     """Where each part's chunks begin, rising."""
     sealers: list[ChunkSealer]
@@ -71,7 +71,7 @@ class EarlyBuild:
         self._slots = slots
         self._store = store
         self._threads = threads
-        self._begun: _Begun | None = None
+        self._started: _Started | None = None
         self._refused: bytes = b""
         self.hash_for: Callable[[Opening | Transition], BlockHash] = lambda _of: block_digest
         """Chooses the hash that will verify a patch's result."""
@@ -79,16 +79,16 @@ class EarlyBuild:
     @property
     def attempt(self) -> bytes:
         """The attempt that is being applied, empty when none is. May be read while a call is under way."""
-        begun = self._begun
-        return begun.attempt if begun is not None else b""
+        started = self._started
+        return started.attempt if started is not None else b""
 
     def lacks(self, attempt: bytes, here: int) -> int:
         """Of the chunks that are here, a bitmap, those still to be applied; none for an attempt that did not fit."""
         if attempt == self._refused:
             return 0
-        return here & ~self._begun.applied if self._begun is not None and self._begun.attempt == attempt else here
+        return here & ~self._started.applied if self._started is not None and self._started.attempt == attempt else here
 
-    def go_on(self, of: Opening | Transition, source: Slot | None, new: Iterable[tuple[int, bytes]]) -> None:
+    def apply(self, of: Opening | Transition, source: Slot | None, new: Iterable[tuple[int, bytes]]) -> None:
         """Apply chunks, ordinal and name, of a version that starts from `source`; begins it if need be.
 
         Raises SlotsBusyError where it cannot be begun now, what else `StreamSlots.begin` and `SlotWriter.apply` raise,
@@ -96,47 +96,47 @@ class EarlyBuild:
         complete.
         """
         if self.attempt != of.attempt:
-            self.give_up()
+            self.roll_back()
         try:
-            self._begun = self._begun or self._begin(of, source)
-            self._apply(self._begun, list(new))
+            self._started = self._started or self._begin(of, source)
+            self._apply(self._started, list(new))
         except SlotsBusyError:
             raise
         except BaseException:
             self._refused = of.attempt
-            self.give_up()
+            self.roll_back()
             raise
 
-    def take(self, leg: Transition) -> tuple[SlotWriter, int] | None:
+    def take(self, patch: Transition) -> tuple[SlotWriter, int] | None:
         """Hand over what was begun of `leg`, and the bitmap of what is applied of it; gives up anything else."""
-        begun = self._begun
-        if begun is None or begun.attempt != leg.attempt:
-            self.give_up()
+        started = self._started
+        if started is None or started.attempt != patch.attempt:
+            self.roll_back()
             return None
-        self._begun = None
-        return begun.building, begun.applied
+        self._started = None
+        return started.writer, started.applied
 
-    def give_up(self) -> None:
+    def roll_back(self) -> None:
         """Undo what was begun, if anything."""
-        begun, self._begun = self._begun, None
-        if begun is not None:
-            _log.info("rolling back a partly applied patch", attempt=short(begun.attempt))
-            begun.building.abort()
+        started, self._started = self._started, None
+        if started is not None:
+            _log.info("rolling back a partly applied patch", attempt=short(started.attempt))
+            started.writer.abort()
 
-    def _begin(self, of: Opening | Transition, source: Slot | None) -> _Begun:
-        building = self._slots.begin(read_layout(self._store, of), source)
-        building.hash_with(self.hash_for(of))
+    def _begin(self, of: Opening | Transition, source: Slot | None) -> _Started:
+        writer = self._slots.begin(read_layout(self._store, of), source)
+        writer.hash_with(self.hash_for(of))
         firsts = [part.first for part in of.parts]
-        return _Begun(of.attempt, building, firsts, [ChunkSealer(of, part) for part in range(len(of.parts))])
+        return _Started(of.attempt, writer, firsts, [ChunkSealer(of, part) for part in range(len(of.parts))])
 
-    def _apply(self, begun: _Begun, new: list[tuple[int, bytes]]) -> None:
+    def _apply(self, started: _Started, new: list[tuple[int, bytes]]) -> None:
         def one(place: tuple[int, bytes]) -> None:
             ordinal, name = place
-            part = bisect_right(begun.firsts, ordinal) - 1
-            begun.building.apply(begun.sealers[part].open(ordinal, self._store.get(name)), hashing=True)
+            part = bisect_right(started.firsts, ordinal) - 1
+            started.writer.apply(started.sealers[part].open(ordinal, self._store.get(name)), hashing=True)
 
         for_each(one, new, 1 if len(new) <= AT_A_TIME else self._threads)
-        begun.applied |= bits_of(ordinal for ordinal, _ in new)
+        started.applied |= bits_of(ordinal for ordinal, _ in new)
 
 
 class VersionBuilder:
@@ -151,8 +151,8 @@ class VersionBuilder:
         self._store = store
         self._threads = threads
         self._verify_first = verify_first
-        self.ahead = EarlyBuild(slots, store, threads)
-        self.ahead.hash_for = self._hash_for
+        self.early = EarlyBuild(slots, store, threads)
+        self.early.hash_for = self._hash_for
         self._signs_checksums = True  # as the publisher did last time: an announcement does not tell
         self.applying: Transition | None = None
         """The leg that was applied last: the one whose bytes did not fit, after a BaseMismatchError."""
@@ -170,38 +170,38 @@ class VersionBuilder:
         Raises BaseMismatchError or ProofFailedError when the bytes contradict the trainer's, SlotsBusyError,
         ChunkMissingError, ChunkCorruptError, StorageError; nothing is committed then.
         """
-        begun = self.ahead.take(route[0])
-        if begun is None:
-            begun = self._slots.begin(read_layout(self._store, route[0]), self._source(route[0].source, base)), 0
-        building = self._apply(route, *begun)
+        started = self.early.take(route[0])
+        if started is None:
+            started = self._slots.begin(read_layout(self._store, route[0]), self._source(route[0].source, base)), 0
+        writer = self._apply(route, *started)
         try:
             rebuilt()
-            self._prove(building, route[-1])
-            return building.commit(manifest.epoch, manifest.version, route[-1].target, manifest.label, proven=True)
+            self._verify(writer, route[-1])
+            return writer.commit(manifest.epoch, manifest.version, route[-1].target, manifest.label, proven=True)
         except BaseException:
-            building.abort()
+            writer.abort()
             raise
 
     def copy(self, base: BaseSource, manifest: Manifest) -> Slot:
         """Commit a copy of the local base, which is the version of `manifest`."""
-        self.ahead.give_up()
-        building = self._slots.begin(base.layout, base)
+        self.early.roll_back()
+        writer = self._slots.begin(base.layout, base)
         try:
-            return building.commit(manifest.epoch, manifest.version, base.manifest, manifest.label, proven=False)
+            return writer.commit(manifest.epoch, manifest.version, base.manifest, manifest.label, proven=False)
         except BaseException:
-            building.abort()
+            writer.abort()
             raise
 
-    def twin(self, route: Sequence[Transition], current: Slot) -> None:
+    def update_standby(self, route: Sequence[Transition], current: Slot) -> None:
         """Update the standby slot to the committed version: from the change log, by decoding, or by copying."""
-        self.ahead.give_up()
-        building = self._advanced(route)
-        if building is None:
-            building = self._slots.begin(current.layout, current)
+        self.early.roll_back()
+        writer = self._advanced(route)
+        if writer is None:
+            writer = self._slots.begin(current.layout, current)
         try:
-            building.commit_twin(current.epoch, current.version, current.manifest, current.label, proven=False)
+            writer.commit_twin(current.epoch, current.version, current.manifest, current.label, proven=False)
         except BaseException:
-            building.abort()
+            writer.abort()
             raise
 
     def _source(self, manifest: bytes, base: BaseSource | None) -> Slot | ByteSource | None:
@@ -215,52 +215,52 @@ class VersionBuilder:
         raise StorageError(f"version {short(manifest)}, the base of the patch chain, is no longer on this host")
 
     def _apply(
-        self, route: Sequence[Transition], building: SlotWriter, applied: int, *, hashing: bool = True
+        self, route: Sequence[Transition], writer: SlotWriter, applied: int, *, hashing: bool = True
     ) -> SlotWriter:
         """Apply every chunk of a route save those of its first leg that the bitmap `applied` holds."""
         try:
-            for leg in route:
+            for patch in route:
                 if not applied:
-                    building.advance(read_layout(self._store, leg))
-                building.hash_with(self._hash_for(leg))
-                self._apply_leg(leg, building, applied, hashing=hashing and leg is route[-1])
+                    writer.advance(read_layout(self._store, patch))
+                writer.hash_with(self._hash_for(patch))
+                self._apply_patch(patch, writer, applied, hashing=hashing and patch is route[-1])
                 applied = 0
         except BaseException:
-            building.abort()
+            writer.abort()
             raise
-        return building
+        return writer
 
-    def _apply_leg(self, leg: Transition, building: SlotWriter, applied: int, *, hashing: bool) -> None:
-        self.applying = leg
-        chunks = chunk_readers(self._store, leg, applied)
-        for_each(lambda read: building.apply(read(), hashing=hashing), chunks, self._threads)
+    def _apply_patch(self, patch: Transition, writer: SlotWriter, applied: int, *, hashing: bool) -> None:
+        self.applying = patch
+        chunks = chunk_readers(self._store, patch, applied)
+        for_each(lambda read: writer.apply(read(), hashing=hashing), chunks, self._threads)
 
     def _hash_for(self, of: Opening | Transition) -> BlockHash:
         signed = bool(of.checksums) if isinstance(of, Transition) else self._signs_checksums
         return block_checksum if signed and not self._verify_first else block_digest
 
-    def _prove(self, building: SlotWriter, leg: Transition) -> None:
+    def _verify(self, writer: SlotWriter, patch: Transition) -> None:
         """Check every byte against the signed checksums, or else against the signed BLAKE3 table."""
-        if leg.kind is Route.STEP:
-            self._signs_checksums = bool(leg.checksums)
-        if self._hash_for(leg) is block_checksum and digest(building.checksums(self._threads)) == leg.checksums:
+        if patch.kind is Route.STEP:
+            self._signs_checksums = bool(patch.checksums)
+        if self._hash_for(patch) is block_checksum and digest(writer.checksums(self._threads)) == patch.checksums:
             return
-        if building.digests(self._threads) != read_digests(self._store, leg):
+        if writer.digests(self._threads) != read_digests(self._store, patch):
             raise ProofFailedError(
-                f"{leg.stream} version {leg.version} does not match its signed hashes after patching: not committed"
+                f"{patch.stream} version {patch.version} does not match its signed hashes after patching: not committed"
             )
 
     def _advanced(self, route: Sequence[Transition]) -> SlotWriter | None:
         """The slot behind with the route applied; None when there is none, when copying is less work, or it fails."""
         behind = self._slots.find(route[0].source) if route[0].source else None
-        if behind is None or len(route) > APPLIED_LEGS:
+        if behind is None or len(route) > MAX_STANDBY_PATCHES:
             return None
         try:
             changes = self._slots.history.since(behind.version, route[-1].target)
             logs = changes.logs if changes and changes.source.manifest == behind.manifest else ()
-            building = self._slots.begin(logs[0].layout if logs else read_layout(self._store, route[0]), behind)
-            building.recorder.discard()
-            return self._replay(logs, building) if logs else self._apply(route, building, 0, hashing=False)
+            writer = self._slots.begin(logs[0].layout if logs else read_layout(self._store, route[0]), behind)
+            writer.recorder.discard()
+            return self._replay(logs, writer) if logs else self._apply(route, writer, 0, hashing=False)
         except BaseMismatchError as error:
             _log.warning("standby slot is damaged", stream=behind.stream, version=behind.version, reason=str(error))
             with suppress(SlotGoneError):  # the abort may have dropped it
@@ -269,15 +269,15 @@ class VersionBuilder:
             _log.info("copying the standby slot", stream=behind.stream, reason=str(error))
         return None
 
-    def _replay(self, logs: Sequence[ChangeLog], building: SlotWriter) -> SlotWriter:
+    def _replay(self, logs: Sequence[ChangeLog], writer: SlotWriter) -> SlotWriter:
         def replay(log: ChangeLog, number: int) -> None:
-            building.replay(log.record(number))
+            writer.replay(log.record(number))
 
         try:
             for log in logs:
-                building.advance(log.layout)
+                writer.advance(log.layout)
                 for_each(partial(replay, log), range(len(log)), self._threads)
         except BaseException:
-            building.abort()
+            writer.abort()
             raise
-        return building
+        return writer

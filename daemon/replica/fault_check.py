@@ -20,30 +20,30 @@ class FaultCheck:
     def __init__(
         self,
         slots: StreamSlots,
-        lists: MetadataReader,
+        metadata: MetadataReader,
         withdraw: Callable[[Slot], object],
         mark_bad: Callable[[bytes], None],
     ) -> None:
         self._slots = slots
-        self._lists = lists
+        self._metadata = metadata
         self._withdraw = withdraw
         self._mark_bad = mark_bad
-        self._doubted: bytes | None = None  # the attempt that was contradicted last, all slots being right
+        self._suspect: bytes | None = None  # the attempt that was contradicted last, all slots being right
 
-    async def judge(self, start: bytes, leg: Transition | None) -> None:
+    async def judge(self, start: bytes, patch: Transition | None) -> None:
         """What was built from `start` is not the trainer's: a slot is damaged, or the transition `leg` is bad."""
-        digests = await self._lists.digests_of(start) if start else b""
+        digests = await self._metadata.digests_of(start) if start else b""
         if digests is None:
             return  # nothing to judge by: it is tried again
-        if await asyncio.to_thread(self._damage, start, digests) or leg is None:
+        if await asyncio.to_thread(self._withdraw_damaged, start, digests) or patch is None:
             return
         # Giving the spare back may have mended it, so only a second time speaks against the transition.
-        attempt, before = leg.attempt, self._doubted
-        self._doubted = attempt
+        attempt, before = patch.attempt, self._suspect
+        self._suspect = attempt
         if attempt == before:
             self._mark_bad(attempt)
 
-    def _damage(self, manifest: bytes, digests: bytes) -> bool:
+    def _withdraw_damaged(self, manifest: bytes, digests: bytes) -> bool:
         """Whether any slot of a version is damaged; such a one is withdrawn. Its twin may be, on which was built."""
         found = [slot for slot in self._slots.slots() if manifest and slot.manifest == manifest and not slot.withdrawn]
         damaged = [slot for slot in found if self._is_damaged(slot, digests)]

@@ -44,10 +44,10 @@ class LocalBase:
         path = self._path
         if path is None or self.source is not None:
             return True
-        for transition in self._view.listed(self._stream):
+        for transition in self._view.with_metadata(self._stream):
             if transition.attempt not in self._tried and await self._is_same(path, transition):
                 return True
-        if self._view.lists_pending(self._stream):
+        if self._view.metadata_pending(self._stream):
             return False
         self._path = None  # every version was compared: fetch from nothing
         return True

@@ -86,7 +86,7 @@ class Replica:
         self,
         stream: str,
         slots: StreamSlots,
-        fleet: SwarmDriver,
+        driver: SwarmDriver,
         store: ChunkStore,
         *,
         base: Path | None,
@@ -103,23 +103,23 @@ class Replica:
         self.rebuilt: Callable[[bytes], object] = lambda _manifest: None
         """Called on the event loop when a version is fully written, before it is verified and committed."""
 
-        self._fleet = fleet
+        self._driver = driver
         self._store = store
-        self._rebuilder = VersionBuilder(slots, store, threads=threads, verify_first=verify_first)
+        self._builder = VersionBuilder(slots, store, threads=threads, verify_first=verify_first)
         self._min_interval_s = min_interval_s
-        self._rested_at_s = 0.0  # monotonic: when the next version may be built
+        self._next_build_s = 0.0  # monotonic: when the next version may be built
         self._threads = threads
-        self.lists = MetadataReader(stream, fleet.view, store)
+        self.metadata = MetadataReader(stream, driver.view, store)
         """What is listed of its versions: digests and layouts."""
-        self._judging = FaultCheck(slots, self.lists, self.withdraw, partial(fleet.mark_bad, stream))
-        self._base = LocalBase(stream, base, fleet.view, store, threads)
+        self._fault_check = FaultCheck(slots, self.metadata, self.withdraw, partial(driver.mark_bad, stream))
+        self._base = LocalBase(stream, base, driver.view, store, threads)
         self._route: tuple[Transition, ...] | None = None
-        self._behind: tuple[Transition, ...] = ()
+        self._standby_chain: tuple[Transition, ...] = ()
         self._retry: asyncio.TimerHandle | None = None
         self._loop = asyncio.get_running_loop()
         self._wake = asyncio.Event()
         self._freed = asyncio.Event()
-        self._chunks_came = 0
+        self._chunks_stored = 0
         self._changed = asyncio.Event()
         self._committed_at: dict[bytes, float] = {}
         self.readers = Readers()
@@ -158,7 +158,7 @@ class Replica:
         self._freed.set()
         self._wake.set()
 
-    def look_after_slots(self) -> list[Slot]:
+    def maintain_slots(self) -> list[Slot]:
         """End leases that ran out, and forget slots that somebody removed, which are returned. Called in a thread."""
         self.slots.expire(time.time())
         if self.slots.retry_rollback():
@@ -170,7 +170,7 @@ class Replica:
 
     async def audit(self) -> None:
         """Check now whether another process has removed or changed a slot."""
-        self.slots_looked_after(await asyncio.to_thread(self.slots.forget_vanished))
+        self.slots_maintained(await asyncio.to_thread(self.slots.forget_vanished))
         await asyncio.to_thread(self._audit)
 
     def _audit(self) -> None:
@@ -239,14 +239,14 @@ class Replica:
         elif not self._lease_problem and self.failure is not None and self.failure.detail == before:
             self.failure = None
 
-    def slots_looked_after(self, gone: Sequence[Slot]) -> None:
+    def slots_maintained(self, gone: Sequence[Slot]) -> None:
         """Go on with work that waited for a lease to end or for a slot."""
         self._report_lease_problem()
         if gone:
             _log.error("slots vanished", stream=self.stream, paths=[str(slot.path) for slot in gone])
             self.report(f"{', '.join(str(slot.path) for slot in gone)} was removed: rebuilding it")
             self.lost()
-        if self._behind or self._route:
+        if self._standby_chain or self._route:
             self._wake.set()
 
     def unchecked(self) -> Slot | None:
@@ -256,26 +256,26 @@ class Replica:
 
     def needed(self) -> frozenset[bytes]:
         """Attempts whose chunks are about to be applied."""
-        return frozenset(leg.attempt for leg in (*(self._route or ()), *self._behind))
+        return frozenset(patch.attempt for patch in (*(self._route or ()), *self._standby_chain))
 
     def checked(self) -> None:
         """A slot was verified, repaired or dropped: say what is held now, and go on with what waited for it."""
         self._hold()
         current = self.current()
         if current is not None:
-            self._fleet.set_head(_head(current))
+            self._driver.set_head(_head(current))
         self._notify()
         self._wake.set()
 
     def lost(self) -> None:
         """Bytes that were counted on are gone: plan and fetch anew."""
         self._hold()
-        self._fleet.rescan(self.stream)
+        self._driver.rescan(self.stream)
         self._notify()
 
     def chunks_lost(self, names: Sequence[bytes]) -> None:
         """Damaged chunks were taken out of the store: fetch again what of them is wanted here."""
-        if self._fleet.restore(self.stream, frozenset(names)):
+        if self._driver.restore(self.stream, frozenset(names)):
             self.report(f"{len(names)} chunks in the store were damaged or deleted by another process: refetching")
             self._notify()
 
@@ -294,14 +294,14 @@ class Replica:
         self._hold()
         current = self.current()
         if current is not None:
-            self._fleet.set_head(_head(current))
+            self._driver.set_head(_head(current))
 
     def route_ready(self, route: tuple[Transition, ...]) -> None:
         """A way to the head is complete in the store."""
         self._route = route or None  # an empty one: the head is held
         self._wake.set()
 
-    def lists_here(self) -> None:
+    def metadata_arrived(self) -> None:
         """The lists of some transition have come: a base may be compared now."""
         if self._waits_for_base():
             self._wake.set()
@@ -326,7 +326,7 @@ class Replica:
         return frozenset(held)
 
     def _hold(self) -> None:
-        self._fleet.hold(self.stream, self._held(), lists_first=self._waits_for_base())
+        self._driver.hold(self.stream, self._held(), metadata_first=self._waits_for_base())
 
     # -- the task -------------------------------------------------------------------------------------------
 
@@ -342,38 +342,38 @@ class Replica:
                 self._route = None
                 if not await self._try(partial(self._follow, route)) and self._route is None:
                     self._route = route if self._can_follow(route) else None
-            if self._behind and self._route is None:
-                await self._try(self._make_twin)
-            if not self._route and not self._behind:
-                await self._go_ahead()
+            if self._standby_chain and self._route is None:
+                await self._try(self._update_standby)
+            if not self._route and not self._standby_chain:
+                await self._apply_early()
 
-    async def _go_ahead(self) -> None:
+    async def _apply_early(self) -> None:
         """Apply what has come of the next version. Whatever is in the way, the version is built when it is complete."""
-        ahead = self._rebuilder.ahead
+        early = self._builder.early
         async with self.building_lock:
             current = self.current()
-            series = self._fleet.view.coming(self.stream, current.manifest if current else b"")
-            of = (series.transition or series.opening) if series is not None and self._may_begin(current) else None
-            if series is None or of is None:
+            patch = self._driver.view.coming(self.stream, current.manifest if current else b"")
+            of = (patch.transition or patch.opening) if patch is not None and self._may_begin(current) else None
+            if patch is None or of is None:
                 try:
-                    await finish(asyncio.to_thread(ahead.give_up))
+                    await finish(asyncio.to_thread(early.roll_back))
                 except (StorageError, OSError) as error:
                     _log.error("could not roll back a partly applied patch", stream=self.stream, reason=str(error))
                     self.report(f"could not roll back a partly applied patch: {error}")
                 return
-            lacking = ahead.lacks(series.attempt, series.have.data)
+            lacking = early.lacks(patch.attempt, patch.have.data)
             if not lacking:
                 return
-            new = [(ordinal, series.chunks[ordinal][0]) for ordinal in iterate(lacking)]
-            before = ahead.attempt
+            new = [(ordinal, patch.chunks[ordinal][0]) for ordinal in iterate(lacking)]
+            before = early.attempt
             try:
-                await finish(asyncio.to_thread(ahead.go_on, of, current, new))
+                await finish(asyncio.to_thread(early.apply, of, current, new))
             except SlotsBusyError:
                 pass  # a reader holds the slot: perhaps not when the next chunk comes
             except (StorageError, ProtocolError, OSError) as error:
                 _log.info("could not apply chunks early", stream=self.stream, version=of.version, reason=str(error))
             finally:
-                if ahead.attempt != before:
+                if early.attempt != before:
                     self._hold()  # a slot has other bytes from now on: no route starts from what it held
 
     def _may_begin(self, current: Slot | None) -> bool:
@@ -385,22 +385,22 @@ class Replica:
         return current is not None or not self.slots.slots()
 
     @asynccontextmanager
-    async def quietly(self) -> AsyncIterator[None]:
+    async def exclusive(self) -> AsyncIterator[None]:
         """Nothing is built in the slots, nor begun, as long as this is held."""
         async with self.building_lock:
-            await finish(asyncio.to_thread(self._rebuilder.ahead.give_up))
+            await finish(asyncio.to_thread(self._builder.early.roll_back))
             yield
 
-    def chunk_came(self) -> None:
+    def chunk_stored(self) -> None:
         """A chunk of the stream is in the store: of the next version, perhaps. What is begun goes on by the few."""
-        self._chunks_came += 1
-        if self._chunks_came % AT_A_TIME == 0 or not self._rebuilder.ahead.attempt:
+        self._chunks_stored += 1
+        if self._chunks_stored % AT_A_TIME == 0 or not self._builder.early.attempt:
             self._wake.set()
 
     def _can_follow(self, route: Sequence[Transition]) -> bool:
         """Whether a route that could not be built now may be built later: another is planned when its start is gone."""
         start = route[0].source
-        return (not start or start in self._held()) and self._fleet.view.is_usable(self.stream, route)
+        return (not start or start in self._held()) and self._driver.view.is_usable(self.stream, route)
 
     def _may_follow(self, route: Sequence[Transition]) -> bool:
         """Whether a route may be built now, or its time comes later."""
@@ -414,7 +414,7 @@ class Replica:
         return True
 
     def _pause_left_s(self) -> float:
-        return max(self._rested_at_s, self._disk_pause_until_s) - time.monotonic()
+        return max(self._next_build_s, self._disk_pause_until_s) - time.monotonic()
 
     async def _try(self, work: Callable[[], Awaitable[None]]) -> bool:
         """Do a piece of work. Returns False when it is to be tried again, which is then arranged."""
@@ -427,7 +427,7 @@ class Replica:
         except (ChunkMissingError, ChunkCorruptError) as error:
             # The store lost what it had: plan again, the chunks are fetched anew.
             self._fail(error, FAILURE_RETRY_S)
-            self._fleet.rescan(self.stream)
+            self._driver.rescan(self.stream)
             return True
         except (StorageError, ProtocolError, OSError) as error:
             self._fail(error, FAILURE_RETRY_S)
@@ -450,35 +450,35 @@ class Replica:
 
     async def _serve_base(self) -> None:
         """Commit a copy of the base when it is the head: no route leads where one is already."""
-        base, head = self._base.source, self._fleet.swarm.gossip.head(self.stream)
-        if base is None or head is None or self.slots.slots() or self._fleet.view.manifest(base.manifest) != head:
+        base, head = self._base.source, self._driver.swarm.gossip.head(self.stream)
+        if base is None or head is None or self.slots.slots() or self._driver.view.manifest(base.manifest) != head:
             return
-        slot = await finish(asyncio.to_thread(self._rebuilder.copy, base, head))
+        slot = await finish(asyncio.to_thread(self._builder.copy, base, head))
         _log.info("committed", stream=self.stream, version=slot.version, manifest=short(slot.manifest))
         self.committed(slot)
 
     async def _follow(self, route: Sequence[Transition]) -> None:
         """Rebuild and commit the version that `route` leads to."""
-        manifest = self._fleet.view.manifest(route[-1].target)
+        manifest = self._driver.view.manifest(route[-1].target)
         current = self.current()
         if manifest is None or (current is not None and current.order >= (manifest.epoch, manifest.version)):
             return
         self.rebuilding = manifest.version
         rebuilt = partial(self._loop.call_soon_threadsafe, self.rebuilt, route[-1].target)
         try:
-            slot = await finish(asyncio.to_thread(self._rebuilder.rebuild, route, manifest, self._base.source, rebuilt))
+            slot = await finish(asyncio.to_thread(self._builder.rebuild, route, manifest, self._base.source, rebuilt))
         except (BaseMismatchError, ProofFailedError):
-            await self._judging.judge(route[0].source, self._rebuilder.applying)
+            await self._fault_check.judge(route[0].source, self._builder.applying)
             raise
         except SlotDamagedError:
-            await self._judging.judge(route[0].source, None)
+            await self._fault_check.judge(route[0].source, None)
             raise
         finally:
             self.rebuilding = None
             self._hold()  # the slot that was built in holds something else now, or nothing
         self.failure = None
         _log.info("committed", stream=self.stream, version=slot.version, manifest=short(slot.manifest))
-        self._behind = tuple(route)
+        self._standby_chain = tuple(route)
         self.committed(slot)
 
     def committed(self, slot: Slot) -> None:
@@ -487,16 +487,16 @@ class Replica:
         held = {each.manifest for each in self.slots.slots()}
         self._committed_at = {manifest: at for manifest, at in self._committed_at.items() if manifest in held}
         now_s = time.monotonic()
-        self._rested_at_s = now_s + max(self._min_interval_s or 0.0, READ_WINDOW_S if self.slots.count == 1 else 0.0)
+        self._next_build_s = now_s + max(self._min_interval_s or 0.0, READ_WINDOW_S if self.slots.count == 1 else 0.0)
         if self._min_interval_s is None:
             self._disk_pause_until_s = now_s + slot.layout.size / DISK_BYTES_PER_S
         self._hold()
-        self._fleet.set_head(_head(slot))
+        self._driver.set_head(_head(slot))
         self._notify()
 
-    def make_twin_of(self, route: Sequence[Transition]) -> None:
+    def update_standby(self, route: Sequence[Transition]) -> None:
         """Bring the standby slot to the committed version when there is time: it was committed by the publisher."""
-        self._behind = tuple(route)
+        self._standby_chain = tuple(route)
         self._wake.set()
 
     @property
@@ -504,16 +504,16 @@ class Replica:
         """Whether a local base may save the first transfer yet."""
         return self._base.source is not None or self._waits_for_base()
 
-    async def _make_twin(self) -> None:
+    async def _update_standby(self) -> None:
         """Bring the standby slot to the committed version."""
-        route, self._behind = self._behind, ()
+        route, self._standby_chain = self._standby_chain, ()
         current = self.current()
         if current is None or self.slots.count < 2 or current.manifest != route[-1].target:
             return
         try:
-            await finish(asyncio.to_thread(self._rebuilder.twin, route, current))
+            await finish(asyncio.to_thread(self._builder.update_standby, route, current))
         except SlotsBusyError:
-            self._behind = route  # a leased slot is brought up to date when its reader lets go
+            self._standby_chain = route  # a leased slot is brought up to date when its reader lets go
         finally:
             self._hold()  # what the slot held before is not here any more
         self._notify()

@@ -43,7 +43,7 @@ def entry_routes(transitions: Iterable[Transition], head: bytes) -> set[bytes]:
     known = list(transitions)
     starts = [frozenset[bytes](), *(frozenset((each.target,)) for each in known if each.kind is Route.BASE)]
     routes = (plan_route(start, head, known, lambda each: sum(part.size for part in each.parts)) for start in starts)
-    return {leg.attempt for route in routes for leg in route or ()}
+    return {patch.attempt for route in routes for patch in route or ()}
 
 
 def rollback_chains(
@@ -100,7 +100,7 @@ def delete_chunks(
     """
     doomed = set(named)
     for transition in gone:
-        doomed.update(_list_names(transition))
+        doomed.update(_metadata_names(transition))
         try:
             doomed.update(chunk_names(store, transition))
         except (StorageError, SealError) as error:
@@ -108,22 +108,22 @@ def delete_chunks(
     for transition in kept:
         if not doomed:
             break
-        doomed.difference_update(_list_names(transition))
+        doomed.difference_update(_metadata_names(transition))
     here = [name for name in doomed if store.has(name)]
     for name in here:
         store.remove(name)
     return len(here)
 
 
-def _list_names(transition: Transition) -> list[bytes]:
+def _metadata_names(transition: Transition) -> list[bytes]:
     return [name for part in transition.parts for ref in part.blobs for name, _ in ref.chunks]
 
 
 class Retention:
     """The retention of all streams on this host. Its methods are called on the event loop."""
 
-    def __init__(self, fleet: SwarmDriver, store: ChunkStore, storage: Storage, *, publisher: bool) -> None:
-        self._fleet = fleet
+    def __init__(self, driver: SwarmDriver, store: ChunkStore, storage: Storage, *, publisher: bool) -> None:
+        self._driver = driver
         self._store = store
         self._publisher = publisher
         self.set_limits(storage)
@@ -156,7 +156,7 @@ class Retention:
         await asyncio.to_thread(self._store.free_spares)
 
     async def _delete(self, replica: Replica, limits: Limits) -> None:
-        gossip, view, now = self._fleet.swarm.gossip, self._fleet.view, time.time()
+        gossip, view, now = self._driver.swarm.gossip, self._driver.view, time.time()
         stream = replica.stream
         head = gossip.head_digest(stream)
         if head is None:
@@ -167,7 +167,7 @@ class Retention:
         since = self._since[stream] = {each.attempt: before.get(each.attempt, now) for each in here}
         pinned = view.planned(stream) | replica.needed() | self._protected.keys()
         # Each trainer node is the origin of its own parts.
-        is_origin = self._publisher or any(part.node == self._fleet.node for each in known for part in each.parts)
+        is_origin = self._publisher or any(part.node == self._driver.node for each in known for part in each.parts)
         if is_origin:
             pinned |= entry_routes(known, head)
             if any(len(each.parts) > 1 for each in known):
@@ -183,11 +183,11 @@ class Retention:
         # The lists of what the slots hold stay: they are what the slots are verified by.
         held = {slot.manifest for slot in (*replica.slots.slots(), replica.slots.overwritten()) if slot}
         kept = [each for each in known if each not in gone or each.target in held]
-        series = self._fleet.swarm.fetch.stock.series
-        named = [name for each in gone for name, _ in series[each.attempt].chunks.values()]
+        patches = self._driver.swarm.downloader.inventory.patches
+        named = [name for each in gone for name, _ in patches[each.attempt].chunks.values()]
         count = await asyncio.to_thread(delete_chunks, self._store, gone, kept, named)
         for each in gone:
-            self._fleet.forget_chunks(each.attempt)
+            self._driver.forget_chunks(each.attempt)
         if count:
             _log.info("old chunks deleted", stream=stream, transitions=len(gone), chunks=count)
 
@@ -198,22 +198,22 @@ class Retention:
         """
         if not self._unclaimed or not (at_once or self._is_settled() or time.monotonic() > self._began_s + SWEEP_S):
             return
-        stock, count = self._fleet.swarm.fetch.stock, 0
+        inventory, count = self._driver.swarm.downloader.inventory, 0
         while self._unclaimed:
             some = [self._unclaimed.pop() for _ in range(min(SWEEP_CHUNKS, len(self._unclaimed)))]
             # Asked anew for each few: what is wanted of them meanwhile stays.
-            lost = [name for name in some if not stock.is_named(name)]
+            lost = [name for name in some if not inventory.is_named(name)]
             count += await asyncio.to_thread(delete_chunks, self._store, (), (), lost)
         if count:
             _log.info("orphaned chunks deleted", chunks=count)
 
     def _is_settled(self) -> bool:
         """Whether every stream is at its head, and every index in the store has been read."""
-        fetch = self._fleet.swarm.fetch
-        following = fetch.routing.following.values()
-        series = [each for each in fetch.stock.series.values() if each.transition and not each.missing_meta()]
+        fetch = self._driver.swarm.downloader
+        following = fetch.planner.following.values()
+        patches = [each for each in fetch.inventory.patches.values() if each.transition and not each.missing_meta()]
         return (
             bool(following)
             and all(each.route == () for each in following)
-            and all(each.is_evicted or each.named == each.expected() for each in series)
+            and all(each.is_evicted or each.named == each.expected() for each in patches)
         )

@@ -34,10 +34,10 @@ _log: Final = structlog.get_logger(__name__)
 RETRY_S: Final = 5.0
 """After a check that could not be done, or mending that failed."""
 
-LISTS_WAIT_S: Final = 60.0
+DIGESTS_WAIT_S: Final = 60.0
 """How long an unserved slot waits for its digest table before it is dropped: it can never be served without."""
 
-MEND_BLOCKS: Final = 16
+REPAIR_BLOCKS: Final = 16
 """Blocks fetched from other nodes at a time: bounds the memory that mending takes."""
 
 FetchBlocks = Callable[[bytes, Sequence[int], bytes], Awaitable[dict[int, bytes]]]
@@ -82,7 +82,7 @@ class Scrubber:
         self._lock = asyncio.Lock()
         self._checked_s: dict[tuple[bytes, bool], float] = {}  # when each slot was written or last verified
         self._retry_s: dict[tuple[bytes, bool], float] = {}  # slots whose last check did not finish: when next
-        self._without_lists_s: dict[bytes, float] = {}
+        self._without_digests_s: dict[bytes, float] = {}
         self.checking: Checking | None = None
         """What is being verified because somebody asked for it, or before it may be served."""
 
@@ -98,13 +98,13 @@ class Scrubber:
             slot, due_s = self._next()
             if slot is not None and due_s <= time.monotonic():
                 async with self._lock:
-                    await self._check(slot, mend=True)
+                    await self._check(slot, repair=True)
                 continue
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(max(due_s - time.monotonic(), 0.001) if slot else None):
                     await changed.wait()
 
-    async def check_all(self, *, mend: bool) -> list[Checked]:
+    async def check_all(self, *, repair: bool) -> list[Checked]:
         """Check every slot now, at full speed. Damaged ones are withdrawn and, with `mend`, repaired at once.
 
         Without, they are repaired afterwards.
@@ -117,7 +117,7 @@ class Scrubber:
             slots = self._replica.slots.slots()
             self.checking = Checking(0, sum(slot.layout.size for slot in slots))
             try:
-                return [await self._check(slot, mend=mend, asked=True) for slot in slots]
+                return [await self._check(slot, repair=repair, asked=True) for slot in slots]
             finally:
                 self.checking = None
 
@@ -130,8 +130,8 @@ class Scrubber:
         # Every commit checks every byte, so only slots that stay unchanged become due.
         self._checked_s = {key: self._checked_s.get(key, time.monotonic()) for key in keys}
         self._retry_s = {key: due_s for key, due_s in self._retry_s.items() if key in keys}
-        self._without_lists_s = {
-            name: at_s for name, at_s in self._without_lists_s.items() if any(name == key[0] for key in keys)
+        self._without_digests_s = {
+            name: at_s for name, at_s in self._without_digests_s.items() if any(name == key[0] for key in keys)
         }
         order = sorted(slots, key=lambda slot: (self._due(slot), not slot.suspect, slot.twin, -slot.version))
         return (order[0], self._due(order[0])) if order else (None, 0.0)
@@ -150,11 +150,11 @@ class Scrubber:
 
     # -- checking -------------------------------------------------------------------------------------------
 
-    async def _check(self, slot: Slot, *, mend: bool, asked: bool = False) -> Checked:
+    async def _check(self, slot: Slot, *, repair: bool, asked: bool = False) -> Checked:
         blocks = sum(1 for _ in slot.layout.blocks())
         urgent = slot.suspect or slot.withdrawn or asked
         with self._showing(slot, asked=asked):
-            return await self._check_now(slot, blocks, mend=mend, urgent=urgent)
+            return await self._check_now(slot, blocks, repair=repair, urgent=urgent)
 
     @contextlib.contextmanager
     def _showing(self, slot: Slot, *, asked: bool) -> Iterator[None]:
@@ -171,19 +171,19 @@ class Scrubber:
         else:
             yield
 
-    async def _check_now(self, slot: Slot, blocks: int, *, mend: bool, urgent: bool) -> Checked:
+    async def _check_now(self, slot: Slot, blocks: int, *, repair: bool, urgent: bool) -> Checked:
         bad: list[int] = []
         try:
-            digests = await self._replica.lists.digests_of(slot.manifest)
+            digests = await self._replica.metadata.digests_of(slot.manifest)
             if digests is None:
-                return await self._without_lists(slot, blocks)
+                return await self._without_digests(slot, blocks)
             self._later(slot, RETRY_S)
             try:
                 bad = await self._verify(slot, digests, urgent=urgent)
             except SlotDamagedError as error:
-                slot = await self._refitted(slot, error)
+                slot = await self._restore_files(slot, error)
                 bad = await self._verify(slot, digests, urgent=True)
-            left = await self._found(slot, bad, digests, mend=mend)
+            left = await self._found(slot, bad, digests, repair=repair)
         except (SlotGoneError, SlotsBusyError, VerifyStoppedError) as error:
             return Checked(slot, blocks, len(bad), len(bad), str(error))  # replaced by a newer version, or being read
         except (StorageError, ProtocolError, OSError) as error:
@@ -192,24 +192,24 @@ class Scrubber:
             return Checked(slot, blocks, len(bad), len(bad), str(error))
         return Checked(slot, blocks, len(bad), left)
 
-    async def _without_lists(self, slot: Slot, blocks: int) -> Checked:
+    async def _without_digests(self, slot: Slot, blocks: int) -> Checked:
         """A slot whose digest table is not here cannot be checked; one that is not served then is of no use."""
-        since_s = self._without_lists_s.setdefault(slot.manifest, time.monotonic())
+        since_s = self._without_digests_s.setdefault(slot.manifest, time.monotonic())
         self._later(slot, RETRY_S)
-        if (slot.suspect or slot.withdrawn) and time.monotonic() - since_s > LISTS_WAIT_S:
+        if (slot.suspect or slot.withdrawn) and time.monotonic() - since_s > DIGESTS_WAIT_S:
             with contextlib.suppress(SlotsBusyError, SlotGoneError):
                 await asyncio.to_thread(self._replica.slots.drop, slot)
                 _log.warning("slot dropped: its digest table is missing", stream=slot.stream, version=slot.version)
             self._replica.lost()
         return Checked(slot, blocks, 0, 0, "its digest table is missing")
 
-    async def _refitted(self, slot: Slot, error: SlotDamagedError) -> Slot:
+    async def _restore_files(self, slot: Slot, error: SlotDamagedError) -> Slot:
         """A slot that lacks a file, or part of one: withdrawn, with an empty one in its place, which is then mended."""
         replica = self._replica
         _log.error("files lost", stream=slot.stream, version=slot.version, twin=slot.twin, reason=str(error))
         replica.report(f"version {slot.version} has lost files ({error}): withdrawn for repair")
         damaged = await asyncio.to_thread(replica.withdraw, slot)
-        async with replica.quietly():
+        async with replica.exclusive():
             await asyncio.to_thread(replica.slots.refit, damaged)
         return damaged
 
@@ -221,7 +221,7 @@ class Scrubber:
         done = self.checking.add if self.checking is not None else None
         return await in_thread(partial(slots.verify_slot, slot, digests, threads), share, done)
 
-    async def _found(self, slot: Slot, bad: list[int], digests: bytes, *, mend: bool) -> int:
+    async def _found(self, slot: Slot, bad: list[int], digests: bytes, *, repair: bool) -> int:
         """Act on what a check found; returns how many wrong blocks are left."""
         replica = self._replica
         if not bad:
@@ -233,19 +233,19 @@ class Scrubber:
         _log.error("wrong blocks", stream=slot.stream, version=slot.version, twin=slot.twin, blocks=bad[:8])
         replica.report(f"version {slot.version} had {len(bad)} wrong blocks in {slot.path}: withdrawn for repair")
         damaged = await asyncio.to_thread(replica.withdraw, slot)
-        if not mend:
+        if not repair:
             self._later(slot, 0.0)
             return len(bad)
-        return await self._mend(damaged, bad, digests)
+        return await self._repair(damaged, bad, digests)
 
     # -- mending --------------------------------------------------------------------------------------------
 
-    async def _mend(self, slot: Slot, bad: list[int], digests: bytes) -> int:
+    async def _repair(self, slot: Slot, bad: list[int], digests: bytes) -> int:
         replica = self._replica
-        async with replica.quietly():
+        async with replica.exclusive():
             try:
                 left = await asyncio.to_thread(replica.slots.repair, slot, bad, digests)
-                left = await self._from_others(slot, left, digests)
+                left = await self._repair_from_peers(slot, left, digests)
             except NoSpaceError:  # for new inodes; dropping the slot frees enough to rebuild it
                 left = bad
             left = left or await self._verify(slot, digests, urgent=True)
@@ -267,13 +267,13 @@ class Scrubber:
         replica.checked()
         return 0
 
-    async def _from_others(self, slot: Slot, left: list[int], digests: bytes) -> list[int]:
+    async def _repair_from_peers(self, slot: Slot, left: list[int], digests: bytes) -> list[int]:
         """Repair blocks with bytes of other nodes; returns those that could not be had."""
-        for at in range(0, len(left), MEND_BLOCKS):
-            some = left[at : at + MEND_BLOCKS]
+        for at in range(0, len(left), REPAIR_BLOCKS):
+            some = left[at : at + REPAIR_BLOCKS]
             got = await self._fetch(slot.manifest, some, digests)
             if missing := await asyncio.to_thread(self._replica.slots.repair, slot, some, digests, got.get):
-                return missing + left[at + MEND_BLOCKS :]
+                return missing + left[at + REPAIR_BLOCKS :]
         return []
 
 

@@ -85,8 +85,8 @@ class _Kept:
 class DeltaCache:
     """The deltas of one node. Used on the event loop."""
 
-    def __init__(self, fleet: SwarmDriver) -> None:
-        self._fleet = fleet
+    def __init__(self, driver: SwarmDriver) -> None:
+        self._driver = driver
         self._threads = Reserved("deltas")
         self._kept: dict[str, _Kept] = {}
         self._turns: dict[str, asyncio.Lock] = {}
@@ -157,11 +157,11 @@ class DeltaCache:
             return _End(slot.manifest, slot.epoch, slot.version, slot.label, slot)
         manifests = [
             (name, each)
-            for name, each in self._fleet.swarm.gossip.manifests.items()
+            for name, each in self._driver.swarm.gossip.manifests.items()
             if each.stream == replica.stream and each.version == version
         ]
         for name, manifest in sorted(manifests, key=_epoch, reverse=True):
-            steps = [leg for leg in self._fleet.view.complete(replica.stream) if leg.source]
+            steps = [leg for leg in self._driver.view.complete(replica.stream) if leg.source]
             route = plan_route({begin.manifest}, name, steps, lambda _: 0)
             if route is not None:
                 return _End(name, manifest.epoch, manifest.version, manifest.label, None, route)

@@ -29,20 +29,20 @@ _NUMBER: Final = re.compile(r"(?<![A-Za-z0-9])\d+(?![A-Za-z0-9])")
 class PatchInspector:
     """Describes the patches of this node's streams. Used on the event loop."""
 
-    def __init__(self, fleet: SwarmDriver, store: ChunkStore) -> None:
-        self._fleet = fleet
+    def __init__(self, driver: SwarmDriver, store: ChunkStore) -> None:
+        self._driver = driver
         self._store = store
         self._read: OrderedDict[bytes, list[GroupChange]] = OrderedDict()
 
     def known(self, stream: str) -> list[PatchInfo]:
         """Every transition that is known, newest version first."""
-        here = {each.attempt for each in self._fleet.view.complete(stream)}
-        found = [self._info(each, here=each.attempt in here) for each in self._fleet.swarm.gossip.routes(stream)]
+        here = {each.attempt for each in self._driver.view.complete(stream)}
+        found = [self._info(each, here=each.attempt in here) for each in self._driver.swarm.gossip.routes(stream)]
         return sorted(found, key=lambda info: (info.epoch, info.version, info.kind), reverse=True)
 
     async def contents(self, stream: str, version: int) -> PatchContents:
         """What the patch to a version changes; of several, the one that is cheapest to read."""
-        found = [each for each in self._fleet.view.complete(stream) if each.version == version]
+        found = [each for each in self._driver.view.complete(stream) if each.version == version]
         if not found:
             raise UnknownVersionError(
                 f"no patch to version {version} of {stream} is complete on this node", remedy=_FROM_DIRS
@@ -67,8 +67,8 @@ class PatchInspector:
 
     def fetching(self, stream: str) -> list[ChunkMap]:
         """What of the way to the newest version is not complete, oldest version first."""
-        series = self._fleet.swarm.fetch.stock.series
-        legs = [series[attempt] for attempt in self._fleet.view.planned(stream) if attempt in series]
+        series = self._driver.swarm.downloader.inventory.patches
+        legs = [series[attempt] for attempt in self._driver.view.planned(stream) if attempt in series]
         return [
             ChunkMap(
                 version=leg.version[1],
@@ -81,7 +81,7 @@ class PatchInspector:
         ]
 
     def _info(self, transition: Transition, *, here: bool) -> PatchInfo:
-        manifest = self._fleet.view.manifest(transition.target)
+        manifest = self._driver.view.manifest(transition.target)
         return PatchInfo(
             epoch=transition.epoch,
             version=transition.version,

@@ -16,7 +16,7 @@ from functools import partial
 from ...protocol.chain.snapshot_policy import due_anchors
 from ...protocol.errors import MessageError
 from ...protocol.ids import digest, short
-from ...protocol.scheduler.relay_assignment import build_roster, chunks_for, newcomers
+from ...protocol.scheduler.relay_assignment import assign_relays, chunks_for, newcomers
 from ...protocol.sharding.block_hashes import PartialHashes
 from ...protocol.sharding.bootstrap_chain import bootstrap_chain
 from ...protocol.sharding.records import MAX_NODES, Grant, PartReceipt, PartReport, SignedPart
@@ -63,8 +63,8 @@ class Assembly:
         self, context: PublishContext, reserved: Reservation, label: str, layout: BatchLayout, nodes: Sequence[bytes]
     ) -> None:
         self._context = context
-        self._fleet = context.fleet
-        self._gossip = context.fleet.swarm.gossip
+        self._driver = context.driver
+        self._gossip = context.driver.swarm.gossip
         self._reserved = reserved
         self._announcer = Announcer(context, reserved.key)
         self._label = label
@@ -79,7 +79,7 @@ class Assembly:
         attempts = secrets.token_bytes(16), secrets.token_bytes(16)
         self.grant = Grant(stream, epoch, reserved.version, *attempts, *parent, layout.root, self._nodes, chunks)
         self.signed_grant = sign(self.grant, reserved.key)
-        known = self._fleet.view.transition_to(stream, parent[0])
+        known = self._driver.view.transition_to(stream, parent[0])
         self._blobs = {ref.root: ref for part in known.parts for ref in part.blobs} if known else {}
         self._stored: list[bytes] = []
 
@@ -110,9 +110,9 @@ class Assembly:
                 f"{len(self._nodes)} trainer nodes hold weights, but the limit is {MAX_NODES}",
                 remedy="use fewer trainer nodes",
             )
-        if self._nodes[:1] != (self._fleet.node,) or len(set(self._nodes)) != len(self._nodes):
+        if self._nodes[:1] != (self._driver.node,) or len(set(self._nodes)) != len(self._nodes):
             raise MessageError("the trainer nodes must be distinct and begin with the head")
-        online = self._fleet.swarm.presence.is_online
+        online = self._driver.swarm.presence.is_online
         if absent := [short(node) for node in self._nodes if not (self._gossip.is_member(node) and online(node))]:
             raise RefusedError(
                 f"trainer node {', '.join(absent)} is offline, revoked or not in the head's cluster: "
@@ -134,10 +134,10 @@ class Assembly:
         return unpack_as(report, PartReport, limit=len(report))
 
     def _roster(self, chunks: int | None, *, incremental: bool) -> tuple[RosterSite, ...]:
-        head, stream = self._fleet.node, self._reserved.stream
-        assignable = self._fleet.swarm.presence.assignable(stream)
+        head, stream = self._driver.node, self._reserved.stream
+        assignable = self._driver.swarm.presence.assignable(stream)
         nodes = {node: record for node, record in assignable.items() if node not in self._nodes[1:]}
-        return build_roster(nodes, head, chunks, newcomers(nodes, stream, head) if incremental else frozenset())
+        return assign_relays(nodes, head, chunks, newcomers(nodes, stream, head) if incremental else frozenset())
 
     async def _commit(self, reports: Sequence[PartReport]) -> Assembled:
         try:

@@ -128,7 +128,7 @@ class Part:
 
     def _store(self, patch: PatchSpool, attempt: bytes, source: bytes, first: int) -> PatchPart:
         grant, key = self.grant, secrets.token_bytes(32)
-        part = OpeningPart(self._context.fleet.node, key, first, BlobRef(grant.layout, 0, key, ()))
+        part = OpeningPart(self._context.driver.node, key, first, BlobRef(grant.layout, 0, key, ()))
         sealer = ChunkSealer(Opening(grant.stream, grant.epoch, grant.version, source, attempt, 0, (part,), ()), 0)
         entries = []
         for ordinal, contents in enumerate(patch.chunks, first):

@@ -19,17 +19,17 @@ _KEPT: Final = 256
 class TimelineRecorder:
     """Feeds `Timelines`. Used on the event loop."""
 
-    def __init__(self, fleet: SwarmDriver, lives: Timelines) -> None:
-        self._fleet = fleet
+    def __init__(self, driver: SwarmDriver, lives: Timelines) -> None:
+        self._driver = driver
         self._lives = lives
         self._begun: OrderedDict[bytes, None] = OrderedDict()
 
     def saw(self, effect: LocalEffect) -> None:
         """Something came from the fleet."""
-        gossip = self._fleet.swarm.gossip
+        gossip = self._driver.swarm.gossip
         match effect:
             case ChunkStored(name):
-                for attempt in self._fleet.swarm.fetch.stock.attempts_of(name):
+                for attempt in self._driver.swarm.downloader.inventory.attempts_of(name):
                     if attempt not in self._begun:
                         self._begin(attempt)
             case HeadMoved(stream):
@@ -41,7 +41,7 @@ class TimelineRecorder:
 
     async def follow(self, replica: Replica) -> None:
         """Note what becomes of one stream's versions until cancelled. What an earlier run committed is no news."""
-        manifests = self._fleet.swarm.gossip.manifests
+        manifests = self._driver.swarm.gossip.manifests
         replica.rebuilt = lambda manifest: self._note(manifests.get(manifest), TimelineEvent.REBUILT)
         before = current.manifest if (current := replica.current()) else None
         while True:
@@ -57,9 +57,9 @@ class TimelineRecorder:
         self._begun[attempt] = None
         if len(self._begun) > _KEPT:
             self._begun.popitem(last=False)
-        series = self._fleet.swarm.fetch.stock.series[attempt]
+        series = self._driver.swarm.downloader.inventory.patches[attempt]
         target = series.transition.target if series.transition else b""
-        manifest = self._fleet.swarm.gossip.manifests.get(target)
+        manifest = self._driver.swarm.gossip.manifests.get(target)
         trace = manifest.attempt if manifest is not None else attempt
         epoch, version = series.version
         self._lives.note(series.stream, epoch, version, trace.hex(), TimelineEvent.FIRST_BYTE)

@@ -79,11 +79,11 @@ class ChainPlanner:
         self._unoffered: dict[bytes, int] = {}  # attempt -> ticks for which nobody offered its missing metadata
         self._stale: dict[str, float] = {}  # stream -> since when its plan is out of date
 
-    def hold(self, stream: str, held: frozenset[bytes], *, lists_first: bool) -> None:
+    def hold(self, stream: str, held: frozenset[bytes], *, metadata_first: bool) -> None:
         """Say which manifests of `stream` this host has the bytes of; starts following it."""
         following = self.following.setdefault(stream, FollowedStream(stream))
         following.held = held
-        following.lists_first = lists_first
+        following.lists_first = metadata_first
         self.plan(stream)
 
     def discard_plan(self, stream: str) -> None:
@@ -236,8 +236,8 @@ class ChainPlanner:
         lacking = (series.expected() or 0) & ~series.have.data
         near = 0
         for link in self._links.values():
-            offered = link.offers.said(series.attempt)
-            if offered is not None and link.site == site and not (link.conduct.is_benched or link.gives_nothing):
+            offered = link.offers.advertised(series.attempt)
+            if offered is not None and link.site == site and not (link.score.is_penalized or link.is_refusing):
                 near |= offered.data & lacking
         share = near.bit_count() / max(lacking.bit_count(), 1)
         return missing - int(missing * share * (_NEAR - 1) / _NEAR)
@@ -263,7 +263,9 @@ class ChainPlanner:
         blobs = 0 if missing else series.missing_meta()
         return any(
             offered.data & missing or offered.meta & blobs
-            for offered in (link.offers.said(series.attempt) for link in self._links.values() if not link.gives_nothing)
+            for offered in (
+                link.offers.advertised(series.attempt) for link in self._links.values() if not link.is_refusing
+            )
             if offered is not None
         )
 
@@ -283,7 +285,7 @@ class ChainPlanner:
         series = self._series.get(attempt)
         blobs = 0 if series is None else series.missing_meta()
         for link in self._links.values():
-            offered = link.offers.said(attempt) if blobs else None
+            offered = link.offers.advertised(attempt) if blobs else None
             if offered is not None:
                 blobs &= ~offered.meta
         return bool(blobs)
@@ -352,7 +354,7 @@ class ChainPlanner:
         manifest = self._gossip.manifests.get(series.transition.target) if series.transition is not None else None
         return manifest.size if manifest is not None else 0
 
-    def wanted_lists(self) -> list[PatchState]:
+    def wanted_metadata(self) -> list[PatchState]:
         """Series of which only the blobs are wanted: to compare a local base with, or to fetch a version in blocks."""
         return [series for stream in self.seeding for series in self._unlisted_since_snapshot(stream)] + [
             series
@@ -385,7 +387,7 @@ class ChainPlanner:
                 continue
             data, meta = (series.expected() or 0) & ~series.have.data, series.missing_meta()
             for link in self._links.values():
-                if (offered := link.offers.said(leg.attempt)) is not None:
+                if (offered := link.offers.advertised(leg.attempt)) is not None:
                     data, meta = data & ~offered.data, meta & ~offered.meta
             if data or meta:
                 return series, data.bit_count() + meta.bit_count()
@@ -400,7 +402,7 @@ class ChainPlanner:
     def _bytes_left_of(self, route: tuple[Transition, ...] | None) -> int:
         return _UNOBTAINABLE if route is None else sum(self._bytes_left(leg) for leg in route)
 
-    def want_lists(self, stream: str, manifests: frozenset[bytes]) -> None:
+    def want_metadata(self, stream: str, manifests: frozenset[bytes]) -> None:
         """Fetch the lists of the transitions to these versions, whatever the route is."""
         if stream in self.following:
             self.following[stream].lists_of = manifests

@@ -17,7 +17,7 @@ from collections.abc import Set as AbstractSet
 from typing import Final
 
 from ..ids import digest
-from ..scheduler.relay_assignment import MAX_SITES, borders_of, most_borders
+from ..scheduler.relay_assignment import MAX_SITES, max_relays, relays_of
 from ..swarm.peer import PeerState
 from ..wire.manifest import NodeRecord
 from .state import Gossip
@@ -100,7 +100,7 @@ def hubs_of(sites: Sites, site: str, publishers: AbstractSet[bytes]) -> list[byt
     A publisher is none, if others are there: what it makes leaves over them.
     """
     members = {node: record for node, record in sites[site].items() if node not in publishers} or sites[site]
-    return borders_of(members, site, most_borders(min(len(sites), MAX_SITES), len(members)))
+    return relays_of(members, site, max_relays(min(len(sites), MAX_SITES), len(members)))
 
 
 def _borders_beside(publishers: AbstractSet[bytes], sites: Sites, site: str) -> set[bytes]:
@@ -108,7 +108,7 @@ def _borders_beside(publishers: AbstractSet[bytes], sites: Sites, site: str) -> 
     found: set[bytes] = set()
     for publisher in publishers & sites[site].keys():
         others = {node: record for node, record in sites[site].items() if node != publisher}
-        found.update(borders_of(others, site, most_borders(len(sites), len(others), home=True), home=True))
+        found.update(relays_of(others, site, max_relays(len(sites), len(others), at_origin=True), at_origin=True))
     return found
 
 

@@ -22,282 +22,293 @@ from .picker import HORIZON, Plan, Plans
 from .relay_assignment import Assignment
 
 ENDGAME_S: Final = 0.5
-"""For so long nothing has come from other sites when the last chunks are taken from those they were dealt to."""
+"""Once no chunk has arrived from another site for this long, even the chunks that are normally spared may be stolen."""
 
-LEFT_TO_OWNER: Final = 4
-"""The last chunks of a border of this site, or of one that has brought fewer yet, are left to it: they are under way,
-or as good as."""
+SPARED_CHUNKS: Final = 4
+"""A relay keeps at least this many chunks if it is at this site or has only just started. They are probably in
+flight."""
 
 SLOW: Final = 2.0
-"""Nothing is left to one that takes so many times as long as the thief."""
+"""A relay is spared nothing if this node imports this many times as fast."""
 
-BEGINS_S: Final = 2.0
-"""After so long one that has brought few is slow, and not about to begin."""
+WARM_UP_S: Final = 2.0
+"""After this long, a relay that has imported little counts as slow rather than still starting."""
 
 LEFT_S: Final = 0.25
-"""What the border that it was dealt to will have so soon, at the rate that it has had, is not stolen."""
+"""Chunks that their relay will have within this time, at its rate so far, are not stolen."""
 
 LEAST_RATE: Final = 0.1
-"""Chunks per second that a border is taken to bring that has brought none."""
+"""Chunks per second assumed for a relay that has imported none."""
 
 LAST_PART: Final = 2
-"""Chunks of other columns are stolen once no more than this part of all is left at the seed: before that columns are
-even, unless one of them is a thief who keeps what it takes."""
+"""Chunks of other columns are stolen only once at most 1/LAST_PART of the patch is left at the origin. Until then the
+columns advance evenly, except where a relay has stolen chunks."""
 
-HOME_SPARED_S: Final = 0.4
-"""What a border of the seed's own site will have so soon, at the rate that it has had, is left to it: in a large site a
-chunk takes a tenth of a second when all is well, and one that is taken over comes last. In a small site a border
-that takes SLOW times as long as its helper keeps only what it will have within HELP_S."""
+ORIGIN_SPARED_S: Final = 0.4
+"""A relay at the origin's site keeps the chunks that it will have within this time, at its rate so far. In a large site
+a chunk normally takes 0.1 s, and one that is taken over arrives last. In a small site, a relay that is SLOW times
+slower than its helper keeps only what it will have within HELP_S."""
 
 SLOW_SPARED_S: Final = 0.3
-"""The same at other sites, or as long as a chunk takes; the rest is shared out among its mates, and all of it if they
-are SLOW times as fast."""
+"""The same limit for relays at other sites, or one chunk's transfer time if that is longer. Neighbors share the rest,
+or everything if they are SLOW times as fast."""
 
 HELP_S: Final = 0.1
-"""How long each mate has to take over a chunk of a slow one before it is the next one's turn."""
+"""The time that each neighbor gets to take over a slow relay's chunk before the next one may."""
 
 YIELD_S: Final = 0.5
-"""What comes sooner than this is not left to a mate that claims it: that one may be turned away."""
+"""A request due within this time is kept even if a neighbor claims the chunk, because the neighbor may be rejected."""
 
 MOVE_GAIN: Final = 2.0
-"""How many times as long a chunk takes where it is queued as elsewhere before it is moved."""
+"""A queued request moves to another peer only if that one would deliver this many times as fast."""
 
 AGAIN_S: Final = 0.5
-"""What was moved and is not here after so long is moved again."""
+"""The minimum time between two moves of one request."""
 
 LONG_S: Final = 1.0
-"""Of the last chunks, one that would take longer is also asked of peers over whose connections nothing has come yet."""
+"""One of the last chunks that would take longer than this may also move to a peer that has delivered nothing yet."""
 
 FEW: Final = 4
-"""When no more chunks than this are to come, nor more than one in so many, this node's link is not full any more."""
+"""A download is ending, and the link no longer full, when at most FEW chunks and 1/FEW of the patch are outstanding."""
 
 
-def _was_relieved(plan: Plan, dealing: Assignment) -> bool:
-    """Whether mates have taken over what this border would have taken long for: it helps nobody."""
-    return (plan.dealt_to(dealing.me) & bits_of(plan.claimed)).bit_count() > LEFT_TO_OWNER
+def _was_relieved(plan: Plan, assignment: Assignment) -> bool:
+    """Whether neighbors have claimed many of this relay's chunks. Such a relay is slow and does not help others."""
+    return (plan.assigned_to(assignment.me) & bits_of(plan.takeovers.claimed_until_s)).bit_count() > SPARED_CHUNKS
 
 
-def steal(plan: Plan, free: int, chance: Rng, now_s: float, held: Mapping[bytes, int]) -> tuple[int | None, bool]:
-    """A chunk of `free` to take from the seed in place of the border that takes longest, and whether to claim it.
+def steal(plan: Plan, free: int, rng: Rng, now_s: float, held: Mapping[bytes, int]) -> tuple[int | None, bool]:
+    """Choose a chunk to take from the origin in place of the slowest relay. Returns (ordinal, needs a claim).
 
-    `free` are ordinals that only the seed has, neither here nor asked for. First of this node's own column, in
-    place of a border of another site: to those who wait for it there the way is warm. When nothing is left of
-    that, and the end is near, of other columns, which have to be claimed. Taken at random from the later half of
-    what that border has left: it comes from the other end, and other thieves choose too. What that one is about to
-    have only once nothing has come for a while.
+    `free` are the chunks that only the origin's site has and that are neither stored nor requested. Chunks of this
+    node's column come first, because the connections to the relays that wait for them are warm. Near the end, chunks of
+    other columns follow; those need a claim. The ordinal is None if there is nothing to steal.
     """
-    dealing = plan.active
-    if dealing is None or free & plan.mine & plan.owned or _was_relieved(plan, dealing):
+    assignment = plan.active
+    if assignment is None or free & plan.mine & plan.owned or _was_relieved(plan, assignment):
         return None, False
-    free &= ~bits_of(ordinal for ordinal, until_s in plan.refused.items() if until_s > now_s)
-    ordinal = _late_one_of_slowest(plan, free & plan.mine, chance, now_s, held)
+    free &= ~bits_of(ordinal for ordinal, until_s in plan.timers.refused_until_s.items() if until_s > now_s)
+    ordinal = _pick_from_slowest(plan, free & plan.mine, rng, now_s, held)
     if ordinal is not None:
         plan.owned |= 1 << ordinal
         return ordinal, False
-    if not dealing.is_border or free.bit_count() * LAST_PART > plan.dealt.bit_count():
+    if not assignment.is_relay or free.bit_count() * LAST_PART > plan.assigned.bit_count():
         return None, False
-    others = free & plan.dealt & ~plan.mine & ~plan.unclaimable(now_s)
-    ordinal = _late_one_of_slowest(plan, others, chance, now_s, held)
+    others = free & plan.assigned & ~plan.mine & ~plan.takeovers.unclaimable(now_s)
+    ordinal = _pick_from_slowest(plan, others, rng, now_s, held)
     if ordinal is not None:
         plan.owned |= 1 << ordinal
         plan.take_over(1 << ordinal, now_s)
     return ordinal, ordinal is not None
 
 
-def _late_one_of_slowest(plan: Plan, free: int, chance: Rng, now_s: float, held: Mapping[bytes, int]) -> int | None:
-    """One of `free` of the border that takes longest for them at its rate, at random from the later half of those."""
-    passed_s = max(now_s - plan.began_s, LEFT_S)
-    spares = now_s - plan.came_s < ENDGAME_S
+def _pick_from_slowest(plan: Plan, free: int, rng: Rng, now_s: float, held: Mapping[bytes, int]) -> int | None:
+    """Return a random chunk from the later half of what the slowest relay has left in `free`.
+
+    That relay works from the front, and the random choice keeps several thieves apart. A relay that is almost done is
+    spared until nothing has arrived for ENDGAME_S.
+    """
+    passed_s = max(now_s - plan.progress.began_s, LEFT_S)
+    spares = now_s - plan.progress.last_arrival_s < ENDGAME_S
     slowest, most_s = 0, 0.0
-    own_rate = plan.brought.get(plan.dealing.me, 0).bit_count() / passed_s if plan.dealing else 0.0
-    for border, brought in plan.brought.items():
-        theirs = free & brought
-        done = (brought & held.get(border, ~theirs)).bit_count()
+    own_rate = plan.imports.get(plan.assignment.me, 0).bit_count() / passed_s if plan.assignment else 0.0
+    for relay, imports in plan.imports.items():
+        theirs = free & imports
+        done = (imports & held.get(relay, ~theirs)).bit_count()
         rate = done / passed_s
         left_s = theirs.bit_count() / max(rate, LEAST_RATE)
-        # The rate of one that has brought few says little at first: it may be in slow start.
-        spared = math.ceil(rate * LEFT_S) if done >= LEFT_TO_OWNER or passed_s > BEGINS_S else LEFT_TO_OWNER
-        if passed_s > BEGINS_S and SLOW * rate < own_rate:
+        # An early rate based on few chunks is unreliable, since the relay may be in TCP slow start.
+        spared = math.ceil(rate * LEFT_S) if done >= SPARED_CHUNKS or passed_s > WARM_UP_S else SPARED_CHUNKS
+        if passed_s > WARM_UP_S and SLOW * rate < own_rate:
             spared = 0
         if theirs.bit_count() > (spared if spares else 0) and left_s > most_s:
             slowest, most_s = theirs, left_s
     count = slowest.bit_count()
-    return nth(slowest, count // 2 + chance.randrange(count - count // 2)) if count else None
+    return nth(slowest, count // 2 + rng.randrange(count - count // 2)) if count else None
 
 
-def _in_turn(plan: Plan, dealing: Assignment, ordinals: Iterable[int], border: bytes, now_s: float) -> list[int]:
-    """What it is this node's turn to bring in instead of another border: no two of its mates begin with the same."""
+def _due_for_takeover(
+    plan: Plan, assignment: Assignment, ordinals: Iterable[int], relay: bytes, now_s: float
+) -> list[int]:
+    """Return the chunks of `relay` for which this node's turn has come. Each neighbor starts with different ones."""
     return [
         ordinal
         for ordinal in itertools.islice(ordinals, HORIZON)
-        if now_s - plan.slow_s.setdefault(ordinal, now_s) >= HELP_S * dealing.turn(ordinal, border)
+        if now_s - plan.timers.slow_since_s.setdefault(ordinal, now_s)
+        >= HELP_S * assignment.helper_rank(ordinal, relay)
     ]
 
 
-def relieve(plan: Plan, free: int, offered: int, home: int, now_s: float) -> list[int]:
-    """Some of `free` to bring into this site in place of another border of it that is slow: claim them.
+def relieve(plan: Plan, free: int, offered: int, at_origin: int, now_s: float) -> list[int]:
+    """Take over and return chunks of a slow relay at this site, once this relay has none left. The caller claims them.
 
-    For a border that has nothing left of its own. `free` are ordinals neither here nor asked for nor at this site,
-    `offered` what peers of other sites than the seed's offer, `home` what seeds of this site do.
+    `free` are neither stored, requested nor available at this site. `offered` are available at remote sites other than
+    the origin's, and `at_origin` from an origin at this site.
     """
-    dealing = plan.active
-    if dealing is None or not dealing.is_border or free & plan.mine or _was_relieved(plan, dealing):
+    assignment = plan.active
+    if assignment is None or not assignment.is_relay or free & plan.mine or _was_relieved(plan, assignment):
         return []
-    free &= plan.dealt & (offered | home) & ~plan.unclaimable(now_s)
-    border, slow = _slowest(plan, dealing, free & home, now_s)
-    # What a seed here has is all there to be taken, and need not be waited for.
-    home_part = _in_turn(plan, dealing, iterate(slow), border, now_s)
-    taken = home_part if slow else _part_of_slow(plan, dealing, free, now_s)
+    free &= plan.assigned & (offered | at_origin) & ~plan.takeovers.unclaimable(now_s)
+    relay, slow = _slowest(plan, assignment, free & at_origin, now_s)
+    # Chunks of a local origin are available at once, so there is no warm-up to wait for.
+    origin_part = _due_for_takeover(plan, assignment, iterate(slow), relay, now_s)
+    taken = origin_part if slow else _share_of_slow_relays(plan, assignment, free, now_s)
     plan.take_over(bits_of(taken), now_s)
     return taken
 
 
-def _slowest(plan: Plan, dealing: Assignment, free: int, now_s: float) -> tuple[bytes, int]:
-    """The border that would take longest for what it has left, at the rate it had, and that: unless it is spared."""
+def _slowest(plan: Plan, assignment: Assignment, free: int, now_s: float) -> tuple[bytes, int]:
+    """Return the relay that needs longest for its remaining chunks, and those chunks.
+
+    Nearly finished ones are spared.
+    """
     slowest, most_s = (b"", 0), 0.0
-    for border, left, done in _work_of_mates(plan, dealing, free):
-        left_s = left.bit_count() / max(done, 1) * (now_s - plan.began_s)
-        is_slow = not dealing.one_by_one and SLOW * max(done, LEFT_TO_OWNER) < plan.mine.bit_count()
-        if left_s > max(most_s, HELP_S if is_slow else HOME_SPARED_S):
-            slowest, most_s = (border, left), left_s
+    for relay, left, done in _work_of_neighbors(plan, assignment, free):
+        left_s = left.bit_count() / max(done, 1) * (now_s - plan.progress.began_s)
+        is_slow = not assignment.one_by_one and SLOW * max(done, SPARED_CHUNKS) < plan.mine.bit_count()
+        if left_s > max(most_s, HELP_S if is_slow else ORIGIN_SPARED_S):
+            slowest, most_s = (relay, left), left_s
     return slowest
 
 
-def _work_of_mates(plan: Plan, dealing: Assignment, free: int) -> Iterator[tuple[bytes, int, int]]:
-    """(border, what of `free` is its to bring, how many it has brought) for the others here that hear of a claim."""
-    by_others = bits_of(plan.claimed) | plan.taken
-    for border, column in plan.shares(dealing, plan.dealt):
-        if border != dealing.me and border not in plan.unseen:
-            yield border, free & column, (column & ~free & ~by_others).bit_count()
+def _work_of_neighbors(plan: Plan, assignment: Assignment, free: int) -> Iterator[tuple[bytes, int, int]]:
+    """Yield (relay, its chunks in `free`, the number it has imported) for the other relays that a claim can reach."""
+    by_others = bits_of(plan.takeovers.claimed_until_s) | plan.takeovers.taken
+    for relay, column in plan.split_by_relay(assignment, plan.assigned):
+        if relay != assignment.me and relay not in plan.health.presumed_alive:
+            yield relay, free & column, (column & ~free & ~by_others).bit_count()
 
 
-def _part_of_slow(plan: Plan, dealing: Assignment, free: int, now_s: float) -> list[int]:
-    """What slow borders would take long for at the rate that they had, as far as it is this mate's part of it."""
-    passed_s = now_s - plan.began_s
-    if passed_s < BEGINS_S:
+def _share_of_slow_relays(plan: Plan, assignment: Assignment, free: int, now_s: float) -> list[int]:
+    """Return this node's share of the chunks that slow relays would need a long time for, at their rates so far."""
+    passed_s = now_s - plan.progress.began_s
+    if passed_s < WARM_UP_S:
         return []
-    own_rate = plan.dealt.bit_count() / dealing.columns / passed_s  # it has nothing left
-    spared_s = max(SLOW_SPARED_S, plan.took_s)
+    own_rate = plan.assigned.bit_count() / assignment.columns / passed_s  # this node has finished its column
+    spared_s = max(SLOW_SPARED_S, plan.progress.mean_transfer_s)
     part: list[int] = []
-    for border, left, done in _work_of_mates(plan, dealing, free):
+    for relay, left, done in _work_of_neighbors(plan, assignment, free):
         rate = done / passed_s
-        spared = 0 if SLOW * rate < own_rate else max(LEFT_TO_OWNER, math.ceil(rate * spared_s))
+        spared = 0 if SLOW * rate < own_rate else max(SPARED_CHUNKS, math.ceil(rate * spared_s))
         if left.bit_count() > spared:
-            part += _in_turn(plan, dealing, itertools.islice(iterate(left), spared, None), border, now_s)
+            part += _due_for_takeover(plan, assignment, itertools.islice(iterate(left), spared, None), relay, now_s)
     return part[:HORIZON]
 
 
 class _Queued(NamedTuple):
-    """A request at another site; `left_s` until all of the chunk is here."""
+    """A request to another site. `left_s` is the estimated time until its chunk is complete."""
 
-    link: PeerState
-    flight: PendingRequest
+    peer: PeerState
+    pending: PendingRequest
     left_s: float
     has_begun: bool = False
 
 
 class RequestRebalancer:
-    """Moves queued requests to faster peers. `depart` sends a request; `site()` returns the local site."""
+    """Moves queued requests to faster peers. `send_requests` sends the new request; `site()` returns the local site."""
 
     def __init__(
         self,
-        links: Mapping[int, PeerState],
+        peers: Mapping[int, PeerState],
         plans: Plans,
         emit: Callable[[Effect], None],
         site: Callable[[], str],
-        depart: Callable[[PeerState, PatchState, int, float], None],
+        send_requests: Callable[[PeerState, PatchState, int, float], None],
     ) -> None:
-        self._links = links
+        self._peers = peers
         self._plans = plans
         self._emit = emit
         self._site = site
-        self._depart = depart
+        self._send_requests = send_requests
 
-    def move(self, series: PatchState, now_s: float) -> None:
-        """Ask elsewhere for what would come much sooner from there: first for what has longest to wait."""
-        plan, _ = self._plans.of(series, None, now_s)
-        waiting = itertools.chain(self._under_way(series), self._hoped_in_vain(series, now_s))
+    def rebalance(self, patch: PatchState, now_s: float) -> None:
+        """Move requests to peers that would deliver much sooner, starting with the longest wait."""
+        plan, _ = self._plans.update(patch, None, now_s)
+        waiting = itertools.chain(self._in_flight(patch), self._stalled_prefetches(patch, now_s))
         queued = sorted(waiting, key=operator.attrgetter("left_s"), reverse=True)
         for each in queued:
-            flight = each.flight
-            if flight.late or now_s - plan.moved_s.get(flight.ordinal, -math.inf) < AGAIN_S:
+            pending = each.pending
+            if pending.late or now_s - plan.timers.moved_at_s.get(pending.ordinal, -math.inf) < AGAIN_S:
                 continue
-            other = self._soonest(series, plan, each, now_s)
-            if other is not None and each.left_s > MOVE_GAIN * other.wait_s(flight.size):
-                plan.moved_s[flight.ordinal] = now_s
-                self._take_back(each.link, each.flight, series)
-                self._depart(other, series, 1 << flight.ordinal, now_s)
+            other = self._soonest(patch, plan, each, now_s)
+            if other is not None and each.left_s > MOVE_GAIN * other.wait_s(pending.size):
+                plan.timers.moved_at_s[pending.ordinal] = now_s
+                self._cancel(each.peer, each.pending, patch)
+                self._send_requests(other, patch, 1 << pending.ordinal, now_s)
 
-    def _under_way(self, series: PatchState) -> Iterator[_Queued]:
-        """Chunks of a series that are to come from other sites."""
+    def _in_flight(self, patch: PatchState) -> Iterator[_Queued]:
+        """Yield the requests for a patch's data chunks that are pending at other sites."""
         site = self._site()
-        for link in self._links.values():
-            if link.site != site:
-                for place, (flight, left_s) in enumerate(link.queue()):
-                    if flight.attempt == series.attempt and flight.ordinal < META_ORDINAL:
-                        yield _Queued(link, flight, left_s, has_begun=place == 0)
+        for peer in self._peers.values():
+            if peer.site != site:
+                for place, (pending, left_s) in enumerate(peer.queue()):
+                    if pending.attempt == patch.attempt and pending.ordinal < META_ORDINAL:
+                        yield _Queued(peer, pending, left_s, has_begun=place == 0)
 
-    def _hoped_in_vain(self, series: PatchState, now_s: float) -> Iterator[_Queued]:
-        """Chunks asked of another site in advance that its border should have been given by its mates, and was not."""
-        for link in self._links.values():
-            for flight in link.flights.values():
-                if flight.attempt == series.attempt and link.hopes_in_vain(flight, now_s):
-                    yield _Queued(link, flight, math.inf)
+    def _stalled_prefetches(self, patch: PatchState, now_s: float) -> Iterator[_Queued]:
+        """Yield the prefetches whose remote relay is overdue in getting the chunk from its neighbors."""
+        for peer in self._peers.values():
+            for pending in peer.requests.values():
+                if pending.attempt == patch.attempt and peer.prefetch_has_stalled(pending, now_s):
+                    yield _Queued(peer, pending, math.inf)
 
-    def yield_queued(self, series: PatchState, ordinals: int) -> bool:
-        """Take back requests for chunks that another border of this site will bring in, if they wait behind others.
+    def cancel_queued(self, patch: PatchState, ordinals: int) -> bool:
+        """Cancel long-queued requests for chunks that another relay of this site will import.
 
-        Returns whether there were any.
+        Returns whether any was cancelled.
         """
-        if not ordinals & series.asked.data:
-            return False  # as nearly always
+        if not ordinals & patch.asked.data:
+            return False  # the common case
         yielded = [
             each
-            for each in self._under_way(series)
-            if ordinals >> each.flight.ordinal & 1 and not each.has_begun and each.left_s > YIELD_S
+            for each in self._in_flight(patch)
+            if ordinals >> each.pending.ordinal & 1 and not each.has_begun and each.left_s > YIELD_S
         ]
         for each in yielded:
-            self._take_back(each.link, each.flight, series)
+            self._cancel(each.peer, each.pending, patch)
         return bool(yielded)
 
-    def came(self, series: PatchState, name: bytes) -> None:
-        """Take back what is still asked of others for a chunk that has come: it was moved, and both would bring it."""
-        for link in [link for link in self._links.values() if name in link.by_name]:
-            flight = link.flights.get(link.by_name[name])
-            if flight is not None and not flight.moved and flight.attempt == series.attempt:
-                self._take_back(link, flight, series)
+    def cancel_duplicates(self, patch: PatchState, name: bytes) -> None:
+        """Cancel the remaining requests for a chunk that has arrived. A moved request leaves such duplicates."""
+        for peer in [peer for peer in self._peers.values() if name in peer.by_name]:
+            pending = peer.requests.get(peer.by_name[name])
+            if pending is not None and not pending.moved and pending.attempt == patch.attempt:
+                self._cancel(peer, pending, patch)
 
-    def _take_back(self, link: PeerState, flight: PendingRequest, series: PatchState) -> None:
-        self._emit(Send(link.number, Cancel(link.move(flight))))
-        series.asked.remove(flight.ordinal)
-        series.given_up.add(flight.ordinal)
+    def _cancel(self, peer: PeerState, pending: PendingRequest, patch: PatchState) -> None:
+        self._emit(Send(peer.number, Cancel(peer.mark_moved(pending))))
+        patch.asked.remove(pending.ordinal)
+        patch.given_up.add(pending.ordinal)
 
-    def _soonest(self, series: PatchState, plan: Plan, queued: _Queued, now_s: float) -> PeerState | None:
-        """The peer with room that offers a chunk, has brought something, and would bring it first.
+    def _soonest(self, patch: PatchState, plan: Plan, queued: _Queued, now_s: float) -> PeerState | None:
+        """Return the peer with room in its window that offers a chunk and would deliver it first.
 
-        Of a chunk that has begun to come a mate: the rest of it comes across all the same. The last ones may come from
-        anyone: links have room by then, and all of the version waits for the slowest connection.
+        A transfer that has begun moves only to a neighbor, because its remaining bytes cross the WAN anyway. The last
+        few chunks may move to any peer: the links are idle by then, and the whole version waits for the slowest
+        connection.
         """
         best: PeerState | None = None
-        site, flight = self._site(), queued.flight
-        ends = _ends(series)
+        site, pending = self._site(), queued.pending
+        ends = _is_last_few(patch)
         waits_long = ends and queued.left_s > LONG_S
-        spared = plan.refused.get(flight.ordinal, 0.0) > now_s  # by the seed's site: elsewhere somebody has it by now
-        for link in self._links.values():
-            if link is queued.link or link.is_doubtful or not (link.path.goodput or waits_long) or not link.has_room():
+        spared = (
+            plan.timers.refused_until_s.get(pending.ordinal, 0.0) > now_s
+        )  # the origin's site has sent it out already
+        for peer in self._peers.values():
+            if peer is queued.peer or peer.is_doubtful or not (peer.path.goodput or waits_long) or not peer.has_room():
                 continue
-            if link.site != site and not ends and (queued.has_begun or plan.is_source(link)):
+            if peer.site != site and not ends and (queued.has_begun or plan.origin.is_source(peer)):
                 continue
-            if spared and plan.is_source(link):
+            if spared and plan.origin.is_source(peer):
                 continue
-            offered = link.offers.of(series.attempt)
-            if offered is None or flight.ordinal not in offered or flight.name in link.by_name:
+            offered = peer.offers.of(patch.attempt)
+            if offered is None or pending.ordinal not in offered or pending.name in peer.by_name:
                 continue
-            if best is None or link.wait_s(flight.size) < best.wait_s(flight.size):
-                best = link
+            if best is None or peer.wait_s(pending.size) < best.wait_s(pending.size):
+                best = peer
         return best
 
 
-def _ends(series: PatchState) -> bool:
-    """Whether only the last few chunks of a series are to come."""
-    return series.is_ending() and series.asked.data.bit_count() <= min(FEW, series.named.bit_count() // FEW)
+def _is_last_few(patch: PatchState) -> bool:
+    """Whether only the last few chunks of a patch are outstanding."""
+    return patch.is_ending() and patch.asked.data.bit_count() <= min(FEW, patch.named.bit_count() // FEW)

@@ -11,8 +11,9 @@ from ..swarm.patch_state import ChunkSet, PatchState
 from ..swarm.peer import PeerState, PendingRequest
 from ..swarm.uploader import Uploader
 from ..wire.messages import META_ORDINAL, RELEASED, Claim
+from ._plan_parts import CLAIM_S
 from .endgame import RequestRebalancer, relieve
-from .picker import BLOB_PATIENCE_S, CLAIM_S, HORIZON, Plan, Plans
+from .picker import BLOB_PATIENCE_S, HORIZON, Plan, Plans
 from .requests import Requester
 
 
@@ -21,107 +22,112 @@ class Failover:
 
     def __init__(
         self,
-        stock: ChunkInventory,
-        links: Mapping[int, PeerState],
+        inventory: ChunkInventory,
+        peers: Mapping[int, PeerState],
         plans: Plans,
-        serving: Uploader,
-        asking: Requester,
-        moving: RequestRebalancer,
+        uploader: Uploader,
+        requester: Requester,
+        rebalancer: RequestRebalancer,
         emit: Callable[[Effect], None],
         site: Callable[[], str],
     ) -> None:
-        self._stock = stock
-        self._links = links
+        self._inventory = inventory
+        self._peers = peers
         self._plans = plans
-        self._serving = serving
-        self._asking = asking
-        self._moving = moving
+        self._uploader = uploader
+        self._requester = requester
+        self._rebalancer = rebalancer
         self._emit = emit
         self._site = site
 
-    def step_in(self, series: PatchState, alive: frozenset[bytes], now_s: float) -> None:
-        """See what this node should bring in instead of others, and say so to the site."""
-        data, meta = self._plans.of(series, alive, now_s)
-        data.prune(series.have.data)
-        missing = series.missing_data() & ~series.asked.data
-        # A seed in this site is asked for what is dealt here only: what a silent mate leaves undone is there to take.
-        near, far = self._asking.offered(series, data, seeds=False)
-        home = self._asking.offered_by_home_seeds(series, data)
+    def take_over_stalled(self, patch: PatchState, alive: frozenset[bytes], now_s: float) -> None:
+        """Take over the chunks of stalled or slow relays, and send the claim to this site."""
+        data, meta = self._plans.update(patch, alive, now_s)
+        data.prune(patch.have.data)
+        missing = patch.missing_data() & ~patch.asked.data
+        # A local origin's offers are left out of `near`, so that the chunks of a silent neighbor count as free.
+        near, far = self._requester.offers_by_distance(patch, data, origins=False)
+        at_origin = self._requester.offered_by_local_origins(patch, data)
         free = missing & ~near.data
-        benched = self._benched(data)
-        taken = list(data.step_in(free, far.data, now_s, benched))
-        taken += relieve(data, free, far.data, home, now_s)
+        penalized = self._untrusted(data)
+        taken = list(data.take_over_stalled(free, far.data, now_s, penalized))
+        taken += relieve(data, free, far.data, at_origin, now_s)
         if taken:
-            self._claim(series, bits_of(taken))
-            self._blame(data.take_failed(), now_s)
-        # Blobs are few: whoever steps in for them does so without a claim.
-        blobs = series.missing_meta() & ~series.asked.meta & ~near.meta
-        for _ in meta.step_in(blobs, far.meta, now_s, benched, wait_s=BLOB_PATIENCE_S + data.most_took_s):
+            self._claim(patch, bits_of(taken))
+            self._penalize(data.health.take_failed(), now_s)
+        # Metadata chunks are few, so they are taken over without a claim.
+        blobs = patch.missing_meta() & ~patch.asked.meta & ~near.meta
+        for _ in meta.take_over_stalled(
+            blobs, far.meta, now_s, penalized, wait_s=BLOB_PATIENCE_S + data.progress.max_transfer_s
+        ):
             pass
 
-    def _claim(self, series: PatchState, ordinals: int, rank: int = 0) -> None:
-        self._asking.tell_site(Claim(series.attempt, rank, ChunkSet(ordinals).ranges()))
+    def _claim(self, patch: PatchState, ordinals: int, rank: int = 0) -> None:
+        self._requester.broadcast_claim(Claim(patch.attempt, rank, ChunkSet(ordinals).ranges()))
 
-    def _blame(self, failed: set[bytes], now_s: float) -> None:
-        """Hold against others what this node has to do instead of them."""
-        for link in self._links.values():
-            if link.node in failed:
-                link.conduct.broke_offer(now_s)
+    def _penalize(self, failed: set[bytes], now_s: float) -> None:
+        """Count a broken offer against each relay whose chunks this node had to take over."""
+        for peer in self._peers.values():
+            if peer.node in failed:
+                peer.score.broke_offer(now_s)
 
-    def _benched(self, plan: Plan) -> frozenset[bytes]:
+    def _untrusted(self, plan: Plan) -> frozenset[bytes]:
         """Return the peers of this site that are not waited for.
 
         A relay skips only penalized peers, since it takes their chunks at once. Other nodes wait a few seconds first,
         so they also skip peers that are stalled or keep refusing.
         """
-        site, is_relay = self._site(), plan.active is not None and plan.active.is_border
+        site, is_relay = self._site(), plan.active is not None and plan.active.is_relay
         return frozenset(
-            link.node
-            for link in self._links.values()
-            if link.site == site and (link.conduct.is_benched if is_relay else link.is_doubtful)
+            peer.node
+            for peer in self._peers.values()
+            if peer.site == site and (peer.score.is_penalized if is_relay else peer.is_doubtful)
         )
 
-    def heard(self, link: PeerState, claim: Claim, now_s: float) -> bool:
-        """Take a claim of a peer. Returns whether there is anything to ask for now that was not before.
+    def claim_received(self, peer: PeerState, claim: Claim, now_s: float) -> bool:
+        """Handle a peer's claim, and return whether new requests have become possible.
 
-        One of who is benched is hot air.
+        Claims of penalized peers are ignored, but their releases are not.
         """
-        plans, series = self._plans.get(claim.attempt), self._stock.series.get(claim.attempt)
+        plans, patch = self._plans.get(claim.attempt), self._inventory.patches.get(claim.attempt)
         released = claim.rank == RELEASED
-        if plans is None or series is None or (link.conduct.is_benched and not released):
+        if plans is None or patch is None or (peer.score.is_penalized and not released):
             return False
         plan, chunks = plans[0], ChunkSet()
         chunks.add_ranges(claim.ranges)
-        bits = lowest(chunks.data & plan.dealt, 2 * HORIZON)
-        if link.site != self._site():
-            return not released and self._stolen(link, series, plan, bits)
-        taken = plan.taken
+        bits = lowest(chunks.data & plan.assigned, 2 * HORIZON)
+        if peer.site != self._site():
+            return not released and self._on_stolen(peer, patch, plan, bits)
+        taken = plan.takeovers.taken
         if released:
-            plan.given_back(bits, link.node, now_s)
+            plan.claim_released(bits, peer.node, now_s)
         else:
-            plan.claim(bits, now_s + CLAIM_S, link.node)
-        if yielded := taken & ~plan.taken:
-            self._claim(series, yielded, RELEASED)  # who does not hear the other one counts on this node
-        return self._moving.yield_queued(series, bits & ~plan.mine) or bool(released and bits & plan.mine)
+            plan.claim(bits, now_s + CLAIM_S, peer.node)
+        if yielded := taken & ~plan.takeovers.taken:
+            self._claim(patch, yielded, RELEASED)  # nodes that cannot hear the winner still rely on this node
+        return self._rebalancer.cancel_queued(patch, bits & ~plan.mine) or bool(released and bits & plan.mine)
 
-    def _stolen(self, link: PeerState, series: PatchState, plan: Plan, bits: int) -> bool:
-        """Note that a thief at another site takes what was this node's to take, and tell those who wait for it here."""
-        stolen = list(plan.stolen(bits & series.missing_data() & ~series.asked.data, link.node))
+    def _on_stolen(self, peer: PeerState, patch: PatchState, plan: Plan, bits: int) -> bool:
+        """Record that a remote relay stole chunks assigned to this node, and redirect the requests waiting for them."""
+        stolen = list(plan.stolen(bits & patch.missing_data() & ~patch.asked.data, peer.node))
         for ordinal in stolen:
-            self._serving.refused(series.entry(ordinal)[0], (link.node,))
+            self._uploader.refused(patch.entry(ordinal)[0], (peer.node,))
         return bool(stolen)
 
-    def give_back(self, flight: PendingRequest) -> None:
-        """Hand back a chunk taken over from another border, which was refused: that one may get it where we cannot."""
-        plans = self._plans.get(flight.attempt)
-        if plans is not None and flight.ordinal < META_ORDINAL and plans[0].release(flight.ordinal):
-            self._asking.tell_site(Claim(flight.attempt, RELEASED, ((flight.ordinal, flight.ordinal),)))
+    def release_claim(self, pending: PendingRequest) -> None:
+        """Release the claim on a chunk whose request was rejected. Its assigned relay may have a better source."""
+        plans = self._plans.get(pending.attempt)
+        if plans is not None and pending.ordinal < META_ORDINAL and plans[0].release(pending.ordinal):
+            self._requester.broadcast_claim(Claim(pending.attempt, RELEASED, ((pending.ordinal, pending.ordinal),)))
 
-    def take_detour(self, flight: PendingRequest, holders: tuple[bytes, ...]) -> bool:
-        """Have a chunk that the seed has just sent to `holders` come from the seed's site, if those are all benched."""
-        plans = self._plans.get(flight.attempt)
-        benched = {link.node for link in self._links.values() if link.conduct.is_benched}
-        if plans is None or not holders or not benched.issuperset(holders):
+    def allow_detour(self, pending: PendingRequest, holders: tuple[bytes, ...]) -> bool:
+        """Allow fetching a chunk from the origin's site again if all `holders` are penalized.
+
+        Returns whether they are.
+        """
+        plans = self._plans.get(pending.attempt)
+        penalized = {peer.node for peer in self._peers.values() if peer.score.is_penalized}
+        if plans is None or not holders or not penalized.issuperset(holders):
             return False
-        plans[0].detour |= 1 << flight.ordinal
+        plans[0].detour |= 1 << pending.ordinal
         return True

@@ -18,96 +18,96 @@ from ..wire.messages import Cancel, Request
 from .picker import Plans
 
 AHEAD: Final = 2
-"""Windows that are asked of a border in advance: what comes to it next then leaves at once, not after a word there and
-back. Of an exit one: its link is full, and other sites wait for it, too."""
+"""Request windows to prefetch from a relay, so that it forwards each chunk without waiting a round trip for a request.
+An exit gets only one, because its link is full and other sites need it too."""
 
 
 class Prefetcher:
     """The prefetch requests, at most one per chunk."""
 
-    def __init__(self, stock: ChunkInventory, plans: Plans, emit: Callable[[Effect], None]) -> None:
-        self._stock = stock
+    def __init__(self, inventory: ChunkInventory, plans: Plans, emit: Callable[[Effect], None]) -> None:
+        self._inventory = inventory
         self._plans = plans
         self._emit = emit
-        self._awaited: dict[bytes, PeerState] = {}  # chunk name -> the peer it was asked of
+        self._peer_of: dict[bytes, PeerState] = {}  # chunk name -> the peer it is prefetched from
 
     def __contains__(self, name: bytes) -> bool:
-        return name in self._awaited
+        return name in self._peer_of
 
-    def can_ask(self, link: PeerState, series: PatchState) -> bool:
-        """Whether a border takes anything from the seed that it may be asked for in advance."""
-        return bool(self._askable(link, series)) and self._has_room(link, series)
+    def can_prefetch(self, peer: PeerState, patch: PatchState) -> bool:
+        """Whether a peer is about to get chunks that may be prefetched, and has room for the requests."""
+        return bool(self._candidates(peer, patch)) and self._has_room(peer, patch)
 
-    def _has_room(self, link: PeerState, series: PatchState) -> bool:
-        plans = self._plans.get(series.attempt)
-        is_exit = plans is not None and plans[0].is_exit(link.node)
-        return link.has_room_to_await(1 if is_exit else AHEAD)
+    def _has_room(self, peer: PeerState, patch: PatchState) -> bool:
+        plans = self._plans.get(patch.attempt)
+        is_exit = plans is not None and plans[0].origin.is_exit(peer.node)
+        return peer.has_prefetch_room(1 if is_exit else AHEAD)
 
-    def _askable(self, link: PeerState, series: PatchState) -> int:
-        plans = self._plans.get(series.attempt)
-        bits = plans[0].to_come(link.node) if plans is not None else 0
+    def _candidates(self, peer: PeerState, patch: PatchState) -> int:
+        plans = self._plans.get(patch.attempt)
+        bits = plans[0].prefetchable(peer.node) if plans is not None else 0
         if bits:
-            bits &= series.missing_data() & ~series.asked.data & ~series.awaited
+            bits &= patch.missing_data() & ~patch.asked.data & ~patch.awaited
         if bits:
-            offered = link.offers.of(series.attempt)
+            offered = peer.offers.of(patch.attempt)
             bits &= ~(offered.data if offered else 0)
         return bits
 
-    def ask(self, link: PeerState, series: PatchState, now_s: float, is_full: Callable[[], bool]) -> None:
-        """Ask a border for chunks that it will have, as many as its windows hold.
+    def prefetch(self, peer: PeerState, patch: PatchState, now_s: float, is_full: Callable[[], bool]) -> None:
+        """Request chunks that a peer is about to get, up to its prefetch window.
 
-        `is_full()` tells whether as much is asked for as there is memory for.
+        `is_full()` tests whether the node's limit on requested bytes is reached.
         """
-        bits = self._askable(link, series)
-        while bits and self._has_room(link, series) and not is_full():
+        bits = self._candidates(peer, patch)
+        while bits and self._has_room(peer, patch) and not is_full():
             low = bits & -bits
             bits ^= low
             ordinal = low.bit_length() - 1
-            name, size = series.entry(ordinal)
-            if name in self._awaited or name in link.by_name:
+            name, size = patch.entry(ordinal)
+            if name in self._peer_of or name in peer.by_name:
                 continue
-            self._awaited[name] = link
-            series.awaited |= low
-            number = link.expect(series.attempt, ordinal, name, size, now_s)
-            self._emit(Send(link.number, Request(number, name)))
+            self._peer_of[name] = peer
+            patch.awaited |= low
+            number = peer.add_prefetch(patch.attempt, ordinal, name, size, now_s)
+            self._emit(Send(peer.number, Request(number, name)))
 
-    def begin(self, series: PatchState, ordinals: int, heard: PeerState, now_s: float) -> None:
-        """Count on what was asked for: a site that is not the seed's has it, so it is on its way.
+    def promote(self, patch: PatchState, ordinals: int, announcer: PeerState, now_s: float) -> None:
+        """Count prefetches as in flight, now that `announcer` has their chunks and they are spreading.
 
-        Unless that is another site than the one it was asked of, and brings it sooner, or another mate of the seed than
-        the one that was to bring it in: it is asked there instead.
+        A prefetch is cancelled instead if `announcer` is the better source: it is at another site and faster, or it is
+        a different neighbor at the origin's site.
         """
-        plans = self._plans.get(series.attempt)
-        among_mates = plans is not None and plans[0].is_home
-        for ordinal in iterate(ordinals & series.awaited & ~series.asked.data):
-            name, size = series.entry(ordinal)
-            series.awaited &= ~(1 << ordinal)
-            link, number = self._take(name)
-            if link is None or number is None:
+        plans = self._plans.get(patch.attempt)
+        among_neighbors = plans is not None and plans[0].origin.is_local
+        for ordinal in iterate(ordinals & patch.awaited & ~patch.asked.data):
+            name, size = patch.entry(ordinal)
+            patch.awaited &= ~(1 << ordinal)
+            peer, number = self._take(name)
+            if peer is None or number is None:
                 continue
-            if (among_mates and link is not heard) or (
-                link.site != heard.site and heard.wait_s(size) < link.wait_s(size)
+            if (among_neighbors and peer is not announcer) or (
+                peer.site != announcer.site and announcer.wait_s(size) < peer.wait_s(size)
             ):
-                self._emit(Send(link.number, Cancel(number)))
+                self._emit(Send(peer.number, Cancel(number)))
             else:
-                link.begin(number, now_s)
-                series.asked.add(ordinal)
+                peer.promote_prefetch(number, now_s)
+                patch.asked.add(ordinal)
 
     def cancel(self, name: bytes) -> None:
-        """Take back the request for a chunk that came from elsewhere."""
-        link, number = self._take(name)
-        if link is not None and number is not None:
-            self._emit(Send(link.number, Cancel(number)))
+        """Cancel the prefetch of a chunk that arrived from elsewhere."""
+        peer, number = self._take(name)
+        if peer is not None and number is not None:
+            self._emit(Send(peer.number, Cancel(number)))
 
-    def closed(self, flight: PendingRequest) -> None:
-        """Note that a request was answered, or has gone with its link."""
-        self._awaited.pop(flight.name, None)
-        series = self._stock.series.get(flight.attempt)
-        if series is not None:
-            series.awaited &= ~(1 << flight.ordinal)
+    def request_closed(self, pending: PendingRequest) -> None:
+        """Record that a prefetch was answered or its connection was lost."""
+        self._peer_of.pop(pending.name, None)
+        patch = self._inventory.patches.get(pending.attempt)
+        if patch is not None:
+            patch.awaited &= ~(1 << pending.ordinal)
 
     def _take(self, name: bytes) -> tuple[PeerState | None, int | None]:
-        """The peer and the number of a request that still waits; it is followed no more."""
-        link = self._awaited.pop(name, None)
-        number = None if link is None else link.by_name.get(name)
-        return link, number if link is not None and number in link.awaited else None
+        """Stop tracking a prefetch. Returns its peer, and its request number if it is still waiting."""
+        peer = self._peer_of.pop(name, None)
+        number = None if peer is None else peer.by_name.get(name)
+        return peer, number if peer is not None and number in peer.prefetches else None

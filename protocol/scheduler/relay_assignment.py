@@ -1,7 +1,7 @@
 """Assign each chunk to an owner site and, within every site, to a relay.
 
-The publisher puts the sites and their relays (the roster) in the publish announcement, so all nodes compute the same
-assignment. Smooth weighted round-robin picks each chunk's owner, the only site that downloads it from the origin's
+The publisher lists the sites and their relays in the publish announcement's `roster` field, so all nodes compute the
+same assignment. Smooth weighted round-robin picks each chunk's owner, the only site that downloads it from the origin's
 site. Relays take the same columns of chunk indexes at every site, so each relay talks to few others.
 
 Chunks leave the origin's site through its relays (exits), so the origin uploads each chunk once.
@@ -20,129 +20,128 @@ from ..wire.manifest import NodeRecord, RosterSite
 MAX_SITES: Final = 128
 
 EXIT_ROUNDS: Final = 8
-"""Of so many rounds in which each of the seed's many mates brings in a chunk the exits have one off: they send to other
-sites, too."""
+"""At a large origin site, the exits skip one in this many rounds of chunks, because they also upload to other sites."""
 
-MAX_BORDERS: Final = 8
-MANY_BORDERS: Final = 16
-"""And so many at one of more than LARGE_SITE members: each border passes on what it brings to many."""
+MAX_RELAYS: Final = 8
+LARGE_SITE_RELAYS: Final = 16
+"""The relay limit of a site with more than LARGE_SITE members, where each relay serves many hosts."""
 
-HOME_BORDERS: Final = 48
-"""And so many at the seed's own site, which is as fast as its members' uplinks are: each brings in its part, and gives
-it to all others."""
+ORIGIN_SITE_RELAYS: Final = 48
+"""The relay limit of the origin's site. Its speed is the sum of its members' uplinks, since each relay takes a share
+from the origin and sends it to all the others."""
 
 LARGE_SITE: Final = 64
 
 MAX_ENTRIES: Final = 1000
-"""Borders in one roster: keeps the opening inside a control frame."""
+"""The most relays in one assignment, so that the announcement fits in a control frame."""
 
 FULL_WEIGHT: Final = 16
-CHUNKS_PER_BORDER: Final = 28
-"""A chunk is passed on only when it is whole, and each packet that is lost or dropped holds one up by a round trip."""
+CHUNKS_PER_RELAY: Final = 28
+"""Many small chunks pipeline better: a chunk is forwarded only when complete, and a lost packet delays it by a round
+trip."""
 
 GOOD_SHARE: Final = 12
-"""Of a patch of which borders would have fewer chunks each, fewer of them bring some in: else all leave the seed at
-once, and arrive at the end."""
+"""If relays would get fewer chunks each than this, fewer relays are used. Otherwise all chunks would leave the origin
+at once and arrive together at the end."""
 
-NO_CROWD: Final = 32
-"""So many borders are asked of the seed all the same: that few share its uplink, and one that fails holds up little."""
+MIN_FLEET_RELAYS: Final = 32
+"""This many relays in total are allowed even for a small patch. So few can share the origin's uplink, and the failure
+of one delays little."""
 
 MIN_CHUNKS: Final = 64
-"""Chunks that a patch is cut into: so many for each border, so that their shares are alike, and no more, because each
-chunk costs every node the same work, however small it is; and so many at least, so that it is passed on as it comes."""
+"""The fewest chunks per patch, so that forwarding overlaps the download. Beyond that, a patch gets only enough chunks
+to balance the relays, because each chunk costs every node the same work whatever its size."""
 
 MANY_CHUNKS: Final = 1280
-"""More than so many are worth their work only where borders, if all there may be took part, would have fewer than
-LEAST_SHARE each."""
+"""A patch gets more chunks than this only if its relays would otherwise have fewer than LEAST_SHARE each."""
 
 LEAST_SHARE: Final = 8
 
 MAX_PERIOD: Final = 4096
-"""Chunks after which the dealing repeats, at most, whatever weights a roster has."""
+"""Bounds the number of chunks after which the assignment repeats, whatever the sites' weights."""
 
 
-def most_borders(sites: int, members: int, *, home: bool = False) -> int:
-    """Borders of a site of so many members at most, in a roster of so many sites; `home`: the seed is there."""
-    most = HOME_BORDERS if home else MANY_BORDERS if members > LARGE_SITE else MAX_BORDERS
+def max_relays(sites: int, members: int, *, at_origin: bool = False) -> int:
+    """Return the relay limit for a site of `members` nodes, in an assignment of `sites` sites."""
+    most = ORIGIN_SITE_RELAYS if at_origin else LARGE_SITE_RELAYS if members > LARGE_SITE else MAX_RELAYS
     return max(1, min(most, MAX_ENTRIES // max(sites, 1)))
 
 
-def border_count(members: int, most: int, *, home: bool = False) -> int:
-    """How many of a site's members are its borders, at most `most`.
+def relay_count(members: int, most: int, *, at_origin: bool = False) -> int:
+    """Return how many of a site's members are relays, at most `most`.
 
-    A power of two, so that columns divide evenly between sites; none of none. At the seed's own site, `home`, as many
-    as there may be: they bring in alike only if all of them do, and each has to pass on what it brings.
+    The count is a power of two, so that columns align between sites. The origin's site uses as many as allowed, because
+    its upload load is even only if all members import a share.
     """
     count = min(members, most)
-    return count if home or not count else 1 << count.bit_length() - 1
+    return count if at_origin or not count else 1 << count.bit_length() - 1
 
 
-def borders_of(
-    nodes: Mapping[bytes, NodeRecord], site: str, most: int = MAX_BORDERS, *, home: bool = False
+def relays_of(
+    nodes: Mapping[bytes, NodeRecord], site: str, most: int = MAX_RELAYS, *, at_origin: bool = False
 ) -> list[bytes]:
-    """Members of a site that fetch for it, at most `most`; `home`: the seed is there, and not among the nodes.
+    """Return the relays of a site, at most `most`. With `at_origin`, `nodes` must not include the origin.
 
-    Dialable ones come first, then a hash decides, so that the choice seldom changes.
+    Dialable members come first. A hash orders the rest, so that the choice seldom changes.
     """
     members = [node for node, record in nodes.items() if record.site == site]
     members.sort(key=lambda node: (not nodes[node].addresses, digest(b"border" + node)))
-    return members[: border_count(len(members), most, home=home)]
+    return members[: relay_count(len(members), most, at_origin=at_origin)]
 
 
-def newcomers(nodes: Mapping[bytes, NodeRecord], stream: str, seed: bytes) -> frozenset[bytes]:
-    """Nodes that no step of `stream` is dealt to, for they do not say that they have a version of it.
+def newcomers(nodes: Mapping[bytes, NodeRecord], stream: str, origin: bytes) -> frozenset[bytes]:
+    """Return the nodes that advertise no version of `stream`, which should not be made relays.
 
-    They take the whole model first, and what they are to bring into their site would come after that. Where most have
-    none, the stream itself is new, and all will soon.
+    They download the whole model first, which would delay their share of a patch. If half of the nodes or more have no
+    version, the stream itself is new and the result is empty.
     """
     found = frozenset(
         node
         for node, record in nodes.items()
-        if node != seed and all(head.stream != stream for head in record.all_heads)
+        if node != origin and all(head.stream != stream for head in record.all_heads)
     )
     return found if 2 * len(found) < len(nodes) else frozenset()
 
 
-def build_roster(
-    nodes: Mapping[bytes, NodeRecord], seed: bytes, chunks: int | None = None, without: frozenset[bytes] = frozenset()
+def assign_relays(
+    nodes: Mapping[bytes, NodeRecord], origin: bytes, chunks: int | None = None, without: frozenset[bytes] = frozenset()
 ) -> tuple[RosterSite, ...]:
-    """The roster for a version that only `seed` holds: every site with a member besides the seed and those `without`.
+    """Return the sites and relays for a patch that only `origin` holds, leaving out the nodes in `without`.
 
-    `chunks` is how many the patch will have at most, as far as that is known.
-    The seed's own site and sites without a dialable member own nothing (weight 0): the first reach the seed over
-    their LAN, the others could not hand on what they took.
+    `chunks` is an upper bound on the patch's chunk count, if known. Two kinds of site own no chunks (weight 0): the
+    origin's, which reaches it over the LAN, and sites without a dialable relay, which could not forward.
     """
-    others = {node: record for node, record in nodes.items() if node != seed}
-    home = nodes[seed].site if seed in nodes else ""
+    others = {node: record for node, record in nodes.items() if node != origin}
+    at_origin = nodes[origin].site if origin in nodes else ""
     settled = {node: record for node, record in others.items() if node not in without}
     members = Counter(record.site for record in settled.values())
     sites = sorted(members)[:MAX_SITES]
-    enough = MANY_BORDERS
+    enough = LARGE_SITE_RELAYS
     if chunks is not None:
-        enough = max(1, max(chunks // GOOD_SHARE, NO_CROWD) // max(len(sites) - (home in sites), 1))
+        enough = max(1, max(chunks // GOOD_SHARE, MIN_FLEET_RELAYS) // max(len(sites) - (at_origin in sites), 1))
     roster = []
     for site in sites:
-        is_home = site == home
-        most = most_borders(len(sites), members[site], home=is_home)
-        most = most if is_home else min(most, enough)
-        linked = [node for node in borders_of(others, site, most, home=is_home) if node in settled]
-        borders = linked[: border_count(len(linked), most, home=is_home)]
-        if not borders:  # all that are linked to the seed and to each other are newcomers
-            borders = borders_of(settled, site, most, home=is_home)
-        dialable = any(others[node].addresses for node in borders)
-        roster.append(RosterSite(site, FULL_WEIGHT if dialable and not is_home else 0, tuple(borders)))
+        is_at_origin = site == at_origin
+        most = max_relays(len(sites), members[site], at_origin=is_at_origin)
+        most = most if is_at_origin else min(most, enough)
+        connected = [node for node in relays_of(others, site, most, at_origin=is_at_origin) if node in settled]
+        relays = connected[: relay_count(len(connected), most, at_origin=is_at_origin)]
+        if not relays:  # all of the site's usual relays are newcomers
+            relays = relays_of(settled, site, most, at_origin=is_at_origin)
+        dialable = any(others[node].addresses for node in relays)
+        roster.append(RosterSite(site, FULL_WEIGHT if dialable and not is_at_origin else 0, tuple(relays)))
     return tuple(roster)
 
 
-def chunks_for(borders: Iterable[int]) -> int:
-    """Chunks that a patch should have, given how many borders each site of its roster has.
+def chunks_for(relays: Iterable[int]) -> int:
+    """Return the number of chunks that a patch should have, given the relay count of each site.
 
-    Those beside the seed that are more than elsewhere count for nothing: they have few each, which is less than ideal,
-    but each chunk costs every node of the fleet something.
+    The extra relays of a large origin site do not count. They get fewer chunks than is ideal, but every additional
+    chunk costs all nodes CPU time.
     """
-    counted = sum(min(count, MANY_BORDERS) for count in borders)
+    counted = sum(min(count, LARGE_SITE_RELAYS) for count in relays)
     most = max(MANY_CHUNKS, LEAST_SHARE * counted)
-    return max(MIN_CHUNKS, min(CHUNKS_PER_BORDER * counted, most))
+    return max(MIN_CHUNKS, min(CHUNKS_PER_RELAY * counted, most))
 
 
 def smooth_round_robin(weights: Iterable[int]) -> list[int]:
@@ -163,7 +162,7 @@ def smooth_round_robin(weights: Iterable[int]) -> list[int]:
 
 
 def _reduced(weights: list[int]) -> list[int]:
-    """Weights over their greatest common divisor: a short period for equal ones, a bounded one for any."""
+    """Divide weights by their greatest common divisor, scaling them down first if the period would be too long."""
     if sum(weights) > MAX_PERIOD:
         share = MAX_PERIOD / (2 * sum(weights))
         weights = [max(1, int(weight * share)) if weight else 0 for weight in weights]
@@ -172,7 +171,7 @@ def _reduced(weights: list[int]) -> list[int]:
 
 
 class Assignment:
-    """One node's view of a roster: the chunks it imports into its site, and their sources."""
+    """One node's view of the chunk assignment: the chunks it imports into its site, and their sources."""
 
     def __init__(self, roster: tuple[RosterSite, ...], site: str, me: bytes) -> None:
         self._roster = roster
@@ -180,32 +179,33 @@ class Assignment:
         self._owners = [index for index, entry in enumerate(roster) if entry.weight]
         self._owner_sites = frozenset(roster[index].site for index in self._owners)
         self._site = next((index for index, entry in enumerate(roster) if entry.site == site), -1)
-        self._exits = max((len(entry.borders) for entry in roster if len(entry.borders) <= MANY_BORDERS), default=0)
+        self._exits = max(
+            (len(entry.borders) for entry in roster if len(entry.borders) <= LARGE_SITE_RELAYS), default=0
+        )
         self.site = site
-        self.borders = self._in_turn(roster[self._site].borders) if self._site >= 0 else ()
+        self.relays = self._in_column_order(roster[self._site].borders) if self._site >= 0 else ()
         self.me = me
         self.period = max(len(self._order), 1)
-        """Ordinals after which owner sites repeat."""
-        self.columns = max(len(self.borders), 1)
-        """Columns after which the site's borders repeat."""
-        self.one_by_one = self.columns > MANY_BORDERS
-        """Whether the borders of this node's site take chunks one by one, as the seed's many mates do."""
+        """The number of chunks after which the owner sites repeat."""
+        self.columns = max(len(self.relays), 1)
+        """The number of columns at this site: one per relay."""
+        self.one_by_one = self.columns > LARGE_SITE_RELAYS
+        """Whether this site's relays take turns chunk by chunk, as they do at a large origin site."""
         self.run = 1 if self.one_by_one else self.period
-        """Ordinals in a row that go to one border of this node's site: a column, one chunk of each owner site.
+        """The number of consecutive chunks that go to one relay: normally one full period of owner sites.
 
-        Only the seed's own site has so many borders that it would take most of a patch until each of them has
-        something to bring in: there it is one chunk.
+        At a large origin site it is 1, because with so many relays most of the patch would pass before each had work.
         """
 
     @property
     def takes_part(self) -> bool:
-        """Whether this node's site is in the roster."""
+        """Whether the assignment includes this node's site."""
         return self._site >= 0
 
     @property
-    def is_border(self) -> bool:
-        """Whether this node brings chunks into its site."""
-        return self.me in self.borders
+    def is_relay(self) -> bool:
+        """Whether this node imports chunks into its site."""
+        return self.me in self.relays
 
     @property
     def column_period(self) -> int:
@@ -213,27 +213,26 @@ class Assignment:
         return self._period_among(self.columns)
 
     @property
-    def bringer_period(self) -> int:
-        """The number of chunks after which `bringer` repeats."""
+    def importer_period(self) -> int:
+        """The number of chunks after which `importer` repeats."""
         counts = {len(self._roster[index].borders) or 1 for index in self._owners}
         return lcm(self.period, *(self._period_among(count) for count in counts))
 
     def _period_among(self, columns: int) -> int:
-        return self.period * columns if columns <= MANY_BORDERS else EXIT_ROUNDS * columns - self._exits
+        return self.period * columns if columns <= LARGE_SITE_RELAYS else EXIT_ROUNDS * columns - self._exits
 
     def owns_any(self, site: str) -> bool:
         """Whether a site owns chunks."""
         return site in self._owner_sites
 
     def owner(self, ordinal: int) -> str | None:
-        """The site that owns a chunk; None when no site owns any, and all take from the seed."""
+        """Return the site that owns a chunk, or None if no site owns any and all download from the origin."""
         return self._roster[self._order[ordinal % len(self._order)]].site if self._order else None
 
     def site_rank(self, ordinal: int, departed: frozenset[str] = frozenset()) -> int:
-        """0 when this node's site may take the chunk from the seed, 1 for the site that steps in next, and so on.
+        """Return 0 if this node's site may take the chunk from the origin, 1 if it takes over next, and so on.
 
-        A site that owns nothing because the seed is in it, or because nobody there can be dialled, comes last. Sites in
-        `departed` are skipped.
+        A site that owns no chunks ranks last. Sites in `departed` are skipped.
         """
         if not self._order or self._site < 0:
             return 0
@@ -246,87 +245,89 @@ class Assignment:
             rank -= sum(self._roster[index].site in departed for index in before)
         return rank
 
-    def departed(self, is_offline: Callable[[bytes], bool]) -> frozenset[str]:
+    def offline_sites(self, is_offline: Callable[[bytes], bool]) -> frozenset[str]:
         """Return the other owner sites whose relays are all offline."""
         others = (self._roster[index] for index in self._owners if index != self._site)
         return frozenset(entry.site for entry in others if all(is_offline(node) for node in entry.borders))
 
     def rank(self, ordinal: int, alive: frozenset[bytes]) -> int:
-        """0 when this node brings the chunk into its site, 1 when it steps in next, and so on.
+        """Return 0 if this node imports the chunk into its site, 1 if it takes over next, and so on.
 
-        Only borders in `alive` count: the rank of a dead one passes on at once.
+        Only relays in `alive` count, so a dead relay's rank passes on at once.
         """
         before = 0
-        for border in self._turn(ordinal):
-            if border == self.me:
+        for relay in self._failover_order(ordinal):
+            if relay == self.me:
                 return before
-            before += border in alive
+            before += relay in alive
         return before
 
-    def border(self, ordinal: int, alive: frozenset[bytes]) -> bytes | None:
-        """The living border that brings the chunk into this node's site, None when all are dead."""
-        return next((border for border in self._turn(ordinal) if border in alive or border == self.me), None)
+    def relay(self, ordinal: int, alive: frozenset[bytes]) -> bytes | None:
+        """Return the live relay that imports the chunk into this node's site, or None if all are dead."""
+        return next((relay for relay in self._failover_order(ordinal) if relay in alive or relay == self.me), None)
 
-    def bringer(self, ordinal: int) -> bytes | None:
-        """The border that takes the chunk from the seed into its owner site; None when no site owns it."""
+    def importer(self, ordinal: int) -> bytes | None:
+        """Return the relay that takes the chunk from the origin into its owner site, or None if no site owns it."""
         if not self._order:
             return None
-        borders = self._roster[self._order[ordinal % len(self._order)]].borders
-        return self._of_column(borders, ordinal) if borders else None
+        relays = self._roster[self._order[ordinal % len(self._order)]].borders
+        return self._of_column(relays, ordinal) if relays else None
 
-    def exits(self, homes: Container[str]) -> tuple[bytes, ...]:
-        """Borders at a site of `homes`, where the seeds are, from which this node takes what its site owns.
+    def exit_relays(self, origin_sites: Container[str]) -> tuple[bytes, ...]:
+        """Return the relays at the origin's site from which this node takes the chunks that its site owns.
 
-        The first is its own, the others step in in this order. None for a node that brings nothing in.
+        They are in order of preference. The result is empty if this node is no relay.
         """
-        exits = next((entry.borders for entry in self._roster if entry.site in homes), ())
-        if not exits or not self.is_border:
+        exits = next((entry.borders for entry in self._roster if entry.site in origin_sites), ())
+        if not exits or not self.is_relay:
             return ()
-        first = self.borders.index(self.me) % len(exits)
+        first = self.relays.index(self.me) % len(exits)
         return exits[first:] + exits[:first]
 
-    def partner(self, ordinal: int, border: bytes) -> bytes:
-        """The border of the chunk's column at the site of another one; that one itself where it is in no roster."""
-        site = next((entry.borders for entry in self._roster if border in entry.borders), (border,))
+    def counterpart(self, ordinal: int, relay: bytes) -> bytes:
+        """Return the relay for a chunk's column at the site of `relay`, or `relay` itself if no site lists it."""
+        site = next((entry.borders for entry in self._roster if relay in entry.borders), (relay,))
         return self._of_column(site, ordinal)
 
-    def turn(self, ordinal: int, border: bytes) -> int:
-        """How many mates are asked before this node to bring a chunk into their site in place of one of them.
+    def helper_rank(self, ordinal: int, relay: bytes) -> int:
+        """Return how many neighbors may take over a chunk of `relay` before this node, which must be a relay too.
 
-        For each chunk another is the first, so that they share what a slow one leaves. This node is a border itself.
+        The order rotates from chunk to chunk, so that the neighbors share a slow relay's work.
         """
-        mates = [mate for mate in self.borders if mate != border]
-        place = ordinal // (self.run * self.columns) * self.run + ordinal % self.run  # in its column
-        return (mates.index(self.me) - place) % len(mates)
+        neighbors = [neighbor for neighbor in self.relays if neighbor != relay]
+        place = (
+            ordinal // (self.run * self.columns) * self.run + ordinal % self.run
+        )  # the chunk's index within its column
+        return (neighbors.index(self.me) - place) % len(neighbors)
 
-    def _of_column(self, borders: tuple[bytes, ...], ordinal: int) -> bytes:
-        return self._in_turn(borders)[self._column_among(len(borders), ordinal)]
+    def _of_column(self, relays: tuple[bytes, ...], ordinal: int) -> bytes:
+        return self._in_column_order(relays)[self._column_among(len(relays), ordinal)]
 
     def column(self, ordinal: int) -> int:
-        """Which column a chunk is in: the same borders answer for all of it."""
+        """Return a chunk's column. All chunks of a column have the same relay and failover order."""
         return self._column_among(self.columns, ordinal)
 
     def _column_among(self, columns: int, ordinal: int) -> int:
-        """The column of a chunk at a site with so many.
+        """Return a chunk's column at a site with this many columns.
 
-        Each of the seed's many mates has one each round. The exits have one round off in the middle of EXIT_ROUNDS.
+        At a large origin site, each relay gets one chunk per round, and the exits skip the middle one of EXIT_ROUNDS.
         """
-        if columns <= MANY_BORDERS:
+        if columns <= LARGE_SITE_RELAYS:
             return ordinal // self.period % columns
         place = ordinal % (EXIT_ROUNDS * columns - self._exits)
-        off = (EXIT_ROUNDS // 2 + 1) * columns - self._exits  # from here on
+        off = (EXIT_ROUNDS // 2 + 1) * columns - self._exits  # the position where the exits are skipped
         return (place + self._exits if place >= off else place) % columns
 
-    def _in_turn(self, borders: tuple[bytes, ...]) -> tuple[bytes, ...]:
-        """The borders of a site in the order in which chunks are dealt to them.
+    def _in_column_order(self, relays: tuple[bytes, ...]) -> tuple[bytes, ...]:
+        """Return a site's relays in column order.
 
-        The first ones beside the seed are the exits. Where its many mates take chunks one by one they come last.
+        The first relays listed for the origin's site are its exits. If that site is large, they get the last columns.
         """
-        return borders[self._exits :] + borders[: self._exits] if len(borders) > MANY_BORDERS else borders
+        return relays[self._exits :] + relays[: self._exits] if len(relays) > LARGE_SITE_RELAYS else relays
 
-    def _turn(self, ordinal: int) -> tuple[bytes, ...]:
-        """The site's borders in the order in which they answer for a chunk."""
-        if not self.borders:
+    def _failover_order(self, ordinal: int) -> tuple[bytes, ...]:
+        """Return this site's relays in the order in which they are responsible for a chunk."""
+        if not self.relays:
             return ()
         first = self.column(ordinal)
-        return self.borders[first:] + self.borders[:first]
+        return self.relays[first:] + self.relays[:first]

@@ -12,24 +12,25 @@ from ..chain.planner import ChainPlanner
 from ..rng import Rng
 from ..swarm.effects import Effect, Send
 from ..swarm.patch_state import ChunkSet, PatchState
-from ..swarm.peer import HOPE_S, PeerState
+from ..swarm.peer import FORWARD_WAIT_S, PeerState
 from ..swarm.uploader import Uploader
 from ..wire.messages import META_ORDINAL, Claim, Request
-from .endgame import BEGINS_S, steal
+from .endgame import WARM_UP_S, steal
 from .picker import HORIZON, Plan, Plans
 from .prefetch import Prefetcher
 
-SLOW_MATE_S: Final = 0.25
-"""Of a mate from which a chunk would take longer only one at a time asks for it."""
+SLOW_NEIGHBOR_S: Final = 0.25
+"""If a neighbor needs longer than this for a chunk, the nodes of its site take turns requesting that chunk."""
 
 MOST_TURNS: Final = 6
-"""Mates that have their turn one after another; then all others have theirs."""
+"""After this many turns, all remaining neighbors may request the chunk."""
 
 BACKLOG_S: Final = 1.5
-"""Nothing more is asked across sites as long as what a node has asked for takes longer to come at its rate."""
+"""No more chunks are requested from other sites while the pending ones would take longer than this at the current
+rate."""
 
 FEW: Final = 16
-"""Chunks that are asked for at once at any rate: who is waited for may be silent."""
+"""This many requests may be pending whatever the rate, since a low rate may be due to one silent peer."""
 
 
 class Requester:
@@ -40,299 +41,312 @@ class Requester:
 
     def __init__(
         self,
-        links: Mapping[int, PeerState],
-        routing: ChainPlanner,
+        peers: Mapping[int, PeerState],
+        planner: ChainPlanner,
         plans: Plans,
-        serving: Uploader,
-        advance: Prefetcher,
+        uploader: Uploader,
+        prefetcher: Prefetcher,
         emit: Callable[[Effect], None],
         site: Callable[[], str],
         rng: Rng,
         inflight_limit: int | None,
     ) -> None:
-        self._links = links
-        self._routing = routing
+        self._peers = peers
+        self._planner = planner
         self._plans = plans
-        self._serving = serving
-        self._advance = advance
+        self._uploader = uploader
+        self._prefetcher = prefetcher
         self._emit = emit
         self._site = site
         self._rng = rng
         self._inflight_limit = inflight_limit
-        self._held_off_s = 0.0
+        self._paused_until_s = 0.0
 
     def hold_off(self, until_s: float) -> None:
-        """Ask for nothing until then."""
-        self._held_off_s = until_s
+        """Send no requests before `until_s`."""
+        self._paused_until_s = until_s
 
-    def ask_all(self, now_s: float) -> bool:
-        """Ask every link for what may be asked of it, the nearest first. Returns whether anything is wanted at all."""
-        lists, wanted = self._routing.wanted_lists(), self._routing.wanted()
-        lacking = [(series, unasked) for series in (*lists, *wanted) if (unasked := series.unasked())]
+    def request_all(self, now_s: float) -> bool:
+        """Send all possible requests, to the nearest peers first. Returns whether anything is still wanted."""
+        metadata, wanted = self._planner.wanted_metadata(), self._planner.wanted()
+        lacking = [(patch, unasked) for patch in (*metadata, *wanted) if (unasked := patch.unasked())]
         if lacking:
             site = self._site()
-            useful = [link for link in self._links.values() if any(self._can_give(link, *each) for each in lacking)]
+            useful = [peer for peer in self._peers.values() if any(self._can_give(peer, *each) for each in lacking)]
             useful.sort(
-                key=lambda link: (link.strikes, link.site != site, link.path.min_rtt_s or 1.0, link.inflight_bytes)
+                key=lambda peer: (peer.strikes, peer.site != site, peer.path.min_rtt_s or 1.0, peer.inflight_bytes)
             )
-            for link in useful:
-                self._ask(link, lists, wanted, now_s)
+            for peer in useful:
+                self._request(peer, metadata, wanted, now_s)
         return bool(wanted or lacking)
 
-    def ask_one(self, link: PeerState, now_s: float) -> bool:
-        """Ask one link, whose window has room again. Returns whether anything is wanted at all."""
-        lists, wanted = self._routing.wanted_lists(), self._routing.wanted()
-        self._ask(link, lists, wanted, now_s)
-        return bool(wanted or lists)
+    def request_from(self, peer: PeerState, now_s: float) -> bool:
+        """Send requests to one peer whose window has room again. Returns whether anything is still wanted."""
+        metadata, wanted = self._planner.wanted_metadata(), self._planner.wanted()
+        self._request(peer, metadata, wanted, now_s)
+        return bool(wanted or metadata)
 
-    def offered(self, series: PatchState, plan: Plan, *, seeds: bool = True) -> tuple[ChunkSet, ChunkSet]:
-        """What peers of this site, `seeds` included or not, and of other sites offer; the seed's site apart.
+    def offers_by_distance(self, patch: PatchState, plan: Plan, *, origins: bool = True) -> tuple[ChunkSet, ChunkSet]:
+        """Return the chunks offered at this site, and those offered at remote sites other than the origin's.
 
-        Who cannot be counted on does not count.
+        Doubtful peers are left out, and so are origins unless `origins` is set.
         """
         near, far = ChunkSet(), ChunkSet()
         site = self._site()
-        for link in self._links.values():
-            offered = link.offers.of(series.attempt)
-            if offered is None or link.is_doubtful or (link.node in plan.seeds and not seeds):
+        for peer in self._peers.values():
+            offered = peer.offers.of(patch.attempt)
+            if offered is None or peer.is_doubtful or (peer.node in plan.origin.nodes and not origins):
                 continue
-            if link.site == site or not plan.is_source(link):
-                side = near if link.site == site else far
+            if peer.site == site or not plan.origin.is_source(peer):
+                side = near if peer.site == site else far
                 side.data |= offered.data
                 side.meta |= offered.meta
         return near, far
 
-    def offered_by_home_seeds(self, series: PatchState, plan: Plan) -> int:
-        """Data ordinals that a seed of this site offers."""
-        return self._offered_by(series, lambda link: self._is_home_seed(link, plan))
+    def offered_by_local_origins(self, patch: PatchState, plan: Plan) -> int:
+        """Return the data chunks that an origin at this site offers."""
+        return self._offered_by(patch, lambda peer: self._is_local_origin(peer, plan))
 
-    def _is_home_seed(self, link: PeerState, plan: Plan) -> bool:
-        """Whether a peer is a seed at this site."""
-        return link.node in plan.seeds and link.site == self._site()
+    def _is_local_origin(self, peer: PeerState, plan: Plan) -> bool:
+        """Whether a peer is an origin at this site."""
+        return peer.node in plan.origin.nodes and peer.site == self._site()
 
-    def _offered_by(self, series: PatchState, counts: Callable[[PeerState], bool]) -> int:
-        """Data ordinals that those links offer that count."""
-        offers = (link.offers.of(series.attempt) for link in self._links.values() if counts(link))
+    def _offered_by(self, patch: PatchState, counts: Callable[[PeerState], bool]) -> int:
+        """Return the data chunks offered by the peers for which `counts` is true."""
+        offers = (peer.offers.of(patch.attempt) for peer in self._peers.values() if counts(peer))
         return functools.reduce(operator.or_, (offered.data for offered in offers if offered), 0)
 
-    # -- one link -------------------------------------------------------------------------------------------
+    # -- one peer -------------------------------------------------------------------------------------------
 
-    def _can_give(self, link: PeerState, series: PatchState, unasked: ChunkSet) -> bool:
-        """Whether a peer has, or is about to get, some of what is neither here nor asked for, and has room for it."""
-        offered = link.offers.said(series.attempt)
-        if offered is not None and unasked.meets(offered) and link.has_room():
+    def _can_give(self, peer: PeerState, patch: PatchState, unasked: ChunkSet) -> bool:
+        """Whether a peer has room for a request, and has or is about to get one of the `unasked` chunks."""
+        offered = peer.offers.advertised(patch.attempt)
+        if offered is not None and unasked.meets(offered) and peer.has_room():
             return True
-        return self._advance.can_ask(link, series)
+        return self._prefetcher.can_prefetch(peer, patch)
 
-    def _ask(self, link: PeerState, lists: list[PatchState], wanted: list[PatchState], now_s: float) -> None:
-        if now_s < self._held_off_s or link.record is None:
+    def _request(self, peer: PeerState, metadata: list[PatchState], wanted: list[PatchState], now_s: float) -> None:
+        if now_s < self._paused_until_s or peer.record is None:
             return
-        for series in lists:
-            self._ask_series(link, series, now_s, data=False)
-        for series in wanted:
-            self._ask_series(link, series, now_s, data=True)
+        for patch in metadata:
+            self._request_patch(peer, patch, now_s, data=False)
+        for patch in wanted:
+            self._request_patch(peer, patch, now_s, data=True)
 
     def _is_full(self) -> bool:
-        """Whether as much is asked for, of all peers together, as there is memory for."""
+        """Whether the bytes requested from all peers have reached the memory limit."""
         limit = self._inflight_limit
         return (
             limit is not None
-            and sum(link.inflight_bytes + link.awaited_bytes for link in self._links.values()) >= limit
+            and sum(peer.inflight_bytes + peer.prefetch_bytes for peer in self._peers.values()) >= limit
         )
 
-    def _ask_series(self, link: PeerState, series: PatchState, now_s: float, *, data: bool) -> None:
-        """Ask `link` for chunks of one series as long as its window has room."""
+    def _request_patch(self, peer: PeerState, patch: PatchState, now_s: float, *, data: bool) -> None:
+        """Request chunks of one patch from a peer until its window is full."""
         site = self._site()
-        if data and not link.is_doubtful:
-            self._advance.ask(link, series, now_s, self._is_full)
-        offered = link.offers.of(series.attempt)
+        if data and not peer.is_doubtful:
+            self._prefetcher.prefetch(peer, patch, now_s, self._is_full)
+        offered = peer.offers.of(patch.attempt)
         if offered is None:
             return
-        meta = series.missing_meta() & ~series.asked.meta & offered.meta
-        bits = series.missing_data() & ~series.asked.data & offered.data if data else 0
-        if not (meta or bits) or link.is_stuck or not link.has_room():
+        meta = patch.missing_meta() & ~patch.asked.meta & offered.meta
+        bits = patch.missing_data() & ~patch.asked.data & offered.data if data else 0
+        if not (meta or bits) or peer.is_stuck or not peer.has_room():
             return
-        if link.conduct.is_benched:
-            others = self._offered_by_others(series)
+        if peer.score.is_penalized:
+            others = self._offered_by_others(patch)
             meta &= ~others.meta
             bits &= ~others.data
-        if deferred := link.offers.deferred(series.attempt):
+        if deferred := peer.offers.deferred(patch.attempt):
             meta &= ~deferred.meta
             bits &= ~deferred.data
-        if link.site != site and self._plans.awaits_roster(series, now_s):
+        if peer.site != site and self._plans.awaits_assignment(patch, now_s):
             return
-        plan, meta_plan = self._plans.of(series, None, now_s)
+        plan, meta_plan = self._plans.update(patch, None, now_s)
         if meta:
-            self.depart(link, series, meta & meta_plan.allowed(link, site), now_s, META_ORDINAL)
+            self.send_requests(peer, patch, meta & meta_plan.requestable_from(peer, site), now_s, META_ORDINAL)
         if not bits:
             return
-        if link.site == site:
-            bits &= plan.allowed(link, site)
-            first, left = self._turns(link, series, plan, bits, now_s)
-            self.depart(link, series, first, now_s)
+        if peer.site == site:
+            bits &= plan.requestable_from(peer, site)
+            first, left = self._turns(peer, patch, plan, bits, now_s)
+            self.send_requests(peer, patch, first, now_s)
             bits &= ~(first | left)
-            if bits and plan.is_home:
-                urgent = bits & self._serving.waited_for(series)
-                self.depart(link, series, urgent, now_s)
+            if bits and plan.origin.is_local:
+                urgent = bits & self._uploader.demanded(patch)
+                self.send_requests(peer, patch, urgent, now_s)
                 bits &= ~urgent
-            fresh = bits & plan.dealt_to(link.node)  # which few others have yet: so all mates have something to give
-            self.depart(link, series, fresh, now_s, mixed=True)
-            self.depart(link, series, bits & ~fresh, now_s, mixed=link.node not in plan.seeds)
+            fresh = bits & plan.assigned_to(peer.node)  # still rare, so fetching these first spreads the upload load
+            self.send_requests(peer, patch, fresh, now_s, shuffled=True)
+            self.send_requests(peer, patch, bits & ~fresh, now_s, shuffled=peer.node not in plan.origin.nodes)
             return
-        if _asks_enough(series, plan, now_s):
-            return  # more would only queue, and could not be left to a mate any more
-        is_exit = plan.is_exit(link.node)
-        if not is_exit and not bits & plan.allowed(link, site):
+        if _has_backlog(patch, plan, now_s):
+            return  # more requests would only queue, and a neighbor could no longer take them over
+        is_exit = plan.origin.is_exit(peer.node)
+        if not is_exit and not bits & plan.requestable_from(peer, site):
             return
-        near, far = self.offered(series, plan, seeds=False)
+        near, far = self.offers_by_distance(patch, plan, origins=False)
         bits &= ~near.data
         if bits:
-            bits &= ~self._left_to_home_seeds(link, series, plan, bits)
-        here = bits & plan.allowed(link, site)
+            bits &= ~self._left_to_local_origins(peer, patch, plan, bits)
+        here = bits & plan.requestable_from(peer, site)
         if here and is_exit:
-            here &= ~self._passed_on(series, plan)
+            here &= ~self._passed_on(patch, plan)
         elif here:
-            here &= ~self._sooner_elsewhere(link, series, plan, here, now_s)
-        self.depart(link, series, here, now_s)
-        if not is_exit or series.missing_data() & ~offered.data:
-            return  # what has just come to an exit is on its way to whom it was dealt
-        if bits and link.has_room():
-            self._steal(link, series, plan, bits & ~far.data, now_s)
+            here &= ~self._sooner_elsewhere(peer, patch, plan, here, now_s)
+        self.send_requests(peer, patch, here, now_s)
+        if not is_exit or patch.missing_data() & ~offered.data:
+            return  # nothing is stolen while the exit is still receiving chunks, which their relays are about to get
+        if bits and peer.has_room():
+            self._steal(peer, patch, plan, bits & ~far.data, now_s)
 
-    def _turns(self, link: PeerState, series: PatchState, plan: Plan, bits: int, now_s: float) -> tuple[int, int]:
-        """Of `bits`, offered by a mate with a slow uplink: what this node is to ask it for first, and what others are.
+    def _turns(self, peer: PeerState, patch: PatchState, plan: Plan, bits: int, now_s: float) -> tuple[int, int]:
+        """Return which of the `bits` offered by a slow neighbor to request first, and which to leave to others for now.
 
-        One in turn for each chunk, who passes it on; the next after a while. Else it would send each as many times as
-        there are mates.
+        One node per chunk asks first and then forwards it; the others follow at intervals. Otherwise the slow neighbor
+        would upload every chunk once per node.
         """
-        if not bits or plan.dealing is None or not link.path.goodput or plan.seeds & {link.node, plan.dealing.me}:
+        if (
+            not bits
+            or plan.assignment is None
+            or not peer.path.goodput
+            or plan.origin.nodes & {peer.node, plan.assignment.me}
+        ):
             return 0, 0
-        if link.wait_s(_size_of_one(series, bits)) < SLOW_MATE_S:
+        if peer.wait_s(_size_of_one(patch, bits)) < SLOW_NEIGHBOR_S:
             return 0, 0
-        mates = [other.node for other in self._links.values() if other.site == link.site and not other.is_doubtful]
-        others = sorted({*mates, plan.dealing.me} - {link.node, *plan.seeds})
-        place = others.index(plan.dealing.me)
+        neighbors = [other.node for other in self._peers.values() if other.site == peer.site and not other.is_doubtful]
+        others = sorted({*neighbors, plan.assignment.me} - {peer.node, *plan.origin.nodes})
+        place = others.index(plan.assignment.me)
         turns = {ordinal: (ordinal - place) % len(others) for ordinal in iterate(lowest(bits, HORIZON))}
         first = bits_of(ordinal for ordinal, turn in turns.items() if not turn)
         left = bits_of(
             ordinal
             for ordinal, turn in turns.items()
-            if now_s - plan.near_s.setdefault(ordinal, now_s) < HOPE_S * min(turn, MOST_TURNS)
+            if now_s - plan.timers.offered_since_s.setdefault(ordinal, now_s) < FORWARD_WAIT_S * min(turn, MOST_TURNS)
         )
         return first, left
 
-    def _left_to_home_seeds(self, link: PeerState, series: PatchState, plan: Plan, bits: int) -> int:
-        """Those of `bits`, offered by another site, that a seed of this one offers, unless they come later."""
-        size = _size_of_one(series, bits)
-        wait_s = link.wait_s(size)
+    def _left_to_local_origins(self, peer: PeerState, patch: PatchState, plan: Plan, bits: int) -> int:
+        """Return the chunks offered by origins at this site that would deliver no later than the remote `peer`."""
+        size = _size_of_one(patch, bits)
+        wait_s = peer.wait_s(size)
         return self._offered_by(
-            series,
-            lambda other: self._is_home_seed(other, plan) and not other.is_doubtful and other.wait_s(size) <= wait_s,
+            patch,
+            lambda other: self._is_local_origin(other, plan) and not other.is_doubtful and other.wait_s(size) <= wait_s,
         )
 
-    def _passed_on(self, series: PatchState, plan: Plan) -> int:
-        """What peers of other sites offer that have brought something: a thief took it, and passes it on."""
+    def _passed_on(self, patch: PatchState, plan: Plan) -> int:
+        """Return the chunks offered by remote peers that have delivered before. These need not come from the exit."""
         site = self._site()
         return self._offered_by(
-            series,
-            lambda link: (
-                bool(link.path.goodput) and link.site != site and not link.is_doubtful and not plan.is_source(link)
+            patch,
+            lambda peer: (
+                bool(peer.path.goodput)
+                and peer.site != site
+                and not peer.is_doubtful
+                and not plan.origin.is_source(peer)
             ),
         )
 
-    def _sooner_elsewhere(self, link: PeerState, series: PatchState, plan: Plan, bits: int, now_s: float) -> int:
-        """Those of `bits` that would come sooner from another peer at another site, although it is busy now.
+    def _sooner_elsewhere(self, peer: PeerState, patch: PatchState, plan: Plan, bits: int, now_s: float) -> int:
+        """Return chunks that another remote peer would deliver sooner than `peer`, even if that one is busy now.
 
-        A connection that has carried little takes many round trips for one chunk.
+        A cold connection needs many round trips for one chunk.
         """
-        size = _size_of_one(series, bits)
-        wait_s = link.wait_s(size)
-        passed_on = plan.passed_on(link.node, bits, now_s) if not link.path.goodput else {}
+        size = _size_of_one(patch, bits)
+        wait_s = peer.wait_s(size)
+        passed_on = plan.expected_at_relays(peer.node, bits, now_s) if not peer.path.goodput else {}
         sooner = 0
-        for other in self._links.values():
-            if not other.path.goodput or other.is_doubtful or other.site == self._site() or plan.is_source(other):
-                continue  # of who has brought nothing yet nothing is known
-            offered = other.offers.of(series.attempt)
+        for other in self._peers.values():
+            if (
+                not other.path.goodput
+                or other.is_doubtful
+                or other.site == self._site()
+                or plan.origin.is_source(other)
+            ):
+                continue  # a peer that has delivered nothing has no known rate
+            offered = other.offers.of(patch.attempt)
             theirs = offered.data if offered else 0
-            if other.site == link.site:
-                theirs |= plan.to_come(other.node) | passed_on.get(other.node, 0)  # its mate gives it to it in a moment
+            if other.site == peer.site:
+                theirs |= plan.prefetchable(other.node) | passed_on.get(other.node, 0)  # about to reach it
             if theirs & bits & ~sooner and other.wait_s(size) < wait_s:
-                deferred = other.offers.deferred(series.attempt)
+                deferred = other.offers.deferred(patch.attempt)
                 sooner |= theirs & ~(deferred.data if deferred else 0)
         return sooner
 
-    def _offered_by_others(self, series: PatchState) -> ChunkSet:
-        """What is offered by anyone who can be counted on."""
+    def _offered_by_others(self, patch: PatchState) -> ChunkSet:
+        """Return the chunks offered by any peer that is not doubtful."""
         union = ChunkSet()
-        for link in self._links.values():
-            offered = None if link.is_doubtful else link.offers.of(series.attempt)
+        for peer in self._peers.values():
+            offered = None if peer.is_doubtful else peer.offers.of(patch.attempt)
             if offered is not None:
                 union.data |= offered.data
                 union.meta |= offered.meta
         return union
 
-    def _steal(self, link: PeerState, series: PatchState, plan: Plan, bits: int, now_s: float) -> None:
-        """Ask a seed with room for chunks that only it has and that were dealt to other sites."""
-        offers = ((other.node, other.offers.said(series.attempt)) for other in self._links.values())
-        held = {node: said.data if said else 0 for node, said in offers}
-        while link.has_room() and not self._is_full():
-            ordinal, claimed = steal(plan, bits & ~series.asked.data, self._rng, now_s, held)
+    def _steal(self, peer: PeerState, patch: PatchState, plan: Plan, bits: int, now_s: float) -> None:
+        """Request chunks assigned to other relays that only the origin's site has, while `peer` has room."""
+        offers = ((other.node, other.offers.advertised(patch.attempt)) for other in self._peers.values())
+        held = {node: advertised.data if advertised else 0 for node, advertised in offers}
+        while peer.has_room() and not self._is_full():
+            ordinal, claimed = steal(plan, bits & ~patch.asked.data, self._rng, now_s, held)
             if ordinal is None:
                 return
-            claim = Claim(series.attempt, 0, ((ordinal, ordinal),))
+            claim = Claim(patch.attempt, 0, ((ordinal, ordinal),))
             if claimed:
-                self.tell_site(claim)
+                self.broadcast_claim(claim)
             self._tell_owner(plan, ordinal, claim)
-            self.depart(link, series, 1 << ordinal, now_s)
+            self.send_requests(peer, patch, 1 << ordinal, now_s)
 
     def _tell_owner(self, plan: Plan, ordinal: int, claim: Claim) -> None:
-        """Tell the border that a chunk was dealt to: it asks the thief for it in advance."""
-        owner = plan.dealing.bringer(ordinal) if plan.dealing else None
-        for link in self._links.values():
-            if link.node == owner and link.site != self._site() and link.record is not None:
-                self._emit(Send(link.number, claim))
+        """Send a claim to the stolen chunk's assigned relay at another site, so that it prefetches from this node."""
+        owner = plan.assignment.importer(ordinal) if plan.assignment else None
+        for peer in self._peers.values():
+            if peer.node == owner and peer.site != self._site() and peer.record is not None:
+                self._emit(Send(peer.number, claim))
 
-    def tell_site(self, claim: Claim) -> None:
-        """Tell all peers of this site."""
+    def broadcast_claim(self, claim: Claim) -> None:
+        """Send a claim to all peers at this site."""
         site = self._site()
-        for link in self._links.values():
-            if link.site == site and link.record is not None:
-                self._emit(Send(link.number, claim))
+        for peer in self._peers.values():
+            if peer.site == site and peer.record is not None:
+                self._emit(Send(peer.number, claim))
 
-    def depart(
-        self, link: PeerState, series: PatchState, bits: int, now_s: float, base: int = 0, *, mixed: bool = False
+    def send_requests(
+        self, peer: PeerState, patch: PatchState, bits: int, now_s: float, base: int = 0, *, shuffled: bool = False
     ) -> None:
-        """Ask a link for chunks of a series, numbered from `base`, as many as its window has room for.
+        """Request the chunks in `bits`, numbered from `base`, until the peer's window is full.
 
-        In the order of encoding, so that thieves can begin at the far end; `mixed` from a random one on, so that the
-        members of a site fetch different chunks, and exchange them.
+        They go in encoding order, so that thieves can start from the far end. With `shuffled` they start at a random
+        chunk, so that the members of a site fetch different chunks and can exchange them.
         """
-        start = self._rng.randrange(bits.bit_length()) if bits and mixed else 0
-        while bits and link.has_room() and not self._is_full():
+        start = self._rng.randrange(bits.bit_length()) if bits and shuffled else 0
+        while bits and peer.has_room() and not self._is_full():
             later = bits >> start << start or bits
             low = later & -later
             bits ^= low
             ordinal = base + low.bit_length() - 1
-            name, size = series.entry(ordinal)
-            if name in link.by_name:
+            name, size = patch.entry(ordinal)
+            if name in peer.by_name:
                 continue
-            series.asked.add(ordinal)
-            number = link.depart(series.attempt, ordinal, name, size, now_s)
-            self._emit(Send(link.number, Request(number, name, name in link.damaged)))
+            patch.asked.add(ordinal)
+            number = peer.add_request(patch.attempt, ordinal, name, size, now_s)
+            self._emit(Send(peer.number, Request(number, name, name in peer.damaged)))
 
 
-def _size_of_one(series: PatchState, bits: int) -> int:
-    """Bytes of the first of some chunks; the others are about as large."""
-    return series.entry((bits & -bits).bit_length() - 1)[1]
+def _size_of_one(patch: PatchState, bits: int) -> int:
+    """Return the size of the first chunk in `bits`. The others are about as large."""
+    return patch.entry((bits & -bits).bit_length() - 1)[1]
 
 
-def _asks_enough(series: PatchState, plan: Plan, now_s: float) -> bool:
-    """Whether what this node has asked for takes long at the rate at which chunks have come: its link is full.
+def _has_backlog(patch: PatchState, plan: Plan, now_s: float) -> bool:
+    """Whether the pending requests would take over BACKLOG_S at the rate so far, which means that the link is full.
 
-    Never of one to which nothing is dealt: nobody waits for what it brings.
+    Always False for a node outside the assignment, since no other node waits for its chunks.
     """
-    passed_s = now_s - plan.began_s
-    if plan.active is None or passed_s < BEGINS_S:
+    passed_s = now_s - plan.progress.began_s
+    if plan.active is None or passed_s < WARM_UP_S:
         return False
-    here = (series.named & ~series.missing_data()).bit_count()
-    return series.asked.data.bit_count() > max(FEW, BACKLOG_S * here / passed_s)
+    here = (patch.named & ~patch.missing_data()).bit_count()
+    return patch.asked.data.bit_count() > max(FEW, BACKLOG_S * here / passed_s)

@@ -14,66 +14,69 @@ from ..swarm.effects import Effect, Hangup
 from ..swarm.peer import PeerState, PendingRequest
 
 SILENCE_S: Final = 30.0
-"""A peer that leaves a request unanswered this long after its deadline is no use."""
+"""A peer that leaves a request unanswered this long after its deadline is disconnected."""
 
 CRAWL_S: Final = 4.0
-"""A chunk that takes longer than this may be worth asking for twice."""
+"""A chunk that would take longer than this may be requested from a second peer."""
 
 CRAWL_SHARE: Final = 8
-"""By so much others have to be faster: a host that is merely slow is left to do its part."""
+"""The second peer must be this many times as fast, so that a merely slow host keeps its share."""
 
 
 class RequestTimeouts:
-    """Checks all pending requests. `unask` makes a chunk requestable again."""
+    """Checks all pending requests. `make_requestable` lets a request's chunk be requested again."""
 
     def __init__(
-        self, links: Mapping[int, PeerState], emit: Callable[[Effect], None], unask: Callable[[PendingRequest], None]
+        self,
+        peers: Mapping[int, PeerState],
+        emit: Callable[[Effect], None],
+        make_requestable: Callable[[PendingRequest], None],
     ) -> None:
-        self._links = links
+        self._peers = peers
         self._emit = emit
-        self._unask = unask
+        self._make_requestable = make_requestable
 
-    def look(self, now_s: float) -> None:
-        """Give up on what stalls or crawls. Call every tenth of a second while something is missing."""
-        for link in self._links.values():
-            if not link.flights:
+    def check_stalls(self, now_s: float) -> None:
+        """Time out stalled and very slow requests. Call ten times a second while chunks are missing."""
+        for peer in self._peers.values():
+            if not peer.requests:
                 continue
-            link.path.measure_pace(now_s)
-            for flight in link.flights.values():
-                if flight.is_counted_on and (self._stalls(link, flight, now_s) or self._crawls(link, flight)):
-                    self._give_up(link, flight, now_s)
+            peer.path.measure_pace(now_s)
+            for pending in peer.requests.values():
+                if pending.is_counted_on and (self._stalls(peer, pending, now_s) or self._is_too_slow(peer, pending)):
+                    self._give_up(peer, pending, now_s)
 
     def check_deadlines(self, now_s: float) -> None:
-        """Give up on what is late, and hang up on who says nothing at all. Call once a second."""
-        for link in self._links.values():
-            for flight in link.flights.values():
-                if flight.whole:
-                    continue  # it is here, and being verified or stored: that is not the peer's
-                if flight.is_counted_on and flight.deadline_s <= now_s:
-                    if not link.prolong(flight, now_s):
-                        self._give_up(link, flight, now_s)
-                elif flight.deadline_s + SILENCE_S <= now_s:
-                    self._emit(Hangup(link.number, f"no answer for chunk {short(flight.name)}"))
+        """Time out requests past their deadline, and disconnect peers that never answer. Call once a second."""
+        for peer in self._peers.values():
+            for pending in peer.requests.values():
+                if pending.whole:
+                    continue  # fully received; the time to verify and store it is not the peer's fault
+                if pending.is_counted_on and pending.deadline_s <= now_s:
+                    if not peer.extend_deadline(pending, now_s):
+                        self._give_up(peer, pending, now_s)
+                elif pending.deadline_s + SILENCE_S <= now_s:
+                    self._emit(Hangup(peer.number, f"no answer for chunk {short(pending.name)}"))
                     break
 
-    def _give_up(self, link: PeerState, flight: PendingRequest, now_s: float) -> None:
-        link.mark_late(flight, now_s)
-        self._unask(flight)
+    def _give_up(self, peer: PeerState, pending: PendingRequest, now_s: float) -> None:
+        peer.time_out(pending, now_s)
+        self._make_requestable(pending)
 
-    def _stalls(self, link: PeerState, flight: PendingRequest, now_s: float) -> bool:
-        return link.stalls(flight, now_s) and any(self._others(link, flight))
+    def _stalls(self, peer: PeerState, pending: PendingRequest, now_s: float) -> bool:
+        return peer.has_stalled(pending, now_s) and any(self._other_holders(peer, pending))
 
-    def _crawls(self, link: PeerState, flight: PendingRequest) -> bool:
-        """Whether the chunk will take long at the pace of late, and somebody who has it was much faster."""
-        if link.path.pace is None or flight.whole or flight.size < CRAWL_S * link.path.pace:
+    def _is_too_slow(self, peer: PeerState, pending: PendingRequest) -> bool:
+        """Whether a chunk would take over CRAWL_S at the recent rate, and another peer that has it is much faster."""
+        if peer.path.pace is None or pending.whole or pending.size < CRAWL_S * peer.path.pace:
             return False
-        fastest = max((other.path.goodput for other in self._others(link, flight)), default=0.0)
-        return link.path.pace * CRAWL_SHARE < fastest
+        fastest = max((other.path.goodput for other in self._other_holders(peer, pending)), default=0.0)
+        return peer.path.pace * CRAWL_SHARE < fastest
 
-    def _others(self, link: PeerState, flight: PendingRequest) -> Iterator[PeerState]:
-        """Links to others that have the chunk, and that can be counted on."""
-        for other in self._links.values():
-            if other is not link and other.record is not None and not other.is_doubtful:
-                offered = other.offers.of(flight.attempt)
-                if offered is not None and flight.ordinal in offered:
+    def _other_holders(self, peer: PeerState, pending: PendingRequest) -> Iterator[PeerState]:
+        """Yield the other peers that offer the chunk and are not doubtful."""
+        for other in self._peers.values():
+            if other is not peer and other.record is not None and not other.is_doubtful:
+                offered = other.offers.of(pending.attempt)
+                if offered is not None and pending.ordinal in offered:
                     yield other

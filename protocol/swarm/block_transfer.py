@@ -15,18 +15,18 @@ from ..wire.messages import BlockReject, BlockRequest, Message, Reason
 from .effects import Effect, Send, ServeBlock
 from .peer import PeerState
 
-BLOCKS_PER_LINK: Final = 4
-"""Blocks asked of one peer at a time."""
+BLOCKS_PER_PEER: Final = 4
+"""The most blocks requested from one peer at a time."""
 
-SERVED_PER_LINK: Final = 16
-"""Blocks that one peer may have asked here at a time; more are rejected."""
+SERVED_PER_PEER: Final = 16
+"""The most block requests accepted from one peer at a time. Further ones are rejected."""
 
 SILENCE_S: Final = 60.0
-"""A peer that brings nothing for so long is not asked for this version any more."""
+"""A peer that sends nothing for this long is not asked for that version again."""
 
 
 @dataclass(slots=True)
-class _Flight:
+class _PendingBlock:
     manifest: bytes
     block: int
     deadline_s: float
@@ -34,7 +34,7 @@ class _Flight:
 
 @dataclass(slots=True)
 class _Wanted:
-    """What is still to come of one version. `refused` are nodes that are not asked any more."""
+    """The missing blocks of one version. The nodes in `refused` are no longer asked."""
 
     blocks: set[int]
     asked: set[int] = field(default_factory=set)
@@ -46,19 +46,19 @@ class BlockTransfer:
     """One node's outgoing and incoming block requests."""
 
     def __init__(
-        self, gossip: Gossip, links: Mapping[int, PeerState], emit: Callable[[Effect], None], site: str
+        self, gossip: Gossip, peers: Mapping[int, PeerState], emit: Callable[[Effect], None], site: str
     ) -> None:
         self._gossip = gossip
-        self._links = links
+        self._peers = peers
         self._emit = emit
         self._site = site
         self._wanted: dict[bytes, _Wanted] = {}
-        self._flights: dict[tuple[int, int], _Flight] = {}  # by link and request
-        self._serving: dict[int, int] = {}  # blocks being sent, by link
+        self._requests: dict[tuple[int, int], _PendingBlock] = {}  # by connection and request number
+        self._serving: dict[int, int] = {}  # blocks being sent, by connection
         self._next = 0
         self._idle_until_s = 0.0
 
-    # -- asking ---------------------------------------------------------------------------------------------
+    # -- requests -------------------------------------------------------------------------------------------
 
     def want(self, manifest: bytes, blocks: Iterable[int], now_s: float, *, pin: bool = True) -> None:
         """Request blocks of a version. With `pin`, peers are asked to keep that version meanwhile."""
@@ -67,140 +67,140 @@ class BlockTransfer:
         self.request(now_s)
 
     def unwant(self, manifest: bytes) -> None:
-        """Ask for nothing more of a version, and forget who refused; what is under way is dropped when it comes."""
+        """Stop fetching a version and forget who refused it. Blocks in flight are dropped on arrival."""
         self._wanted.pop(manifest, None)
-        self._flights = {key: flight for key, flight in self._flights.items() if flight.manifest != manifest}
+        self._requests = {key: pending for key, pending in self._requests.items() if pending.manifest != manifest}
 
     def holders(self, manifest: bytes) -> list[PeerState]:
-        """Connected peers that said that they hold a version, nearest first."""
-        said = [link for link in self._links.values() if self._says(link, manifest)]
-        return sorted(said, key=lambda link: (link.site != self._site, link.path.min_rtt_s or 1.0, link.number))
+        """Return the connected peers that advertise a version, nearest first."""
+        advertised = [peer for peer in self._peers.values() if self._advertises(peer, manifest)]
+        return sorted(advertised, key=lambda peer: (peer.site != self._site, peer.path.min_rtt_s or 1.0, peer.number))
 
-    def given_up(self, manifest: bytes) -> set[int]:
-        """Blocks that no connected peer is left to be asked for."""
+    def unobtainable(self, manifest: bytes) -> set[int]:
+        """Return the unrequested blocks of a version if every connected peer has refused it, else an empty set."""
         wanted = self._wanted.get(manifest)
         if wanted is None:
             return set()
-        if any(self._may_ask(link, wanted) for link in self._links.values()):
+        if any(self._may_ask(peer, wanted) for peer in self._peers.values()):
             return set()
         return wanted.blocks - wanted.asked
 
     def request(self, now_s: float) -> None:
-        """Ask for what may be asked for."""
+        """Request wanted blocks from the peers that have room."""
         if now_s < self._idle_until_s:
             return
         load: dict[int, int] = {}
-        for number, _ in self._flights:
+        for number, _ in self._requests:
             load[number] = load.get(number, 0) + 1
         for manifest, wanted in self._wanted.items():
             for block in sorted(wanted.blocks - wanted.asked):
                 ready = [
-                    link
-                    for link in self._links.values()
-                    if load.get(link.number, 0) < BLOCKS_PER_LINK and self._may_ask(link, wanted)
+                    peer
+                    for peer in self._peers.values()
+                    if load.get(peer.number, 0) < BLOCKS_PER_PEER and self._may_ask(peer, wanted)
                 ]
                 if not ready:
                     break
-                link = min(ready, key=lambda each: self._rank(each, manifest, load))
-                self._depart(link, manifest, block, wanted, now_s)
-                load[link.number] = load.get(link.number, 0) + 1
+                peer = min(ready, key=lambda each: self._rank(each, manifest, load))
+                self._send_request(peer, manifest, block, wanted, now_s)
+                load[peer.number] = load.get(peer.number, 0) + 1
 
-    def _rank(self, link: PeerState, manifest: bytes, load: Mapping[int, int]) -> tuple[bool, bool, int, float, int]:
-        elsewhere = link.site != self._site
+    def _rank(self, peer: PeerState, manifest: bytes, load: Mapping[int, int]) -> tuple[bool, bool, int, float, int]:
+        elsewhere = peer.site != self._site
         return (
-            not self._says(link, manifest),
+            not self._advertises(peer, manifest),
             elsewhere,
-            load.get(link.number, 0),
-            link.path.min_rtt_s or 1.0,
-            link.number,
+            load.get(peer.number, 0),
+            peer.path.min_rtt_s or 1.0,
+            peer.number,
         )
 
-    def _says(self, link: PeerState, manifest: bytes) -> bool:
-        record = self._gossip.nodes.get(link.node)
-        return link.record is not None and record is not None and any(h.manifest == manifest for h in record.all_heads)
+    def _advertises(self, peer: PeerState, manifest: bytes) -> bool:
+        record = self._gossip.nodes.get(peer.node)
+        return peer.record is not None and record is not None and any(h.manifest == manifest for h in record.all_heads)
 
     @staticmethod
-    def _may_ask(link: PeerState, wanted: _Wanted) -> bool:
-        return link.record is not None and link.node not in wanted.refused
+    def _may_ask(peer: PeerState, wanted: _Wanted) -> bool:
+        return peer.record is not None and peer.node not in wanted.refused
 
-    def _depart(self, link: PeerState, manifest: bytes, block: int, wanted: _Wanted, now_s: float) -> None:
+    def _send_request(self, peer: PeerState, manifest: bytes, block: int, wanted: _Wanted, now_s: float) -> None:
         number, self._next = self._next, (self._next + 1) % 2**31
-        self._flights[link.number, number] = _Flight(manifest, block, now_s + SILENCE_S)
+        self._requests[peer.number, number] = _PendingBlock(manifest, block, now_s + SILENCE_S)
         wanted.asked.add(block)
-        self._emit(Send(link.number, BlockRequest(number, manifest, block, wanted.pin)))
+        self._emit(Send(peer.number, BlockRequest(number, manifest, block, wanted.pin)))
 
-    # -- what happens ---------------------------------------------------------------------------------------
+    # -- events ---------------------------------------------------------------------------------------------
 
-    def receive(self, link: PeerState, message: Message, now_s: float) -> None:
+    def handle_message(self, peer: PeerState, message: Message, now_s: float) -> None:
         """Handle a message about blocks."""
         match message:
             case BlockRequest(number, manifest, block, pin):
-                if self._serving.get(link.number, 0) >= SERVED_PER_LINK:
-                    self._emit(Send(link.number, BlockReject(number, Reason.BUSY)))
+                if self._serving.get(peer.number, 0) >= SERVED_PER_PEER:
+                    self._emit(Send(peer.number, BlockReject(number, Reason.BUSY)))
                     return
-                self._serving[link.number] = self._serving.get(link.number, 0) + 1
-                self._emit(ServeBlock(link.number, number, manifest, block, pin))
+                self._serving[peer.number] = self._serving.get(peer.number, 0) + 1
+                self._emit(ServeBlock(peer.number, number, manifest, block, pin))
             case BlockReject(number, _):
-                self._refused(link, number, now_s)
+                self._refused(peer, number, now_s)
             case _:
                 raise AssertionError(message)
 
     def served(self, number: int) -> None:
-        """Note that the block of a `ServeBlock` has left for a link, or will not."""
+        """Record that a `ServeBlock` for connection `number` has finished or failed."""
         if number in self._serving:
             self._serving[number] -= 1
 
-    def flight(self, number: int, request: int) -> tuple[bytes, int] | None:
-        """(manifest, block) that was asked of a link under `request`, None when nothing was."""
-        flight = self._flights.get((number, request))
-        return None if flight is None else (flight.manifest, flight.block)
+    def pending_block(self, number: int, request: int) -> tuple[bytes, int] | None:
+        """Return the (manifest, block) of a pending request on connection `number`, or None."""
+        pending = self._requests.get((number, request))
+        return None if pending is None else (pending.manifest, pending.block)
 
-    def moved(self, number: int, now_s: float) -> None:
-        """Note that a part of some block came over a link: what else was asked of it waits behind that."""
-        for (link, _), flight in self._flights.items():
-            if link == number:
-                flight.deadline_s = now_s + SILENCE_S
+    def note_progress(self, number: int, now_s: float) -> None:
+        """Extend the deadlines of all requests on a connection, because part of a block has arrived on it."""
+        for (peer, _), pending in self._requests.items():
+            if peer == number:
+                pending.deadline_s = now_s + SILENCE_S
 
     def hold_off(self, until_s: float) -> None:
-        """Ask for no more blocks until then: as many come as may."""
+        """Send no block requests before `until_s`, to stay within the download limit."""
         self._idle_until_s = until_s
 
     def arrived(self, number: int, request: int, now_s: float, *, good: bool) -> None:
-        """Close a request whose block came. A wrong one is asked of others."""
+        """Close a request whose block has arrived. A corrupt block is requested from another peer."""
         if not good:
-            link = self._links.get(number)
-            if link is not None:
-                link.strike(now_s)
-                self._refused(link, request, now_s)
+            peer = self._peers.get(number)
+            if peer is not None:
+                peer.strike(now_s)
+                self._refused(peer, request, now_s)
             return
-        flight = self._flights.pop((number, request), None)
-        wanted = None if flight is None else self._wanted.get(flight.manifest)
-        if flight is not None and wanted is not None:
-            wanted.asked.discard(flight.block)
-            wanted.blocks.discard(flight.block)
+        pending = self._requests.pop((number, request), None)
+        wanted = None if pending is None else self._wanted.get(pending.manifest)
+        if pending is not None and wanted is not None:
+            wanted.asked.discard(pending.block)
+            wanted.blocks.discard(pending.block)
         self.request(now_s)
 
-    def lost(self, link: PeerState, now_s: float) -> None:
-        """Ask elsewhere for what was asked of a link that is gone."""
-        self._serving.pop(link.number, None)
-        for key in [key for key in self._flights if key[0] == link.number]:
-            flight = self._flights.pop(key)
-            if flight.manifest in self._wanted:
-                self._wanted[flight.manifest].asked.discard(flight.block)
+    def peer_lost(self, peer: PeerState, now_s: float) -> None:
+        """Request the pending blocks of a disconnected peer elsewhere."""
+        self._serving.pop(peer.number, None)
+        for key in [key for key in self._requests if key[0] == peer.number]:
+            pending = self._requests.pop(key)
+            if pending.manifest in self._wanted:
+                self._wanted[pending.manifest].asked.discard(pending.block)
         self.request(now_s)
 
     def tick(self, now_s: float) -> None:
-        """Once a second: who was silent for too long is not asked again."""
-        for (number, request), flight in list(self._flights.items()):
-            link = self._links.get(number)
-            if link is not None and flight.deadline_s <= now_s:
-                self._refused(link, request, now_s)
+        """Treat requests past their deadline as refused. Call once a second."""
+        for (number, request), pending in list(self._requests.items()):
+            peer = self._peers.get(number)
+            if peer is not None and pending.deadline_s <= now_s:
+                self._refused(peer, request, now_s)
         self.request(now_s)
 
-    def _refused(self, link: PeerState, request: int, now_s: float) -> None:
-        flight = self._flights.pop((link.number, request), None)
-        wanted = None if flight is None else self._wanted.get(flight.manifest)
-        if flight is not None and wanted is not None:
-            wanted.asked.discard(flight.block)
-            wanted.refused.add(link.node)
+    def _refused(self, peer: PeerState, request: int, now_s: float) -> None:
+        pending = self._requests.pop((peer.number, request), None)
+        wanted = None if pending is None else self._wanted.get(pending.manifest)
+        if pending is not None and wanted is not None:
+            wanted.asked.discard(pending.block)
+            wanted.refused.add(peer.node)
         self.request(now_s)

@@ -21,7 +21,7 @@ class ChunkMap:
     def __init__(self) -> None:
         self._first: dict[bytes, int] = {}
         self._more: dict[bytes, list[int]] = {}  # further positions: patches share unchanged metadata
-        self._numbers: dict[bytes, int] = {}  # by publish id
+        self._numbers: dict[bytes, int] = {}  # by publish ID
         self._patches: dict[int, PatchState] = {}
         self._count = 0
 

@@ -1,4 +1,7 @@
-"""Define the actions that the protocol core asks the daemon or simulator to perform."""
+"""Define the actions that the protocol core asks the daemon or simulator to perform.
+
+A `link` field is the number of a control connection, as returned by `Swarm.peer_connected`.
+"""
 
 from __future__ import annotations
 
@@ -9,14 +12,14 @@ from ..wire.messages import Message, ObjectKind
 
 
 class Send(msgspec.Struct, frozen=True):
-    """Send a message on a link."""
+    """Send a message on a control connection."""
 
     link: int
     message: Message
 
 
 class Serve(msgspec.Struct, frozen=True):
-    """Answer a request with a chunk from the store: on a lane, or in pieces on the control connection."""
+    """Answer a request with a stored chunk: on a data connection or, if `secure`, in pieces over TLS."""
 
     link: int
     request: int
@@ -25,7 +28,7 @@ class Serve(msgspec.Struct, frozen=True):
 
 
 class Withdraw(msgspec.Struct, frozen=True):
-    """Answer with a reject what a `Serve` was to answer, if none of the chunk has left, and report `chunk_served`."""
+    """Cancel a `Serve` whose chunk has not started to leave: send a reject and report `chunk_served`."""
 
     link: int
     request: int
@@ -42,14 +45,14 @@ class ServeBlock(msgspec.Struct, frozen=True):
 
 
 class Hangup(msgspec.Struct, frozen=True):
-    """Close a link and its lanes."""
+    """Close a control connection and its data connections."""
 
     link: int
     reason: str
 
 
 class Dial(msgspec.Struct, frozen=True):
-    """Open a control connection to this address; report `link_up`, or `dial_failed`."""
+    """Open a control connection to this address, and report `peer_connected` or `dial_failed`."""
 
     address: str
 
@@ -63,7 +66,7 @@ class Persist(msgspec.Struct, frozen=True):
 
 
 class Forget(msgspec.Struct, frozen=True):
-    """Objects that newer ones have replaced: they need not survive a restart."""
+    """These objects were superseded and need not survive a restart."""
 
     digests: tuple[bytes, ...]
 
@@ -81,28 +84,28 @@ class HeadMoved(msgspec.Struct, frozen=True):
 
 
 class IndexHere(msgspec.Struct, frozen=True):
-    """All blob chunks of this attempt are stored: open its index and call `index_known`."""
+    """All metadata chunks of this patch are stored: decrypt its index and call `index_known`."""
 
     attempt: bytes
 
 
 class RouteReady(msgspec.Struct, frozen=True):
-    """Every chunk of a route to the stream's head is stored. `route` may be empty: the head is held already."""
+    """Every chunk of a patch chain to the latest version is stored. `route` is empty if the host has that version."""
 
     stream: str
     route: tuple[Transition, ...]
 
 
 class SiteFound(msgspec.Struct, frozen=True):
-    """A node without a site label has found, or changed, its cluster: say so in its record."""
+    """A node without a configured site has derived a new label, which belongs in its record."""
 
     site: str
 
 
 class Dropped(msgspec.Struct, frozen=True):
-    """An attempt came to nothing, or is long past: its chunks are of no use.
+    """A patch was abandoned or has expired, so its chunks can be deleted.
 
-    `attempt` is empty for a chunk that arrived when its attempt had been dropped already.
+    `attempt` is empty for a chunk that arrived after its patch was dropped.
     """
 
     attempt: bytes
@@ -110,7 +113,7 @@ class Dropped(msgspec.Struct, frozen=True):
 
 
 class Rival(msgspec.Struct, frozen=True):
-    """A record of this very node was heard that another life of it has signed, and later than all of ours."""
+    """Another incarnation of this node has signed a record that is newer than all of this one's."""
 
     incarnation: bytes
     serial: int

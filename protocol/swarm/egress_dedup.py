@@ -19,30 +19,30 @@ from .patch_state import PatchState
 from .peer import PeerState
 
 CROSSING_S: Final = 1.5
-"""For so long a chunk is sent across to nobody else: who has it passes it on."""
+"""After a chunk is sent to another site, further remote requests are redirected to its recipient for this long."""
 
 SLOW_STARTS: Final = 1.5
-"""And for so many times as long as slow start takes for a chunk of its size."""
+"""The redirect lasts at least this multiple of the time that TCP slow start needs for the chunk."""
 
 LEAVING_S: Final = 6.0
-"""But for so long at most, and as long while that copy has not left yet."""
+"""The longest redirect. It also applies while the first copy is still queued."""
 
 FASTER: Final = 3.0
-"""Unless the one who asks takes chunks so many times as often: it has it long before the other one does."""
+"""A requester that takes chunks this many times as often as the first recipient gets its own copy."""
 
 AGAIN_SHARE: Final = 0.05
-"""At most this part of what crosses is sent twice for that."""
+"""The largest share of cross-site uploads that may be such duplicates."""
 
 PAUSE_S: Final = 5.0
-"""Who asks for nothing for so long had nothing to ask for: that says nothing of its pace."""
+"""A gap this long between a node's requests is idle time and does not count towards its pace."""
 
 PACE_MEMORY_S: Final = 600.0
-"""How long the pace of a node is remembered that asks for nothing."""
+"""How long the pace of an idle node is remembered."""
 
 
 @dataclass(frozen=True, slots=True)
 class _Copy:
-    """One on its way to another site: to whom, since when, and from when on it should be there."""
+    """A chunk on its way to another site: its recipient, when it was sent, and when it should have arrived."""
 
     node: bytes
     since_s: float
@@ -52,7 +52,10 @@ class _Copy:
 
 @dataclass(slots=True)
 class _Pace:
-    """How often a node at another site takes a chunk from here, on the whole: several are often asked for at once."""
+    """The mean interval between a remote node's downloads from here.
+
+    Single gaps say little, as requests come in bursts.
+    """
 
     last_s: float = -math.inf
     taking_s: float = 0.0
@@ -71,91 +74,94 @@ class _Pace:
 class EgressDedup:
     """Tracks cross-site uploads at the origin's site.
 
-    `site()` returns the local site; `leaves(node, name)` tests whether an upload is still queued.
+    `site()` returns the local site; `is_queued(node, name)` tests whether an upload is still queued.
     """
 
     def __init__(
         self,
-        stock: ChunkInventory,
-        links: Mapping[int, PeerState],
+        inventory: ChunkInventory,
+        peers: Mapping[int, PeerState],
         emit: Callable[[Effect], None],
         site: Callable[[], str],
-        leaves: Callable[[bytes, bytes], bool],
+        is_queued: Callable[[bytes, bytes], bool],
     ) -> None:
-        self._stock = stock
-        self._links = links
+        self._inventory = inventory
+        self._peers = peers
         self._emit = emit
         self._site = site
-        self._leaves = leaves
+        self._is_queued = is_queued
         self._copies: dict[bytes, _Copy] = {}  # by chunk name
         self._paces: defaultdict[bytes, _Pace] = defaultdict(_Pace)  # by node
-        self._count = 0  # chunks that crossed of late
-        self._again_count = 0  # and those of them that were still on their way to somebody else
+        self._count = 0  # recent cross-site uploads
+        self._duplicate_count = 0  # those of them whose chunk was already on its way to another node
 
-    def taker(self, link: PeerState, name: bytes, now_s: float) -> bytes | None:
-        """The node at another site that a chunk is on its way to, for which `link` asks, too: it spreads from there.
+    def earlier_recipient(self, peer: PeerState, name: bytes, now_s: float) -> bytes | None:
+        """Return the remote node that a chunk is already on its way to, to which `peer` should be redirected.
 
-        None when it may be sent to `link`.
+        Returns None if the chunk may be sent to `peer`.
         """
         copy = self._copies.get(name)
-        if copy is None or copy.node == link.node or link.site == self._site() or not self._is_crossing(name, now_s):
-            return None  # who asks again and again does not keep the chunk from the others
-        if copy.is_newcomer and not any(self._is_newcomer(series, link) for series, _ in self._stock.places(name)):
+        if copy is None or copy.node == peer.node or peer.site == self._site() or not self._is_crossing(name, now_s):
+            return None  # a repeated request does not extend the redirect, so it cannot block others
+        if copy.is_newcomer and not any(self._is_newcomer(patch, peer) for patch, _ in self._inventory.places(name)):
             return None
-        faster = self._paces[link.node].is_faster(self._paces[copy.node])
-        return None if faster and self._again_count < AGAIN_SHARE * self._count else copy.node
+        faster = self._paces[peer.node].is_faster(self._paces[copy.node])
+        return None if faster and self._duplicate_count < AGAIN_SHARE * self._count else copy.node
 
-    def sent(self, link: PeerState, name: bytes, now_s: float) -> None:
-        """Note that a chunk is being sent to a peer, and tell the mates if it leaves the seed's site by that."""
-        if link.site == self._site():
+    def note_upload(self, peer: PeerState, name: bytes, now_s: float) -> None:
+        """Record an upload. If it leaves the origin's site, notify the other egress nodes there."""
+        if peer.site == self._site():
             return
-        for series, ordinal in self._stock.places(name):
-            if exits := self._stock.exits(series, self._site()):
-                crossing_s = max(CROSSING_S, SLOW_STARTS * link.path.slow_start_s(series.entry(ordinal)[1]))
-                is_newcomer = self._is_newcomer(series, link)
-                self._note(link.node, name, now_s, min(crossing_s, LEAVING_S), is_newcomer=is_newcomer)
-                for mate in self._links.values() if not is_newcomer else ():
-                    if mate.node in exits and mate.record is not None:
-                        self._emit(Send(mate.number, Crossing(series.attempt, ordinal, link.node)))
+        for patch, ordinal in self._inventory.places(name):
+            if exits := self._inventory.egress_nodes(patch, self._site()):
+                crossing_s = max(CROSSING_S, SLOW_STARTS * peer.path.slow_start_s(patch.entry(ordinal)[1]))
+                is_newcomer = self._is_newcomer(patch, peer)
+                self._note(peer.node, name, now_s, min(crossing_s, LEAVING_S), is_newcomer=is_newcomer)
+                for neighbor in self._peers.values() if not is_newcomer else ():
+                    if neighbor.node in exits and neighbor.record is not None:
+                        self._emit(Send(neighbor.number, Crossing(patch.attempt, ordinal, peer.node)))
                 return
 
-    def heard(self, mate: PeerState, crossing: Crossing, now_s: float) -> None:
-        """Take that a mate sends a chunk across. It is heeded once for each chunk: one that lies delays it a little."""
-        series = self._stock.series.get(crossing.attempt)
-        if series is None or crossing.ordinal not in series.chunks or mate.conduct.is_benched:
+    def crossing_received(self, neighbor: PeerState, crossing: Crossing, now_s: float) -> None:
+        """Record that a neighbor is sending a chunk to another site.
+
+        Only the first notice per chunk starts a redirect, so a lying neighbor can delay the chunk only briefly.
+        """
+        patch = self._inventory.patches.get(crossing.attempt)
+        if patch is None or crossing.ordinal not in patch.chunks or neighbor.score.is_penalized:
             return
-        if mate.node not in self._stock.exits(series, self._site()):
+        if neighbor.node not in self._inventory.egress_nodes(patch, self._site()):
             return
-        name = series.entry(crossing.ordinal)[0]
-        if not series.crossed >> crossing.ordinal & 1:
-            series.crossed |= 1 << crossing.ordinal
+        name = patch.entry(crossing.ordinal)[0]
+        if not patch.crossed >> crossing.ordinal & 1:
+            patch.crossed |= 1 << crossing.ordinal
             self._note(crossing.node, name, now_s, LEAVING_S)
         elif name in self._copies and self._copies[name].node != crossing.node:
-            self._again_count += 1
+            self._duplicate_count += 1
             self._copies[name] = replace(self._copies[name], node=crossing.node)
 
     def tick(self, now_s: float) -> None:
-        """Once a second: forget what is over."""
+        """Forget expired redirects and paces. Call once a second."""
         for name in [name for name in self._copies if not self._is_crossing(name, now_s)]:
             del self._copies[name]
         if not self._copies:
-            self._count = self._again_count = 0
+            self._count = self._duplicate_count = 0
             for node in [node for node, pace in self._paces.items() if now_s - pace.last_s >= PACE_MEMORY_S]:
                 del self._paces[node]
 
-    def _is_newcomer(self, series: PatchState, link: PeerState) -> bool:
-        return not self._stock.takes_part(series, link.site)
+    def _is_newcomer(self, patch: PatchState, peer: PeerState) -> bool:
+        return not self._inventory.is_assigned_to(patch, peer.site)
 
     def _note(self, node: bytes, name: bytes, now_s: float, crossing_s: float, *, is_newcomer: bool = False) -> None:
         before = self._copies.get(name)
         if before is not None and (before.node == node or (is_newcomer and not before.is_newcomer)):
             return
-        self._again_count += before is not None and not before.is_newcomer and self._is_crossing(name, now_s)
+        self._duplicate_count += before is not None and not before.is_newcomer and self._is_crossing(name, now_s)
         self._count += 1
         self._paces[node].took(now_s)
         self._copies[name] = _Copy(node, now_s, now_s + crossing_s, is_newcomer)
 
     def _is_crossing(self, name: bytes, now_s: float) -> bool:
-        """Whether the chunk was sent across just now, or is still leaving, to a host on a slow link."""
+        """Whether a chunk was just sent to another site, or is still queued for a slow host there."""
         copy = self._copies[name]
-        return now_s < (copy.since_s + LEAVING_S if self._leaves(copy.node, name) else copy.until_s)
+        return now_s < (copy.since_s + LEAVING_S if self._is_queued(copy.node, name) else copy.until_s)

@@ -14,7 +14,7 @@ from ..bitmap import EVERYTHING, iterate, lowest
 from ..gossip.state import Gossip
 from ..gossip.topology import SMALL_SITE, by_site, hubs_of, ring_of
 from ..scheduler.picker import HORIZON, Plans
-from ..scheduler.relay_assignment import MANY_BORDERS
+from ..scheduler.relay_assignment import LARGE_SITE_RELAYS
 from .patch_state import PatchState
 
 
@@ -27,75 +27,78 @@ class HaveFanout:
         self._node = node
         self._site = ""
         self._moves = -1
-        self._ring: list[bytes] = []  # members of the site in their order; empty for one in which all are told
-        self._places: dict[bytes, int] = {}  # of each in the ring
+        self._ring: list[bytes] = []  # the site's members in ring order; empty if no tree is used
+        self._positions: dict[bytes, int] = {}  # each member's index in the ring
         self._roots: list[bytes] = []
 
-    def brought(self, series: PatchState) -> int:
-        """Bitmap of the data ordinals that others wait to hear of from this node: it makes them, or brings them in."""
-        plans = self._plans.get(series.attempt)
+    def imported(self, patch: PatchState) -> int:
+        """Return the bitmap of data chunks that this node encodes or imports. Others wait for its HAVEs of these."""
+        plans = self._plans.get(patch.attempt)
         return plans[0].mine | plans[0].fetched if plans is not None else EVERYTHING
 
-    def tells_few(self, series: PatchState, site: str) -> bool:
-        """Whether not all mates at `site` are told at once of what has come of a series.
+    def uses_tree(self, patch: PatchState, site: str) -> bool:
+        """Whether HAVEs for a patch follow the tree at `site` instead of going to all neighbors at once.
 
-        All are where a seed is, for each of them brings something in; and where some cannot be dialled: links of the
-        tree would be missing.
+        There is no tree at the origin's site, where every member imports chunks, or at a site with undialable members,
+        where edges would be missing.
         """
-        plans = self._plans.get(series.attempt)
-        if plans is None or plans[0].active is None or plans[0].is_home:
+        plans = self._plans.get(patch.attempt)
+        if plans is None or plans[0].active is None or plans[0].origin.is_local:
             return False
         if (self._moves, self._site) != (self._gossip.moves, site):
             self._moves, self._site = self._gossip.moves, site
-            self._look_around(site)
+            self._rebuild_ring(site)
         return bool(self._ring)
 
-    def serves_many(self, series: PatchState, site: str) -> bool:
-        """Whether many mates at `site` may take a chunk from here at a time.
+    def allows_many_uploads(self, patch: PatchState, site: str) -> bool:
+        """Whether many neighbors at `site` may download one chunk from this node at a time.
 
-        They may where few are told of it; and beside the seed of a large site, where each has others to give: all are
-        sent to all the time, and who was refused would only ask again.
+        They may if the tree limits who hears of it. They also may at a large origin site, where all nodes upload to all
+        others constantly and a rejected node would only ask again.
         """
-        plans = self._plans.get(series.attempt)
-        dealing = plans[0].active if plans is not None else None
-        return (dealing is not None and dealing.columns > MANY_BORDERS) or self.tells_few(series, site)
+        plans = self._plans.get(patch.attempt)
+        assignment = plans[0].active if plans is not None else None
+        return (assignment is not None and assignment.columns > LARGE_SITE_RELAYS) or self.uses_tree(patch, site)
 
-    def told(self, series: PatchState, new: int) -> dict[bytes, int]:
-        """What of the data ordinals `new` each mate is told of at once, where `tells_few`."""
-        plans = self._plans.get(series.attempt)
+    def recipients(self, patch: PatchState, new: int) -> dict[bytes, int]:
+        """Return, for each neighbor, which of the `new` data chunks it hears of at once. Requires `uses_tree`."""
+        plans = self._plans.get(patch.attempt)
         assert plans is not None
-        plan, linked = plans[0], cache(self._plans.alive)  # half of all have nobody below them, and need not know
-        borders = plan.active.borders if plan.active is not None else ()
-        roots = [root for root in self._roots if root not in borders] or self._roots  # borders pass on enough
+        plan, connected = plans[0], cache(self._plans.alive)  # lazy: half of the nodes are leaves and never need it
+        relays = plan.active.relays if plan.active is not None else ()
+        roots = [root for root in self._roots if root not in relays] or self._roots  # relays upload enough already
         found: dict[bytes, int] = {}
         for ordinal in iterate(lowest(new, HORIZON)):  # the delayed HAVE covers the rest
             root = roots[ordinal % len(roots)]
-            told = [*self._below(root, self._node, linked)]
-            if plan.fetched >> ordinal & 1:  # this node brought it in: the other borders decide by that, too
-                told += [*borders, *([root] if root in linked() else self._below(root, root, linked))]
-            for mate in told:
-                found[mate] = found.get(mate, 0) | 1 << ordinal
+            told = [*self._children(root, self._node, connected)]
+            if plan.fetched >> ordinal & 1:  # imported here: the other relays need to know as well
+                told += [*relays, *([root] if root in connected() else self._children(root, root, connected))]
+            for neighbor in told:
+                found[neighbor] = found.get(neighbor, 0) | 1 << ordinal
         return found
 
-    def _look_around(self, site: str) -> None:
+    def _rebuild_ring(self, site: str) -> None:
         sites = by_site(self._gossip.running())
         members = sites[site]
         fits = len(members) > SMALL_SITE and self._node in members
         self._ring = ring_of(members) if fits and all(record.addresses for record in members.values()) else []
-        self._places = {member: place for place, member in enumerate(self._ring)}
+        self._positions = {member: place for place, member in enumerate(self._ring)}
         self._roots = hubs_of(sites, site, self._gossip.publishers()) if self._ring else []
 
-    def _below(self, root: bytes, node: bytes, linked: Callable[[], Container[bytes]]) -> Iterator[bytes]:
-        """Children of a node in the tree of a root; in place of those to which this node is not linked, theirs."""
+    def _children(self, root: bytes, node: bytes, connected: Callable[[], Container[bytes]]) -> Iterator[bytes]:
+        """Yield a node's children in the tree of `root`.
+
+        A child that is not connected is replaced by its own children.
+        """
         ring = self._ring
-        start = self._places[root]
-        place = (self._places[node] - start) % len(ring)
+        start = self._positions[root]
+        place = (self._positions[node] - start) % len(ring)
         for child in children_of(place, len(ring)):
-            mate = ring[(start + child) % len(ring)]
-            if mate in linked():
-                yield mate
+            neighbor = ring[(start + child) % len(ring)]
+            if neighbor in connected():
+                yield neighbor
             else:
-                yield from self._below(root, mate, linked)
+                yield from self._children(root, neighbor, connected)
 
 
 def children_of(place: int, size: int) -> Iterator[int]:
@@ -112,7 +115,7 @@ def children_of(place: int, size: int) -> Iterator[int]:
 
 
 def _beyond(place: int, last: int) -> Iterator[int]:
-    """Children of a place of which there are `last` beside the root: a power of two that is larger than it farther."""
+    """Yield `place` plus each power of two that is greater than `place`, up to `last`."""
     step = 1 << place.bit_length()
     while place + step <= last:
         yield place + step

@@ -17,22 +17,22 @@ from .patch_state import PatchState
 from .peer import PeerState
 
 EARLY_BYTES: Final = 256 * 1024
-"""Kept of one peer; the oldest go first."""
+"""The buffer for one peer's early pages. The oldest are dropped first."""
 
 CATCH_UP_PAGES: Final = 512
 """Earlier pages sent to a new peer per second. All pages of a terabyte snapshot would overflow its send queue."""
 
-TOLD: Final = 2
-"""Nodes of each other site to which the maker of a page sends it: one may be about to fail."""
+COPIES_PER_SITE: Final = 2
+"""The origin sends a page to this many nodes of each remote site, in case one of them fails."""
 
-UNHEARD_S: Final = 2.0
-"""After so long it goes to those at other sites who have not said that they have anything that it names, or that comes
-later; unless the patch is finished: then its index names all."""
+RESEND_S: Final = 2.0
+"""After this long, a page is sent to remote peers that have advertised none of its chunks and no later ones. That is
+unnecessary once the patch is finished, because its index names every chunk."""
 
 
 @dataclass(slots=True)
 class _Kept:
-    pages: deque[tuple[bytes, bytes]] = field(default_factory=deque)  # (attempt, signed page), oldest first
+    pages: deque[tuple[bytes, bytes]] = field(default_factory=deque)  # (publish ID, signed page), oldest first
     size_bytes: int = 0
 
 
@@ -42,60 +42,60 @@ class EarlyPages:
     def __init__(self) -> None:
         self._of: dict[int, _Kept] = {}
 
-    def keep(self, attempt: bytes, signed: bytes, origin: int) -> None:
-        """Keep a page that came over the link `origin`."""
-        kept = self._of.setdefault(origin, _Kept())
+    def add(self, attempt: bytes, signed: bytes, sender: int) -> None:
+        """Buffer a page received on connection `sender`."""
+        kept = self._of.setdefault(sender, _Kept())
         kept.pages.append((attempt, signed))
         kept.size_bytes += len(signed)
         while kept.size_bytes > EARLY_BYTES:
             kept.size_bytes -= len(kept.pages.popleft()[1])
 
     def take(self, attempt: bytes) -> list[tuple[bytes, int]]:
-        """(signed page, link) of all that belong to an attempt; they are kept no more."""
+        """Remove and return the buffered pages of a patch, as (signed page, connection number)."""
         taken: list[tuple[bytes, int]] = []
-        for origin, kept in list(self._of.items()):
+        for sender, kept in list(self._of.items()):
             pages = list(kept.pages)
-            self.lost(origin)
+            self.peer_lost(sender)
             for of, signed in pages:
                 if of == attempt:
-                    taken.append((signed, origin))
+                    taken.append((signed, sender))
                 else:
-                    self.keep(of, signed, origin)
+                    self.add(of, signed, sender)
         return taken
 
-    def lost(self, origin: int) -> None:
-        """Let go of what a link that is gone has said too early."""
-        self._of.pop(origin, None)
+    def peer_lost(self, sender: int) -> None:
+        """Drop the pages buffered from a closed connection."""
+        self._of.pop(sender, None)
 
 
 @dataclass(frozen=True, slots=True)
-class _Passed:
+class _Forwarded:
     """A page that has not been sent to everyone."""
 
-    series: PatchState
+    patch: PatchState
     first: int
     signed: bytes
     since_s: float
 
 
 class IndexRelay:
-    """Forwards pages over `links`. `site()` returns the local site."""
+    """Forwards pages to `peers`. `site()` returns the local site."""
 
-    def __init__(self, links: Mapping[int, PeerState], emit: Callable[[Effect], None], site: Callable[[], str]) -> None:
-        self._links = links
+    def __init__(self, peers: Mapping[int, PeerState], emit: Callable[[Effect], None], site: Callable[[], str]) -> None:
+        self._peers = peers
         self._emit = emit
         self._site = site
-        self._passed: deque[_Passed] = deque()
+        self._forwarded: deque[_Forwarded] = deque()
         self._backlog: dict[int, deque[bytes]] = {}  # signed pages by connection
 
-    def catch_up(self, link: PeerState, unfinished: Iterable[PatchState]) -> None:
+    def send_earlier_pages(self, peer: PeerState, unfinished: Iterable[PatchState]) -> None:
         """Start sending a new peer the pages of patches that are still being encoded."""
-        self._backlog[link.number] = deque(page for series in unfinished for page in series.signed_pages())
-        self._send_backlog(link.number)
+        self._backlog[peer.number] = deque(page for patch in unfinished for page in patch.signed_pages())
+        self._send_backlog(peer.number)
 
-    def lost(self, link: PeerState) -> None:
+    def peer_lost(self, peer: PeerState) -> None:
         """Drop the backlog of a closed connection."""
-        self._backlog.pop(link.number, None)
+        self._backlog.pop(peer.number, None)
 
     def _send_backlog(self, number: int) -> None:
         pages = self._backlog[number]
@@ -104,37 +104,40 @@ class IndexRelay:
         if not pages:
             del self._backlog[number]
 
-    def pass_on(self, series: PatchState, first: int, signed: bytes, origin: int, now_s: float) -> None:
-        """Pass on a page, which names chunks from `first` on. It was made here (`origin` -1), or came over a link."""
-        site, told = self._site(), Counter[str]()
-        for link in self._links.values():
-            if link.record is None or link.number == origin:
-                continue
-            if link.site != site:
-                if origin >= 0 or told[link.site] == TOLD:
-                    continue
-                told[link.site] += 1
-            self._emit(Send(link.number, Page(signed)))
-        self._passed.append(_Passed(series, first, signed, now_s))
+    def forward(self, patch: PatchState, first: int, signed: bytes, sender: int, now_s: float) -> None:
+        """Forward a page that names chunks from `first` on.
 
-    def forget(self, series: PatchState) -> None:
-        """Pass on nothing more of a series."""
-        self._passed = deque(page for page in self._passed if page.series is not series)
+        `sender` is its connection, or -1 if it was created here.
+        """
+        site, told = self._site(), Counter[str]()
+        for peer in self._peers.values():
+            if peer.record is None or peer.number == sender:
+                continue
+            if peer.site != site:
+                if sender >= 0 or told[peer.site] == COPIES_PER_SITE:
+                    continue
+                told[peer.site] += 1
+            self._emit(Send(peer.number, Page(signed)))
+        self._forwarded.append(_Forwarded(patch, first, signed, now_s))
+
+    def forget_patch(self, patch: PatchState) -> None:
+        """Stop resending the pages of a patch."""
+        self._forwarded = deque(page for page in self._forwarded if page.patch is not patch)
 
     def tick(self, now_s: float) -> None:
-        """Once a second: see to those that a page has not reached."""
+        """Send backlogs, and resend pages to the peers that seem to have missed them. Call once a second."""
         for number in list(self._backlog):
             self._send_backlog(number)
-        while self._passed and now_s - self._passed[0].since_s >= UNHEARD_S:
-            page = self._passed.popleft()
-            if page.series.transition is not None:
+        while self._forwarded and now_s - self._forwarded[0].since_s >= RESEND_S:
+            page = self._forwarded.popleft()
+            if page.patch.transition is not None:
                 continue
-            for link in self._links.values():
-                if link.record is not None and link.site != self._site() and not _knows(link, page):
-                    self._emit(Send(link.number, Page(page.signed)))
+            for peer in self._peers.values():
+                if peer.record is not None and peer.site != self._site() and not _knows(peer, page):
+                    self._emit(Send(peer.number, Page(page.signed)))
 
 
-def _knows(link: PeerState, page: _Passed) -> bool:
-    """Whether a peer has said that it has a chunk that this page names, or a later one."""
-    said = link.offers.said(page.series.attempt)
-    return said is not None and bool(said.data >> page.first)
+def _knows(peer: PeerState, page: _Forwarded) -> bool:
+    """Whether a peer has advertised a chunk that this page names, or a later one."""
+    advertised = peer.offers.advertised(page.patch.attempt)
+    return advertised is not None and bool(advertised.data >> page.first)

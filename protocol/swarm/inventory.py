@@ -22,13 +22,13 @@ from .patch_state import ChunkSet, PatchState
 from .peer import PeerState
 
 HAVE_DELAY_S: Final = 0.02
-"""What this node has made, or brought into its site, is told at once: others wait for it. What has come from a mate is
-told together with what comes within this time after the last word."""
+"""The minimum interval between HAVEs for chunks received from neighbors, which are batched. Chunks that this node
+encoded or imported are advertised at once, because others wait for them."""
 
 LATER_S: Final = 0.35
-"""What is here is told so much later, up to twice that, to those at other sites who bring nothing in, for they ask
-across sites only when all others have failed for seconds; and to mates who should have it from others by then
-(telling.py)."""
+"""Two groups get HAVEs only after this delay, or up to twice as long. Remote nodes that are no relays ask other sites
+only after seconds of failures. Neighbors outside this node's branch of the tree (`have_fanout.py`) should have the
+chunk from others by then."""
 
 _RANGES_PER_HAVE: Final = 4096
 
@@ -39,83 +39,88 @@ class ChunkInventory:
     def __init__(
         self,
         gossip: Gossip,
-        links: Mapping[int, PeerState],
+        peers: Mapping[int, PeerState],
         emit: Callable[[Effect], None],
         has: Callable[[bytes], bool],
-        telling: HaveFanout,
+        fanout: HaveFanout,
         site: Callable[[], str],
     ) -> None:
         self._gossip = gossip
-        self._telling = telling
-        self._links = links
+        self._fanout = fanout
+        self._peers = peers
         self._emit = emit
         self._has = has
         self._site = site
-        self.paging = IndexRelay(links, emit, site)
-        self.series: dict[bytes, PatchState] = {}
-        self._places = ChunkMap()
-        self._unsaid: dict[bytes, ChunkSet] = {}  # HAVEs waiting to be said together, by attempt
+        self.index_relay = IndexRelay(peers, emit, site)
+        self.patches: dict[bytes, PatchState] = {}
+        self._chunk_map = ChunkMap()
+        self._unsent: dict[bytes, ChunkSet] = {}  # chunks for the next immediate HAVEs, by publish ID
         self._have_due_s = math.inf
-        self._told_s = -math.inf  # when HAVEs were sent last
-        self._unsaid_later: dict[bytes, ChunkSet] = {}  # and to those who are told later, the next time
-        self._unsaid_new: dict[bytes, ChunkSet] = {}  # and the time after that
+        self._sent_at_s = -math.inf  # when HAVEs were last sent
+        self._unsent_later: dict[bytes, ChunkSet] = {}  # chunks for the next delayed HAVEs
+        self._unsent_new: dict[bytes, ChunkSet] = {}  # chunks for the delayed HAVEs after those
         self._later_due_s = math.inf
         self._early = EarlyPages()
-        self._told_all: set[int] = set()  # links to benched peers that have been told all that is here
+        self._fully_informed: set[int] = set()  # connections of penalized peers that were sent the full inventory
 
     def describe(self, of: Opening | Transition, now_s: float) -> None:
-        """Take an opening or a transition record."""
-        series = self.series.get(of.attempt)
-        if series is None:
-            series = PatchState(of.stream, of.attempt, (of.epoch, of.version), of.source)
-            self.series[of.attempt] = series
-        series.describe(of)
-        self._enter(series, now_s)
-        for signed, origin in self._early.take(series.attempt):
-            with contextlib.suppress(ProtocolError):  # of who has sent the opening nothing else is wrong
-                self.add_page(signed, origin, now_s)
+        """Add a publish announcement or a patch record."""
+        patch = self.patches.get(of.attempt)
+        if patch is None:
+            patch = PatchState(of.stream, of.attempt, (of.epoch, of.version), of.source)
+            self.patches[of.attempt] = patch
+        patch.describe(of)
+        self._index_new_chunks(patch, now_s)
+        for signed, sender in self._early.take(patch.attempt):
+            with contextlib.suppress(
+                ProtocolError
+            ):  # an invalid early page is not the fault of the announcement's sender
+                self.add_index_page(signed, sender, now_s)
         if isinstance(of, Transition):
-            self._check_lists(series)
-            self._tell_makers_of_whole(series)
+            self._check_metadata(patch)
+            self._report_complete(patch)
 
-    def add_page(self, signed: bytes, origin: int, now_s: float) -> PatchState | None:
-        """Take an index page, made here (`origin` -1) or received, and pass it on. Returns its series if it is new."""
+    def add_index_page(self, signed: bytes, sender: int, now_s: float) -> PatchState | None:
+        """Verify, add and forward an index page. Returns its patch if the page is new.
+
+        `sender` is the connection that it came from, or -1 if it was created here.
+        """
         page = peek(signed, IndexPage)
-        series = self.series.get(page.attempt)
-        if series is None:
-            self._early.keep(page.attempt, signed, origin)
+        patch = self.patches.get(page.attempt)
+        if patch is None:
+            self._early.add(page.attempt, signed, sender)
             return None
-        if page.first in series.pages or series.transition is not None:
+        if page.first in patch.pages or patch.transition is not None:
             return None
-        publisher = self._gossip.publisher(series.stream, series.version[0])
-        if publisher is None or page.stream != series.stream:
+        publisher = self._gossip.publisher(patch.stream, patch.version[0])
+        if publisher is None or page.stream != patch.stream:
             raise MessageError(f"page of patch {short(page.attempt)} names another stream")
         verify(signed, IndexPage, publisher)
-        if not series.add_page(page, signed):
+        if not patch.add_page(page, signed):
             return None
-        self.paging.pass_on(series, page.first, signed, origin, now_s)
-        self._enter(series, now_s)
-        return series
+        self.index_relay.forward(patch, page.first, signed, sender, now_s)
+        self._index_new_chunks(patch, now_s)
+        return patch
 
-    def lost(self, link: PeerState) -> None:
-        """Let go of what a link that is gone has said too early."""
-        self._early.lost(link.number)
-        self.paging.lost(link)
+    def peer_lost(self, peer: PeerState) -> None:
+        """Drop the early pages and the page backlog of a disconnected peer."""
+        self._early.peer_lost(peer.number)
+        self.index_relay.peer_lost(peer)
 
     def add_index(self, attempt: bytes, part: int, data: bytes, now_s: float) -> PatchState | None:
-        """Take the opened index blob of one part of a transition."""
-        series = self.series.get(attempt)
-        if series is not None:
-            series.add_index(part, data)
-            self._enter(series, now_s)
-        return series
+        """Load the decrypted index blob of one part of a patch."""
+        patch = self.patches.get(attempt)
+        if patch is not None:
+            patch.add_index(part, data)
+            self._index_new_chunks(patch, now_s)
+        return patch
 
-    def load_index(self, series: PatchState, part: int, data: bytes, now_s: float) -> Iterator[None]:
+    def load_patch_index(self, patch: PatchState, part: int, data: bytes, now_s: float) -> Iterator[None]:
         """Do what `add_index` does, yielding after each slice. Stops if the patch is dropped meanwhile."""
-        for _ in series.load_index(part, data):
-            if self.series.get(series.attempt) is not series:
+        for _ in patch.load_index(part, data):
+            if self.patches.get(patch.attempt) is not patch:
                 return
-            self._enter(series, now_s)
+            self._index_new_chunks(patch, now_s)
             yield
 
     def trim(self, wanted: Sequence[PatchState]) -> None:
@@ -123,197 +128,201 @@ class ChunkInventory:
 
         Patch records stay in gossip for 1,024 versions, far longer than their chunks are retained.
         """
-        for series in wanted:
-            if series.is_evicted:
-                self._check_lists(series)
-        keep = {series.attempt for series in wanted}
-        for series in self.series.values():
-            if not series.named or series.have.data or series.asked.data or series.awaited or series.attempt in keep:
+        for patch in wanted:
+            if patch.is_evicted:
+                self._check_metadata(patch)
+        keep = {patch.attempt for patch in wanted}
+        for patch in self.patches.values():
+            if not patch.named or patch.have.data or patch.asked.data or patch.awaited or patch.attempt in keep:
                 continue
-            latest = self._gossip.head(series.stream)
-            if series.transition is not None and latest is not None and series.version < (latest.epoch, latest.version):
-                self._places.remove(series, series.chunks.items())
-                series.evict()
+            latest = self._gossip.head(patch.stream)
+            if patch.transition is not None and latest is not None and patch.version < (latest.epoch, latest.version):
+                self._chunk_map.remove(patch, patch.chunks.items())
+                patch.evict()
 
     def stored(self, name: bytes, now_s: float) -> list[tuple[PatchState, int]]:
-        """Note a verified chunk in the store, and offer it. Returns where it was missing: (series, ordinal)."""
-        new = [place for place in self._places.get(name) if place[1] not in place[0].have]
-        for series, ordinal in new:
-            series.have.add(ordinal)
+        """Record and offer a verified chunk in the store. Returns each (patch, ordinal) that lacked it."""
+        new = [place for place in self._chunk_map.get(name) if place[1] not in place[0].have]
+        for patch, ordinal in new:
+            patch.have.add(ordinal)
             chunk = ChunkSet()
             chunk.add(ordinal)
-            self._offer(series, chunk, now_s)
+            self._offer(patch, chunk, now_s)
             if ordinal >= META_ORDINAL:
-                self._check_lists(series)
-            self._tell_makers_of_whole(series)
+                self._check_metadata(patch)
+            self._report_complete(patch)
         return new
 
     def places(self, name: bytes) -> list[tuple[PatchState, int]]:
-        """Where a chunk belongs: (series, ordinal)."""
-        return self._places.get(name)
+        """Return each (patch, ordinal) that a chunk belongs to."""
+        return self._chunk_map.get(name)
 
     def attempts_of(self, name: bytes) -> list[bytes]:
-        """Attempts that the chunk belongs to: more than one when lists are alike."""
-        return [series.attempt for series, _ in self._places.get(name)]
+        """Return the publish IDs of the patches that contain a chunk. Patches can share metadata chunks."""
+        return [patch.attempt for patch, _ in self._chunk_map.get(name)]
 
     def streams_of(self, name: bytes) -> set[str]:
-        """Streams that the chunk belongs to."""
-        return {series.stream for series, _ in self._places.get(name)}
+        """Return the streams that a chunk belongs to."""
+        return {patch.stream for patch, _ in self._chunk_map.get(name)}
 
-    def whole_with(self, stream: str, names: frozenset[bytes]) -> list[bytes]:
-        """Attempts of a stream that are whole here, some of these chunks being theirs."""
-        hit = {series.attempt: series for name in names for series, _ in self._places.get(name)}
-        return [attempt for attempt, series in hit.items() if series.stream == stream and series.complete()]
+    def complete_with(self, stream: str, names: frozenset[bytes]) -> list[bytes]:
+        """Return the publish IDs of a stream's complete patches that contain any of these chunks."""
+        hit = {patch.attempt: patch for name in names for patch, _ in self._chunk_map.get(name)}
+        return [attempt for attempt, patch in hit.items() if patch.stream == stream and patch.complete()]
 
     def is_named(self, name: bytes) -> bool:
-        """Whether any series has the chunk: one that came for an attempt dropped meanwhile is of no use."""
-        return name in self._places
+        """Whether any known patch contains the chunk."""
+        return name in self._chunk_map
 
     def is_missing(self, name: bytes) -> bool:
-        """Whether any series still lacks the chunk."""
-        return any(ordinal not in series.have for series, ordinal in self._places.get(name))
+        """Whether any patch still lacks the chunk."""
+        return any(ordinal not in patch.have for patch, ordinal in self._chunk_map.get(name))
 
     def lacking(self, name: bytes) -> list[tuple[PatchState, int]]:
-        """Where a chunk is missing: (series, ordinal)."""
-        return [(series, ordinal) for series, ordinal in self._places.get(name) if ordinal not in series.have]
+        """Return each (patch, ordinal) that lacks a chunk."""
+        return [(patch, ordinal) for patch, ordinal in self._chunk_map.get(name) if ordinal not in patch.have]
 
     def missing_size(self, name: bytes) -> int | None:
-        """Sealed size of a chunk that some series lacks, None for any other."""
-        sizes = (series.entry(ordinal)[1] for series, ordinal in self._places.get(name) if ordinal not in series.have)
+        """Return the encrypted size of a chunk that some patch lacks, or None for any other."""
+        sizes = (patch.entry(ordinal)[1] for patch, ordinal in self._chunk_map.get(name) if ordinal not in patch.have)
         return next(sizes, None)
 
-    def exits(self, series: PatchState, site: str) -> frozenset[bytes]:
-        """Nodes of `site` over which a series leaves it: its seeds and the borders beside them.
+    def egress_nodes(self, patch: PatchState, site: str) -> frozenset[bytes]:
+        """Return the nodes through which a patch leaves `site`: its origins and that site's relays.
 
-        None of a site where no seed is, nor of a series that no roster deals.
+        The result is empty if no origin is at `site` or the patch has no chunk assignment.
         """
-        if series.opening is None or not series.opening.roster:
+        if patch.opening is None or not patch.opening.roster:
             return frozenset()
-        seeds = frozenset(part.node for part in series.opening.parts)
-        if site not in self._gossip.sites_of(seeds):
+        origins = frozenset(part.node for part in patch.opening.parts)
+        if site not in self._gossip.sites_of(origins):
             return frozenset()
-        return seeds.union(*(entry.borders for entry in series.opening.roster if entry.site == site))
+        return origins.union(*(entry.borders for entry in patch.opening.roster if entry.site == site))
 
-    def takes_part(self, series: PatchState, site: str) -> bool:
-        """Whether the roster deals a series to a site, or to none."""
-        roster = series.opening.roster if series.opening is not None else ()
+    def is_assigned_to(self, patch: PatchState, site: str) -> bool:
+        """Whether a patch's chunk assignment includes a site. True if the patch has no assignment."""
+        roster = patch.opening.roster if patch.opening is not None else ()
         return not roster or any(entry.site == site for entry in roster)
 
-    def recount(self, series: PatchState) -> None:
-        """Compare what is thought to be stored with the store, which may have lost or deleted something."""
-        series.keep_only(self._has)
+    def sync_with_store(self, patch: PatchState) -> None:
+        """Mark the chunks of a patch that are no longer in the store as missing."""
+        patch.keep_only(self._has)
 
     def forget(self, attempt: bytes) -> PatchState | None:
-        """Let go of a series, and return it."""
-        series = self.series.pop(attempt, None)
-        if series is None:
+        """Remove and return a patch."""
+        patch = self.patches.pop(attempt, None)
+        if patch is None:
             return None
-        self.paging.forget(series)
-        self._unsaid.pop(attempt, None)
-        self._unsaid_later.pop(attempt, None)
-        self._unsaid_new.pop(attempt, None)
-        self._places.forget(series)
-        for link in self._links.values():
-            link.offers.forget(attempt)
-        return series
+        self.index_relay.forget_patch(patch)
+        self._unsent.pop(attempt, None)
+        self._unsent_later.pop(attempt, None)
+        self._unsent_new.pop(attempt, None)
+        self._chunk_map.forget(patch)
+        for peer in self._peers.values():
+            peer.offers.forget(attempt)
+        return patch
 
-    def void(self, stream: str, version: tuple[int, int], attempt: bytes) -> None:
-        """Drop attempts at versions up to `version`, other than `attempt`, that came to nothing.
+    def drop_abandoned(self, stream: str, version: tuple[int, int], attempt: bytes) -> None:
+        """Drop the unfinished patches for versions up to `version`, except `attempt`.
 
-        An earlier version whose manifest is announced came to something: its transition record is on the way.
+        A patch whose manifest is announced is kept, since its record is on the way.
         """
-        for series in list(self.series.values()):
-            unfinished = series.stream == stream and series.transition is None
-            older = series.attempt != attempt and series.version <= version
-            if unfinished and older and not self._gossip.finished(stream, series.version, series.attempt):
-                self.drop(series.attempt)
+        for patch in list(self.patches.values()):
+            unfinished = patch.stream == stream and patch.transition is None
+            older = patch.attempt != attempt and patch.version <= version
+            if unfinished and older and not self._gossip.finished(stream, patch.version, patch.attempt):
+                self.drop(patch.attempt)
 
     def drop(self, attempt: bytes) -> None:
-        """Let go of a series and have its chunks deleted, save those that another series has too."""
-        series = self.forget(attempt)
-        if series is not None:
-            named = dict.fromkeys(name for name, _ in [*series.meta, *series.chunks.values()])
-            self._emit(Dropped(attempt, tuple(name for name in named if name not in self._places)))
+        """Remove a patch and have its chunks deleted, except those that another patch shares."""
+        patch = self.forget(attempt)
+        if patch is not None:
+            named = dict.fromkeys(name for name, _ in [*patch.meta, *patch.chunks.values()])
+            self._emit(Dropped(attempt, tuple(name for name in named if name not in self._chunk_map)))
 
-    # -- telling peers --------------------------------------------------------------------------------------
+    # -- advertising ----------------------------------------------------------------------------------------
 
-    def greet(self, link: PeerState) -> None:
-        """Tell a new peer what is here, and the pages of what is being made."""
-        self.paging.catch_up(link, [series for series in self.series.values() if series.transition is None])
-        self._say_all(link, {})
+    def advertise_to(self, peer: PeerState) -> None:
+        """Send a new peer the HAVEs for all stored chunks, and the index pages of unfinished patches."""
+        self.index_relay.send_earlier_pages(
+            peer, [patch for patch in self.patches.values() if patch.transition is None]
+        )
+        self._send_all(peer, {})
 
     def due_s(self) -> float:
-        """When `say` should be called; never is infinity."""
+        """Return when `send_haves` should be called next, or infinity."""
         return min(self._have_due_s, self._later_due_s)
 
-    def say(self, now_s: float) -> None:
-        """Send the HAVEs that have gathered, to those who lack the chunks."""
+    def send_haves(self, now_s: float) -> None:
+        """Send the batched HAVEs to the peers that lack the chunks."""
         site = self._site()
         soon: dict[bytes, ChunkSet] = {}
         later: dict[bytes, ChunkSet] = {}
         if self._have_due_s <= now_s:
-            self._have_due_s, soon, self._unsaid = math.inf, self._unsaid, {}
-            self._told_s = now_s
+            self._have_due_s, soon, self._unsent = math.inf, self._unsent, {}
+            self._sent_at_s = now_s
         if self._later_due_s <= now_s:
-            later, self._unsaid_later, self._unsaid_new = self._unsaid_later, self._unsaid_new, {}
-            self._later_due_s = now_s + LATER_S if self._unsaid_later else math.inf
-        few = {attempt for attempt in {*soon, *later} if self._telling.tells_few(self.series[attempt], site)}
-        told = {attempt: self._telling.told(self.series[attempt], soon[attempt].data) for attempt in few & soon.keys()}
+            later, self._unsent_later, self._unsent_new = self._unsent_later, self._unsent_new, {}
+            self._later_due_s = now_s + LATER_S if self._unsent_later else math.inf
+        few = {attempt for attempt in {*soon, *later} if self._fanout.uses_tree(self.patches[attempt], site)}
+        told = {
+            attempt: self._fanout.recipients(self.patches[attempt], soon[attempt].data) for attempt in few & soon.keys()
+        }
         known: dict[tuple[bytes, int, int], list[Have]] = {}
-        benched = {link.number for link in self._links.values() if link.conduct.is_benched}
-        newly, self._told_all = benched - self._told_all, benched  # these may not have what they said they had
-        for link in self._links.values():
-            if link.record is None:
+        penalized = {peer.number for peer in self._peers.values() if peer.score.is_penalized}
+        newly, self._fully_informed = penalized - self._fully_informed, penalized  # their own HAVEs may have been false
+        for peer in self._peers.values():
+            if peer.record is None:
                 continue
-            if link.number in newly:
-                self._say_all(link, known)
+            if peer.number in newly:
+                self._send_all(peer, known)
                 continue
-            is_mate = link.site == site
+            is_neighbor = peer.site == site
             for attempt, new in soon.items():
-                if is_mate and attempt in few:
-                    ordinals = told[attempt].get(link.node, 0)
+                if is_neighbor and attempt in few:
+                    ordinals = told[attempt].get(peer.node, 0)
                     if ordinals or new.meta:
-                        self._say(link, attempt, ChunkSet(ordinals, new.meta), known)
-                elif is_mate or not self.series[attempt].spares(link.node, link.site):
-                    self._say(link, attempt, new, known)
+                        self._send_have(peer, attempt, ChunkSet(ordinals, new.meta), known)
+                elif is_neighbor or not self.patches[attempt].is_behind_relays(peer.node, peer.site):
+                    self._send_have(peer, attempt, new, known)
             for attempt, new in later.items():
-                if attempt in few if is_mate else self.series[attempt].spares(link.node, link.site):
-                    self._say(link, attempt, new, known)
+                if attempt in few if is_neighbor else self.patches[attempt].is_behind_relays(peer.node, peer.site):
+                    self._send_have(peer, attempt, new, known)
 
-    def _tell_makers_of_whole(self, series: PatchState) -> None:
-        """Tell those who made a series, when all of it is here, that they get back from here what they lose.
+    def _report_complete(self, patch: PatchState) -> None:
+        """Send a patch's origins a full HAVE once it is complete here, so that they can recover chunks they lose.
 
-        HAVEs leave out who has the chunks.
+        Ordinary HAVEs skip the peers that have the chunks.
         """
-        if not series.complete():
+        if not patch.complete():
             return
-        of = series.transition or series.opening
-        makers = {part.node for part in of.parts} if of is not None else set()
-        for link in self._links.values():
-            if link.node in makers and link.record is not None:
-                for message in _haves(series.attempt, series.have):
-                    self._emit(Send(link.number, message))
+        of = patch.transition or patch.opening
+        origins = {part.node for part in of.parts} if of is not None else set()
+        for peer in self._peers.values():
+            if peer.node in origins and peer.record is not None:
+                for message in _haves(patch.attempt, patch.have):
+                    self._emit(Send(peer.number, message))
 
-    def _offer(self, series: PatchState, chunks: ChunkSet, now_s: float) -> None:
-        for unsaid in (self._unsaid, self._unsaid_new):
-            unsaid.setdefault(series.attempt, ChunkSet()).update(chunks)
-        brought = self._telling.brought(series) & chunks.data
-        self._have_due_s = min(self._have_due_s, now_s if brought else max(now_s, self._told_s + HAVE_DELAY_S))
+    def _offer(self, patch: PatchState, chunks: ChunkSet, now_s: float) -> None:
+        for unsent in (self._unsent, self._unsent_new):
+            unsent.setdefault(patch.attempt, ChunkSet()).update(chunks)
+        brought = self._fanout.imported(patch) & chunks.data
+        self._have_due_s = min(self._have_due_s, now_s if brought else max(now_s, self._sent_at_s + HAVE_DELAY_S))
         self._later_due_s = min(self._later_due_s, now_s + LATER_S)
 
-    def _say_all(self, link: PeerState, known: dict[tuple[bytes, int, int], list[Have]]) -> None:
-        """Send one peer all that is here and that it has not itself."""
-        for series in self.series.values():
-            self._say(link, series.attempt, series.have, known)
+    def _send_all(self, peer: PeerState, known: dict[tuple[bytes, int, int], list[Have]]) -> None:
+        """Advertise all stored chunks that a peer lacks."""
+        for patch in self.patches.values():
+            self._send_have(peer, patch.attempt, patch.have, known)
 
-    def _say(
-        self, link: PeerState, attempt: bytes, new: ChunkSet, known: dict[tuple[bytes, int, int], list[Have]]
+    def _send_have(
+        self, peer: PeerState, attempt: bytes, new: ChunkSet, known: dict[tuple[bytes, int, int], list[Have]]
     ) -> None:
-        """Send one peer what of `new` it has not itself. `known` are messages made before: most peers lack alike.
+        """Advertise the chunks in `new` that a peer lacks. `known` caches messages, since most peers lack the same.
 
-        Of a benched one nothing is believed: who says that it has what it has not would fetch that across sites.
+        A penalized peer gets all of `new`. If its HAVEs were false, it would otherwise fetch those chunks across sites.
         """
-        offered = None if link.conduct.is_benched else link.offers.of(attempt)
+        offered = None if peer.score.is_penalized else peer.offers.of(attempt)
         data = new.data & ~offered.data if offered else new.data
         meta = new.meta & ~offered.meta if offered else new.meta
         if data or meta:
@@ -321,14 +330,14 @@ class ChunkInventory:
             if messages is None:
                 messages = known[attempt, data, meta] = _haves(attempt, ChunkSet(data, meta))
             for message in messages:
-                self._emit(Send(link.number, message))
+                self._emit(Send(peer.number, message))
 
-    def _enter(self, series: PatchState, now_s: float) -> None:
-        """Enter newly named chunks in the table by name, and offer those that are stored already."""
+    def _index_new_chunks(self, patch: PatchState, now_s: float) -> None:
+        """Add newly named chunks to the chunk map, and offer those that are already stored."""
         stored = []
-        for ordinal in series.take_unplaced():
-            name, _ = series.entry(ordinal)
-            self._places.add(series, ordinal, name)
+        for ordinal in patch.take_newly_named():
+            name, _ = patch.entry(ordinal)
+            self._chunk_map.add(patch, ordinal, name)
             if self._has(name):
                 stored.append(ordinal)
         if stored:
@@ -336,16 +345,16 @@ class ChunkInventory:
                 bits_of(ordinal for ordinal in stored if ordinal < META_ORDINAL),
                 bits_of(ordinal - META_ORDINAL for ordinal in stored if ordinal >= META_ORDINAL),
             )
-            series.have.update(chunks)
-            self._offer(series, chunks, now_s)
+            patch.have.update(chunks)
+            self._offer(patch, chunks, now_s)
 
-    def _check_lists(self, series: PatchState) -> None:
-        if series.transition is not None and not series.missing_meta():
-            series.is_evicted = False
-            self._emit(IndexHere(series.attempt))
+    def _check_metadata(self, patch: PatchState) -> None:
+        if patch.transition is not None and not patch.missing_meta():
+            patch.is_evicted = False
+            self._emit(IndexHere(patch.attempt))
 
 
 def _haves(attempt: bytes, chunks: ChunkSet) -> list[Have]:
-    """What says that these chunks are here, in messages that each fit a frame."""
+    """Return the HAVE messages for these chunks, each small enough for one frame."""
     ranges = chunks.ranges()
     return [Have(attempt, ranges[at : at + _RANGES_PER_HAVE]) for at in range(0, len(ranges), _RANGES_PER_HAVE)]

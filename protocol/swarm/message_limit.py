@@ -23,22 +23,22 @@ from ..wire.messages import (
 )
 
 RATE: Final = 2000.0
-"""Allowance per second, in the price of one word."""
+"""Tokens added per second. An ordinary message costs one."""
 
 BURST: Final = 8000.0
-"""What has gathered at most: a newcomer is told of every node and every version at once."""
+"""The bucket's capacity. A new peer hears of every node and every version at once."""
 
 REFUSAL: Final = 20.0
-"""Price of a request that is rejected. Honest ones meet a busy peer now and then, and have the chunk from another."""
+"""The cost of a rejected request. Honest peers are rejected only occasionally, and then ask another node."""
 
 PING: Final = 20.0
-"""Price of a ping, which is answered: one per second is what honest peers need."""
+"""The cost of a ping, which needs an answer. Honest peers send at most one per second."""
 
 BUCKETS: Final = 200.0
-"""Price of sums, which are answered by the names in every bucket that differs. Honest peers send them once a second."""
+"""The cost of bucket digests, whose answer lists every differing bucket. Honest peers send them once a second."""
 
 RANGES: Final = 16
-"""Ranges of a HAVE or CLAIM that cost as much as one word more."""
+"""A HAVE or CLAIM costs one more token per this many ranges."""
 
 _FREE: Final = (Request, BlockRequest, Piece, BlockPiece)
 
@@ -50,8 +50,8 @@ class MessageLimit:
         self._level = BURST
         self._at_s = now_s
 
-    def heard(self, message: Message, now_s: float) -> None:
-        """Pay for a message that came."""
+    def charge(self, message: Message, now_s: float) -> None:
+        """Charge for a received message."""
         if isinstance(message, Buckets):
             self._pay(BUCKETS, now_s)
         elif isinstance(message, Have | Claim):
@@ -59,17 +59,17 @@ class MessageLimit:
         elif not isinstance(message, _FREE):
             self._pay(PING if isinstance(message, Ping) else 1.0, now_s)
 
-    def answered(self, message: Message, now_s: float) -> None:
-        """Pay for what was asked for in vain, when it is answered."""
+    def charge_reply(self, message: Message, now_s: float) -> None:
+        """Charge for a message sent to the peer if it rejects one of its requests."""
         if isinstance(message, Reject | BlockReject):
             self._pay(REFUSAL, now_s)
 
-    def unasked(self, now_s: float) -> None:
-        """Pay for bytes that nobody had asked for."""
+    def charge_unrequested(self, now_s: float) -> None:
+        """Charge for data that was not requested."""
         self._pay(1.0, now_s)
 
     def wait_s(self, now_s: float) -> float:
-        """How long to hear nothing from the peer, 0.0 while it has not said too much."""
+        """Return how long to pause reading from the peer, or 0.0 if it is within its limit."""
         return max(0.0, -self._filled(now_s) / RATE)
 
     def _pay(self, price: float, now_s: float) -> None:

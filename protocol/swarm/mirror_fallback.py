@@ -16,21 +16,21 @@ from .patch_state import ChunkSet, PatchState
 from .peer import PeerState
 
 PATIENCE_S: Final = 3.0
-"""A peer may be about to get a chunk: for so long nobody must have offered it, if there are peers at all."""
+"""While peers are connected, a chunk is taken from the mirror only after none has offered it for this long."""
 
 RETRY_S: Final = 15.0
-"""A chunk that did not come is not asked for again for so long."""
+"""Delay before a failed chunk is requested from the mirror again."""
 
 MAX_SILENCES: Final = 3
-"""Tries at one chunk that may come to nothing before another way is looked for. One that is wrong or gone has none."""
+"""Failed downloads of one chunk before another chain is planned. A corrupt or missing chunk causes that at once."""
 
 DOUBT_S: Final = 120.0
-"""For so long a transition of which something did not come counts as if the mirror did not have it."""
+"""After such a failure, planning assumes for this long that the mirror lacks the patch."""
 
 
 @dataclass(frozen=True, slots=True)
 class Order:
-    """A chunk to be taken from the mirror."""
+    """A chunk to download from the mirror."""
 
     stream: str
     attempt: bytes
@@ -43,104 +43,107 @@ class MirrorFallback:
     """Tracks mirror downloads. Call `close` once for each result of `orders`."""
 
     def __init__(
-        self, routing: ChainPlanner, series: Mapping[bytes, PatchState], links: Mapping[int, PeerState], rng: Rng
+        self, planner: ChainPlanner, patch: Mapping[bytes, PatchState], peers: Mapping[int, PeerState], rng: Rng
     ) -> None:
-        self._routing = routing
-        self._series = series
-        self._links = links
+        self._planner = planner
+        self._patch = patch
+        self._peers = peers
         self._rng = rng
-        self._held: dict[str, frozenset[bytes]] = {}  # stream -> attempts that the mirror's list names
-        self._alone_since_s: dict[bytes, float] = {}  # attempt -> since when some of it is offered by nobody
-        self._failed_until_s: dict[bytes, float] = {}  # chunk name -> when it may be asked for again
-        self._silences: Counter[bytes] = Counter()  # chunk name -> tries in a row without an answer
-        self._lacking: dict[bytes, float] = {}  # attempt -> until when it is doubted: the mirror lacks some of it
-        self._silent: dict[bytes, float] = {}  # the same: the mirror does not answer
+        self._held: dict[str, frozenset[bytes]] = {}  # stream -> the publish IDs in the mirror's index
+        self._unoffered_since_s: dict[bytes, float] = {}  # publish ID -> since when no peer offers some chunk
+        self._failed_until_s: dict[bytes, float] = {}  # chunk name -> its earliest retry
+        self._failures: Counter[bytes] = Counter()  # chunk name -> consecutive failed downloads
+        self._lacking: dict[bytes, float] = {}  # publish ID -> end of its exclusion for a missing chunk
+        self._silent: dict[bytes, float] = {}  # the same for a mirror that does not answer
 
     def holds(self, stream: str, attempts: frozenset[bytes]) -> None:
-        """Note of which transitions of a stream the mirror has every chunk."""
+        """Set the patches of a stream that the mirror holds completely."""
         self._held[stream] = attempts
         self._plan()
 
     def lacks(self, stream: str, now_s: float) -> bool:
-        """Whether a stream lacks something that nobody offers, and has for a while: the mirror may have it."""
-        return any(series.stream == stream for series, _, _ in self._unoffered(now_s))
+        """Whether a stream needs chunks that no peer has offered for a while, which the mirror may have."""
+        return any(patch.stream == stream for patch, _, _ in self._unoffered(now_s))
 
     def orders(self, limit_bytes: int, now_s: float) -> list[Order]:
-        """Chunks to ask for now, at most so many bytes of them, or one. A random one first: mates take others."""
+        """Return the chunks to download now: at most `limit_bytes`, unless a single chunk is larger.
+
+        The order starts at a random chunk, so that neighbors download different ones.
+        """
         for kept in (self._failed_until_s, self._lacking, self._silent):
             for key in [key for key, until_s in kept.items() if until_s <= now_s]:
                 del kept[key]
         self._plan()
         orders: list[Order] = []
         room = limit_bytes
-        for series, lists, data in self._unoffered(now_s):
-            if series.attempt not in self._held.get(series.stream, ()):
+        for patch, meta, data in self._unoffered(now_s):
+            if patch.attempt not in self._held.get(patch.stream, ()):
                 continue
-            for ordinal in itertools.chain((each + META_ORDINAL for each in iterate(lists)), self._shuffled(data)):
-                name, size = series.entry(ordinal)
-                if name in self._failed_until_s or ordinal in series.asked:
+            for ordinal in itertools.chain((each + META_ORDINAL for each in iterate(meta)), self._shuffled(data)):
+                name, size = patch.entry(ordinal)
+                if name in self._failed_until_s or ordinal in patch.asked:
                     continue
                 if orders and size > room:
                     return orders
                 room -= size
-                series.asked.add(ordinal)
-                orders.append(Order(series.stream, series.attempt, ordinal, name, size))
+                patch.asked.add(ordinal)
+                orders.append(Order(patch.stream, patch.attempt, ordinal, name, size))
                 if room <= 0:
                     return orders
         return orders
 
     def close(self, order: Order, now_s: float, *, arrived: bool, lacks: bool = False) -> None:
-        """The chunk is in the store, or has not come: because of an error, or because the mirror `lacks` it.
+        """Record the result of an order: it `arrived`, the mirror `lacks` it, or the download failed.
 
-        A mirror that does not give what its list promises must not keep a node from another, costlier way.
+        A mirror that does not deliver what its index lists must not keep a node from using a costlier chain.
         """
-        series = self._series.get(order.attempt)
-        if series is not None:
-            series.asked.remove(order.ordinal)
+        patch = self._patch.get(order.attempt)
+        if patch is not None:
+            patch.asked.remove(order.ordinal)
         if arrived:
-            self._silences.clear()
-            self._silent.clear()  # it answers again
+            self._failures.clear()
+            self._silent.clear()  # the mirror works again
         else:
             self._failed_until_s[order.name] = now_s + RETRY_S
-            self._silences[order.name] += 1
+            self._failures[order.name] += 1
             if lacks:
                 self._lacking[order.attempt] = now_s + DOUBT_S
-            elif self._silences[order.name] >= MAX_SILENCES:
+            elif self._failures[order.name] >= MAX_SILENCES:
                 self._silent[order.attempt] = now_s + DOUBT_S
         self._plan()
 
     def _plan(self) -> None:
-        """Have the routes go over what the mirror can be counted on for."""
+        """Tell the planner which patches the mirror can be relied on for."""
         for stream, attempts in self._held.items():
             sure = attempts - self._lacking.keys() - self._silent.keys()
-            if sure != self._routing.mirrored.get(stream):
-                self._routing.mirrored[stream] = sure
-                self._routing.plan(stream)
+            if sure != self._planner.mirrored.get(stream):
+                self._planner.mirrored[stream] = sure
+                self._planner.plan(stream)
 
     def _unoffered(self, now_s: float) -> Iterator[tuple[PatchState, int, int]]:
-        """Series that lack chunks which nobody offers, with those of their lists and of their data."""
-        linked = any(link.record is not None for link in self._links.values())
-        wanted = {series.attempt: (series, False) for series in self._routing.wanted_lists()}
-        wanted |= {series.attempt: (series, True) for series in self._routing.wanted()}
-        for attempt in [attempt for attempt in self._alone_since_s if attempt not in wanted]:
-            del self._alone_since_s[attempt]
-        for series, whole in wanted.values():
-            offered = self._offered(series.attempt)
-            lists = series.missing_meta() & ~series.asked.meta & ~offered.meta
-            data = series.missing_data() & ~series.asked.data & ~offered.data if whole else 0
-            if not lists and not data:
-                if not series.asked:
-                    self._alone_since_s.pop(series.attempt, None)
+        """Yield (patch, metadata bitmap, data bitmap) for the wanted chunks that no peer offers."""
+        connected = any(peer.record is not None for peer in self._peers.values())
+        wanted = {patch.attempt: (patch, False) for patch in self._planner.wanted_metadata()}
+        wanted |= {patch.attempt: (patch, True) for patch in self._planner.wanted()}
+        for attempt in [attempt for attempt in self._unoffered_since_s if attempt not in wanted]:
+            del self._unoffered_since_s[attempt]
+        for patch, with_data in wanted.values():
+            offered = self._offered(patch.attempt)
+            meta = patch.missing_meta() & ~patch.asked.meta & ~offered.meta
+            data = patch.missing_data() & ~patch.asked.data & ~offered.data if with_data else 0
+            if not meta and not data:
+                if not patch.asked:
+                    self._unoffered_since_s.pop(patch.attempt, None)
                 continue
-            since_s = self._alone_since_s.setdefault(series.attempt, now_s)
-            if not linked or now_s - since_s >= PATIENCE_S:
-                yield series, lists, data
+            since_s = self._unoffered_since_s.setdefault(patch.attempt, now_s)
+            if not connected or now_s - since_s >= PATIENCE_S:
+                yield patch, meta, data
 
     def _offered(self, attempt: bytes) -> ChunkSet:
         union = ChunkSet()
-        for link in self._links.values():
-            offered = link.offers.of(attempt)
-            if offered is not None and not link.is_doubtful:
+        for peer in self._peers.values():
+            offered = peer.offers.of(attempt)
+            if offered is not None and not peer.is_doubtful:
                 union.data |= offered.data
                 union.meta |= offered.meta
         return union

@@ -18,7 +18,7 @@ from ..wire.manifest import BlobRef, IndexPage, Opening, Transition
 from ..wire.messages import META_ORDINAL
 
 MAX_CHUNKS: Final = 2**20
-"""Most chunks of one transition: 4 TB at 4 MiB. Bounds the bitmaps that a peer can make us hold."""
+"""The most chunks in one patch: 4 TB at 4 MiB. Bounds the bitmaps that a peer can make this node hold."""
 
 MAX_META: Final = 4096
 
@@ -28,13 +28,13 @@ INDEX_SLICE: Final = 8192
 
 @dataclass(slots=True)
 class ChunkSet:
-    """Which chunks of one series someone has: two bitmaps, data and blobs."""
+    """A set of one patch's chunks, as two bitmaps: data and metadata."""
 
     data: int = 0
     meta: int = 0
 
     def add(self, ordinal: int) -> None:
-        """Include one ordinal as HAVE numbers it."""
+        """Add one ordinal, numbered as in HAVE messages."""
         if ordinal >= META_ORDINAL:
             self.meta |= 1 << (ordinal - META_ORDINAL)
         else:
@@ -62,14 +62,14 @@ class ChunkSet:
         return bool(self.data >> ordinal & 1)
 
     def size_bytes(self) -> int:
-        """Memory that the bitmaps take, about."""
+        """Return the approximate memory size of the bitmaps."""
         return (self.data.bit_length() + self.meta.bit_length()) // 8
 
     def __bool__(self) -> bool:
         return bool(self.data or self.meta)
 
     def add_ranges(self, ranges: tuple[tuple[int, int], ...]) -> None:
-        """Include the ranges of a HAVE. Raises MessageError for ordinals that no series can have."""
+        """Add the ranges of a HAVE. Raises MessageError for ordinals that are out of range."""
         data, meta = [], []
         for first, last in ranges:
             if last < MAX_CHUNKS:
@@ -84,15 +84,15 @@ class ChunkSet:
             self.meta |= bits_of_ranges(meta)
 
     def ranges(self) -> tuple[tuple[int, int], ...]:
-        """Ranges for a HAVE."""
+        """Return the set as the ranges of a HAVE."""
         meta = [(first + META_ORDINAL, last + META_ORDINAL) for first, last in to_ranges(self.meta)]
         return (*to_ranges(self.data), *meta)
 
 
 def meta_blobs(of: Opening | Transition) -> list[BlobRef]:
-    """The blobs in the order in which their chunks are numbered: all layouts, then all digest tables, then indexes.
+    """Return the metadata blobs in the order of their chunk numbers: all layouts, all digest tables, all indexes.
 
-    An opening knows the layouts only, so what it numbers keeps its number in the transition.
+    An announcement has only the layouts, so its chunks keep their numbers in the patch record.
     """
     blobs = [part.layout for part in of.parts]
     if isinstance(of, Transition):
@@ -116,22 +116,22 @@ class PatchState:
     pages: dict[int, bytes] = field(default_factory=dict)  # first ordinal -> signed page
     named: int = 0  # bitmap of data ordinals whose name is known
     have: ChunkSet = field(default_factory=ChunkSet)
-    asked: ChunkSet = field(default_factory=ChunkSet)  # requests under way
-    given_up: ChunkSet = field(default_factory=ChunkSet)  # asked for elsewhere, though the first one may bring it yet
-    awaited: int = 0  # bitmap of data ordinals asked of a peer before it has them
-    crossed: int = 0  # bitmap of data ordinals that a mate has said it sends to another site
-    _placed: ChunkSet = field(default_factory=ChunkSet)
+    asked: ChunkSet = field(default_factory=ChunkSet)  # pending requests
+    given_up: ChunkSet = field(default_factory=ChunkSet)  # moved or timed out; the first peer may still deliver them
+    awaited: int = 0  # bitmap of data chunks with a prefetch request
+    crossed: int = 0  # bitmap of data chunks that a neighbor has reported sending to another site
+    _indexed: ChunkSet = field(default_factory=ChunkSet)
     _expected: int | None = None
-    _borders: Mapping[str, frozenset[bytes]] = field(default_factory=dict)  # by site, as the opening deals
+    _relays: Mapping[str, frozenset[bytes]] = field(default_factory=dict)  # by site, from the announcement
     is_evicted: bool = False  # the chunk table was freed; the index blob restores it
     named_bytes: int = 0  # size of all named data chunks
     _counted: int = 0  # bitmap of the stored chunks that `_counted_bytes` covers
     _counted_bytes: int = 0
 
     def describe(self, of: Opening | Transition) -> None:
-        """Take the blob references of an opening or transition of this attempt."""
+        """Add the blob references of this patch's announcement or record."""
         meta = [chunk for blob in meta_blobs(of) for chunk in blob.chunks]
-        common = min(len(meta), len(self.meta))  # either may come first; the opening numbers the layouts alone
+        common = min(len(meta), len(self.meta))  # either may come first; the announcement has only the layouts
         if len(meta) > MAX_META or meta[:common] != self.meta[:common]:
             raise MessageError(f"patch {short(self.attempt)} contradicts its announcement")
         if isinstance(of, Transition):
@@ -143,12 +143,12 @@ class PatchState:
             self.pages.clear()  # the index blob supersedes them
         else:
             self.opening = of
-            self._borders = {entry.site: frozenset(entry.borders) for entry in of.roster}
+            self._relays = {entry.site: frozenset(entry.borders) for entry in of.roster}
         if len(meta) > len(self.meta):
             self.meta = meta
 
     def add_page(self, page: IndexPage, signed: bytes) -> bool:
-        """Take a page. Returns whether it is new. Raises MessageError when it contradicts what is known."""
+        """Add an index page and return whether it is new. Raises MessageError if it contradicts known names."""
         entries = index_entries(page.entries)
         if page.first in self.pages:
             return False
@@ -172,10 +172,10 @@ class PatchState:
             yield
 
     def evict(self) -> None:
-        """Free the chunk table and the roster of a finished patch of which no data chunk is stored."""
-        self.chunks, self.opening, self._borders = {}, None, {}
+        """Free the chunk table and the announcement of a finished patch of which no data chunk is stored."""
+        self.chunks, self.opening, self._relays = {}, None, {}
         self.named = self.named_bytes = self.crossed = self._counted = self._counted_bytes = 0
-        self._placed.data = self.given_up.data = 0
+        self._indexed.data = self.given_up.data = 0
         self.is_evicted = True
 
     def _name(self, first: int, entries: list[tuple[bytes, int]]) -> None:
@@ -200,74 +200,74 @@ class PatchState:
             self._counted = stored
         return self._counted_bytes
 
-    def spares(self, node: bytes, site: str) -> bool:
-        """Whether others bring the chunks into a node's site, by the opening's roster."""
-        return site in self._borders and node not in self._borders[site]
+    def is_behind_relays(self, node: bytes, site: str) -> bool:
+        """Whether a node gets this patch through its site's relays, without being one itself."""
+        return site in self._relays and node not in self._relays[site]
 
-    def take_unplaced(self) -> list[int]:
-        """Ordinals named since the last call, as HAVE numbers them."""
-        meta = ((1 << len(self.meta)) - 1) & ~self._placed.meta
-        data = self.named & ~self._placed.data
-        self._placed.meta |= meta
-        self._placed.data |= data
+    def take_newly_named(self) -> list[int]:
+        """Return the ordinals named since the last call, numbered as in HAVE messages."""
+        meta = ((1 << len(self.meta)) - 1) & ~self._indexed.meta
+        data = self.named & ~self._indexed.data
+        self._indexed.meta |= meta
+        self._indexed.data |= data
         return [*(index + META_ORDINAL for index in iterate(meta)), *iterate(data)]
 
     def keep_only(self, has: Callable[[bytes], bool]) -> None:
-        """Take every chunk that is not in the store any more for missing."""
+        """Mark the chunks for which `has` is false as missing."""
         for index in iterate(self.have.meta):
             if not has(self.meta[index][0]):
                 self.have.remove(index + META_ORDINAL)
         self.have.data = bits_of(ordinal for ordinal in iterate(self.have.data) if has(self.chunks[ordinal][0]))
 
     def entry(self, ordinal: int) -> tuple[bytes, int]:
-        """(name, sealed size) of the chunk with this number."""
+        """Return the (name, encrypted size) of a chunk."""
         return self.meta[ordinal - META_ORDINAL] if ordinal >= META_ORDINAL else self.chunks[ordinal]
 
     @property
     def named_meta(self) -> int:
-        """Bitmap of all blob chunks."""
+        """The bitmap of all metadata chunks."""
         return (1 << len(self.meta)) - 1
 
     def missing_meta(self) -> int:
-        """Bitmap of blob chunks that are not here."""
+        """Return the bitmap of metadata chunks that are not stored."""
         return self.named_meta & ~self.have.meta
 
     def lacks_layout(self) -> bool:
-        """Whether any blob chunk of the layout is not here: they are the first ones."""
+        """Whether any chunk of the layouts is missing. They are the first metadata chunks."""
         of = self.transition or self.opening
         count = sum(len(part.layout.chunks) for part in of.parts) if of is not None else 0
         return of is None or bool(((1 << count) - 1) & ~self.have.meta)
 
     def missing_data(self) -> int:
-        """Bitmap of named data chunks that are not here."""
+        """Return the bitmap of named data chunks that are not stored."""
         return self.named & ~self.have.data
 
     def unasked(self) -> ChunkSet:
-        """What is neither here nor asked for."""
+        """Return the chunks that are neither stored nor requested."""
         return ChunkSet(self.missing_data() & ~self.asked.data, self.missing_meta() & ~self.asked.meta)
 
     def lacks(self, offered: ChunkSet) -> bool:
-        """Whether something of what is offered is neither here nor asked for."""
+        """Whether any of the `offered` chunks is neither stored nor requested."""
         return bool(
             offered.data & self.named & ~self.have.data & ~self.asked.data
             or offered.meta & self.named_meta & ~self.have.meta & ~self.asked.meta
         )
 
     def expected(self) -> int | None:
-        """Bitmap of all data chunks, or None while the transition record is not here."""
+        """Return the bitmap of all data chunks, or None until the patch record is known."""
         return self._expected
 
     def is_ending(self) -> bool:
-        """Whether all data chunks that there are have come, or are asked for."""
+        """Whether every data chunk is stored or requested."""
         return self._expected is not None and not self._expected & ~(self.have.data | self.asked.data)
 
     def complete(self) -> bool:
-        """Whether every chunk, of data and of blobs, is here."""
+        """Whether every data and metadata chunk is stored."""
         expected = self.expected()
         return expected is not None and not expected & ~self.have.data and not self.missing_meta()
 
     def missing_bytes(self) -> int:
-        """Sealed bytes still to fetch. For a series without its index, an estimate from the transition record."""
+        """Return the encrypted bytes still to fetch. Until the index is loaded, this is based on the patch record."""
         meta = sum(self.meta[index][1] for index in iterate(self.missing_meta()))
         total = self.named_bytes if self.transition is None else sum(part.size for part in self.transition.parts)
         return meta + max(total - self.stored_bytes(), 0)
@@ -278,7 +278,7 @@ class PatchState:
 
 
 def _all_of(transition: Transition) -> int:
-    """Bitmap of all data chunks of a transition."""
+    """Return the bitmap of all data chunks of a patch."""
     bitmap = 0
     for part in transition.parts:
         if part.count:

@@ -11,19 +11,19 @@ from typing import Final
 
 from ..backoff import doubled
 
-BENCH_S: Final = 30.0
-MAX_BENCH_S: Final = 600.0
+PENALTY_S: Final = 30.0
+MAX_PENALTY_S: Final = 600.0
 FORGIVE_S: Final = 120.0
-"""Good conduct for so long takes one strike back."""
+"""One strike expires after this long without a new one."""
 
 ONE_EVENT_S: Final = 1.0
-"""Strikes closer together than this are one: what is late at one time has one cause."""
+"""Strikes closer together than this count as one, since requests that are late together share a cause."""
 
 SECOND_CHANCES: Final = 2
-"""Strikes up to which a chunk that comes after all ends the bench: a path may have been cut, and healed."""
+"""With at most this many strikes, a delivered chunk ends the penalty: the path may have been down briefly."""
 
 BROKEN_OFFERS: Final = 3
-"""Offers in a row that the node did not stand by and that count as one strike: a store may have lost something."""
+"""This many false offers in a row count as one strike. A single one may be due to a lost or deleted chunk."""
 
 
 @dataclass(slots=True)
@@ -32,44 +32,44 @@ class PeerScore:
 
     strikes: int = 0
     struck_at_s: float = 0.0
-    is_benched: bool = False
-    benched_until_s: float = 0.0
+    is_penalized: bool = False
+    penalized_until_s: float = 0.0
     broken_offers: int = 0
 
     def strike(self, now_s: float) -> None:
-        """Note a failure: the node is benched, each time for longer."""
+        """Record a failure and penalize the node, each time for twice as long."""
         if self.strikes and now_s - self.struck_at_s < ONE_EVENT_S:
             return
         self.strikes += 1
         self.struck_at_s = now_s
-        self.is_benched = True
-        self.benched_until_s = now_s + doubled(BENCH_S, self.strikes - 1, MAX_BENCH_S)
+        self.is_penalized = True
+        self.penalized_until_s = now_s + doubled(PENALTY_S, self.strikes - 1, MAX_PENALTY_S)
 
     def broke_offer(self, now_s: float) -> None:
-        """Note that the node has not got what it said it has."""
+        """Record that the node did not have, or did not import, a chunk that it had promised."""
         self.broken_offers += 1
         if self.broken_offers >= BROKEN_OFFERS:
             self.broken_offers = 0
             self.strike(now_s)
 
-    def kept_word(self) -> None:
-        """Note that a chunk came, whole and right."""
+    def delivered(self) -> None:
+        """Record that the node delivered an intact chunk."""
         self.broken_offers = 0
         if self.strikes <= SECOND_CHANCES:
-            self.is_benched = False
+            self.is_penalized = False
 
     def forgive(self, now_s: float) -> None:
-        """End a bench that has lasted long enough, and take one strike back for every FORGIVE_S without another."""
-        if self.is_benched and now_s >= self.benched_until_s:
-            self.is_benched = False
+        """End an expired penalty, and remove one strike for every FORGIVE_S without a new one."""
+        if self.is_penalized and now_s >= self.penalized_until_s:
+            self.is_penalized = False
         if self.strikes and now_s - self.struck_at_s > FORGIVE_S:
             self.strikes -= 1
             self.struck_at_s = now_s
 
     @property
     def is_clean(self) -> bool:
-        """Whether nothing is held against the node."""
-        return not self.strikes and not self.is_benched and not self.broken_offers
+        """Whether the node has no strikes, penalty or broken offers."""
+        return not self.strikes and not self.is_penalized and not self.broken_offers
 
 
 @dataclass(slots=True)
@@ -79,18 +79,18 @@ class PeerScores:
     _of: dict[bytes, PeerScore] = field(default_factory=dict)
 
     def of(self, node: bytes) -> PeerScore:
-        """The conduct of one node; what is noted there counts for all its connections."""
+        """Return a node's score, which all of its connections share."""
         return self._of.setdefault(node, PeerScore())
 
     def strikes(self, node: bytes) -> int:
-        """What is held against a node, linked to or not."""
+        """Return a node's strikes, whether or not it is connected."""
         return self._of[node].strikes if node in self._of else 0
 
-    def forgive(self, linked: frozenset[bytes], now_s: float) -> None:
-        """Once a second: let time heal, and forget nodes that are not `linked` and against which nothing is held."""
-        for node, conduct in list(self._of.items()):
-            conduct.forgive(now_s)
-            if conduct.is_clean and node not in linked:
+    def expire(self, connected: frozenset[bytes], now_s: float) -> None:
+        """Expire penalties and strikes, and forget clean nodes that are not `connected`. Call once a second."""
+        for node, score in list(self._of.items()):
+            score.forgive(now_s)
+            if score.is_clean and node not in connected:
                 del self._of[node]
 
     def __len__(self) -> int:

@@ -20,10 +20,10 @@ from .patch_state import PatchState
 from .peer import PeerState
 
 MAX_COPIES: Final = 3
-"""Peers that one chunk is sent to at a time; others are told who they are, and ask those, or ask again."""
+"""The most peers that one chunk is sent to at a time. Others get a reject that names those peers."""
 
 MANY_COPIES: Final = 48
-"""And so many in a large site: see `HaveFanout.serves_many`."""
+"""The same limit in a large site; see `HaveFanout.allows_many_uploads`."""
 
 MAX_WAITING: Final = 256
 """Requests of one peer that may wait for their chunks."""
@@ -34,32 +34,32 @@ WAITING_S: Final = 10.0
 
 @dataclass(frozen=True, slots=True)
 class _Waiting:
-    link: int
+    peer: int
     request: Request
     since_s: float
 
 
 class Uploader:
-    """Answers requests. `has(name)` tests the chunk store; `brings` tests whether a chunk is expected soon."""
+    """Answers requests. `has(name)` tests the chunk store; `expects_soon` tests whether a chunk is on its way."""
 
     def __init__(
         self,
-        stock: ChunkInventory,
-        links: Mapping[int, PeerState],
+        inventory: ChunkInventory,
+        peers: Mapping[int, PeerState],
         emit: Callable[[Effect], None],
         has: Callable[[bytes], bool],
-        brings: Callable[[bytes, float], bool],
+        expects_soon: Callable[[bytes, float], bool],
         site: Callable[[], str],
-        telling: HaveFanout,
+        fanout: HaveFanout,
     ) -> None:
-        self._stock = stock
-        self._telling = telling
-        self._links = links
+        self._inventory = inventory
+        self._fanout = fanout
+        self._peers = peers
         self._emit = emit
         self._has = has
-        self._brings = brings
+        self._expects_soon = expects_soon
         self._site = site
-        self.crossings = EgressDedup(stock, links, emit, site, self._leaves)
+        self.egress = EgressDedup(inventory, peers, emit, site, self._is_queued)
         self._copies: dict[bytes, list[bytes]] = {}  # chunk name -> nodes it is being sent to
         self._waiting: dict[bytes, list[_Waiting]] = {}  # chunk name -> requests that wait for it, or for their turn
         self._stopping = False
@@ -68,82 +68,82 @@ class Uploader:
 
     @property
     def idle(self) -> bool:
-        """Whether nothing is being sent, and nobody waits for a chunk."""
+        """Whether no chunk is being sent and no request is waiting."""
         return not self._copies and not self._waiting
 
-    def asked(self, link: PeerState, request: Request, now_s: float) -> None:
-        """Answer a request of a peer."""
+    def handle_request(self, peer: PeerState, request: Request, now_s: float) -> None:
+        """Serve, queue or reject a peer's request."""
         name = request.name
         copies = self._copies.get(name, [])
         if self._stopping:
-            self._reject(link, request, Reason.STOPPING)
-        elif self._waits(link, name):
-            self._reject(link, request, Reason.BUSY)  # one answer is on its way already
+            self._reject(peer, request, Reason.STOPPING)
+        elif self._waits(peer, name):
+            self._reject(peer, request, Reason.BUSY)  # the peer already has a request for it waiting
         elif not self._has(name):
-            if not self._brings(name, now_s) or not self._wait(link, request, now_s):
-                self._reject(link, request, Reason.MISSING)
-        elif (other := self.crossings.taker(link, name, now_s)) is not None:
-            self._reject(link, request, Reason.BUSY, (other,))
-        elif len(copies) < self._most_copies(name) and link.node not in copies:
-            self._send(link, request, now_s)
-        elif link.site == self._site() or link.node in copies or not self._wait(link, request, now_s):
-            self._reject(link, request, Reason.BUSY, tuple(copies))  # a mate asks one of those
+            if not self._expects_soon(name, now_s) or not self._wait(peer, request, now_s):
+                self._reject(peer, request, Reason.MISSING)
+        elif (other := self.egress.earlier_recipient(peer, name, now_s)) is not None:
+            self._reject(peer, request, Reason.BUSY, (other,))
+        elif len(copies) < self._most_copies(name) and peer.node not in copies:
+            self._send(peer, request, now_s)
+        elif peer.site == self._site() or peer.node in copies or not self._wait(peer, request, now_s):
+            self._reject(peer, request, Reason.BUSY, tuple(copies))  # a neighbor can ask one of those
 
-    def cancelled(self, link: PeerState, number: int) -> None:
-        """Let a request go that still waits for its chunk, or whose chunk has not begun to leave."""
+    def handle_cancel(self, peer: PeerState, number: int) -> None:
+        """Reject a cancelled request if it is still waiting or its upload has not started."""
         for name, waiting in self._waiting.items():
             for each in waiting:
-                if each.link == link.number and each.request.request == number:
+                if each.peer == peer.number and each.request.request == number:
                     waiting.remove(each)
                     if not waiting:
                         del self._waiting[name]
-                    self._emit(Send(link.number, Reject(number, Reason.BUSY)))
+                    self._emit(Send(peer.number, Reject(number, Reason.BUSY)))
                     return
-        self._emit(Withdraw(link.number, number))
+        self._emit(Withdraw(peer.number, number))
 
     def stored(self, name: bytes, now_s: float) -> None:
-        """A chunk is here: those who wait for it get it, as many at a time as may."""
+        """Serve the requests that were waiting for a chunk, up to the limit on concurrent uploads."""
         if name in self._waiting:
             self._send_waiting(name, now_s)
 
-    def waited_for(self, series: PatchState) -> int:
-        """Data ordinals of a series that peers wait for."""
-        places = (place for name in self._waiting for place in self._stock.lacking(name))
-        return bits_of(ordinal for of, ordinal in places if of is series and ordinal < META_ORDINAL)
+    def demanded(self, patch: PatchState) -> int:
+        """Return the bitmap of a patch's missing data chunks that peers are waiting for."""
+        places = (place for name in self._waiting for place in self._inventory.lacking(name))
+        return bits_of(ordinal for of, ordinal in places if of is patch and ordinal < META_ORDINAL)
 
     def _most_copies(self, name: bytes) -> int:
-        """Peers that a chunk may be sent to at a time."""
+        """Return how many peers a chunk may be sent to at a time."""
         site = self._site()
-        serves_many = any(self._telling.serves_many(series, site) for series, _ in self._stock.places(name))
+        serves_many = any(self._fanout.allows_many_uploads(patch, site) for patch, _ in self._inventory.places(name))
         return MANY_COPIES if serves_many else MAX_COPIES
 
     def _send_waiting(self, name: bytes, now_s: float) -> None:
         waiting, most = self._waiting.pop(name), self._most_copies(name)
         while waiting and len(self._copies.get(name, ())) < most:
             first = waiting.pop(0)
-            link = self._links[first.link]
-            other = self.crossings.taker(link, name, now_s)
+            peer = self._peers[first.peer]
+            other = self.egress.earlier_recipient(peer, name, now_s)
             if other is None:
-                self._send(link, first.request, now_s)
+                self._send(peer, first.request, now_s)
             else:
-                self._reject(link, first.request, Reason.BUSY, (other,))
+                self._reject(peer, first.request, Reason.BUSY, (other,))
         if waiting:
             self._waiting[name] = waiting
 
     def refused(self, name: bytes, holders: tuple[bytes, ...] = ()) -> None:
-        """A chunk will not come here from the seed: those who wait for it are told to ask `holders`."""
+        """Reject the requests waiting for a chunk that will not arrive soon, and refer them to `holders`."""
         for each in self._waiting.pop(name, ()):
-            self._emit(Send(each.link, Reject(each.request.request, Reason.BUSY, holders)))
+            self._emit(Send(each.peer, Reject(each.request.request, Reason.BUSY, holders)))
 
     def stop(self) -> None:
-        """Turn away who waits, and whoever asks from now on: this node leaves, and they ask elsewhere."""
+        """Reject all waiting and future requests, because this node is shutting down."""
         self._stopping = True
         for each in [each for waiting in self._waiting.values() for each in waiting]:
-            self._emit(Send(each.link, Reject(each.request.request, Reason.STOPPING)))
+            self._emit(Send(each.peer, Reject(each.request.request, Reason.STOPPING)))
         self._waiting.clear()
 
     def served(self, node: bytes, name: bytes, now_s: float) -> None:
-        """Note that a chunk of a `Serve` has left for a node, or will not."""
+        """Record that a `Serve` to a node has finished or failed."""
         copies = self._copies.get(name, [])
         if node in copies:
             copies.remove(node)
@@ -152,48 +152,48 @@ class Uploader:
         if name in self._waiting and self._has(name):
             self._send_waiting(name, now_s)
 
-    def lost(self, link: PeerState, now_s: float) -> None:
-        """Forget what a link that is gone had asked for."""
-        self.bootstraps.pop(link.node, None)
+    def peer_lost(self, peer: PeerState, now_s: float) -> None:
+        """Drop the requests and uploads of a disconnected peer."""
+        self.bootstraps.pop(peer.node, None)
         for name in list(self._waiting):
-            left = [each for each in self._waiting[name] if each.link != link.number]
+            left = [each for each in self._waiting[name] if each.peer != peer.number]
             if left:
                 self._waiting[name] = left
             else:
                 del self._waiting[name]
         for name in list(self._copies):
-            while link.node in self._copies.get(name, ()):
-                self.served(link.node, name, now_s)
+            while peer.node in self._copies.get(name, ()):
+                self.served(peer.node, name, now_s)
 
     def tick(self, now_s: float) -> None:
-        """Once a second: whoever has waited for long is told to ask elsewhere."""
-        self.crossings.tick(now_s)
+        """Reject the requests that have waited for WAITING_S. Call once a second."""
+        self.egress.tick(now_s)
         for name in [name for name, waiting in self._waiting.items() if now_s - waiting[0].since_s >= WAITING_S]:
             self.refused(name)
 
-    def _send(self, link: PeerState, request: Request, now_s: float) -> None:
-        for series, ordinal in self._stock.places(request.name)[:1]:
-            if ordinal < META_ORDINAL and series.transition is not None and series.transition.kind is not Route.STEP:
-                self.bootstraps.setdefault(link.node, {})[series.stream] = series.transition
-        self.crossings.sent(link, request.name, now_s)
-        self._copies.setdefault(request.name, []).append(link.node)
-        self._emit(Serve(link.number, request.request, request.name, request.secure))
+    def _send(self, peer: PeerState, request: Request, now_s: float) -> None:
+        for patch, ordinal in self._inventory.places(request.name)[:1]:
+            if ordinal < META_ORDINAL and patch.transition is not None and patch.transition.kind is not Route.STEP:
+                self.bootstraps.setdefault(peer.node, {})[patch.stream] = patch.transition
+        self.egress.note_upload(peer, request.name, now_s)
+        self._copies.setdefault(request.name, []).append(peer.node)
+        self._emit(Serve(peer.number, request.request, request.name, request.secure))
 
-    def _wait(self, link: PeerState, request: Request, now_s: float) -> bool:
-        """Have a request wait for its chunk, or for its turn. Returns False when too many of the peer do."""
-        if self._waiting_for(link) >= MAX_WAITING:
+    def _wait(self, peer: PeerState, request: Request, now_s: float) -> bool:
+        """Queue a request until its chunk or its turn comes. Returns False if the peer has too many waiting."""
+        if self._waiting_for(peer) >= MAX_WAITING:
             return False
-        self._waiting.setdefault(request.name, []).append(_Waiting(link.number, request, now_s))
+        self._waiting.setdefault(request.name, []).append(_Waiting(peer.number, request, now_s))
         return True
 
-    def _reject(self, link: PeerState, request: Request, reason: Reason, holders: tuple[bytes, ...] = ()) -> None:
-        self._emit(Send(link.number, Reject(request.request, reason, holders)))
+    def _reject(self, peer: PeerState, request: Request, reason: Reason, holders: tuple[bytes, ...] = ()) -> None:
+        self._emit(Send(peer.number, Reject(request.request, reason, holders)))
 
-    def _leaves(self, node: bytes, name: bytes) -> bool:
+    def _is_queued(self, node: bytes, name: bytes) -> bool:
         return node in self._copies.get(name, ())
 
-    def _waits(self, link: PeerState, name: bytes) -> bool:
-        return any(each.link == link.number for each in self._waiting.get(name, ()))
+    def _waits(self, peer: PeerState, name: bytes) -> bool:
+        return any(each.peer == peer.number for each in self._waiting.get(name, ()))
 
-    def _waiting_for(self, link: PeerState) -> int:
-        return sum(each.link == link.number for waiting in self._waiting.values() for each in waiting)
+    def _waiting_for(self, peer: PeerState) -> int:
+        return sum(each.peer == peer.number for waiting in self._waiting.values() for each in waiting)

@@ -49,7 +49,7 @@ def test_a_head_restored_at_another_address_carries_on(own_fleet):
 
 async def test_a_restored_head_does_not_publish_while_its_peers_are_unreachable(head, member, root, monkeypatch):
     monkeypatch.setattr(restore_guard, "WAIT_S", 0)
-    await until(lambda: member.fleet.node in read_gossip(head.identity, head.home).nodes)
+    await until(lambda: member.driver.node in read_gossip(head.identity, head.home).nodes)
     (root / "backup").write_bytes(backup.create(head.home))
     await member.stop()
     await head.stop()

@@ -12,7 +12,7 @@ STREAM = "qwen"
 
 def knows(single, other, version):
     """Whether a node has heard that another one has committed this version."""
-    record = single.fleet.swarm.gossip.nodes.get(other.fleet.node)
+    record = single.driver.swarm.gossip.nodes.get(other.driver.node)
     return record is not None and any(each.version == version for each in record.heads)
 
 
@@ -24,13 +24,13 @@ async def test_a_group_moves_together_or_not_at_all(head, root):
         await until(lambda: knows(one, two, 1))
         held = await two.node.service.lease(STREAM, 1, 60)
         spare = await two.node.service.lease(STREAM, None, 60)
-        group = [two.fleet.node.hex()]
+        group = [two.driver.node.hex()]
         async with AsyncClient(one.config.local.socket) as client:
             async with client.lease(STREAM, group=[group[0][:10]]) as lease:
                 assert read_tree(lease.path) == model(1, 0)
 
             two.node.replicas[STREAM]._min_interval_s = 3600  # the second host falls behind
-            two.node.replicas[STREAM]._rested_at_s = float("inf")
+            two.node.replicas[STREAM]._next_build_s = float("inf")
             await head.publish(STREAM, write_tree(root / "trainer" / "2", model(1, 1)))
             await one.committed(STREAM, 2)
             with pytest.raises(VersionNotReadyError, match=r"not on all hosts of the group: \w+ has version 1"):
@@ -38,7 +38,7 @@ async def test_a_group_moves_together_or_not_at_all(head, root):
                     pytest.fail("the group has not moved")
             assert one.node.replicas[STREAM].slots.lease_count() == 0  # what was refused holds nothing
 
-            two.node.replicas[STREAM]._rested_at_s = 0.0
+            two.node.replicas[STREAM]._next_build_s = 0.0
             two.node.replicas[STREAM].slot_freed()
             await two.node.service.release(STREAM, held.lease)
             await two.node.service.release(STREAM, spare.lease)

@@ -8,7 +8,7 @@ from patchswarm.daemon import maintenance
 from patchswarm.storage.errors import StorageError
 
 
-@pytest.mark.parametrize("failing", ["look_after_slots", "slots_looked_after"])
+@pytest.mark.parametrize("failing", ["maintain_slots", "slots_maintained"])
 async def test_slots_that_cannot_be_looked_after_hold_up_no_other_stream(tmp_path, monkeypatch, failing):
     def fail(*_):
         raise StorageError("the disk does not answer")
@@ -20,7 +20,7 @@ async def test_slots_that_cannot_be_looked_after_hold_up_no_other_stream(tmp_pat
                 await head.publish(stream, write(tmp_path / stream, model()))
                 await head.committed(stream, 1)
             one, two = (head.node.replicas[stream] for stream in ("one", "two"))
-            looked_after, go_on = [], two.slots_looked_after
+            looked_after, go_on = [], two.slots_maintained
             monkeypatch.setattr(one, failing, fail)
-            monkeypatch.setattr(two, "slots_looked_after", lambda gone: (looked_after.append(gone), go_on(gone)))
+            monkeypatch.setattr(two, "slots_maintained", lambda gone: (looked_after.append(gone), go_on(gone)))
             await until(lambda: len(looked_after) >= 3)

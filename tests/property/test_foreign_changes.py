@@ -147,7 +147,7 @@ async def test_a_file_replaced_under_a_lease_does_not_come_back_in_later_version
             tampering.rename_a_copy_over(slot, slot / "model-00001.safetensors", fleet.root / "t")
         for _ in range(6):
             await fleet.publish()
-        assert all(step.source for step in fleet.nodes["head"].fleet.swarm.gossip.routes(STREAM) if step.version == 2)
+        assert all(step.source for step in fleet.nodes["head"].driver.swarm.gossip.routes(STREAM) if step.version == 2)
 
 
 @pytest.mark.parametrize("slots", [1, 2])

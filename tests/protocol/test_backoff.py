@@ -7,7 +7,7 @@ import pytest
 from patchswarm.daemon.net.bans import LAST_S, BanList
 from patchswarm.protocol.backoff import doubled
 from patchswarm.protocol.gossip.dialer import LAST_RETRY_S, Dialer
-from patchswarm.protocol.swarm.peer_score import MAX_BENCH_S, PeerScore
+from patchswarm.protocol.swarm.peer_score import MAX_PENALTY_S, PeerScore
 
 DAYS = 100_000
 """Failures of a day and more, every second or so: no float holds two to that power."""
@@ -29,13 +29,13 @@ def test_a_seed_that_is_down_for_days_is_dialled_still():
 def test_a_node_that_breaks_rules_for_days_is_shunned_still():
     shunned, key = BanList(), bytes(32)
     for offence in range(2000):
-        shunned.offended(key, offence * LAST_S)
-        assert shunned.is_shunned(key, offence * LAST_S)
-    assert not shunned.is_shunned(key, 2000 * LAST_S)
+        shunned.add_violation(key, offence * LAST_S)
+        assert shunned.is_banned(key, offence * LAST_S)
+    assert not shunned.is_banned(key, 2000 * LAST_S)
 
 
 def test_a_node_that_is_struck_for_days_is_benched_still():
     conduct = PeerScore()
     for strike in range(2000):
         conduct.strike(2.0 * strike)
-    assert conduct.benched_until_s == pytest.approx(2.0 * 1999 + MAX_BENCH_S)
+    assert conduct.penalized_until_s == pytest.approx(2.0 * 1999 + MAX_PENALTY_S)

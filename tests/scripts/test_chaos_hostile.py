@@ -94,12 +94,12 @@ async def attacked(head, root, attack, until, within_s=20.0):
 @pytest.mark.parametrize("attack", ["forge", "frames"])
 async def test_what_breaks_a_rule_gets_the_attacker_hung_up_on_and_shut_out(head, tmp_path, attack):
     attacker = await attacked(head, tmp_path / "x", attack, lambda attacker: attacker.hung_up >= 3)
-    assert head.fleet.doors.shunned.is_shunned(attacker._own.node_public_key, time.monotonic())
+    assert head.driver.handshaker.bans.is_banned(attacker._own.node_public_key, time.monotonic())
 
 
 @pytest.mark.parametrize("attack", ["flood", "dribble", "gossip"])
 async def test_what_only_wastes_is_let_in(head, tmp_path, attack):
-    await attacked(head, tmp_path / "x", attack, lambda _: head.fleet.contacts.peers)
+    await attacked(head, tmp_path / "x", attack, lambda _: head.driver.peers.by_number)
 
 
 async def test_who_reads_nothing_is_dropped(head, tmp_path, monkeypatch):

@@ -35,7 +35,7 @@ def copy_of(node, root, *, seeds):
 
 
 def said(node):
-    return " ".join(node.fleet.standing.problems())
+    return " ".join(node.driver.renewal.problems())
 
 
 @pytest.mark.parametrize("meet", ["through a member", "face to face"])
@@ -45,7 +45,7 @@ async def test_two_daemons_on_copies_of_one_home_both_stop_publishing_and_say_so
     await member.committed("qwen", 1)
     seeds = (member.config.node.listen,) if meet == "through a member" else (head.config.node.listen,)
     async with copy_of(head, root / "copy", seeds=seeds).running() as copy:
-        await until(lambda: head.fleet.standing.is_copied and copy.fleet.standing.is_copied, 60)
+        await until(lambda: head.driver.renewal.is_copied and copy.driver.renewal.is_copied, 60)
         for node in (head, copy):
             assert "from a copy of its home: neither publishes" in said(node)
             with pytest.raises(RefusedError, match="stop one, delete its home"):
@@ -55,7 +55,7 @@ async def test_two_daemons_on_copies_of_one_home_both_stop_publishing_and_say_so
 
 async def test_a_home_from_a_backup_is_told_and_goes_on(head, fleet, root, monkeypatch):
     member = await fleet()
-    await until(lambda: list(head.fleet.swarm.connected()))
+    await until(lambda: list(head.driver.swarm.connected()))
     await member.stop()
     # Its serial and the clock went back: the fleet knows a later record of it.
     monkeypatch.setattr(node_record, "time", SimpleNamespace(time=lambda: time.time() - 600, monotonic=time.monotonic))
@@ -64,14 +64,14 @@ async def test_a_home_from_a_backup_is_told_and_goes_on(head, fleet, root, monke
         catalog.forget([name for kind, name, _ in catalog.objects() if kind is ObjectKind.NODE])
     async with Single(member.home, member.config).running() as again:
         await until(lambda: "restored from a backup" in said(again))
-        await until(lambda: list(again.fleet.swarm.connected()))
-        assert not again.fleet.standing.is_copied
+        await until(lambda: list(again.driver.swarm.connected()))
+        assert not again.driver.renewal.is_copied
 
 
 async def test_a_restart_is_no_copy(head, fleet):
     member = await fleet()
-    await until(lambda: list(head.fleet.swarm.connected()))
+    await until(lambda: list(head.driver.swarm.connected()))
     await member.stop()
     async with Single(member.home, member.config).running() as again:
-        await until(lambda: list(again.fleet.swarm.connected()))
+        await until(lambda: list(again.driver.swarm.connected()))
         assert said(again) == ""

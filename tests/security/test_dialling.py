@@ -110,9 +110,9 @@ async def test_member_that_names_a_victim_makes_nobody_connect_to_it(head, fleet
     victim = await asyncio.start_server(lambda _, writer: (knocks.append(1), writer.close()), "127.0.0.1", 0)
     port = victim.sockets[0].getsockname()[1]
     member = await fleet()
-    head.fleet.doors.reach = DialPolicy(PUBLIC)  # as on a host that is not a lab on loopback
+    head.driver.handshaker.dial_policy = DialPolicy(PUBLIC)  # as on a host that is not a lab on loopback
     refused = []
-    resolve = head.fleet.doors.reach.resolve_all
+    resolve = head.driver.handshaker.dial_policy.resolve_all
 
     async def noting(address):
         try:
@@ -121,21 +121,21 @@ async def test_member_that_names_a_victim_makes_nobody_connect_to_it(head, fleet
             refused.append(address)
             raise
 
-    head.fleet.doors.reach.resolve_all = noting
-    await until(lambda: list(head.fleet.swarm.connected()))
+    head.driver.handshaker.dial_policy.resolve_all = noting
+    await until(lambda: list(head.driver.swarm.connected()))
     own = member.identity
     await member.stop()
-    await until(lambda: not list(head.fleet.swarm.connected()))  # its last record says that it has stopped
+    await until(lambda: not list(head.driver.swarm.connected()))  # its last record says that it has stopped
     record = NodeRecord(
         own.node_public_key,
         bytes(16),
-        head.fleet.swarm.gossip.nodes[own.node_id].serial + 1,
+        head.driver.swarm.gossip.nodes[own.node_id].serial + 1,
         "b",
         (f"127.0.0.1:{port}",),
         (),
         own.membership,
     )
-    head.fleet.publish(ObjectKind.NODE, sign(record, own.node_key))
+    head.driver.publish(ObjectKind.NODE, sign(record, own.node_key))
     await until(lambda: refused)
     assert refused[0] == f"127.0.0.1:{port}"
     assert not knocks

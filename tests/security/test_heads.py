@@ -69,7 +69,7 @@ async def test_frozen_head_is_seen_by_its_age(head, fleet, checkpoints, monkeypa
     await head.publish("qwen", next(checkpoints))
     member = await fleet()
     await member.committed("qwen", 1)
-    Heartbeat(head.node.publisher, head.fleet, head.identity.publisher_key).say(int(time.time()))
+    Heartbeat(head.node.publisher, head.driver, head.identity.publisher_key).say(int(time.time()))
     await until(lambda: member.node.service.status("qwen").head_age_s is not None)
     assert member.node.service.status("qwen").head_age_s < 30
     assert problems(member) == ""
@@ -84,7 +84,7 @@ async def test_version_that_is_held_back_is_missed(head, fleet, checkpoints):
     await head.publish("qwen", next(checkpoints))
     member = await fleet()
     await member.committed("qwen", 1)
-    member.fleet.publish(*beacon(int(time.time()) + 5, key=head.identity.publisher_key, version=7))
+    member.driver.publish(*beacon(int(time.time()) + 5, key=head.identity.publisher_key, version=7))
     assert "its publisher has version 7, but no peer has sent its manifest" in problems(member)
 
 
@@ -121,14 +121,14 @@ async def test_foreign_version_under_the_own_key_is_noticed_by_its_owner_and_equ
     member = await fleet()
     await member.committed("qwen", 1)
     key = head.identity.publisher_key
-    member.fleet.publish(ObjectKind.HEADER, sign(Header(Subject.MANIFEST, "qwen", 1, 1, NAME), key))
+    member.driver.publish(ObjectKind.HEADER, sign(Header(Subject.MANIFEST, "qwen", 1, 1, NAME), key))
     await until(lambda: "version 1 was signed 2 times" in problems(head))
     assert "version 1 was signed 2 times" in problems(member)
-    member.fleet.publish(ObjectKind.HEADER, sign(Header(Subject.MANIFEST, "qwen", 1, 2, NAME), key))
+    member.driver.publish(ObjectKind.HEADER, sign(Header(Subject.MANIFEST, "qwen", 1, 2, NAME), key))
     await until(lambda: "signed with this node's publisher key, and not by this node" in problems(head))
-    before = member.fleet.swarm.gossip.beacons.get("qwen")
-    Heartbeat(head.node.publisher, head.fleet, key).say(int(time.time()) + 20)
-    assert head.fleet.swarm.gossip.beacons.get("qwen") == before, "it is not confirmed by a beacon"
+    before = member.driver.swarm.gossip.beacons.get("qwen")
+    Heartbeat(head.node.publisher, head.driver, key).say(int(time.time()) + 20)
+    assert head.driver.swarm.gossip.beacons.get("qwen") == before, "it is not confirmed by a beacon"
 
 
 # -- rollback ------------------------------------------------------------------------------------------------
@@ -148,7 +148,7 @@ async def test_rolled_back_head_is_not_taken_even_after_a_restart(head, fleet, c
     await member.stop()
     async with Single(member.home, member.config).running() as again:
         for kind, data in old:
-            again.fleet.publish(kind, data)
+            again.driver.publish(kind, data)
         await again.committed("qwen", 2)
         await asyncio.sleep(0)
         assert again.node.replicas["qwen"].current().version == 2
@@ -162,7 +162,7 @@ async def test_a_catalog_that_cannot_be_read_ends_no_daemon(head, checkpoints, m
         raise CatalogError("disk I/O error")
 
     monkeypatch.setattr(head.node.publisher, "newest_made", unreadable)
-    saying = asyncio.create_task(Heartbeat(head.node.publisher, head.fleet, head.identity.publisher_key).run())
+    saying = asyncio.create_task(Heartbeat(head.node.publisher, head.driver, head.identity.publisher_key).run())
     await asyncio.sleep(0.1)
     assert not saying.done()
     saying.cancel()

@@ -116,7 +116,7 @@ async def test_malformed_message_costs_its_sender_the_link(head, hostile, data, 
         await hostile.greet()
     hostile.raw(data)
     assert await hostile.hung_up()
-    await until(lambda: not head.fleet.contacts.peers)
+    await until(lambda: not head.driver.peers.by_number)
     grown_bytes = (resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before) * 1024
     assert grown_bytes < 64 * 1024 * 1024, "no length is believed before it is checked"
 
@@ -132,14 +132,14 @@ async def test_message_before_hello_costs_its_sender_the_link(head, hostile, mes
 
 
 async def test_hello_of_another_node_is_refused(head, hostile):
-    hostile.say(Hello(1, head.fleet._record.sign()))
+    hostile.say(Hello(1, head.driver._record.sign()))
     assert await hostile.hung_up()
 
 
 async def test_hello_with_another_nodes_membership_is_refused(head, hostile):
     hostile.say(Hello(1, node_record(head.identity.ca_key, hostile.own.node_key, member=head.identity.membership)))
     assert await hostile.hung_up()
-    assert hostile.own.node_id not in head.fleet.swarm.gossip.nodes
+    assert hostile.own.node_id not in head.driver.swarm.gossip.nodes
 
 
 async def test_second_hello_is_refused(head, hostile):
@@ -185,11 +185,11 @@ async def test_what_no_member_may_say_costs_its_sender_the_link(head, hostile, m
 
 async def test_forged_manifest_header_costs_its_sender_the_link_and_changes_nothing(head, hostile, checkpoints):
     await head.publish("qwen", next(checkpoints))
-    before = head.fleet.swarm.gossip.head_header("qwen")
+    before = head.driver.swarm.gossip.head_header("qwen")
     await hostile.greet()
     hostile.say(Headers((sign(Header(Subject.MANIFEST, "qwen", 1, 9, NAME), hostile.own.node_key),)))
     assert await hostile.hung_up()
-    assert head.fleet.swarm.gossip.head_header("qwen") == before
+    assert head.driver.swarm.gossip.head_header("qwen") == before
 
 
 async def test_headers_of_streams_that_do_not_exist_fill_a_bounded_room(head, hostile, monkeypatch):
@@ -201,18 +201,18 @@ async def test_headers_of_streams_that_do_not_exist_fill_a_bounded_room(head, ho
         hostile.say(Headers(tuple(sign(header, key) for header in made_up)))
     hostile.say(Ping(7))
     assert (await hostile.hear(Pong)).stamp == 7, "who passes on what it cannot judge is not at fault"
-    assert len(head.fleet.swarm.gossip._early) == 50
+    assert len(head.driver.swarm.gossip._early) == 50
 
 
 async def test_who_broke_a_rule_comes_back_only_after_a_while(head, fleet, hostile, checkpoints):
     await hostile.greet()
     hostile.raw(bytes(4))
     assert await hostile.hung_up()
-    await until(lambda: head.fleet.doors.shunned.is_shunned(hostile.own.node_public_key, time.monotonic()))
+    await until(lambda: head.driver.handshaker.bans.is_banned(hostile.own.node_public_key, time.monotonic()))
     again = again_as(hostile)
     await again.dial()
     assert await again.hear(Hello) is None, "it is not even greeted"
-    await until(lambda: not head.fleet.doors.shunned.is_shunned(hostile.own.node_public_key, time.monotonic()))
+    await until(lambda: not head.driver.handshaker.bans.is_banned(hostile.own.node_public_key, time.monotonic()))
     later = again_as(hostile)
     await later.dial()
     assert await later.greet()
@@ -226,7 +226,7 @@ async def test_who_still_talks_while_it_is_hung_up_on_breaks_no_rule(head, hosti
     words = Bye("another connection is used"), Widen(), Lossy()
     hostile.raw(b"".join(encode_frame(encode_message(word)) for word in words))  # they arrive together
     assert await hostile.hung_up()
-    await until(lambda: not head.fleet.contacts.peers)
+    await until(lambda: not head.driver.peers.by_number)
     again = again_as(hostile)
     await again.dial()
     assert await again.greet(), "it is let in at once"
@@ -237,12 +237,12 @@ def test_each_offence_is_longer_remembered_and_the_last_forgiven():
     shunned, key = BanList(), bytes(32)
     for count, wait_s in enumerate((1, 2, 4, 8, 16, 32, 60, 60)):
         at_s = 100.0 * count
-        shunned.offended(key, at_s)
-        assert shunned.is_shunned(key, at_s + wait_s - 0.1)
-        assert not shunned.is_shunned(key, at_s + wait_s + 0.1)
-    assert not shunned.is_shunned(bytes([1] * 32), 700.0), "nobody else"
-    shunned.offended(key, 700.0 + FORGIVEN_S + 1)
-    assert not shunned.is_shunned(key, 700.0 + FORGIVEN_S + 2.5), "it begins anew"
+        shunned.add_violation(key, at_s)
+        assert shunned.is_banned(key, at_s + wait_s - 0.1)
+        assert not shunned.is_banned(key, at_s + wait_s + 0.1)
+    assert not shunned.is_banned(bytes([1] * 32), 700.0), "nobody else"
+    shunned.add_violation(key, 700.0 + FORGIVEN_S + 1)
+    assert not shunned.is_banned(key, 700.0 + FORGIVEN_S + 2.5), "it begins anew"
 
 
 # -- floods --------------------------------------------------------------------------------------------------
@@ -258,8 +258,8 @@ async def test_request_flood_is_answered_and_bounded(head, fleet, hostile, check
     for _ in range(asked):
         assert await hostile.hear(Reject, 30) is not None
     assert time.monotonic() - began_s > 200 / (message_limit.RATE / message_limit.REFUSAL)
-    queues = [peer.sending for peer in head.fleet.contacts.peers.values()]
-    assert sum(each._over_lanes.qsize() + each._secure.qsize() for each in queues) == 0
+    queues = [peer.uploader for peer in head.driver.peers.by_number.values()]
+    assert sum(each._plain.qsize() + each._secure.qsize() for each in queues) == 0
     assert await lives_on(head, fleet, checkpoints)
 
 
@@ -270,12 +270,12 @@ async def test_member_that_reads_nothing_is_dropped_and_not_fed(head, fleet, hos
     take_little(hostile.writer)
     hostile.reader._transport.pause_reading()
     for number in range(200_000):
-        if not head.fleet.contacts.peers:
+        if not head.driver.peers.by_number:
             break
         hostile.say(Ping(number))
         if number % 100 == 0:
             await asyncio.sleep(0)
-    await until(lambda: not head.fleet.contacts.peers)
+    await until(lambda: not head.driver.peers.by_number)
     assert await lives_on(head, fleet, checkpoints)
 
 
@@ -291,7 +291,7 @@ async def test_node_that_talks_of_itself_without_end_is_heard_so_often_and_no_mo
     monkeypatch.setattr(node_table, "MAX_RECORDS", 5)
     await hostile.greet()
     heard = 0
-    learn = head.fleet.swarm.gossip.learn
+    learn = head.driver.swarm.gossip.learn
 
     def counting(kind, data):
         nonlocal heard
@@ -299,8 +299,8 @@ async def test_node_that_talks_of_itself_without_end_is_heard_so_often_and_no_mo
         heard += new is not None
         return new
 
-    head.fleet.swarm.gossip.learn = counting
-    head.fleet.swarm.gossip.tell_time(head.fleet.swarm.gossip.members.unix_s)
+    head.driver.swarm.gossip.learn = counting
+    head.driver.swarm.gossip.tell_time(head.driver.swarm.gossip.members.unix_s)
     for _ in range(60):
         hostile.say(Object(ObjectKind.NODE, hostile.record()))
     hostile.say(Ping(1))
@@ -314,7 +314,7 @@ async def test_one_member_has_few_connections(head, hostile, monkeypatch):
     for _ in range(5):
         other = again_as(hostile)
         others.append(await other.dial())
-    await until(lambda: len(head.fleet.contacts.peers) == 2)
+    await until(lambda: len(head.driver.peers.by_number) == 2)
     await until(lambda: sum(other.reader.at_eof() for other in others) >= 3)
     for other in others:
         await other.close()
@@ -352,7 +352,7 @@ async def test_a_mistake_in_a_piece_of_work_costs_that_piece_alone(head, fleet, 
     async def mistaken():
         raise OverflowError("int too large to convert to float")
 
-    head.fleet._spawn(mistaken())
+    head.driver._spawn(mistaken())
     assert await lives_on(head, fleet, checkpoints)
 
 
@@ -360,7 +360,7 @@ async def test_false_have_and_rejects_without_end_only_delay(head, fleet, hostil
     """It offers every chunk of the version and brings none: the honest member gets it from the head."""
     await hostile.greet()
     made = await head.publish("qwen", next(checkpoints))
-    (transition,) = head.fleet.swarm.gossip.routes("qwen")
+    (transition,) = head.driver.swarm.gossip.routes("qwen")
     hostile.say(Have(transition.attempt, ((0, 5),)))
     honest = await fleet("honest")
     assert (await honest.committed("qwen", 1)).manifest == made.slot.manifest

@@ -56,24 +56,24 @@ async def test_with_the_ca_away_nodes_are_enrolled_renewed_and_revoked(made, roo
         member = await joined(head, root, "member")
         assert len(member.identity.certificates) == 2, "its own, and the issuing key's"
         async with member.running():
-            await until(lambda: list(member.fleet.swarm.connected()))
+            await until(lambda: list(member.driver.swarm.connected()))
             with pytest.raises(RefusedError, match="publisher adopt qwen --ca-dir DIR"):
                 await head.publish("qwen", next(checkpoints))
             # Renewed: as by an issuer that is asked over the link.
             before = (member.home.keys / "node.crt").read_bytes()
-            member.fleet.standing._asked_s = 0.0
-            head.fleet.standing.asked(next(iter(head.fleet.swarm.links)))
+            member.driver.renewal._asked_s = 0.0
+            head.driver.renewal.asked(next(iter(head.driver.swarm.peers)))
             certificates, membership = head.identity.issuing.issue(
                 member.identity.node_public_key, NOW + dt.timedelta(days=2)
             )
-            await member.fleet.standing._take(certificates, membership)
+            await member.driver.renewal._take(certificates, membership)
             assert (member.home.keys / "node.crt").read_bytes() != before
             assert len(Identity.load(member.home).certificates) == 2
             # Revoked.
-            head.fleet.publish(
-                ObjectKind.REVOCATION, revocation.revocation(head.identity, member.fleet.node, ca_dir=None)
+            head.driver.publish(
+                ObjectKind.REVOCATION, revocation.revocation(head.identity, member.driver.node, ca_dir=None)
             )
-            await until(lambda: not list(member.fleet.swarm.connected()))
+            await until(lambda: not list(member.driver.swarm.connected()))
 
 
 async def test_the_ca_begins_a_stream_and_may_leave_again(made, root, checkpoints):
@@ -91,19 +91,19 @@ async def test_an_issuing_key_cannot_name_a_publisher(made):
     async with Single(made.home, made.config).running() as head:
         record = StreamRecord("qwen", 1, head.identity.publisher_key.public_key().public_bytes_raw())
         with pytest.raises(SignatureError):
-            head.fleet.publish(ObjectKind.STREAM, sign(record, head.identity.issuing.key))
+            head.driver.publish(ObjectKind.STREAM, sign(record, head.identity.issuing.key))
 
 
 async def test_a_stolen_issuing_key_is_revoked_by_the_ca_and_all_whom_it_let_in(made, root):
     async with Single(made.home, made.config).running() as head:
         member = await joined(head, root, "member")
         async with member.running():
-            await until(lambda: list(member.fleet.swarm.connected()))
+            await until(lambda: list(member.driver.swarm.connected()))
             issuing = ca.node_id(head.identity.issuing.key.public_key().public_bytes_raw())
             by_ca = revocation.revocation(head.identity, issuing, root / "stick")
-            member.fleet.publish(ObjectKind.REVOCATION, by_ca)
-            await until(lambda: not list(member.fleet.swarm.connected()))
-            assert not member.fleet.swarm.gossip.nodes
+            member.driver.publish(ObjectKind.REVOCATION, by_ca)
+            await until(lambda: not list(member.driver.swarm.connected()))
+            assert not member.driver.swarm.gossip.nodes
 
 
 def test_a_new_issuing_key_takes_the_place_of_one_that_ends(made, root):

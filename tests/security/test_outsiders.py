@@ -46,7 +46,7 @@ async def answered(head, context=None, said=b""):
 
 
 def unchanged(head):
-    return not head.fleet.contacts.peers and list(head.fleet.swarm.gossip.nodes) == [head.fleet.node]
+    return not head.driver.peers.by_number and list(head.driver.swarm.gossip.nodes) == [head.driver.node]
 
 
 async def test_outsider_without_certificate_hears_nothing(head):
@@ -139,18 +139,18 @@ async def test_token_expired_lets_nobody_in(head, root):
 
 async def test_lane_guessed_opens_nothing(head, fleet):
     member = await fleet()
-    await until(lambda: any(peer.lanes for peer in head.fleet.contacts.peers.values()))
-    before = sum(len(peer.lanes) for peer in head.fleet.contacts.peers.values())
+    await until(lambda: any(peer.lanes for peer in head.driver.peers.by_number.values()))
+    before = sum(len(peer.lanes) for peer in head.driver.peers.by_number.values())
     for _ in range(20):
         assert await answered(head, None, encode_preamble(secrets.token_bytes(16), secrets.token_bytes(32))) == b""
-    assert sum(len(peer.lanes) for peer in head.fleet.contacts.peers.values()) == before
-    assert list(member.fleet.swarm.connected())
+    assert sum(len(peer.lanes) for peer in head.driver.peers.by_number.values()) == before
+    assert list(member.driver.swarm.connected())
 
 
 async def test_lane_offered_once_is_not_opened_twice_nor_without_its_key(head, fleet):
     await fleet()
-    await until(lambda: head.fleet.contacts.peers)
-    desk, (peer,) = head.fleet.contacts.lane_desk, head.fleet.contacts.peers.values()
+    await until(lambda: head.driver.peers.by_number)
+    desk, (peer,) = head.driver.peers.pool, head.driver.peers.by_number.values()
     offers = []
     peer.send = offers.append
     desk.offer(peer)
@@ -194,10 +194,10 @@ async def test_strangers_that_join_for_ever_keep_nobody_out(head, fleet, root, m
     monkeypatch.setattr("patchswarm.daemon.net.handshake.MAX_JOINERS", 2)
     context = tls.joiner_context(None)
     held = [await asyncio.open_connection(*place(head), ssl=context) for _ in range(8)]
-    await until(lambda: len(head.fleet.doors.joiners) == 2)
+    await until(lambda: len(head.driver.handshaker.joiners) == 2)
     member = await fleet()
-    await until(lambda: list(member.fleet.swarm.connected()))
+    await until(lambda: list(member.driver.swarm.connected()))
     await join(enrollment.invite(head.home, head.identity, head.config, ttl_s=60), root / "joiner")
     for _, writer in held:
         writer.transport.abort()
-    await until(lambda: not head.fleet.doors.joiners)
+    await until(lambda: not head.driver.handshaker.joiners)

@@ -47,7 +47,7 @@ def test_every_test_that_the_page_names_exists_where_it_says():
         ("Handshake", (f"{listener.FIRST_BYTES_S:.0f} s", f"{core.HELLO_S:.0f} s")),
         ("Silence", (f"{core.SILENT_S:.0f} s",)),
         ("Half-open", (f"{listener.MAX_HALF_OPEN}; {handshake.MAX_JOINERS}",)),
-        ("Control connections", (f"{handshake.MAX_LINKS};",)),
+        ("Control connections", (f"{handshake.MAX_CONNECTIONS_PER_NODE};",)),
         ("Data connection offer", (f"{connection_pool.OFFER_S:.0f} s",)),
         ("Queued requests", (str(uploader.MAX_SERVING),)),
         ("Messages from", (f"{message_limit.RATE:.0f} per second, bursts of {message_limit.BURST:.0f}",)),
@@ -61,7 +61,7 @@ def test_every_test_that_the_page_names_exists_where_it_says():
         ),
         ("Headers per epoch", (f"{state.MAX_HEADERS // 1000} {state.MAX_HEADERS % 1000}", str(state.WINDOW))),
         ("Headers of unknown", (str(state.MAX_EARLY),)),
-        ("Availability", (str(availability.MAX_SERIES), f"{availability.MAX_HAVES_BYTES >> 20} MiB")),
+        ("Availability", (str(availability.MAX_PATCHES), f"{availability.MAX_HAVES_BYTES >> 20} MiB")),
         ("Chunk size", (f"2^{patch_state.MAX_CHUNKS.bit_length() - 1}",)),
         ("Decompressed", (f"{encryption.MAX_BLOB_BYTES >> 20} MiB",)),
         ("Files, regions", (f"{layout.MAX_FILES // 1000} 000, {layout.MAX_REGIONS // 10**6} 000 000",)),
@@ -80,4 +80,4 @@ def test_times_in_the_text_are_the_codes():
     assert f"silent for {membership.LIVELY_S // 60} minutes" in PAGE
     assert f"after {membership.GONE_S // 3600} hours" in PAGE
     assert f"an alarm at {alerts.FROZEN_S:.0f} s" in PAGE
-    assert f"penalized for {peer_score.BENCH_S:.0f} s, doubling each time" in PAGE
+    assert f"penalized for {peer_score.PENALTY_S:.0f} s, doubling each time" in PAGE

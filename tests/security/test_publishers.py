@@ -45,10 +45,10 @@ async def test_nobody_publishes_under_anothers_stream(head, fleet, checkpoints):
         await member.publish("qwen", next(checkpoints))
     header, _ = forged_version(member.identity.node_key, 2)
     with pytest.raises(SignatureError):
-        head.fleet.publish(*header)
+        head.driver.publish(*header)
     own = sign(StreamRecord("qwen", 2, member.identity.node_public_key), member.identity.node_key)
     with pytest.raises(SignatureError):
-        head.fleet.publish(ObjectKind.STREAM, own)
+        head.driver.publish(ObjectKind.STREAM, own)
 
 
 async def test_a_lost_head_is_replaced_by_a_member_that_adopts_the_stream(head, fleet, root, checkpoints):
@@ -81,8 +81,8 @@ async def test_a_stolen_publisher_key_is_useless_after_a_rotation_even_if_it_pub
     await member.committed("qwen", 1)
     stolen = head.identity.publisher_key
     for said in forged_version(stolen, LAST):
-        head.fleet.publish(*said)
-    await until(lambda: (member.fleet.swarm.gossip.head("qwen") or 0) and _newest(member) == (1, LAST))
+        head.driver.publish(*said)
+    await until(lambda: (member.driver.swarm.gossip.head("qwen") or 0) and _newest(member) == (1, LAST))
     with pytest.raises(RefusedError, match="the maximum: unless you published it"):
         await head.publish("qwen", second)
 
@@ -96,7 +96,7 @@ async def test_a_stolen_publisher_key_is_useless_after_a_rotation_even_if_it_pub
         assert same_files(slot, second)
         header, _ = forged_version(stolen, LAST, epoch=2)
         with pytest.raises(SignatureError):
-            again.fleet.publish(*header)
+            again.driver.publish(*header)
         with pytest.raises(NotRisingError):
             await again.publish("qwen", first, version=2)
 
@@ -118,7 +118,7 @@ async def test_a_rotation_that_was_cut_short_is_finished_by_the_next(root, check
 
 
 def _newest(node, stream="qwen"):
-    header = node.fleet.swarm.gossip.head_header(stream)
+    header = node.driver.swarm.gossip.head_header(stream)
     return header.epoch, header.version
 
 
@@ -146,5 +146,5 @@ async def test_a_lost_ca_is_replaced_by_a_new_cluster_and_nothing_is_transferred
         async with Single(home, config).running() as again:
             slot = await again.committed("qwen", 1)
             assert same_files(slot, directory)
-            sent = new_head.fleet.contacts.tally.sent_bytes
+            sent = new_head.driver.peers.stats.sent_bytes
             assert sum(sent.values()) < old.layout.size / 10, "lists only"

@@ -18,14 +18,14 @@ WITHIN_S = 5.0
 
 
 def linked(one, two):
-    return any(link.node == two.identity.node_id for link in one.fleet.swarm.connected())
+    return any(link.node == two.identity.node_id for link in one.driver.swarm.connected())
 
 
 def lanes_to(one, two):
     peers = (
         peer
-        for number, peer in one.fleet.contacts.peers.items()
-        if one.fleet.swarm.links[number].node == two.fleet.node
+        for number, peer in one.driver.peers.by_number.items()
+        if one.driver.swarm.peers[number].node == two.driver.node
     )
     return [lane for peer in peers for lane in peer.lanes]
 
@@ -41,14 +41,14 @@ async def test_revoked_member_is_cut_off_with_its_lanes_within_seconds(head, fle
     await asyncio.gather(thief.committed("qwen", 1), honest.committed("qwen", 1))
     await until(lambda: lanes_to(head, thief))
     (lane, *_) = lanes_to(head, thief)
-    assert await revoke(head, thief.fleet.node)
+    assert await revoke(head, thief.driver.node)
     async with asyncio.timeout(WITHIN_S):
         await lane.gone.wait()
     await until(lambda: not linked(head, thief), WITHIN_S)
-    await until(lambda: honest.fleet.swarm.gossip.members.is_revoked(thief.fleet.node), WITHIN_S)
-    assert thief.fleet.node not in honest.fleet.swarm.gossip.nodes
-    assert thief.fleet.node not in head.fleet.swarm.gossip.lively(), "no roster counts on it"
-    await until(lambda: any("was revoked" in each for each in thief.fleet.standing.problems()), WITHIN_S)
+    await until(lambda: honest.driver.swarm.gossip.members.is_revoked(thief.driver.node), WITHIN_S)
+    assert thief.driver.node not in honest.driver.swarm.gossip.nodes
+    assert thief.driver.node not in head.driver.swarm.gossip.lively(), "no roster counts on it"
+    await until(lambda: any("was revoked" in each for each in thief.driver.renewal.problems()), WITHIN_S)
     await head.publish("qwen", next(checkpoints))
     await honest.committed("qwen", 2)
     assert thief.node.replicas["qwen"].current().version == 1
@@ -58,24 +58,24 @@ async def test_revoked_member_is_cut_off_with_its_lanes_within_seconds(head, fle
 async def test_revocation_survives_restarts_and_reaches_who_was_away(head, fleet, root, checkpoints):
     thief = await fleet("thief")
     await until(lambda: linked(head, thief))
-    await revoke(head, thief.fleet.node)
+    await revoke(head, thief.driver.node)
     late = await fleet("late")
-    await until(lambda: late.fleet.swarm.gossip.members.is_revoked(thief.fleet.node))
+    await until(lambda: late.driver.swarm.gossip.members.is_revoked(thief.driver.node))
     await late.stop()
     again = Single(late.home, late.config)
-    again.fleet._restore()
-    assert again.fleet.swarm.gossip.members.is_revoked(thief.fleet.node), "it is in the catalog"
+    again.driver._restore()
+    assert again.driver.swarm.gossip.members.is_revoked(thief.driver.node), "it is in the catalog"
     again.catalog.close()
 
 
 async def test_nobody_revokes_without_a_key_that_may(head, fleet):
     member = await fleet()
     await until(lambda: linked(head, member))
-    forged = sign(Revocation(head.fleet.node, 1, b""), member.identity.node_key)
+    forged = sign(Revocation(head.driver.node, 1, b""), member.identity.node_key)
     with pytest.raises(InvalidRequestError, match="not signed by the expected key"):
         await asyncio.to_thread(local.spread, member.config.local.socket, "revocation", forged)
     assert linked(head, member)
-    assert not member.fleet.swarm.gossip.members.is_revoked(head.fleet.node)
+    assert not member.driver.swarm.gossip.members.is_revoked(head.driver.node)
 
 
 async def test_a_revocation_is_spread_once(head, fleet):

@@ -10,7 +10,7 @@ from simulator.trust import remembered_signatures
 
 from patchswarm.daemon.publish import chunk_sizing
 from patchswarm.protocol.gossip.topology import SMALL_SITE
-from patchswarm.protocol.scheduler.relay_assignment import build_roster, chunks_for
+from patchswarm.protocol.scheduler.relay_assignment import assign_relays, chunks_for
 
 pytestmark = pytest.mark.extended
 
@@ -191,7 +191,7 @@ def test_the_same_seed_gives_the_same_run():
 def test_the_chunk_rule_is_the_daemons():
     map_ = small_map(1, 9, 3, 1)
     head = run(map_, 1).head
-    roster = build_roster(head.swarm.gossip.nodes, head.id)
+    roster = assign_relays(head.swarm.gossip.nodes, head.id)
     assert places.chunk_count(10**8, map_) == chunks_for(len(site.borders) for site in roster)
     assert places.chunk_count(10 * chunk_sizing.MIN_CHUNK_BYTES, map_) == 10
     assert places.chunk_count(2000 * chunk_sizing.MAX_CHUNK_BYTES, map_) == 2000

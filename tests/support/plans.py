@@ -1,12 +1,13 @@
 """Plans of the borders of one site, in a fleet of a seed and two sites."""
 
 from patchswarm.protocol.ids import digest
+from patchswarm.protocol.scheduler._plan_parts import Origin
 from patchswarm.protocol.scheduler.picker import Plan
-from patchswarm.protocol.scheduler.relay_assignment import Assignment, build_roster
+from patchswarm.protocol.scheduler.relay_assignment import Assignment, assign_relays
 from patchswarm.protocol.swarm.peer import PeerState
 from patchswarm.protocol.wire.manifest import NodeRecord
 
-SEED = digest(b"seed")
+ORIGIN = digest(b"seed")
 OTHER = bytes(32)  # a lesser id than any
 COUNT = 64
 ALL = (1 << COUNT) - 1
@@ -20,9 +21,9 @@ def node_of(site, number):
     return digest(b"%s %d" % (site.encode(), number))
 
 
-NODES = {SEED: record("home")} | {node_of(site, number): record(site) for site in ("a", "b") for number in range(4)}
-ROSTER = build_roster(NODES, SEED)
-BORDERS = {entry.site: entry.borders for entry in ROSTER}
+NODES = {ORIGIN: record("home")} | {node_of(site, number): record(site) for site in ("a", "b") for number in range(4)}
+ROSTER = assign_relays(NODES, ORIGIN)
+RELAYS = {entry.site: entry.borders for entry in ROSTER}
 
 
 def link_to(node):
@@ -31,6 +32,6 @@ def link_to(node):
 
 def plan_of(site, me, now_s=0.0, alive=None):
     """The plan of one node of a site, with every chunk named."""
-    made = Plan(Assignment(ROSTER, site, me), frozenset({SEED}), frozenset({"home"}))
-    made.deal(ALL, frozenset(BORDERS[site] if alive is None else alive), now_s)
+    made = Plan(Assignment(ROSTER, site, me), origin=Origin(frozenset({ORIGIN}), frozenset({"home"})))
+    made.assign(ALL, frozenset(RELAYS[site] if alive is None else alive), now_s)
     return made

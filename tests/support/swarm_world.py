@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 
 from patchswarm.protocol.errors import ProtocolError
 from patchswarm.protocol.ids import digest
-from patchswarm.protocol.scheduler.relay_assignment import build_roster
+from patchswarm.protocol.scheduler.relay_assignment import assign_relays
 from patchswarm.protocol.swarm.core import Settings, Swarm
 from patchswarm.protocol.swarm.effects import (
     Dial,
@@ -111,7 +111,7 @@ class Host:
         record = node_record(
             self.world.ca,
             self.key,
-            site=self.swarm.fetch.site,
+            site=self.swarm.downloader.site,
             serial=self.serial,
             addresses=(self.address,) if self.address else (),
             incarnation=self.lives.to_bytes(16, "big"),
@@ -124,7 +124,7 @@ class Host:
 
     def peers(self) -> set[str]:
         """Names of the hosts that this one has a working link to."""
-        return {self.world.by_node[link.node].name for link in self.swarm.connected()}
+        return {self.world.by_node[peer.node].name for peer in self.swarm.connected()}
 
     def has(self, version: Version) -> bool:
         """Whether every chunk and list of a version is here, and the core holds the version."""
@@ -148,9 +148,9 @@ class Host:
         for page in version.pages[:count]:
             listed = dict(itertools.islice(names, self.world.page))
             self.store |= listed
-            self.swarm.fetch.add_page(page, -1, self.world.now_s)
+            self.swarm.downloader.add_index_page(page, -1, self.world.now_s)
             for name in listed:
-                self.swarm.fetch.stored(name, self.world.now_s)
+                self.swarm.downloader.stored(name, self.world.now_s)
         self.act()
 
     def finish(self, version: Version) -> None:
@@ -167,7 +167,7 @@ class Host:
 
     def hold(self, *manifests: bytes) -> None:
         self.held |= set(manifests)
-        self.swarm.fetch.hold(self.world.publisher.stream, self.held, lists_first=False, now_s=self.world.now_s)
+        self.swarm.downloader.hold(self.world.publisher.stream, self.held, metadata_first=False, now_s=self.world.now_s)
         self.act()
 
     # -- effects --------------------------------------------------------------------------------------------
@@ -199,7 +199,7 @@ class Host:
                 for name in names:
                     self.catalog.pop(name, None)
             case StreamKnown(stream):
-                self.swarm.fetch.hold(stream, self.held, lists_first=False, now_s=world.now_s)
+                self.swarm.downloader.hold(stream, self.held, metadata_first=False, now_s=world.now_s)
                 self.act()
             case IndexHere(attempt):
                 world.later(0.001, lambda: self._open_index(attempt))
@@ -219,12 +219,12 @@ class Host:
                 pass
 
     def _open_index(self, attempt: bytes) -> None:
-        series = self.swarm.fetch.stock.series.get(attempt)
-        if not self.alive or series is None or series.transition is None:
+        patch = self.swarm.downloader.inventory.patches.get(attempt)
+        if not self.alive or patch is None or patch.transition is None:
             return
-        for number, part in enumerate(series.transition.parts):
+        for number, part in enumerate(patch.transition.parts):
             data = open_blob(part.index, [self.store[name] for name, _ in part.index.chunks])
-            self.swarm.fetch.index_known(attempt, number, data, self.world.now_s)
+            self.swarm.downloader.index_known(attempt, number, data, self.world.now_s)
         self.act()
 
     # -- the network ----------------------------------------------------------------------------------------
@@ -320,7 +320,7 @@ class World:
         """The next version, not said yet, with the roster that the head sees."""
         last = after or (self._versions[-1] if self._versions else None)
         number = number or (last.manifest.version + 1 if last else 1)
-        roster = build_roster(head.swarm.gossip.nodes, head.node)
+        roster = assign_relays(head.swarm.gossip.nodes, head.node)
         options.setdefault("source", last.digest if last else b"")
         return self.publisher.version(number, node=head.node, roster=roster, page=self.page, **options)
 
@@ -352,10 +352,10 @@ class World:
 
     def connect(self, host: Host, other: Host, address: str) -> None:
         wire = Wire(free_s={host: 0.0, other: 0.0})
-        for end, said in ((host, address), (other, None)):
+        for end, advertised in ((host, address), (other, None)):
             wire.ends[end] = -1
             peer = other if end is host else host
-            number = end.swarm.link_up(raw(peer.key), said, self.now_s)
+            number = end.swarm.peer_connected(raw(peer.key), advertised, self.now_s)
             wire.ends[end] = number
             end.wires[number] = wire
         host.act()
@@ -370,7 +370,7 @@ class World:
             del self._open[key]
         for host, number in wire.ends.items():
             if host.wires.pop(number, None) is not None and host.alive:
-                host.swarm.link_down(number, self.now_s)
+                host.swarm.peer_disconnected(number, self.now_s)
                 host.act()
 
     def send(self, host: Host, wire: Wire, message: Message) -> None:

@@ -49,7 +49,7 @@ class TensorServer:
         self._sessions = sessions
         self._local = sessions.config.local
         self._publisher = sessions.publisher
-        self._fleet = sessions.context.fleet
+        self._driver = sessions.context.driver
         context = sessions.context
         self._buffers = max(2, min(context.threads, MAX_BUFFERS, context.memory_limit // (4 * BATCH_BYTES)))
         self._clients: set[asyncio.Task[None]] = set()
@@ -131,13 +131,13 @@ class TensorServer:
                 raise MessageError(f"unexpected {type(request).__name__}")
 
     def _welcome(self, stream: str) -> messages.Welcome:
-        latest = self._fleet.swarm.gossip.head(stream)
+        latest = self._driver.swarm.gossip.head(stream)
         layout, parts = (latest.parts[0].layout, len(latest.parts)) if latest else (b"", 0)
-        return messages.Welcome(self._fleet.node, self._publisher.is_head_of(stream), layout, parts)
+        return messages.Welcome(self._driver.node, self._publisher.is_head_of(stream), layout, parts)
 
     async def _describe(self, stream: str) -> messages.Described:
-        replica, latest = self._sessions.replicas.get(stream), self._fleet.swarm.gossip.head_digest(stream)
-        layout = await replica.lists.layout_of(latest) if replica and latest else None
+        replica, latest = self._sessions.replicas.get(stream), self._driver.swarm.gossip.head_digest(stream)
+        layout = await replica.metadata.layout_of(latest) if replica and latest else None
         if layout is None:
             return messages.Described(None)
         tensors = (region for file in layout.files for region in file.regions if region.role is Role.TENSOR)

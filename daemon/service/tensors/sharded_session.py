@@ -50,7 +50,7 @@ class ShardedSessions:
 
     async def lead(self, connection: Connection, stream: str, begin: messages.Begin) -> None:
         """Serve the rank that authorises and commits the publish, and supplies batches like any other."""
-        began, swarm = time.perf_counter(), self.context.fleet.swarm
+        began, swarm = time.perf_counter(), self.context.driver.swarm
         async with self.publisher.reserve(stream) as reserved:
             layout = await self.trainer.layout(stream, begin.layout)
             await _until(lambda: all(map(swarm.presence.is_online, begin.nodes)), _SETTLE_S)
@@ -82,7 +82,7 @@ class ShardedSessions:
 
     async def outcome(self, request: messages.Await) -> PublishResult:
         """Return the result of a publish whose answer was lost. Raises UnknownVersionError if it made no version."""
-        grant, gossip = peek(request.grant, Grant), self.context.fleet.swarm.gossip
+        grant, gossip = peek(request.grant, Grant), self.context.driver.swarm.gossip
 
         def find() -> Assembled | None:
             patch = next((each for each in gossip.routes(grant.stream) if each.attempt == grant.attempt), None)

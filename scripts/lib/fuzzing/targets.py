@@ -124,7 +124,7 @@ def messages(mutator: Mutator) -> Iterator[Case]:
                     swarm.effects()
 
             yield hear
-            if number not in swarm.links:
+            if number not in swarm.peers:
                 break
 
 
@@ -138,7 +138,7 @@ def _core(at: int) -> tuple[Swarm, int]:
     swarm.announce(sign(own, ISSUER), 0.0)
     for name in ("signed-stream", "signed-header", "signed-manifest", "signed-opening", "signed-transition"):
         swarm.publish(SIGNED[name][0], seed(name), 0.0)
-    number = swarm.link_up(_public(NODE), None, 0.0)
+    number = swarm.peer_connected(_public(NODE), None, 0.0)
     swarm.receive(number, Hello(1, seed("signed-node")), 0.0)
     swarm.effects()
     return swarm, number

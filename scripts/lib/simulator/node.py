@@ -81,7 +81,7 @@ class Node:
         self.alive = True
         self.store.update(name for name, _ in self.world.releases[0].old_chunks)
         self.swarm.announce(self.said, now_s)
-        self.swarm.fetch.hold(STREAM, self.world.releases[0].held, lists_first=False, now_s=now_s)
+        self.swarm.downloader.hold(STREAM, self.world.releases[0].held, metadata_first=False, now_s=now_s)
         self.swarm.tick(now_s)
         self.carry_out()
 
@@ -122,7 +122,7 @@ class Node:
     def progressed(self, number: int, total_bytes: int) -> None:
         """So many bytes of chunks have come over a connection by now."""
         if self.alive:
-            self.swarm.progressed(number, total_bytes, self.world.clock.now_s)
+            self.swarm.report_progress(number, total_bytes, self.world.clock.now_s)
 
     def carry_out(self) -> None:
         """Do what the core wants done. Called after every call into it."""
@@ -180,9 +180,9 @@ class Node:
                 pass
 
     def _open_index(self, attempt: bytes) -> None:
-        series = self.swarm.fetch.stock.series.get(attempt)
+        series = self.swarm.downloader.inventory.patches.get(attempt)
         if self.alive and series is not None and series.transition is not None:
-            self.swarm.fetch.index_known(attempt, 0, self.world.indexes[attempt], self.world.clock.now_s)
+            self.swarm.downloader.index_known(attempt, 0, self.world.indexes[attempt], self.world.clock.now_s)
             self.carry_out()
 
     def _commit(self, route: tuple[Transition, ...]) -> None:
@@ -196,7 +196,7 @@ class Node:
             self.version = target.version
             if target.version == self.world.releases[-1].version:
                 self.world.finished(self)
-        self.swarm.fetch.hold(STREAM, frozenset({target.target}), lists_first=False, now_s=now_s)
+        self.swarm.downloader.hold(STREAM, frozenset({target.target}), metadata_first=False, now_s=now_s)
         self.carry_out()
 
     # -- links ----------------------------------------------------------------------------------------------
@@ -210,14 +210,14 @@ class Node:
     def link_up(self, wire: Wire, address: str | None) -> None:
         """A connection is made."""
         end, far = wire.end_of(self), wire.far_end(self)
-        end.number = self.swarm.link_up(far.node.identity.public, address, self.world.clock.now_s)
+        end.number = self.swarm.peer_connected(far.node.identity.public, address, self.world.clock.now_s)
         self.wires[end.number] = wire
         self.carry_out()
 
     def wire_down(self, number: int) -> None:
         """A connection is gone."""
         if self.wires.pop(number, None) is not None and self.alive:
-            self.swarm.link_down(number, self.world.clock.now_s)
+            self.swarm.peer_disconnected(number, self.world.clock.now_s)
             self.carry_out()
 
     def dial_failed(self, address: str) -> None:
@@ -231,7 +231,7 @@ class Node:
         if not self.alive or number not in self.wires:
             return
         swarm, now_s = self.swarm, self.world.clock.now_s
-        link = swarm.links.get(number)
+        link = swarm.peers.get(number)
         greeted = link is not None and link.record is not None
         try:
             for message in messages:
@@ -274,7 +274,7 @@ class Node:
         self.tally.chunk_bytes += parcel.size
         if self.swarm.expected(number, parcel.name) is None or parcel.name in self.store or not parcel.intact:
             self.tally.useless_bytes += parcel.size
-        self.swarm.chunk_here(number, parcel.name)
+        self.swarm.chunk_received(number, parcel.name)
         self._verified_s = max(self._verified_s, now_s) + parcel.size / self.host.verify_rate
         self.world.clock.at(self._verified_s, self._verified, number, parcel)
 
@@ -297,7 +297,7 @@ class Node:
     def keep(self, name: bytes) -> None:
         """Take a chunk that was made here."""
         self.store.add(name)
-        self.swarm.fetch.stored(name, self.world.clock.now_s)
+        self.swarm.downloader.stored(name, self.world.clock.now_s)
 
     def learn(self, kind: ObjectKind, data: bytes) -> None:
         """Take a signed object that was known before the world began."""
@@ -310,7 +310,7 @@ class Node:
         if self.host.lie in _SILENT:
             messages = [message for message in messages if not isinstance(message, Reject)]
         release = self.world.releases[0]
-        if self.host.lie not in _BOASTING or release.attempt not in self.swarm.fetch.stock.series:
+        if self.host.lie not in _BOASTING or release.attempt not in self.swarm.downloader.inventory.patches:
             return messages
         if link in self._said_false:
             return messages

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from typing import Final
 
-from patchswarm.protocol.scheduler.relay_assignment import border_count, chunks_for, most_borders
+from patchswarm.protocol.scheduler.relay_assignment import chunks_for, max_relays, relay_count
 
 MBIT: Final = 1e6 / 8
 GBIT: Final = 1e9 / 8
@@ -130,7 +130,7 @@ def chunk_count(size: int, map_: Map) -> int:
     members = Counter(map_.sites[host.site].label for host in map_.hosts[1:])
     home = map_.sites[map_.hosts[0].site].label
     borders = (
-        border_count(count, most_borders(len(members), count, home=site == home), home=site == home)
+        relay_count(count, max_relays(len(members), count, at_origin=site == home), at_origin=site == home)
         for site, count in members.items()
     )
     chunk = min(max(size / chunks_for(borders), 32 * 1024), 4 * 1024 * 1024)

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Final
 
-from patchswarm.protocol.scheduler.relay_assignment import build_roster
+from patchswarm.protocol.scheduler.relay_assignment import assign_relays
 from patchswarm.protocol.wire.messages import ObjectKind
 
 from .clock import Clock
@@ -172,7 +172,7 @@ class World:
             self.published_s = now_s
             for node in self.nodes:
                 node.tally.control_before = node.tally.control_sent
-        roster = build_roster(head.swarm.gossip.nodes, head.id, self.patch.chunks)
+        roster = assign_relays(head.swarm.gossip.nodes, head.id, self.patch.chunks)
         head.store.update(name for name, _ in release.list_chunks)
         for kind, data in release.opening(head.id, roster):
             head.learn(kind, data)
@@ -184,7 +184,7 @@ class World:
 
     def _page(self, page: bytes, names: list[bytes]) -> None:
         head = self.head
-        head.swarm.fetch.add_page(page, -1, self.clock.now_s)
+        head.swarm.downloader.add_index_page(page, -1, self.clock.now_s)
         for name in names:
             head.keep(name)
         head.carry_out()
@@ -193,7 +193,7 @@ class World:
         head, now_s = self.head, self.clock.now_s
         for kind, data in release.closing(head.id):
             head.learn(kind, data)
-        head.swarm.fetch.hold(STREAM, frozenset({release.target}), lists_first=False, now_s=now_s)
+        head.swarm.downloader.hold(STREAM, frozenset({release.target}), metadata_first=False, now_s=now_s)
         head.version = release.version
         if release is self.releases[-1]:
             self.closed_s = now_s

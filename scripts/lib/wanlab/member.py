@@ -62,7 +62,7 @@ def watch(folder: Path) -> None:
     ) -> None:
         if digest(bytes(body)) != name:
             with (folder / "wrong").open("a") as file:
-                file.write(self._swarm.links[peer.number].node.hex() + "\n")
+                file.write(self._swarm.peers[peer.number].node.hex() + "\n")
         come(self, peer, lane, name, body)
 
     Peers.chunk_came = chunk_came  # type: ignore[method-assign]

@@ -134,7 +134,7 @@ async def test_commands_that_need_a_fleet_speak_json(daemons, root, tmp_path):
     await head.publish("qwen", write(tmp_path / "model", model(layers=1, width=16)))
     await member.committed("qwen", 1)
     head.node.config = replace(head.config, streams=Streams(("qwen",)))
-    await head.fleet.accept(ObjectKind.STREAM, sign(StreamRecord("other", 1, bytes(32)), head.identity.ca_key))
+    await head.driver.accept(ObjectKind.STREAM, sign(StreamRecord("other", 1, bytes(32)), head.identity.ca_key))
     leaving = Node(root, "leaving", "b")
     await asyncio.to_thread(lambda: leaving.join(Node(root, "head", "a").invite()))
     for name, arguments in LIVE.items():

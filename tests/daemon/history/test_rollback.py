@@ -54,7 +54,7 @@ async def call(node, method, *arguments):
 
 
 def snapshots(node):
-    return sorted(each.version for each in node.fleet.view.complete("qwen") if each.kind is Route.FULL)
+    return sorted(each.version for each in node.driver.view.complete("qwen") if each.kind is Route.FULL)
 
 
 def test_rollback_republishes_old_bytes_as_a_small_patch(fleet, stream, run, tmp_path):
@@ -148,7 +148,7 @@ async def test_a_rollback_fetches_again_the_chunks_that_the_head_lost(head, root
     async with member_of(head, root) as host:
         await host.committed("qwen", 1)
         await run.publish(head, 4, host)
-        steps = [each for each in head.fleet.swarm.fetch.stock.series.values() if each.version[1] in (2, 3)]
+        steps = [each for each in head.driver.swarm.downloader.inventory.patches.values() if each.version[1] in (2, 3)]
         for name, _ in (entry for each in steps for entry in each.chunks.values()):
             harm(head.home.chunks / name[:1].hex() / name.hex())
         await call(head, "rollback", 3)

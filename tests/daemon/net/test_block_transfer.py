@@ -14,7 +14,7 @@ BLOCK = bytes(3 * PIECE_BYTES)
 
 
 class Taker:
-    """A peer as the desk sees it."""
+    """A peer as the driver sees it."""
 
     def __init__(self, number, *, takes=True):
         self.number, self.takes = number, takes
@@ -32,46 +32,48 @@ class Taker:
 
 
 @pytest.fixture
-def desk():
+def driver():
     served, left = [], []
 
-    async def may_leave(size):
+    async def throttle_upload(size):
         left.append(size)
 
     core = SimpleNamespace(blocks=SimpleNamespace(served=served.append))
-    desk = BlockTransferDriver(core, SimpleNamespace(may_leave=may_leave), TrafficPriority(), lambda: None, lambda: 0.0)
+    driver = BlockTransferDriver(
+        core, SimpleNamespace(throttle_upload=throttle_upload), TrafficPriority(), lambda: None, lambda: 0.0
+    )
 
     async def read(_manifest, _block, **_):
         return BLOCK
 
-    desk.read = read
-    desk.served, desk.left = served, left
-    return desk
+    driver.read = read
+    driver.served, driver.left = served, left
+    return driver
 
 
-async def send_all(desk, peer, count):
-    await asyncio.gather(*(desk.send(peer, number, bytes(32), number) for number in range(count)))
+async def send_all(driver, peer, count):
+    await asyncio.gather(*(driver.send(peer, number, bytes(32), number) for number in range(count)))
 
 
-async def test_a_peer_that_takes_nothing_keeps_nobody_else_waiting(desk):
+async def test_a_peer_that_takes_nothing_keeps_nobody_else_waiting(driver):
     deaf, honest = Taker(1, takes=False), Taker(2)
-    holding = asyncio.create_task(send_all(desk, deaf, 2 * SENT_AT_ONCE))
+    holding = asyncio.create_task(send_all(driver, deaf, 2 * SENT_AT_ONCE))
     await asyncio.sleep(0)
     async with asyncio.timeout(5):
-        await send_all(desk, honest, 3)
+        await send_all(driver, honest, 3)
     assert len(honest.got) == 9
     assert len(deaf.got) == SENT_EACH
     holding.cancel()
 
 
-async def test_a_peer_that_takes_nothing_is_hung_up_on(desk, monkeypatch):
+async def test_a_peer_that_takes_nothing_is_hung_up_on(driver, monkeypatch):
     monkeypatch.setattr(module, "DRAIN_S", 0.01)
     deaf = Taker(1, takes=False)
-    await send_all(desk, deaf, 1)
+    await send_all(driver, deaf, 1)
     assert deaf.closed
-    assert desk.served == [1]
+    assert driver.served == [1]
 
 
-async def test_every_piece_counts_against_the_upload_limit(desk):
-    await send_all(desk, Taker(1), 2)
-    assert desk.left == 6 * [PIECE_BYTES]
+async def test_every_piece_counts_against_the_upload_limit(driver):
+    await send_all(driver, Taker(1), 2)
+    assert driver.left == 6 * [PIECE_BYTES]

@@ -231,11 +231,11 @@ def test_a_connection_begins_with_cubic_and_changes_to_bbr_where_the_kernel_lets
     with socket.create_server(("127.0.0.1", 0)) as server, socket.create_connection(server.getsockname()) as connection:
         congestion.choose(connection)
         assert control_of(connection) == "cubic"
-        congestion.uplink.bear_loss()
+        congestion.uplink.mark_lossy()
         congestion.choose(connection)
         available = Path("/proc/sys/net/ipv4/tcp_available_congestion_control").read_text().split()
         assert control_of(connection) == ("bbr" if "bbr" in available else "cubic")
-        congestion.begin_anew(connection)
+        congestion.restart_bbr(connection)
         assert control_of(connection) == ("bbr" if "bbr" in available else "cubic")
 
 
@@ -278,7 +278,7 @@ def test_a_queue_is_told_from_an_idle_path_but_not_within_a_site():
 @pytest.mark.parametrize("setting", ["system", "reno"])
 def test_the_operators_choice_holds_on_a_lossy_path(setting):
     uplink = Uplink(lambda _: None, setting=setting)
-    uplink.bear_loss()
+    uplink.mark_lossy()
     with socket.socket() as connection:
         expected = control_of(connection) if setting == "system" else setting
         assert not uplink.path_to("far", b"one").choose(connection)

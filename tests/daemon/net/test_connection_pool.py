@@ -19,7 +19,7 @@ from patchswarm.daemon.net import peer as peers
 from patchswarm.daemon.net.congestion import LEAST_UNSENT_BYTES, Reading
 from patchswarm.daemon.net.connection_pool import ConnectionMonitor, ConnectionPool
 from patchswarm.daemon.net.data_connection import FIRST_BUFFER_BYTES, DataConnection
-from patchswarm.daemon.net.peer import SECOND_LANE_S
+from patchswarm.daemon.net.peer import SECOND_CONNECTION_S
 from patchswarm.daemon.net.priority import TrafficPriority
 from patchswarm.protocol.ids import digest
 from patchswarm.protocol.wire.data_frames import DataFrameCodec, encode_preamble
@@ -35,11 +35,11 @@ async def member(head, root):
 
 
 def lanes_of(single):
-    return [lane for peer in single.fleet.contacts.peers.values() for lane in peer.lanes]
+    return [lane for peer in single.driver.peers.by_number.values() for lane in peer.lanes]
 
 
 def link_of(single):
-    (link,) = single.fleet.swarm.connected()
+    (link,) = single.driver.swarm.connected()
     return link
 
 
@@ -69,7 +69,7 @@ async def test_chunks_go_over_lanes(head, member, root, monkeypatch):
     ways = noting_ways(monkeypatch, head)
     await travels(head, member, root)
     assert ways == []
-    assert len(head.fleet.contacts.peers[0].lanes) >= 1
+    assert len(head.driver.peers.by_number[0].lanes) >= 1
 
 
 async def test_a_body_damaged_on_the_way_is_asked_again_over_tls_and_blames_nobody(head, member, root, monkeypatch):
@@ -139,7 +139,7 @@ async def test_where_no_lane_can_be_dialled_chunks_go_over_tls(head, root, monke
         return None
 
     monkeypatch.setattr(ConnectionPool, "dial", blocked)
-    monkeypatch.setattr(uploader, "LANE_WAIT_S", 0.05)
+    monkeypatch.setattr(uploader, "TLS_FALLBACK_S", 0.05)
     ways = noting_ways(monkeypatch, head)
     async with member_of(head, root) as member:
         await travels(head, member, root)
@@ -149,7 +149,7 @@ async def test_where_no_lane_can_be_dialled_chunks_go_over_tls(head, root, monke
 
 async def test_lanes_that_broke_come_back(head, member, root, monkeypatch):
     monkeypatch.setattr(peers, "GROWTH_S", 0.02)
-    monkeypatch.setattr(peers, "LANE_RETRY_S", 0.05)
+    monkeypatch.setattr(peers, "REOFFER_S", 0.05)
     for lane in lanes_of(head):
         lane.close()
     await until(lambda: lanes_of(head) == [] or not set(lanes_of(head)))
@@ -174,14 +174,14 @@ async def refused(head, preamble):
 
 async def test_a_lane_needs_an_offer_and_its_key(head, member):
     assert await refused(head, encode_preamble(bytes(16), bytes(32)))
-    desk = head.fleet.contacts.lane_desk
-    (peer,) = head.fleet.contacts.peers.values()
+    driver = head.driver.peers.pool
+    (peer,) = head.driver.peers.by_number.values()
     peer.send = lambda message: None  # the member does not hear of this offer
-    desk.offer(peer)
+    driver.offer(peer)
     del peer.send
-    ((lane, (_, key, _)),) = [(lane, offer) for lane, offer in desk._offers.items() if offer[0] is peer][-1:]
+    ((lane, (_, key, _)),) = [(lane, offer) for lane, offer in driver._offers.items() if offer[0] is peer][-1:]
     assert await refused(head, encode_preamble(lane, bytes(32)))
-    assert lane in desk._offers, "a wrong key does not spend the offer"
+    assert lane in driver._offers, "a wrong key does not spend the offer"
     count = len(peer.lanes)
     _, writer = await asyncio.open_connection("127.0.0.1", int(head.config.node.listen.rpartition(":")[2]))
     writer.write(encode_preamble(lane, key))
@@ -192,44 +192,44 @@ async def test_a_lane_needs_an_offer_and_its_key(head, member):
 
 
 async def test_a_peer_has_no_more_lanes_than_the_limit(head, member):
-    (peer,) = head.fleet.contacts.peers.values()
+    (peer,) = head.driver.peers.by_number.values()
     for _ in range(20):
-        head.fleet.contacts.lane_desk.offer(peer)
+        head.driver.peers.pool.offer(peer)
     await until(lambda: len(peer.lanes) == head.config.limits.lanes)
     assert len(lanes_of(member)) <= head.config.limits.lanes
 
 
 async def test_a_path_that_loses_packets_gets_a_second_lane_and_one_within_a_site_does_not(head, member, monkeypatch):
-    contacts = member.fleet.contacts
-    contacts.uplink.bear_loss()
-    contacts.lane_watch.sent()
-    await until(lambda: all(lane._bears_loss for lane in lanes_of(member)))
+    connected = member.driver.peers
+    connected.uplink.mark_lossy()
+    connected.monitor.sent()
+    await until(lambda: all(lane._uses_bbr for lane in lanes_of(member)))
     assert len(lanes_of(member)) == 1
     monkeypatch.setattr(congestion, "NEAR_S", 0.0)
     for lane in lanes_of(member):
-        lane._bears_loss = False
+        lane._uses_bbr = False
     await until(lambda: len(lanes_of(member)) == 2)
 
 
 async def test_where_both_ends_find_that_packets_get_lost_there_are_two_lanes_not_three(head, member, monkeypatch):
     monkeypatch.setattr(congestion, "NEAR_S", 0.0)
-    for contacts in (head.fleet.contacts, member.fleet.contacts):
-        contacts.uplink.bear_loss()
-        contacts.lane_watch.sent()
+    for connected in (head.driver.peers, member.driver.peers):
+        connected.uplink.mark_lossy()
+        connected.monitor.sent()
     await until(lambda: len(lanes_of(member)) == 2)
-    await asyncio.sleep(1.5 * SECOND_LANE_S)
+    await asyncio.sleep(1.5 * SECOND_CONNECTION_S)
     assert len(lanes_of(member)) == len(lanes_of(head)) == 2
 
 
 async def test_a_gossiped_address_that_is_none_hurts_nobody(head, member, root):
     for address in ("nonsense", "a..b:1", "x" * 70 + ":1", "host\0:1", "[::1:7", "\ud7ff:99", "127.0.0.1:1"):
-        head.fleet._spawn(head.fleet.doors.dial(address))
+        head.driver._spawn(head.driver.handshaker.dial(address))
     await asyncio.sleep(0)
     await travels(head, member, root)
 
 
 async def test_the_memory_of_chunks_in_flight_is_bounded_and_lanes_wait(head, member, root, monkeypatch):
-    traffic = member.fleet.contacts.traffic
+    traffic = member.driver.peers.chunk_io
     traffic._most_waiting = 25_000
     gate, keep, most = asyncio.Event(), traffic.keep, []
 
@@ -250,12 +250,12 @@ async def test_the_memory_of_chunks_in_flight_is_bounded_and_lanes_wait(head, me
 
 
 async def test_on_a_path_that_loses_packets_a_lane_changes_its_congestion_control(head, member, root):
-    (peer,) = head.fleet.contacts.peers.values()
+    (peer,) = head.driver.peers.by_number.values()
     changed = []
     peer.congestion.choose = lambda connection: changed.append(connection) or True
     await travels(head, member, root)
     assert changed == []
-    peer.congestion.uplink.bear_loss()
+    peer.congestion.uplink.mark_lossy()
     await travels(head, member, root, steps=1)
     await until(lambda: changed)
     assert len(changed) == len(peer.lanes), "once each"

@@ -195,7 +195,7 @@ async def test_a_chunk_that_comes_in_many_small_parts_is_read_in_few(ends, monke
     monkeypatch.setattr(
         DataConnection,
         "_gather",
-        lambda lane, gather=DataConnection._gather: reads.append(lane.came_bytes) or gather(lane),
+        lambda lane, gather=DataConnection._gather: reads.append(lane.received_bytes) or gather(lane),
     )
     await slowly(ends, data, part)
     assert await ends.next() == (digest(data), data)
@@ -214,8 +214,8 @@ async def test_of_a_chunk_that_comes_slowly_each_part_is_heard_of(ends):
     data = sealed(1)[: SIZE // 32]
     ends.far._expected = lambda _: len(data)
     task = asyncio.create_task(slowly(ends, data, 8 * 1024, 0.04))
-    await until(lambda: ends.far.came_bytes > len(data) // 4)
-    assert ends.far.came_bytes < len(data) * 3 // 4
+    await until(lambda: ends.far.received_bytes > len(data) // 4)
+    assert ends.far.received_bytes < len(data) * 3 // 4
     await task
     assert await ends.next() == (digest(data), data)
 
@@ -231,7 +231,7 @@ async def slowly(ends, data, part, pause_s=0.001):
 async def pad(connection, size):
     """Send padding as a peer of revision 0 does."""
     frame = connection._codec.header(module.PADDING, size) + bytes(size)
-    await connection._hand_over(len(frame), lambda offset: connection._out.send(frame[offset:]))
+    await connection._write_all(len(frame), lambda offset: connection._out.send(frame[offset:]))
 
 
 async def test_padding_is_thrown_away_and_chunks_arrive_whole_behind_it(ends):
@@ -253,12 +253,12 @@ async def test_a_few_bytes_follow_a_chunk_of_which_some_may_be_missing(ends, mon
         for _ in range(3 * MAX_PROBES):
             ends.near.watch()
     padding, chunk, probe = (HEADER_BYTES + size for size in (MAX_PADDING_BYTES, SIZE, 1))
-    await until(lambda: ends.far.came_bytes == padding + 3 * (chunk + MAX_PROBES * probe))
+    await until(lambda: ends.far.received_bytes == padding + 3 * (chunk + MAX_PROBES * probe))
 
 
 async def test_a_lane_that_bears_loss_begins_anew_after_a_pause(ends):
     lane, anew = ends.near, []
-    lane._congestion.begin_anew = anew.append
+    lane._congestion.restart_bbr = anew.append
 
     async def send():
         data = sealed(1)
@@ -267,7 +267,7 @@ async def test_a_lane_that_bears_loss_begins_anew_after_a_pause(ends):
         return len(anew)
 
     assert await send() == 0
-    lane._bears_loss = True
+    lane._uses_bbr = True
     assert await send() == 0
     lane._sent_at_s -= module.PAUSE_S
     assert await send() == 1
@@ -282,7 +282,7 @@ async def test_nothing_follows_a_chunk_that_is_there_or_still_leaves(ends, monke
         ends.near.watch()
         ends.near.watch()
         assert await ends.next() == (digest(data), data)
-    assert ends.far.came_bytes == 2 * (HEADER_BYTES + SIZE)
+    assert ends.far.received_bytes == 2 * (HEADER_BYTES + SIZE)
 
 
 @pytest.mark.parametrize("size", [0, MAX_PADDING_BYTES])

@@ -18,9 +18,9 @@ async def test_a_node_that_reaches_nobody_names_whom_it_tried_and_why(root):
 
 async def test_a_node_that_is_in_touch_with_another_has_no_such_problem(root):
     async with head_of(root) as head, member_of(head, root) as member:
-        await until(lambda: list(member.fleet.swarm.connected()))
-        member.fleet.doors._unreached["elsewhere:1"] = "no answer"
-        assert member.fleet.doors.problems() == []
+        await until(lambda: list(member.driver.swarm.connected()))
+        member.driver.handshaker._unreached["elsewhere:1"] = "no answer"
+        assert member.driver.handshaker.problems() == []
 
 
 @pytest.mark.parametrize("fault", ["closed", "exception"])
@@ -39,6 +39,6 @@ async def test_a_dial_that_fails_right_after_the_handshake_is_repeated(head, roo
 
     monkeypatch.setattr(tls, "dial_first", fail_once)
     async with member_of(head, root) as member:
-        await until(lambda: list(member.fleet.swarm.connected()))
+        await until(lambda: list(member.driver.swarm.connected()))
     assert len(dials) == 2
     assert ("swarm task failed" in "".join(capsys.readouterr())) == (fault == "exception")

@@ -34,7 +34,7 @@ async def test_no_more_moves_than_the_limit_allows(root, tmp_path, side):
     rate = 4 * MB
     async with head_of(root) as head, member_of(head, root) as member:
         limited = head if side == "upload" else member
-        limited.fleet.contacts.traffic.set_limits(Limits(**{side: rate}))
+        limited.driver.peers.chunk_io.set_limits(Limits(**{side: rate}))
         began_s = time.monotonic()
         published = await head.publish(STREAM, checkpoint(tmp_path, 1, 12 * MB))
         await member.committed(STREAM, 1)
@@ -54,12 +54,12 @@ async def test_a_member_keeps_committing_while_versions_are_published_faster_tha
                 reached_while_behind.add(reached)
             else:  # slow the link down until it is slower than this machine's publishes
                 rate = rate * 2 // 3
-                member.fleet.contacts.traffic.set_limits(Limits(download=rate))
+                member.driver.peers.chunk_io.set_limits(Limits(download=rate))
             if len(reached_while_behind) == 4:
                 break
             await asyncio.sleep(0.3)
         assert len(reached_while_behind) == 4
-        member.fleet.contacts.traffic.set_limits(Limits())
+        member.driver.peers.chunk_io.set_limits(Limits())
         slot = await member.committed(STREAM, number)
         assert files_of(slot.path) == files_of(tmp_path / str(number))
         await until(lambda: member.node.replicas[STREAM].failure is None)

@@ -32,7 +32,7 @@ class Port:
     async def lane(self, connection, preamble):
         connection.close()
         if not preamble.startswith(b"PSLANE1"):
-            raise EOFError("the desk refuses what is no lane")
+            raise EOFError("the driver refuses what is no lane")
         self.lanes.put_nowait(preamble)
 
     async def dial(self):
@@ -159,12 +159,12 @@ async def test_who_makes_way_in_the_moment_in_which_its_time_is_up_ends_nothing(
             raise RuntimeError("Cannot change state of expiring Timeout")
 
     monkeypatch.setattr(module, "MAX_HALF_OPEN", 1)
-    port.accepting._half_open._here[Expiring()] = "127.0.0.1"
+    port.accepting._half_open._pending[Expiring()] = "127.0.0.1"
     assert await works(port, tmp_path)
 
 
 async def test_a_mistake_that_a_connection_brings_to_light_costs_that_one_alone(port, tmp_path, monkeypatch):
-    monkeypatch.setattr(port.accepting, "_lane", None)
+    monkeypatch.setattr(port.accepting, "_data", None)
     reader, writer = await port.dial()
     writer.write(encode_preamble(LANE, KEY))
     assert await closed(reader)

@@ -22,11 +22,11 @@ async def test_loss_that_one_host_sees_is_known_at_both_ends_of_the_path_and_now
             member_of(head, root, "beside", site=head.config.node.site) as beside,
             member_of(head, root, "elsewhere", site="elsewhere") as elsewhere,
         ):
-            await until(lambda: len(list(head.fleet.swarm.connected())) == 3)
-            head.fleet.contacts.uplink.tell(Path("there"))
-            assert not head.fleet.contacts.uplink.is_lossy
-            await until(lambda: there.fleet.contacts.uplink.is_lossy and beside.fleet.contacts.uplink.is_lossy)
-            assert not elsewhere.fleet.contacts.uplink.is_lossy
+            await until(lambda: len(list(head.driver.swarm.connected())) == 3)
+            head.driver.peers.uplink.tell(Path("there"))
+            assert not head.driver.peers.uplink.is_lossy
+            await until(lambda: there.driver.peers.uplink.is_lossy and beside.driver.peers.uplink.is_lossy)
+            assert not elsewhere.driver.peers.uplink.is_lossy
 
 
 async def test_a_packet_that_strayed_counts_at_the_other_end_of_its_lane_alone(head):
@@ -35,9 +35,9 @@ async def test_a_packet_that_strayed_counts_at_the_other_end_of_its_lane_alone(h
             member_of(head, root, "one", site="there") as one,
             member_of(head, root, "two", site="there") as two,
         ):
-            await until(lambda: len(list(head.fleet.swarm.connected())) == 2)
+            await until(lambda: len(list(head.driver.swarm.connected())) == 2)
             for _ in range(LEAST_STRAY):
-                assert not one.fleet.contacts.uplink.is_lossy
-                head.fleet.contacts.uplink.strayed(one.fleet.node)
-            await until(lambda: one.fleet.contacts.uplink.is_lossy)
-            assert not two.fleet.contacts.uplink.is_lossy
+                assert not one.driver.peers.uplink.is_lossy
+                head.driver.peers.uplink.strayed(one.driver.node)
+            await until(lambda: one.driver.peers.uplink.is_lossy)
+            assert not two.driver.peers.uplink.is_lossy

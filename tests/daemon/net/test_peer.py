@@ -145,7 +145,7 @@ async def wire():
 @pytest.fixture
 def no_wait(monkeypatch):
     """Chunks go over TLS at once when there is no lane."""
-    monkeypatch.setattr(uploader, "LANE_WAIT_S", 0.02)
+    monkeypatch.setattr(uploader, "TLS_FALLBACK_S", 0.02)
 
 
 class MadeLane:
@@ -159,7 +159,7 @@ class MadeLane:
         self.is_capped = False
         self.path_is_full = False
         self.works = True
-        self.came_bytes = 0
+        self.received_bytes = 0
         self.taken = asyncio.Event()
         self.taken.set()
 
@@ -173,7 +173,7 @@ class MadeLane:
     def close(self):
         if not self.gone.is_set():
             self.gone.set()
-            self.peer.lane_down(self)
+            self.peer.remove_connection(self)
 
 
 async def test_messages_come_through_in_order(wire):
@@ -200,19 +200,19 @@ async def test_whatever_a_message_brings_about_costs_this_link_and_nothing_else(
 
 async def test_what_has_come_over_lanes_counts_also_when_they_are_gone(wire):
     one, two = MadeLane(wire.peer), MadeLane(wire.peer)
-    for lane, came_bytes in ((one, 1000), (two, 500)):
-        wire.peer.lane_up(lane)
-        lane.came_bytes = came_bytes
-    assert wire.peer.came_bytes == 1500
+    for lane, received_bytes in ((one, 1000), (two, 500)):
+        wire.peer.add_connection(lane)
+        lane.received_bytes = received_bytes
+    assert wire.peer.received_bytes == 1500
     one.close()
-    two.came_bytes += 1
-    assert wire.peer.came_bytes == 1501
+    two.received_bytes += 1
+    assert wire.peer.received_bytes == 1501
 
 
 async def test_who_says_too_much_is_heard_more_slowly(wire, monkeypatch):
     monkeypatch.setattr(message_limit, "BURST", 10 * message_limit.PING)
     monkeypatch.setattr(message_limit, "RATE", 100 * message_limit.PING)
-    wire.peer._allowance = message_limit.MessageLimit(time.monotonic())
+    wire.peer._message_limit = message_limit.MessageLimit(time.monotonic())
     began_s = time.monotonic()
     wire.say(*(Ping(number) for number in range(40)))
     assert [await wire.owner.messages.get() for _ in range(40)] == [Ping(number) for number in range(40)]
@@ -233,7 +233,7 @@ async def test_a_link_that_is_closed_takes_messages_and_does_nothing(wire):
     wire.peer.close()
     await wire.ended()
     wire.peer.send(Ping(1))
-    wire.peer.sending.serve(0, NAME, secure=True)
+    wire.peer.uploader.serve(0, NAME, secure=True)
     wire.peer.close()
 
 
@@ -251,18 +251,18 @@ async def pieces(wire, request):
 
 
 async def test_a_chunk_asked_for_over_tls_comes_in_pieces(wire):
-    wire.peer.sending.serve(7, NAME, secure=True)
+    wire.peer.uploader.serve(7, NAME, secure=True)
     assert await pieces(wire, 7) == CHUNK
     assert wire.owner.left == [NAME]
 
 
 async def test_without_lanes_chunks_go_over_tls(wire, no_wait):
-    wire.peer.sending.serve(7, NAME, secure=False)
+    wire.peer.uploader.serve(7, NAME, secure=False)
     assert await pieces(wire, 7) == CHUNK
 
 
 async def test_a_chunk_that_is_gone_is_rejected_as_missing(wire):
-    wire.peer.sending.serve(3, bytes(32), secure=True)
+    wire.peer.uploader.serve(3, bytes(32), secure=True)
     assert await wire.hear() == Reject(3, Reason.MISSING)
     assert wire.owner.left == [bytes(32)]
 
@@ -270,8 +270,8 @@ async def test_a_chunk_that_is_gone_is_rejected_as_missing(wire):
 async def test_more_requests_than_the_queue_holds_are_rejected_as_busy(wire, monkeypatch):
     full = asyncio.Queue(1)
     full.put_nowait((0, NAME))
-    wire.peer.sending._over_lanes = full
-    wire.peer.sending.serve(9, NAME, secure=False)
+    wire.peer.uploader._plain = full
+    wire.peer.uploader.serve(9, NAME, secure=False)
     assert await wire.hear() == Reject(9, Reason.BUSY)
     assert wire.owner.left == [NAME]
 
@@ -321,8 +321,8 @@ async def test_half_a_chunk_is_not_kept_once_its_request_is_closed(wire):
 
 async def test_with_a_lane_chunks_go_over_it(wire):
     lane = MadeLane(wire.peer)
-    wire.peer.lane_up(lane)
-    wire.peer.sending.serve(1, NAME, secure=False)
+    wire.peer.add_connection(lane)
+    wire.peer.uploader.serve(1, NAME, secure=False)
     assert await lane.sent.get() == (NAME, CHUNK)
     assert wire.heard == []
     lane.close()
@@ -331,11 +331,11 @@ async def test_with_a_lane_chunks_go_over_it(wire):
 async def test_a_chunk_that_has_not_begun_to_leave_can_be_withdrawn(wire):
     lane = MadeLane(wire.peer)
     lane.taken.clear()
-    wire.peer.lane_up(lane)
+    wire.peer.add_connection(lane)
     for request in range(3):
-        wire.peer.sending.serve(request, NAME, secure=False)
-    wire.peer.sending.withdraw(1)
-    wire.peer.sending.withdraw(7)
+        wire.peer.uploader.serve(request, NAME, secure=False)
+    wire.peer.uploader.withdraw(1)
+    wire.peer.uploader.withdraw(7)
     assert await wire.hear() == Reject(1, Reason.BUSY)
     assert wire.owner.left == [NAME]
     lane.taken.set()
@@ -348,17 +348,17 @@ async def test_a_chunk_that_has_not_begun_to_leave_can_be_withdrawn(wire):
 
 
 async def test_a_number_that_is_queued_is_not_queued_again(wire):
-    wire.peer.sending.serve(1, NAME, secure=False)
-    wire.peer.sending.serve(1, NAME, secure=False)
+    wire.peer.uploader.serve(1, NAME, secure=False)
+    wire.peer.uploader.serve(1, NAME, secure=False)
     assert await wire.hear() == Reject(1, Reason.BUSY)
     assert wire.owner.left == [NAME]
 
 
 async def test_what_a_broken_lane_may_have_swallowed_is_rejected(wire):
     lane = MadeLane(wire.peer)
-    wire.peer.lane_up(lane)
+    wire.peer.add_connection(lane)
     for request in range(3):
-        wire.peer.sending.serve(request, NAME, secure=False)
+        wire.peer.uploader.serve(request, NAME, secure=False)
         await lane.sent.get()
     lane.close()
     assert [await wire.hear() for _ in range(3)] == [Reject(request, Reason.BUSY) for request in range(3)]
@@ -369,7 +369,7 @@ async def test_a_lane_that_opens_when_its_peer_has_gone_is_closed(wire):
     wire.peer.close()
     await wire.ended()
     lane = MadeLane(wire.peer)
-    wire.peer.lane_up(lane)
+    wire.peer.add_connection(lane)
     assert lane.gone.is_set()
     assert wire.peer.lanes == []
 
@@ -378,7 +378,7 @@ async def test_a_lane_that_opens_while_its_peer_is_going_is_closed(wire):
     """The task group is ending already: a task begun in it would end the daemon."""
     lane = MadeLane(wire.peer)
     wire.peer._tasks._aborting = True
-    wire.peer.lane_up(lane)
+    wire.peer.add_connection(lane)
     wire.peer._tasks._aborting = False
     assert lane.gone.is_set()
     assert wire.peer.lanes == []
@@ -386,7 +386,7 @@ async def test_a_lane_that_opens_while_its_peer_is_going_is_closed(wire):
 
 async def test_a_link_whose_lanes_broke_is_offered_another(monkeypatch):
     monkeypatch.setattr(module, "GROWTH_S", 0.01)
-    monkeypatch.setattr(module, "LANE_RETRY_S", 0.02)
+    monkeypatch.setattr(module, "REOFFER_S", 0.02)
     wire = await Wire(None).open()
     async with asyncio.timeout(10):
         assert await wire.owner.offers.get() is wire.peer
@@ -406,9 +406,9 @@ async def test_the_side_that_dialled_asks_for_lanes_where_the_other_offers_them(
         await held.wait()
 
     lane.ready = stuck
-    wire.peer.lane_up(lane)
+    wire.peer.add_connection(lane)
     for request in range(3):
-        wire.peer.sending.serve(request, NAME, secure=False)
+        wire.peer.uploader.serve(request, NAME, secure=False)
     with pytest.raises(TimeoutError):
         async with asyncio.timeout(0.1):
             await wire.hear()

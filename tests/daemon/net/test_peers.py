@@ -17,13 +17,13 @@ def done():
 
 
 @pytest.fixture
-def contacts(tmp_path, done):
+def connected(tmp_path, done):
     core = SimpleNamespace(chunk_served=lambda number, name, _: done.append((number, name)))
     return Peers(core, Config(), ChunkStore(tmp_path), lambda: done.append("carried out"), None, lambda _: None, None)
 
 
-async def test_who_waits_for_a_turn_gets_the_chunk_as_soon_as_another_copy_has_left(contacts, done):
-    contacts.chunk_left(SimpleNamespace(number=3), b"chunk")
+async def test_who_waits_for_a_turn_gets_the_chunk_as_soon_as_another_copy_has_left(connected, done):
+    connected.chunk_left(SimpleNamespace(number=3), b"chunk")
     assert done == [(3, b"chunk")], "not at once: this may be part of doing what the core wants"
     await asyncio.sleep(0)
     assert done == [(3, b"chunk"), "carried out"]
@@ -34,12 +34,12 @@ async def test_who_waits_for_a_turn_gets_the_chunk_as_soon_as_another_copy_has_l
     [(b"", (), True), (b"", ("other",), True), (b"", ("qwen",), False), (b"parent", (), False)],
     ids=["newcomer", "newcomer to this stream", "who has a version", "step"],
 )
-def test_a_whole_model_gives_way_when_it_is_for_a_newcomer(contacts, source, held, gives_way):
-    core, peer = contacts._swarm, SimpleNamespace(number=3)
-    core.links = {3: SimpleNamespace(node=b"node")}
+def test_a_whole_model_gives_way_when_it_is_for_a_newcomer(connected, source, held, gives_way):
+    core, peer = connected._swarm, SimpleNamespace(number=3)
+    core.peers = {3: SimpleNamespace(node=b"node")}
     core.gossip = SimpleNamespace(
         nodes={b"node": SimpleNamespace(all_heads=[SimpleNamespace(stream=stream) for stream in held])}
     )
-    series = SimpleNamespace(source=source, stream="qwen")
-    core.fetch = SimpleNamespace(stock=SimpleNamespace(places=lambda _: [(series, 0)]))
-    assert contacts.gives_way(peer, b"chunk") == gives_way
+    patch = SimpleNamespace(source=source, stream="qwen")
+    core.downloader = SimpleNamespace(inventory=SimpleNamespace(places=lambda _: [(patch, 0)]))
+    assert connected.gives_way(peer, b"chunk") == gives_way

@@ -19,7 +19,9 @@ class Lanes:
     def after(self, seconds, *, has_backlog=True):
         for _ in range(round(seconds / LOOK_S)):
             rate = min(self.count, self.most)
-            self.count += self.widening.more([self.lane] * self.count, rate, self.now_s, has_backlog=has_backlog)
+            self.count += self.widening.connections_to_add(
+                [self.lane] * self.count, rate, self.now_s, has_backlog=has_backlog
+            )
             self.now_s += LOOK_S
         return self.count
 

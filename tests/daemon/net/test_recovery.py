@@ -48,7 +48,7 @@ def test_a_wrong_clock_is_named_and_leaves_no_trace(own_fleet, tmp_path, hours, 
 
 async def test_a_heartbeat_from_a_wrong_clock_does_not_mask_later_ones(head, tmp_path):
     slot = (await head.publish("s", write(tmp_path / "1", model()))).slot
-    gossip, now = head.fleet.swarm.gossip, int(time.time())
+    gossip, now = head.driver.swarm.gossip, int(time.time())
     for unix_s in (now + 6 * 3600, now):
         gossip.tell_time(unix_s)
         gossip.learn(ObjectKind.BEACON, sign(Beacon("s", 1, 1, slot.manifest, unix_s), head.identity.publisher_key))
@@ -68,25 +68,25 @@ async def test_a_name_whose_first_address_is_dead_connects(head, root, monkeypat
         if first == "is silent":
             dead.listen()
         async with member_of(head, root) as member:
-            await until(member.fleet.contacts.lanes)
-            assert [peer.remote for peer in member.fleet.contacts.peers.values()] == [("127.0.0.1", port)]
+            await until(member.driver.peers.data_connections)
+            assert [peer.remote for peer in member.driver.peers.by_number.values()] == [("127.0.0.1", port)]
 
 
 async def test_a_stopped_host_leaves_the_counts_everywhere_and_is_assigned_nothing(head, member, root, tmp_path):
     async with member_of(head, root, "leaver", site="c") as leaver:  # neither member can dial the other
-        await until(lambda: len(member.fleet.swarm.presence.online()) == 3)
-    await until(lambda: not member.fleet.swarm.presence.is_online(leaver.fleet.node))
+        await until(lambda: len(member.driver.swarm.presence.online()) == 3)
+    await until(lambda: not member.driver.swarm.presence.is_online(leaver.driver.node))
     assert {peer.site: peer.online for peer in head.node.service.peers()} == {"b": True, "c": False}
     await head.publish("s", write(tmp_path / "1", model()))
-    (opening,) = head.fleet.swarm.gossip.openings.values()
+    (opening,) = head.driver.swarm.gossip.openings.values()
     assert [entry.site for entry in opening.roster] == ["b"]
 
 
 async def test_a_download_whose_origin_is_gone_says_so(head, member, tmp_path):
-    member.fleet.swarm.fetch.hold_off(float("inf"))
+    member.driver.swarm.downloader.hold_off(float("inf"))
     await head.publish("s", write(tmp_path / "1", model()))
-    await until(lambda: member.fleet.view.planned("s"))
+    await until(lambda: member.driver.view.planned("s"))
     assert member.node.service.node().problems == []
     await head.stop()
-    await until(lambda: not member.fleet.swarm.links)
+    await until(lambda: not member.driver.swarm.peers)
     assert any("of version 1, and their origin" in problem for problem in member.node.service.node().problems)

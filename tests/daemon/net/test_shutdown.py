@@ -30,13 +30,13 @@ def listen():
 
 def note_messages(node):
     """Every control message that comes to a node from now on."""
-    heard, take = [], node.fleet.contacts.message
+    heard, take = [], node.driver.peers.message
 
     def message(peer, said):
         heard.append(said)
         take(peer, said)
 
-    node.fleet.contacts.message = message
+    node.driver.peers.message = message
     return heard
 
 
@@ -47,10 +47,10 @@ async def test_a_download_from_a_relay_that_stops_continues_and_fetches_nothing_
     async with head_of(root) as head, member_of(head, root, "relay", site="b", listen=listen()) as relay:
         published = await head.publish(STREAM, directory)
         await relay.committed(STREAM, 1)
-        head.fleet.contacts.traffic.set_limits(Limits(upload=32 * MIB))
-        relay.fleet.contacts.traffic.set_limits(Limits(upload=8 * MIB))
+        head.driver.peers.chunk_io.set_limits(Limits(upload=32 * MIB))
+        relay.driver.peers.chunk_io.set_limits(Limits(upload=8 * MIB))
         async with member_of(head, root, "receiver", site="b", listen=listen()) as receiver:
-            got, heard = receiver.fleet.contacts.tally.received_bytes, note_messages(receiver)
+            got, heard = receiver.driver.peers.stats.received_bytes, note_messages(receiver)
             await until(lambda: got["site"] > 2 * MIB)
             await relay.stop()
             await until(lambda: Bye("stopping") in heard)
@@ -63,11 +63,11 @@ async def test_a_download_from_a_relay_that_stops_continues_and_fetches_nothing_
 async def test_a_node_with_nothing_under_way_parts_at_once(root, monkeypatch):
     monkeypatch.setattr(peers, "LEAVE_S", 3600.0)  # waiting for it would exceed the test's time limit
     async with head_of(root) as head, member_of(head, root) as member:
-        await until(lambda: head.fleet.contacts.peers and member.fleet.contacts.peers)
+        await until(lambda: head.driver.peers.by_number and member.driver.peers.by_number)
         heard = note_messages(head)
         await member.stop()
         await until(lambda: Bye("stopping") in heard)
-        assert not head.fleet.contacts.peers
+        assert not head.driver.peers.by_number
 
 
 async def test_who_says_goodbye_leaves_it_to_the_other_to_hang_up(root):
@@ -75,7 +75,7 @@ async def test_who_says_goodbye_leaves_it_to_the_other_to_hang_up(root):
     closed = []
 
     def note_close(name, node):
-        (peer,) = node.fleet.contacts.peers.values()
+        (peer,) = node.driver.peers.by_number.values()
         close = peer.close
 
         def noted():
@@ -85,7 +85,7 @@ async def test_who_says_goodbye_leaves_it_to_the_other_to_hang_up(root):
         peer.close = noted
 
     async with head_of(root) as head, member_of(head, root) as member:
-        await until(lambda: head.fleet.contacts.peers and member.fleet.contacts.peers)
+        await until(lambda: head.driver.peers.by_number and member.driver.peers.by_number)
         note_close("head", head)
         note_close("member", member)
         await member.stop()
@@ -96,29 +96,29 @@ async def test_a_peer_that_takes_nothing_does_not_hold_up_a_stop(root, tmp_path,
     monkeypatch.setattr(peers, "LEAVE_S", 0.3)
     directory = write(tmp_path / "1", model(), side={"big.bin": np.random.default_rng(5).bytes(64 * MIB)})
     async with head_of(root) as head, member_of(head, root) as member:
-        member.fleet.contacts.traffic.set_limits(Limits(download=64 * 1024))  # reads next to nothing
+        member.driver.peers.chunk_io.set_limits(Limits(download=64 * 1024))  # reads next to nothing
         await head.publish(STREAM, directory)
-        await until(lambda: sum(head.fleet.contacts.tally.sent_bytes.values()) > 0)
+        await until(lambda: sum(head.driver.peers.stats.sent_bytes.values()) > 0)
         await head.stop()
-        assert not head.fleet.contacts.peers
-        assert sum(member.fleet.contacts.tally.received_bytes.values()) < 32 * MIB, "it waited for the peer"
+        assert not head.driver.peers.by_number
+        assert sum(member.driver.peers.stats.received_bytes.values()) < 32 * MIB, "it waited for the peer"
 
 
 async def test_a_node_that_leaves_dials_nobody_and_lets_nobody_in(root):
     async with head_of(root) as head, member_of(head, root) as member:
-        await until(lambda: head.fleet.contacts.peers and member.fleet.contacts.peers)
-        await head.fleet.leave()
-        await until(lambda: not member.fleet.contacts.peers)
+        await until(lambda: head.driver.peers.by_number and member.driver.peers.by_number)
+        await head.driver.leave()
+        await until(lambda: not member.driver.peers.by_number)
         async with asyncio.timeout(10):
-            await member.fleet.doors.dial(head.config.node.listen)  # returns when the connection has ended
-        assert not head.fleet.contacts.peers
-        assert not member.fleet.contacts.peers
+            await member.driver.handshaker.dial(head.config.node.listen)  # returns when the connection has ended
+        assert not head.driver.peers.by_number
+        assert not member.driver.peers.by_number
 
 
 async def test_work_that_is_spawned_as_the_daemon_stops_is_closed(head):
     """An open coroutine would be reported as never awaited, whenever the garbage collector finds it."""
     work, before = asyncio.sleep(60), asyncio.all_tasks()
-    head.fleet._spawn(work)
+    head.driver._spawn(work)
     (task,) = asyncio.all_tasks() - before
     task.cancel()
     await asyncio.wait([task])

@@ -44,7 +44,7 @@ def start(home):
 
 
 def linked(one, other):
-    return any(link.node == other.fleet.node for link in one.fleet.swarm.connected())
+    return any(link.node == other.driver.node for link in one.driver.swarm.connected())
 
 
 @pytest.fixture
@@ -52,19 +52,19 @@ async def standby(head, root):
     await join(root / "standby", await invite(head))
     await run(root / "standby", "issuer", "--ca-dir", head.home.keys)
     async with start(root / "standby") as node:
-        await until(lambda: issuers.issuer_addresses(read_gossip(head.identity, head.home), head.fleet.node))
+        await until(lambda: issuers.issuer_addresses(read_gossip(head.identity, head.home), head.driver.node))
         yield node
 
 
 async def test_a_reusable_token_works_without_the_head_and_keeps_its_count(head, standby, root):
     token = await invite(head, 2)
     await join(root / "one", token)
-    await until(lambda: len(standby.fleet.swarm.gossip.nodes) == 3)
+    await until(lambda: len(standby.driver.swarm.gossip.nodes) == 3)
     await head.stop()
     await join(root / "two", token)
     assert "used already" in await join(root / "three", token, expect=Exit.REFUSED)
     async with start(root / "two") as two, start(head.home.root) as returned:
-        await until(lambda: linked(two, standby) and two.fleet.node in returned.fleet.swarm.gossip.nodes)
+        await until(lambda: linked(two, standby) and two.driver.node in returned.driver.swarm.gossip.nodes)
         assert "used already" in await join(root / "three", token, expect=Exit.REFUSED)
 
 
@@ -72,7 +72,7 @@ async def test_a_withdrawal_on_one_issuer_holds_on_the_other(head, standby, root
     first, second = await invite(head, 5), await invite(head, 5)
     await run(head.home.root, "invite", "--withdraw", decode_token(first).invite.hex())
     await run(standby.home.root, "invite", "--withdraw", second)
-    await until(lambda: all(node.fleet.swarm.gossip.members.revoked == 2 for node in (head, standby)))
+    await until(lambda: all(node.driver.swarm.gossip.members.revoked == 2 for node in (head, standby)))
     for token in (first, second):
         for node in (head, standby):
             assert "withdrawn" in await join(
@@ -96,14 +96,14 @@ async def test_another_issuer_refuses_single_use_altered_and_expired_tokens(head
 
 
 async def test_a_proof_holds_only_for_its_node_and_a_valid_key(head, standby):
-    proof, members = issuers.proof_of(standby.identity), head.fleet.swarm.gossip.members
-    assert issuers.is_issuer(proof, standby.fleet.node, members)
-    assert not issuers.is_issuer(proof, head.fleet.node, members)
+    proof, members = issuers.proof_of(standby.identity), head.driver.swarm.gossip.members
+    assert issuers.is_issuer(proof, standby.driver.node, members)
+    assert not issuers.is_issuer(proof, head.driver.node, members)
     later = Members(members.ca_key)
     later.unix_s = int(standby.identity.issuing.not_after.timestamp())
-    assert not issuers.is_issuer(proof, standby.fleet.node, later)
+    assert not issuers.is_issuer(proof, standby.driver.node, later)
     await run(head.home.root, "revoke", ca.node_id(ca.public_key_of(standby.identity.issuing.certificate)).hex())
-    assert not issuers.is_issuer(proof, standby.fleet.node, members)
+    assert not issuers.is_issuer(proof, standby.driver.node, members)
 
 
 async def test_hosts_find_each_other_and_a_new_issuer_after_the_head_died(head, root):
@@ -127,7 +127,7 @@ async def test_a_node_without_an_issuer_among_its_neighbors_is_renewed(head, roo
     async with member_of(head, root, "relay", listen=f"127.0.0.1:{free_port()}") as relay:
         monkeypatch.setattr(relay, "identity", head.identity)  # the CA signs for `far`, whose only seed is the relay
         async with member_of(relay, root, "far", enrolled=UTC_NOW - dt.timedelta(days=70)) as far:
-            await until(lambda: far.fleet.standing.ends_at > (UTC_NOW + dt.timedelta(days=89)).timestamp())
+            await until(lambda: far.driver.renewal.ends_at > (UTC_NOW + dt.timedelta(days=89)).timestamp())
 
 
 @pytest.mark.parametrize("days", [-100, 100])
@@ -138,7 +138,7 @@ async def test_an_issuer_replaces_a_certificate_from_a_wrong_clock(root, days):
     assert round((identity.load_for_start(head.home, UTC_NOW).not_after - UTC_NOW) / dt.timedelta(days=1)) == 90
     identity.write_membership(head.home.keys, *wrong)
     async with start(head.home.root) as node:
-        await until(lambda: round((node.fleet.standing.ends_at - UTC_NOW.timestamp()) / 86400) == 90)
+        await until(lambda: round((node.driver.renewal.ends_at - UTC_NOW.timestamp()) / 86400) == 90)
 
 
 @pytest.mark.slow

@@ -34,7 +34,7 @@ def damage(home):
 
 def signed_by(head):
     """(version, attempt) of everything that the head has signed."""
-    gossip = head.fleet.swarm.gossip
+    gossip = head.driver.swarm.gossip
     return {(each.version, each.attempt) for each in (*gossip.manifests.values(), *gossip.transitions.values())}
 
 

@@ -36,12 +36,12 @@ def short_window(monkeypatch):
 async def published(head, root, steps):
     """Publish a step; the publisher has signed every base again that is about to be forgotten."""
     made = await head.publish(STREAM, write_tree(root / "trainer" / str(steps), model(1, steps)))
-    await until(lambda: not due_renewals(made.slot.order, head.fleet.swarm.gossip.routes(STREAM)))
+    await until(lambda: not due_renewals(made.slot.order, head.driver.swarm.gossip.routes(STREAM)))
     return made
 
 
 def way_from(head, base, made):
-    known = [each for each in head.fleet.swarm.gossip.routes(STREAM) if each.kind is not Route.FULL]
+    known = [each for each in head.driver.swarm.gossip.routes(STREAM) if each.kind is not Route.FULL]
     return snapshot_policy.plan_route(frozenset((base,)), made.slot.manifest, known, lambda _: 1)
 
 
@@ -52,7 +52,9 @@ async def test_a_host_with_a_base_that_is_older_than_anyone_remembers_gets_in(ro
         for steps in range(1, 3 * WINDOW):
             made = await published(head, root, steps)
             await until(partial(way_from, head, registered.slot.manifest, made))
-        assert registered.slot.manifest not in head.fleet.swarm.gossip.manifests, "the base's own manifest is forgotten"
+        assert registered.slot.manifest not in head.driver.swarm.gossip.manifests, (
+            "the base's own manifest is forgotten"
+        )
         home = make_member(Head(head.home, head.config, head.identity), root / "member")
         config = msgspec.structs.replace(
             head.config,
@@ -66,7 +68,11 @@ async def test_a_host_with_a_base_that_is_older_than_anyone_remembers_gets_in(ro
         async with Single(home, config).running() as late:
             slot = await late.committed(STREAM, made.slot.version)
             assert read_tree(slot.path) == model(1, 3 * WINDOW - 1)
-            kinds = {each.transition.kind for each in late.fleet.swarm.fetch.stock.series.values() if each.have.data}
+            kinds = {
+                each.transition.kind
+                for each in late.driver.swarm.downloader.inventory.patches.values()
+                if each.have.data
+            }
             assert Route.SKIP in kinds
             assert Route.FULL not in kinds
 
@@ -150,4 +156,4 @@ async def test_a_snapshot_in_progress_survives_any_number_of_publishes(root, mon
 
 def fulls(head):
     """Versions that a full transition leads to."""
-    return sorted(each.version for each in head.fleet.swarm.gossip.routes(STREAM) if each.kind is Route.FULL)
+    return sorted(each.version for each in head.driver.swarm.gossip.routes(STREAM) if each.kind is Route.FULL)

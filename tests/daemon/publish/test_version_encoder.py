@@ -43,13 +43,13 @@ async def publish(head, root, steps, **options):
 
 
 def known(head):
-    gossip = head.fleet.swarm.gossip
+    gossip = head.driver.swarm.gossip
     return {(each.epoch, each.version) for each in gossip.manifests.values()}
 
 
 def held(head):
     """Names in the store that no known transition accounts for."""
-    series = head.fleet.swarm.fetch.stock.series.values()
+    series = head.driver.swarm.downloader.inventory.patches.values()
     named = {name for each in series for name, _ in [*each.meta, *each.chunks.values()]}
     return set(head.store.names()) - named
 
@@ -74,7 +74,7 @@ async def test_versions_rise_and_each_is_the_trainers_bytes(head, root):
     first = await publish(head, root, 0)
     second = await publish(head, root, 1)
     assert (first.slot.version, second.slot.version) == (1, 2)
-    kinds = [each.kind for each in head.fleet.swarm.gossip.routes(STREAM)]
+    kinds = [each.kind for each in head.driver.swarm.gossip.routes(STREAM)]
     assert sorted(kinds)[:2] == [Route.STEP, Route.FULL]
     assert second.patch_bytes < first.patch_bytes / 5
     assert held(head) == set()
@@ -106,13 +106,13 @@ async def test_a_directory_that_is_no_checkpoint_leaves_no_stream_behind(head, r
     (root / "empty").mkdir()
     with pytest.raises(NotACheckpointError):
         await head.publish(STREAM, root / "empty")
-    assert head.fleet.swarm.gossip.streams == {}
+    assert head.driver.swarm.gossip.streams == {}
 
 
 async def test_a_registered_base_sends_nothing(head, root):
     made = await publish(head, root, 0, register_only=True)
     assert (made.patch_bytes, made.chunks) == (0, 0)
-    (transition,) = head.fleet.swarm.gossip.routes(STREAM)
+    (transition,) = head.driver.swarm.gossip.routes(STREAM)
     assert transition.kind is Route.BASE
     assert transition.source == transition.target == made.slot.manifest
     step = await publish(head, root, 1)
@@ -225,7 +225,7 @@ async def test_a_publish_that_is_cancelled_leaves_nothing(head, root, monkeypatc
             case "begin":
                 gate = gated(patch, StreamSlots, "begin", after=True)
             case "encode":
-                gate = gated(patch, head.fleet._store, "add", after=True)
+                gate = gated(patch, head.driver._store, "add", after=True)
             case "copy":
                 gate = gated(patch, StreamSlots, "begin", after=True)
         await cancelled(head, root, gate, times=times, register_only=moment == "copy")
@@ -236,7 +236,7 @@ async def test_a_daemon_that_is_stopped_in_mid_publish_leaves_none_of_its_chunks
     async with head_of(root) as head:
         await publish(head, root, 0)
         before, home = set(head.store.names()), head.home
-        gate = gated(monkeypatch, head.fleet._store, "add", after=True)
+        gate = gated(monkeypatch, head.driver._store, "add", after=True)
         directory, _ = trained(root, 1)
         task = asyncio.create_task(head.publish(STREAM, directory))
         await gate.until_reached()
@@ -321,7 +321,9 @@ async def test_peers_drop_what_they_have_of_a_publish_that_failed_with_the_next_
         directory, _ = trained(root, 1)
         task = asyncio.create_task(head.publish(STREAM, directory))
         await gate.until_reached()
-        open_series = [each for each in head.fleet.swarm.fetch.stock.series.values() if each.transition is None]
+        open_series = [
+            each for each in head.driver.swarm.downloader.inventory.patches.values() if each.transition is None
+        ]
         failed = {name for each in open_series for name, _ in each.chunks.values()}
         assert failed
         await until(lambda: all(member.store.has(name) for name in failed))

@@ -28,8 +28,8 @@ class Source:
         self.head, self.root, self.random = head, root, np.random.default_rng(1)
         self.tensors = {f"layer.{number}": weights((1100, 2000), self.random) for number in range(5)}
         self.version, self.allowed, self.served = 0, 0, []
-        self._read, self._lock = head.fleet.contacts.blocks.read, asyncio.Lock()
-        head.fleet.contacts.blocks.read = self.read
+        self._read, self._lock = head.driver.peers.blocks.read, asyncio.Lock()
+        head.driver.peers.blocks.read = self.read
 
     async def read(self, manifest, block, **options):
         async with self._lock:
@@ -74,7 +74,7 @@ async def test_a_join_resumes_after_a_restart_and_refetches_only_what_changed_sh
     await source.publish()
     async with member_of(head, root) as host:
         await source.serve(6)
-        await until(lambda: (progress := host.fleet.view.fetching("s"))[1] == progress[2] * 6 // BLOCKS)
+        await until(lambda: (progress := host.driver.view.fetching("s"))[1] == progress[2] * 6 // BLOCKS)
     config = host.config.storage.slot_dir / "s" / DIRECTORY_NAME / "config.json"
     config.write_bytes(bytes(config.stat().st_size))
     await source.publish(note=b"a longer note")
@@ -90,10 +90,10 @@ async def test_a_host_whose_next_patch_exists_nowhere_catches_up_by_blocks(head,
         await source.finish(host)
     await source.publish()
     await source.publish()
-    (lost,) = (patch for patch in head.fleet.swarm.fetch.stock.series.values() if patch.version == (1, 2))
+    (lost,) = (patch for patch in head.driver.swarm.downloader.inventory.patches.values() if patch.version == (1, 2))
     for name, _ in lost.chunks.values():
         head.store.remove(name)
-    head.fleet.forget_chunks(lost.attempt)
+    head.driver.forget_chunks(lost.attempt)
     shutil.rmtree(root / "trainer")
     async with Single(host.home, host.config).running() as again:
         await source.finish(again)

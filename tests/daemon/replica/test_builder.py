@@ -26,8 +26,8 @@ def almost(monkeypatch):
     return go
 
 
-def ahead_of(member):
-    return member.node.replicas[STREAM]._rebuilder.ahead
+def early_build_of(member):
+    return member.node.replicas[STREAM]._builder.early
 
 
 async def ready(head, member, root, almost):
@@ -43,9 +43,9 @@ async def ready(head, member, root, almost):
 
 async def applied(member, chunks=1):
     """Wait until so many chunks are applied of a version that is still being made."""
-    await until(lambda: STREAM in member.node.replicas and ahead_of(member).attempt)
-    await until(lambda: (begun := ahead_of(member)._begun) is None or begun.applied.bit_count() >= chunks)
-    assert ahead_of(member).attempt
+    await until(lambda: STREAM in member.node.replicas and early_build_of(member).attempt)
+    await until(lambda: (started := early_build_of(member)._started) is None or started.applied.bit_count() >= chunks)
+    assert early_build_of(member).attempt
 
 
 async def test_a_step_is_applied_while_it_is_made_and_committed_with_its_manifest(head, member, root, almost):
@@ -55,8 +55,8 @@ async def test_a_step_is_applied_while_it_is_made_and_committed_with_its_manifes
     replica = member.node.replicas[STREAM]
     assert replica.current().version == 1
     assert read_tree(replica.current().path) == model(1, 0)
-    finished, begun = replica._rebuilder._apply, []
-    replica._rebuilder._apply = lambda route, building, done: begun.append(done) or finished(route, building, done)
+    finished, begun = replica._builder._apply, []
+    replica._builder._apply = lambda route, building, done: begun.append(done) or finished(route, building, done)
     almost.set()
     await publishing
     slot = await member.committed(STREAM, 2)
@@ -86,12 +86,12 @@ async def test_what_comes_to_nothing_is_undone(head, member, root, almost, monke
         almost.set()
         with pytest.raises(NoSpaceError):
             await publishing
-    given_up = ahead_of(member).attempt
+    given_up = early_build_of(member).attempt
     assert given_up
     made = await head.publish(STREAM, write_tree(root / "trainer" / "3", model(1, 2)))
     slot = await member.committed(STREAM, made.slot.version)
     assert read_tree(slot.path) == model(1, 2)
-    assert ahead_of(member).attempt != given_up
+    assert early_build_of(member).attempt != given_up
     await until(lambda: any(slot.twin for slot in member.node.replicas[STREAM].slots.slots()))
     (twin,) = [slot for slot in member.node.replicas[STREAM].slots.slots() if slot.twin]
     assert read_tree(twin.path) == model(1, 2)

@@ -78,12 +78,12 @@ async def test_after_a_commit_the_slot_behind_becomes_a_twin_and_the_version_is_
 async def test_what_a_slot_held_before_it_was_written_is_no_way_to_the_head_any_more(head, member, root):
     await travels(head, member, root, 0)
     await twin_made(member, 1)
-    (first,) = member.fleet.swarm.gossip.routes(STREAM)
+    (first,) = member.driver.swarm.gossip.routes(STREAM)
     await travels(head, member, root, 1)
     await twin_made(member, 2)
     of = member.node.replicas[STREAM]
-    await until(lambda: member.fleet.swarm.fetch.routing.following[STREAM].held == {of.current().manifest})
-    (step,) = [each for each in member.fleet.swarm.gossip.routes(STREAM) if each.source]
+    await until(lambda: member.driver.swarm.downloader.planner.following[STREAM].held == {of.current().manifest})
+    (step,) = [each for each in member.driver.swarm.gossip.routes(STREAM) if each.source]
     assert of._can_follow((first,))
     assert not of._can_follow((step,)), "its start was overwritten by the twin"
 
@@ -93,7 +93,7 @@ async def test_after_many_steps_in_one_go_the_slot_behind_is_copied(head, root, 
         await travels(head, member, root, 0)
         await twin_made(member, 1)
         home, config = member.home, member.config
-    for steps in range(1, builder.APPLIED_LEGS + 3):
+    for steps in range(1, builder.MAX_STANDBY_PATCHES + 3):
         made = await published(head, root, steps)
     applied, apply = [], builder.VersionBuilder._apply
 
@@ -106,7 +106,7 @@ async def test_after_many_steps_in_one_go_the_slot_behind_is_copied(head, root, 
         await again.committed(STREAM, made.slot.version)
         await twin_made(again, made.slot.version)
         (twin,) = [slot for slot in slots_of(again, made.slot.version) if slot.twin]
-        assert read_tree(twin.path) == model(1, builder.APPLIED_LEGS + 2)
+        assert read_tree(twin.path) == model(1, builder.MAX_STANDBY_PATCHES + 2)
     (own,) = [versions for versions in applied if len(versions) > 1]  # the head brings its own slots on step by step
     assert own == list(range(2, made.slot.version + 1)), "all in one go, and once"
 
@@ -117,7 +117,7 @@ async def test_a_damaged_spare_is_found_out_and_the_version_built_without_it(hea
     (twin,) = [slot for slot in slots_of(member, 1) if slot.twin]
     spoil(twin.path / "model-00001.safetensors")
     await travels(head, member, root, 1)
-    following = member.fleet.swarm.fetch.routing.following[STREAM]
+    following = member.driver.swarm.downloader.planner.following[STREAM]
     assert following.bad == set(), "the transition was not at fault"
 
 
@@ -127,7 +127,7 @@ async def test_slots_that_were_all_cut_short_keep_no_version_from_coming(head, m
     for slot in slots_of(member, 1):
         os.truncate(slot.path / "model-00001.safetensors", 5000)
     await travels(head, member, root, 1)
-    assert member.fleet.swarm.fetch.routing.following[STREAM].bad == set(), "the transition was not at fault"
+    assert member.driver.swarm.downloader.planner.following[STREAM].bad == set(), "the transition was not at fault"
 
 
 async def test_a_slot_behind_that_was_cut_short_is_made_anew_as_the_twin(head, member, root):
@@ -155,10 +155,10 @@ async def test_a_transition_that_contradicts_a_whole_base_is_marked_bad_and_not_
         builder.VersionBuilder, "rebuild", lambda self, *legs: (rebuilds.append(legs), rebuild(self, *legs))[1]
     )
     made = await published(head, root, 1)
-    following = member.fleet.swarm.fetch.routing.following[STREAM]
+    following = member.driver.swarm.downloader.planner.following[STREAM]
     await until(lambda: following.bad)
     (attempt,) = following.bad
-    (step,) = [each for each in member.fleet.swarm.gossip.routes(STREAM) if each.attempt == attempt]
+    (step,) = [each for each in member.driver.swarm.gossip.routes(STREAM) if each.attempt == attempt]
     assert step.target == made.slot.manifest
     tried = len([legs for legs in rebuilds if legs[0][0].attempt == attempt])
     member.node.replicas[STREAM].slot_freed()
@@ -287,19 +287,19 @@ async def test_a_catalog_with_thousands_of_objects_is_learned_again_and_what_is_
         publisher, objects = Publisher(ca=head.identity.ca_key), []
         source = b""
         kind, data = publisher.record()
-        head.fleet.publish(kind, data)
+        head.driver.publish(kind, data)
         for number in range(1, window + 60):
-            made = publisher.version(number, node=head.fleet.node, source=source, chunks=1, size=20)
+            made = publisher.version(number, node=head.driver.node, source=source, chunks=1, size=20)
             source = made.digest
             objects += [*made.begin(), *made.end()]
         for kind, data in objects:
-            head.fleet.publish(kind, data)
+            head.driver.publish(kind, data)
         await until(lambda: in_catalog(head) == known(head))
-        home, config, before = head.home, head.config, head.fleet.swarm.gossip.head(publisher.stream)
+        home, config, before = head.home, head.config, head.driver.swarm.gossip.head(publisher.stream)
     async with Single(home, config).running() as again:
-        await until(lambda: again.fleet.swarm.gossip.head(publisher.stream) == before)
-        assert len(again.fleet.swarm.gossip.manifests) == window
-        assert len(again.fleet.swarm.gossip.routes(publisher.stream)) == window
+        await until(lambda: again.driver.swarm.gossip.head(publisher.stream) == before)
+        assert len(again.driver.swarm.gossip.manifests) == window
+        assert len(again.driver.swarm.gossip.routes(publisher.stream)) == window
         await until(lambda: in_catalog(again) == known(again))
 
 
@@ -308,7 +308,7 @@ def in_catalog(single):
 
 
 def known(single):
-    return {name for _, name, _ in single.fleet.swarm.gossip.durable()}
+    return {name for _, name, _ in single.driver.swarm.gossip.durable()}
 
 
 async def test_serials_rise_over_all_lives(root):

@@ -59,7 +59,7 @@ async def test_a_check_that_nobody_waits_for_is_no_progress(root, tmp_path, monk
         await until(lambda: len(head.node.replicas[STREAM].slots.slots()) == 2)
         waiting, go_on = held_up(head.node.replicas[STREAM].slots, monkeypatch)
         upkeep = head.node.upkeeps[STREAM]
-        checking = asyncio.create_task(upkeep._check(head.node.replicas[STREAM].current(), mend=True))
+        checking = asyncio.create_task(upkeep._check(head.node.replicas[STREAM].current(), repair=True))
         await asyncio.to_thread(waiting.wait, 30)
         assert head.node.service.status(STREAM).progress is None
         go_on.set()

@@ -55,7 +55,7 @@ async def test_a_member_deletes_them_at_the_head_and_keeps_every_whole_transitio
         async with Single(home, config).running() as again:
             await again.committed(STREAM, 2)
             await until(lambda: not orphans & set(again.store.names()))
-            series = [each for each in again.fleet.swarm.fetch.stock.series.values() if each.complete()]
+            series = [each for each in again.driver.swarm.downloader.inventory.patches.values() if each.complete()]
             assert len(series) == 2
             assert all(again.store.has(name) for each in series for name, _ in (*each.meta, *each.chunks.values()))
 

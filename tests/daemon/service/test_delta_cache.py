@@ -117,7 +117,7 @@ async def test_a_version_that_has_no_slot_is_reached_along_its_transitions(fleet
         await member.node.service.lease(STREAM, number, 60)
     await publishing.step()
     await publishing.step()
-    await until(lambda: len(member.fleet.view.complete(STREAM)) == len(publishing.head.fleet.view.complete(STREAM)))
+    await until(lambda: len(member.driver.view.complete(STREAM)) == len(publishing.head.driver.view.complete(STREAM)))
     assert member.node.replicas[STREAM].current().version == 2
     one, two, three, four = publishing.versions
     assert leads(await read(member, 2, 3), two, three)
@@ -190,7 +190,7 @@ async def test_what_no_version_or_no_fitting_transition_leads_to_is_one_clear_er
         await member.committed(STREAM, number)
         await member.node.service.lease(STREAM, number, 60)
     await publishing.step()
-    await until(lambda: len(member.fleet.view.complete(STREAM)) == len(publishing.head.fleet.view.complete(STREAM)))
+    await until(lambda: len(member.driver.view.complete(STREAM)) == len(publishing.head.driver.view.complete(STREAM)))
     from patchswarm.daemon.service import delta_cache
 
     def not_fitting(*_):

@@ -77,7 +77,7 @@ async def test_the_barrier_follows_commits_engines_and_departures(root, monkeypa
         assert ["east", "2", "2", "http://127.0.0.1:1"] in [line.split()[2:6] for line in listing.splitlines()]
         late = await command(head, "wait", "--version", "2", "--timeout", "0.3s", "--json")
         assert late.exit_code == Exit.TIMEOUT
-        assert f"{b.fleet.node.hex()[:10]}, west, committed 2, serving 1, stuck\\x1b[2J" in late.stderr
+        assert f"{b.driver.node.hex()[:10]}, west, committed 2, serving 1, stuck\\x1b[2J" in late.stderr
         assert json.loads(late.stdout.splitlines()[-1])["reached"] == 1
 
         await b.stop()

@@ -23,7 +23,7 @@ async def test_only_a_head_is_ready_without_weights(head, root):
 
 
 async def test_an_empty_stream_counts_only_when_named(head, member, root):
-    await head.fleet.accept(ObjectKind.STREAM, sign(StreamRecord("qwne", 1, bytes(32)), head.identity.ca_key))
+    await head.driver.accept(ObjectKind.STREAM, sign(StreamRecord("qwne", 1, bytes(32)), head.identity.ca_key))
     await until(lambda: "qwne" in member.node.replicas)
     async with AsyncClient(member.config.local.socket) as client:
         assert not (await client.ready()).ready

@@ -75,7 +75,7 @@ async def test_reusing_the_name_does_not_undo_a_deletion_on_a_host_that_was_offl
         await asyncio.to_thread(client.pin, "qwen", 1)
         lease = await asyncio.to_thread(client._ask, calls.lease("qwen", 1, 600, ()))
     deletion = StreamRecord("qwen", 2, bytes(32), deleted=True)
-    head.node.publisher._desk.announce([signed(ObjectKind.STREAM, deletion, head.identity.ca_key)])
+    head.node.publisher._context.announce([signed(ObjectKind.STREAM, deletion, head.identity.ca_key)])
     await until(lambda: not (head.config.storage.slot_dir / "qwen").exists() and not head.node._lifecycle.freeing)
     await head.publish("qwen", other := write(tmp_path / "other", model(seed=1, layers=1)))
 
@@ -139,7 +139,7 @@ async def test_a_stream_whose_folder_was_unusable_is_followed_once_it_is_fixed(h
 
 async def test_a_stream_over_the_limit_is_refused_until_one_is_deleted(head, checkpoint):
     def learn(*fields):
-        head.fleet.swarm.gossip.learn(ObjectKind.STREAM, sign(StreamRecord(*fields), head.identity.ca_key))
+        head.driver.swarm.gossip.learn(ObjectKind.STREAM, sign(StreamRecord(*fields), head.identity.ca_key))
 
     for number in range(MAX_STREAMS):
         learn(f"run-{number}", 1, bytes(32))
@@ -151,7 +151,7 @@ async def test_a_stream_over_the_limit_is_refused_until_one_is_deleted(head, che
 
 async def test_a_node_advertises_every_stream(head, member):
     for number in range(MAX_STREAMS):
-        member.fleet.set_head(Head(f"{number:064}", 1, 2**62, bytes(32)))
+        member.driver.set_head(Head(f"{number:064}", 1, 2**62, bytes(32)))
     await until(lambda: [len(peer.heads) for peer in head.node.service.peers()] == [MAX_STREAMS])
 
 

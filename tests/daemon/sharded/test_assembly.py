@@ -38,7 +38,7 @@ def supply(channel, granted, offset, size, first):
 @contextlib.contextmanager
 def begun(head, member):
     with connect(head) as leader, connect(member) as rank:
-        yield leader, rank, leader.call(m.Begin(LAYOUT, "", [head.fleet.node, member.fleet.node]), m.Granted)
+        yield leader, rank, leader.call(m.Begin(LAYOUT, "", [head.driver.node, member.driver.node]), m.Granted)
 
 
 def publish(head, member, change=lambda part: [part], size=4000, first=1):
@@ -71,7 +71,7 @@ async def test_the_head_signs_only_the_parts_that_it_authorised(head, root):
         ]:
             with pytest.raises(LocalError, match=reason):
                 await asyncio.to_thread(publish, head, member, **options)
-            assert head.fleet.swarm.gossip.head("s") is None
+            assert head.driver.swarm.gossip.head("s") is None
             assert len(head.store.names()) == len(member.store.names()) == 1, "earlier attempts leave no chunks"
 
         assert (await asyncio.to_thread(publish, head, member)).version == 1
@@ -79,18 +79,18 @@ async def test_the_head_signs_only_the_parts_that_it_authorised(head, root):
 
 
 async def test_a_node_encodes_only_what_the_head_granted_it(head, member):
-    await until(lambda: head.fleet.swarm.presence.is_online(member.fleet.node))
+    await until(lambda: head.driver.swarm.presence.is_online(member.driver.node))
 
     def refusals():
         with connect(head) as leader:
-            granted = leader.call(m.Begin(LAYOUT, "", [head.fleet.node]), m.Granted)
-            wider = replace(peek(granted.grant, Grant), nodes=(head.fleet.node, member.fleet.node))
+            granted = leader.call(m.Begin(LAYOUT, "", [head.driver.node]), m.Granted)
+            wider = replace(peek(granted.grant, Grant), nodes=(head.driver.node, member.driver.node))
             unsigned = replace(granted, grant=sign(wider, member.identity.node_key))
             for node, request, kind, reason in [
                 (member, m.Join(granted, LAYOUT, []), NotPublisherError, "has not authorised node"),
                 (member, m.Join(unsigned, LAYOUT, []), NotPublisherError, "not signed by the publisher"),
-                (member, m.Begin(LAYOUT, "", [member.fleet.node]), NotPublisherError, "no publisher key"),
-                (head, m.Begin(LAYOUT, "", [head.fleet.node]), PublishBusyError, "in progress"),
+                (member, m.Begin(LAYOUT, "", [member.driver.node]), NotPublisherError, "no publisher key"),
+                (head, m.Begin(LAYOUT, "", [head.driver.node]), PublishBusyError, "in progress"),
                 (head, m.Join(granted, Layout(()).encode(), []), InvalidRequestError, "layout is not the one"),
                 (head, m.Join(granted, LAYOUT, [[(0, 8999, 2)]]), InvalidRequestError, "not whole elements"),
                 (head, m.Join(granted, LAYOUT, [[(1, 0, 2)]]), InvalidRequestError, "layout lacks it"),
@@ -108,8 +108,8 @@ async def test_unknown_and_too_many_nodes_are_refused_before_anything_is_encoded
 
     def begin():
         with connect(head) as leader:
-            leader.call(m.Begin(LAYOUT, "", [head.fleet.node, *(digest(bytes(n)) for n in range(others))]), m.Granted)
+            leader.call(m.Begin(LAYOUT, "", [head.driver.node, *(digest(bytes(n)) for n in range(others))]), m.Granted)
 
     with pytest.raises(NotPublisherError, match=reason):
         await asyncio.to_thread(begin)
-    assert not head.fleet.swarm.gossip.streams
+    assert not head.driver.swarm.gossip.streams

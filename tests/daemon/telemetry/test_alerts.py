@@ -12,7 +12,7 @@ async def test_silence_counts_from_the_start_of_the_stream_and_not_of_the_daemon
     now_s = time.monotonic() + 3600
     monkeypatch.setattr(alerts, "time", SimpleNamespace(time=time.time, monotonic=lambda: now_s))
     await head.publish("qwen", write(tmp_path / "model", model(layers=1)))
-    head.fleet.swarm.gossip.beacons.clear()
+    head.driver.swarm.gossip.beacons.clear()
     assert "heard" not in "".join(head.node.service.node().problems)
     now_s += 90
     assert "not been heard for 90 s" in "".join(head.node.service.node().problems)

@@ -31,7 +31,7 @@ def test_a_step_whose_chunks_were_deleted_everywhere_is_gone_round_though_its_li
     skip = skip_to(world, head, first, third, chunks=30)
     for name in list(second.chunks)[kept:]:
         del head.store[name]
-    head.swarm.fetch.deleted(second.attempt)
+    head.swarm.downloader.deleted(second.attempt)
     late = world.add("late", "b")
     late.store |= first.chunks | first.lists
     late.hold(first.digest)
@@ -77,12 +77,12 @@ def test_a_route_is_handed_over_again_when_its_start_is_back(world):
     late.store |= first.chunks | first.lists
     late.hold(first.digest)
     world.until(lambda: second.digest in late.held, 30)
-    late.held, fetch, handed = frozenset(), late.swarm.fetch, []
+    late.held, fetch, handed = frozenset(), late.swarm.downloader, []
     for name in first.chunks:
         del late.store[name]
     fetch.deleted(first.attempt)
     for held in ({first.digest}, set(), {first.digest}):
-        fetch.hold("qwen", frozenset(held), lists_first=False, now_s=world.now_s)
+        fetch.hold("qwen", frozenset(held), metadata_first=False, now_s=world.now_s)
         handed += [effect.route for effect in late.swarm.effects() if isinstance(effect, RouteReady) and effect.route]
     assert [route[0].source for route in handed] == [first.digest, first.digest]
 

@@ -147,7 +147,7 @@ def swarm():
 
 
 def greet(swarm):
-    number = swarm.link_up(raw(NODE), None, 0.0)
+    number = swarm.peer_connected(raw(NODE), None, 0.0)
     swarm.receive(number, Hello(1, record()[1]), 0.0)
     swarm.effects()
     return number
@@ -159,24 +159,24 @@ def test_the_link_of_a_node_that_is_revoked_is_cut_at_once(swarm):
     effects = swarm.effects()
     assert Hangup(number, "membership ended") in effects
     assert Send(number, Object(*revocation(NODE))) in effects, "it hears why"
-    assert swarm.links == {}
+    assert swarm.peers == {}
 
 
 def test_a_revoked_node_gets_no_hello(swarm):
     swarm.publish(*revocation(NODE), 0.0)
     swarm.effects()
-    number = swarm.link_up(raw(NODE), None, 0.0)
+    number = swarm.peer_connected(raw(NODE), None, 0.0)
     assert swarm.effects() == [Hangup(number, "revoked")]
 
 
 def test_a_link_outlives_no_membership(swarm):
     number = greet(swarm)
-    swarm.tell_time(NOW + 100, 1.0)
+    swarm.set_unix_time(NOW + 100, 1.0)
     assert Hangup(number, "membership ended") in swarm.effects()
 
 
 def test_a_hello_with_an_expired_membership_is_refused(swarm):
-    number = swarm.link_up(raw(NODE), None, 0.0)
+    number = swarm.peer_connected(raw(NODE), None, 0.0)
     with pytest.raises(MessageError, match="is not a member"):
         swarm.receive(number, Hello(1, record(until=NOW)[1]), 0.0)
     assert not any(isinstance(each, Bye) for each in swarm.effects())

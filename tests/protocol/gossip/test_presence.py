@@ -89,7 +89,7 @@ def test_a_late_host_builds_the_last_whole_version_when_the_next_died_with_its_o
     head, host = world.fleet(b=1)
     whole = world.publish(head)
     world.until(lambda: host.has(whole))
-    host.swarm.fetch.hold_off(float("inf"))
+    host.swarm.downloader.hold_off(float("inf"))
     world.publish(head)
     world.run(1)
     head.stop()

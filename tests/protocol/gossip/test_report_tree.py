@@ -58,7 +58,7 @@ def test_the_barrier_opens_with_the_last_remote_host_and_traffic_is_linear():
 def test_a_dead_relay_departs_and_the_hosts_behind_it_do_not(closes, within_s):
     world = start(10, 22, 22)
     leaf, other = remote(world)[:2]
-    parent = leaf.swarm.links[leaf.swarm.reports._branches[world.head.id].parent].node
+    parent = leaf.swarm.peers[leaf.swarm.reports._branches[world.head.id].parent].node
     dead = [other, next(node for node in world.nodes if node.id == parent)]
     for node in dead:
         world.kill(node, said=closes)
@@ -124,7 +124,7 @@ def test_a_late_copy_is_ignored_and_a_report_under_another_key_is_refused():
     [late] = [effect.message for effect in host.swarm.effects()]
     world.serve(host, 2)
     world.advance(0.5)
-    link = next(iter(head.swarm.links))
+    link = next(iter(head.swarm.peers))
     head.swarm.receive(link, late, world.clock.now_s)
     wrong = Report(sign(replace(peek(late.data, HostReport), serial=10**6), other.identity.key))
     with pytest.raises(SignatureError):

@@ -47,7 +47,7 @@ def test_a_cluster_without_labels_settles_on_one(count):
     for number in range(count):
         world.add(f"n{number}", "")
     world.run(15)
-    assert len({host.swarm.fetch.site for host in world.hosts.values()}) == 1
+    assert len({host.swarm.downloader.site for host in world.hosts.values()}) == 1
     assert len({record.site for host in world.hosts.values() for record in host.swarm.gossip.nodes.values()}) == 1
     version = world.publish(world.hosts["head"])
     world.until(lambda: world.all_have(version), 10)

@@ -11,13 +11,13 @@ from patchswarm.protocol.gossip.state import Gossip
 from patchswarm.protocol.gossip.topology import FAR_LINKS, FULL_MESH, Topology, wanted_links
 from patchswarm.protocol.ids import digest
 from patchswarm.protocol.scheduler.relay_assignment import (
-    HOME_BORDERS,
-    MANY_BORDERS,
-    MAX_BORDERS,
+    LARGE_SITE_RELAYS,
+    MAX_RELAYS,
     MAX_SITES,
-    borders_of,
-    build_roster,
-    most_borders,
+    ORIGIN_SITE_RELAYS,
+    assign_relays,
+    max_relays,
+    relays_of,
 )
 from patchswarm.protocol.wire.manifest import NodeRecord
 from patchswarm.protocol.wire.messages import ObjectKind
@@ -90,12 +90,12 @@ def test_in_a_large_fleet_a_node_wants_few_links(sizes):
     nodes = fleet(sizes)
     for site in {record.site for record in nodes.values()}:
         members = [node for node, record in nodes.items() if record.site == site]
-        count = most_borders(len(sizes), len(members))
-        borders = set(borders_of(nodes, site, count))
+        count = max_relays(len(sizes), len(members))
+        borders = set(relays_of(nodes, site, count))
         inside = len(members) if len(members) <= FULL_MESH // 2 else count + 2 * len(members).bit_length()
         for me in members[:20]:
             degree = len(wanted_links(nodes, me, frozenset()))
-            assert degree <= inside + 2 * FAR_LINKS + (MANY_BORDERS * len(sizes) if me in borders else 0)
+            assert degree <= inside + 2 * FAR_LINKS + (LARGE_SITE_RELAYS * len(sizes) if me in borders else 0)
 
 
 def test_nobody_has_a_link_to_each_of_a_thousand_sites():
@@ -109,7 +109,7 @@ def test_nobody_has_a_link_to_each_of_a_thousand_sites():
 def test_what_two_borders_deal_to_each_other_both_of_them_want():
     nodes = fleet([60, 30, 7, 3, 1])
     wanted, _ = links_of(nodes)
-    borders = {node for site in range(5) for node in borders_of(nodes, f"site {site}", MAX_BORDERS)}
+    borders = {node for site in range(5) for node in relays_of(nodes, f"site {site}", MAX_RELAYS)}
     for me in borders:
         for other in wanted[me] & borders:
             assert me in wanted[other]
@@ -118,7 +118,7 @@ def test_what_two_borders_deal_to_each_other_both_of_them_want():
 def test_in_a_large_site_everyone_is_a_few_steps_from_everyone():
     nodes = fleet([300])
     wanted, _ = links_of(nodes)
-    borders = set(borders_of(nodes, "site 0", MANY_BORDERS))
+    borders = set(relays_of(nodes, "site 0", LARGE_SITE_RELAYS))
     rest = set(nodes) - borders  # they are linked to all
     reached = {min(rest)}
     for _ in range(4):
@@ -128,7 +128,7 @@ def test_in_a_large_site_everyone_is_a_few_steps_from_everyone():
 
 def test_ring_neighbours_want_each_other():
     nodes = fleet([300])
-    borders = set(borders_of(nodes, "site 0", MANY_BORDERS))
+    borders = set(relays_of(nodes, "site 0", LARGE_SITE_RELAYS))
     wanted, _ = links_of(nodes)
     for me in set(nodes) - borders:
         for other in wanted[me] - borders:
@@ -139,7 +139,7 @@ def test_borders_want_the_publishers_and_others_do_not():
     nodes = fleet([60, 60])
     publisher = next(node for node in nodes if nodes[node].site == "site 0")
     wanted, _ = links_of(nodes, frozenset({publisher}))
-    borders = set(borders_of(nodes, "site 1", MAX_BORDERS))
+    borders = set(relays_of(nodes, "site 1", MAX_RELAYS))
     assert all(publisher in wanted[border] for border in borders)
     members = [node for node in nodes if nodes[node].site == "site 1" and node not in borders]
     assert sum(publisher in wanted[node] for node in members) <= 2 * FAR_LINKS
@@ -150,10 +150,10 @@ def test_all_that_a_roster_names_have_a_link_to_its_seed_and_its_mates_one_to_th
     nodes = fleet([60, 60])
     seed = [node for node in nodes if nodes[node].site == "site 0"][turn]
     wanted, _ = links_of(nodes, frozenset({seed}))
-    for entry in build_roster(nodes, seed):
+    for entry in assign_relays(nodes, seed):
         assert all(seed in wanted[border] for border in entry.borders)
         if entry.site == "site 0":
-            assert len(entry.borders) == HOME_BORDERS
+            assert len(entry.borders) == ORIGIN_SITE_RELAYS
             mates = {node for node in nodes if nodes[node].site == "site 0"} - {seed}
             assert all(set(entry.borders) <= wanted[mate] | {mate} for mate in mates)
 

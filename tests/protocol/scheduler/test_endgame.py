@@ -5,39 +5,40 @@ import math
 import random
 
 import pytest
-from support.plans import ALL, BORDERS, COUNT, OTHER, SEED, link_to, plan_of
+from support.plans import ALL, COUNT, ORIGIN, OTHER, RELAYS, peer_of, plan_of
 
 from patchswarm.protocol.bitmap import bits_of, iterate
 from patchswarm.protocol.ids import digest
+from patchswarm.protocol.scheduler._plan_parts import CLAIM_S, MAX_CLAIMS, Origin
 from patchswarm.protocol.scheduler.endgame import (
-    BEGINS_S,
     ENDGAME_S,
-    HOME_SPARED_S,
     LAST_PART,
-    LEFT_TO_OWNER,
+    ORIGIN_SPARED_S,
+    SPARED_CHUNKS,
+    WARM_UP_S,
     relieve,
     steal,
 )
-from patchswarm.protocol.scheduler.picker import CLAIM_S, MAX_CLAIMS, REFUSED_S, Plan
+from patchswarm.protocol.scheduler.picker import REFUSED_S, Plan
 
 
 @pytest.fixture
 def plans():
     """The plans of all borders of site a."""
-    return {me: plan_of("a", me) for me in BORDERS["a"]}
+    return {me: plan_of("a", me) for me in RELAYS["a"]}
 
 
 def test_without_a_dealing_everyone_may_ask_everyone():
-    late = Plan(None, frozenset({SEED}))
-    late.deal(ALL, frozenset(), 0.0)
-    assert late.allowed(link_to(SEED), "a") & ALL == ALL
-    assert list(late.step_in(ALL, 0, 1000.0)) == []
+    late = Plan(None, origin=Origin(frozenset({ORIGIN})))
+    late.assign(ALL, frozenset(), 0.0)
+    assert late.requestable_from(peer_of(ORIGIN), "a") & ALL == ALL
+    assert list(late.take_over_stalled(ALL, 0, 1000.0)) == []
     assert steal(late, ALL, random.Random(1), 0.0, {}) == (None, False)
     assert relieve(late, ALL, ALL, 0, 100.0) == []
 
 
 def test_a_thief_takes_from_the_seed_what_another_site_has_many_of_in_its_own_column(plans):
-    plan = plans[BORDERS["a"][0]]
+    plan = plans[RELAYS["a"][0]]
     theirs = plan.mine & ~plan.owned
     stolen, claimed = steal(plan, theirs, random.Random(1), 0.0, {})
     assert not claimed
@@ -46,7 +47,7 @@ def test_a_thief_takes_from_the_seed_what_another_site_has_many_of_in_its_own_co
 
 
 def test_when_its_own_column_is_done_a_thief_takes_of_other_columns_and_claims_it(plans):
-    first, second, *_ = BORDERS["a"]
+    first, second, *_ = RELAYS["a"]
     plan, other = plans[first], plans[second]
     for theirs in (other.mine & other.owned, other.mine & ~other.owned):
         stolen, claimed = steal(plan, theirs, random.Random(1), 0.0, {})
@@ -54,16 +55,16 @@ def test_when_its_own_column_is_done_a_thief_takes_of_other_columns_and_claims_i
         assert stolen in list(iterate(theirs))[len(list(iterate(theirs))) // 2 :]
         assert plan.mine & plan.owned & 1 << stolen
         other.claim(1 << stolen, CLAIM_S, first)
-        assert other.is_to_come(stolen, CLAIM_S - 0.1)
-        assert not other.is_to_come(stolen, CLAIM_S)
+        assert other.takeovers.is_claimed(stolen, CLAIM_S - 0.1)
+        assert not other.takeovers.is_claimed(stolen, CLAIM_S)
         assert not other.mine >> stolen & 1
 
 
 def test_a_thief_takes_nothing_of_other_columns_that_is_claimed_or_among_the_last_few(plans):
-    plan, other = plans[BORDERS["a"][0]], plans[BORDERS["a"][1]]
+    plan, other = plans[RELAYS["a"][0]], plans[RELAYS["a"][1]]
     theirs = other.mine & other.owned
     few = theirs & -theirs
-    plan.came_s = 10.0
+    plan.progress.last_arrival_s = 10.0
     assert steal(plan, few, random.Random(1), 10.0 + ENDGAME_S / 2, {}) == (None, False)
     assert steal(plan, few, random.Random(1), 10.0 + ENDGAME_S, {}) != (None, False)
     plan.claim(theirs, CLAIM_S, OTHER)
@@ -72,8 +73,8 @@ def test_a_thief_takes_nothing_of_other_columns_that_is_claimed_or_among_the_las
 
 
 def test_while_much_is_left_at_the_seed_a_thief_leaves_other_columns_alone(plans):
-    plan = plans[BORDERS["a"][0]]
-    plan.came_s = 0.0
+    plan = plans[RELAYS["a"][0]]
+    plan.progress.last_arrival_s = 0.0
     others = list(iterate(ALL & ~plan.mine))
     assert steal(plan, bits_of(others), random.Random(1), 100.0, {}) == (None, False)
     assert steal(plan, bits_of(others[: COUNT // LAST_PART]), random.Random(1), 100.0, {}) != (None, False)
@@ -85,41 +86,41 @@ def test_a_member_that_is_no_border_takes_nothing_of_any_column():
 
 
 def test_nobody_steals_while_the_seed_has_chunks_of_its_own_for_it(plans):
-    plan = plans[BORDERS["a"][0]]
+    plan = plans[RELAYS["a"][0]]
     assert steal(plan, plan.mine, random.Random(1), 0.0, {}) == (None, False)
 
 
 def test_what_an_owner_is_about_to_have_is_left_to_it_unless_nothing_comes(plans):
-    plan = plans[BORDERS["a"][0]]
+    plan = plans[RELAYS["a"][0]]
     last = plan.mine & ~plan.owned
     last &= -last
-    plan.came_s = 10.0
+    plan.progress.last_arrival_s = 10.0
     assert steal(plan, last, random.Random(1), 10.0 + ENDGAME_S / 2, {}) == (None, False)
     assert steal(plan, last, random.Random(1), 10.0 + ENDGAME_S, {})[0] is not None
 
 
 def test_a_thief_takes_of_the_border_that_takes_longest_at_its_rate_not_of_the_one_with_most_left(plans):
-    plan = plans[BORDERS["a"][0]]
-    plan.came_s = 10.0
+    plan = plans[RELAYS["a"][0]]
+    plan.progress.last_arrival_s = 10.0
     fast, slow = list(iterate(plan.mine & ~plan.owned)), list(range(COUNT, COUNT + 3))
-    plan.brought = {b"fast": ALL, b"slow": bits_of([*slow, *range(COUNT + 3, COUNT + 8)])}
+    plan.imports = {b"fast": ALL, b"slow": bits_of([*slow, *range(COUNT + 3, COUNT + 8)])}
     plan.mine |= bits_of(slow)
     assert steal(plan, bits_of(fast + slow), random.Random(1), 10.0, {})[0] in slow
 
 
 def test_what_others_took_for_a_slow_border_does_not_make_it_look_fast(plans):
-    plan = plans[BORDERS["a"][0]]
-    plan.came_s = 10.0
+    plan = plans[RELAYS["a"][0]]
+    plan.progress.last_arrival_s = 10.0
     theirs = plan.mine & ~plan.owned
     last = 1 << theirs.bit_length() - 1
-    plan.brought = {OTHER: theirs, plan.dealing.me: plan.mine & plan.owned}
+    plan.imports = {OTHER: theirs, plan.assignment.me: plan.mine & plan.owned}
     assert steal(plan, last, random.Random(1), 10.0, {}) == (None, False), "it is about to have the last one"
     assert steal(plan, last, random.Random(1), 10.0, {OTHER: theirs & -theirs})[0] is not None
 
 
 def test_beside_the_seed_an_idle_border_takes_over_what_a_slow_one_would_take_long_for(plans):
-    plan = plans[BORDERS["a"][0]]
-    slow, quick = (plans[border].mine for border in BORDERS["a"][1:3])
+    plan = plans[RELAYS["a"][0]]
+    slow, quick = (plans[relay].mine for relay in RELAYS["a"][1:3])
     left = bits_of(list(iterate(slow))[1:]) | bits_of(list(iterate(quick))[-1:])
     assert relieve(plan, left, 0, left, 0.001) == [], "at this rate it will all be here in a moment"
     taken = relieve(plan, left, 0, left, 1.0)
@@ -130,22 +131,22 @@ def test_beside_the_seed_an_idle_border_takes_over_what_a_slow_one_would_take_lo
 
 @pytest.mark.parametrize(("done", "is_relieved"), [(4, True), (10, False)], ids=["slow", "a little behind"])
 def test_beside_the_seed_a_slow_border_is_spared_less(plans, done, is_relieved):
-    helper, other, *_ = BORDERS["a"]
+    helper, other, *_ = RELAYS["a"]
     left = bits_of(list(iterate(plans[other].mine))[done:])
-    now_s = HOME_SPARED_S / 2 * done / left.bit_count()  # at its rate it needs half of what is spared
+    now_s = ORIGIN_SPARED_S / 2 * done / left.bit_count()  # at its rate it needs half of what is spared
     assert bool(relieve(plans[helper], left, 0, left, now_s)) == is_relieved
 
 
 def test_what_others_have_taken_over_is_no_sign_of_how_fast_a_border_is(plans):
-    plan = plans[BORDERS["a"][0]]
-    slow = plans[BORDERS["a"][1]].mine
+    plan = plans[RELAYS["a"][0]]
+    slow = plans[RELAYS["a"][1]].mine
     *theirs, last = iterate(slow)
     plan.claim(bits_of(theirs), 10.0, OTHER)
-    assert relieve(plan, 1 << last, 0, 1 << last, 2 * HOME_SPARED_S) == [last]
+    assert relieve(plan, 1 << last, 0, 1 << last, 2 * ORIGIN_SPARED_S) == [last]
 
 
 def test_nobody_relieves_another_with_work_of_its_own_or_of_what_is_claimed(plans):
-    plan = plans[BORDERS["a"][0]]
+    plan = plans[RELAYS["a"][0]]
     others = ALL & ~plan.mine
     plan.claim(others, 10.0, OTHER)
     for now_s in (0.0, 5.0):
@@ -156,7 +157,7 @@ def test_nobody_relieves_another_with_work_of_its_own_or_of_what_is_claimed(plan
 
 def test_nobody_helps_with_a_chunk_on_which_no_more_claims_are_heeded(plans):
     """Each mate would think that it is the only one, and all would bring it in."""
-    plan = plans[BORDERS["a"][0]]
+    plan = plans[RELAYS["a"][0]]
     others = ALL & ~plan.mine
     for count in range(1, MAX_CLAIMS + 1):
         plan.claim(others, count * CLAIM_S, OTHER)
@@ -164,42 +165,42 @@ def test_nobody_helps_with_a_chunk_on_which_no_more_claims_are_heeded(plans):
 
 
 def test_what_a_slow_border_would_take_long_for_its_mates_share_without_a_word(plans):
-    slow, *mates = BORDERS["a"]
+    slow, *neighbors = RELAYS["a"]
     left = bits_of(list(iterate(plans[slow].mine))[1:])
-    assert relieve(plans[mates[0]], left, left, 0, BEGINS_S / 2) == [], "it may be about to begin"
-    parts = [relieve(plans[mate], left, left, 0, BEGINS_S) for mate in mates]
+    assert relieve(plans[neighbors[0]], left, left, 0, WARM_UP_S / 2) == [], "it may be about to begin"
+    parts = [relieve(plans[neighbor], left, left, 0, WARM_UP_S) for neighbor in neighbors]
     assert sorted(itertools.chain(*parts)) == list(iterate(left))
-    assert max(map(len, parts)) <= math.ceil(left.bit_count() / len(mates)) + 1
+    assert max(map(len, parts)) <= math.ceil(left.bit_count() / len(neighbors)) + 1
 
 
 def test_one_that_is_as_fast_as_others_keeps_its_last_chunks(plans):
-    plan = plans[BORDERS["a"][0]]
-    few = bits_of(list(iterate(plans[BORDERS["a"][1]].mine))[-LEFT_TO_OWNER:])
-    assert relieve(plan, few, few, 0, BEGINS_S) == []
+    plan = plans[RELAYS["a"][0]]
+    few = bits_of(list(iterate(plans[RELAYS["a"][1]].mine))[-SPARED_CHUNKS:])
+    assert relieve(plan, few, few, 0, WARM_UP_S) == []
 
 
 def test_who_was_relieved_itself_takes_over_nothing(plans):
-    slow, mate, other, *_ = BORDERS["a"]
+    slow, neighbor, other, *_ = RELAYS["a"]
     theirs = plans[other].mine
-    plans[slow].claim(bits_of(list(iterate(plans[slow].mine))[: LEFT_TO_OWNER + 1]), CLAIM_S, mate)
-    assert relieve(plans[mate], theirs, theirs, 0, BEGINS_S)
-    assert relieve(plans[slow], theirs, theirs, 0, BEGINS_S) == []
-    assert steal(plans[slow], theirs, random.Random(1), BEGINS_S, {}) == (None, False)
+    plans[slow].claim(bits_of(list(iterate(plans[slow].mine))[: SPARED_CHUNKS + 1]), CLAIM_S, neighbor)
+    assert relieve(plans[neighbor], theirs, theirs, 0, WARM_UP_S)
+    assert relieve(plans[slow], theirs, theirs, 0, WARM_UP_S) == []
+    assert steal(plans[slow], theirs, random.Random(1), WARM_UP_S, {}) == (None, False)
 
 
 def test_what_the_seed_has_refused_is_not_stolen_again_for_a_while(plans):
-    plan = plans[BORDERS["a"][0]]
+    plan = plans[RELAYS["a"][0]]
     theirs = plan.mine & ~plan.owned
     stolen, _ = steal(plan, theirs, random.Random(1), 0.0, {})
     assert stolen is not None
     plan.owned &= ~(1 << stolen)
-    plan.refused = dict.fromkeys(iterate(theirs), REFUSED_S)
+    plan.timers.refused_until_s = dict.fromkeys(iterate(theirs), REFUSED_S)
     assert steal(plan, theirs, random.Random(1), REFUSED_S / 2, {}) == (None, False)
     assert steal(plan, theirs, random.Random(1), REFUSED_S, {})[0] is not None
 
 
 def test_of_two_who_claim_the_same_chunk_one_has_it(plans):
-    first, second = sorted(BORDERS["a"])[:2]
+    first, second = sorted(RELAYS["a"])[:2]
     one, two = plans[first], plans[second]
     both = bits_of(list(iterate(ALL & ~one.mine & ~two.mine))[:3])
     for plan, other in ((one, second), (two, first)):
@@ -210,11 +211,11 @@ def test_of_two_who_claim_the_same_chunk_one_has_it(plans):
 
 
 def test_only_what_was_taken_over_is_handed_back_and_once(plans):
-    plan = plans[BORDERS["a"][0]]
-    slow = plans[BORDERS["a"][1]].mine
+    plan = plans[RELAYS["a"][0]]
+    slow = plans[RELAYS["a"][1]].mine
     assert not plan.release(next(iterate(plan.mine)))
     assert not plan.release(next(iterate(slow))), "asked of a mate who has it, as anyone does"
-    taken = relieve(plan, slow, slow, 0, BEGINS_S)
+    taken = relieve(plan, slow, slow, 0, WARM_UP_S)
     assert plan.mine & bits_of(taken) == bits_of(taken)
     assert plan.release(taken[0])
     assert not plan.mine >> taken[0] & 1

@@ -1,28 +1,30 @@
 """Picking: who may ask whom across sites, and who steps in for whom, when."""
 
 import pytest
-from support.plans import ALL, BORDERS, COUNT, NODES, OTHER, SEED, link_to, node_of, plan_of, record
+from support.plans import ALL, COUNT, NODES, ORIGIN, OTHER, RELAYS, node_of, peer_of, plan_of, record
 
 from patchswarm.protocol.bitmap import bits_of, iterate
 from patchswarm.protocol.ids import digest
-from patchswarm.protocol.scheduler.picker import (
+from patchswarm.protocol.scheduler._plan_parts import (
     CLAIM_S,
     FIRST_PATIENCE_S,
-    HOPE_S,
     LEAST_PATIENCE_S,
     MAX_CLAIMS,
     MOST_PATIENCE_S,
+    Origin,
+)
+from patchswarm.protocol.scheduler.picker import (
     OUTSIDER_RANK,
     Plan,
 )
-from patchswarm.protocol.scheduler.relay_assignment import Assignment, build_roster
-from patchswarm.protocol.swarm.peer import PeerState
+from patchswarm.protocol.scheduler.relay_assignment import Assignment, assign_relays
+from patchswarm.protocol.swarm.peer import FORWARD_WAIT_S, PeerState
 
 
 @pytest.fixture
 def plans():
     """The plans of all borders of site a."""
-    return {me: plan_of("a", me) for me in BORDERS["a"]}
+    return {me: plan_of("a", me) for me in RELAYS["a"]}
 
 
 def test_every_chunk_is_brought_into_a_site_by_one_border(plans):
@@ -31,204 +33,208 @@ def test_every_chunk_is_brought_into_a_site_by_one_border(plans):
 
 
 def test_every_chunk_is_taken_from_the_seed_by_one_site():
-    one, other = plan_of("a", BORDERS["a"][0]), plan_of("b", BORDERS["b"][0])
+    one, other = plan_of("a", RELAYS["a"][0]), plan_of("b", RELAYS["b"][0])
     assert one.owned ^ other.owned == ALL
 
 
 def test_within_its_site_a_node_may_ask_anyone_for_anything(plans):
-    plan = plans[BORDERS["a"][0]]
-    assert plan.allowed(link_to(BORDERS["a"][1]), "a") & ALL == ALL
+    plan = plans[RELAYS["a"][0]]
+    assert plan.requestable_from(peer_of(RELAYS["a"][1]), "a") & ALL == ALL
 
 
 def test_from_another_site_a_border_asks_only_what_it_was_dealt(plans):
-    plan = plans[BORDERS["a"][0]]
-    assert plan.allowed(link_to(BORDERS["b"][0]), "a") == plan.mine
+    plan = plans[RELAYS["a"][0]]
+    assert plan.requestable_from(peer_of(RELAYS["b"][0]), "a") == plan.mine
 
 
 def test_of_the_seed_a_border_asks_only_what_its_site_owns_too(plans):
-    plan = plans[BORDERS["a"][0]]
-    assert plan.allowed(link_to(SEED), "a") == plan.mine & plan.owned
+    plan = plans[RELAYS["a"][0]]
+    assert plan.requestable_from(peer_of(ORIGIN), "a") == plan.mine & plan.owned
 
 
 def test_what_the_seed_gave_to_one_that_brings_nothing_may_be_asked_of_the_seeds_mates():
-    me = BORDERS["a"][0]
-    plan = plan_of("a", me, alive=[*BORDERS["a"], SEED])
-    mate = PeerState(0, bytes(32), digest(b"mate"), True, 0.0, 0.0, record("home"))
-    assert plan.allowed(mate, "a") == 0
+    me = RELAYS["a"][0]
+    plan = plan_of("a", me, alive=[*RELAYS["a"], ORIGIN])
+    neighbor = PeerState(0, bytes(32), digest(b"mate"), True, 0.0, 0.0, record("home"))
+    assert plan.requestable_from(neighbor, "a") == 0
     plan.detour |= ALL
-    assert plan.allowed(mate, "a") == plan.mine & plan.owned
+    assert plan.requestable_from(neighbor, "a") == plan.mine & plan.owned
 
 
 def test_when_a_border_dies_the_others_have_its_chunks_at_once():
-    _, *living = BORDERS["a"]
+    _, *living = RELAYS["a"]
     plans = [plan_of("a", me, alive=living) for me in living]
     assert sum(plan.mine for plan in plans) == ALL
 
 
 def test_nobody_steps_in_while_the_others_are_at_work(plans):
     for me, plan in plans.items():
-        for other in BORDERS["a"]:
-            plan.heard(other, "a", 1, FIRST_PATIENCE_S * 2)
-        assert list(plan.step_in(ALL & ~plan.mine, ALL, FIRST_PATIENCE_S * 2 + 1)) == [], me
+        for other in RELAYS["a"]:
+            plan.note_offer(other, "a", 1, FIRST_PATIENCE_S * 2)
+        assert list(plan.take_over_stalled(ALL & ~plan.mine, ALL, FIRST_PATIENCE_S * 2 + 1)) == [], me
 
 
 def test_for_a_stuck_border_the_next_rank_steps_in_and_only_that_one(plans):
-    stuck, *others = BORDERS["a"]
+    stuck, *others = RELAYS["a"]
     now_s = LEAST_PATIENCE_S * 1.5
     for plan in plans.values():
         for at in range(30):
             for other in others:
-                plan.heard(other, "a", 1 << at, now_s * at / 30)
-    taken = [set(plan.step_in(ALL & ~plan.mine, ALL, now_s)) for me, plan in plans.items() if me != stuck]
+                plan.note_offer(other, "a", 1 << at, now_s * at / 30)
+    taken = [set(plan.take_over_stalled(ALL & ~plan.mine, ALL, now_s)) for me, plan in plans.items() if me != stuck]
     assert set().union(*taken) <= set(iterate(plans[stuck].mine))
     assert sum(map(len, taken)) == len(set().union(*taken)), "two stepped in for the same chunk"
 
 
 def test_for_a_stuck_mate_of_the_seed_the_next_one_steps_in_and_for_nobody_else():
     """Where they are many, chunks are dealt to them one by one, and not in columns as long as there are sites."""
-    nodes = {SEED: record("home")} | {node_of("home", at): record("home") for at in range(20)} | NODES
-    roster = build_roster(nodes, SEED)
-    mates = next(entry.borders for entry in roster if entry.site == "home")
-    stuck, me = mates[7:9]
-    plan = Plan(Assignment(roster, "home", me), frozenset({SEED}), frozenset())
-    plan.deal(ALL, frozenset(mates), 0.0)
+    nodes = {ORIGIN: record("home")} | {node_of("home", at): record("home") for at in range(20)} | NODES
+    roster = assign_relays(nodes, ORIGIN)
+    neighbors = next(entry.borders for entry in roster if entry.site == "home")
+    stuck, me = neighbors[7:9]
+    plan = Plan(Assignment(roster, "home", me), origin=Origin(frozenset({ORIGIN})))
+    plan.assign(ALL, frozenset(neighbors), 0.0)
     now_s = LEAST_PATIENCE_S * 1.5
     for at in range(30):
-        for other in set(mates) - {stuck, me}:
-            plan.heard(other, "home", 1 << at, now_s * at / 30)
+        for other in set(neighbors) - {stuck, me}:
+            plan.note_offer(other, "home", 1 << at, now_s * at / 30)
     lacking = ALL & ~plan.mine
-    assert set(plan.step_in(lacking, ALL, now_s)) == set(iterate(plan.dealt_to(stuck)))
+    assert set(plan.take_over_stalled(lacking, ALL, now_s)) == set(iterate(plan.assigned_to(stuck)))
 
 
 def test_where_nothing_has_come_to_anybody_nobody_is_to_blame_yet(plans):
     now_s = FIRST_PATIENCE_S * 1.9
     for plan in plans.values():
-        assert list(plan.step_in(ALL & ~plan.mine, ALL, now_s)) == []
-        plan.progress_s[BORDERS["a"][0]] = now_s
-    assert any(list(plan.step_in(ALL & ~plan.mine, ALL, now_s)) for plan in plans.values())
+        assert list(plan.take_over_stalled(ALL & ~plan.mine, ALL, now_s)) == []
+        plan.progress.last_s[RELAYS["a"][0]] = now_s
+    assert any(list(plan.take_over_stalled(ALL & ~plan.mine, ALL, now_s)) for plan in plans.values())
 
 
 def test_a_member_that_is_no_border_waits_longer_than_any_border():
     outsider = (
-        next(node for node in NODES if NODES[node].site == "a" and node not in BORDERS["a"])
-        if len(BORDERS["a"]) < 4
+        next(node for node in NODES if NODES[node].site == "a" and node not in RELAYS["a"])
+        if len(RELAYS["a"]) < 4
         else digest(b"a fifth")
     )
     plan = plan_of("a", outsider)
     assert plan.mine == 0
     wait_s = 2 * FIRST_PATIENCE_S
-    assert list(plan.step_in(ALL, ALL, wait_s * (OUTSIDER_RANK - 0.5))) == []
-    assert set(plan.step_in(ALL, ALL, wait_s * (OUTSIDER_RANK + 5))) == set(range(COUNT))
+    assert list(plan.take_over_stalled(ALL, ALL, wait_s * (OUTSIDER_RANK - 0.5))) == []
+    assert set(plan.take_over_stalled(ALL, ALL, wait_s * (OUTSIDER_RANK + 5))) == set(range(COUNT))
 
 
 def test_a_member_that_is_no_border_steps_in_once_it_has_trusted_no_border_for_a_while():
-    plan, everyone = plan_of("a", digest(b"no border")), frozenset(BORDERS["a"])
-    assert list(plan.step_in(ALL, ALL, 0.0, everyone)) == []
-    assert list(plan.step_in(ALL, ALL, 1.0, everyone - {BORDERS["a"][0]})) == []
-    assert list(plan.step_in(ALL, ALL, 2.0, everyone)) == []
-    assert list(plan.step_in(ALL, ALL, 1.9 + LEAST_PATIENCE_S, everyone)) == [], "the wait began again"
-    assert set(plan.step_in(ALL, ALL, 2.0 + LEAST_PATIENCE_S, everyone)) == set(range(COUNT))
+    plan, everyone = plan_of("a", digest(b"no border")), frozenset(RELAYS["a"])
+    assert list(plan.take_over_stalled(ALL, ALL, 0.0, everyone)) == []
+    assert list(plan.take_over_stalled(ALL, ALL, 1.0, everyone - {RELAYS["a"][0]})) == []
+    assert list(plan.take_over_stalled(ALL, ALL, 2.0, everyone)) == []
+    assert list(plan.take_over_stalled(ALL, ALL, 1.9 + LEAST_PATIENCE_S, everyone)) == [], "the wait began again"
+    assert set(plan.take_over_stalled(ALL, ALL, 2.0 + LEAST_PATIENCE_S, everyone)) == set(range(COUNT))
 
 
 def test_a_chunk_that_is_announced_again_is_no_progress(plans):
-    me, other, *_ = BORDERS["a"]
-    plans[me].heard(other, "a", 0b01, 1.0)
-    plans[me].heard(other, "a", 0b01, 20.0)
-    assert plans[me].silent_s(other, 21.0) == 20.0
-    plans[me].heard(other, "a", 0b11, 20.0)
-    assert plans[me].silent_s(other, 21.0) == 1.0
+    me, other, *_ = RELAYS["a"]
+    plans[me].note_offer(other, "a", 0b01, 1.0)
+    plans[me].note_offer(other, "a", 0b01, 20.0)
+    assert plans[me].progress.silent_s(other, 21.0) == 20.0
+    plans[me].note_offer(other, "a", 0b11, 20.0)
+    assert plans[me].progress.silent_s(other, 21.0) == 1.0
 
 
 def test_a_border_that_announces_ever_more_slowly_is_not_waited_for_ever_longer(plans):
-    slow, me, *_ = BORDERS["a"]
+    slow, me, *_ = RELAYS["a"]
     for at in range(10):
-        plans[me].heard(slow, "a", 1 << at, 2.0**at)
-    assert set(plans[me].step_in(plans[slow].mine, ALL, 2.0**9 + MOST_PATIENCE_S)) == set(iterate(plans[slow].mine))
+        plans[me].note_offer(slow, "a", 1 << at, 2.0**at)
+    assert set(plans[me].take_over_stalled(plans[slow].mine, ALL, 2.0**9 + MOST_PATIENCE_S)) == set(
+        iterate(plans[slow].mine)
+    )
 
 
 def test_for_a_benched_border_the_next_rank_steps_in_at_once_and_only_that_one(plans):
-    benched, *others = BORDERS["a"]
-    taken = [set(plans[me].step_in(ALL & ~plans[me].mine, ALL, 0.1, frozenset({benched}))) for me in others]
-    assert set().union(*taken) == set(iterate(plans[benched].mine))
+    penalized, *others = RELAYS["a"]
+    taken = [set(plans[me].take_over_stalled(ALL & ~plans[me].mine, ALL, 0.1, frozenset({penalized}))) for me in others]
+    assert set().union(*taken) == set(iterate(plans[penalized].mine))
     assert sum(map(len, taken)) == len(set().union(*taken))
-    assert not any(plans[me].take_failed() for me in others), "it is benched already"
+    assert not any(plans[me].health.take_failed() for me in others), "it is benched already"
 
 
 def test_who_claims_and_does_not_bring_is_remembered_once(plans):
-    plan = plans[BORDERS["a"][0]]
+    plan = plans[RELAYS["a"][0]]
     mine = plan.mine
     plan.claim(mine, CLAIM_S, OTHER)
-    list(plan.step_in(mine, ALL, CLAIM_S + 0.1))
-    assert plan.take_failed() == {OTHER}
-    assert plan.take_failed() == set()
+    list(plan.take_over_stalled(mine, ALL, CLAIM_S + 0.1))
+    assert plan.health.take_failed() == {OTHER}
+    assert plan.health.take_failed() == set()
 
 
 def test_when_an_owner_site_is_silent_the_next_site_goes_to_the_seed_itself():
-    plan = plan_of("a", BORDERS["a"][0])
+    plan = plan_of("a", RELAYS["a"][0])
     waiting = plan.mine & ~plan.owned
     assert waiting
-    list(plan.step_in(waiting, 0, FIRST_PATIENCE_S - 1))
+    list(plan.take_over_stalled(waiting, 0, FIRST_PATIENCE_S - 1))
     assert plan.mine & ~plan.owned == waiting
-    list(plan.step_in(waiting, 0, FIRST_PATIENCE_S * 3))
+    list(plan.take_over_stalled(waiting, 0, FIRST_PATIENCE_S * 3))
     assert waiting & ~plan.owned == 0
 
 
 def test_what_another_site_offers_is_not_taken_from_the_seed():
-    plan = plan_of("a", BORDERS["a"][0])
+    plan = plan_of("a", RELAYS["a"][0])
     waiting = plan.mine & ~plan.owned
-    list(plan.step_in(waiting, waiting, FIRST_PATIENCE_S * 3))
+    list(plan.take_over_stalled(waiting, waiting, FIRST_PATIENCE_S * 3))
     assert waiting & plan.owned == 0
 
 
 def test_a_claim_keeps_a_chunk_for_the_one_who_claimed_it(plans):
-    plan = plans[BORDERS["a"][0]]
+    plan = plans[RELAYS["a"][0]]
     mine = plan.mine
     plan.claim(mine, 10.0 + CLAIM_S, OTHER)
     assert plan.mine == 0
-    assert list(plan.step_in(mine, 0, 10.0 + CLAIM_S - 0.1)) == []
-    assert set(plan.step_in(mine, 0, 10.0 + CLAIM_S + 0.1)) == set(iterate(mine)), "it comes back when nothing came"
+    assert list(plan.take_over_stalled(mine, 0, 10.0 + CLAIM_S - 0.1)) == []
+    assert set(plan.take_over_stalled(mine, 0, 10.0 + CLAIM_S + 0.1)) == set(iterate(mine)), (
+        "it comes back when nothing came"
+    )
 
 
 def test_a_claim_that_is_given_back_is_back_at_once(plans):
-    plan = plans[BORDERS["a"][0]]
+    plan = plans[RELAYS["a"][0]]
     mine = plan.mine
     plan.claim(mine, 10.0 + CLAIM_S, OTHER)
-    plan.given_back(mine, OTHER, 10.0)
+    plan.claim_released(mine, OTHER, 10.0)
     assert plan.mine == mine
 
 
 def test_only_the_one_who_claimed_a_chunk_gives_it_back(plans):
-    first, second, *_ = BORDERS["a"]
+    first, second, *_ = RELAYS["a"]
     plan = plans[first]
     mine, theirs = plan.mine, plans[second].mine
     plan.claim(mine, 10.0 + CLAIM_S, OTHER)
-    plan.given_back(mine, second, 10.0)
+    plan.claim_released(mine, second, 10.0)
     assert plan.mine == 0
     plan.take_over(theirs, 10.0)
-    plan.given_back(theirs, second, 10.0)
-    assert plan.taken == theirs, "what this node claims is not another's to give back"
+    plan.claim_released(theirs, second, 10.0)
+    assert plan.takeovers.taken == theirs, "what this node claims is not another's to give back"
 
 
 def test_who_had_a_chunk_before_this_node_took_it_over_does_not_give_it_back_for_both(plans):
-    first, second, *_ = BORDERS["a"]
+    first, second, *_ = RELAYS["a"]
     plan, theirs = plans[first], plans[second].mine
     plan.claim(theirs, CLAIM_S, OTHER)
     plan.take_over(theirs, 2 * CLAIM_S)
-    plan.given_back(theirs, OTHER, 10.0)
-    assert plan.mine & theirs == plan.taken == theirs
+    plan.claim_released(theirs, OTHER, 10.0)
+    assert plan.mine & theirs == plan.takeovers.taken == theirs
 
 
 def test_the_claims_of_a_border_end_with_it(plans):
-    me, dies, lives, _ = BORDERS["a"]
+    me, dies, lives, _ = RELAYS["a"]
     plan = plans[me]
     plan.claim(0b01, CLAIM_S, dies)
     plan.claim(0b10, CLAIM_S, lives)
-    plan.deal(ALL, plan.alive - {dies}, 1.0)
-    assert plan.unclaimable(1.0) == 0b10
+    plan.assign(ALL, plan.health.alive - {dies}, 1.0)
+    assert plan.takeovers.unclaimable(1.0) == 0b10
 
 
 def test_a_claim_that_has_run_out_yields_to_a_new_one_whatever_the_ids(plans):
-    lesser, greater, third, _ = sorted(BORDERS["a"])
+    lesser, greater, third, _ = sorted(RELAYS["a"])
     plan, theirs = plans[lesser], plans[third].mine
     plan.take_over(theirs, 0.0)
     plan.claim(theirs, 3 * CLAIM_S, greater)
@@ -237,103 +243,105 @@ def test_a_claim_that_has_run_out_yields_to_a_new_one_whatever_the_ids(plans):
 
 @pytest.mark.parametrize(("times", "is_heeded"), [(2 * MAX_CLAIMS, True), (100, False)])
 def test_claims_that_are_given_back_at_once_count_for_little_but_not_for_nothing(plans, times, is_heeded):
-    plan = plans[BORDERS["a"][0]]
+    plan = plans[RELAYS["a"][0]]
     for _ in range(times):
         plan.claim(ALL, CLAIM_S, OTHER)
-        plan.given_back(ALL, OTHER, 0.0)
+        plan.claim_released(ALL, OTHER, 0.0)
     plan.claim(ALL, CLAIM_S, OTHER)
     assert (plan.mine == 0) == is_heeded
 
 
 def test_who_claims_and_claims_delays_a_chunk_and_cannot_keep_it_out(plans):
-    plan = plans[BORDERS["a"][0]]
+    plan = plans[RELAYS["a"][0]]
     mine, now_s = plan.mine, 0.0
     for _ in range(10):
         plan.claim(ALL, now_s + CLAIM_S, OTHER)
         now_s += CLAIM_S - 1
-    list(plan.step_in(mine, 0, (MAX_CLAIMS + 1) * CLAIM_S))
+    list(plan.take_over_stalled(mine, 0, (MAX_CLAIMS + 1) * CLAIM_S))
     assert plan.mine & mine == mine
 
 
 def test_a_claim_on_what_is_not_known_is_ignored(plans):
-    plan = plans[BORDERS["a"][0]]
+    plan = plans[RELAYS["a"][0]]
     plan.claim(1 << 500, 100.0, OTHER)
-    assert plan.claimed == {}
+    assert plan.takeovers.claimed_until_s == {}
 
 
 def test_what_a_thief_elsewhere_takes_comes_from_its_site_but_only_what_was_ones_own_to_take(plans):
-    me, thief = BORDERS["a"][0], BORDERS["b"][0]
+    me, thief = RELAYS["a"][0], RELAYS["b"][0]
     plan = plans[me]
     own = plan.mine & plan.owned
     stolen = list(plan.stolen(ALL, thief))
     assert bits_of(stolen) == own
-    partner = plan.dealing.partner(stolen[0], thief)
-    assert plan.to_come(partner) & own == own
+    partner = plan.assignment.counterpart(stolen[0], thief)
+    assert plan.prefetchable(partner) & own == own
     assert plan.owned & own == own, "the seed may be asked still, when the thief brings nothing"
     assert list(plan.stolen(ALL, thief)) == [], "once is enough"
 
 
 def test_what_other_borders_of_a_column_take_from_the_seed_is_to_come_from_them(plans):
     for plan in plans.values():
-        to_come = [plan.to_come(node) for node in BORDERS["b"]]
+        to_come = [plan.prefetchable(node) for node in RELAYS["b"]]
         assert sum(to_come) == plan.mine & ~plan.owned
         assert sum(map(bool, to_come)) == 1, "a column has one border at each site"
 
 
 def test_a_chunk_that_another_takes_instead_is_to_come_from_that_one(plans):
-    plan = plans[BORDERS["a"][0]]
-    owner = next(node for node in BORDERS["b"] if plan.to_come(node))
-    ordinal = next(iterate(plan.to_come(owner)))
-    plan.brings_instead(owner, ordinal, OTHER)
-    assert not plan.to_come(owner) >> ordinal & 1
-    assert plan.to_come(OTHER) == 1 << ordinal
-    plan.brings_instead(OTHER, ordinal, None)
-    assert not plan.to_come(OTHER)
+    plan = plans[RELAYS["a"][0]]
+    owner = next(node for node in RELAYS["b"] if plan.prefetchable(node))
+    ordinal = next(iterate(plan.prefetchable(owner)))
+    plan.redirect(owner, ordinal, OTHER)
+    assert not plan.prefetchable(owner) >> ordinal & 1
+    assert plan.prefetchable(OTHER) == 1 << ordinal
+    plan.redirect(OTHER, ordinal, None)
+    assert not plan.prefetchable(OTHER)
 
 
 def test_what_a_mate_of_the_border_takes_instead_is_to_come_from_that_border_still(plans):
-    plan = plans[BORDERS["a"][0]]
-    owner = next(node for node in BORDERS["b"] if plan.to_come(node))
-    ordinal = next(iterate(plan.to_come(owner)))
-    mate = next(node for node in BORDERS["b"] if node != owner)
-    plan.brings_instead(owner, ordinal, mate)
-    assert plan.to_come(owner) >> ordinal & 1, "to it the way is warm"
-    assert not plan.to_come(mate)
+    plan = plans[RELAYS["a"][0]]
+    owner = next(node for node in RELAYS["b"] if plan.prefetchable(node))
+    ordinal = next(iterate(plan.prefetchable(owner)))
+    neighbor = next(node for node in RELAYS["b"] if node != owner)
+    plan.redirect(owner, ordinal, neighbor)
+    assert plan.prefetchable(owner) >> ordinal & 1, "to it the way is warm"
+    assert not plan.prefetchable(neighbor)
 
 
 def test_what_a_mate_of_its_border_has_that_border_will_have_in_a_moment_and_if_not_it_is_hoped_for_no_more(plans):
-    plan = plans[BORDERS["a"][0]]
-    partner = next(node for node in BORDERS["b"] if plan.to_come(node))
-    mate = next(node for node in BORDERS["b"] if node != partner)
-    few = bits_of(list(iterate(plan.to_come(partner)))[:3])
-    assert plan.passed_on(mate, few, 5.0) == {partner: few}
-    assert plan.passed_on(partner, few, 5.0) == {}
-    assert plan.passed_on(mate, few, 5.0 + HOPE_S) == {}
+    plan = plans[RELAYS["a"][0]]
+    partner = next(node for node in RELAYS["b"] if plan.prefetchable(node))
+    neighbor = next(node for node in RELAYS["b"] if node != partner)
+    few = bits_of(list(iterate(plan.prefetchable(partner)))[:3])
+    assert plan.expected_at_relays(neighbor, few, 5.0) == {partner: few}
+    assert plan.expected_at_relays(partner, few, 5.0) == {}
+    assert plan.expected_at_relays(neighbor, few, 5.0 + FORWARD_WAIT_S) == {}
 
 
 def test_what_a_thief_of_another_column_took_is_to_come_from_the_border_of_its_column_there(plans):
-    me = BORDERS["a"][0]
+    me = RELAYS["a"][0]
     plan = plans[me]
     ordinal = next(iterate(plan.mine & plan.owned))
-    partner = next(node for node in BORDERS["b"] if plan.to_come(node))
-    thief = next(node for node in BORDERS["b"] if node != partner)
-    plan.brings_instead(me, ordinal, thief)
-    assert plan.to_come(partner) >> ordinal & 1
-    assert plan.allowed(link_to(SEED), "a") >> ordinal & 1, "who has it may be out of reach"
-    assert not plan.to_come(thief) >> ordinal & 1
+    partner = next(node for node in RELAYS["b"] if plan.prefetchable(node))
+    thief = next(node for node in RELAYS["b"] if node != partner)
+    plan.redirect(me, ordinal, thief)
+    assert plan.prefetchable(partner) >> ordinal & 1
+    assert plan.requestable_from(peer_of(ORIGIN), "a") >> ordinal & 1, "who has it may be out of reach"
+    assert not plan.prefetchable(thief) >> ordinal & 1
 
 
 @pytest.mark.parametrize(("members", "is_asked"), [(17, True), (16, False)])
 def test_beside_the_seed_many_mates_ask_each_other_in_advance_for_what_each_brings_in(members, is_asked):
-    nodes = {SEED: record("home")} | {node_of("home", number): record("home") for number in range(members)}
-    (home,) = build_roster(nodes, SEED)
-    me, mate, *_ = home.borders
-    plan = Plan(Assignment((home,), "home", me), frozenset({SEED}), is_home=True)
-    plan.deal(ALL, frozenset({SEED, *home.borders}), 0.0)
-    assert plan.dealt_to(mate)
-    assert plan.to_come(mate) == (plan.dealt_to(mate) if is_asked else 0)
-    assert plan.to_come(SEED) == 0
+    nodes = {ORIGIN: record("home")} | {node_of("home", number): record("home") for number in range(members)}
+    (home,) = assign_relays(nodes, ORIGIN)
+    me, neighbor, *_ = home.borders
+    plan = Plan(Assignment((home,), "home", me), origin=Origin(frozenset({ORIGIN}), is_local=True))
+    plan.assign(ALL, frozenset({ORIGIN, *home.borders}), 0.0)
+    assert plan.assigned_to(neighbor)
+    assert plan.prefetchable(neighbor) == (plan.assigned_to(neighbor) if is_asked else 0)
+    assert plan.prefetchable(ORIGIN) == 0
     if is_asked:
-        ordinal = next(iterate(plan.dealt_to(mate)))
-        plan.brings_instead(mate, ordinal, None)
-        assert plan.to_come(mate) == plan.dealt_to(mate) & ~(1 << ordinal), "who refused it is not asked again"
+        ordinal = next(iterate(plan.assigned_to(neighbor)))
+        plan.redirect(neighbor, ordinal, None)
+        assert plan.prefetchable(neighbor) == plan.assigned_to(neighbor) & ~(1 << ordinal), (
+            "who refused it is not asked again"
+        )

@@ -14,20 +14,20 @@ from patchswarm.protocol.wire.messages import Cancel, Request
 SIZE, CHUNK = 500_000, b"chunk"
 
 
-class Desk:
+class Harness:
     """A node that has asked a border of site a in advance for a chunk; it knows a mate of that one and another site."""
 
     def __init__(self):
         self.sent = []
         self.to_come, self.exit = 1, b""
-        self.asked, self.mate, self.other = (
+        self.asked, self.neighbor, self.other = (
             PeerState(number, bytes(32), node, True, 0.0, 0.0, NODES[node])
             for number, node in enumerate((node_of("a", 0), node_of("a", 1), node_of("b", 0)))
         )
-        for link in (self.asked, self.mate, self.other):
-            link.path.measured_rtt(0.1)
-            link.path.goodput = 1e6
-        self.series = SimpleNamespace(
+        for peer in (self.asked, self.neighbor, self.other):
+            peer.path.measured_rtt(0.1)
+            peer.path.goodput = 1e6
+        self.patch = SimpleNamespace(
             attempt=bytes(16),
             awaited=0,
             asked=ChunkSet(),
@@ -35,13 +35,12 @@ class Desk:
             entry=lambda at: (CHUNK + bytes(at), SIZE),
         )
         self.plan = plan = SimpleNamespace(
-            to_come=lambda node: self.to_come if node == self.asked.node else 0,
-            is_exit=lambda node: node == self.exit,
-            is_home=False,
+            prefetchable=lambda node: self.to_come if node == self.asked.node else 0,
+            origin=SimpleNamespace(is_exit=lambda node: node == self.exit, is_local=False),
         )
         plans = SimpleNamespace(get=lambda _: (plan, plan))
-        self.advance = Prefetcher(SimpleNamespace(series={}), plans, self.sent.append)
-        self.advance.ask(self.asked, self.series, 0.0, lambda: False)
+        self.prefetcher = Prefetcher(SimpleNamespace(patches={}), plans, self.sent.append)
+        self.prefetcher.prefetch(self.asked, self.patch, 0.0, lambda: False)
         assert self.done() == [Send(0, Request(0, CHUNK))]
 
     def done(self):
@@ -51,51 +50,51 @@ class Desk:
 
 
 @pytest.fixture
-def desk():
-    return Desk()
+def harness():
+    return Harness()
 
 
-def test_when_its_site_has_the_chunk_it_counts_as_on_its_way(desk):
-    desk.advance.begin(desk.series, 1, desk.mate, 0.5)
-    assert desk.done() == []
-    assert 0 in desk.series.asked
-    assert [*desk.asked.flights] == [0]
+def test_when_its_site_has_the_chunk_it_counts_as_on_its_way(harness):
+    harness.prefetcher.promote(harness.patch, 1, harness.neighbor, 0.5)
+    assert harness.done() == []
+    assert 0 in harness.patch.asked
+    assert [*harness.asked.requests] == [0]
 
 
-def test_when_another_site_has_it_and_brings_it_sooner_the_request_is_taken_back(desk):
-    desk.asked.path.rate = 1e5
-    desk.advance.begin(desk.series, 1, desk.other, 0.5)
-    assert desk.done() == [Send(0, Cancel(0))]
-    assert 0 not in desk.series.asked, "it is asked of that one next"
-    assert not desk.series.awaited
+def test_when_another_site_has_it_and_brings_it_sooner_the_request_is_taken_back(harness):
+    harness.asked.path.rate = 1e5
+    harness.prefetcher.promote(harness.patch, 1, harness.other, 0.5)
+    assert harness.done() == [Send(0, Cancel(0))]
+    assert 0 not in harness.patch.asked, "it is asked of that one next"
+    assert not harness.patch.awaited
 
 
-def test_when_another_site_has_it_and_brings_it_later_it_is_waited_for_where_it_was_asked(desk):
-    desk.other.path.rate = 1e5
-    desk.advance.begin(desk.series, 1, desk.other, 0.5)
-    assert desk.done() == []
-    assert 0 in desk.series.asked
+def test_when_another_site_has_it_and_brings_it_later_it_is_waited_for_where_it_was_asked(harness):
+    harness.other.path.rate = 1e5
+    harness.prefetcher.promote(harness.patch, 1, harness.other, 0.5)
+    assert harness.done() == []
+    assert 0 in harness.patch.asked
 
 
-def test_beside_the_seed_a_chunk_that_another_mate_has_is_not_waited_for_where_it_was_asked(desk):
-    desk.plan.is_home = True
-    desk.advance.begin(desk.series, 1, desk.mate, 0.5)
-    assert desk.done() == [Send(0, Cancel(0))], "that one was relieved of it"
-    assert 0 not in desk.series.asked, "it is asked of the one who has it next"
+def test_beside_the_seed_a_chunk_that_another_mate_has_is_not_waited_for_where_it_was_asked(harness):
+    harness.plan.origin.is_local = True
+    harness.prefetcher.promote(harness.patch, 1, harness.neighbor, 0.5)
+    assert harness.done() == [Send(0, Cancel(0))], "that one was relieved of it"
+    assert 0 not in harness.patch.asked, "it is asked of the one who has it next"
 
 
-def test_beside_the_seed_a_chunk_comes_when_the_mate_that_was_asked_has_it(desk):
-    desk.plan.is_home = True
-    desk.advance.begin(desk.series, 1, desk.asked, 0.5)
-    assert desk.done() == []
-    assert 0 in desk.series.asked
+def test_beside_the_seed_a_chunk_comes_when_the_mate_that_was_asked_has_it(harness):
+    harness.plan.origin.is_local = True
+    harness.prefetcher.promote(harness.patch, 1, harness.asked, 0.5)
+    assert harness.done() == []
+    assert 0 in harness.patch.asked
 
 
 @pytest.mark.parametrize("is_exit", [False, True])
-def test_of_a_border_two_windows_are_asked_for_in_advance_and_of_an_exit_one(desk, is_exit):
-    desk.exit = desk.asked.node if is_exit else b""
-    desk.asked.path.goodput = 1e7  # 2 MB fill a window, with what is asked for already
-    desk.to_come = 2**20 - 1
-    desk.advance.ask(desk.asked, desk.series, 0.0, lambda: False)
-    assert desk.asked.awaited_bytes == (1 if is_exit else 2) * 2_000_000
-    assert not desk.advance.can_ask(desk.asked, desk.series)
+def test_of_a_border_two_windows_are_asked_for_in_advance_and_of_an_exit_one(harness, is_exit):
+    harness.exit = harness.asked.node if is_exit else b""
+    harness.asked.path.goodput = 1e7  # 2 MB fill a window, with what is asked for already
+    harness.to_come = 2**20 - 1
+    harness.prefetcher.prefetch(harness.asked, harness.patch, 0.0, lambda: False)
+    assert harness.asked.prefetch_bytes == (1 if is_exit else 2) * 2_000_000
+    assert not harness.prefetcher.can_prefetch(harness.asked, harness.patch)

@@ -10,14 +10,14 @@ from support.versions import Publisher, key_of
 
 from patchswarm.protocol.ids import digest
 from patchswarm.protocol.scheduler.relay_assignment import (
-    MAX_BORDERS,
     MAX_PERIOD,
+    MAX_RELAYS,
     MAX_SITES,
     Assignment,
-    borders_of,
-    build_roster,
+    assign_relays,
     chunks_for,
     newcomers,
+    relays_of,
     smooth_round_robin,
 )
 from patchswarm.protocol.wire.manifest import Head, NodeRecord, RosterSite
@@ -54,7 +54,7 @@ def test_steps_are_dealt_to_those_who_have_a_version_unless_most_have_none():
     assert newcomers(nodes, "qwen", first) == {node_of(3), last}
     assert newcomers(nodes, "qwen", last) == {node_of(3)}, "the seed has a version, whether it has said so or not"
     assert newcomers(nodes, "other", first) == frozenset()
-    roster = build_roster(nodes, first, without=newcomers(nodes, "qwen", first))
+    roster = assign_relays(nodes, first, without=newcomers(nodes, "qwen", first))
     assert {entry.site: entry.borders for entry in roster} == {"a": (node_of(1),), "b": (node_of(2),)}
 
 
@@ -62,9 +62,9 @@ def test_steps_are_dealt_to_those_who_have_a_version_unless_most_have_none():
 def test_borders_are_among_those_that_the_others_are_linked_to_where_any_of_these_has_a_version(chosen):
     nodes = nodes_of(a=1, b=30)
     cold = frozenset(node for bit, node in enumerate(nodes) if bit and chosen >> bit & 1)
-    usual = set(build_roster(nodes, node_of(0))[0].borders)
-    found = [set(entry.borders) for entry in build_roster(nodes, node_of(0), without=cold)]
-    assert not any(borders & cold for borders in found)
+    usual = set(assign_relays(nodes, node_of(0))[0].borders)
+    found = [set(entry.borders) for entry in assign_relays(nodes, node_of(0), without=cold)]
+    assert not any(relays & cold for relays in found)
     if usual - cold:
         assert found[0] <= usual
 
@@ -115,38 +115,38 @@ def test_no_roster_makes_the_dealing_long(weights):
 
 def test_every_site_with_a_member_beside_the_seed_takes_part():
     nodes = nodes_of(a=3, b=2, c=1)
-    roster = build_roster(nodes, node_of(0))
+    roster = assign_relays(nodes, node_of(0))
     assert [(entry.site, entry.weight > 0) for entry in roster] == [("a", False), ("b", True), ("c", True)]
-    assert all(nodes[border].site == entry.site for entry in roster for border in entry.borders)
-    assert node_of(0) not in {border for entry in roster for border in entry.borders}
+    assert all(nodes[relay].site == entry.site for entry in roster for relay in entry.borders)
+    assert node_of(0) not in {relay for entry in roster for relay in entry.borders}
 
 
 def test_a_site_that_nobody_can_dial_owns_nothing():
     nodes = nodes_of(a=1, b=1) | {node_of(9): record("nat", dialable=False)}
-    weights = {entry.site: entry.weight for entry in build_roster(nodes, node_of(0))}
+    weights = {entry.site: entry.weight for entry in assign_relays(nodes, node_of(0))}
     assert weights["nat"] == 0
     assert weights["b"] > 0
 
 
 def test_borders_are_those_that_can_be_dialled_and_change_little():
     nodes = {node_of(number): record("a", dialable=number % 2 == 0) for number in range(12)}
-    chosen = borders_of(nodes, "a", 4)
+    chosen = relays_of(nodes, "a", 4)
     assert all(nodes[node].addresses for node in chosen)
     for gone in set(nodes) - set(chosen):
-        assert borders_of({node: nodes[node] for node in nodes if node != gone}, "a", 4) == chosen
+        assert relays_of({node: nodes[node] for node in nodes if node != gone}, "a", 4) == chosen
 
 
 @given(st.integers(0, 40), st.integers(1, 16))
 def test_borders_are_a_power_of_two(members, count):
-    chosen = borders_of(nodes_of(a=members), "a", count)
-    assert len(chosen) <= min(members, count, MAX_BORDERS if count == MAX_BORDERS else count)
+    chosen = relays_of(nodes_of(a=members), "a", count)
+    assert len(chosen) <= min(members, count, MAX_RELAYS if count == MAX_RELAYS else count)
     assert len(chosen) == (1 << (min(members, count).bit_length() - 1) if members else 0)
 
 
 @pytest.mark.parametrize(("sites", "members"), [(1, 1), (20, 50), (MAX_SITES, 20), (300, 2)])
 def test_a_roster_fits_an_opening_whatever_the_fleet(sites, members):
     nodes = {node_of(number): record("x" * 55 + f"{number % sites:05d}") for number in range(sites * members)}
-    roster = build_roster(nodes, node_of(0))
+    roster = assign_relays(nodes, node_of(0))
     assert len(roster) <= MAX_SITES
     opening = Publisher().version(1, node=node_of(0), roster=roster).opening
     sign(opening, key_of("publisher 1"))
@@ -159,29 +159,29 @@ def test_a_roster_fits_an_opening_whatever_the_fleet(sites, members):
 )
 def test_of_few_chunks_few_borders_of_each_other_site_bring_some_in_if_there_are_many_sites(chunks, others, far):
     nodes = nodes_of(a=21, **{f"b{number}": 20 for number in range(others)})
-    home, *rest = build_roster(nodes, node_of(0), chunks)
+    home, *rest = assign_relays(nodes, node_of(0), chunks)
     assert len(home.borders) == 20, "all mates of the seed"
     assert {len(entry.borders) for entry in rest} == {far}
 
 
 @pytest.mark.parametrize(
-    ("borders", "chunks"),
+    ("relays", "chunks"),
     [([1], 64), ([2, 3], 140), ([7] + [8] * 7, 1280), ([8] * 16, 1280), ([49] + [8] * 19, 1344), ([16] * 20, 2560)],
     ids=str,
 )
-def test_borders_have_many_chunks_each_as_long_as_that_makes_not_too_many_in_all(borders, chunks):
-    assert chunks_for(borders) == chunks
+def test_borders_have_many_chunks_each_as_long_as_that_makes_not_too_many_in_all(relays, chunks):
+    assert chunks_for(relays) == chunks
 
 
 def test_a_seed_that_nobody_knows_yet_has_no_site_of_its_own():
-    roster = build_roster(nodes_of(a=1), digest(b"stranger"))
+    roster = assign_relays(nodes_of(a=1), digest(b"stranger"))
     assert [entry.weight > 0 for entry in roster] == [True]
 
 
 # -- dealing -------------------------------------------------------------------------------------------------
 
 rosters = st.lists(st.tuples(st.integers(0, 4), st.integers(1, 9)), min_size=1, max_size=5).map(
-    lambda drawn: build_roster(
+    lambda drawn: assign_relays(
         {
             node_of(100 * site + member): record(f"site {site}")
             for site, (_, members) in enumerate(drawn)
@@ -194,7 +194,7 @@ rosters = st.lists(st.tuples(st.integers(0, 4), st.integers(1, 9)), min_size=1, 
 
 def views(roster, entry):
     """The dealing as each border of a site sees it."""
-    return {border: Assignment(roster, entry.site, border) for border in entry.borders}
+    return {relay: Assignment(roster, entry.site, relay) for relay in entry.borders}
 
 
 @given(rosters, st.integers(0, 10_000), st.data())
@@ -202,10 +202,10 @@ def test_one_living_border_of_every_site_answers_for_each_chunk(roster, ordinal,
     for entry in roster:
         seen = views(roster, entry)
         alive = frozenset(data.draw(st.sets(st.sampled_from(entry.borders), min_size=1)))
-        ranks = {border: seen[border].rank(ordinal, alive) for border in alive}
+        ranks = {relay: seen[relay].rank(ordinal, alive) for relay in alive}
         assert sorted(ranks.values()) == list(range(len(alive))), "ranks are dealt without gap or tie"
-        first = next(border for border, rank in ranks.items() if rank == 0)
-        assert {view.border(ordinal, alive) for border, view in seen.items() if border in alive} == {first}
+        first = next(relay for relay, rank in ranks.items() if rank == 0)
+        assert {view.relay(ordinal, alive) for relay, view in seen.items() if relay in alive} == {first}
 
 
 @given(rosters, st.integers(0, 10_000))
@@ -220,123 +220,123 @@ def test_one_site_owns_each_chunk_and_the_others_have_a_rank(roster, ordinal):
 
 
 def test_when_a_border_dies_its_rank_passes_on_at_once():
-    roster = build_roster(nodes_of(a=1, b=4), node_of(0))
+    roster = assign_relays(nodes_of(a=1, b=4), node_of(0))
     (entry,) = [entry for entry in roster if entry.site == "b"]
     seen, everyone = views(roster, entry), frozenset(entry.borders)
     for ordinal in range(20):
-        order = sorted(entry.borders, key=lambda border: seen[border].rank(ordinal, everyone))
+        order = sorted(entry.borders, key=lambda relay: seen[relay].rank(ordinal, everyone))
         rest = everyone - {order[0]}
-        assert [seen[border].rank(ordinal, rest) for border in order[1:]] == list(range(len(order) - 1))
-        assert seen[order[1]].border(ordinal, rest) == order[1]
+        assert [seen[relay].rank(ordinal, rest) for relay in order[1:]] == list(range(len(order) - 1))
+        assert seen[order[1]].relay(ordinal, rest) == order[1]
 
 
 def test_chunks_are_shared_evenly_among_sites_and_borders():
-    roster = build_roster(nodes_of(a=1, b=4, c=4, d=4), node_of(0))
+    roster = assign_relays(nodes_of(a=1, b=4, c=4, d=4), node_of(0))
     count = 12 * 16
     by_site = Counter(Assignment(roster, "b", b"").owner(ordinal) for ordinal in range(count))
     assert set(by_site.values()) == {count // 3}
     for entry in roster[1:]:
         seen, everyone = views(roster, entry), frozenset(entry.borders)
-        by_border = Counter(seen[entry.borders[0]].border(ordinal, everyone) for ordinal in range(count))
-        assert set(by_border.values()) == {count // len(entry.borders)}
+        by_relay = Counter(seen[entry.borders[0]].relay(ordinal, everyone) for ordinal in range(count))
+        assert set(by_relay.values()) == {count // len(entry.borders)}
 
 
 def test_every_node_knows_which_border_takes_a_chunk_from_the_seed():
-    roster = build_roster(nodes_of(a=1, b=4, c=4, d=4), node_of(0))
+    roster = assign_relays(nodes_of(a=1, b=4, c=4, d=4), node_of(0))
     for entry in roster[1:]:
-        for border in entry.borders:
-            view = Assignment(roster, entry.site, border)
+        for relay in entry.borders:
+            view = Assignment(roster, entry.site, relay)
             for ordinal in range(64):
                 takes = view.site_rank(ordinal) == 0 and view.rank(ordinal, frozenset(entry.borders)) == 0
-                assert takes == (view.bringer(ordinal) == border)
+                assert takes == (view.importer(ordinal) == relay)
 
 
 def test_a_border_owns_its_share_of_what_its_site_owns():
     """Columns are dealt so that the border that brings in an ordinal is spread over the ordinals its site owns too."""
-    roster = build_roster(nodes_of(a=1, b=4, c=4), node_of(0))
+    roster = assign_relays(nodes_of(a=1, b=4, c=4), node_of(0))
     (entry,) = [entry for entry in roster if entry.site == "b"]
     view, everyone = Assignment(roster, "b", entry.borders[0]), frozenset(entry.borders)
     owned = [ordinal for ordinal in range(64) if view.site_rank(ordinal) == 0]
-    shares = Counter(view.border(ordinal, everyone) for ordinal in owned)
+    shares = Counter(view.relay(ordinal, everyone) for ordinal in owned)
     assert set(shares.values()) == {len(owned) // len(entry.borders)}
 
 
 def test_all_mates_of_the_seed_bring_chunks_in_whatever_their_number():
-    home = build_roster(nodes_of(a=8, b=8), node_of(0))[0]
+    home = assign_relays(nodes_of(a=8, b=8), node_of(0))[0]
     assert len(home.borders) == 7
 
 
 def test_each_of_many_mates_of_the_seed_has_something_to_bring_in_from_the_first_chunks_on():
-    roster = build_roster(nodes_of(a=41, b=2, c=2, d=2), node_of(0))
+    roster = assign_relays(nodes_of(a=41, b=2, c=2, d=2), node_of(0))
     view, everyone = Assignment(roster, "a", b""), frozenset(roster[0].borders)
-    assert {view.border(ordinal, everyone) for ordinal in range(40)} == everyone
+    assert {view.relay(ordinal, everyone) for ordinal in range(40)} == everyone
 
 
-@pytest.mark.parametrize("mates", [3, 40])
-def test_every_site_knows_which_mate_of_the_seed_brings_a_chunk_in(mates):
-    home, other, _ = roster = build_roster(nodes_of(a=1 + mates, b=2, c=2), node_of(0))
+@pytest.mark.parametrize("neighbors", [3, 40])
+def test_every_site_knows_which_mate_of_the_seed_brings_a_chunk_in(neighbors):
+    home, other, _ = roster = assign_relays(nodes_of(a=1 + neighbors, b=2, c=2), node_of(0))
     at_home, elsewhere = Assignment(roster, "a", b""), Assignment(roster, "b", other.borders[0])
     for ordinal in range(64):
-        brings = at_home.border(ordinal, frozenset(home.borders))
-        assert elsewhere.partner(ordinal, home.borders[0]) == brings
+        brings = at_home.relay(ordinal, frozenset(home.borders))
+        assert elsewhere.counterpart(ordinal, home.borders[0]) == brings
 
 
 def test_borders_of_another_site_have_their_own_exits_beside_the_seed_and_the_others_step_in():
-    home, other = roster = build_roster(nodes_of(a=6, b=8), node_of(0))
-    exits = [Assignment(roster, "b", me).exits({"a"}) for me in other.borders]
+    home, other = roster = assign_relays(nodes_of(a=6, b=8), node_of(0))
+    exits = [Assignment(roster, "b", me).exit_relays({"a"}) for me in other.borders]
     assert [each[0] for each in exits] == [home.borders[at % 5] for at in range(8)]
     assert all(set(each) == set(home.borders) for each in exits)
-    assert Assignment(roster, "b", digest(b"no border")).exits({"a"}) == ()
-    assert Assignment(roster, "b", other.borders[0]).exits({"c"}) == (), "nobody but the seed is there"
+    assert Assignment(roster, "b", digest(b"no border")).exit_relays({"a"}) == ()
+    assert Assignment(roster, "b", other.borders[0]).exit_relays({"c"}) == (), "nobody but the seed is there"
 
 
-@pytest.mark.parametrize("mates", [3, 40])
-def test_columns_follow_each_other_from_the_first_ordinal_on(mates):
-    roster = build_roster(nodes_of(a=1 + mates, b=2, c=2), node_of(0))
+@pytest.mark.parametrize("neighbors", [3, 40])
+def test_columns_follow_each_other_from_the_first_ordinal_on(neighbors):
+    roster = assign_relays(nodes_of(a=1 + neighbors, b=2, c=2), node_of(0))
     for site in "ab":
-        dealing = Assignment(roster, site, b"")
-        columns = [dealing.column(ordinal) for ordinal in range(dealing.run * dealing.columns)]
-        assert [columns.index(column) for column in range(dealing.columns)] == [
-            column * dealing.run for column in range(dealing.columns)
+        assignment = Assignment(roster, site, b"")
+        columns = [assignment.column(ordinal) for ordinal in range(assignment.run * assignment.columns)]
+        assert [columns.index(column) for column in range(assignment.columns)] == [
+            column * assignment.run for column in range(assignment.columns)
         ]
 
 
 def test_beside_the_seed_of_a_large_site_the_exits_have_no_chunk_more_than_others():
-    home, other, _ = roster = build_roster(nodes_of(a=41, b=2, c=2), node_of(0))
+    home, other, _ = roster = assign_relays(nodes_of(a=41, b=2, c=2), node_of(0))
     view, everyone = Assignment(roster, "a", b""), frozenset(home.borders)
-    brought = Counter(view.border(ordinal, everyone) for ordinal in range(3 * 40 + 30))
-    exits = {Assignment(roster, "b", me).exits({"a"})[0] for me in other.borders}
+    brought = Counter(view.relay(ordinal, everyone) for ordinal in range(3 * 40 + 30))
+    exits = {Assignment(roster, "b", me).exit_relays({"a"})[0] for me in other.borders}
     assert {brought[node] for node in exits} == {3}
     assert set(brought.values()) == {3, 4}
 
 
 def test_beside_the_seed_of_a_large_site_the_exits_have_one_round_off_in_eight():
-    home, other, _ = roster = build_roster(nodes_of(a=41, b=2, c=2), node_of(0))
+    home, other, _ = roster = assign_relays(nodes_of(a=41, b=2, c=2), node_of(0))
     view, everyone = Assignment(roster, "a", b""), frozenset(home.borders)
-    exits = {Assignment(roster, "b", me).exits({"a"})[0] for me in other.borders}
+    exits = {Assignment(roster, "b", me).exit_relays({"a"})[0] for me in other.borders}
     assert len(exits) == 2
     period = 8 * 40 - len(exits)
     for first in (0, period):
-        brought = Counter(view.border(ordinal, everyone) for ordinal in range(first, first + period))
+        brought = Counter(view.relay(ordinal, everyone) for ordinal in range(first, first + period))
         assert brought == {node: 7 if node in exits else 8 for node in home.borders}
 
 
 def test_a_site_outside_the_roster_takes_no_part_and_may_ask_anyone():
-    dealing = Assignment((RosterSite("a", 16, (node_of(1),)),), "elsewhere", node_of(2))
-    assert not dealing.takes_part
-    assert not dealing.is_border
-    assert dealing.site_rank(7) == 0
+    assignment = Assignment((RosterSite("a", 16, (node_of(1),)),), "elsewhere", node_of(2))
+    assert not assignment.takes_part
+    assert not assignment.is_relay
+    assert assignment.site_rank(7) == 0
 
 
 def test_the_seeds_own_site_comes_last_for_what_others_own():
-    roster = build_roster(nodes_of(a=2, b=1, c=1), node_of(0))
+    roster = assign_relays(nodes_of(a=2, b=1, c=1), node_of(0))
     assert Assignment(roster, "a", node_of(1)).site_rank(0) == 2
     assert not Assignment(roster, "a", node_of(1)).owns_any("a")
     assert Assignment(roster, "a", node_of(1)).owns_any("b")
 
 
 def test_the_dealing_stays_the_same_through_its_encoding():
-    roster = build_roster(nodes_of(a=1, b=5, c=2), node_of(0))
+    roster = assign_relays(nodes_of(a=1, b=5, c=2), node_of(0))
     again = msgspec.msgpack.decode(msgspec.msgpack.encode(roster), type=tuple[RosterSite, ...])
     before, after = Assignment(roster, "b", b""), Assignment(again, "b", b"")
     assert [after.owner(ordinal) for ordinal in range(9)] == [before.owner(ordinal) for ordinal in range(9)]

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from patchswarm.protocol.swarm.availability import DOUBT_S, MAX_HAVES_BYTES, MAX_SERIES, Availability
+from patchswarm.protocol.swarm.availability import DOUBT_S, MAX_HAVES_BYTES, MAX_PATCHES, Availability
 from patchswarm.protocol.swarm.patch_state import MAX_CHUNKS, ChunkSet
 
 ATTEMPT = b"a" * 16
@@ -21,7 +21,7 @@ def test_an_offer_that_was_not_kept_is_not_believed_for_a_while_however_often_it
     assert offers.of(ATTEMPT).data == 0b1011
     assert offers.remember(ATTEMPT, ((0, 3),)).data == 0, "nothing of this is new"
     assert offers.of(ATTEMPT).data == 0b1011
-    offers.forgive(DOUBT_S + 1)
+    offers.expire_doubts(DOUBT_S + 1)
     assert offers.of(ATTEMPT).data == 0b1111
 
 
@@ -33,10 +33,10 @@ def test_a_doubt_can_be_taken_back(offers):
 
 
 @given(st.lists(st.tuples(st.integers(0, 5), st.integers(0, 50), st.integers(0, 50)), max_size=20))
-def test_haves_add_up(said):
+def test_haves_add_up(advertised):
     offers = Availability()
     known = {}
-    for number, first, more in said:
+    for number, first, more in advertised:
         attempt = bytes([number]) * 16
         new = set(range(first, first + more + 1)) - known.setdefault(attempt, set())
         heard = offers.remember(attempt, ((first, first + more),))
@@ -44,16 +44,16 @@ def test_haves_add_up(said):
         known[attempt] |= new
     for attempt, ordinals in known.items():
         assert {ordinal for ordinal in range(120) if ordinal in offers.of(attempt)} == ordinals
-    assert offers._said_bytes == sum(each.size_bytes() for each in offers._said.values())
+    assert offers._advertised_bytes == sum(each.size_bytes() for each in offers._advertised.values())
 
 
 def test_what_a_peer_says_takes_bounded_memory(offers):
-    for number in range(MAX_SERIES + 200):
+    for number in range(MAX_PATCHES + 200):
         offers.remember(number.to_bytes(16, "big"), ((0, 10),))
-    assert len(offers._said) == MAX_SERIES
+    assert len(offers._advertised) == MAX_PATCHES
     for number in range(300):
         offers.remember(number.to_bytes(16, "little"), ((MAX_CHUNKS - 1, MAX_CHUNKS - 1),))
-    assert sum(each.size_bytes() for each in offers._said.values()) <= MAX_HAVES_BYTES
+    assert sum(each.size_bytes() for each in offers._advertised.values()) <= MAX_HAVES_BYTES
     assert offers.of((299).to_bytes(16, "little")) == ChunkSet(1 << MAX_CHUNKS - 1)
 
 
@@ -64,10 +64,10 @@ def test_what_a_peer_has_no_time_for_and_what_it_has_not_are_told_apart(offers):
     assert offers.of(ATTEMPT).data == 0b1111, "it has it still"
     offers.undefer(0.0)
     assert offers.deferred(ATTEMPT) is None
-    assert offers.take_back(ATTEMPT, 2, 0.0)
-    assert not offers.take_back(ATTEMPT, 2, 0.0), "it offers that no more"
-    assert offers.said(ATTEMPT).data == 0b1011
-    offers.forgive(DOUBT_S + 1)
+    assert offers.retract(ATTEMPT, 2, 0.0)
+    assert not offers.retract(ATTEMPT, 2, 0.0), "it offers that no more"
+    assert offers.advertised(ATTEMPT).data == 0b1011
+    offers.expire_doubts(DOUBT_S + 1)
     assert offers.of(ATTEMPT).data == 0b1011
 
 

@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from patchswarm.protocol.swarm.block_transfer import BLOCKS_PER_LINK, SERVED_PER_LINK, SILENCE_S, BlockTransfer
+from patchswarm.protocol.swarm.block_transfer import BLOCKS_PER_PEER, SERVED_PER_PEER, SILENCE_S, BlockTransfer
 from patchswarm.protocol.swarm.effects import Send, ServeBlock
 from patchswarm.protocol.swarm.peer import PeerState
 from patchswarm.protocol.wire.manifest import Head, NodeRecord
@@ -25,14 +25,14 @@ class World:
     def __init__(self):
         self.sent = []
         held = {HOLDS: (MANIFEST,), HOLDS_TOO: (MANIFEST,), EMPTY: ()}
-        self.links = {
+        self.peers = {
             number: PeerState(
                 number, bytes((number,)) * 32, bytes((number,)), True, 0.0, 0.0, record(number, *manifests)
             )
             for number, manifests in held.items()
         }
-        gossip = SimpleNamespace(nodes={link.node: link.record for link in self.links.values()})
-        self.blocks = BlockTransfer(gossip, self.links, self.sent.append, "a")
+        gossip = SimpleNamespace(nodes={peer.node: peer.record for peer in self.peers.values()})
+        self.blocks = BlockTransfer(gossip, self.peers, self.sent.append, "a")
 
     def requests(self):
         """(link, request, block) of the requests sent since the last call."""
@@ -48,42 +48,42 @@ def world():
 def test_the_nearest_holder_is_asked_first_and_each_for_a_few_at_a_time(world):
     world.blocks.want(MANIFEST, range(100), 0.0)
     asked = world.requests()
-    assert [link for link, _, _ in asked[:BLOCKS_PER_LINK]] == [HOLDS_TOO] * BLOCKS_PER_LINK
-    assert len(asked) == 3 * BLOCKS_PER_LINK
-    assert [block for _, _, block in asked] == list(range(3 * BLOCKS_PER_LINK))
+    assert [peer for peer, _, _ in asked[:BLOCKS_PER_PEER]] == [HOLDS_TOO] * BLOCKS_PER_PEER
+    assert len(asked) == 3 * BLOCKS_PER_PEER
+    assert [block for _, _, block in asked] == list(range(3 * BLOCKS_PER_PEER))
 
 
 def test_a_block_that_comes_makes_room_for_the_next(world):
     world.blocks.want(MANIFEST, range(100), 0.0)
-    link, request, _ = world.requests()[0]
-    world.blocks.arrived(link, request, 1.0, good=True)
-    assert [(to, block) for to, _, block in world.requests()] == [(link, 3 * BLOCKS_PER_LINK)]
+    peer, request, _ = world.requests()[0]
+    world.blocks.arrived(peer, request, 1.0, good=True)
+    assert [(to, block) for to, _, block in world.requests()] == [(peer, 3 * BLOCKS_PER_PEER)]
 
 
 @pytest.mark.parametrize("how", ["rejected", "wrong", "silent", "gone"])
 def test_what_one_peer_fails_to_bring_is_asked_of_another(world, how):
     world.blocks.want(MANIFEST, [7], 0.0)
-    [(link, request, _)] = world.requests()
+    [(peer, request, _)] = world.requests()
     if how == "rejected":
-        world.blocks.receive(world.links[link], BlockReject(request, Reason.MISSING), 1.0)
+        world.blocks.handle_message(world.peers[peer], BlockReject(request, Reason.MISSING), 1.0)
     elif how == "wrong":
-        world.blocks.arrived(link, request, 1.0, good=False)
+        world.blocks.arrived(peer, request, 1.0, good=False)
     elif how == "silent":
         world.blocks.tick(SILENCE_S + 1.0)
     else:
-        world.blocks.lost(world.links.pop(link), 1.0)
+        world.blocks.peer_lost(world.peers.pop(peer), 1.0)
     [(other, _, block)] = world.requests()
-    assert (other != link, block) == (True, 7)
+    assert (other != peer, block) == (True, 7)
 
 
 def test_when_everybody_refused_the_block_is_given_up(world):
     world.blocks.want(MANIFEST, [7], 0.0)
     for _ in range(3):
-        assert world.blocks.given_up(MANIFEST) == set()
-        [(link, request, _)] = world.requests()
-        world.blocks.receive(world.links[link], BlockReject(request, Reason.MISSING), 1.0)
+        assert world.blocks.unobtainable(MANIFEST) == set()
+        [(peer, request, _)] = world.requests()
+        world.blocks.handle_message(world.peers[peer], BlockReject(request, Reason.MISSING), 1.0)
     assert world.requests() == []
-    assert world.blocks.given_up(MANIFEST) == {7}
+    assert world.blocks.unobtainable(MANIFEST) == {7}
     world.blocks.unwant(MANIFEST)
     world.blocks.want(MANIFEST, [7], 2.0)
     assert len(world.requests()) == 1, "a later try asks them all again"
@@ -92,27 +92,27 @@ def test_when_everybody_refused_the_block_is_given_up(world):
 def test_a_reject_that_answers_nothing_changes_nothing(world):
     world.blocks.want(MANIFEST, [7], 0.0)
     world.requests()
-    world.blocks.receive(world.links[EMPTY], BlockReject(12345, Reason.MISSING), 1.0)
+    world.blocks.handle_message(world.peers[EMPTY], BlockReject(12345, Reason.MISSING), 1.0)
     assert world.requests() == []
 
 
 def test_a_peer_that_asks_for_too_much_at_a_time_is_rejected(world):
-    link = world.links[EMPTY]
-    for number in range(SERVED_PER_LINK + 1):
-        world.blocks.receive(link, BlockRequest(number, MANIFEST, number), 0.0)
+    peer = world.peers[EMPTY]
+    for number in range(SERVED_PER_PEER + 1):
+        world.blocks.handle_message(peer, BlockRequest(number, MANIFEST, number), 0.0)
     sent, world.sent[:] = world.sent[:], []
-    assert sent[:-1] == [ServeBlock(EMPTY, number, MANIFEST, number) for number in range(SERVED_PER_LINK)]
-    assert sent[-1] == Send(EMPTY, BlockReject(SERVED_PER_LINK, Reason.BUSY))
+    assert sent[:-1] == [ServeBlock(EMPTY, number, MANIFEST, number) for number in range(SERVED_PER_PEER)]
+    assert sent[-1] == Send(EMPTY, BlockReject(SERVED_PER_PEER, Reason.BUSY))
     world.blocks.served(EMPTY)
-    world.blocks.receive(link, BlockRequest(99, MANIFEST, 1), 0.0)
+    world.blocks.handle_message(peer, BlockRequest(99, MANIFEST, 1), 0.0)
     assert world.sent == [ServeBlock(EMPTY, 99, MANIFEST, 1)]
 
 
 def test_nothing_is_asked_for_while_the_download_limit_is_used_up(world):
     world.blocks.want(MANIFEST, range(100), 0.0)
-    link, request, _ = world.requests()[0]
+    peer, request, _ = world.requests()[0]
     world.blocks.hold_off(5.0)
-    world.blocks.arrived(link, request, 1.0, good=True)
+    world.blocks.arrived(peer, request, 1.0, good=True)
     world.blocks.tick(4.0)
     assert not world.requests()
     world.blocks.tick(5.0)
@@ -123,8 +123,8 @@ def test_blocks_behind_one_that_comes_slowly_are_waited_for(world):
     world.blocks.want(MANIFEST, range(2), 0.0)
     world.requests()
     for at_s in (0.9 * SILENCE_S, 1.8 * SILENCE_S):
-        world.blocks.moved(HOLDS_TOO, at_s)
+        world.blocks.note_progress(HOLDS_TOO, at_s)
         world.blocks.tick(at_s)
         assert not world.requests()
     world.blocks.tick(2.9 * SILENCE_S)
-    assert {link for link, _, _ in world.requests()} == {HOLDS}, "the other one is silent"
+    assert {peer for peer, _, _ in world.requests()} == {HOLDS}, "the other one is silent"

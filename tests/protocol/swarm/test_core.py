@@ -6,7 +6,7 @@ import pytest
 from support.swarm_world import Host, Liar, World
 
 from patchswarm.protocol.ids import digest
-from patchswarm.protocol.scheduler.downloader import AGAIN_S
+from patchswarm.protocol.scheduler.downloader import RETRY_S
 from patchswarm.protocol.swarm.core import SILENT_S
 from patchswarm.protocol.swarm.effects import Send, Serve, StreamKnown
 from patchswarm.protocol.swarm.peer import REFUSING_S
@@ -55,7 +55,7 @@ def test_no_chunk_is_asked_twice_without_need():
     world.until(lambda: world.all_have(version), 10)
     world.run(5)
     assert {world.received[host.name, name] for host in others for name in version.chunks} == {1}
-    assert sum(host.swarm.fetch.duplicate_bytes for host in others) == 0
+    assert sum(host.swarm.downloader.duplicate_bytes for host in others) == 0
 
 
 def test_each_chunk_crosses_into_a_site_about_once():
@@ -195,8 +195,8 @@ def test_a_retry_voids_the_earlier_attempt_and_nothing_is_left_of_it():
     world.run(3)
     for host in world.hosts.values():
         assert not set(failed.chunks) & set(host.store), host
-        assert failed.attempt not in host.swarm.fetch.stock.series
-        assert host.swarm.fetch.plans.get(failed.attempt) is None
+        assert failed.attempt not in host.swarm.downloader.inventory.patches
+        assert host.swarm.downloader.plans.get(failed.attempt) is None
 
 
 def test_a_chunk_that_arrives_after_its_attempt_was_dropped_is_not_kept():
@@ -250,7 +250,7 @@ def test_objects_far_behind_the_head_are_forgotten_everywhere(monkeypatch):
     for host in world.hosts.values():
         assert len(host.swarm.gossip.manifests) == 3
         assert not {each.digest for each in old} & set(host.catalog), "the catalog grows for ever"
-        assert not {each.attempt for each in old} & set(host.swarm.fetch.stock.series)
+        assert not {each.attempt for each in old} & set(host.swarm.downloader.inventory.patches)
         assert not {name for each in old for name in each.chunks} & set(host.store)
     lives = {host.name: len(host.catalog) for host in world.hosts.values()}
     world.run(30)
@@ -296,24 +296,24 @@ class AlwaysBusy(FalseHave):
 
     def __init__(self, version, host):
         super().__init__(version.attempt, len(version.chunks))
-        self.names, self.serving = set(version.chunks), host.swarm.fetch.serving
-        self.asked, self.serving.asked = self.serving.asked, self.refuse
+        self.names, self.uploader = set(version.chunks), host.swarm.downloader.uploader
+        self.asked, self.uploader.handle_request = self.uploader.handle_request, self.refuse
 
-    def refuse(self, link, request, now_s):
+    def refuse(self, peer, request, now_s):
         if request.name in self.names:
-            self.serving._emit(Send(link.number, Reject(request.request, Reason.BUSY)))
+            self.uploader._emit(Send(peer.number, Reject(request.request, Reason.BUSY)))
         else:
-            self.asked(link, request, now_s)
+            self.asked(peer, request, now_s)
 
 
 class GarbageOnLanes(AlwaysBusy):
     """Says that it has everything, and sends garbage over lanes, also when it was asked for a chunk over TLS."""
 
-    def refuse(self, link, request, now_s):
+    def refuse(self, peer, request, now_s):
         if request.name in self.names:
-            self.serving._emit(Serve(link.number, request.request, request.name, False))
+            self.uploader._emit(Serve(peer.number, request.request, request.name, False))
         else:
-            self.asked(link, request, now_s)
+            self.asked(peer, request, now_s)
 
     def chunk(self, sealed, *, secure):
         return bytes(len(sealed)) if digest(sealed) in self.names else sealed
@@ -371,12 +371,12 @@ def test_every_request_is_answered_once_while_links_break_and_everyone_finishes(
     world.run(3)
     assert world.unanswered() == 0  # an answer twice, or to nobody, fails at once
     for host in world.hosts.values():
-        for link in host.swarm.links.values():
-            assert not link.flights, host
-            assert not link.awaited, host
-            assert link.inflight_bytes == 0
-            assert not link.by_name
-        assert host.swarm.fetch.serving.idle, host
+        for peer in host.swarm.peers.values():
+            assert not peer.requests, host
+            assert not peer.prefetches, host
+            assert peer.inflight_bytes == 0
+            assert not peer.by_name
+        assert host.swarm.downloader.uploader.idle, host
 
 
 def test_damage_on_lanes_is_asked_again_over_tls_and_blames_nobody():
@@ -386,9 +386,9 @@ def test_damage_on_lanes_is_asked_again_over_tls_and_blames_nobody():
     world.run(5)
     version = world.publish(head, chunks=12)
     world.until(lambda: world.all_have(version), 20)
-    (link,) = follower.swarm.links.values()
-    assert link.strikes == 0
-    assert not link.damaged
+    (peer,) = follower.swarm.peers.values()
+    assert peer.strikes == 0
+    assert not peer.damaged
     assert {world.received[follower.name, name] for name in version.chunks} == {2}
 
 
@@ -401,8 +401,8 @@ def test_who_sends_wrong_bytes_is_struck_and_the_others_are_asked():
     world.until(lambda: world.all_have(version), 30)
     strikes = dict.fromkeys(world.hosts, 0)
     for host in world.hosts.values():
-        for link in host.swarm.connected():
-            strikes[world.by_node[link.node].name] += link.strikes
+        for peer in host.swarm.connected():
+            strikes[world.by_node[peer.node].name] += peer.strikes
     assert strikes.pop(liar.name) > 0
     assert set(strikes.values()) == {0}
 
@@ -486,7 +486,7 @@ def test_what_is_asked_for_at_one_time_fits_the_memory():
 
     def look():
         nonlocal most
-        most = max(most, *(sum(link.inflight_bytes for link in host.swarm.links.values()) for host in others))
+        most = max(most, *(sum(peer.inflight_bytes for peer in host.swarm.peers.values()) for host in others))
         return world.all_have(version)
 
     version = world.publish(head, chunks=60)
@@ -601,7 +601,7 @@ def test_a_restarted_node_takes_its_old_place_at_once():
     other.start()
     world.run(3)
     assert other.peers() == {"head"}
-    assert sum(link.node == other.node for link in head.swarm.connected()) == 1
+    assert sum(peer.node == other.node for peer in head.swarm.connected()) == 1
 
 
 def test_an_earlier_life_of_a_node_is_not_let_in_and_told_what_is_known_of_it():
@@ -680,7 +680,7 @@ def test_what_a_mate_has_no_time_for_is_asked_for_a_moment_later_with_all_else(m
         hear(self, wire, message)
         if isinstance(message, Reject) and message.reason is Reason.BUSY and wire.other(self).name != "head":
             assert sum(world.requests.values()) == requests
-            assert self.swarm.wake_s() <= world.now_s + AGAIN_S
+            assert self.swarm.wake_s() <= world.now_s + RETRY_S
             refused += 1
 
     monkeypatch.setattr(Host, "hear", hear_and_look)
@@ -717,7 +717,7 @@ def test_who_answers_over_a_lane_what_was_asked_for_over_tls_is_to_blame_for_wha
     head.finish(version)
     world.until(lambda: world.all_have(version, honest), 10)
     assert world.asked_of[liar.name] < 3 * len(version.chunks), "it is benched before it has wasted much"
-    assert any(link.strikes for host in honest for link in host.swarm.connected() if link.node == liar.node)
+    assert any(peer.strikes for host in honest for peer in host.swarm.connected() if peer.node == liar.node)
 
 
 def test_a_head_gets_back_what_it_has_lost():
@@ -729,8 +729,8 @@ def test_a_head_gets_back_what_it_has_lost():
     world.run(1)
     gone = list(version.chunks)[5]
     del head.store[gone]
-    fetch = head.swarm.fetch
-    fetch.routing.restore("qwen", fetch.stock.whole_with("qwen", frozenset([gone])))
+    fetch = head.swarm.downloader
+    fetch.planner.restore("qwen", fetch.inventory.complete_with("qwen", frozenset([gone])))
     fetch.rescan("qwen", world.now_s)
     head.act()
     world.until(lambda: gone in head.store, 10)
@@ -741,7 +741,7 @@ def test_who_wants_only_the_lists_asks_again_where_they_were_refused(monkeypatch
 
     def lists_only(self, effect):
         if isinstance(effect, StreamKnown) and self.name != "head":
-            self.swarm.fetch.hold(effect.stream, self.held, lists_first=True, now_s=self.world.now_s)
+            self.swarm.downloader.hold(effect.stream, self.held, metadata_first=True, now_s=self.world.now_s)
             self.act()
         else:
             do(self, effect)

@@ -44,11 +44,11 @@ class InventedProgress(Liar):
 def answer_with(relay, reason):
     """Make a relay reject every request, or with None ignore it."""
 
-    def asked(link, request, now_s):
+    def asked(peer, request, now_s):
         if reason is not None:
-            relay.swarm.fetch.serving._emit(Send(link.number, Reject(request.request, reason)))
+            relay.swarm.downloader.uploader._emit(Send(peer.number, Reject(request.request, reason)))
 
-    relay.swarm.fetch.serving.asked = asked
+    relay.swarm.downloader.uploader.handle_request = asked
 
 
 def site_of_three():
@@ -79,7 +79,7 @@ def test_relays_that_offer_chunks_and_send_none_are_bypassed(first, second, repe
 def test_relays_that_are_penalized_already_delay_a_version_by_a_few_seconds():
     world, head, relays, host, version = site_of_three()
     for relay in relays:
-        host.swarm.conducts.of(relay.node).strike(world.now_s)
+        host.swarm.scores.of(relay.node).strike(world.now_s)
         answer_with(relay, None)
     head.publish(version)
     world.until(lambda: host.has(version), 5)

@@ -29,7 +29,7 @@ def world():
 def watched(world, disk):
     """A head and a member; at every request of the member, what was set aside for it."""
     head, member = world.fleet(b=1)
-    member.swarm.fetch.routing.room = disk.ask
+    member.swarm.downloader.planner.room = disk.ask
     world.run(5)
     covered = []
     send = world.send

@@ -10,12 +10,12 @@ from hypothesis import strategies as st
 from patchswarm.protocol.gossip.topology import SMALL_SITE, wanted_links
 from patchswarm.protocol.ids import digest
 from patchswarm.protocol.scheduler.picker import Plans
-from patchswarm.protocol.scheduler.relay_assignment import build_roster
+from patchswarm.protocol.scheduler.relay_assignment import assign_relays
 from patchswarm.protocol.swarm.have_fanout import HaveFanout, children_of
 from patchswarm.protocol.swarm.peer import PeerState
 from patchswarm.protocol.wire.manifest import NodeRecord
 
-SEED = digest(b"seed")
+ORIGIN = digest(b"seed")
 CHUNKS = 64
 
 
@@ -30,14 +30,14 @@ class Site:
 
     def __init__(self, members, *, home="home", behind_nat=0):
         self.members = [digest(b"%d" % number) for number in range(members)]
-        sites = {SEED: home, digest(b"elsewhere"): "b"} | dict.fromkeys(self.members, "a")
+        sites = {ORIGIN: home, digest(b"elsewhere"): "b"} | dict.fromkeys(self.members, "a")
         self.nodes = {
             node: NodeRecord(bytes(32), bytes(16), 1, site, ("host:1",), (), b"") for node, site in sites.items()
         }
         for node in self.members[:behind_nat]:
             self.nodes[node] = NodeRecord(bytes(32), bytes(16), 1, "a", (), (), b"")
-        opening = SimpleNamespace(parts=(SimpleNamespace(node=SEED),), roster=build_roster(self.nodes, SEED))
-        self.series = SimpleNamespace(
+        opening = SimpleNamespace(parts=(SimpleNamespace(node=ORIGIN),), roster=assign_relays(self.nodes, ORIGIN))
+        self.patch = SimpleNamespace(
             attempt=bytes(16), opening=opening, transition=None, named=(1 << CHUNKS) - 1, named_meta=0
         )
         gossip = SimpleNamespace(
@@ -45,39 +45,39 @@ class Site:
             running=lambda: self.nodes,
             moves=1,
             sites_of=lambda _: frozenset({home}),
-            publishers=lambda: frozenset({SEED}),
+            publishers=lambda: frozenset({ORIGIN}),
         )
-        self.links = {
+        self.peers = {
             number: PeerState(number, bytes(32), node, True, 0.0, 0.0) for number, node in enumerate(self.nodes)
         }
-        for link in self.links.values():
-            link.record = self.nodes[link.node]
-            link.path.measured_rtt(0.01)
-        self.telling, self.plans = {}, {}
+        for peer in self.peers.values():
+            peer.record = self.nodes[peer.node]
+            peer.path.measured_rtt(0.01)
+        self.fanout, self.plans = {}, {}
         for node in self.members:
-            plans = Plans(gossip, self.links, node, lambda: "a")
-            self.plans[node] = plans.of(self.series, plans.alive(), 0.0)[0]
-            self.telling[node] = HaveFanout(gossip, plans, node)
+            plans = Plans(gossip, self.peers, node, lambda: "a")
+            self.plans[node] = plans.update(self.patch, plans.alive(), 0.0)[0]
+            self.fanout[node] = HaveFanout(gossip, plans, node)
 
-    def tells_few(self):
-        return {self.telling[node].tells_few(self.series, "a") for node in self.members}
+    def uses_tree(self):
+        return {self.fanout[node].uses_tree(self.patch, "a") for node in self.members}
 
     def told_by(self, node, ordinal):
-        assert self.telling[node].tells_few(self.series, "a")
-        told = self.telling[node].told(self.series, 1 << ordinal)
-        return {mate for mate, ordinals in told.items() if ordinals} - {node}
+        assert self.fanout[node].uses_tree(self.patch, "a")
+        told = self.fanout[node].recipients(self.patch, 1 << ordinal)
+        return {neighbor for neighbor, ordinals in told.items() if ordinals} - {node}
 
     def spread(self, ordinal, start, silent=frozenset()):
         """Who hears of a chunk that `start` brings in, and all words that it takes: (who, whom)."""
-        self.plans[start].came(ordinal, 0.1, 1.0)
+        self.plans[start].note_arrival(ordinal, 0.1, 1.0)
         heard, queue, words = {start}, [start], []
         while queue:
             node = queue.pop()
-            for mate in self.told_by(node, ordinal) - silent:
-                words.append((node, mate))
-                if mate not in heard:
-                    heard.add(mate)
-                    queue.append(mate)
+            for neighbor in self.told_by(node, ordinal) - silent:
+                words.append((node, neighbor))
+                if neighbor not in heard:
+                    heard.add(neighbor)
+                    queue.append(neighbor)
         return heard, words
 
 
@@ -89,24 +89,24 @@ def large():
 @pytest.mark.parametrize("ordinal", range(8))
 @pytest.mark.parametrize("bringer", [0, 1])
 def test_a_chunk_gets_to_everyone_over_links_that_there_are(large, ordinal, bringer):
-    heard, words = large.spread(ordinal, large.plans[large.members[0]].dealing.borders[bringer])
+    heard, words = large.spread(ordinal, large.plans[large.members[0]].assignment.relays[bringer])
     assert heard == set(large.members)
     assert len(words) < 1.5 * len(large.members)
-    wanted = {node: wanted_links(large.nodes, node, {SEED}) for node in large.members}
-    assert all(mate in wanted[node] or node in wanted[mate] for node, mate in words)
+    wanted = {node: wanted_links(large.nodes, node, {ORIGIN}) for node in large.members}
+    assert all(neighbor in wanted[node] or node in wanted[neighbor] for node, neighbor in words)
 
 
 def test_no_member_passes_on_much_more_than_the_others(large):
-    start = large.plans[large.members[0]].dealing.borders[0]
+    start = large.plans[large.members[0]].assignment.relays[0]
     asked = Counter(node for ordinal in range(CHUNKS) for node, _ in large.spread(ordinal, start)[1] if node != start)
     assert max(asked.values()) < 4 * CHUNKS
 
 
 def test_who_brings_a_chunk_in_stands_in_for_a_root_that_is_gone(large):
-    start, root = large.plans[large.members[0]].dealing.borders[:2]
+    start, root = large.plans[large.members[0]].assignment.relays[:2]
     ordinal = next(each for each in range(8) if len(large.told_by(root, each)) > len(large.told_by(start, each)) + 5)
-    number = next(number for number, link in large.links.items() if link.node == root)
-    del large.links[number]
+    number = next(number for number, peer in large.peers.items() if peer.node == root)
+    del large.peers[number]
     heard, _ = large.spread(ordinal, start, silent={root})
     assert heard == set(large.members) - {root}
 
@@ -120,8 +120,8 @@ def test_who_brings_a_chunk_in_stands_in_for_a_root_that_is_gone(large):
     ],
 )
 def test_all_are_told_of_all_at_once_in_a_site_that_is(site):
-    assert site().tells_few() == {False}
+    assert site().uses_tree() == {False}
 
 
 def test_few_are_in_any_other():
-    assert Site(SMALL_SITE + 1).tells_few() == {True}
+    assert Site(SMALL_SITE + 1).uses_tree() == {True}

@@ -5,14 +5,14 @@ from types import SimpleNamespace
 import pytest
 
 from patchswarm.protocol.ids import digest
-from patchswarm.protocol.swarm.index_relay import TOLD, UNHEARD_S, IndexRelay
+from patchswarm.protocol.swarm.index_relay import COPIES_PER_SITE, RESEND_S, IndexRelay
 from patchswarm.protocol.swarm.patch_state import PatchState
 from patchswarm.protocol.swarm.peer import PeerState
 
 SITES = "aaabbbbc"
 """Sites of the peers by the number of their link; this node is at the first one."""
 
-MATES, FAR = {0, 1, 2}, {3, 4, 5, 6, 7}
+NEIGHBORS, FAR = {0, 1, 2}, {3, 4, 5, 6, 7}
 MADE_HERE = -1
 
 
@@ -22,7 +22,7 @@ def sent():
 
 
 @pytest.fixture
-def links():
+def peers():
     found = {}
     for number, site in enumerate(SITES):
         found[number] = PeerState(number, bytes(32), digest(bytes([number])), True, 0.0, 0.0)
@@ -31,47 +31,47 @@ def links():
 
 
 @pytest.fixture
-def paging(links, sent):
-    return IndexRelay(links, lambda effect: sent.append(effect.link), lambda: "a")
+def paging(peers, sent):
+    return IndexRelay(peers, lambda effect: sent.append(effect.link), lambda: "a")
 
 
 @pytest.fixture
-def series():
+def patch():
     return PatchState("qwen", bytes(16), (1, 1), b"")
 
 
-def test_the_maker_sends_a_page_to_its_mates_and_to_a_few_nodes_of_every_other_site(paging, series, sent):
-    paging.pass_on(series, 0, b"page", MADE_HERE, 0.0)
-    assert set(sent) > MATES
-    assert [SITES[number] for number in set(sent) - MATES] == ["b"] * TOLD + ["c"]
+def test_the_maker_sends_a_page_to_its_mates_and_to_a_few_nodes_of_every_other_site(paging, patch, sent):
+    paging.forward(patch, 0, b"page", MADE_HERE, 0.0)
+    assert set(sent) > NEIGHBORS
+    assert [SITES[number] for number in set(sent) - NEIGHBORS] == ["b"] * COPIES_PER_SITE + ["c"]
 
 
-def test_others_pass_it_on_within_their_site_and_not_to_whom_they_have_it_from(paging, series, sent):
-    paging.pass_on(series, 0, b"page", 1, 0.0)
+def test_others_pass_it_on_within_their_site_and_not_to_whom_they_have_it_from(paging, patch, sent):
+    paging.forward(patch, 0, b"page", 1, 0.0)
     assert sorted(sent) == [0, 2]
 
 
-def test_who_shows_no_sign_of_it_gets_it_later_once(paging, links, series, sent):
-    links[3].offers.remember(series.attempt, ((0, 20),))
-    links[4].offers.remember(series.attempt, ((0, 9),))
-    paging.pass_on(series, 10, b"page", 1, 0.0)
+def test_who_shows_no_sign_of_it_gets_it_later_once(paging, peers, patch, sent):
+    peers[3].offers.remember(patch.attempt, ((0, 20),))
+    peers[4].offers.remember(patch.attempt, ((0, 9),))
+    paging.forward(patch, 10, b"page", 1, 0.0)
     sent.clear()
-    paging.tick(UNHEARD_S - 0.1)
+    paging.tick(RESEND_S - 0.1)
     assert not sent
-    paging.tick(UNHEARD_S)
+    paging.tick(RESEND_S)
     assert set(sent) == FAR - {3}, "one has a chunk that the page names; another has only earlier ones"
     sent.clear()
-    paging.tick(2 * UNHEARD_S)
+    paging.tick(2 * RESEND_S)
     assert not sent
 
 
 @pytest.mark.parametrize("ends", ["finished", "given up"])
-def test_nobody_needs_the_pages_of_a_patch_that_is_over(paging, series, sent, ends):
-    paging.pass_on(series, 0, b"page", 1, 0.0)
+def test_nobody_needs_the_pages_of_a_patch_that_is_over(paging, patch, sent, ends):
+    paging.forward(patch, 0, b"page", 1, 0.0)
     sent.clear()
     if ends == "finished":
-        series.transition = SimpleNamespace()
+        patch.transition = SimpleNamespace()
     else:
-        paging.forget(series)
-    paging.tick(UNHEARD_S)
+        paging.forget_patch(patch)
+    paging.tick(RESEND_S)
     assert not sent

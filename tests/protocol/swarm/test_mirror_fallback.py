@@ -23,20 +23,20 @@ def taught(member, head, *versions):
     bodies = {version.digest for version in versions}
     bodies |= {name for name, each in gossip.transitions.items() if each.attempt in attempts}
     member.say(gossip.words_for(STREAM, bodies))
-    member.swarm.fetch.mirrored.holds(STREAM, frozenset(attempts))
+    member.swarm.downloader.mirror_fallback.holds(STREAM, frozenset(attempts))
     member.act()
 
 
 def take(world, member, contents, limit_bytes=10**9):
     """Take from the mirror what the member asks for now; what it asked for."""
-    orders = member.swarm.fetch.mirrored.orders(limit_bytes, world.now_s)
+    orders = member.swarm.downloader.mirror_fallback.orders(limit_bytes, world.now_s)
     for order in orders:
         if order.name in contents:
             member.store[order.name] = contents[order.name]
-            member.swarm.fetch.mirrored.close(order, world.now_s, arrived=True)
-            member.swarm.fetch.stored(order.name, world.now_s)
+            member.swarm.downloader.mirror_fallback.close(order, world.now_s, arrived=True)
+            member.swarm.downloader.stored(order.name, world.now_s)
         else:
-            member.swarm.fetch.mirrored.close(order, world.now_s, arrived=False)
+            member.swarm.downloader.mirror_fallback.close(order, world.now_s, arrived=False)
     member.act()
     world.run(0.1)
     return orders
@@ -86,11 +86,11 @@ def test_nothing_is_asked_of_a_mirror_that_a_peer_offers(world):
     head, member = world.fleet(b=1)
     world.run(3)
     version = world.publish(head)
-    member.swarm.fetch.mirrored.holds(STREAM, frozenset((version.attempt,)))
+    member.swarm.downloader.mirror_fallback.holds(STREAM, frozenset((version.attempt,)))
     asked = []
     while not member.has(version):
         world.run(0.05)
-        asked += member.swarm.fetch.mirrored.orders(10**9, world.now_s)
+        asked += member.swarm.downloader.mirror_fallback.orders(10**9, world.now_s)
     assert asked == []
 
 
@@ -101,7 +101,7 @@ def test_peers_are_given_a_moment_before_the_mirror_is_asked(world):
     head.say(version.begin())
     head.say(version.end())  # a head that lost its chunks
     world.run(1)
-    ask = member.swarm.fetch.mirrored
+    ask = member.swarm.downloader.mirror_fallback
     ask.holds(STREAM, frozenset((version.attempt,)))
     assert ask.orders(10**9, world.now_s) == []
     assert not ask.lacks(STREAM, world.now_s)
@@ -114,7 +114,7 @@ def test_no_more_is_asked_for_at_a_time_than_there_is_room_for(world):
     head, member, (version,) = alone(world, 1)
     taught(member, head, version)
     take(world, member, contents_of(version))
-    ask = member.swarm.fetch.mirrored
+    ask = member.swarm.downloader.mirror_fallback
     first = ask.orders(100_000, world.now_s)
     assert len(first) == 2
     second = ask.orders(1, world.now_s)
@@ -156,7 +156,7 @@ def test_the_two_ways_are_there(world):
 @pytest.mark.parametrize("lacks", [True, False], ids=["that lacks a chunk", "that does not answer"])
 def test_a_mirror_keeps_nobody_from_a_way_that_peers_offer(world, lacks):
     _, member, step, _ = two_ways(world)
-    ask = member.swarm.fetch.mirrored
+    ask = member.swarm.downloader.mirror_fallback
     ask.holds(STREAM, frozenset((step.attempt,)))
     member.act()
     asked = 0
@@ -175,7 +175,7 @@ def test_a_mirror_keeps_nobody_from_a_way_that_peers_offer(world, lacks):
 def test_a_mirror_that_answers_again_is_counted_on_at_once(world):
     head, member, (version,) = alone(world, 1)
     taught(member, head, version)
-    ask, counted = member.swarm.fetch.mirrored, member.swarm.fetch.routing.mirrored
+    ask, counted = member.swarm.downloader.mirror_fallback, member.swarm.downloader.planner.mirrored
     while counted[STREAM]:
         for order in ask.orders(10**9, world.now_s):
             ask.close(order, world.now_s, arrived=False)
@@ -188,7 +188,7 @@ def test_a_mirror_that_answers_again_is_counted_on_at_once(world):
 def test_what_the_mirror_is_not_known_to_hold_is_wanted_and_not_asked_for(world):
     head, member, (version,) = alone(world, 1)
     taught(member, head, version)
-    ask = member.swarm.fetch.mirrored
+    ask = member.swarm.downloader.mirror_fallback
     ask.holds(STREAM, frozenset())
     assert ask.lacks(STREAM, world.now_s)
     assert ask.orders(10**9, world.now_s) == []
@@ -197,13 +197,13 @@ def test_what_the_mirror_is_not_known_to_hold_is_wanted_and_not_asked_for(world)
 
 def test_what_comes_from_the_mirror_is_offered_to_mates(world):
     head, member, (version,) = alone(world, 1)
-    mate = world.add("mate", "b", seeds=("member:1",))
+    neighbor = world.add("mate", "b", seeds=("member:1",))
     world.run(3)
     head.stop()
     taught(member, head, version)
     contents = contents_of(version)
     for _ in range(100):
         take(world, member, contents)
-        if mate.has(version):
+        if neighbor.has(version):
             break
-    assert mate.has(version)
+    assert neighbor.has(version)

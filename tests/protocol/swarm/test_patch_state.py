@@ -24,7 +24,7 @@ def made():
 
 
 @pytest.fixture
-def series(made):
+def patch(made):
     return PatchState("qwen", made.attempt, (1, 1), b"")
 
 
@@ -37,133 +37,133 @@ def page_of(made, number):
     return peek(made.pages[number], IndexPage), made.pages[number]
 
 
-def test_names_come_page_by_page_and_the_index_says_the_same(series, made):
-    series.describe(made.opening)
+def test_names_come_page_by_page_and_the_index_says_the_same(patch, made):
+    patch.describe(made.opening)
     for number in range(3):
-        assert series.add_page(*page_of(made, number))
-    assert not series.add_page(*page_of(made, 0)), "a page counts once"
-    assert series.expected() is None
-    assert to_ranges(series.named) == [(0, 9)]
-    series.describe(made.transition)
-    series.add_index(0, index_of(made))
-    assert [series.entry(ordinal)[0] for ordinal in range(10)] == list(made.chunks)
-    assert to_ranges(series.expected()) == [(0, 9)]
-    assert list(series.signed_pages()) == [], "the index supersedes the pages"
+        assert patch.add_page(*page_of(made, number))
+    assert not patch.add_page(*page_of(made, 0)), "a page counts once"
+    assert patch.expected() is None
+    assert to_ranges(patch.named) == [(0, 9)]
+    patch.describe(made.transition)
+    patch.add_index(0, index_of(made))
+    assert [patch.entry(ordinal)[0] for ordinal in range(10)] == list(made.chunks)
+    assert to_ranges(patch.expected()) == [(0, 9)]
+    assert list(patch.signed_pages()) == [], "the index supersedes the pages"
 
 
-def test_an_index_alone_names_everything(series, made):
-    series.describe(made.transition)
-    series.add_index(0, index_of(made))
-    assert [series.entry(ordinal) for ordinal in range(10)] == [(name, 40_000) for name in made.chunks]
+def test_an_index_alone_names_everything(patch, made):
+    patch.describe(made.transition)
+    patch.add_index(0, index_of(made))
+    assert [patch.entry(ordinal) for ordinal in range(10)] == [(name, 40_000) for name in made.chunks]
 
 
-def test_lists_are_numbered_layout_first_so_that_the_openings_numbers_stay(series, made):
-    series.describe(made.opening)
-    (layout,) = series.meta
-    series.describe(made.transition)
+def test_lists_are_numbered_layout_first_so_that_the_openings_numbers_stay(patch, made):
+    patch.describe(made.opening)
+    (layout,) = patch.meta
+    patch.describe(made.transition)
     part = made.transition.parts[0]
-    assert series.meta == [layout, *part.digests.chunks, *part.index.chunks]
-    assert series.entry(META_ORDINAL) == layout
-    assert series.named_meta == 0b111
+    assert patch.meta == [layout, *part.digests.chunks, *part.index.chunks]
+    assert patch.entry(META_ORDINAL) == layout
+    assert patch.named_meta == 0b111
 
 
-def test_an_opening_may_come_after_its_transition(series, made):
-    series.describe(made.transition)
-    before = list(series.meta)
-    series.describe(made.opening)
-    assert series.meta == before
-    assert (series.opening, series.transition) == (made.opening, made.transition)
+def test_an_opening_may_come_after_its_transition(patch, made):
+    patch.describe(made.transition)
+    before = list(patch.meta)
+    patch.describe(made.opening)
+    assert patch.meta == before
+    assert (patch.opening, patch.transition) == (made.opening, made.transition)
 
 
 @pytest.mark.parametrize("order", [(0, 1), (1, 0)])
-def test_an_opening_and_a_transition_with_different_layouts_contradict(series, made, order):
+def test_an_opening_and_a_transition_with_different_layouts_contradict(patch, made, order):
     other = Publisher(seed=1).version(1, node=NODE)
-    said = (made.opening, other.transition)
-    series.describe(said[order[0]])
+    advertised = (made.opening, other.transition)
+    patch.describe(advertised[order[0]])
     with pytest.raises(MessageError, match="contradicts its announcement"):
-        series.describe(said[order[1]])
+        patch.describe(advertised[order[1]])
 
 
-def test_a_page_and_an_index_that_name_one_chunk_differently_contradict(series, made):
+def test_a_page_and_an_index_that_name_one_chunk_differently_contradict(patch, made):
     other = Publisher(seed=1).version(1, node=NODE, chunks=10, page=4)
-    series.describe(made.transition)
-    series.add_page(*page_of(other, 1))
+    patch.describe(made.transition)
+    patch.add_page(*page_of(other, 1))
     with pytest.raises(MessageError, match=r"chunk 4 of patch .* has two names"):
-        series.add_index(0, index_of(made))
+        patch.add_index(0, index_of(made))
 
 
 @pytest.mark.parametrize(
     "wrong", [lambda data: data[:-36], lambda data: bytes([data[0] ^ 1]) + data[1:], lambda data: data + data]
 )
-def test_another_index_than_the_transition_names_is_refused(series, made, wrong):
-    series.describe(made.transition)
+def test_another_index_than_the_transition_names_is_refused(patch, made, wrong):
+    patch.describe(made.transition)
     data = wrong(index_of(made))
     with pytest.raises(MessageError, match="does not match its patch record"):
-        series.add_index(0, data)
-    assert series.named == 0
+        patch.add_index(0, data)
+    assert patch.named == 0
 
 
-def test_a_torn_index_is_refused(series, made):
-    series.describe(made.transition)
+def test_a_torn_index_is_refused(patch, made):
+    patch.describe(made.transition)
     with pytest.raises(MessageError, match="does not match"):
-        series.add_index(0, index_of(made)[:-1])
+        patch.add_index(0, index_of(made)[:-1])
 
 
-def test_no_series_has_more_chunks_than_bitmaps_may_grow_to(series, made):
+def test_no_series_has_more_chunks_than_bitmaps_may_grow_to(patch, made):
     page = IndexPage("qwen", made.attempt, 0, MAX_CHUNKS - 1, INDEX_ENTRY.pack(bytes(32), 100) * 2)
     with pytest.raises(MessageError, match=f"more than {MAX_CHUNKS} chunks"):
-        series.add_page(page, b"")
+        patch.add_page(page, b"")
     part = msgspec.structs.replace(made.transition.parts[0], first=MAX_CHUNKS - 5)
     with pytest.raises(MessageError, match=f"over the limit of {MAX_CHUNKS}"):
-        series.describe(msgspec.structs.replace(made.transition, parts=(part,)))
-    assert series.transition is None
+        patch.describe(msgspec.structs.replace(made.transition, parts=(part,)))
+    assert patch.transition is None
     many = msgspec.structs.replace(made.transition.parts[0].index, chunks=((bytes(32), 100),) * (MAX_META + 1))
     part = msgspec.structs.replace(made.transition.parts[0], index=many)
     with pytest.raises(MessageError):
-        series.describe(msgspec.structs.replace(made.transition, parts=(part,)))
+        patch.describe(msgspec.structs.replace(made.transition, parts=(part,)))
 
 
-def test_it_is_complete_when_every_chunk_and_list_is_here(series, made):
-    series.describe(made.transition)
-    assert not series.complete()
-    series.add_index(0, index_of(made))
+def test_it_is_complete_when_every_chunk_and_list_is_here(patch, made):
+    patch.describe(made.transition)
+    assert not patch.complete()
+    patch.add_index(0, index_of(made))
     everything = [*range(10), *(META_ORDINAL + number for number in range(3))]
     for ordinal in everything:
-        assert not series.complete()
-        series.have.add(ordinal)
-    assert series.complete()
-    assert series.missing_bytes() == 0
+        assert not patch.complete()
+        patch.have.add(ordinal)
+    assert patch.complete()
+    assert patch.missing_bytes() == 0
 
 
-def test_missing_bytes_are_known_before_the_index_is(series, made):
-    series.describe(made.transition)
-    lists = sum(size for _, size in series.meta)
-    assert series.missing_bytes() == 400_000 + lists
-    series.add_index(0, index_of(made))
-    assert series.missing_bytes() == 400_000 + lists
-    series.have.add(3)
-    series.have.add(META_ORDINAL)
-    assert series.missing_bytes() == 360_000 + lists - series.meta[0][1]
+def test_missing_bytes_are_known_before_the_index_is(patch, made):
+    patch.describe(made.transition)
+    lists = sum(size for _, size in patch.meta)
+    assert patch.missing_bytes() == 400_000 + lists
+    patch.add_index(0, index_of(made))
+    assert patch.missing_bytes() == 400_000 + lists
+    patch.have.add(3)
+    patch.have.add(META_ORDINAL)
+    assert patch.missing_bytes() == 360_000 + lists - patch.meta[0][1]
 
 
-def test_what_the_store_lost_is_missing_again(series, made):
-    series.describe(made.transition)
-    series.add_index(0, index_of(made))
+def test_what_the_store_lost_is_missing_again(patch, made):
+    patch.describe(made.transition)
+    patch.add_index(0, index_of(made))
     for ordinal in (0, 1, META_ORDINAL, META_ORDINAL + 1):
-        series.have.add(ordinal)
-    kept = {series.entry(1)[0], series.entry(META_ORDINAL + 1)[0]}
-    series.keep_only(kept.__contains__)
-    assert (series.have.data, series.have.meta) == (0b10, 0b10)
+        patch.have.add(ordinal)
+    kept = {patch.entry(1)[0], patch.entry(META_ORDINAL + 1)[0]}
+    patch.keep_only(kept.__contains__)
+    assert (patch.have.data, patch.have.meta) == (0b10, 0b10)
 
 
-def test_every_ordinal_is_placed_once(series, made):
-    series.describe(made.opening)
-    series.add_page(*page_of(made, 0))
-    assert series.take_unplaced() == [META_ORDINAL, 0, 1, 2, 3]
-    assert series.take_unplaced() == []
-    series.add_page(*page_of(made, 1))
-    series.describe(made.transition)
-    assert series.take_unplaced() == [META_ORDINAL + 1, META_ORDINAL + 2, 4, 5, 6, 7]
+def test_every_ordinal_is_placed_once(patch, made):
+    patch.describe(made.opening)
+    patch.add_page(*page_of(made, 0))
+    assert patch.take_newly_named() == [META_ORDINAL, 0, 1, 2, 3]
+    assert patch.take_newly_named() == []
+    patch.add_page(*page_of(made, 1))
+    patch.describe(made.transition)
+    assert patch.take_newly_named() == [META_ORDINAL + 1, META_ORDINAL + 2, 4, 5, 6, 7]
 
 
 # -- chunk sets ----------------------------------------------------------------------------------------------

@@ -14,7 +14,7 @@ from patchswarm.protocol.wire.manifest import RosterSite
 def delete(host, version):
     for name in version.chunks:
         del host.store[name]
-    host.swarm.fetch.deleted(version.transition.attempt)
+    host.swarm.downloader.deleted(version.transition.attempt)
 
 
 def test_tables_are_freed_with_their_chunks_and_reloaded_on_demand(monkeypatch):
@@ -27,8 +27,8 @@ def test_tables_are_freed_with_their_chunks_and_reloaded_on_demand(monkeypatch):
     for version in versions[:-2]:
         delete(host, version)
     world.run(2)
-    inventory = host.swarm.fetch.stock
-    assert sum(len(patch.chunks) + len(patch.pages) for patch in inventory.series.values()) == 20
+    inventory = host.swarm.downloader.inventory
+    assert sum(len(patch.chunks) + len(patch.pages) for patch in inventory.patches.values()) == 20
     assert not any(inventory.is_named(name) for version in versions[:-2] for name in version.chunks)
 
     host.held = frozenset()
@@ -66,17 +66,17 @@ def roster_of(sizes):
 def test_assigning_by_period_equals_assigning_chunk_by_chunk(sizes, split):
     roster = roster_of(sizes)
     assignment, alive = Assignment(roster, roster[-1].site, roster[-1].borders[0]), frozenset(roster[-1].borders[::2])
-    plan = Plan(assignment, frozenset())
-    plan.deal(mask(0, split), alive, 0.0)
-    plan.deal(mask(0, 999), alive, 0.0)
+    plan = Plan(assignment)
+    plan.assign(mask(0, split), alive, 0.0)
+    plan.assign(mask(0, 999), alive, 0.0)
     assert plan.mine == bits_of(index for index in range(1000) if assignment.rank(index, alive) == 0)
     assert plan.owned == bits_of(index for index in range(1000) if assignment.site_rank(index) == 0)
-    brought = {index: relay for relay, bits in plan.brought.items() for index in iterate(bits)}
-    assert all(brought.get(index) == assignment.bringer(index) for index in range(1000))
+    brought = {index: relay for relay, bits in plan.imports.items() for index in iterate(bits)}
+    assert all(brought.get(index) == assignment.importer(index) for index in range(1000))
 
 
 def test_taking_over_from_a_stalled_relay_of_a_terabyte_snapshot_fits_one_claim():
     roster, everything = roster_of([1, 2]), mask(0, 237_999)
-    plan = Plan(Assignment(roster, "1", roster[1].borders[0]), frozenset())
-    plan.deal(everything, frozenset(roster[1].borders), 0.0)
-    assert 0 < len(to_ranges(bits_of(plan.step_in(everything, 0, 100.0)))) <= HORIZON
+    plan = Plan(Assignment(roster, "1", roster[1].borders[0]))
+    plan.assign(everything, frozenset(roster[1].borders), 0.0)
+    assert 0 < len(to_ranges(bits_of(plan.take_over_stalled(everything, 0, 100.0)))) <= HORIZON

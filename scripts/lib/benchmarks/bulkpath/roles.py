@@ -147,7 +147,7 @@ class Taking:
 
     def came(self, control: Control, name: bytes, body: bytearray | memoryview) -> None:
         """A chunk is here."""
-        self._shelf.traffic.came(len(body))
+        self._shelf.traffic.count_received(len(body))
         task = asyncio.get_running_loop().create_task(self._take(*self._known[name[:4]], body))
         self._tasks.add(task)
         if len(self._tasks) >= self._window:

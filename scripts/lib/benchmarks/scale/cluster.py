@@ -70,8 +70,8 @@ class Cluster:
         for node in self.nodes:
             node.start()
         for one, other in itertools.combinations(self.nodes, 2):
-            here = one.swarm.link_up(other.public_key, other.name, self.now_s)
-            there = other.swarm.link_up(one.public_key, None, self.now_s)
+            here = one.swarm.peer_connected(other.public_key, other.name, self.now_s)
+            there = other.swarm.peer_connected(one.public_key, None, self.now_s)
             one.links[here], other.links[there] = (other, there), (one, here)
         self.run_for(3)
 
@@ -139,7 +139,9 @@ class Node:
     def hold(self, manifest: bytes) -> None:
         """Commit a version."""
         self.held = manifest
-        self.swarm.fetch.hold(STREAM, frozenset({manifest} - {b""}), lists_first=False, now_s=self._cluster.now_s)
+        self.swarm.downloader.hold(
+            STREAM, frozenset({manifest} - {b""}), metadata_first=False, now_s=self._cluster.now_s
+        )
 
     def delete(self, patch: Transition) -> None:
         """Delete a patch's chunks, as retention does."""
@@ -147,7 +149,7 @@ class Node:
             shared = {name for name, _ in patch.parts[0].layout.chunks}
             for name in set(chunk_names(self._cluster.blobs, patch)) - shared:
                 self.chunks.pop(name, None)
-        self.turn(partial(self.swarm.fetch.deleted, patch.attempt))
+        self.turn(partial(self.swarm.downloader.deleted, patch.attempt))
 
     def _run(self, effect: effects.Effect) -> None:
         cluster = self._cluster
@@ -166,11 +168,13 @@ class Node:
             case effects.Forget(names):
                 self.catalog.forget(names)
             case effects.IndexHere(attempt):
-                patch = self.swarm.fetch.stock.series[attempt].transition
+                patch = self.swarm.downloader.inventory.patches[attempt].transition
                 assert patch is not None
                 index = read_blob(cluster.blobs, patch.parts[0].index)
                 cluster.later(
-                    0, self, partial(self._load_index, self.swarm.fetch.load_index(attempt, 0, index, cluster.now_s))
+                    0,
+                    self,
+                    partial(self._load_index, self.swarm.downloader.load_index(attempt, 0, index, cluster.now_s)),
                 )
             case effects.RouteReady(_, [*_, patch]):
                 self.layout = read_layout(cluster.blobs, patch)
@@ -189,8 +193,8 @@ class Node:
     def receive_chunk(self, link: int, name: bytes, size: int) -> None:
         """Handle the arrival of a chunk."""
         self.chunks[name] = size
-        self.swarm.progressed(link, self.swarm.links[link].received_bytes + size, self._cluster.now_s)
-        self.swarm.chunk_here(link, name)
+        self.swarm.report_progress(link, self.swarm.peers[link].received_bytes + size, self._cluster.now_s)
+        self.swarm.chunk_received(link, name)
         self.swarm.chunk_arrived(link, name, self._cluster.now_s, intact=True, secure=False)
 
     def _load_index(self, slices: Iterator[Any]) -> None:

@@ -24,7 +24,7 @@ from patchswarm.daemon.replica.patch_reader import read_digests
 from patchswarm.daemon.runtime.allocator import keep_loaded
 from patchswarm.protocol.codec.chunk import CodecOptions
 from patchswarm.protocol.gossip.state import WINDOW
-from patchswarm.protocol.scheduler.relay_assignment import build_roster, chunks_for
+from patchswarm.protocol.scheduler.relay_assignment import assign_relays, chunks_for
 from patchswarm.protocol.wire import manifest as wire
 from patchswarm.protocol.wire.encryption import INDEX_ENTRY, seal_blob
 from patchswarm.protocol.wire.messages import ObjectKind
@@ -120,7 +120,7 @@ class Head:
             digests, index = self._blob(os.urandom(32 * (blocks or len(self.blocks)))), self._blob(b"".join(entries))
         for first in range(0, len(entries) if pages else 0, wire.PAGE_ENTRIES):
             page = wire.IndexPage(STREAM, attempt, 0, first, b"".join(entries[first : first + wire.PAGE_ENTRIES]))
-            node.turn(partial(node.swarm.fetch.add_page, sign(page, self._key), -1, self._cluster.now_s))
+            node.turn(partial(node.swarm.downloader.add_index_page, sign(page, self._key), -1, self._cluster.now_s))
             self._cluster.run_for(0.05)
         roots = (wire.ManifestPart(self._layout_ref.root, digests.root),)
         target = self._announce("MANIFEST", wire.Manifest(STREAM, 1, version, node.held, attempt, "", size, roots))
@@ -133,7 +133,7 @@ class Head:
         node.turn(partial(node.hold, target))
 
     def _roster(self) -> tuple[wire.RosterSite, ...]:
-        return build_roster(self.node.swarm.presence.assignable(STREAM), self.node.swarm.node)
+        return assign_relays(self.node.swarm.presence.assignable(STREAM), self.node.swarm.node)
 
     def _blob(self, data: bytes) -> wire.BlobRef:
         ref, pieces = seal_blob(data, os.urandom(32))
