@@ -40,7 +40,7 @@ class CheckoutBuilder:
 
     def __init__(self, context: PublishContext, retention: Retention, space: Space, config: Config) -> None:
         self._context = context
-        self._fleet = context.fleet
+        self._driver = context.driver
         self._retention = retention
         self._space = space
         self._config = config
@@ -71,11 +71,15 @@ class CheckoutBuilder:
     ) -> Checkout:
         bases, _ = await Bases(self._context, replica, self._config.stream.get(wanted.stream, Stream())).check()
         starts = bases | {name: slot.path for name, slot in slots.items()}
-        chain = self._fleet.swarm.fetch.routing.obtainable_chain(wanted.stream, frozenset(starts), wanted.manifest)
+        chain = self._driver.swarm.downloader.planner.obtainable_chain(
+            wanted.stream, frozenset(starts), wanted.manifest
+        )
         if chain is None and pins:
             starts = {**pins, **starts}
-            chain = self._fleet.swarm.fetch.routing.obtainable_chain(wanted.stream, frozenset(starts), wanted.manifest)
-        manifest = self._fleet.view.manifest(wanted.manifest)
+            chain = self._driver.swarm.downloader.planner.obtainable_chain(
+                wanted.stream, frozenset(starts), wanted.manifest
+            )
+        manifest = self._driver.view.manifest(wanted.manifest)
         if chain is None or manifest is None:
             raise _not_retained(wanted)
         start = chain[0].source if chain else wanted.manifest
@@ -86,8 +90,8 @@ class CheckoutBuilder:
             if chain:
                 digests: bytes | None = await asyncio.to_thread(read_digests, self._context.store, chain[-1])
             else:
-                digests = await replica.lists.digests_of(wanted.manifest)
-            layout = slots[start].layout if start in slots else await replica.lists.layout_of(start)
+                digests = await replica.metadata.digests_of(wanted.manifest)
+            layout = slots[start].layout if start in slots else await replica.metadata.layout_of(start)
             if digests is None or (start and layout is None):
                 raise _not_retained(wanted)
 
@@ -107,26 +111,26 @@ class CheckoutBuilder:
         try:
             yield
         except (ChunkMissingError, ChunkCorruptError):
-            known = self._fleet.swarm.fetch.stock.series
+            known = self._driver.swarm.downloader.inventory.patches
             states = [known[patch.attempt] for patch in chain if patch.attempt in known]
             names = [name for state in states for name, _ in (*state.meta, *state.chunks.values())]
             await finish(asyncio.to_thread(for_each, self._context.store.check, names, self._context.threads))
-            self._fleet.rescan(stream)
+            self._driver.rescan(stream)
             raise
 
     async def _download(self, wanted: VersionId, chain: Sequence[Transition]) -> None:
-        fetch, attempts = self._fleet.swarm.fetch, {patch.attempt for patch in chain}
-        following = fetch.routing.following[wanted.stream]
+        fetch, attempts = self._driver.swarm.downloader, {patch.attempt for patch in chain}
+        following = fetch.planner.following[wanted.stream]
         added = attempts - following.restore
         missing, deadline_s = None, 0.0
         try:
-            while attempts <= fetch.stock.series.keys():
-                states = [fetch.stock.series[attempt] for attempt in attempts]
+            while attempts <= fetch.inventory.patches.keys():
+                states = [fetch.inventory.patches[attempt] for attempt in attempts]
                 if all(state.complete() for state in states):
                     return
                 if missing is None:
                     following.restore |= added
-                    self._fleet.rescan(wanted.stream)
+                    self._driver.rescan(wanted.stream)
                 if (left := sum(state.missing_bytes() for state in states)) != missing:
                     missing, deadline_s = left, time.monotonic() + STALL_S
                 elif time.monotonic() > deadline_s:

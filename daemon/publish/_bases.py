@@ -68,8 +68,8 @@ class Bases:
 
         Files are read only if their sizes or times have changed. A base whose metadata is not here yet is left out.
         """
-        usable, lost, lists = {}, {}, self._replica.lists
-        for manifest in registered_bases(self._context.fleet.swarm.gossip.routes(self._replica.stream)):
+        usable, lost, lists = {}, {}, self._replica.metadata
+        for manifest in registered_bases(self._context.driver.swarm.gossip.routes(self._replica.stream)):
             if (layout := self._layouts.get(manifest) or await lists.layout_of(manifest)) is None:
                 continue
             self._layouts[manifest] = layout
@@ -88,7 +88,7 @@ class Bases:
             return False
         if (known := await asyncio.to_thread(catalog.get, key)) and known[:-1] == stamp:
             return known.endswith(_INTACT)
-        if (digests := await self._replica.lists.digests_of(manifest)) is None:
+        if (digests := await self._replica.metadata.digests_of(manifest)) is None:
             return False
 
         def verify() -> bool:

@@ -52,7 +52,7 @@ class StreamLifecycle:
     def __init__(self, host: StreamHost, context: PublishContext, pins: PinStore) -> None:
         self._host = host
         self._context = context
-        self._gossip = context.fleet.swarm.gossip
+        self._gossip = context.driver.swarm.gossip
         self._pins = pins
         self._inventory = Inventory(context.store.root.parent, host.config.storage.slot_dir)
         self._started_s = time.monotonic()
@@ -101,15 +101,15 @@ class StreamLifecycle:
                 )
             )
         outdated = sorted(node.hex() for node, record in gossip.nodes.items() if not record.revision)
-        catching_up = is_catching_up(self._context.fleet.swarm, self._inventory.home, self._started_s)
+        catching_up = is_catching_up(self._context.driver.swarm, self._inventory.home, self._started_s)
         return ClusterStreams(
             streams=streams, outdated_nodes=outdated, deletions=dict(gossip.deleted), catching_up=catching_up
         )
 
     def _copies(self) -> Copies:
-        swarm = self._context.fleet.swarm
-        online, mirrored = swarm.presence.online().keys(), swarm.fetch.routing.mirrored
-        return Copies(self._gossip, self._context.fleet.node, self._inventory, online, mirrored)
+        swarm = self._context.driver.swarm
+        online, mirrored = swarm.presence.online().keys(), swarm.downloader.planner.mirrored
+        return Copies(self._gossip, self._context.driver.node, self._inventory, online, mirrored)
 
     def _only_copy(self, copies: Copies, stream: str) -> str:
         mark = self._context.catalog.mark(stream)

@@ -52,8 +52,8 @@ class TrainerNode:
         make_way: Callable[[str], Awaitable[bool]],
     ) -> None:
         self._context = context
-        self._fleet = context.fleet
-        self._gossip = context.fleet.swarm.gossip
+        self._driver = context.driver
+        self._gossip = context.driver.swarm.gossip
         self._config = config
         self._folder = folder
         self._replica = replica
@@ -65,7 +65,7 @@ class TrainerNode:
         for path in folder.glob("*/"):
             self._baseline(path.name)
             if (path / _SEEDING).exists() and not self._keeps_replica(path.name):
-                self._fleet.swarm.fetch.routing.seeding.add(path.name)
+                self._driver.swarm.downloader.planner.seeding.add(path.name)
 
     async def run(self) -> None:
         """Free the storage that new versions and deleted streams leave unused, until cancelled."""
@@ -89,7 +89,7 @@ class TrainerNode:
         `records` are the stream's signed records, which gossip may not have delivered yet. Raises RefusedError unless
         the stream's publisher authorised this node.
         """
-        self._fleet.learn((ObjectKind.STREAM, record) for record in records)
+        self._driver.learn((ObjectKind.STREAM, record) for record in records)
         grant = self._verified(signed_grant)
         stream = grant.stream
         async with self._locks[stream]:
@@ -109,20 +109,20 @@ class TrainerNode:
         chain = bootstrap_chain(self._gossip.routes(stream), self._gossip.head_digest(stream) or b"")
         if all(self._context.store.has(name) for patch in chain for name in self._own_chunks(patch)):
             return False
-        self._fleet.rescan(stream)  # stop advertising them
+        self._driver.rescan(stream)  # stop advertising them
         return True
 
     def _own_chunks(self, patch: Transition) -> Iterator[bytes]:
         """Yield the known names of this node's chunks of a patch. The head also makes all metadata."""
-        state = self._fleet.swarm.fetch.stock.series.get(patch.attempt)
+        state = self._driver.swarm.downloader.inventory.patches.get(patch.attempt)
         for part in patch.parts:
-            if patch.parts[0].node == self._fleet.node:
+            if patch.parts[0].node == self._driver.node:
                 yield from (name for blob in part.blobs for name, _ in blob.chunks)
-            if part.node == self._fleet.node and state is not None and state.named == state.expected():
+            if part.node == self._driver.node and state is not None and state.named == state.expected():
                 yield from (state.entry(part.first + number)[0] for number in range(part.count))
 
     def _verified(self, signed_grant: bytes) -> Grant:
-        grant, node = peek(signed_grant, Grant), short(self._fleet.node)
+        grant, node = peek(signed_grant, Grant), short(self._driver.node)
         record, latest = self._gossip.streams.get(grant.stream), self._gossip.head_header(grant.stream)
         try:
             verify(signed_grant, Grant, record.publisher if record and record.epoch == grant.epoch else b"")
@@ -132,7 +132,7 @@ class TrainerNode:
                 "all trainer nodes must be in the head's cluster",
                 remedy="check with 'patchswarm peers'",
             ) from None
-        if self._fleet.node not in grant.nodes:
+        if self._driver.node not in grant.nodes:
             raise RefusedError(
                 f"the head has not authorised node {node} for this publish",
                 remedy="check that each rank uses its own node's daemon",
@@ -141,7 +141,7 @@ class TrainerNode:
             raise RefusedError(
                 f"stream {grant.stream} already has version {latest.version}", remedy="run one trainer per stream"
             )
-        if not self._fleet.swarm.follows(grant.stream):
+        if not self._driver.swarm.follows(grant.stream):
             raise RefusedError(f"node {node} does not follow stream {grant.stream}: add it to streams.follow")
         return grant
 
@@ -165,10 +165,10 @@ class TrainerNode:
                 (baseline.folder / _SEEDING).unlink(missing_ok=True)
 
         await finish(asyncio.to_thread(prepare))
-        self._fleet.set_seeding(stream, seeding=len(grant.nodes) > 1 and not self._keeps_replica(stream))
+        self._driver.set_seeding(stream, seeding=len(grant.nodes) > 1 and not self._keeps_replica(stream))
         replica, part = self._replica(stream), Part(self._context, grant, layout, baseline)
         slot = replica.slots.find(grant.parent) if grant.parent and baseline.is_empty else None
-        if slot is not None and (digests := await replica.lists.digests_of(grant.parent)):
+        if slot is not None and (digests := await replica.metadata.digests_of(grant.parent)):
             with contextlib.suppress(StorageError), contextlib.ExitStack() as held:  # the slot has moved on
                 parent = Parent(held.enter_context(replica.slots.hold(slot)), digests)
                 part.slot = await asyncio.to_thread(SlotParent, parent, layout.layout)
@@ -197,14 +197,14 @@ class TrainerNode:
 
     async def _free_unused(self, stream: str) -> None:
         baseline, latest = self._baselines[stream], self._gossip.head(stream)
-        if self._is_deleted(stream) or not self._fleet.swarm.follows(stream) or self._is_whole_again(stream):
-            self._fleet.set_seeding(stream, seeding=False)
+        if self._is_deleted(stream) or not self._driver.swarm.follows(stream) or self._is_whole_again(stream):
+            self._driver.set_seeding(stream, seeding=False)
             self._layouts.pop(stream, None)
             await finish(asyncio.to_thread(self._baselines.pop(stream).destroy))
         elif latest is not None:
             if latest.attempt == baseline.pending.attempt:
                 await finish(asyncio.to_thread(baseline.confirm, latest.attempt))
-            if stream in self._fleet.swarm.fetch.routing.seeding:
+            if stream in self._driver.swarm.downloader.planner.seeding:
                 await self._drop_old_slots(self._replica(stream))
 
     def _is_deleted(self, stream: str) -> bool:
@@ -216,7 +216,7 @@ class TrainerNode:
 
     def _is_whole_again(self, stream: str) -> bool:
         """Return whether a seeding node holds the whole latest version, as the head does after an ordinary publish."""
-        if stream not in self._fleet.swarm.fetch.routing.seeding:
+        if stream not in self._driver.swarm.downloader.planner.seeding:
             return False
         latest, current = self._gossip.head(stream), self._replica(stream).current()
         if latest is None or current is None or current.manifest != self._gossip.head_digest(stream):
@@ -230,7 +230,7 @@ class TrainerNode:
             return
         if any(slot.manifest == self._gossip.head_digest(replica.stream) for slot in slots):
             return
-        async with replica.quietly():
+        async with replica.exclusive():
             while await self._make_way(replica.stream):
                 pass
             for slot in sorted(replica.slots.slots(), key=lambda slot: not slot.twin):

@@ -22,8 +22,8 @@ _BUCKETS_S: Final = (0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 25, 50, 1
 class Metrics:
     """The metrics of one node, in a registry of their own: several nodes may live in one process."""
 
-    def __init__(self, fleet: SwarmDriver, replicas: Mapping[str, Replica]) -> None:
-        self._fleet = fleet
+    def __init__(self, driver: SwarmDriver, replicas: Mapping[str, Replica]) -> None:
+        self._driver = driver
         self._replicas = replicas
         self._registry = CollectorRegistry()
         self._stages = Histogram(
@@ -61,7 +61,7 @@ class Metrics:
         yield from self._places()
 
     def _traffic(self) -> Iterable[Metric]:
-        tally = self._fleet.contacts.tally
+        tally = self._driver.peers.stats
         for name, help_text, by_scope in (
             ("received", "Encrypted bytes fetched from peers", tally.received_bytes),
             ("sent", "Encrypted bytes sent to peers", tally.sent_bytes),
@@ -70,7 +70,7 @@ class Metrics:
             for scope, size in by_scope.items():
                 counter.add_metric([scope], size)
             yield counter
-        duplicates = self._fleet.swarm.fetch.duplicate_bytes
+        duplicates = self._driver.swarm.downloader.duplicate_bytes
         yield CounterMetricFamily("patchswarm_duplicate_bytes", "Duplicate bytes fetched", duplicates)
         failures = CounterMetricFamily(
             "patchswarm_chunk_failures", "Chunks that failed verification or could not be stored", labels=["why"]
@@ -80,7 +80,7 @@ class Metrics:
         yield failures
 
     def _peers(self) -> Iterable[Metric]:
-        swarm = self._fleet.swarm
+        swarm = self._driver.swarm
         gauge = GaugeMetricFamily("patchswarm_peers", "Other nodes that this one knows", labels=["state"])
         connected = sum(1 for _ in swarm.connected())
         gauge.add_metric(["connected"], connected)
@@ -96,8 +96,8 @@ class Metrics:
         failed = _gauge("failed_timestamp_seconds", "When something last went wrong with the stream; 0 for never")
         for stream, replica in self._replicas.items():
             current = replica.current() or replica.slots.overwritten()
-            header = self._fleet.swarm.gossip.head_header(stream)
-            behind = self._fleet.view.lag(stream, (current.epoch, current.version) if current else None)
+            header = self._driver.swarm.gossip.head_header(stream)
+            behind = self._driver.view.lag(stream, (current.epoch, current.version) if current else None)
             version.add_metric([stream], current.version if current else 0)
             head.add_metric([stream], header.version if header else 0)
             lag.add_metric([stream], behind.versions)

@@ -58,4 +58,4 @@ async def test_the_client_and_the_daemon_name_the_field(head, root):
             headers = {"Content-Type": "application/json"}
             async with session.post("http://localhost/v1/streams/s/versions", data=body, headers=headers) as answer:
                 assert answer.status == 400
-    assert not head.fleet.swarm.gossip.streams
+    assert not head.driver.swarm.gossip.streams

@@ -46,7 +46,7 @@ class Owner:
         self.strayed = []
         self.sent_bytes = 0
         self.offers = asyncio.Queue()
-        self.flights = {}
+        self.requests = {}
         self.chunks = {NAME: CHUNK}
         self.fault = None
 
@@ -68,7 +68,7 @@ class Owner:
         self.offers.put_nowait(peer)
 
     def piece_of(self, peer, request):
-        return self.flights.get(request)
+        return self.requests.get(request)
 
     def chunk_came(self, peer, lane, name, body):
         self.came.put_nowait((lane, name, bytes(body)))
@@ -281,7 +281,7 @@ def in_pieces(request, data=CHUNK):
 
 
 async def test_pieces_make_up_a_chunk_that_was_asked_for(wire):
-    wire.owner.flights[4] = NAME, len(CHUNK)
+    wire.owner.requests[4] = NAME, len(CHUNK)
     wire.say(*in_pieces(4))
     assert await wire.owner.came.get() == (None, NAME, CHUNK)
 
@@ -302,7 +302,7 @@ async def test_pieces_of_what_was_not_asked_for_are_ignored(wire):
     ],
 )
 async def test_pieces_that_do_not_follow_each_other_cost_the_link(wire, wrong):
-    wire.owner.flights[4] = NAME, len(CHUNK)
+    wire.owner.requests[4] = NAME, len(CHUNK)
     wire.say(*wrong(*in_pieces(4)[:2]))
     await wire.ended()
     assert wire.owner.came.empty()
@@ -310,7 +310,7 @@ async def test_pieces_that_do_not_follow_each_other_cost_the_link(wire, wrong):
 
 async def test_half_a_chunk_is_not_kept_once_its_request_is_closed(wire):
     for request in range(20):
-        wire.owner.flights = {request: (NAME, len(CHUNK))}
+        wire.owner.requests = {request: (NAME, len(CHUNK))}
         wire.say(in_pieces(request)[0], Ping(request))
         assert await wire.owner.messages.get() == Ping(request)
     assert len(wire.peer._pieces) == 1
