@@ -58,7 +58,7 @@ def test_parents_are_made_too(tmp_path):
 
 
 def test_a_missing_home_and_an_empty_folder_are_told_apart(tmp_path, home):
-    with pytest.raises(HomeError, match="no such home; make one there with 'patchswarm init'"):
+    with pytest.raises(HomeError, match=r"no such home.*'patchswarm init'"):
         home.check()
     with pytest.raises(HomeError, match="not a home yet"):
         Home.at(tmp_path).check()
@@ -67,11 +67,11 @@ def test_a_missing_home_and_an_empty_folder_are_told_apart(tmp_path, home):
 @pytest.mark.parametrize(
     ("line", "message"),
     [
-        ("patchswarm home 2\n", "home format 2, but this patchswarm reads format 1; use the newer patchswarm"),
+        ("patchswarm home 2\n", "home format 2.*format 1.*newer"),
         ("patchswarm home 0\n", "use the older patchswarm"),
-        ("something else\n", "does not say 'patchswarm home 1'; choose another --home"),
-        ("patchswarm home x\n", "choose another --home, or restore the file"),
-        ("", "choose another --home, or restore the file"),
+        ("something else\n", "'patchswarm home 1'.*--home"),
+        ("patchswarm home x\n", "--home.*restore"),
+        ("", "--home.*restore"),
     ],
 )
 def test_another_format_is_refused_by_number(home, line, message):
@@ -171,15 +171,15 @@ def test_two_makings_do_not_mix(home):
 def test_a_home_of_someone_else_is_refused(open_folder):
     home = Home.at(open_folder / "home")
     make(home)
-    with as_a_stranger(), pytest.raises(HomeError, match="cannot open the home: Permission denied; run as its owner"):
+    with as_a_stranger(), pytest.raises(HomeError, match=r"open.*Permission denied.*owner"):
         home.check()
     home.root.chmod(0o755)
     with as_a_stranger():
-        with pytest.raises(HomeError, match="needs write access to the home; run as its owner"):
+        with pytest.raises(HomeError, match=r"write access.*owner"):
             home.check()
-        with pytest.raises(HomeError, match="lock: cannot open it: Permission denied"), home.lock():
+        with pytest.raises(HomeError, match=r"lock: .*Permission denied"), home.lock():
             pytest.fail("locked a home of someone else")
-        with pytest.raises(HomeError, match="cannot make a home here: Permission denied"):
+        with pytest.raises(HomeError, match=r"make.*Permission denied"):
             make(Home.at(open_folder / "mine"))
 
 
@@ -200,7 +200,7 @@ def test_a_file_that_cannot_be_written_is_named_and_the_old_one_stays(tmp_path, 
         raise OSError(28, "No space left on device")
 
     monkeypatch.setattr(os, "fsync", full)
-    with pytest.raises(HomeError, match=r"node\.key: cannot write it: No space left on device"):
+    with pytest.raises(HomeError, match=r"node\.key: .*No space"):
         write_private(path, b"new")
     assert path.read_bytes() == b"old"
     assert [entry.name for entry in tmp_path.iterdir()] == ["node.key"]

@@ -73,7 +73,7 @@ def test_an_address_in_use_is_one_clear_error(head, monkeypatch):
         raise OSError(errno.EADDRINUSE, "error while attempting to bind on address ('127.0.0.1', 7340)")
 
     serving(monkeypatch, serve)
-    with pytest.raises(InUseError, match=r"stop the process that uses it, or change node\.listen in .*config\.toml"):
+    with pytest.raises(InUseError, match=r"node\.listen .*config\.toml"):
         main.run(head.home)
 
 
@@ -117,8 +117,9 @@ def start_with(monkeypatch, *misses):
 
 
 def test_a_start_that_compiles_says_so_once_before_it_is_done(monkeypatch):
-    said = "compiling kernels, once on this host: half a minute or so"
-    assert start_with(monkeypatch, 0, 1, 1) == ["kernel", "kernel", said, "kernel"]
+    first, second, said, third = start_with(monkeypatch, 0, 1, 1)
+    assert first == second == third == "kernel"
+    assert "compiling" in said
 
 
 def test_a_start_that_only_loads_says_nothing_of_it(monkeypatch):

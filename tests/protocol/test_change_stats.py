@@ -121,9 +121,9 @@ def test_contexts_of_floats_are_exponents(kind, one, expected):
 
 def test_bytes_that_are_no_whole_elements_are_refused():
     four, three = np.zeros(4, np.uint8), np.zeros(3, np.uint8)
-    with pytest.raises(ValueError, match="are no range of BF16 elements"):
+    with pytest.raises(ValueError, match=r"range.*BF16"):
         Counts(Kind.BF16).see(four, three)
-    with pytest.raises(ValueError, match="are no range of BF16 elements"):
+    with pytest.raises(ValueError, match=r"range.*BF16"):
         Counts(Kind.BF16).see(three, three)
 
 

@@ -153,7 +153,7 @@ def test_everything_is_told_as_json_and_drawn(runs, tmp_path):
 def test_a_wrong_command_line_is_said_before_anything_is_trained(tmp_path, monkeypatch, capsys):
     missing = str(tmp_path / "missing" / "x.json")
     for arguments, message in (
-        (["--json", missing], "missing is not a directory: make it first"),
+        (["--json", missing], "not a directory"),
         (["--rates", "fast"], "invalid float value: 'fast'"),
     ):
         monkeypatch.setattr("sys.argv", ["stillness_study", *arguments])

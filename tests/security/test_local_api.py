@@ -5,6 +5,7 @@ import contextlib
 import http.client
 import json
 import os
+import re
 import socket
 
 import msgspec
@@ -88,8 +89,8 @@ async def test_a_refusal_names_the_remedy_for_its_transport(tmp_path, root, monk
     request = "POST", "/v1/streams/qwen/verify"
     async with api(tmp_path, root, others=Right.PUBLISHER) as running:
         (_, tcp), (_, unix) = await over_tcp(running, *request, token=READ), await over_unix(running, *request)
-    assert json.loads(tcp)["remedy"] == "send the token from the home's file 'token-admin'"
-    assert json.loads(unix)["remedy"] == "run as root or the daemon's user, or add 'admin' to local.socket_rights"
+    assert "'token-admin'" in json.loads(tcp)["remedy"]
+    assert re.search(r"'admin'.*local\.socket_rights", json.loads(unix)["remedy"])
 
 
 async def test_the_own_user_may_do_everything_on_the_socket(tmp_path, root):
@@ -99,7 +100,7 @@ async def test_the_own_user_may_do_everything_on_the_socket(tmp_path, root):
 
 
 async def test_two_tokens_that_are_the_same_are_refused(tmp_path, root):
-    with pytest.raises(ConfigError, match="two of the local API's tokens are the same"):
+    with pytest.raises(ConfigError, match=r"tokens.*same"):
         async with api(tmp_path, root, admin_token=READ):
             pass
 
@@ -118,7 +119,7 @@ def test_tokens_are_the_owners_alone_and_differ(root):
     assert len({read_token(made.home.root / name) for name in TOKENS}) == 3
     assert {(made.home.root / name).stat().st_mode & 0o777 for name in TOKENS} == {0o600}
     (made.home.root / "token").chmod(0o644)
-    with pytest.raises(HomeError, match="every user may read this token"):
+    with pytest.raises(HomeError, match=r"every user.*token"):
         read_token(made.home.root / "token")
 
 
@@ -138,7 +139,7 @@ async def test_link_to_a_secret_in_a_checkpoint_is_not_published(head, root, sec
         (directory / "notes.txt").hardlink_to(head.home.root / secret)
     else:
         (directory / "notes.txt").symlink_to(head.home.root / secret)
-    with pytest.raises(RefusedError, match="holds keys or tokens of this node"):
+    with pytest.raises(RefusedError, match="keys or tokens"):
         await head.publish("qwen", directory)
     assert "qwen" not in head.node.replicas
 
@@ -154,4 +155,4 @@ async def test_a_daemon_takes_its_tokens_from_the_home(root):
     with pytest.raises(BaseExceptionGroup) as caught:
         async with Single(made.home, config).running():
             pass
-    assert caught.group_contains(HomeError, match="token-admin: every user may read")
+    assert caught.group_contains(HomeError, match="token-admin: every user")

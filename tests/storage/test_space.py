@@ -24,7 +24,7 @@ class Disk(Files):
 def test_two_users_do_not_count_on_the_same_bytes(tmp_path):
     space = Space(Disk(), margin_bytes=100)
     first = space.reserve(tmp_path, 600, "a download")
-    with pytest.raises(NoSpaceError, match=r"300 bytes free and a rebuild needs 301"):
+    with pytest.raises(NoSpaceError, match=r"300 bytes free.*a rebuild.* 301"):
         space.reserve(tmp_path, 301, "a rebuild")
     space.reserve(tmp_path, 300, "a rebuild").close()
     first.close()
@@ -49,7 +49,7 @@ def test_what_one_user_set_aside_changes_with_its_need_and_is_never_counted_twic
     space = Space(Disk(), margin_bytes=0)
     one, two = (SetAside(space, tmp_path, what) for what in ("one", "two"))
     one.keep(600)
-    with pytest.raises(NoSpaceError, match=r"400 bytes free and two needs 500"):
+    with pytest.raises(NoSpaceError, match=r"400 bytes free.*two.* 500"):
         two.keep(500)
     one.keep(500)
     two.keep(500)

@@ -181,7 +181,7 @@ def test_a_file_in_the_sockets_place_is_not_removed(tmp_path):
 
 
 def test_a_socket_where_none_can_be_is_one_clear_error(tmp_path):
-    with pytest.raises(ConfigError, match="cannot listen here: No such file"):
+    with pytest.raises(ConfigError, match=r"listen.*No such file"):
         listen_unix(tmp_path / "missing" / "s", 0o660)
     with pytest.raises(ConfigError, match=str(MAX_PATH_BYTES)):
         listen_unix(tmp_path / ("x" * 108), 0o660)

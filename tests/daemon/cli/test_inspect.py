@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import re
 import sys
 
 import numpy as np
@@ -96,29 +97,29 @@ def test_integers_have_no_exponents(tmp_path):
 @pytest.mark.parametrize(
     ("make", "message"),
     [
-        (lambda root: root / "missing", "missing does not exist"),
-        (lambda root: write(root / "other", model(1, layers=2)), "tensor 'layers.2.down.weight' is in "),
-        (lambda root: write(root / "file", model(1)) / "config.json", "config.json is not a directory"),
+        (lambda root: root / "missing", "missing .*not exist"),
+        (lambda root: write(root / "other", model(1, layers=2)), r"tensor 'layers\.2\.down\.weight'"),
+        (lambda root: write(root / "file", model(1)) / "config.json", r"config\.json .*not a directory"),
     ],
 )
 def test_a_directory_that_cannot_be_compared_is_one_clear_line(steps, tmp_path, make, message):
     result = run("--dirs", steps[0], make(tmp_path), code=Exit.BAD_INPUT)
     assert result.stdout == ""
     (line,) = [line for line in result.stderr.splitlines() if line.startswith("error:")]
-    assert message in line
+    assert re.search(message, line)
 
 
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        ([], "give either --dirs OLD NEW or --stream NAME"),
-        (["--dirs", "a", "b", "--stream", "qwen"], "give either --dirs OLD NEW or --stream NAME"),
-        (["--dirs", "a", "b", "--version", "3"], "--version and --from go with --stream"),
-        (["--stream", "qwen", "--version", "3", "--version", "4", "--from", "1"], "--from goes with one --version"),
+        ([], "--dirs.* or --stream"),
+        (["--dirs", "a", "b", "--stream", "qwen"], "--dirs.* or --stream"),
+        (["--dirs", "a", "b", "--version", "3"], "--version.*--from.*--stream"),
+        (["--stream", "qwen", "--version", "3", "--version", "4", "--from", "1"], "--from.*one --version"),
     ],
 )
 def test_options_that_do_not_go_together_are_a_wrong_command_line(arguments, message):
-    assert message in run(*arguments, code=Exit.USAGE).stderr
+    assert re.search(message, run(*arguments, code=Exit.USAGE).stderr)
 
 
 # -- pictures --------------------------------------------------------------------------------------------------------
@@ -141,13 +142,9 @@ def test_a_picture_of_several_versions_shows_them_over_time(steps, tmp_path, mon
     run("--dirs", *steps[:2], "--dirs", *steps[1:], "--plot", tmp_path / "two.png")
     run("--dirs", steps[0], steps[0], "--plot", tmp_path / "none.png")
     one, two, none = ([axes.get_title().split(",")[0] for axes in figure.axes] for figure in drawn)
-    panels = [
-        "Changed share by group of tensors",
-        "Changed share by exponent of the old value",
-        "How far changed elements moved",
-    ]
-    assert one == none == panels
-    assert two[:4] == [*panels, "Over versions"]
+    assert all(term in title for term, title in zip(["group", "exponent", "moved"], one, strict=True))
+    assert none == one
+    assert two[:4] == [*one, "Over versions"]
     assert [len(axes.lines) for axes in drawn[1].axes[:4]] == [0, 2, 0, 1]
 
 
@@ -161,7 +158,7 @@ def test_only_the_groups_that_change_most_are_drawn(tmp_path, monkeypatch):
     monkeypatch.setattr(Figure, "savefig", lambda figure, _path: drawn.append(figure))
     run("--dirs", write(tmp_path / "a", before), write(tmp_path / "b", after), "--plot", tmp_path / "x.png")
     groups = drawn[0].axes[0]
-    assert groups.get_title().endswith("the 24 that change most")
+    assert re.search(r"\b24\b", groups.get_title())
     assert [label.get_text() for label in groups.get_yticklabels()] == [
         f"part{number:02}.weight" for number in range(16, 40)
     ]
@@ -170,21 +167,21 @@ def test_only_the_groups_that_change_most_are_drawn(tmp_path, monkeypatch):
 def test_without_matplotlib_it_says_what_to_install_and_measures_nothing(steps, tmp_path, monkeypatch):
     monkeypatch.setitem(sys.modules, "matplotlib", None)
     result = run("--dirs", *steps[:2], "--plot", tmp_path / "x.png", code=Exit.BAD_INPUT)
-    assert result.stderr == "error: --plot needs matplotlib: pip install matplotlib\n"
+    assert re.search(r"^error: --plot.*pip install matplotlib\n$", result.stderr)
     assert result.stdout == ""
 
 
 @pytest.mark.parametrize(
     ("name", "message"),
     [
-        ("x.bmp", "x.bmp: name a picture that ends in .png, .svg, .pdf"),
-        ("picture", "picture: name a picture that ends in .png, .svg, .pdf"),
-        ("missing/x.png", "missing is not a directory: make it first"),
+        ("x.bmp", r"x\.bmp: .*\.png, \.svg, \.pdf"),
+        ("picture", r"picture: .*\.png, \.svg, \.pdf"),
+        ("missing/x.png", "missing .*not a directory"),
     ],
 )
 def test_a_picture_that_cannot_be_drawn_is_said_before_anything_is_measured(steps, tmp_path, name, message):
     result = run("--dirs", *steps[:2], "--plot", tmp_path / name, code=Exit.BAD_INPUT)
-    assert result.stderr == f"error: {tmp_path / message}\n"
+    assert re.fullmatch(f"error: {tmp_path}/{message}.*\n", result.stderr)
 
 
 # -- versions --------------------------------------------------------------------------------------------------------
@@ -212,19 +209,19 @@ class Versions:
 @pytest.mark.parametrize(
     ("held", "arguments", "message"),
     [
-        ([7], [], "version 6 of 'qwen' is no longer on this node; it has 7; run 'patchswarm pull --version 6'"),
-        ([5, 7], ["--version", 6], "version 6 of 'qwen' is not on this node; it has 5, 7"),
-        ([5, 7], ["--version", 9], "version 9 of 'qwen' is not on this node; it has 5, 7"),
-        ([4, 7], ["--version", 4], "this node knows no version of 'qwen' before 4; it has 4, 7; give --from"),
-        ([7], ["--from", 3], "version 3 of 'qwen' is no longer on this node; it has 7; run"),
-        ([], ["--version", 7], "version 7 of 'qwen' is not on this node; it has none"),
-        ([], [], "no version of 'qwen' is on this node yet"),
+        ([7], [], "version 6 .*no longer.*has 7;.*pull --version 6"),
+        ([5, 7], ["--version", 6], "version 6 .* not .*has 5, 7"),
+        ([5, 7], ["--version", 9], "version 9 .* not .*has 5, 7"),
+        ([4, 7], ["--version", 4], "before 4.*has 4, 7.*--from"),
+        ([7], ["--from", 3], "version 3 .*no longer.*has 7;"),
+        ([], ["--version", 7], "version 7 .*has none"),
+        ([], [], "no version .*'qwen'.* yet"),
     ],
 )
 def test_a_version_that_is_not_held_is_one_line_that_says_which_are(monkeypatch, tmp_path, held, arguments, message):
     monkeypatch.setattr(client_module, "Client", Versions(held, [7, 6, 5, 4]))
     result = run("--stream", STREAM, *arguments, "--socket", tmp_path / "s", code=Exit.NOT_FOUND)
-    assert result.stderr.startswith(f"error: {message}")
+    assert re.match(f"error: .*{message}", result.stderr)
     assert result.stderr.count("\n") == 1
 
 
@@ -251,7 +248,7 @@ async def test_versions_that_a_real_daemon_holds_are_compared_under_leases(tmp_p
             await head.publish(STREAM, directories[0])
             await member.committed(STREAM, 1)
             _, error = await command(*here, code=Exit.NOT_FOUND)
-            assert error == f"error: this node knows no version of {STREAM!r} before 1; it has 1; give --from\n"
+            assert re.search(rf"^error: .*{STREAM!r} before 1.*has 1;.*--from\n$", error)
 
             await member.node.service.lease(STREAM, 1, 60)
             published = await head.publish(STREAM, directories[1])

@@ -1,6 +1,7 @@
 """`revoke`, `issuer` and `publisher`: what they print, refuse and leave behind on a home whose daemon does not run."""
 
 import json
+import re
 
 import pytest
 from click.testing import CliRunner
@@ -70,8 +71,8 @@ def test_rotate_raises_every_epoch_of_the_old_key(head):
     for stream in ("qwen", "llama"):
         run(head.home, "publisher", "adopt", stream)
     said = run(head.home, "publisher", "rotate")
-    assert "stream qwen continues in epoch 2" in said
-    assert "stream llama continues in epoch 2" in said
+    assert re.search(r"stream qwen .*epoch 2", said)
+    assert re.search(r"stream llama .*epoch 2", said)
     key = Identity.load(head.home).publisher_key.public_key().public_bytes_raw()
     assert {record.publisher for record in gossip_of(head.home).streams.values()} == {key}
 

@@ -54,7 +54,7 @@ async def test_it_tells_what_the_node_tells(api, client):
 
 
 async def test_problems_come_back_as_the_errors_that_the_service_raised(api, client):
-    with pytest.raises(UnknownStreamError, match="does not follow stream 'llama'"):
+    with pytest.raises(UnknownStreamError, match=r"follow.*'llama'"):
         await client.status("llama")
     with pytest.raises(UnknownStreamError, match=r"'what/ever\?#%2F'"):
         await client.status("what/ever?#%2F")
@@ -146,7 +146,7 @@ async def test_publish_tells_progress_and_gives_the_result(api, client):
 
 async def test_nobody_on_the_socket_is_one_clear_error(tmp_path):
     async with AsyncClient(tmp_path / "none.sock") as client:
-        with pytest.raises(NotRunningError, match=r"none\.sock: no daemon answers here") as raised:
+        with pytest.raises(NotRunningError, match=r"none\.sock: no daemon") as raised:
             await client.streams()
     assert raised.value.exit is Exit.NOT_RUNNING
 

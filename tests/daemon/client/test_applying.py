@@ -122,7 +122,7 @@ def test_nothing_is_written_when_anything_does_not_fit(backend, delta, wrong):
 
 def test_a_share_that_cannot_be_is_named(delta):
     held = as_numpy(BEFORE)
-    with pytest.raises(BadInputError, match=r"'BF16': dimension 1 of \[16, 24\] does not divide among 5 ranks"):
+    with pytest.raises(BadInputError, match=r"'BF16': dimension 1 .*\[16, 24\].* 5 ranks"):
         apply_delta(held, delta, rank=0, world=5, shard_dims={"BF16": 1})
     with pytest.raises(BadInputError, match=r"'BF16' of shape \[16, 24\] has no dimension 2"):
         apply_delta(held, delta, rank=0, world=2, shard_dims={"BF16": 2})
@@ -133,13 +133,13 @@ def test_a_share_that_cannot_be_is_named(delta):
 def test_read_only_memory_is_refused(delta):
     held = as_numpy(BEFORE)
     held["F32"].flags.writeable = False
-    with pytest.raises(BadInputError, match="'F32' cannot be written to"):
+    with pytest.raises(BadInputError, match=r"'F32'.*written"):
         apply_delta(held, delta)
 
 
 def test_tensors_that_hold_another_version_are_left_alone(backend, delta):
     base, held = as_numpy(BEFORE), backend(AFTER)
-    with pytest.raises(BadInputError, match="does not hold version 1: load in full"):
+    with pytest.raises(BadInputError, match=r"version 1.*load in full"):
         apply_delta(held, delta, base=base)
     assert all(bits(held[name]) == data for name, (_, _, data) in AFTER.items())
     held = backend(BEFORE)
@@ -152,7 +152,7 @@ def test_a_share_is_held_against_its_part_of_the_base(delta):
     for dim in (0, 1):
         right, wrong = (np.split(whole["BF16"], 2, dim)[number].copy() for number in (1, 0))
         options = {"rank": 1, "world": 2, "shard_dims": {"BF16": dim}, "ignore_missing": True, "base": base}
-        with pytest.raises(BadInputError, match="'BF16' does not hold version 1"):
+        with pytest.raises(BadInputError, match=r"'BF16'.*version 1"):
             apply_delta({"BF16": wrong}, delta, **options)
         apply_delta({"BF16": right}, delta, **options)
         assert np.array_equal(right, np.split(as_numpy(AFTER)["BF16"], 2, dim)[1])

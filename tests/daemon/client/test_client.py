@@ -79,7 +79,7 @@ def test_a_node_that_is_not_ready_is_an_answer_not_an_error(api, client):
 
 
 def test_problems_come_back_as_the_errors_that_the_service_raised(api, client):
-    with pytest.raises(UnknownStreamError, match="does not follow stream 'llama'") as raised:
+    with pytest.raises(UnknownStreamError, match=r"follow.*'llama'") as raised:
         client.status("llama")
     assert raised.value.exit is Exit.NOT_FOUND
     with pytest.raises(VersionNotReadyError) as raised:
@@ -354,7 +354,7 @@ def test_a_publish_that_fails_raises_whenever_it_fails(api, client, late):
 def test_nobody_on_the_socket_is_one_clear_error(tmp_path):
     client = Client(tmp_path / "none.sock")
     for ask in (client.streams, lambda: client.publish("/m", stream=STREAM), lambda: client.wait(STREAM)):
-        with pytest.raises(NotRunningError, match=r"none\.sock: no daemon answers here .*patchswarm daemon") as raised:
+        with pytest.raises(NotRunningError, match=r"none\.sock: no daemon.*patchswarm daemon") as raised:
             ask()
     assert raised.value.exit is Exit.NOT_RUNNING
 

@@ -1,5 +1,6 @@
 """The probe of a container: yes, or one line that says why not."""
 
+import re
 import socket
 import subprocess
 import sys
@@ -25,7 +26,7 @@ def run(home, *arguments):
 def test_without_a_daemon_the_answer_is_no(root):
     done = run(root, "healthz")
     assert done.returncode == 1
-    assert done.stderr.strip() == f"{root}/patchswarm.sock: [Errno 2] No such file or directory"
+    assert re.search(rf"^{root}/patchswarm\.sock: \[Errno 2\].*$", done.stderr.strip())
 
 
 @pytest.mark.parametrize("arguments", [[], ["lively"], ["healthz", "readyz"]])

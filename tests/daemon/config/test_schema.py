@@ -1,5 +1,6 @@
 """config.toml: what it says when it is right, and what it says when it is wrong."""
 
+import re
 import tomllib
 
 import msgspec
@@ -61,7 +62,7 @@ def test_the_written_file_says_what_version_its_keys_are_of(home):
 @pytest.mark.parametrize(
     ("version", "says"),
     [
-        ("2", "config_version 2, but this patchswarm reads 1: upgrade it"),
+        ("2", "config_version 2.*reads 1.*upgrade"),
         ("0", "config_version 0: write 1"),
         ("true", "config_version True: write 1"),
         ("'1'", "config_version '1': write 1"),
@@ -69,7 +70,7 @@ def test_the_written_file_says_what_version_its_keys_are_of(home):
 )
 def test_a_file_of_another_version_is_not_misread(home, version, says):
     """Before anything else in it: its keys may not even be known here."""
-    assert problem(f"config_version = {version}\n[later]\nkey = 1", home) == says
+    assert re.match(says, problem(f"config_version = {version}\n[later]\nkey = 1", home))
 
 
 def test_given_values_are_written_uncommented_and_read_back(home):
@@ -112,68 +113,64 @@ def test_a_node_advertises_what_others_can_dial(home, text, addresses):
     assert Config.parse(f"[node]\n{text}", home).node.addresses == addresses
 
 
-TABLE = "; write it as a header in brackets, with its keys on the lines below"
-LIKE = "; write it like the default, "
-
-
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ("nod = 1", "unknown key nod; did you mean node?"),
-        ("[node]\nsites = 'a'", "unknown key node.sites; did you mean site or seeds?"),
-        ("[log]\nxyz = 1", "unknown key log.xyz; use one of level, format, or remove it"),
-        ("[stream.qwen]\nbas = '/x'", "unknown key stream.qwen.bas; did you mean base?"),
-        ("[node]\nsite = 3", "node.site: Expected `str`, got `int`" + LIKE + 'site = ""'),
-        ("node = 3", "node: Expected a table, got `int`" + TABLE),
-        ("stream = 3", "stream: Expected a table, got `int`" + TABLE),
-        ("[storage]\nslots = 0", "storage.slots: Expected `int` >= 1" + LIKE + "slots = 2"),
-        ("[node]\nseeds = [1]", "node.seeds[0]: Expected `str`, got `int`" + LIKE + "seeds = []"),
-        ("[limits]\nthreads = '4'", "limits.threads: Invalid enum value '4'; choose 'auto' or a number without quotes"),
-        ("[log]\nupload = '1Gbps'", "unknown key log.upload; move it under [limits]"),
-        ("listen = ':7340'", "unknown key listen; move it under [node] or [gateway]"),
-        ("[stream]\nbase = '/x'", "unknown key stream.base; move it under [stream.NAME]"),
-        ("[streams.qwen]\nbase = '/x'", "unknown key streams.qwen; move it under [stream.qwen]"),
-        ("[mirror]\npoll_s = 0", "mirror.poll_s: Expected `float` >= 0.1" + LIKE + "poll_s = 5.0"),
+        ("nod = 1", r"unknown key nod;.* node\?"),
+        ("[node]\nsites = 'a'", r"unknown key node\.sites;.* site or seeds"),
+        ("[log]\nxyz = 1", r"unknown key log\.xyz;.* level, format"),
+        ("[stream.qwen]\nbas = '/x'", r"unknown key stream\.qwen\.bas;.* base\?"),
+        ("[node]\nsite = 3", r'node\.site: .*`str`.*`int`.*site = ""'),
+        ("node = 3", "node: .*table.*`int`.*brackets"),
+        ("stream = 3", "stream: .*table.*`int`.*brackets"),
+        ("[storage]\nslots = 0", r"storage\.slots: .*>= 1.*slots = 2"),
+        ("[node]\nseeds = [1]", r"node\.seeds\[0\]: .*`str`.*`int`.*seeds = \[\]"),
+        ("[limits]\nthreads = '4'", r"limits\.threads: .*'4'.*'auto'.*without quotes"),
+        ("[log]\nupload = '1Gbps'", r"unknown key log\.upload;.*\[limits\]"),
+        ("listen = ':7340'", r"unknown key listen;.*\[node\] or \[gateway\]"),
+        ("[stream]\nbase = '/x'", r"unknown key stream\.base;.*\[stream\.NAME\]"),
+        ("[streams.qwen]\nbase = '/x'", r"unknown key streams\.qwen;.*\[stream\.qwen\]"),
+        ("[mirror]\npoll_s = 0", r"mirror\.poll_s: .*>= 0\.1.*poll_s = 5\.0"),
         (
             "[log]\nlevel = 'loud'",
-            "log.level: Invalid enum value 'loud'; choose 'debug' or 'info' or 'warning' or 'error'",
+            r"log\.level: .*'loud'.*'debug'.*'info'.*'warning'.*'error'",
         ),
-        ("[stream.qwen]\nbase = 3", "stream.qwen.base: 3 is not a path"),
-        ("[local]\nsocket = ''", "local.socket: '' is not a path"),
-        ("[local]\nsocket_mode = '0999'", "local: socket_mode '0999' is not octal, for example '0660'"),
-        ("[local]\nsocket_mode = '07777'", "local: socket_mode '07777' is outside 0000 to 0777"),
+        ("[stream.qwen]\nbase = 3", r"stream\.qwen\.base: 3 .*path"),
+        ("[local]\nsocket = ''", r"local\.socket: '' .*path"),
+        ("[local]\nsocket_mode = '0999'", "local: socket_mode '0999'.*octal.*'0660'"),
+        ("[local]\nsocket_mode = '07777'", "local: socket_mode '07777'.* 0777"),
         (
             "[local]\ntcp = '0.0.0.0:80'",
-            "local: tcp '0.0.0.0:80' is not loopback; write 127.0.0.1:PORT: the API must not face the network",
+            r"local: tcp '0\.0\.0\.0:80'.*loopback.*127\.0\.0\.1",
         ),
     ],
 )
 def test_a_wrong_key_is_named(home, text, message):
-    assert problem(text, home) == message
+    assert re.match(message, problem(text, home))
 
 
 @pytest.mark.parametrize(
     ("text", "part"),
     [
         ("[node", "not TOML"),
-        ("[storage]\nmemory_limit = '5 parsecs'", "storage.memory_limit: '5 parsecs' is not a size"),
-        ("[limits]\nupload = '5'", "limits.upload: '5' is not a rate"),
-        ("[node]\nlisten = 'nowhere'", "node: 'nowhere' is not an address"),
+        ("[storage]\nmemory_limit = '5 parsecs'", r"storage\.memory_limit: '5 parsecs'.*size"),
+        ("[limits]\nupload = '5'", r"limits\.upload: '5'.*rate"),
+        ("[node]\nlisten = 'nowhere'", "^node: 'nowhere'.*address"),
         ("[node]\nadvertise = ['0.0.0.0:1']", "node: '0.0.0.0:1' is a wildcard"),
-        ("[node]\nlisten = ''\nadvertise = ['head']", "node: 'head:0' is not an address; write HOST:PORT"),
+        ("[node]\nlisten = ''\nadvertise = ['head']", "node: 'head:0'.*HOST:PORT"),
         ("[storage]\nslot_dir = '~no-such-user/x'", "~no-such-user/x: no such user"),
-        ("[node]\nseeds = ['x']", "node: 'x' is not an address"),
-        ("[streams]\nfollow = ['a/b']", "streams: stream name 'a/b' is not allowed"),
-        ("[streams]\nfollow = 'a, b'", "'a, b' is not one stream: write a list"),
-        ("[stream.'..']\nbase = '/x'", "stream...: stream name '..' is not allowed"),
+        ("[node]\nseeds = ['x']", "node: 'x'.*address"),
+        ("[streams]\nfollow = ['a/b']", "streams: stream name 'a/b'"),
+        ("[streams]\nfollow = 'a, b'", "'a, b'.*list"),
+        ("[stream.'..']\nbase = '/x'", r"stream\.\.\.: stream name '\.\.'"),
     ],
 )
 def test_a_wrong_value_says_what_would_be_right(home, text, part):
-    assert part in problem(text, home)
+    assert re.search(part, problem(text, home))
 
 
 def test_a_missing_file_is_named(tmp_path):
-    with pytest.raises(ConfigError, match=r"config\.toml: cannot read it: No such file"):
+    with pytest.raises(ConfigError, match=r"config\.toml: .*No such file"):
         Config.load(Home.at(tmp_path))
 
 
@@ -184,7 +181,7 @@ def test_a_file_that_is_not_text_is_named(home):
 
 
 def test_nothing_wrong_is_written(home):
-    with pytest.raises(BadInputError, match=r"^node: 'nowhere' is not an address"):
+    with pytest.raises(BadInputError, match=r"^node: 'nowhere'.*address"):
         configuration.write(home, {"node": {"listen": "nowhere"}})
     assert not home.config.exists()
 

@@ -26,7 +26,7 @@ def test_sizes(text, size_bytes):
 
 @pytest.mark.parametrize("text", ["", "MiB", "-1", "1 parsec", "1e9", "0x10", "1,5GB", -3, True, None, 1.5, ["1"]])
 def test_what_is_no_size(text):
-    with pytest.raises(ValueError, match="is not a size; write for example '512MiB'"):
+    with pytest.raises(ValueError, match=r"size.*'512MiB'"):
         Size.parse(text)
 
 
@@ -40,7 +40,7 @@ def test_rates(text, bytes_per_s):
 
 @pytest.mark.parametrize("text", ["0", "5", "5MB", "0Gbit/s", "fast", "1GBPS", "2G", 5, None])
 def test_what_is_no_rate(text):
-    with pytest.raises(ValueError, match="is not a rate; write for example '2Gbit/s'"):
+    with pytest.raises(ValueError, match=r"rate.*'2Gbit/s'"):
         Rate.parse(text)
 
 

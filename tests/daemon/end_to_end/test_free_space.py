@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import shutil
 import subprocess
 import time
@@ -71,7 +72,7 @@ def test_a_model_that_will_not_fit_is_told_before_anything_is_made(tmp_path):
     line += ["--slot-dir", "/dev/shm/x", "--model-size", "900TB"]
     done = subprocess.run(line, capture_output=True, text=True, env=clean_environment(), timeout=60, check=False)
     assert done.returncode == Exit.BAD_INPUT
-    assert "/dev/shm/x is a file system of" in done.stderr
+    assert re.search(r"/dev/shm/x .*file system", done.stderr)
     assert "of memory" in done.stderr
     assert not (tmp_path / "new").exists()
 
@@ -185,7 +186,7 @@ def test_another_homes_slot_dir_is_refused_in_one_line(own_fleet, stream, tmp_pa
     fleet = own_fleet
     node = fleet.add("node", "eu-west/b", start=False)
     storage(node, slot_dir=str(fleet.head.home / "slots"))
-    with pytest.raises(CommandError, match="holds the slots of another home"):
+    with pytest.raises(CommandError, match=r"slots.*another home"):
         node.start()
 
 

@@ -34,7 +34,7 @@ def test_an_incomplete_checkpoint_is_refused_on_every_path(fleet, stream, tmp_pa
     (folder / lost).unlink()
     with pytest.raises(BadSourceError, match=says):
         head.client.publish(folder, stream=stream)
-    with pytest.raises(BadSourceError, match=f"{folder} is not a complete checkpoint.*{says}"):
+    with pytest.raises(BadSourceError, match=f"{folder} .*complete.*{says}"):
         publisher.publish(folder)
     refused = head.command("publish", folder, "--stream", stream, expect=Exit.BAD_INPUT).stderr
     assert says in refused

@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import re
 import signal
 import subprocess
 import threading
@@ -221,7 +222,7 @@ def test_a_fleet_of_slime_switches_over_host_by_host(fleet, stream, tmp_path, ra
             assert files_of(before.folder) == files_of(after.folder) == truth
         code, said = writing.end()
         assert code == 0
-        assert "wrote weight_v000003 as a delta: version 4" in said
+        assert re.search(r"weight_v000003 .*delta: version 4", said)
     done = fleet.head.command("publish", delta, "--stream", stream, "--slime-delta", expect=Exit.BAD_INPUT)
     assert "published already" in done.stderr
     refused = fleet.head.command("publish", delta, "--stream", stream, expect=Exit.BAD_INPUT)

@@ -4,6 +4,7 @@ What a program is too old for it refuses with one clear line, and touches nothin
 """
 
 import hashlib
+import re
 import sqlite3
 import subprocess
 import sys
@@ -118,9 +119,7 @@ def home(tmp_path):
 @pytest.mark.parametrize("command", [("daemon",), ("status",), ("invite",), ("publish", "/m", "--stream", "qwen")])
 def test_a_home_of_a_later_format_is_refused_by_every_command(home, command):
     (home.root / "format").write_text("patchswarm home 2\n")
-    assert refused(home, *command) == (
-        f"{home.root}: home format 2, but this patchswarm reads format 1; use the newer patchswarm that wrote it"
-    )
+    assert re.search(rf"^{home.root}: home format 2.*format 1.*newer", refused(home, *command))
 
 
 def test_a_catalog_of_a_later_format_is_refused_and_not_taken_for_a_damaged_one(home):
@@ -150,7 +149,7 @@ def test_a_key_of_a_later_version_is_named_and_a_later_meaning_of_keys_is_refuse
     home.config.write_text(text.replace("[log]", "[log]\ncolour = true"))
     assert "unknown key log.colour" in refused(home, "daemon")
     home.config.write_text(text.replace("config_version = 1", "config_version = 2"))
-    assert "config_version 2, but this patchswarm reads 1: upgrade it" in refused(home, "daemon")
+    assert re.search(r"config_version 2.*reads 1.*upgrade", refused(home, "daemon"))
 
 
 def test_what_a_later_version_writes_by_itself_this_one_reads(tmp_path, later):

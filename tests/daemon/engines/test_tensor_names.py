@@ -12,8 +12,8 @@ BASE = {"a": [2], "b": [3]}
     [
         (BASE | {"value_head": [1]}, BASE, BASE, None),
         ({"a": [2]}, BASE, {"a": [2]}, None),
-        ({"a": [2]}, BASE, BASE, "lacks 'b', which would keep"),
-        ({"a": [2], "c": [3]}, {}, BASE, "unknown tensor 'c' and lacks 'b'"),
+        ({"a": [2]}, BASE, BASE, "lacks 'b', which"),
+        ({"a": [2], "c": [3]}, {}, BASE, "'c' and lacks 'b'"),
         ({"a": [2], "b": [4]}, BASE, {}, "has shape [4]"),
         ({"layers.0._orig_mod.a": [2]}, {}, {}, "training wrapper"),
         ({"module.a": [2]}, {}, {}, "training wrapper"),

@@ -151,7 +151,7 @@ def home(tmp_path):
         (["--listen", "127.0.0.1:0", "--engine", "none"], "token", Exit.HOME),
         (
             ["--listen", "127.0.0.1:0", "--engine-url", "http://a:1", "--stream", "a", "--lora", "poet=a"],
-            "either the model's weights or one adapter",
+            "one adapter",
             Exit.HOME,
         ),
         (

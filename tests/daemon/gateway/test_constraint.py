@@ -118,7 +118,7 @@ def test_a_refusal_names_what_is_wrong(value, said):
 
 def test_both_may_be_given_but_not_at_odds():
     assert parse(raw({"min_version": 2}), {"X-Weight-Version-Max": "4"}) == Constraint(min_version=2, max_version=4)
-    with pytest.raises(ContradictoryConstraintError, match="min_version is 2 in the body and 3 in the headers"):
+    with pytest.raises(ContradictoryConstraintError, match=r"min_version.* 2 .*body.* 3 .*headers"):
         parse(raw({"min_version": 2}), {"X-Weight-Version-Min": "3"})
 
 

@@ -11,7 +11,7 @@ def test_keys_come_from_the_file_or_else_the_environment(tmp_path, monkeypatch):
     monkeypatch.setenv("PATCHSWARM_ENGINE_KEY", "secret-0")
     assert configured(Gateway(listen="127.0.0.1:0"), "s").engine_keys == ("secret-0",)
     section = Gateway(listen="127.0.0.1:0", engine_key_file=str(tmp_path / "key"))
-    with pytest.raises(ConfigError, match="cannot read the engine key"):
+    with pytest.raises(ConfigError, match=r"read.*engine key"):
         configured(section, "s")
     (tmp_path / "key").write_text("\n")
     with pytest.raises(ConfigError, match="empty"):

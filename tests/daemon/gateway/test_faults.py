@@ -1,6 +1,7 @@
 """An engine that misbehaves: one clear error or the documented fall-back, never wrong weights under a right label."""
 
 import asyncio
+import re
 
 import pytest
 from daemon.gateway.drivers.contract_sglang import ContractSglang
@@ -73,7 +74,7 @@ async def test_what_was_in_the_engine_when_its_weights_became_unknown_gets_no_an
     await node.commit(2)
     answer = await asked
     assert answer.status == 503
-    assert "did not resume with version 2" in answer.json()["error"]["message"]
+    assert re.search(r"resume.*version 2", answer.json()["error"]["message"])
 
 
 async def test_an_engine_that_hangs_in_a_load_is_given_up_after_the_time_limit(open_gateway, node, sglang):

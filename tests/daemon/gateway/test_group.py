@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import re
 
 import pytest
 
@@ -69,7 +70,7 @@ async def test_a_host_that_cannot_be_asked_keeps_the_group_where_it_is(open_gate
         await leader.at(1)
     await both(node, second, 2)
     status = await leader.until(lambda s: s.last_error is not None)
-    assert "a host of the group, is unreachable" in status.last_error
+    assert re.search(r"group.*unreachable", status.last_error)
     assert status.applied.version == 1
     assert sglang.count("/pause_generation") == 1
     assert node.open_leases == 0

@@ -1,6 +1,7 @@
 """Requests and versions through a gateway before the SGLang contract server."""
 
 import asyncio
+import re
 
 import pytest
 
@@ -120,13 +121,13 @@ async def test_a_request_that_loses_its_patience_is_told_what_is_on_its_way(gate
     problem = answer.json()
     assert (problem["type"], problem["target_version"], problem["applied"]) == ("WeightVersionNotReady", 3, 1)
     assert problem["on_its_way"]["version"] == 3
-    assert "version 3 is being fetched" in problem["message"]
+    assert re.search(r"version 3 .*fetched", problem["message"])
 
 
 async def test_a_version_that_was_never_announced_is_not_waited_for_long(gateway):
     asked = await asyncio.wait_for(gateway.generate(weight_version={"min_version": 999}), 10)
     assert asked.status == 409
-    assert "nothing newer has been announced" in asked.json()["message"]
+    assert "nothing newer" in asked.json()["message"]
 
 
 async def test_a_version_that_has_passed_is_refused_at_once_and_for_good(gateway, node):

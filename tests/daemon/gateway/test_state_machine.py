@@ -45,5 +45,5 @@ def test_a_whole_move():
 
 
 def test_what_is_not_in_the_table_is_a_bug():
-    with pytest.raises(AssertionError, match="confirmed cannot happen while idle"):
+    with pytest.raises(AssertionError, match=r"confirmed.*idle"):
         Machine().take(Event.CONFIRMED)

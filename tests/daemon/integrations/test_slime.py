@@ -131,5 +131,5 @@ def test_engines_wait_for_what_their_host_still_writes(load, head, run, tmp_path
 def test_waiting_ends_with_a_word_on_what_to_look_at(load, tmp_path, monkeypatch):
     monkeypatch.setenv("PATCHSWARM_WAIT_S", "0.01")
     wait = load("patchswarm.daemon.integrations.slime.wait_for_weights")
-    with pytest.raises(VersionNotReadyError, match=r"weight_v000007 has not been written.*write-deltas"):
+    with pytest.raises(VersionNotReadyError, match=r"weight_v000007.*write-deltas"):
         wait(str(tmp_path), 7)

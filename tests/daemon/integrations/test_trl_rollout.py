@@ -62,7 +62,7 @@ async def test_lag_never_reaches_back_into_an_earlier_run(fleet):
     [
         ({"faults": [401]}, RolloutError, "HTTP 401: the reason"),
         ({"faults": [409]}, RolloutError, "HTTP 409"),  # without Retry-After: the version has passed
-        ({"faults": [200]}, RolloutError, "gateway in front of vLLM"),
+        ({"faults": [200]}, RolloutError, "gateway.*vLLM"),
         ({"served": 6}, RolloutError, "versions 5 to 6"),
         ({"latest": None}, BadInputError, "trainer's callbacks"),
     ],

@@ -138,7 +138,7 @@ async def test_a_version_that_does_not_come_is_an_error_not_a_hang(workers, head
     replica = PatchswarmCheckpointEngine(BUCKET, timeout_s=0.05)
     head.client.publish(write_one(head), stream="qwen", label="step 1")
     replica.init_process_group(after=(1, 1))
-    with pytest.raises(VersionNotReadyError, match="no version of 'qwen' after 1"):
+    with pytest.raises(VersionNotReadyError, match="'qwen' after 1"):
         async for _ in replica.receive_weights(global_steps=2):
             pass
 
@@ -147,7 +147,7 @@ async def test_another_trainers_version_is_not_taken_for_this_one(workers, head)
     _, (replica, _) = workers
     head.client.publish(write_one(head), stream="qwen", label="step 9")
     replica.init_process_group(after=None)
-    with pytest.raises(LocalError, match="labelled 'step 9', expected 'step 2'"):
+    with pytest.raises(LocalError, match=r"'step 9'.*'step 2'"):
         async for _ in replica.receive_weights(global_steps=2):
             pass
 
@@ -164,7 +164,7 @@ async def test_a_reader_that_stops_half_way_lets_go_of_the_version(workers, head
 
 def test_there_is_one_master(workers):
     actors, _ = workers
-    with pytest.raises(LocalError, match="0 of 2 verl workers are masters"):
+    with pytest.raises(LocalError, match=r"0 of 2 .*masters"):
         PatchswarmCheckpointEngine.build_topology(1, 1, [{}, {}])
     assert actors[1].prepare() == {}
 

@@ -78,7 +78,9 @@ async def test_a_connection_is_tls_1_3_and_never_resumed(head):
 async def test_a_client_without_certificate_is_refused(head):
     context = tls.joiner_context(head.identity.ca_der)
     context.set_alpn_protocols([tls.ALPN])
-    assert await verdict(head, context) == tls.Refused("the peer presented no certificate")
+    refused = await verdict(head, context)
+    assert isinstance(refused, tls.Refused)
+    assert "no certificate" in refused.why
 
 
 async def test_a_client_without_certificate_may_ask_to_join(head):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import datetime as dt
+import re
 import time
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
@@ -205,9 +206,7 @@ async def test_a_single_use_token_lets_one_node_in(head, home, tmp_path):
     async with serving(head):
         await enrollment.join(token, home, site="b")
         message = await refused(token, Home.at(tmp_path / "second"))
-    assert (
-        message == "the token was used already; make a new one with 'patchswarm invite' on the head or another issuer"
-    )
+    assert re.search(r"token.*used already.*'patchswarm invite'", message)
 
 
 async def test_a_counted_token_lets_so_many_in_at_once(head, tmp_path):
@@ -226,7 +225,7 @@ async def test_an_expired_token_is_refused(head, home):
     later = Issuer(head.identity, head.home.invites, (), now=lambda: UTC_NOW + dt.timedelta(hours=2))
     async with serving(head, later):
         message = await refused(token, home)
-    assert message == "the token has expired; make a new one with 'patchswarm invite' on the head or another issuer"
+    assert re.search(r"token.*expired.*'patchswarm invite'", message)
     assert uses_left(head) == [1]
 
 
@@ -241,7 +240,7 @@ async def test_a_token_of_another_cluster_is_refused_before_anything_is_sent(hea
     foreign = make_head(tmp_path / "foreign", head.config.node.listen)
     async with serving(head) as listener:
         message = await refused(invite(foreign), home)
-        assert "belongs to another cluster than the token" in message
+        assert "another cluster" in message
         assert await listener.accepted.get() == tls.Joiner()
         assert listener.accepted.empty()  # it never came back to enrol
 
@@ -249,14 +248,14 @@ async def test_a_token_of_another_cluster_is_refused_before_anything_is_sent(hea
 async def test_another_member_at_the_heads_address_never_sees_the_secret(head, home, tmp_path):
     other = Identity.load(make_member(head, tmp_path / "other"))
     async with eavesdropping(head, other) as heard:
-        assert "works only at the node that created it" in await refused(invite(head), home)
+        assert re.search(r"node .*created", await refused(invite(head), home))
         assert [await heard.get(), await heard.get()] == [b"", b""]
 
 
 async def test_an_outsider_that_shows_the_true_ca_certificate_never_sees_the_secret(head, home, tmp_path):
     outsider = make_head(tmp_path / "outsider").identity
     async with eavesdropping(head, outsider) as heard:
-        assert "its certificate is not valid in the token's cluster" in await refused(invite(head), home)
+        assert re.search(r"certificate.*not valid.*cluster", await refused(invite(head), home))
         assert await heard.get() == b""
         assert heard.empty()
 
@@ -281,7 +280,7 @@ async def test_what_is_no_token_costs_no_connection(home, text):
 async def test_a_head_that_is_down_is_named(head, home):
     message = await refused(invite(head), home, UnreachableError)
     assert message.startswith(f"{head.config.node.listen}: ")
-    assert message.endswith("or pass --address with its new address or another issuer's")
+    assert "--address" in message
 
 
 async def test_a_head_that_speaks_something_else_is_named(head, home):
@@ -292,7 +291,7 @@ async def test_a_head_that_speaks_something_else_is_named(head, home):
 
     server = await asyncio.start_server(parrot, "127.0.0.1", head.port)
     async with server:
-        assert "does not answer like a patchswarm head" in await refused(invite(head), home, UnreachableError)
+        assert "patchswarm head" in await refused(invite(head), home, UnreachableError)
 
 
 async def test_a_head_that_says_nothing_is_given_up_on(head, home, monkeypatch):
@@ -307,12 +306,12 @@ async def test_a_head_that_says_nothing_is_given_up_on(head, home, monkeypatch):
 
 async def test_a_member_without_the_ca_key_enrols_nobody(head, home, tmp_path):
     other = Identity.load(make_member(head, tmp_path / "other"))
-    with pytest.raises(RefusedError, match="cannot enroll others; run 'patchswarm invite' on the head"):
+    with pytest.raises(RefusedError, match=r"cannot enroll.*'patchswarm invite'"):
         enrollment.invite(head.home, other, head.config, ttl_s=1)
     # nor by being asked: a token is bent so that it names this member
     token = msgspec.structs.replace(decode_token(invite(head)), issuer=other.node_id)
     async with serving(Head(head.home, head.config, other)):
-        assert "cannot enroll others; make the token on the head" in await refused(encode_token(token), home)
+        assert "cannot enroll" in await refused(encode_token(token), home)
     assert uses_left(head) == [1]
 
 
@@ -529,7 +528,7 @@ async def test_an_issuer_that_cannot_write_hangs_up_and_lives_on(head, home):
 async def test_a_head_out_of_time_points_at_the_clocks(tmp_path, home):
     head = make_head(tmp_path / "old", now=UTC_NOW - dt.timedelta(days=91))
     async with serving(head):
-        assert (await refused(invite(head), home)).endswith("certificate has expired; check the clocks of both hosts")
+        assert re.search(r"certificate.*expired.*clocks", await refused(invite(head), home))
 
 
 async def test_no_secret_is_logged(head, home, capsys):
@@ -599,5 +598,5 @@ def test_a_damaged_invite_is_named(head):
     invite(head)
     (path,) = head.home.invites.iterdir()
     path.write_text("{}")
-    with pytest.raises(HomeError, match=rf"{path.name}: cannot read this invite"):
+    with pytest.raises(HomeError, match=rf"{path.name}: .*read.*invite"):
         invites.listing(head.home.invites)

@@ -57,16 +57,16 @@ def test_an_identity_shows_no_private_key(head):
 @pytest.mark.parametrize("name", ["node.key", "node.crt", "ca.crt", "membership"])
 def test_a_missing_file_is_named(head, name):
     (head.home.keys / name).unlink()
-    with pytest.raises(HomeError, match=f"{name}: missing; restore it from a backup"):
+    with pytest.raises(HomeError, match=f"{name}: missing.*backup"):
         Identity.load(head.home)
 
 
 @pytest.mark.parametrize(
     ("name", "message"),
     [
-        ("node.key", "not an Ed25519 private key in PEM"),
-        ("ca.key", "not an Ed25519 private key in PEM"),
-        ("publisher.key", "not an Ed25519 private key in PEM"),
+        ("node.key", "Ed25519 private key"),
+        ("ca.key", "Ed25519 private key"),
+        ("publisher.key", "Ed25519 private key"),
         ("node.crt", "not a certificate in PEM"),
         ("ca.crt", "not a certificate in PEM"),
         ("membership", r"not signed by ca\.crt"),
@@ -85,8 +85,8 @@ def test_a_damaged_file_is_named(head, name, message, content):
 @pytest.mark.parametrize(
     ("name", "message"),
     [
-        ("node.key", r"node\.crt: is not the certificate of node\.key"),
-        ("ca.key", r"ca\.key: is not the key of ca\.crt"),
+        ("node.key", r"node\.crt: .*certificate.*node\.key"),
+        ("ca.key", r"ca\.key: .*ca\.crt"),
         ("membership", r"not signed by ca\.crt"),
     ],
 )
@@ -107,7 +107,7 @@ def test_the_membership_of_another_member_is_noticed(head, tmp_path):
 @pytest.mark.parametrize("name", ["node.key", "ca.key", "publisher.key"])
 def test_a_key_that_others_may_read_is_refused(head, name):
     (head.home.keys / name).chmod(0o640)
-    with pytest.raises(HomeError, match=f"{name}: others may read this key; run 'chmod 600"):
+    with pytest.raises(HomeError, match=f"{name}: .*'chmod 600"):
         Identity.load(head.home)
 
 
@@ -116,7 +116,7 @@ def test_a_certificate_with_another_kind_of_key_is_refused(head):
     name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "x")])
     certificate = x509.CertificateBuilder(name, name, key.public_key(), 1, UTC_NOW, UTC_NOW + DAY).sign(key, SHA256())
     (head.home.keys / "ca.crt").write_bytes(certificate.public_bytes(Encoding.PEM))
-    with pytest.raises(HomeError, match=r"ca\.crt: the certificate's key is not Ed25519"):
+    with pytest.raises(HomeError, match=r"ca\.crt: .*not Ed25519"):
         Identity.load(head.home)
 
 

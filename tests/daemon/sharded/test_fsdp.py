@@ -1,6 +1,7 @@
 """Publishing from real FSDP2 ranks over gloo, each with its own daemon."""
 
 import json
+import re
 import shutil
 import signal
 import subprocess
@@ -128,14 +129,14 @@ def test_ranks_may_share_a_daemon(cluster, nodes):
 def test_a_job_with_one_daemon_gathers_and_says_so(cluster):
     with RankPool([cluster.head.home, cluster.folder()]) as ranks:
         ranks.run(jobs.start, "gathered")
-        assert "run a daemon on every trainer node" in cluster.step(ranks, gathers=True).warnings[-1]
+        assert re.search(r"daemon.*every trainer node", cluster.step(ranks, gathers=True).warnings[-1])
         ranks.run(jobs.start, "replicated", sharded=False)
         assert not cluster.step(ranks).warnings
 
 
 def test_mistakes_are_explained_on_every_rank(cluster, two):
     two.run(jobs.local_expert_numbers, "mistakes")
-    assert_failed(two.attempt(jobs.publish), "BadTensorError", "different values on ranks 0 and 1")
+    assert_failed(two.attempt(jobs.publish), "BadTensorError", "ranks 0 and 1")
     two.run(jobs.start, "mistakes")
     cluster.step(two)
     two.run(jobs.start, "mistakes", "moe")
@@ -146,7 +147,7 @@ def test_mistakes_are_explained_on_every_rank(cluster, two):
     assert is_small(cluster.step(two, dtype="auto"))
     with cluster.ranks(1, 2) as headless:
         headless.run(jobs.start, "mistakes")
-        assert_failed(headless.attempt(jobs.publish), "ShardedPublishError", "none of the trainer nodes is the head")
+        assert_failed(headless.attempt(jobs.publish), "ShardedPublishError", "is the head")
 
 
 def test_another_world_size_continues_the_stream(cluster, two, four):
@@ -310,7 +311,8 @@ def test_a_silent_rank_times_out(cluster):
         ranks.run(jobs.start, "silent")
         cluster.step(ranks)
         outcome, _ = ranks.attempt(jobs.publish_without, 1, timeout_s=0.5)
-    assert_failed([outcome], "ShardedPublishError", "rank 1 died or did not answer within 0.5 s")
+    assert_failed([outcome], "ShardedPublishError", "rank 1 died")
+    assert "within 0.5 s" in outcome.message
 
 
 @pytest.mark.slow
@@ -321,7 +323,7 @@ def test_a_frozen_daemon_times_out(cluster, four):
     outcomes = four.attempt(jobs.publish_with_fault, 1, "Filled", node.pid, signal.SIGSTOP, timeout_s=5)
     node.kill()
     node.start()
-    assert_failed(outcomes, "ShardedPublishError", "did not answer within 5 s")
+    assert_failed(outcomes, "ShardedPublishError", "within 5 s")
     assert cluster.step(four).version == 2
 
 

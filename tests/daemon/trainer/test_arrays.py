@@ -52,7 +52,7 @@ def test_a_cast_leaves_what_is_narrow_or_kept_alone():
 
 
 def test_an_object_array_has_no_name_in_safetensors():
-    with pytest.raises(BadTensorError, match="'x' is object, which safetensors has no name for"):
+    with pytest.raises(BadTensorError, match=r"'x' is object.*safetensors"):
         spec_of("x", np.array([object()]), Cast())
 
 

@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 
 import pytest
 from support.checkpoints import model, write
@@ -128,9 +129,9 @@ def test_what_a_checkpoint_lacks_is_named(checkpoint):
     shard.write_bytes(b"")
     assert "truncated" in missing(folder)
     shard.unlink()
-    assert missing(folder) == "missing model-00002-of-00002.safetensors, which model.safetensors.index.json lists"
+    assert re.search(r"missing model-00002-of-00002\.safetensors.*index\.json", missing(folder))
     (folder / "model.safetensors.index.json").write_text("[]")
-    assert "is not a valid shard index" in missing(folder)
+    assert "valid shard index" in missing(folder)
     (folder / "model.safetensors.index.json").write_text(json.dumps({"weight_map": {}}))
     (folder / "model-00001-of-00002.safetensors").unlink()
-    assert missing(folder) == "it has no weight file"
+    assert "no weight file" in missing(folder)

@@ -126,7 +126,7 @@ def test_a_cast_to_something_that_floats_cannot_become_is_refused(publisher, hea
 
 
 def test_numpy_without_bfloat16_says_what_to_do(publisher, random):
-    with pytest.raises(BadTensorError, match="tensor 'up': numpy has no bfloat16; import ml_dtypes"):
+    with pytest.raises(BadTensorError, match=r"'up'.*bfloat16.*ml_dtypes"):
         publisher.publish(weights(random, up=(3, 3)), dtype="bfloat16")
 
 
@@ -231,7 +231,7 @@ def test_a_stream_that_fails_half_way_publishes_nothing(publisher, head, staging
 @pytest.mark.parametrize(
     ("state", "says"),
     [
-        ({"a": 3}, "tensor 'a' is int, not a tensor"),
+        ({"a": 3}, "tensor 'a' is int"),
         ({"a": np.array(["x"])}, "tensor 'a' is <U1"),
         ({"a": Raw("F32", (2,), b"1234567")}, None),
         ({}, "no tensor to publish"),
@@ -321,7 +321,7 @@ def test_a_full_staging_folder_is_named_and_emptied(publisher, head, staging, ra
 
     with monkeypatch.context() as patch:
         patch.setattr(shard_writer.os, "pwrite", full)
-        with pytest.raises(StagingError, match=r"No space left on device; free some space"):
+        with pytest.raises(StagingError, match=r"No space.*; free"):
             publisher.publish(weights(random, up=(3,)))
     assert head.labels() == []
     assert left(staging) == []

@@ -188,7 +188,7 @@ def test_ranks_ahead_of_a_commit_are_left_alone(ranks, state, head, staging):
 def test_a_tensor_of_two_ranks_is_an_error_that_names_both(ranks, head):
     for rank in (0, 1):
         ranks[rank].stage({"same": np.ones(2), f"own{rank}": np.ones(2)}, rank=rank, world=2, label="x")
-    with pytest.raises(BadTensorError, match="'same' was staged by rank 0 and by rank 1"):
+    with pytest.raises(BadTensorError, match=r"'same'.*rank 0.*rank 1"):
         ranks[0].commit(world=2, label="x")
     assert head.labels() == []
 
@@ -196,7 +196,7 @@ def test_a_tensor_of_two_ranks_is_an_error_that_names_both(ranks, head):
 def test_ranks_must_agree_on_how_many_they_are(ranks):
     ranks[0].stage({"a": np.ones(2)}, rank=0, world=2, label="x")
     ranks[1].stage({"b": np.ones(2)}, rank=1, world=3, label="x")
-    with pytest.raises(StagingError, match="rank 1 staged as one of 3, but 2"):
+    with pytest.raises(StagingError, match=r"rank 1 .* 3, but 2"):
         ranks[0].commit(world=2, label="x")
     with pytest.raises(BadInputError, match="rank=2 of world=2"):
         ranks[0].stage({"a": np.ones(2)}, rank=2, world=2, label="x")

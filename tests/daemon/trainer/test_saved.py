@@ -40,7 +40,7 @@ def test_saved_masters_are_cast_with_their_index_and_config(publisher, head, tmp
 def test_a_dtype_that_cannot_be_applied_is_not_ignored(publisher, tmp_path):
     (folder := tmp_path / "saved").mkdir()
     torch.save({"x": torch.ones(2)}, folder / "pytorch_model.bin")
-    with pytest.raises(BadInputError, match="only safetensors files can be cast"):
+    with pytest.raises(BadInputError, match=r"only safetensors.*cast"):
         publisher.publish(folder, dtype="bfloat16")
     publisher.publish(folder, dtype="auto")
     assert "pytorch_model.bin" in publisher.last.warnings[0]

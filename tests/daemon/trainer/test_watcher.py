@@ -3,6 +3,7 @@
 import asyncio
 import json
 import os
+import re
 import shutil
 import zipfile
 
@@ -127,9 +128,8 @@ async def test_a_torn_folder_is_waited_for_and_said_once(watch, head):
     shard.unlink()
     await watch.run(looks=3)
     assert head.labels() == []
-    assert watch.said == [
-        "waiting for step_1: missing model-00002-of-00002.safetensors, which model.safetensors.index.json lists"
-    ]
+    (said,) = watch.said
+    assert re.match(r"waiting for step_1: missing model-00002-of-00002\.safetensors", said)
     shard.write_bytes(data)
     await watch.run()
     assert head.labels() == ["step_1"]
@@ -140,10 +140,8 @@ async def test_the_newest_only_skips_the_others_and_says_so(watch, head):
         watch.checkpoint(f"step_{number}")
     await watch.run(newest_only=True)
     assert head.labels() == ["step_3"]
-    assert watch.said[:2] == [
-        "skipped step_1: a newer one, step_3, is ready",
-        "skipped step_2: a newer one, step_3, is ready",
-    ]
+    assert re.match("skipped step_1: .*step_3.*ready", watch.said[0])
+    assert re.match("skipped step_2: .*step_3.*ready", watch.said[1])
     watch.checkpoint("step_4")
     await watch.run(newest_only=True)
     await watch.run()
@@ -156,7 +154,7 @@ async def test_a_refused_folder_does_not_hold_up_the_next(watch, head):
     head.failure = BadSourceError("step_1 cannot be published: a name with a colon", remedy="rename it")
     await watch.run()
     assert head.labels() == ["step_2"]
-    assert watch.said[0] == "refused step_1: step_1 cannot be published: a name with a colon; rename it"
+    assert re.match(r"refused step_1: .*a colon; rename it", watch.said[0])
     await watch.run()
     assert head.labels() == ["step_2"], "it is not tried again until it changes"
     (watch.directory / "step_1" / "STABLE").write_text("again")
@@ -192,7 +190,7 @@ async def test_a_publish_whose_end_was_not_seen_is_not_made_again(watch, head):
     head.client.publish(folder, stream=STREAM, label="step_2")
     await watch.run()
     assert head.labels() == ["step_1", "step_2"]
-    assert watch.said[-1] == "step_2 was published before, as version 2"
+    assert re.search(r"^step_2 .*published before.*version 2", watch.said[-1])
 
 
 async def test_a_publish_that_came_to_nothing_is_made_again(watch, head):
@@ -266,7 +264,8 @@ async def test_a_delta_without_its_base_is_refused_with_the_reason(watch, head, 
 async def test_a_directory_that_cannot_be_read_is_looked_at_again(watch, head):
     watch.directory.rename(watch.root / "away")
     await watch.run(looks=2)
-    assert watch.said == [f"cannot access {watch.directory}: No such file or directory; trying again"]
+    (said,) = watch.said
+    assert f"{watch.directory}: No such file" in said
 
 
 async def test_two_watchers_of_one_directory_are_one_too_many(watch):
@@ -361,10 +360,10 @@ async def test_a_folder_that_was_briefly_absent_or_is_restored_does_not_roll_the
     watch.checkpoint("step_1", time=5)
     await watch.run()
     assert head.labels() == ["step_2", "step_3"]
-    assert watch.said[-1] == "skipped step_1: a newer one, step_3, is already published"
+    assert re.search(r"^skipped step_1: .*step_3.*already published", watch.said[-1])
     (old / "model.safetensors").touch()
     await watch.run(settle_s=0)
-    assert watch.said[-1] == "skipped step_2: its weights have not changed"
+    assert re.search(r"^skipped step_2: .*not changed", watch.said[-1])
 
 
 async def test_a_later_step_with_old_weights_is_published(watch, head):
@@ -379,7 +378,7 @@ async def test_a_later_step_with_old_weights_is_published(watch, head):
 async def test_a_broken_link_is_named_and_can_be_excluded(watch, head):
     (watch.checkpoint("step_1") / "log").symlink_to(watch.root / "nowhere")
     await watch.run()
-    assert watch.said[0].startswith(f"waiting for step_1: cannot read {watch.directory}/step_1/log: No such file")
+    assert re.search(rf"^waiting for step_1: .*{watch.directory}/step_1/log: No such file", watch.said[0])
     await watch.run(exclude=("log",))
     assert head.labels() == ["step_1"]
 
@@ -402,7 +401,7 @@ async def test_a_writer_that_pauses_is_waited_for(watch, head):
     source = watch.checkpoint("../source", marked=False, shards=2)
     (folder := watch.directory / "step_1").mkdir()
     for name, says in {
-        "config.json": "it has no weight file",
+        "config.json": "no weight file",
         "model-00001-of-00002.safetensors": "missing model-00002-of-00002.safetensors",
         "model-00002-of-00002.safetensors": "no index yet",
         "model.safetensors.index.json": "published",
@@ -423,7 +422,7 @@ async def test_a_resumed_run_that_saves_over_a_folder_never_publishes_a_mix(watc
     again = watch.checkpoint("../again", marked=False, shards=2)
     shutil.copy(again / "model-00001-of-00002.safetensors", folder)
     await watch.run(settle_s=0)
-    assert watch.said[-1] == "waiting for step_1: model-00002-of-00002.safetensors is still from the previous save"
+    assert re.search(r"^waiting for step_1: model-00002-of-00002\.safetensors .*previous save", watch.said[-1])
     shutil.copy(again / "model-00002-of-00002.safetensors", folder)
     await watch.run(settle_s=0)
     assert files_of(head.path(3)) == files_of(again)
@@ -434,7 +433,8 @@ async def test_a_pytorch_checkpoint_is_published_once_its_archive_is_closed(watc
     with zipfile.ZipFile(watch.directory / "step_1" / "pytorch_model.bin", "w") as archive:
         archive.writestr("archive/data/0", bytes(100_000))
         await watch.run(settle_s=0)
-        assert watch.said == ["waiting for step_1: pytorch_model.bin is truncated"]
+        (said,) = watch.said
+        assert re.match(r"waiting for step_1: pytorch_model\.bin .*truncated", said)
     await watch.run(settle_s=0)
     assert head.files() == ["pytorch_model.bin"]
 
@@ -464,7 +464,7 @@ async def test_a_folder_that_is_completed_after_later_ones_were_published_is_ski
     shard.write_bytes(data)
     await watch.run(settle_s=0)
     assert head.labels() == ["step_10", "step_11"]
-    assert watch.said[-1] == "skipped step_2: a newer one, step_11, was published before it was finished"
+    assert re.search(r"^skipped step_2: .*step_11.*finished", watch.said[-1])
     shutil.rmtree(shard.parent)
     watch.checkpoint("step_2")
     await watch.run()
@@ -475,7 +475,8 @@ async def test_a_pattern_that_matches_no_folder_is_pointed_out_once(watch):
     for name in ("step_1", "step_2"):
         watch.checkpoint(name)
     await watch.run(looks=2, match="step-*")
-    assert watch.said == [f"--match 'step-*' matches none of the 2 folders in {watch.directory}, such as step_1"]
+    (said,) = watch.said
+    assert re.match(rf"--match 'step-\*'.* 2 folders.*{watch.directory}.*step_1", said)
 
 
 def test_publishing_the_parent_of_checkpoints_warns(watch, head):

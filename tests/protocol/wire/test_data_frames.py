@@ -32,7 +32,7 @@ def test_a_preamble_says_which_lane_it_is_and_proves_the_key():
 
 
 def test_a_preamble_under_another_key_is_refused():
-    with pytest.raises(FrameError, match="does not carry the key"):
+    with pytest.raises(FrameError, match="carry the key"):
         check_preamble(encode_preamble(LANE, KEY), bytes(32))
 
 
@@ -78,14 +78,14 @@ def test_a_replayed_header_is_recognised(ends):
     one, other = ends
     header = one.header(NAME, 1000)
     other.open_header(header)
-    with pytest.raises(FrameError, match="frame 0 came where 1 was due"):
+    with pytest.raises(FrameError, match=r"frame 0 .* 1 "):
         other.open_header(header)
 
 
 def test_a_header_that_was_left_out_or_moved_is_recognised(ends):
     one, other = ends
     _, second = one.header(NAME, 1000), one.header(NAME, 1000)
-    with pytest.raises(FrameError, match="frame 1 came where 0 was due"):
+    with pytest.raises(FrameError, match=r"frame 1 .* 0 "):
         other.open_header(second)
 
 

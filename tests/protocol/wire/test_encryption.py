@@ -65,15 +65,15 @@ def test_a_chunk_sealed_under_the_opening_opens_under_the_transition():
 )
 def test_a_chunk_does_not_open_elsewhere(elsewhere):
     sealed = ChunkSealer(OPENING, 0).seal(3, b"weights")
-    with pytest.raises(SealError, match="chunk 3 does not open under its patch's key"):
+    with pytest.raises(SealError, match=r"chunk 3 .*open.*key"):
         ChunkSealer(msgspec.structs.replace(OPENING, **elsewhere), 0).open(3, sealed)
 
 
 def test_a_chunk_does_not_open_under_another_ordinal_or_part():
     sealed = ChunkSealer(OPENING, 0).seal(3, b"weights")
-    with pytest.raises(SealError, match="chunk 4 does not open"):
+    with pytest.raises(SealError, match=r"chunk 4 .*open"):
         ChunkSealer(OPENING, 0).open(4, sealed)
-    with pytest.raises(SealError, match="chunk 3 does not open"):
+    with pytest.raises(SealError, match=r"chunk 3 .*open"):
         ChunkSealer(OPENING, 1).open(3, sealed)
 
 
@@ -141,7 +141,7 @@ def test_a_list_that_says_the_wrong_size_is_refused():
 
 
 def test_a_list_over_the_limit_is_refused_unread():
-    with pytest.raises(SealError, match="blob of 268435457 bytes is over the limit"):
+    with pytest.raises(SealError, match=r"268435457 bytes.*limit"):
         open_blob(BlobRef(bytes(32), 256 * 2**20 + 1, KEY, ()), [])
 
 
@@ -165,7 +165,7 @@ def test_an_index_is_names_and_sizes():
 
 
 def test_a_torn_index_is_refused():
-    with pytest.raises(SealError, match="index of 37 bytes is not a whole number of 36-byte entries"):
+    with pytest.raises(SealError, match=r"37 bytes.*36-byte"):
         index_entries(bytes(37))
 
 

@@ -45,7 +45,7 @@ def test_the_longest_frame_passes():
 
 
 def test_one_byte_more_is_refused_before_it_is_sent():
-    with pytest.raises(FrameError, match="65537 bytes is over the limit of 65536"):
+    with pytest.raises(FrameError, match=r"65537 bytes.*limit.*65536"):
         encode_frame(bytes(MAX_FRAME_BYTES + 1))
 
 

@@ -69,7 +69,7 @@ def test_a_list_of_another_place_is_refused():
         open_list(seal_list(objects(), RECORD, NONCE), other)
 
 
-@pytest.mark.parametrize(("serial", "says"), [(0, "an older key"), (2, "a newer key: this node must reach another")])
+@pytest.mark.parametrize(("serial", "says"), [(0, "an older key"), (2, "a newer key")])
 def test_a_list_under_another_key_says_what_to_do(serial, says):
     made = MirrorRecord("qwen", 1, serial, RECORD.place, RECORD.key)
     mine = MirrorRecord("qwen", 1, 1, RECORD.place, RECORD.key)

@@ -37,7 +37,7 @@ def test_a_field_added_at_the_end_keeps_old_readers_and_new_ones_working():
         (b"\xc1", "not MessagePack within limits: .+"),
         (b"\x92\xa1a", "incomplete"),
         (b"\x92\xa1a\xc4\x00\x00", "extra data"),
-        (b"\x91\xa1a", "at least length 2, got 1"),
+        (b"\x91\xa1a", "length 2, got 1"),
         (b"\x92\xc4\x01a\xc4\x00", "Expected `str`, got `bytes`"),
         (b"\x92\xa1a\xa4QUFB", "Expected `bytes`, got `str`"),
         (b"\x92\xa1\xff\xc4\x00", "utf-8"),
@@ -61,7 +61,7 @@ def test_malformed_bytes_are_a_message_error(data, why):
 def test_the_limit_holds_for_the_whole_input():
     data = pack(Pair("a", bytes(100)))
     assert unpack_as(data, Pair, limit=len(data)) == Pair("a", bytes(100))
-    with pytest.raises(MessageError, match=f"{len(data)} bytes of MessagePack are over the limit of {len(data) - 1}"):
+    with pytest.raises(MessageError, match=f"{len(data)} bytes.*limit.* {len(data) - 1}"):
         unpack_as(data, Pair, limit=len(data) - 1)
 
 

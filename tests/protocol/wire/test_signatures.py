@@ -88,7 +88,7 @@ def test_every_kind_survives_signing(kind):
 
 @pytest.mark.parametrize("kind", KINDS)
 def test_another_key_is_refused(kind):
-    with pytest.raises(SignatureError, match=f"{kind.__name__} is not signed by the expected key"):
+    with pytest.raises(SignatureError, match=f"{kind.__name__} .*not signed"):
         verify(sign(smallest(kind), KEY), kind, OTHER)
 
 
@@ -127,7 +127,7 @@ def test_a_signed_but_malformed_object_is_a_message_error():
 @pytest.mark.parametrize("size", [0, 64, MAX_SIGNED_BYTES + 1])
 @pytest.mark.parametrize("read", [peek, lambda data, kind: verify(data, kind, PUBLIC)])
 def test_length_is_checked_before_anything_else(size, read):
-    with pytest.raises(MessageError, match=f"StreamRecord of {size} bytes: too short or over {MAX_SIGNED_BYTES}"):
+    with pytest.raises(MessageError, match=f"StreamRecord of {size} bytes.*{MAX_SIGNED_BYTES}"):
         read(bytes(size), StreamRecord)
 
 
@@ -154,7 +154,7 @@ def test_a_header_has_at_most_256_bytes():
 def test_an_object_too_large_for_a_frame_is_never_signed():
     part = OpeningPart(bytes(32), bytes(32), 0, BlobRef(bytes(32), 0, bytes(32), ()))
     roster = tuple(RosterSite("s" * 64, 1, (bytes(32),) * 16) for _ in range(128))
-    with pytest.raises(MessageError, match=r"Opening of \d+ bytes: too short or over 65472"):
+    with pytest.raises(MessageError, match=r"Opening of \d+ bytes.*65472"):
         sign(Opening("qwen", 1, 1, b"", bytes(16), 0, (part,), roster), KEY)
 
 

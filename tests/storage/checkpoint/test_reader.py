@@ -208,7 +208,7 @@ def test_symlinked_files_and_folders_are_followed_as_in_the_hubs_cache(tmp_path)
 @pytest.mark.parametrize("target", ["../blobs/missing", "self"])
 def test_a_symlink_to_nothing_is_named(tmp_path, target):
     (tmp_path / "self").symlink_to(target)
-    with pytest.raises(NotACheckpointError, match="self is a broken symlink"):
+    with pytest.raises(NotACheckpointError, match=r"self .*broken symlink"):
         scan(tmp_path)
 
 

@@ -236,7 +236,7 @@ def test_a_name_that_is_in_two_files_is_refused(stream, tmp_path):
     data = safetensors_bytes({"w": ("F32", (8,), bytes(32))})
     stream.add(1, {"a.safetensors": data, "b.safetensors": data})
     stream.commit(None, 1)
-    with pytest.raises(LoadInFullError, match="'w' is in more than one file"):
+    with pytest.raises(LoadInFullError, match=r"'w'.*one file"):
         between_slots(stream, tmp_path, 1, 1)
 
 

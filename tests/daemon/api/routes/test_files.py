@@ -4,6 +4,7 @@ import dataclasses
 import http.client
 import json
 import os
+import re
 import urllib.parse
 from pathlib import Path
 
@@ -284,7 +285,7 @@ class TestImpatience:
         api.wait_for(lambda service: service.open_readers == 0)
         assert drain(connection) < len(BIG)
         (entry,) = api.logged
-        assert entry["reason"] == "the reader took nothing for 0.2 s"
+        assert re.search(r"reader.* 0\.2 s", entry["reason"])
 
 
 def test_a_transfer_is_cut_when_the_version_is_withdrawn(api):

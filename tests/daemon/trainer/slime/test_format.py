@@ -92,7 +92,7 @@ def test_wrong_positions_are_named(plain, says):
 
 
 def test_positions_that_would_wrap_are_refused():
-    with pytest.raises(DeltaError, match="wrap at 4 GiB; have the trainer use xor"):
+    with pytest.raises(DeltaError, match=r"4 GiB.*xor"):
         Unpacker("x", np.empty(0, np.uint8), 2**32 + 1, "overwrite")
 
 

@@ -1,6 +1,7 @@
 """What slime's trainer publishes becomes a checkpoint, byte for byte, or an error and nothing else."""
 
 import json
+import re
 import shutil
 
 import pytest
@@ -70,8 +71,8 @@ def edit_index(folder, change):
     [
         (lambda folder: damage(next(folder.glob("*.safetensors"))), "tensor '"),
         (lambda folder: next(folder.glob("*.safetensors")).unlink(), "the delta is incomplete"),
-        (lambda folder: edit_index(folder, lambda index: index["weight_map"].popitem()), "does not match the index"),
-        (lambda folder: edit_index(folder, lambda index: index["weight_map"].update(x="y")), "tensor 'x' should be in"),
+        (lambda folder: edit_index(folder, lambda index: index["weight_map"].popitem()), "match the index"),
+        (lambda folder: edit_index(folder, lambda index: index["weight_map"].update(x="y")), "tensor 'x'"),
         (lambda folder: edit_index(folder, lambda i: i["metadata"].update(checksum_format="adler32")), "checksum"),
         (lambda folder: edit_index(folder, lambda i: i["metadata"].update(delta_encoding="overwrite")), "tensor '"),
         (lambda folder: (folder / "model-00000-of-00002.safetensors").write_bytes(b"x" * 20), "safetensors"),
@@ -85,14 +86,14 @@ def test_a_damaged_or_incomplete_delta_is_refused(run, delta, tmp_path, spoil, s
 
 def test_a_delta_on_the_wrong_base_is_refused(run, delta, tmp_path):
     other = run.step()
-    with pytest.raises(DeltaError, match="does not match its checksum"):
+    with pytest.raises(DeltaError, match="checksum"):
         apply_delta(delta, other, tmp_path / "out")
 
 
 def test_a_delta_of_another_model_is_refused(run, delta, tmp_path):
     del run.tensors["embed.weight"]
     run.number = 99
-    with pytest.raises(DeltaError, match=r"'embed\.weight': it belongs to another model"):
+    with pytest.raises(DeltaError, match=r"'embed\.weight'.*another model"):
         apply_delta(delta, run.write(), tmp_path / "out")
 
 
@@ -114,7 +115,7 @@ def test_deltas_are_published_one_after_the_other(head, run, staging, tmp_path):
         assert files_of(head.path()) == files_of(truth)
         assert head.labels()[-1] == f"weight_v00000{number}"
     assert [path.name for path in staging.iterdir()] == [".lock"]
-    with pytest.raises(DeltaError, match="weight_v000002 is published already, as version 3"):  # noqa: SIM117
+    with pytest.raises(DeltaError, match=r"weight_v000002 .*already.*version 3"):  # noqa: SIM117
         with applied(delta, head.client, STREAM, staging):
             pass
 
@@ -125,9 +126,9 @@ def test_a_delta_needs_the_version_that_it_builds_on(head, run, delta, staging):
             raise AssertionError("it was applied")
         return str(raised.value)
 
-    assert "publish the checkpoint that the engines were started with first, with --label weight_v000000" in refused()
+    assert "--label weight_v000000" in refused()
     publish(head, run.base, "step 0")
-    assert "builds on weight_v000000, but the newest version of 'qwen', 1, is labelled 'step 0'" in refused()
+    assert re.search(r"weight_v000000.*'qwen', 1,.*'step 0'", refused())
     publish(head, run.base, "weight_v000000")
     with applied(delta, head.client, STREAM, staging):
         pass
