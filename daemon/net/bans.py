@@ -19,10 +19,10 @@ class BanList:
     """Recent protocol violations by node key. Times are monotonic seconds."""
 
     def __init__(self) -> None:
-        self._violations: dict[bytes, tuple[int, float]] = {}  # node key -> how many, and when the last was
+        self._violations: dict[bytes, tuple[int, float]] = {}  # node key -> (count, time of the last one)
 
     def add_violation(self, node_key: bytes, now_s: float) -> None:
-        """Note an offence."""
+        """Record a protocol violation."""
         self._forgive(now_s)
         count, _ = self._violations.pop(node_key, (0, 0.0))
         self._violations[node_key] = count + 1, now_s
@@ -30,7 +30,7 @@ class BanList:
             del self._violations[next(iter(self._violations))]
 
     def is_banned(self, node_key: bytes, now_s: float) -> bool:
-        """Whether a node is not let in yet."""
+        """Whether a node's ban is still in force."""
         count, at_s = self._violations.get(node_key, (0, 0.0))
         return count > 0 and now_s < at_s + doubled(FIRST_S, count - 1, LAST_S)
 

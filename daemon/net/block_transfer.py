@@ -21,16 +21,16 @@ if TYPE_CHECKING:
     from .priority import TrafficPriority
 
 LOOK_S: Final = 0.5
-"""How often it is looked whether anybody is left to be asked."""
+"""Interval at which a download checks whether any peer is left to ask."""
 
 SENT_AT_ONCE: Final = 8
-"""Blocks read for peers at a time: bounds the memory they take."""
+"""The most blocks read for uploads at a time, which bounds their memory."""
 
 SENT_EACH: Final = 2
-"""And so many of them for one peer: what one does not take keeps nobody else waiting."""
+"""The same limit per peer, so that one slow peer cannot block the others."""
 
 DRAIN_S: Final = 10.0
-"""Time in which a peer has to take a piece of a block."""
+"""A peer that does not accept a piece of a block within this time is disconnected."""
 
 
 class ReadBlock(Protocol):
@@ -50,7 +50,7 @@ class _Job:
 
 
 class BlockTransferDriver:
-    """Transfers blocks within the limits of `traffic`. `carry_out` runs the protocol core's effects."""
+    """Transfers blocks within the rate limits of `chunk_io`. `run_effects` runs the protocol core's effects."""
 
     def __init__(
         self,
@@ -61,7 +61,7 @@ class BlockTransferDriver:
         now: Callable[[], float],
     ) -> None:
         self.read: ReadBlock = _no_block
-        """Set by the node: how a block is read from a slot."""
+        """Reads a block from a slot. Set by the node."""
         self._swarm = swarm
         self._chunk_io = chunk_io
         self._priority = priority
@@ -130,14 +130,14 @@ class BlockTransferDriver:
         self._run_effects()
 
     def take(self, number: int, piece: BlockPiece) -> bytearray | None:
-        """Take a piece of a block that was asked of a link; the whole block with its last one, to be `check`ed.
+        """Add a piece of a block received on connection `number`. Returns the block once complete, for `check`.
 
-        Raises ProtocolError when pieces do not follow each other.
+        Raises ProtocolError if the pieces are out of order.
         """
         asked = self._swarm.blocks.pending_block(number, piece.request)
         if asked is None:
             self._pieces.pop((number, piece.request), None)
-            return None  # nobody waits for it any more
+            return None  # the request was closed meanwhile
         self._swarm.blocks.note_progress(number, self._now())
         key = (number, piece.request)
         body = self._pieces.setdefault(key, bytearray())
@@ -147,12 +147,12 @@ class BlockTransferDriver:
         return self._pieces.pop(key) if len(body) == piece.size else None
 
     async def check(self, number: int, request: int, body: bytearray) -> None:
-        """Verify a block that has come, and give it to who waits for it."""
+        """Verify a received block and pass it to its download."""
         asked = self._swarm.blocks.pending_block(number, request)
         job = self._jobs.get(asked[0]) if asked is not None else None
         if asked is None:
             return
-        if job is None:  # nobody waits for it any more, and it is under way no more
+        if job is None:  # the download has ended; just close the request
             self._swarm.blocks.arrived(number, request, self._now(), good=True)
             return
         block = asked[1]
@@ -165,7 +165,7 @@ class BlockTransferDriver:
             self._close(number, request, good=good)
 
     async def send(self, peer: Peer, request: int, manifest: bytes, block: int, *, pin: bool = True) -> None:
-        """Answer a peer's request."""
+        """Send a requested block in pieces, or a reject if no slot holds it."""
         each = self._sending_each.setdefault(peer, asyncio.Semaphore(SENT_EACH))
         try:
             async with each, self._sending:
@@ -181,14 +181,14 @@ class BlockTransferDriver:
                     async with asyncio.timeout(DRAIN_S):
                         await peer.drained()
         except TimeoutError:
-            peer.close()  # it takes nothing, and keeps others waiting for their turn
+            peer.close()  # it is not reading, and holds an upload slot that others need
         except OSError:
-            pass  # the link is gone, and its requests with it
+            pass  # the connection is closed, and its requests with it
         finally:
             self._swarm.blocks.served(peer.number)
 
     def peer_lost(self, number: int) -> None:
-        """A link is gone: so is what had come of its blocks."""
+        """Drop the partial blocks of a closed connection."""
         for key in [key for key in self._pieces if key[0] == number]:
             del self._pieces[key]
 

@@ -23,11 +23,11 @@ _log: Final = structlog.get_logger(__name__)
 
 _TIMER_SLACK_S: Final = 0.001
 _THREADS: Final = min(4, os.cpu_count() or 1)
-"""More than there are cores only hand the interpreter to and fro."""
+"""More threads than cores would only contend for the GIL."""
 
 WAITING_BYTES: Final = 32 * 1024 * 1024
-"""So much may wait for the store before lanes stop reading. More would have left the processor's cache when its turn
-comes, and then takes a tenth longer to hash and to write."""
+"""Data connections stop reading once this much is waiting to be stored. A longer queue falls out of the CPU cache,
+which makes hashing and writing a tenth slower."""
 
 
 class Kept(Enum):
@@ -39,7 +39,7 @@ class Kept(Enum):
 
 
 class ChunkIo:
-    """Reads, verifies and stores chunks in threads. Pauses all of `lanes()` while the write queue is full."""
+    """Reads, verifies and stores chunks in threads. Pauses all `connections()` while the write queue is full."""
 
     def __init__(
         self, store: ChunkStore, limits: Limits, memory_limit: int, connections: Callable[[], list[DataConnection]]
@@ -55,31 +55,31 @@ class ChunkIo:
         self._resume_scheduled = False
         self._closed = False
         self.is_paused = False
-        """Whether lanes are kept from reading: nobody can send anything then."""
+        """Whether reading from the data connections is paused, so that no peer can deliver."""
 
     def set_limits(self, limits: Limits) -> None:
-        """Go on with other rates."""
+        """Change the upload and download rate limits."""
         self._upload.set_rate(limits.upload)
         self._download.set_rate(limits.download)
 
     def close(self) -> None:
-        """Let the threads end; nothing is loaded any more."""
+        """Stop the worker threads. No more chunks are loaded."""
         self._closed = True
         self._threads.close()
 
     async def open(self, name: bytes) -> ChunkFile | None:
-        """A chunk's file to send from, once the upload limit lets it go; None when it is gone."""
+        """Open a chunk's file for sending, once the upload limit allows. Returns None if the chunk is gone."""
         try:
             await self.throttle_upload(self._store.size(name))
             if not self._store.is_at_hand(name):
-                await self._read(name)  # a disk may take its time, and the event loop has none to give
+                await self._read(name)  # warm the page cache, so that sendfile does not block the event loop
             return self._store.open(name)
         except (StorageError, OSError) as error:
             _log.warning("chunk cannot be served", reason=str(error))
             return None
 
     async def load(self, name: bytes) -> bytes | None:
-        """Sealed bytes of a chunk once the upload limit lets it go; None when it is gone."""
+        """Read a chunk's encrypted bytes, once the upload limit allows. Returns None if the chunk is gone."""
         try:
             await self.throttle_upload(self._store.size(name))
             return await self._read(name)
@@ -93,30 +93,30 @@ class ChunkIo:
         return await self._threads.do(partial(self._store.get, name))
 
     async def throttle_upload(self, size: int) -> None:
-        """Count bytes that are about to leave, and wait until the upload limit lets them go."""
+        """Count `size` bytes against the upload limit, and wait until they may be sent."""
         wait_s = self._upload.book(size, time.monotonic())
         if wait_s:
             await asyncio.sleep(wait_s)
 
     def book_download(self, size: int) -> float:
-        """Count bytes that have come; returns the seconds until the download limit lets more come."""
+        """Count received bytes against the download limit. Returns the seconds until more may be received."""
         return self._download.book(size, time.monotonic())
 
     def count_received(self, size: int) -> None:
-        """Count a chunk that has arrived and will be given to `keep`."""
+        """Count a received chunk that will be passed to `keep`, and pause reading if a limit is exceeded."""
         self._pending_bytes += size
         now_s = time.monotonic()
         wait_s = self.book_download(size)
         if wait_s:
             self._paused_until_s = now_s + wait_s
-            self._resume_reading()  # too early: looks again when the time has come
+            self._resume_reading()  # only schedules the resumption
         if wait_s or self._pending_bytes > self._most_waiting:
             self.is_paused = True
-            for lane in self._connections():
-                lane.pause_reading()
+            for connection in self._connections():
+                connection.pause_reading()
 
     async def allowed(self) -> None:
-        """Wait until the download limit lets more come in."""
+        """Wait until the download limit allows more data."""
         await asyncio.sleep(max(self._paused_until_s - time.monotonic(), 0.0))
 
     async def keep(self, name: bytes, body: bytearray | memoryview) -> Kept:
@@ -134,17 +134,17 @@ class ChunkIo:
         return Kept.STORED
 
     def _resume_reading(self) -> None:
-        """Let lanes read again, once the store has caught up and the download limit allows."""
+        """Resume reading once the store has caught up and the download limit allows."""
         early_s = self._paused_until_s - time.monotonic()
-        if early_s > 0:  # also when a timer fires a little before its time: look again, or nobody ever would
+        if early_s > 0:  # also if the timer fired early; nothing else would try again
             if not self._resume_scheduled:
                 self._resume_scheduled = True
                 asyncio.get_running_loop().call_later(early_s + _TIMER_SLACK_S, self._retry_resume)
             return
         if self._pending_bytes <= self._most_waiting // 2:
             self.is_paused = False
-            for lane in self._connections():
-                lane.resume_reading()
+            for connection in self._connections():
+                connection.resume_reading()
 
     def _retry_resume(self) -> None:
         self._resume_scheduled = False

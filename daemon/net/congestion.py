@@ -32,43 +32,44 @@ CUBIC: Final = b"cubic"
 BBR: Final = b"bbr"
 
 SHORT_SHARE: Final = 0.2
-"""A queue that makes a round trip longer by less than this share is short: it drops nothing."""
+"""A queue that adds less than this fraction to the round trip is too short to drop packets."""
 
 LEAST_STRAY: Final = 2
-"""Times that packets were lost in a short queue before that is believed: repeats are sent later than the loss was."""
+"""Stray losses (those with a short queue) needed before a path counts as lossy. One is not enough, because a
+retransmission is seen later than its loss, when the queue may have drained."""
 
 MOST_STRAY: Final = 2
-"""Packets that get lost by chance within a tenth of a second. A queue that was full for a moment loses a handful, and
-is short again when it is looked at."""
+"""The most packets lost within 0.1 s that can be chance. A queue that overflows briefly drops more than this, and may
+be short again by the next reading."""
 
 STRAY_SHARE: Final = 4
-"""And at least every so manieth loss must have been in one."""
+"""At least one in this many losses must be a stray loss."""
 
 WITNESSES: Final = 2
-"""Nodes, wherever they are, on whose lanes it must have been seen before others are told, where so many are sent to:
-one may be lying."""
+"""A lossy path is reported to other hosts only once stray losses were seen with this many nodes, at any sites, because
+one node may be lying. One suffices if it is the only receiver on its path."""
 
 STANDS_ROUNDS: Final = 2.0
-"""Round trips after which the other side would have said that it had what was sent again."""
+"""Round trips within which the receiver would have reported a retransmission as unnecessary."""
 
 IDLE_BYTES: Final = 1000
-"""A lane over which no more has arrived carries probes alone, too few to show the queue that others' chunks make."""
+"""A connection that delivered no more than this carries only probes, too few to measure the queue on the path."""
 
 LOSSY_S: Final = 600.0
-"""How long a lossy path is taken to be one."""
+"""How long a path stays marked as lossy."""
 
 NEAR_S: Final = 0.005
-"""On a shorter round trip either control will do."""
+"""Below this round-trip time, the choice of algorithm does not matter."""
 
 UNSENT_S: Final = 0.02
-"""A lane to another place holds so much in the kernel that has not left, as the time it takes: until then a chunk that
-the peer has got from elsewhere meanwhile can be taken back. An event loop is seldom later."""
+"""A WAN connection keeps only this much sending time of unsent data in the kernel. Chunks that stay in this process can
+still be withdrawn, and the event loop is rarely later than this in refilling the socket."""
 
 LEAST_UNSENT_BYTES: Final = 200_000
-"""And so much at least."""
+"""The lower bound for that amount."""
 
 UNLIMITED: Final = 2**64 - 1
-"""As a rate: whatever the path takes."""
+"""The pacing rate that means no limit."""
 
 _SO_MAX_PACING_RATE: Final = 47  # include/uapi/asm-generic/socket.h; Python has no name for it
 
@@ -81,44 +82,44 @@ struct tcp_info (linux/tcp.h). Linux has had the last since 4.19, the others sin
 
 @dataclass(frozen=True, slots=True)
 class Reading:
-    """What the kernel says of one connection."""
+    """The kernel's statistics of one TCP connection."""
 
     rtt_s: float
     least_rtt_s: float
     resent: int
-    """Packets sent again so far, less those of which the other side has said that it had them already."""
+    """Packets retransmitted so far, minus those that the receiver reported as duplicates."""
     acked_bytes: int = 0
-    """That the other side has."""
+    """Bytes that the receiver has acknowledged."""
     window_bytes: int = 0
-    """That may be on their way at a time."""
+    """The congestion window."""
     deviation_s: float = 0.0
-    """By how much round trips have differed of late; half of the first one while there was no other."""
+    """The variation of the round-trip time; half of the first sample until there is a second."""
     is_under_way: bool = False
-    """Whether all that was written has left, and the other side has not said that it has all of it."""
+    """Whether all written data has been sent, but not all of it acknowledged."""
     packets: int = 0
-    """That have left, and of which the other side has not said that it has them and all before."""
+    """Packets sent and not yet cumulatively acknowledged."""
     sent_packets: int = 0
-    """With data, that have left so far."""
+    """Data packets sent so far."""
     limited_s: float = 0.0
-    """For how long so far a full socket buffer, here or there, kept it from sending."""
+    """The total time for which the send buffer or the receive window has limited sending."""
 
     @property
     def queue_s(self) -> float:
-        """How much longer a round trip takes than on the empty path."""
+        """The queueing delay: the smoothed round-trip time minus the minimum."""
         return self.rtt_s - self.least_rtt_s
 
     @property
     def queue_is_short(self) -> bool:
-        """Whether next to nothing waits on the path: it is not full, and drops nothing."""
+        """Whether the queueing delay is so low that the path is not full and drops nothing."""
         return self.is_longer_by_less(SHORT_SHARE)
 
     def is_longer_by_less(self, share: float) -> bool:
-        """Whether queues make a round trip longer by less than this share of the empty path's."""
+        """Whether the queueing delay is less than this fraction of the minimum round-trip time."""
         return self.queue_s < share * self.least_rtt_s
 
     @property
     def queue_was_short(self) -> bool:
-        """Whether that was so all the time of late: a burst fills a slow link for a moment, which the mean hides."""
+        """Whether the queue was short throughout. The mean alone hides a burst that briefly fills a slow link."""
         return self.queue_s + self.deviation_s < SHORT_SHARE * self.least_rtt_s
 
     @property
@@ -149,11 +150,11 @@ class Uplink(RetiredUplinkMembers):
         self._refused: dict[bytes, str] = {}  # algorithm -> why the kernel refused it
         self._lossy_until_s = -math.inf
         self._paths: dict[str, Path] = {}
-        self._witnesses: dict[bytes, tuple[float, Path]] = {}  # node to when, and where, it was seen last
+        self._witnesses: dict[bytes, tuple[float, Path]] = {}  # node -> time and path of its last stray loss
 
     @property
     def is_lossy(self) -> bool:
-        """Whether some path from here loses packets that no queue explains, as far as was seen or heard of late."""
+        """Whether any path from this host recently had losses without queueing, as observed or reported."""
         return self.setting == "auto" and self.clock() < self._lossy_until_s
 
     def select(self, connection: socket.socket, algorithm: bytes) -> None:
@@ -176,20 +177,20 @@ class Uplink(RetiredUplinkMembers):
         return [self._refused[needed]] if needed in self._refused else []
 
     def path_to(self, site: str, node: bytes) -> Congestion:
-        """What is known of the path to a node at a site; where the site has no name, nothing yet."""
+        """Return the congestion state for a node. The nodes of a named site share their path statistics."""
         return Congestion(self, self._paths.setdefault(site, Path(site)) if site else Path(site), node)
 
     def mark_lossy(self) -> None:
-        """Note that a path from here loses packets, seen or heard."""
+        """Treat this host's paths as lossy for LOSSY_S."""
         self._lossy_until_s = self.clock() + LOSSY_S
 
     def hear(self, node: bytes, path: Path) -> None:
-        """Take a node's word that packets get lost: with one witness more others are told."""
+        """Accept a node's report of a lossy path, and count the node as a witness."""
         self.mark_lossy()
         self._witnesses[node] = self.clock(), path
 
     def witness(self, node: bytes, path: Path) -> None:
-        """Note that a lane to a node lost packets in a short queue: when two have, everyone they concern is told."""
+        """Record a stray loss on a connection to a node. With enough witnesses, report their paths as lossy."""
         now_s = self.clock()
         self._witnesses[node] = now_s, path
         self._witnesses = {of: seen for of, seen in self._witnesses.items() if now_s - seen[0] < LOSSY_S}
@@ -198,29 +199,29 @@ class Uplink(RetiredUplinkMembers):
                 self.tell(where)
 
     def retract_witness(self, node: bytes) -> None:
-        """Note that what a lane to a node had lost was only late."""
+        """Forget a node's stray loss, because the packet turned out to be only late."""
         self._witnesses.pop(node, None)
 
     def tell(self, path: Path) -> None:
-        """Say that a path loses packets; once while that counts."""
+        """Report a path as lossy, at most once per LOSSY_S."""
         if not self.has_told(path):
             path.told_until_s = self.clock() + LOSSY_S
             self._found(path.site)
 
     def has_told(self, path: Path) -> bool:
-        """Whether everyone at both ends of a path was told by this host that it loses packets."""
+        """Whether this host has recently reported a path as lossy to the hosts at both ends."""
         return self.clock() < path.told_until_s
 
 
 @dataclass(slots=True)
 class Path:
-    """What the lanes to one site have shown."""
+    """The loss statistics of all data connections to one site."""
 
     site: str
     losses: int = 0
-    stray: int = 0  # of these, in a short queue
-    nodes: set[bytes] = field(default_factory=set)  # that anything was sent to
-    told_until_s: float = -math.inf  # until then everyone there knows
+    stray: int = 0  # the losses that occurred with a short queue
+    nodes: set[bytes] = field(default_factory=set)  # receivers on this path, up to WITNESSES
+    told_until_s: float = -math.inf  # when this host's last report expires
 
 
 class Congestion:
@@ -230,14 +231,14 @@ class Congestion:
         self.uplink = uplink
         self._path = path
         self._node = node
-        self._confirmed_at_s = math.inf  # then a loss is told to the node, which was not only late
+        self._confirmed_at_s = math.inf  # when a stray loss is confirmed and reported to the node
 
     def hear(self) -> None:
-        """Note that the node says that packets get lost between its site and another."""
+        """Handle the node's report of a lossy path between its site and another."""
         self.uplink.hear(self._node, self._path)
 
     def hear_stray(self) -> None:
-        """Note that the node has lost a packet on the way here, in a short queue."""
+        """Handle the node's report of a stray loss on its way here."""
         self._lost(is_stray=True)
 
     def choose(self, connection: socket.socket) -> bool:
@@ -250,25 +251,24 @@ class Congestion:
         return lossy
 
     def restart_bbr(self, connection: socket.socket) -> None:
-        """Have a connection that bears loss forget when it last saw the path empty: after a pause it is.
+        """Reset BBR on a connection that has been idle, so that it measures the minimum round trip afresh.
 
-        Ten seconds after that BBR next to stops for a fifth of a second, to see it again: not in the middle of a
-        version.
+        BBR nearly stops for 0.2 s once that measurement is ten seconds old, which should not happen in mid-patch.
         """
         for control in (CUBIC, BBR):
             self.uplink.select(connection, control)
 
     def look(self, before: Reading, now: Reading) -> Reading:
-        """Take two readings of one connection. Returns the one to hold the next against, a fraction of a second later.
+        """Compare two readings of a connection and record any loss. Returns the baseline for the next call.
 
-        What is sent again is judged when an answer has come: until then the round trips are those from before the loss.
+        A retransmission is judged only after an acknowledgment. Until then, the round-trip times predate the loss.
         """
         path = self._path
         if len(path.nodes) < WITNESSES:
             path.nodes.add(self._node)
         resent = now.resent - before.resent
         is_answered = now.acked_bytes > before.acked_bytes
-        if resent < 0:  # it was not lost, but late
+        if resent < 0:  # the packet was late, not lost
             path.stray = max(path.stray + resent, 0)
             path.losses = max(path.losses + resent, path.stray)
             self.uplink.retract_witness(self._node)
@@ -299,16 +299,16 @@ class Congestion:
 
 
 def unshared() -> Congestion:
-    """For a connection of which nothing is known, and from which nothing is to be learned for others."""
+    """Return a congestion state that is shared with no other connection."""
     return Uplink(lambda _: None).path_to("", b"")
 
 
 def read(connection: socket.socket) -> Reading | None:
-    """Ask the kernel; None where it does not say."""
+    """Return a connection's TCP statistics, or None if they are unavailable."""
     try:
         info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _INFO_BYTES).ljust(_INFO_BYTES, b"\0")
         *fields, there_us, here_us, spurious = _FIELDS.unpack(info)
-    except (OSError, ValueError, AttributeError, struct.error):  # uvloop says ValueError of what is closed
+    except (OSError, ValueError, AttributeError, struct.error):  # uvloop raises ValueError for a closed socket
         return None
     segment, unacked, rtt_us, var_us, window, resent, acked, unsent, least_us, sent = fields
     return Reading(
@@ -326,13 +326,13 @@ def read(connection: socket.socket) -> Reading | None:
 
 
 def limit_rate(connection: socket.socket, rate: int) -> None:
-    """Have the kernel send no faster than `rate`, bytes per second."""
+    """Set the kernel's pacing rate, in bytes per second."""
     with contextlib.suppress(OSError):
         connection.setsockopt(socket.SOL_SOCKET, _SO_MAX_PACING_RATE, struct.pack("=Q", rate))
 
 
 def limit_unsent(connection: socket.socket, rate: float) -> None:
-    """Have the kernel take no more than leaves soon at `rate`, bytes per second."""
+    """Limit the unsent data in the kernel to UNSENT_S at `rate` bytes per second."""
     with contextlib.suppress(OSError, AttributeError):
         unsent = max(int(rate * UNSENT_S), LEAST_UNSENT_BYTES)
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, unsent)

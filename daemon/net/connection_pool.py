@@ -26,7 +26,7 @@ DIAL_TIMEOUT_S: Final = 10.0
 OFFER_S: Final = 30.0
 
 LOOK_S: Final = 0.1
-"""How often it is looked how what was sent fares: a round trip between continents."""
+"""Interval between readings of the TCP statistics: about one round trip between continents."""
 
 _KEEP_ALIVE: Final = {
     "TCP_KEEPIDLE": 15,
@@ -34,9 +34,9 @@ _KEEP_ALIVE: Final = {
     "TCP_KEEPCNT": 3,
     "TCP_USER_TIMEOUT": 20_000,
 }
-"""Lanes idle between versions, for longer than many a NAT remembers them: keep them alive, and notice when they died.
+"""Data connections idle between versions for longer than many NATs keep state, so they need keepalives.
 
-Seconds, but for the last: milliseconds in which sent bytes must be acknowledged.
+The values are seconds, except for the last: the milliseconds within which sent data must be acknowledged.
 """
 
 
@@ -59,7 +59,7 @@ class ConnectionPool:
         self._offers: dict[bytes, tuple[Peer, bytes, float]] = {}
 
     def offer(self, peer: Peer) -> None:
-        """Offer one more lane to a peer that dialled us: only its side is known to get through."""
+        """Offer another data connection to a peer that dialed this node. Only that direction is known to work."""
         self._expire()
         pending = sum(offered is peer for offered, _, _ in self._offers.values())
         if peer.address is not None or len(peer.lanes) + pending >= self._limit:
@@ -69,7 +69,7 @@ class ConnectionPool:
         peer.send(LaneOffer(offer_id, key))
 
     async def dial(self, peer: Peer, offer: LaneOffer) -> None:
-        """Dial a lane that a peer, which we dialled, has offered."""
+        """Dial a data connection that a peer has offered."""
         assert peer.address is not None
         if len(peer.lanes) >= self._limit:
             return
@@ -98,7 +98,7 @@ class ConnectionPool:
         self._up(peer, data_connection)
 
     async def accept(self, connection: socket.socket, preamble: bytes) -> None:
-        """Take a connection that says it is a lane we offered, and close any other."""
+        """Accept an incoming data connection if its preamble matches an offer, and close it otherwise."""
         try:
             peer, key = self._claim(preamble)
         except FrameError as error:
@@ -117,7 +117,7 @@ class ConnectionPool:
         self._opened(data_connection)
 
     def _claim(self, preamble: bytes) -> tuple[Peer, bytes]:
-        """The offer that a preamble answers, which ends with it. Raises FrameError."""
+        """Consume the offer that a preamble answers, and return its peer and key. Raises FrameError."""
         self._expire()
         offered = self._offers.get(preamble_lane(preamble))
         if offered is None:
@@ -134,7 +134,7 @@ class ConnectionPool:
 
 
 class ConnectionMonitor:
-    """Polls TCP statistics of `lanes()` ten times a second while any of them is sending."""
+    """Polls the TCP statistics of `connections()` ten times a second while any of them is sending."""
 
     def __init__(self, connections: Callable[[], Iterable[DataConnection]], priority: TrafficPriority) -> None:
         self._connections = connections
@@ -142,11 +142,11 @@ class ConnectionMonitor:
         self._priority = priority
 
     def sent(self) -> None:
-        """Note that something was given to a lane."""
+        """Start polling, because a data connection has something to send."""
         self._sent.set()
 
     async def run(self) -> None:
-        """Watch until cancelled."""
+        """Poll until cancelled."""
         while True:
             await self._sent.wait()
             self._sent.clear()
@@ -160,7 +160,7 @@ class ConnectionMonitor:
 
 
 def _tune(connection: socket.socket, peer: Peer) -> None:
-    """Set the congestion control that the path to the peer calls for, and keep alive."""
+    """Set the congestion control for the path to the peer, and enable keepalives."""
     peer.congestion.choose(connection)
     with contextlib.suppress(OSError, AttributeError):
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)

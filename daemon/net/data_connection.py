@@ -28,30 +28,30 @@ from .retired import RetiredConnectionMembers
 _log: Final = structlog.get_logger(__name__)
 
 QUEUED_S: Final = 1.0
-"""How long a queue that was seen on a path counts, or a buffer that was too small."""
+"""How long an observed queue or buffer limit is assumed to persist."""
 
 PAUSE_S: Final = 1.0
-"""After so long without a chunk all that was sent has arrived, and the path is empty."""
+"""After this long without sending, everything has arrived and the path is empty."""
 
 SENDING_S: Final = 0.15
-"""Chunks of one version leave with pauses no longer than this, as a rule."""
+"""The longest usual pause between two chunks of one version."""
 
 WATCH_S: Final = 10.0
-"""So long after a chunk was sent some of it may still be on its way through the kernel."""
+"""How long a connection is monitored after a send, since data may still be in the kernel."""
 
 GATHER_S: Final = 0.05
-"""What comes of a chunk gathers in the kernel for about so long before it is read: packet by packet each would be a
-wake, and a part of a chunk is of no use to anybody."""
+"""A chunk's bytes collect in the kernel for about this long before they are read. Reading each packet would cost a
+wakeup, and a partial chunk is of no use."""
 
 MAX_GATHERED_BYTES: Final = 256 * 1024
-"""And at most so much: on a fast path it is read while more comes."""
+"""The most bytes that collect in this way, so that reading overlaps receiving on a fast path."""
 
 FIRST_BUFFER_BYTES: Final = 2 * 1024 * 1024
-"""Receive buffer that a lane begins with, as far as tcp_rmem allows.
+"""The initial receive buffer of a data connection, as far as tcp_rmem allows.
 
-The kernel begins with 128 KiB and doubles that every few round trips, which holds slow start up. SO_RCVBUF would set it
-for good; SO_RCVLOWAT widens it so far at least, and Linux goes on from there (tcp_set_rcvlowat in net/ipv4/tcp.c).
-It also has to hold far more than is let gather: a full buffer with less in it than is waited for stands still for good.
+The kernel starts at 128 KiB and doubles that every few round trips, which slows down slow start. SO_RCVBUF would
+disable autotuning; SO_RCVLOWAT grows the buffer and leaves autotuning on (tcp_set_rcvlowat in net/ipv4/tcp.c). The
+buffer must be far larger than MAX_GATHERED_BYTES: if it filled up below the low-water mark, the connection would stall.
 """
 
 
@@ -81,14 +81,14 @@ class DataConnection(asyncio.BufferedProtocol, RetiredConnectionMembers):
         self._target = self._header
         self._name = b""
         self._filled = 0
-        self._began_s = 0.0  # when the body that comes began to
+        self._began_s = 0.0  # when the current body started to arrive
         self._gathered = 1
         self._transport: asyncio.Transport | None = None
         self._reading: Reading | None = None
-        self._judged: Reading | None = None  # up to which losses were judged
+        self._judged: Reading | None = None  # the baseline for loss detection
         self._read_at_s = 0.0
         self._sent_at_s = 0.0
-        self._queued_at_s = -math.inf  # when a queue was seen last on the path
+        self._queued_at_s = -math.inf  # when queueing was last seen on the path
         self._capped_at_s = -math.inf
         self._uses_bbr = False
         self._padding_left = MAX_PADDING_BYTES  # peers of revision 0 pad new connections
@@ -97,34 +97,34 @@ class DataConnection(asyncio.BufferedProtocol, RetiredConnectionMembers):
         self._writable = asyncio.Event()
         self._writable.set()
         self.received_bytes = 0
-        """Bytes that have come so far, headers, padding and parts of chunks included."""
+        """Bytes received so far, including headers, padding and partial chunks."""
         self.is_fresh = True
         """Whether no chunk has been sent over it yet."""
         self.slow_rate = 0
-        """Bytes per second at which what it carries goes on while others wait for theirs; 0: it does not give way."""
+        """The bytes per second to pace the current chunk at while patches are queueing; 0 for full priority."""
         self.began_at_s = 0.0
-        """When the chunk that leaves, or left last, began to."""
+        """When the current or last chunk started to be sent."""
         self.gone = asyncio.Event()
-        """Set when the lane has ended."""
+        """Set when the connection has closed."""
 
     # -- asyncio.BufferedProtocol ---------------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Take the transport."""
+        """Store the transport and prepare the socket."""
         self._transport = cast("asyncio.Transport", transport)  # uvloop's transports are not subclasses
         self._out = socket.socket(fileno=os.dup(transport.get_extra_info("socket").fileno()))
         self._out.setblocking(False)
         self._poll = select.poll()
         self._poll.register(self._out, select.POLLOUT)
-        for size in (FIRST_BUFFER_BYTES, 1):  # the buffer stays as large as the first one makes it
+        for size in (FIRST_BUFFER_BYTES, 1):  # the buffer keeps the size that the first call gives it
             self._wake_at(size)
 
     def get_buffer(self, sizehint: int) -> memoryview:  # noqa: ARG002
-        """Where the next bytes go: the rest of the header, or of the body."""
+        """Return the unfilled rest of the current header or body."""
         return self._target[self._filled :]
 
     def buffer_updated(self, nbytes: int) -> None:
-        """Bytes came."""
+        """Process received bytes."""
         self.received_bytes += nbytes
         self._filled += nbytes
         if self._filled < len(self._target):
@@ -141,14 +141,14 @@ class DataConnection(asyncio.BufferedProtocol, RetiredConnectionMembers):
                 self._received(self, name, body)
 
     def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002
-        """The lane is gone; what was in flight is asked for again elsewhere."""
+        """Release the socket and notify the owner."""
         self._transport = None
         self._has_room()
         self._out.close()
         self.gone.set()
         self._closed(self)
 
-    # -- ours -----------------------------------------------------------------------------------------------
+    # -- receiving and sending ------------------------------------------------------------------------------
 
     def _begin_body(self) -> None:
         try:
@@ -167,49 +167,49 @@ class DataConnection(asyncio.BufferedProtocol, RetiredConnectionMembers):
         self._began_s = time.monotonic()
 
     def _gather(self) -> None:
-        """Let the kernel gather what comes next, by the rate at which this body has come so far.
+        """Set the low-water mark to what should arrive within GATHER_S, at this body's rate so far.
 
-        What its first packets came at says nothing of that: as much again is waited for until GATHER_S has passed.
+        The first packets say nothing about the rate, so until GATHER_S has passed the amount only doubles.
         """
         rate = self._filled / max(time.monotonic() - self._began_s, GATHER_S)
         left = len(self._target) - self._filled
         self._wake_at(min(left, MAX_GATHERED_BYTES, int(rate * GATHER_S) + 1))
 
     def _wake_at(self, size: int) -> None:
-        """Have the kernel say that there is something to read once so many bytes are there, or the lane has ended."""
+        """Have the kernel report the socket readable only once `size` bytes have arrived or it has closed."""
         if size != self._gathered:
             self._gathered = size
-            with contextlib.suppress(OSError):  # the lane has ended already, as will be heard
+            with contextlib.suppress(OSError):  # already closed; `connection_lost` follows
                 self._out.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, size)
 
     @property
     def is_full(self) -> bool:
-        """Whether the peer, or the path, takes less than is offered to it."""
+        """Whether the socket's send buffer is full."""
         return not self._writable.is_set()
 
     @property
     def path_is_lossy(self) -> bool:
-        """Whether packets get lost on a path from here, as far as is known."""
+        """Whether any path from this host is known to lose packets."""
         return self._congestion.uplink.is_lossy
 
     @property
     def path_is_full(self) -> bool:
-        """Whether there was a queue on the path of late: another lane would only take from those that are there."""
+        """Whether the path recently had a queue, so that another connection would add no throughput."""
         return time.monotonic() - self._queued_at_s < QUEUED_S
 
     @property
     def is_capped(self) -> bool:
-        """Whether the path would have taken more of late than the buffers of this connection hold."""
+        """Whether socket buffers, rather than the path, recently limited this connection."""
         return time.monotonic() - self._capped_at_s < QUEUED_S
 
     @property
     def has_more(self) -> bool:
-        """Whether some of what is being sent has not gone to the kernel yet."""
+        """Whether part of the current chunk has not been written to the kernel yet."""
         return self._send_lock.locked()
 
     @property
     def is_sending(self) -> bool:
-        """Whether chunks leave over it, or did a moment ago."""
+        """Whether a chunk is being sent, or was sent within SENDING_S."""
         return not self.is_fresh and (self.has_more or time.monotonic() - self._sent_at_s < SENDING_S)
 
     @property
@@ -218,17 +218,17 @@ class DataConnection(asyncio.BufferedProtocol, RetiredConnectionMembers):
         return self.is_full if self._reading is None or self._reading.is_near else self.path_is_full
 
     def pace(self, rate: int) -> None:
-        """Have the kernel send no more than so many bytes per second."""
+        """Limit this connection to `rate` bytes per second."""
         limit_rate(self._out, rate)
 
     def hurry(self) -> None:
-        """Send as fast as the path allows again, after a time at a lower pace: BBR would take that for the path's."""
+        """Remove the pacing limit. BBR is reset, because it would take the paced rate for the path's capacity."""
         self.pace(UNLIMITED)
         if self._uses_bbr:
             self._congestion.restart_bbr(self._out)
 
     async def ready(self) -> None:
-        """Wait until the first bytes of a chunk can leave, or the lane has gone."""
+        """Wait until the socket is writable or closed."""
         if self._transport is not None and not self._poll.poll(0):
             await self._wait_for_room()
 
@@ -243,12 +243,12 @@ class DataConnection(asyncio.BufferedProtocol, RetiredConnectionMembers):
             self._writable.set()
 
     def send_preamble(self, preamble: bytes) -> None:
-        """Say, before all else, which lane this is: what the side that has dialled does."""
-        with contextlib.suppress(OSError):  # the lane has ended already, as will be heard
+        """Send the preamble that identifies this connection. The dialing side calls this first."""
+        with contextlib.suppress(OSError):  # already closed; `connection_lost` follows
             self._out.send(preamble)
 
     async def send(self, name: bytes, chunk: ChunkFile) -> bool:
-        """Send a chunk, to the last byte that the kernel takes. Returns False when the lane has gone."""
+        """Write a whole chunk to the kernel. Returns False if the connection has closed."""
         self.is_fresh = False
         async with self._send_lock:
             self._probes_left = MAX_PROBES
@@ -266,11 +266,11 @@ class DataConnection(asyncio.BufferedProtocol, RetiredConnectionMembers):
             return await self._write_all(HEADER_BYTES, send_header) and await self._write_all(chunk.size, send_body)
 
     def read(self) -> Reading | None:
-        """What the kernel says of the connection, None when it is gone."""
+        """Return the connection's TCP statistics, or None if it has closed."""
         return read(self._out) if self._transport is not None else None
 
     async def _write_all(self, size: int, move: Callable[[int], int]) -> bool:
-        """Have the kernel take `size` bytes; `move(offset)` gives it some from there on and says how many."""
+        """Write `size` bytes. `move(offset)` writes some from that offset on, and returns how many."""
         done = 0
         while done < size:
             if self._transport is None or self._transport.is_closing():
@@ -284,16 +284,16 @@ class DataConnection(asyncio.BufferedProtocol, RetiredConnectionMembers):
             except OSError as error:
                 _log.debug("data connection failed", reason=str(error))
                 moved = 0
-            if not moved:  # also where the file has become shorter: the peer waits for what the header said
+            if not moved:  # also if the file was truncated: the size in the header cannot be met
                 self.close()
                 return False
             done += moved
         return True
 
     def watch(self) -> bool:
-        """See how what was sent fares on the path: change the congestion control, or probe, where that is called for.
+        """Read the TCP statistics, and switch the congestion control or send a probe if needed.
 
-        Returns whether there is more to see: not when nothing was sent for a while.
+        Returns whether to keep polling, which ends once nothing has been sent for WATCH_S.
         """
         if self._transport is None:
             return False
@@ -314,7 +314,7 @@ class DataConnection(asyncio.BufferedProtocol, RetiredConnectionMembers):
                 limit_unsent(self._out, (self._reading.acked_bytes - before.acked_bytes) / passed_s)
                 if not self._reading.queue_is_short:
                     self._queued_at_s = self._read_at_s
-                # Behind a smaller window the kernel is still widening the buffers.
+                # With a smaller window, the kernel is still growing the buffers.
                 if self._reading.limited_s > before.limited_s and self._reading.window_bytes > FIRST_BUFFER_BYTES:
                     self._capped_at_s = self._read_at_s
                 if self._reading.is_under_way:
@@ -322,19 +322,19 @@ class DataConnection(asyncio.BufferedProtocol, RetiredConnectionMembers):
         return True
 
     def _probe(self) -> None:
-        """Have a byte follow the last chunk, a few times, while any of what was sent, such bytes too, may be missing.
+        """Send a byte of padding while sent data is unacknowledged, up to MAX_PROBES times per chunk.
 
-        A lost packet is missed when a later one arrives. Behind the last one nothing does, and the kernel waits for a
-        timer: for half a second, and now and then for two.
+        TCP detects a loss when a later packet arrives. After the last packet none does, so the kernel would wait for a
+        timeout of half a second, and sometimes two.
         """
         if not self._probes_left or self._send_lock.locked() or not self._poll.poll(0):
             return
         self._probes_left -= 1
-        with contextlib.suppress(OSError):  # the lane has ended already, as will be heard
+        with contextlib.suppress(OSError):  # already closed; `connection_lost` follows
             self._out.send(self._codec.header(PADDING, 1) + bytes(1))
 
     async def finish(self) -> None:
-        """Let what was written leave, and wait until the peer has taken it and closed the lane."""
+        """Shut down the sending side, and wait until the peer has read everything and closed the connection."""
         if self._transport is not None:
             self._transport.write_eof()
         await self.gone.wait()
@@ -345,11 +345,11 @@ class DataConnection(asyncio.BufferedProtocol, RetiredConnectionMembers):
             self._transport.pause_reading()
 
     def resume_reading(self) -> None:
-        """Read on."""
+        """Resume reading."""
         if self._transport is not None and not self._transport.is_reading():
             self._transport.resume_reading()
 
     def close(self) -> None:
-        """Close at once: nothing that is still queued would help anyone."""
+        """Abort the connection and discard any queued data."""
         if self._transport is not None:
             self._transport.abort()

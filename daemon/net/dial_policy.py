@@ -19,11 +19,11 @@ from ..config.schema import Node
 from ..config.units import parse_address
 
 BURST: Final = 32
-"""Dials to one host in a row; then one every EVERY_S. Several nodes may stand behind one address."""
+"""Dials allowed to one host in a burst, followed by one every EVERY_S. Several nodes may share an address."""
 
 EVERY_S: Final = 2.0
 MAX_HOSTS: Final = 4096
-"""Hosts of which dials are counted; the one dialled longest ago is forgotten first."""
+"""The most hosts whose dials are counted. The least recently dialed one is forgotten first."""
 
 MAX_ADDRESSES: Final = 16
 """Addresses of one gossiped name that are tried."""
@@ -31,13 +31,13 @@ MAX_ADDRESSES: Final = 16
 METADATA: Final = frozenset(
     ipaddress.ip_address(each) for each in ("169.254.169.254", "fd00:ec2::254", "100.100.100.200", "192.0.0.192")
 )
-"""Where providers answer their guests with credentials."""
+"""The addresses of cloud metadata services, which hand out credentials."""
 
 Address = ipaddress.IPv4Address | ipaddress.IPv6Address
 
 
 class ReachError(OSError):
-    """An address that is not dialled."""
+    """The policy forbids dialing an address."""
 
 
 class DialPolicy:
@@ -81,7 +81,7 @@ class DialPolicy:
         return allowed
 
     def allows(self, ip: Address) -> bool:
-        """Whether a peer may send this node there."""
+        """Whether a gossiped address may be dialed."""
         if any(ip in network for network in self._networks):
             return True
         if ip.is_loopback:
@@ -89,9 +89,9 @@ class DialPolicy:
         return not (ip in METADATA or ip.is_link_local or ip.is_multicast or ip.is_unspecified or ip.is_reserved)
 
     def _count(self, ip: Address) -> None:
-        """Take one dial off what a host may get. Raises ReachError when it has had enough."""
+        """Count one dial against a host's limit. Raises ReachError if that is used up."""
         if ip.is_loopback:
-            return  # whoever lives there has been allowed, and is many
+            return  # loopback was explicitly allowed, and may host many nodes
         host, now_s = str(ip), self._clock()
         left, at_s = self._dialled.pop(host, (float(BURST), now_s))
         left = min(float(BURST), left + (now_s - at_s) / EVERY_S)
@@ -104,7 +104,7 @@ class DialPolicy:
 
 
 def _plain(ip: Address) -> Address:
-    """The IPv4 address that an IPv6 one stands for, or itself."""
+    """Return the IPv4 address embedded in an IPv6 one, or else the address itself."""
     if isinstance(ip, ipaddress.IPv6Address):
         return ip.ipv4_mapped or ip.sixtofour or ip
     return ip

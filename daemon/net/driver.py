@@ -60,10 +60,10 @@ from .view import View
 _log: Final = structlog.get_logger(__name__)
 
 LOOK_S: Final = 0.1
-"""How often the core is told what has come, while it wants to be called."""
+"""The minimum interval between progress reports to the core."""
 
 NODES_PER_SECOND: Final = 50
-"""Records that a node is willing to hear about each second, when all announce a new head."""
+"""The target rate of new node records across the fleet when all nodes commit a version."""
 
 
 LocalEffect = StreamKnown | HeadMoved | IndexHere | RouteReady | Dropped | ChunkStored
@@ -119,16 +119,16 @@ class SwarmDriver:
         )
         self._gossip_store = GossipStore(catalog)
         self._wake = asyncio.Event()
-        self._wakes_s = 0.0  # when the core is called next without being asked
+        self._wakes_s = 0.0  # the core's next scheduled tick
         self._tasks = asyncio.TaskGroup()
         self._leaving = False
         self._slicing = asyncio.Lock()
 
-    # -- life -----------------------------------------------------------------------------------------------
+    # -- lifecycle ------------------------------------------------------------------------------------------
 
     @asynccontextmanager
     async def running(self, listening: socket.socket | None) -> AsyncIterator[None]:
-        """Be part of the fleet as long as the context lasts, which only a cancellation or an error ends.
+        """Run the swarm while the context lasts. Only cancellation or an error ends it.
 
         `listening` is None for a node that only dials out.
         """
@@ -150,16 +150,16 @@ class SwarmDriver:
             self.peers.close()
 
     async def leave(self) -> None:
-        """Part from every peer in good order, before `running` ends: nothing is begun from now on."""
+        """Disconnect from all peers gracefully and start nothing new. Call it before `running` ends."""
         self._leaving = True
         self.swarm.downloader.hold_off(self._now() + 2 * LEAVE_S)
         self.swarm.downloader.uploader.stop()
-        self._record.stopped = not self.renewal.is_copied  # a copy of this home keeps running under the same id
+        self._record.stopped = not self.renewal.is_copied  # a copy of this home keeps running under the same ID
         self._announce_record()
         await self.peers.leave()
 
     def _restore(self) -> None:
-        """Learn again what the catalog holds; what is superseded there is forgotten."""
+        """Load the signed objects from the catalog, and delete the superseded ones."""
         held = self._catalog.objects()
         for kind, _, data in sorted(held, key=lambda item: item[0]):
             try:
@@ -171,21 +171,21 @@ class SwarmDriver:
             if not isinstance(effect, Persist | Forget):
                 self._run_effect(effect)
         earlier = self.swarm.gossip.nodes.get(self.node)
-        if earlier is not None:  # said in an earlier life
+        if earlier is not None:  # signed before the restart
             self._record.supersede(earlier.serial)
         self._announce_record()
 
-    # -- what this host tells the fleet ---------------------------------------------------------------------
+    # -- local events ---------------------------------------------------------------------------------------
 
     def publish(self, kind: ObjectKind, data: bytes) -> None:
-        """Give the fleet a signed object made here. It is durable already."""
+        """Gossip a signed object that was created here and is already durable."""
         self.swarm.publish(kind, data, self._now())
         self._run_effects()
 
     async def accept(self, kind: ObjectKind, data: bytes) -> bool:
-        """Take a stream record or a revocation; durable when this returns. Whether it is new.
+        """Add a stream record or a revocation durably, and return whether it is new.
 
-        Raises ProtocolError when nobody entitled has signed it.
+        Raises ProtocolError if its signer is not authorized.
         """
         name = object_digest(data, StreamRecord if kind is ObjectKind.STREAM else Revocation)
         new = not self.swarm.gossip.knows(name)
@@ -197,7 +197,7 @@ class SwarmDriver:
 
     @property
     def site(self) -> str:
-        """The site that this node says it is at."""
+        """The site in this node's record."""
         return self._record.site
 
     def problems(self) -> list[str]:
@@ -205,32 +205,32 @@ class SwarmDriver:
         return [*self.handshaker.problems(), *self.view.problems(), *self.peers.uplink.problems()]
 
     def add_page(self, signed: bytes) -> None:
-        """Give the fleet an index page made here."""
+        """Send peers an index page that was created here."""
         self.swarm.downloader.add_index_page(signed, -1, self._now())
         self._run_effects()
 
     def stored(self, name: bytes) -> None:
-        """A chunk made here is in the store."""
+        """Offer a locally stored chunk to peers."""
         self.swarm.downloader.stored(name, self._now())
         self._run_effects()
 
     def hold(self, stream: str, held: frozenset[bytes], *, metadata_first: bool = False) -> None:
-        """Say which manifests this host has the bytes of."""
+        """Set the versions of a stream that this host holds, as manifest digests."""
         self.swarm.downloader.hold(stream, held, metadata_first=metadata_first, now_s=self._now())
         self._run_effects()
 
     def mark_bad(self, stream: str, attempt: bytes) -> None:
-        """Leave a transition out of every route from now on."""
+        """Exclude a patch from all future chains."""
         self.swarm.downloader.mark_bad(stream, attempt, self._now())
         self._run_effects()
 
     def rescan(self, stream: str) -> None:
-        """The store lost something: look what is missing, and fetch it."""
+        """Recount a stream's chunks after the store has lost some, and fetch the missing ones."""
         self.swarm.downloader.rescan(stream, self._now())
         self._run_effects()
 
     def restore(self, stream: str, names: frozenset[bytes]) -> bool:
-        """Chunks of these names left the store: fetch again what was whole with them. Whether anything was."""
+        """Fetch lost chunks again for the patches that were complete. Returns whether there were any."""
         hit = self.swarm.downloader.inventory.complete_with(stream, names)
         if hit:
             self.swarm.downloader.planner.restore(stream, hit)
@@ -238,7 +238,7 @@ class SwarmDriver:
         return bool(hit)
 
     def want_metadata(self, stream: str, manifests: frozenset[bytes]) -> None:
-        """Fetch the lists of the transitions to these versions, whatever the route is."""
+        """Fetch the metadata of the patches to these versions, even if they are not in the planned chain."""
         self.swarm.downloader.planner.want_metadata(stream, manifests)
         self.swarm.downloader.request(self._now())
         self._run_effects()
@@ -250,16 +250,16 @@ class SwarmDriver:
         self._run_effects()
 
     def forget_chunks(self, attempt: bytes) -> None:
-        """The chunks of a transition were deleted here."""
+        """Record that the chunks of a patch were deleted."""
         self.swarm.downloader.deleted(attempt)
 
     def give_up(self, attempt: bytes) -> None:
-        """An attempt made here came to nothing: its chunks go."""
+        """Drop an abandoned local publish attempt and its chunks."""
         self.swarm.downloader.give_up(attempt)
         self._run_effects()
 
     def set_head(self, head: Head) -> None:
-        """Say in this node's record which version it has committed; in a large fleet not at once, nor each time."""
+        """Advertise a committed version in this node's record. In a large fleet, updates are delayed and batched."""
         self._record.set_head(head)
         if self._record_due is None:
             wait_s = self.renewal.said_s + len(self.swarm.gossip.lively()) / NODES_PER_SECOND - self._now()
@@ -295,7 +295,7 @@ class SwarmDriver:
         self._run_effects()
 
     def _run_effects(self) -> None:
-        """Do what the core wants done. Called after every call into it."""
+        """Run the core's pending effects. Called after every call into the core."""
         for effect in self.swarm.effects():
             self._run_effect(effect)
         if self.swarm.wake_s() < self._wakes_s:
@@ -324,7 +324,7 @@ class SwarmDriver:
                 self._local(effect)
 
     def _spawn(self, work: Coroutine[object, object, None]) -> None:
-        """Run a task of the fleet; nothing new is begun once the fleet is stopping."""
+        """Run `work` as a task of the driver, or discard it if the driver is stopping."""
         guarded = _guarded(work)
         try:
             task = self._tasks.create_task(guarded)
@@ -350,7 +350,7 @@ class SwarmDriver:
             self._wake.clear()
             self._wakes_s = self.swarm.wake_s()
             due = loop.call_later(max(self._wakes_s - self._now(), 0.001), self._wake.set)
-            await self._wake.wait()  # perhaps sooner: the core was called, and has something else to do
+            await self._wake.wait()  # set early if a call into the core brings its next tick forward
             due.cancel()
 
     async def _open_index(self, attempt: bytes) -> None:
@@ -391,10 +391,10 @@ class SwarmDriver:
         else:
             self.renewal.asked(number)
 
-    # -- what no link brought -------------------------------------------------------------------------------
+    # -- input from sources other than peers ----------------------------------------------------------------
 
     def learn(self, objects: Iterable[tuple[ObjectKind, bytes]]) -> list[str]:
-        """Take signed objects, each verified as one from a peer is; what is wrong with those that were refused."""
+        """Verify and add signed objects as if a peer had sent them. Returns the errors of those refused."""
         refused = []
         for kind, data in objects:
             try:
@@ -405,12 +405,12 @@ class SwarmDriver:
         return refused
 
     def mirror_holds(self, stream: str, attempts: frozenset[bytes]) -> None:
-        """Say of which transitions of a stream a mirror has every chunk."""
+        """Set the patches of a stream that the mirror holds completely."""
         self.swarm.downloader.mirror_fallback.holds(stream, attempts)
         self._run_effects()
 
     async def keep(self, name: bytes, body: bytearray) -> Kept:
-        """Verify a chunk that no peer brought, and keep it."""
+        """Verify, store and offer a chunk that did not come from a peer."""
         kept = await self.peers.receiver.take(name, body)
         if kept is Kept.STORED:
             self.stored(name)
@@ -422,7 +422,7 @@ class SwarmDriver:
 
 
 async def _guarded(work: Coroutine[object, object, None]) -> None:
-    """Do a piece of work. A mistake of ours that somebody has brought to light in it costs this piece, not the node."""
+    """Run `work` and log any exception, so that a bug triggered by a peer ends this task and not the node."""
     try:
         await work
     except Exception:

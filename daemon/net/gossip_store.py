@@ -26,17 +26,17 @@ class GossipStore:
         self._due = asyncio.Event()
 
     def keep(self, kind: ObjectKind, digest: bytes, data: bytes) -> None:
-        """An object should survive a restart."""
+        """Queue an object to be stored."""
         self._new.append((kind, digest, data))
         self._due.set()
 
     def forget(self, digests: Iterable[bytes]) -> None:
-        """Objects need not survive one any more."""
+        """Queue objects to be deleted."""
         self._old += digests
         self._due.set()
 
     async def run(self) -> None:
-        """Write until cancelled; what is known by then is written, too."""
+        """Write until cancelled, and then flush what is still queued."""
         try:
             while True:
                 await self._due.wait()
@@ -45,7 +45,7 @@ class GossipStore:
             self._write(*self._take())
 
     def _take(self) -> tuple[list[tuple[ObjectKind, bytes, bytes]], list[bytes]]:
-        """What is to be written, and what is to be forgotten, since the last call."""
+        """Return and clear the queued writes and deletions."""
         self._due.clear()
         taken = self._new, self._old
         self._new, self._old = [], []
@@ -58,5 +58,5 @@ class GossipStore:
             if old:
                 self._catalog.forget(old)
         except StorageError as error:
-            # What is not kept is gossiped again after a restart; the node goes on with what it knows.
+            # The node carries on from memory, and gossip restores the lost objects after a restart.
             _log.error("could not write to the catalog", reason=str(error))

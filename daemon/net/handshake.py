@@ -29,20 +29,20 @@ STAGGER_S: Final = 0.25
 _OUTSIDE_VALIDITY: Final = (9, 10)  # X509_V_ERR_CERT_NOT_YET_VALID, X509_V_ERR_CERT_HAS_EXPIRED
 
 MAX_JOINERS: Final = 32
-"""Strangers in the join exchange at a time; `serve_join` ends each in time."""
+"""The most concurrent enrollments. `serve_join` puts a time limit on each."""
 
 MAX_CONNECTIONS_PER_NODE: Final = 4
-"""Control connections of one node at a time; all but one are about to be closed."""
+"""The most control connections from one node. All but one are duplicates that are about to be closed."""
 
 MAX_NAMED: Final = 3
-"""Addresses that are named when nobody can be reached."""
+"""The number of failed addresses listed when no peer can be reached."""
 
 
 class Handshaker:
     """Establishes control connections.
 
-    `meet(node_key, streams, dialed_address)` runs a member's connection until it closes and returns whether the member
-    violated the protocol. `failed(address)` reports a failed dial.
+    `run_peer(node_key, streams, dialed_address)` runs a member's connection until it closes and returns whether the
+    member violated the protocol. `failed(address)` reports a failed dial.
     """
 
     def __init__(
@@ -60,10 +60,10 @@ class Handshaker:
         self.dial_policy = dial_policy
         self.bans = BanList()
         self.joiners = PendingHandshakes()
-        """Strangers in the join exchange."""
+        """The enrollments in progress."""
         self._run_peer = run_peer
         self._failed = failed
-        self._unreached: dict[str, str] = {}  # the last addresses that nobody answered at, and why
+        self._unreached: dict[str, str] = {}  # the addresses that failed last, with the reasons
 
     def problems(self) -> list[str]:
         """Explain why this node has no peer, if it has none and has tried to connect."""
@@ -99,7 +99,7 @@ class Handshaker:
         self._unreached = dict([*self._unreached.items(), (address, why)][-MAX_NAMED:])
 
     async def accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """Take a connection whose handshake has passed."""
+        """Handle an incoming connection after its TLS handshake."""
         match tls.classify(writer.get_extra_info("ssl_object")):
             case tls.Member():
                 await self._admit((reader, writer), None)
@@ -110,7 +110,7 @@ class Handshaker:
                 writer.transport.abort()
 
     async def _serve_join(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        peer = writer.get_extra_info("peername")  # None when it is gone again
+        peer = writer.get_extra_info("peername")  # None if it has already closed
         try:
             async with self.joiners.place(str(peer[0]) if peer else "", among=MAX_JOINERS):
                 await serve_join(reader, writer, self._issuer)
@@ -125,7 +125,7 @@ class Handshaker:
         try:
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             key = tls.peer_node_key(writer.get_extra_info("ssl_object"))
-        except (OSError, ValueError) as error:  # gone again, or no node's certificate
+        except (OSError, ValueError) as error:  # already closed, or not a node certificate
             self._refuse(writer, address, str(error))
             return
         if self.bans.is_banned(key, time.monotonic()):
@@ -143,12 +143,12 @@ class Handshaker:
 
 
 def _why(error: OSError | TimeoutError | ValueError) -> str:
-    """Why nobody was reached, in a few words."""
+    """Return a short reason for a failed dial."""
     if isinstance(error, TimeoutError) and not error.args:
         return f"no answer within {DIAL_TIMEOUT_S:g} s"
     if isinstance(error, ssl.SSLCertVerificationError) and error.verify_code in _OUTSIDE_VALIDITY:
         now = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(time.time()))
         return f"its {error.verify_message} by this host's clock, which reads {now}"
     if isinstance(error, OSError) and error.errno and not isinstance(error, ssl.SSLError | socket.gaierror):
-        return os.strerror(error.errno)  # the event loops put it in words of their own
+        return os.strerror(error.errno)  # each event loop words its own message differently
     return str(error) or type(error).__name__

@@ -26,10 +26,10 @@ from . import tls as tls_setup
 _log: Final = structlog.get_logger(__name__)
 
 FIRST_BYTES_S: Final = 10.0
-"""Time that a connection has to say what it is and finish its handshake."""
+"""The time that an incoming connection has to send its preamble or finish its TLS handshake."""
 
 MAX_HALF_OPEN: Final = 256
-"""Connections that have not said what they are, at a time."""
+"""The most incoming connections that may be unauthenticated at a time."""
 
 _TLS_HANDSHAKE: Final = 0x16  # RFC 8446, section 5.1: ContentType handshake
 
@@ -41,14 +41,14 @@ class PendingHandshakes:
     """The unauthenticated connections, one task each."""
 
     def __init__(self) -> None:
-        self._pending: dict[asyncio.Timeout, str] = {}  # to the address it comes from; oldest first
+        self._pending: dict[asyncio.Timeout, str] = {}  # values are source addresses; oldest first
 
     def __len__(self) -> int:
         return len(self._pending)
 
     @asynccontextmanager
     async def place(self, host: str, *, among: int, limit_s: float | None = None) -> AsyncIterator[None]:
-        """A place among so many, for so long. Raises TimeoutError when that is over, or another takes the place."""
+        """Admit a connection as one of at most `among`. Raises TimeoutError after `limit_s`, or on eviction."""
         async with asyncio.timeout(limit_s) as timeout:
             self._pending[timeout] = host
             if len(self._pending) > among:
@@ -59,15 +59,15 @@ class PendingHandshakes:
                 self._pending.pop(timeout, None)
 
     def _evict_one(self) -> None:
-        ((most, _),) = Counter(self._pending.values()).most_common(1)  # of several such, the one that came first
+        ((most, _),) = Counter(self._pending.values()).most_common(1)  # ties go to the earliest
         oldest = next(each for each, host in self._pending.items() if host == most)
         del self._pending[oldest]
-        with contextlib.suppress(RuntimeError):  # it is about to go anyway: its time is up in this very turn
+        with contextlib.suppress(RuntimeError):  # its timeout is already firing
             oldest.reschedule(asyncio.get_running_loop().time())
 
 
 def bind(address: str) -> socket.socket:
-    """A listening socket. Raises InUseError when the port is taken, and for an address that is not this host's."""
+    """Return a listening socket. Raises InUseError if the port is taken or the address is not this host's."""
     host, port = parse_address(address)
     try:
         family, kind, proto, _, where = socket.getaddrinfo(
@@ -92,7 +92,7 @@ def bind(address: str) -> socket.socket:
 
 
 class Listener:
-    """Accepts until cancelled. `control` receives TLS connections, `lane` receives data connections."""
+    """Accepts until cancelled. `control` receives TLS connections, and `data` receives data connections."""
 
     def __init__(self, listening: socket.socket, tls: ssl.SSLContext, control: Control, data: Plain) -> None:
         self._listening = listening
@@ -132,20 +132,20 @@ class Listener:
             else:
                 await self._data(accepted, preamble)
         except (OSError, TimeoutError, EOFError) as error:
-            # A stranger, a scan or a broken path (ssl.SSLError is an OSError): nothing of ours is wrong.
+            # A port scan, a non-member or a broken path (ssl.SSLError is an OSError), so not worth a warning.
             _log.debug("connection refused", reason=str(error) or type(error).__name__)
             accepted.close()
         except asyncio.CancelledError:
             accepted.close()
             raise
         except Exception:
-            # A mistake of ours that a stranger has brought to light: it costs this connection, not the node.
+            # A bug triggered by a client must end only this connection, not the node.
             _log.exception("connection handler failed")
             accepted.close()
 
 
 async def _peek(connection: socket.socket) -> int:
-    """The first byte, left in the socket. Raises EOFError when there is none, or neither TLS nor a lane begins so."""
+    """Return the first byte without consuming it. Raises EOFError if it is absent or starts no known protocol."""
     loop = asyncio.get_running_loop()
     readable = asyncio.Event()
     loop.add_reader(connection, readable.set)

@@ -20,7 +20,7 @@ from ..pki.issuers import proof_of
 _SERIAL: Final = "node serial"
 _SERIALS_PER_START: Final = 1 << SERIAL_BITS
 SUPERSEDE_S: Final = 10
-"""By how many seconds another life is outdone: more than it can have said late."""
+"""The lead in seconds over another incarnation's serial. It covers records of that one that are still in transit."""
 
 _CLOCK_STEP_S: Final = 60.0
 _REMEMBERED: Final = 32
@@ -29,7 +29,7 @@ _MAX_HEADS: Final = 64
 
 
 def remembered(catalog: Catalog) -> tuple[str, ...]:
-    """Addresses of the nodes that were heard last in an earlier life: all may have been silent for long since."""
+    """Return the addresses from the newest node records in the catalog, even if those have expired."""
     records = []
     for kind, _, data in catalog.objects():
         if kind is ObjectKind.NODE:
@@ -55,7 +55,7 @@ class OwnRecord:
         self.membership = identity.membership
         """Replaced when the certificate is renewed."""
         last = int.from_bytes(catalog.get(_SERIAL) or b"", "big")
-        # The clock counts where the catalog was lost: peers keep the record with the highest serial.
+        # Serials follow the clock so that they rise even if the catalog is lost. Peers keep the highest serial.
         self._serial = _serial_after(last)
         self._clock_offset_s = time.time() - time.monotonic()
         catalog.put(_SERIAL, (self._serial + _SERIALS_PER_START).to_bytes(8, "big"))
@@ -69,7 +69,7 @@ class OwnRecord:
         self._heads.pop(stream, None)
 
     def supersede(self, serial: int) -> None:
-        """Let what is signed from now on be later than a record that another life of this node has signed."""
+        """Make all future records newer than the one that another incarnation of this node signed with `serial`."""
         self._serial = max(self._serial, serial + SUPERSEDE_S * _SERIALS_PER_START)
 
     @property
@@ -78,7 +78,7 @@ class OwnRecord:
         return abs(time.time() - time.monotonic() - self._clock_offset_s) > _CLOCK_STEP_S
 
     def sign(self) -> bytes:
-        """The signed NodeRecord, newer than every one before."""
+        """Return a signed NodeRecord that is newer than all earlier ones."""
         self._serial = _serial_after(self._serial)
         self._clock_offset_s = time.time() - time.monotonic()
         heads = tuple(self._heads[stream] for stream in sorted(self._heads) if stream not in self.seeding)[:MAX_STREAMS]

@@ -36,54 +36,54 @@ from .uploader import PeerUploader, Source
 _log: Final = structlog.get_logger(__name__)
 
 REOFFER_S: Final = 5.0
-"""How long a peer is without lanes before another is offered to it."""
+"""A peer that has had no data connection for this long is offered another."""
 
 MAX_QUEUED_BYTES: Final = 4 * 1024 * 1024
-"""Control bytes that may wait for a peer: one that reads nothing is dropped, not fed."""
+"""The most control bytes queued for a peer. One that stops reading is disconnected."""
 
 GROWTH_S: Final = 0.2
-"""How often it is looked whether more lanes would carry more."""
+"""Interval between checks whether more data connections would raise throughput."""
 
 SECOND_CONNECTION_S: Final = 1.0
-"""How long the side that has dialled waits for the other to offer a second lane on a path that loses packets."""
+"""On a lossy path, how long the dialing side waits for the offer of a second data connection before asking for it."""
 
 HANG_UP_S: Final = 0.5
-"""How long the other side has to hang up after a goodbye."""
+"""How long to wait for the peer to close the connection after a Bye."""
 
 _READ_BYTES: Final = 256 * 1024
 _MESSAGES_PER_TURN: Final = 64
-"""Messages of one peer that are heard before others have their turn."""
+"""The most messages of one peer that are handled before yielding to the event loop."""
 
 
 class PeerOwner(Source, Protocol):
-    """What a peer needs of the fleet it belongs to."""
+    """The callbacks through which a peer reports what it receives. A "lane" is a data connection."""
 
     def message(self, peer: Peer, message: Message) -> None:
-        """Take a control message."""
+        """Handle a control message."""
 
     def lane_offered(self, peer: Peer, offer: LaneOffer) -> None:
-        """Take the offer of a lane."""
+        """Handle the peer's offer of a data connection."""
 
     def offer_lane(self, peer: Peer) -> None:
-        """Offer the peer one more lane, if the limit allows."""
+        """Offer the peer another data connection, if the limit allows."""
 
     def path_is_lossy(self, peer: Peer) -> None:
-        """Take the peer's word that packets get lost between its site and another."""
+        """Handle the peer's report of a lossy path between its site and another."""
 
     def packet_strayed(self, peer: Peer) -> None:
-        """Take the peer's word that a packet got lost on the way here."""
+        """Handle the peer's report of a stray packet loss on the way here."""
 
     def renewal(self, peer: Peer, message: Renew | Renewed) -> None:
-        """Take a word about certificates."""
+        """Handle a certificate renewal message."""
 
     def piece_of(self, peer: Peer, request: int) -> tuple[bytes, int] | None:
-        """(name, size) of the chunk that was asked under this number."""
+        """Return the (name, size) of the chunk of a pending request, or None."""
 
     def block_piece(self, peer: Peer, piece: BlockPiece) -> None:
-        """Take a piece of a block."""
+        """Handle a piece of a block."""
 
     def chunk_came(self, peer: Peer, lane: DataConnection | None, name: bytes, body: bytearray | memoryview) -> None:
-        """Take a chunk's unverified bytes; `lane` is None when they came over TLS."""
+        """Handle a chunk's unverified bytes. `lane` is its data connection, or None for TLS."""
 
 
 class Peer:
@@ -96,7 +96,7 @@ class Peer:
         self.address = address
         self.lanes: list[DataConnection] = []
         self.congestion = unshared()
-        """What is known of the path, together with the other peers of the site."""
+        """The congestion state of the path, shared with the other peers at its site."""
         self.upload = Meter()
         self.violated_protocol = False
         self._owner = owner
@@ -106,12 +106,12 @@ class Peer:
         self.uploader = PeerUploader(owner, self)
         self._pieces: dict[int, bytearray] = {}
         self._message_limit = MessageLimit(time.monotonic())
-        self._received_bytes = 0  # over TLS, and over lanes that are gone
+        self._received_bytes = 0  # over TLS and over closed data connections
         self._closed = asyncio.Event()
 
     @property
     def remote(self) -> tuple[str, int]:
-        """IP address and port at the other end. Raises OSError when the connection is gone."""
+        """The peer's IP address and port. Raises OSError if the connection has closed."""
         name = self._writer.get_extra_info("peername")
         if not name:
             raise ConnectionResetError("the connection is gone")
@@ -119,15 +119,15 @@ class Peer:
 
     @property
     def received_bytes(self) -> int:
-        """Bytes of chunks that have come from the peer so far, parts of chunks included."""
+        """Chunk bytes received from the peer so far, including partial chunks."""
         return self._received_bytes + sum(connection.received_bytes for connection in self.lanes)
 
     def read(self) -> Reading | None:
-        """What the kernel says of the control connection, None when it is gone."""
+        """Return the control connection's TCP statistics, or None if it has closed."""
         return read(self._writer.get_extra_info("socket"))
 
     async def run(self) -> None:
-        """Read and serve until either side closes. Logs the peer's fault or the path's end; raises neither."""
+        """Read and serve until either side closes. Protocol and connection errors are logged, not raised."""
         try:
             async with self._tasks:
                 self._tasks.create_task(self.uploader.run_secure())
@@ -145,13 +145,13 @@ class Peer:
         except* OSError as errors:
             _log.debug("connection lost", peer=self.number, reason=str(errors.exceptions[0]))
         except* Exception:
-            # A mistake of ours that something this peer said has brought to light: it costs this link, not the node.
+            # A bug triggered by a peer's message must end only this connection, not the node.
             _log.exception("peer handler failed", peer=self.number)
         finally:
             self.close()
 
     def send(self, message: Message) -> None:
-        """Queue a control message; a peer that lets too much pile up is closed."""
+        """Queue a control message. Closes the connection if the queue exceeds MAX_QUEUED_BYTES."""
         if self._writer.is_closing():
             return
         self._message_limit.charge_reply(message, time.monotonic())
@@ -164,12 +164,12 @@ class Peer:
         self._writer.write(encode_frame(encode_message(message)))
 
     async def finish(self) -> None:
-        """Wait until the peer has all that is being sent to it, and has closed its lanes."""
+        """Wait until the peer has received all uploads in progress and closed its data connections."""
         await self.uploader.finish()
         await asyncio.gather(*(connection.finish() for connection in self.lanes))
 
     def close(self) -> None:
-        """Close the connection and its lanes; `run` then returns."""
+        """Close the control and data connections, which makes `run` return."""
         self._closed.set()
         for connection in list(self.lanes):
             connection.close()
@@ -182,9 +182,9 @@ class Peer:
                 await self._writer.drain()
 
     async def hung_up(self) -> None:
-        """Wait a moment for the other side to close the connection, as it does after a goodbye.
+        """Wait briefly for the peer to close the connection, as it does after a Bye.
 
-        Who closes first while the other one is writing takes back what that one has not read yet.
+        Closing first while the peer is still writing would reset the connection and discard what it has not read.
         """
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(HANG_UP_S):
@@ -195,21 +195,21 @@ class Peer:
         await self._writer.drain()
 
     def add_connection(self, connection: DataConnection) -> None:
-        """A lane to this peer is open; closed at once when the peer has gone meanwhile."""
+        """Add an open data connection and start uploading on it. Closes it if the peer is already gone."""
         if self._closed.is_set():
             connection.close()
             return
         upload = self.uploader.run_connection(connection)
         try:
             self._tasks.create_task(upload)
-        except RuntimeError:  # the group is ending this very moment
+        except RuntimeError:  # the task group is shutting down
             upload.close()
             connection.close()
             return
         self.lanes.append(connection)
 
     def remove_connection(self, connection: DataConnection) -> None:
-        """A lane to this peer is gone."""
+        """Remove a closed data connection."""
         if connection in self.lanes:
             self.lanes.remove(connection)
             self._received_bytes += connection.received_bytes
@@ -257,11 +257,11 @@ class Peer:
         asked = self._owner.piece_of(self, piece.request)
         if asked is None:
             self._message_limit.charge_unrequested(time.monotonic())
-            return  # it came by another way meanwhile
+            return  # the request was closed meanwhile
         name, size = asked
         if piece.request not in self._pieces:
             for request in [request for request in self._pieces if self._owner.piece_of(self, request) is None]:
-                del self._pieces[request]  # closed half-way: its chunk will not be completed here
+                del self._pieces[request]  # its request was closed before the last piece
         body = self._pieces.setdefault(piece.request, bytearray())
         if piece.size != size or piece.offset != len(body) or len(body) + len(piece.data) > size:
             raise ProtocolError(f"pieces of chunk {short(name)} are out of order")
@@ -271,12 +271,12 @@ class Peer:
             del self._pieces[piece.request]
             self._owner.chunk_came(self, None, name, body)
 
-    # -- lanes ----------------------------------------------------------------------------------------------
+    # -- data connections -----------------------------------------------------------------------------------
 
     async def _grow_pool(self) -> None:
-        """Ask for more lanes while those there are hold chunks up.
+        """Add data connections while the existing ones limit throughput.
 
-        Where the last lane has broken, the side that offers them offers another now and then.
+        If none is left, the side that was dialed offers a new one every REOFFER_S.
         """
         sizer, without_s = PoolSizer(), 0.0
         while True:
@@ -294,9 +294,10 @@ class Peer:
                 self._add_data_connection()
 
     def add_second_connection(self) -> None:
-        """Have one more if there is but one: a packet that gets lost holds up all that comes behind it on its lane.
+        """Add a second data connection on a lossy path, where a lost packet delays all data behind it.
 
-        Both ends find that out, and whoever was dialled offers it. The other asks only where none comes.
+        Both ends detect the loss. The side that was dialed offers the connection, and the other asks only if no offer
+        comes.
         """
         wait_s = 0.0 if self.address is None else SECOND_CONNECTION_S
         asyncio.get_running_loop().call_later(wait_s, self._add_if_one)

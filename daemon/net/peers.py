@@ -31,16 +31,16 @@ from .tls import Streams
 from .uploader import Recipient
 
 LEAVE_S: Final = 2.0
-"""How long a peer has to take what is being sent to it: after that it is asked for again, elsewhere."""
+"""On shutdown, the time that a peer gets to receive the uploads in progress. It requests the rest elsewhere."""
 
 _log: Final = structlog.get_logger(__name__)
 
 PeerEffect = Send | Serve | Withdraw | ServeBlock | Hangup
-"""What the core wants done to one peer."""
+"""An effect that concerns one peer."""
 
 
 async def leave(peers: Iterable[Peer]) -> None:
-    """Part from all of these peers; returns when every one of them is closed."""
+    """Disconnect from these peers gracefully, and return when all are closed."""
     async with asyncio.TaskGroup() as tasks:
         for peer in peers:
             tasks.create_task(_disconnect(peer))
@@ -61,8 +61,8 @@ async def _disconnect(peer: Peer) -> None:
 class Peers:
     """The set of connected peers.
 
-    `carry_out` runs the core's effects after each call into it, and `spawn` starts a task. `local` is notified of each
-    stored chunk, and `renewal` of certificate messages, by connection number.
+    `run_effects` runs the core's effects after each call into it, and `spawn` starts a task. `local` is notified of
+    each stored chunk, and `renewal` of certificate messages, by connection number.
     """
 
     def __init__(
@@ -76,7 +76,7 @@ class Peers:
         renewal: Callable[[int, Renew | Renewed], None],
     ) -> None:
         self.by_number: dict[int, Peer] = {}
-        """By the number of their link in the core."""
+        """The peers by their connection number in the core."""
         self.stats = TransferStats()
         self.chunk_io = ChunkIo(store, config.limits, config.storage.memory_limit, self.data_connections)
         self.receiver = Receiver(swarm, self.chunk_io, self.stats, local, spawn, run_effects)
@@ -91,12 +91,12 @@ class Peers:
         self._renewal = renewal
         self._leaving = False
 
-    # -- a peer comes and goes ------------------------------------------------------------------------------
+    # -- connecting and disconnecting -----------------------------------------------------------------------
 
     async def run_peer(self, key: bytes, streams: Streams, address: str | None) -> bool:
-        """Be in touch with a member until the connection ends; `address` is where it was dialled.
+        """Run a member's connection until it closes, and return whether the member violated the protocol.
 
-        Returns whether it broke a rule.
+        `address` is the one that this node dialed, or None for an incoming connection.
         """
         peer = Peer(self, *streams, address)
         if self._leaving:
@@ -115,7 +115,7 @@ class Peers:
         return peer.violated_protocol
 
     async def leave(self) -> None:
-        """Part from every peer in good order, and meet nobody from now on."""
+        """Disconnect from all peers gracefully, and refuse new ones."""
         self._leaving = True
         await leave(list(self.by_number.values()))
 
@@ -125,10 +125,10 @@ class Peers:
             peer.close()
         self.chunk_io.close()
 
-    # -- what the core wants --------------------------------------------------------------------------------
+    # -- effects of the core --------------------------------------------------------------------------------
 
     def run_effect(self, effect: PeerEffect) -> None:
-        """Do what the core wants done to one peer; nothing when that one has gone."""
+        """Run an effect on its peer. Does nothing if that peer has disconnected."""
         peer = self.by_number.get(effect.link)
         if peer is None:
             return
@@ -146,20 +146,20 @@ class Peers:
                 self._spawn(_close_soon(peer))
 
     def tell(self, number: int, message: Message) -> None:
-        """Say something to a peer, if it is still there."""
+        """Send a message to a peer if it is still connected."""
         self.run_effect(Send(number, message))
 
     def report_progress(self, now_s: float) -> None:
-        """Tell the core how much has come: who sends is not silent."""
+        """Report each peer's received bytes to the core, which uses them to detect stalls."""
         for peer in self.by_number.values():
             self._swarm.report_progress(peer.number, peer.received_bytes, now_s, connections=len(peer.lanes))
         if self.chunk_io.is_paused:
             self._swarm.not_reading(now_s)
 
-    # -- what peers say (`PeerOwner`) -----------------------------------------------------------------------
+    # -- messages from peers (`PeerOwner`) ------------------------------------------------------------------
 
     def message(self, peer: Peer, message: Message) -> None:
-        """Take a control message. Raises ProtocolError, which closes the peer."""
+        """Pass a control message to the core. Raises ProtocolError, which closes the connection."""
         had_hello = self._has_hello(peer)
         self._swarm.receive(peer.number, message, time.monotonic())
         if isinstance(message, BlockReject):
@@ -171,30 +171,30 @@ class Peers:
         self._run_effects()
 
     def renewal(self, peer: Peer, message: Renew | Renewed) -> None:
-        """Take a word about certificates. Raises ProtocolError before hello."""
+        """Handle a certificate renewal message. Raises ProtocolError before Hello."""
         if self._is_active(peer, "certificate message"):
             self._renewal(peer.number, message)
 
     def path_is_lossy(self, peer: Peer) -> None:
-        """Take a peer's word that packets get lost between its site and another. Raises ProtocolError before hello."""
+        """Handle a peer's report of a lossy path. Raises ProtocolError before Hello."""
         if self._is_active(peer, "loss report"):
             peer.congestion.hear()
-            self.monitor.sent()  # which has idle lanes prepare for it, too
+            self.monitor.sent()  # so that idle data connections switch algorithm too
 
     def packet_strayed(self, peer: Peer) -> None:
-        """Take a peer's word that a packet got lost on the way here. Raises ProtocolError before hello."""
+        """Handle a peer's report of a stray packet loss on the way here. Raises ProtocolError before Hello."""
         if self._is_active(peer, "loss report"):
             peer.congestion.hear_stray()
             self.monitor.sent()
 
     def _tell_lossy(self, site: str) -> None:
-        """Say at both ends of the path to a site that it loses packets."""
+        """Report a lossy path to the peers at this site and at `site`."""
         for state in self._swarm.connected():
             if state.site in (site, self._swarm.downloader.site):
                 self.tell(state.number, Lossy())
 
     def _tell_stray(self, node: bytes) -> None:
-        """Say at the other end of a lane that it lost a packet."""
+        """Report a stray packet loss to the node that the packet was sent to."""
         for state in self._swarm.connected():
             if state.node == node:
                 self.tell(state.number, Stray())
@@ -204,10 +204,9 @@ class Peers:
         return state is not None and state.record is not None
 
     def _is_active(self, peer: Peer, what: str) -> bool:
-        """Whether what a peer says still counts: not once the core has hung up on it.
+        """Whether the core still has this connection. Raises ProtocolError if the peer has not sent Hello.
 
-        Of two connections to one node it keeps one, while the other end still talks over both. Raises ProtocolError
-        before hello.
+        The core drops one of two duplicate connections while the other end may still be using both.
         """
         if peer.number not in self._swarm.peers:
             return False
@@ -215,15 +214,15 @@ class Peers:
             raise ProtocolError(f"{what} before hello")
         return True
 
-    # -- lanes ----------------------------------------------------------------------------------------------
+    # -- data connections -----------------------------------------------------------------------------------
 
     def offer_lane(self, peer: Peer) -> None:
-        """Offer the peer one more lane, if the limit allows. Raises ProtocolError before hello."""
+        """Offer the peer another data connection, if the limit allows. Raises ProtocolError before Hello."""
         if self._is_active(peer, "data connection request"):
             self.pool.offer(peer)
 
     def lane_offered(self, peer: Peer, offer: LaneOffer) -> None:
-        """Dial a lane that the peer offers. Raises ProtocolError when it has no business to."""
+        """Dial a data connection that the peer offers. Raises ProtocolError if the peer is the dialing side."""
         if peer.address is None:
             raise ProtocolError("data connection offered by the dialing side")
         if self._is_active(peer, "data connection offer"):
@@ -240,29 +239,29 @@ class Peers:
         )
 
     def data_connections(self) -> list[DataConnection]:
-        """Every open lane."""
+        """Return the open data connections of all peers."""
         return [connection for peer in self.by_number.values() for connection in peer.lanes]
 
     # -- chunks and blocks ----------------------------------------------------------------------------------
 
     def piece_of(self, peer: Peer, request: int) -> tuple[bytes, int] | None:
-        """(name, size) of the chunk that was asked under this number."""
+        """Return the (name, size) of the chunk of a pending request, or None."""
         return self._swarm.pending_chunk(peer.number, request)
 
     def chunk_came(self, peer: Peer, lane: DataConnection | None, name: bytes, body: bytearray | memoryview) -> None:
-        """Take a chunk's unverified bytes; `lane` is None when they came over TLS."""
+        """Handle a chunk's unverified bytes. `lane` is its data connection, or None for TLS."""
         self.receiver.receive(peer.number, self._scope(peer), lane, name, body)
 
     async def open(self, name: bytes) -> ChunkFile | None:
-        """A chunk's file to send from, once the upload limit lets it go; None when it is gone."""
+        """Open a chunk's file for sending, once the upload limit allows. Returns None if the chunk is gone."""
         return await self.chunk_io.open(name)
 
     async def load(self, name: bytes) -> bytes | None:
-        """Sealed bytes of a chunk once the upload limit lets it go; None when it is gone."""
+        """Read a chunk's encrypted bytes, once the upload limit allows. Returns None if the chunk is gone."""
         return await self.chunk_io.load(name)
 
     def gives_way(self, peer: Recipient, name: bytes) -> bool:
-        """Whether a chunk is of a whole model, for a peer that has no version of the stream yet."""
+        """Whether a chunk has low priority: it is part of a snapshot, for a peer with no version of the stream."""
         state = self._swarm.peers.get(peer.number)
         record = self._swarm.gossip.nodes.get(state.node) if state else None
         held = {head.stream for head in record.all_heads} if record else set()
@@ -270,31 +269,31 @@ class Peers:
         return not any(patch.source or patch.stream in held for patch, _ in places)
 
     def chunk_left(self, peer: Recipient, name: bytes) -> None:
-        """A chunk was handed to the network for a peer, or could not be."""
+        """Report that a chunk was handed to the network for a peer, or could not be."""
         self.monitor.sent()
         self._swarm.chunk_served(peer.number, name, time.monotonic())
         asyncio.get_running_loop().call_soon(
             self._run_effects
-        )  # not here: this may be part of doing what the core wants
+        )  # deferred, since the caller may itself be running an effect
 
     def count_sent(self, peer: Recipient, size_bytes: int) -> None:
-        """Bytes of a chunk leave for a peer."""
+        """Count chunk bytes sent to a peer."""
         self.stats.sent_bytes[self._scope(peer)] += size_bytes
 
     def _scope(self, peer: Recipient) -> Scope:
-        """Whether a peer is of this node's own site, as far as it says."""
+        """Return "site" if the peer's record names this node's site, and "wan" otherwise."""
         state = self._swarm.peers.get(peer.number)
         record = state.record if state else None
         return "site" if record is not None and record.site == self._swarm.downloader.site else "wan"
 
     def block_piece(self, peer: Peer, piece: BlockPiece) -> None:
-        """Take a piece of a block. Raises ProtocolError when pieces do not follow each other."""
+        """Handle a piece of a block. Raises ProtocolError if the pieces are out of order."""
         whole = self.blocks.take(peer.number, piece)
         if whole is not None:
             self._spawn(self.blocks.check(peer.number, piece.request, whole))
 
 
 async def _close_soon(peer: Peer) -> None:
-    """Close a peer after its goodbye had a moment to leave."""
+    """Close a connection after a short wait for its Bye to be sent."""
     await peer.flush()
     peer.close()

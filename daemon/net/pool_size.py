@@ -15,13 +15,13 @@ if TYPE_CHECKING:
     from .data_connection import DataConnection
 
 CAPPED_GROWTH: Final = 8
-"""Times as many lanes where buffers are the limit: a new one takes ten round trips to fill its own, so few steps."""
+"""The growth factor when buffers are the limit. It is large because each step takes ten round trips to show."""
 
 TRIAL_S: Final = 1.0
-"""Time for new lanes to open, and for chunks to wait before that counts."""
+"""The time for new connections to open, and for a backlog to last before it counts."""
 
 GAIN: Final = 1.1
-"""Lanes grow again when they carry so many times as much as before they last grew."""
+"""The pool grows again only if throughput has risen by this factor since it last grew."""
 
 
 class PoolSizer:
@@ -29,17 +29,20 @@ class PoolSizer:
 
     def __init__(self) -> None:
         self._polled_at_s = self._tried_at_s = self._grown_at_s = -math.inf
-        self._count = 0  # lanes at the last look
-        self._rate = 0.0  # before they last grew
+        self._count = 0  # connections at the last call
+        self._rate = 0.0  # throughput before the pool last grew
 
     def connections_to_add(
         self, connections: Sequence[DataConnection], rate: float, now_s: float, *, has_backlog: bool
     ) -> int:
-        """Lanes to add to those that carry `rate`, bytes per second. Call it a few times a second while they do."""
+        """Return how many connections to add at a throughput of `rate` bytes per second.
+
+        Call it a few times a second while uploading.
+        """
         if len(connections) < self._count:
-            self._rate = 0.0  # those that are left would never beat it
+            self._rate = 0.0  # the remaining connections could never exceed it
         if now_s - self._polled_at_s > TRIAL_S:
-            self._tried_at_s = now_s  # when a version begins chunks always wait
+            self._tried_at_s = now_s  # there is always a backlog at the start of a version
         self._count, self._polled_at_s = len(connections), now_s
         is_due = now_s - self._tried_at_s >= TRIAL_S
         if is_due:

@@ -14,16 +14,16 @@ if TYPE_CHECKING:
     from .data_connection import DataConnection
 
 CHUNK_S: Final = 1.0
-"""What gives way goes on, a chunk a second: who waits for it sees that it comes, and asks nobody else."""
+"""A throttled upload still sends a chunk in this time, so that its receiver does not time it out."""
 
 LEAST_RATE: Final = 100_000
-"""Bytes per second at which even the smallest chunk goes on."""
+"""The lowest throttled rate, in bytes per second."""
 
 SLOW_S: Final = 2.0
-"""A step's chunk that takes longer waits for a slow peer, and not for room on this host's link."""
+"""A patch chunk that takes longer than this is limited by a slow peer, not by this host's link."""
 
 BLOCK_RATE: Final = 2_000_000
-"""Bytes per second for blocks, which all give way, to each peer."""
+"""The throttled rate of block uploads, in bytes per second and peer."""
 
 
 class TrafficPriority:
@@ -34,7 +34,7 @@ class TrafficPriority:
         self._slowed: set[DataConnection] = set()
 
     def update(self, connections: Iterable[DataConnection], now_s: float) -> None:
-        """See what leaves, ten times a second while anything does."""
+        """Throttle or release the low-priority connections. Call ten times a second while any is sending."""
         busy = [connection for connection in connections if connection.is_sending]
         self._is_contended = any(
             not connection.slow_rate and connection.is_contended and now_s - connection.began_at_s < SLOW_S
@@ -48,6 +48,6 @@ class TrafficPriority:
         self._slowed = slowed
 
     async def give_way(self, size: int) -> None:
-        """Wait before so many bytes of a block leave, if something that does not give way is leaving."""
+        """Delay `size` bytes of a block if a high-priority upload is short of bandwidth."""
         if self._is_contended:
             await asyncio.sleep(size / BLOCK_RATE)

@@ -15,11 +15,11 @@ class RateLimiter:
         self._free_at_s = 0.0
 
     def set_rate(self, rate: float) -> None:
-        """Go on at another rate."""
+        """Change the rate."""
         self._rate = rate
 
     def book(self, size: int, now_s: float) -> float:
-        """Count `size` bytes that are about to move, or just moved; returns the seconds to wait because of them."""
+        """Count `size` bytes, just before or after their transfer. Returns the seconds to wait to keep the rate."""
         if not self._rate:
             return 0.0
         self._free_at_s = max(self._free_at_s, now_s - _BURST_S) + size / self._rate

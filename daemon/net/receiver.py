@@ -21,7 +21,7 @@ FULL_DISK_WAIT_S: Final = 5.0
 
 @dataclass(frozen=True, slots=True)
 class ChunkStored:
-    """A chunk came from a peer, verified, and is in the store."""
+    """A chunk from a peer or a mirror was verified and stored."""
 
     name: bytes
 
@@ -29,7 +29,7 @@ class ChunkStored:
 class Receiver:
     """Handles chunks from peers and mirrors.
 
-    `local` is notified of each stored chunk, `spawn` starts a task, and `carry_out` runs the core's effects.
+    `local` is notified of each stored chunk, `spawn` starts a task, and `run_effects` runs the core's effects.
     """
 
     def __init__(
@@ -51,13 +51,13 @@ class Receiver:
     def receive(
         self, number: int, scope: Scope, connection: DataConnection | None, name: bytes, body: bytearray | memoryview
     ) -> None:
-        """Take a chunk's unverified bytes; `lane` is None when they came over TLS."""
+        """Start verifying and storing a peer's chunk. `connection` is None if it came over TLS."""
         self._swarm.chunk_received(number, name)
         self._chunk_io.count_received(len(body))
         self._spawn(self._keep(number, scope, connection, name, body))
 
     async def take(self, name: bytes, body: bytearray) -> Kept:
-        """Verify a chunk that no peer brought, and keep it; the core is still to be told."""
+        """Verify and store a chunk that did not come from a peer. The caller reports it to the core."""
         self._chunk_io.count_received(len(body))
         return await self._store(name, body, "wan")
 

@@ -11,7 +11,7 @@ from .chunk_io import Kept
 _SMOOTHING_S: Final = 3.0
 
 Scope = Literal["site", "wan"]
-"""Whether a peer is of this node's own site."""
+"""Whether traffic stays within this node's site."""
 
 
 class Meter:
@@ -27,7 +27,7 @@ class Meter:
         self._at_s = now_s
 
     def rate(self, now_s: float) -> float:
-        """Bytes per second of late."""
+        """Return the recent bytes per second."""
         return self._decayed(now_s) / _SMOOTHING_S
 
     def _decayed(self, now_s: float) -> float:
@@ -41,12 +41,12 @@ class TransferStats:
     received_bytes: dict[Scope, int] = field(default_factory=lambda: {"site": 0, "wan": 0})
     sent_bytes: dict[Scope, int] = field(default_factory=lambda: {"site": 0, "wan": 0})
     damaged_chunks: int = 0
-    """Chunks whose bytes were not those of their name."""
+    """Chunks whose hash did not match their name."""
     unstored_chunks: int = 0
     """Chunks for which the disk had no room."""
 
     def count(self, kept: Kept, size_bytes: int, scope: Scope) -> None:
-        """Count a chunk that came, and what became of it."""
+        """Count a received chunk and the result of storing it."""
         self.received_bytes[scope] += size_bytes
         self.damaged_chunks += kept is Kept.DAMAGED
         self.unstored_chunks += kept is Kept.NO_ROOM

@@ -36,7 +36,7 @@ class Member:
 
 @dataclass(frozen=True)
 class Joiner:
-    """The other side proved nothing: the connection may carry the join exchange only."""
+    """The other side is unauthenticated, so the connection may be used only for enrollment."""
 
 
 @dataclass(frozen=True)
@@ -47,7 +47,7 @@ class Refused:
 
 
 def server_context(authority_der: bytes, certificate: Path, key: Path) -> ssl.SSLContext:
-    """For accepting members and joiners. A certificate that is shown but does not verify ends the handshake."""
+    """Return the context for incoming connections. A certificate that does not verify fails the handshake."""
     context = _context(ssl.PROTOCOL_TLS_SERVER, authority_der)
     context.verify_mode = ssl.CERT_OPTIONAL
     context.load_cert_chain(certificate, key)
@@ -57,12 +57,12 @@ def server_context(authority_der: bytes, certificate: Path, key: Path) -> ssl.SS
 
 
 def show(context: ssl.SSLContext, certificate: Path, key: Path) -> None:
-    """Show another certificate in handshakes from now on."""
+    """Present another certificate in future handshakes."""
     context.load_cert_chain(certificate, key)
 
 
 def client_context(authority_der: bytes, certificate: Path, key: Path) -> ssl.SSLContext:
-    """For dialling members, as a member."""
+    """Return the context in which a member dials other members."""
     context = _context(ssl.PROTOCOL_TLS_CLIENT, authority_der)
     context.load_cert_chain(certificate, key)
     context.set_alpn_protocols([ALPN])
@@ -70,14 +70,14 @@ def client_context(authority_der: bytes, certificate: Path, key: Path) -> ssl.SS
 
 
 def joiner_context(authority_der: bytes | None) -> ssl.SSLContext:
-    """For dialling the issuer without a certificate; with None the server is not verified (see protocol.join)."""
+    """Return the context for enrolling without a certificate. With None, the server is not verified."""
     context = _context(ssl.PROTOCOL_TLS_CLIENT, authority_der)
     context.set_alpn_protocols([ALPN_JOIN])
     return context
 
 
 def classify(tls: ssl.SSLObject | ssl.SSLSocket) -> Member | Joiner | Refused:
-    """What an accepted connection may carry, its handshake done."""
+    """Decide what an accepted connection may be used for, after its handshake."""
     protocol = tls.selected_alpn_protocol()
     if protocol == ALPN_JOIN:
         return Joiner()
@@ -90,7 +90,7 @@ def classify(tls: ssl.SSLObject | ssl.SSLSocket) -> Member | Joiner | Refused:
 
 
 def peer_node_key(tls: ssl.SSLObject | ssl.SSLSocket) -> bytes:
-    """The raw 32-byte public key that the other side proved. Raises ValueError when it showed no certificate."""
+    """Return the peer's authenticated 32-byte public key. Raises ValueError if it presented no certificate."""
     der = tls.getpeercert(binary_form=True)
     if der is None:
         raise ValueError("the peer presented no certificate")
@@ -111,7 +111,7 @@ def _context(purpose: int, authority_der: bytes | None) -> ssl.SSLContext:
 
 
 async def dial(host: str, port: int, context: ssl.SSLContext) -> Streams:
-    """Connect, and shake hands. Raises OSError."""
+    """Connect and run the TLS handshake. Raises OSError."""
     loop = asyncio.get_running_loop()
     return await _streams(lambda factory: loop.create_connection(factory, host, port, ssl=context))
 
@@ -145,7 +145,7 @@ async def dial_first(places: Sequence[tuple[str, int]], context: ssl.SSLContext,
 
 
 async def answer(connection: socket.socket, context: ssl.SSLContext) -> Streams:
-    """Shake hands with who has connected. Raises OSError."""
+    """Run the TLS handshake on an accepted socket. Raises OSError."""
     loop = asyncio.get_running_loop()
     return await _streams(lambda factory: loop.connect_accepted_socket(factory, connection, ssl=context))
 

@@ -16,13 +16,13 @@ from .priority import CHUNK_S, LEAST_RATE
 from .stats import Meter
 
 TLS_FALLBACK_S: Final = 2.0
-"""How long chunks wait for a lane before they go over TLS."""
+"""How long chunks wait for a first data connection before they are sent over TLS."""
 
 UNCONFIRMED_BYTES: Final = 16 * 1024 * 1024
-"""Of what was written to a lane, the last so many bytes may still be on their way."""
+"""The last bytes written to a data connection, up to this many, may not have arrived yet."""
 
 MAX_SERVING: Final = 4096
-"""Requests of one peer that may wait, over lanes and over TLS each."""
+"""The capacity of each of a peer's two upload queues."""
 
 
 class Recipient(Protocol):
@@ -40,22 +40,22 @@ class Recipient(Protocol):
 
 
 class Source(Protocol):
-    """Where the chunks come from, and who hears that they leave."""
+    """Provides the chunks to upload, and is told when they are sent."""
 
     async def open(self, name: bytes) -> ChunkFile | None:
-        """A chunk's file to send from, once the upload limit lets it go; None when it is gone."""
+        """Open a chunk's file for sending, once the upload limit allows. Returns None if the chunk is gone."""
 
     async def load(self, name: bytes) -> bytes | None:
-        """Sealed bytes of a chunk once the upload limit lets it go; None when it is gone."""
+        """Read a chunk's encrypted bytes, once the upload limit allows. Returns None if the chunk is gone."""
 
     def gives_way(self, peer: Recipient, name: bytes) -> bool:
-        """Whether a chunk goes on slowly while others wait for theirs."""
+        """Whether a chunk has low priority and may be throttled."""
 
     def chunk_left(self, peer: Recipient, name: bytes) -> None:
-        """A chunk was handed to the network for a peer, or could not be."""
+        """Report that a chunk was handed to the network for a peer, or could not be."""
 
     def count_sent(self, peer: Recipient, size_bytes: int) -> None:
-        """Bytes of a chunk leave for a peer."""
+        """Count chunk bytes sent to a peer."""
 
 
 class PeerUploader:
@@ -68,15 +68,15 @@ class PeerUploader:
         self._plain: asyncio.Queue[tuple[int, bytes]] = asyncio.Queue(MAX_SERVING)
         self._secure: asyncio.Queue[tuple[int, bytes]] = asyncio.Queue(MAX_SERVING)
         self._queued: dict[int, bytes] = {}  # requests in either queue that were not withdrawn
-        self._busy = asyncio.Event()  # a chunk waits for a lane, or there is none
+        self._busy = asyncio.Event()  # set while a chunk awaits a data connection, or there is none
         self._busy.set()
         self._is_stopping = False
-        self._sending_count = 0  # chunks
+        self._sending_count = 0  # chunks being written to a socket
         self._idle = asyncio.Event()
         self._idle.set()
 
     def serve(self, request: int, name: bytes, *, secure: bool) -> None:
-        """Queue a chunk; while this node leaves, turn the request away."""
+        """Queue a chunk for upload. Rejects the request if the queue is full or this node is stopping."""
         if self._is_stopping:
             self._peer.send(Reject(request, Reason.STOPPING))
             self._source.chunk_left(self._peer, name)
@@ -91,14 +91,14 @@ class PeerUploader:
             self._busy.set()
 
     def withdraw(self, request: int) -> None:
-        """Reject a request whose chunk is still queued; one that has begun to leave does so."""
+        """Reject a request whose chunk is still queued. An upload that has started continues."""
         name = self._queued.pop(request, None)
-        if name is not None:  # what stands in a queue and not here is passed over
+        if name is not None:  # its queue entry is skipped later
             self._peer.send(Reject(request, Reason.BUSY))
             self._source.chunk_left(self._peer, name)
 
     def reject_all(self) -> None:
-        """Reject all that is queued, and whatever is asked from now on: this node leaves."""
+        """Reject all queued and future requests, because this node is stopping."""
         self._is_stopping = True
         for queue in (self._plain, self._secure):
             while not queue.empty():
@@ -107,37 +107,35 @@ class PeerUploader:
                     self.serve(request, name, secure=False)
 
     async def finish(self) -> None:
-        """Wait until the network has all that has begun to leave."""
+        """Wait until all started uploads have been written to their sockets."""
         await self._idle.wait()
 
     @property
     def has_backlog(self) -> bool:
-        """Whether chunks wait for a lane."""
+        """Whether chunks are waiting for a data connection."""
         return not self._plain.empty()
 
     async def wait_for_work(self) -> None:
-        """Wait until a chunk waits for a lane, or there is none: with fifty idle peers each look would be a wake."""
+        """Wait until a chunk awaits a data connection, or there is none. This spares idle peers periodic wakeups."""
         if self._peer.lanes and self._plain.empty():
             self._busy.clear()
             await self._busy.wait()
 
     def connection_closed(self) -> None:
-        """There is a lane less: look again."""
+        """Wake `wait_for_work`, because a data connection has closed."""
         self._busy.set()
 
     async def run_connection(self, connection: DataConnection) -> None:
-        """Serve over one lane as long as it lasts.
+        """Upload over one data connection until it closes.
 
-        What was written to a lane that broke may have arrived or not: all of it is rejected, which the peer minds only
-        for what it still waits for, and asks for again, elsewhere or here.
+        The last chunks written to a broken connection may not have arrived, so their requests are all rejected. The
+        peer ignores the rejects for chunks that it has, and requests the others again.
         """
         unconfirmed: deque[tuple[int, int]] = deque()
         gone = asyncio.ensure_future(connection.gone.wait())
         try:
             while connection in self._peer.lanes:
-                await (
-                    connection.ready()
-                )  # a chunk stays in the queue until its first bytes can leave: it may be withdrawn
+                await connection.ready()  # a chunk stays queued, and can be withdrawn, until it can be sent
                 request, name = await self._next(gone)
                 if name is None:
                     break
@@ -145,11 +143,11 @@ class PeerUploader:
                     await self._over_connection(connection, request, name, unconfirmed)
         finally:
             gone.cancel()
-        for request, _ in unconfirmed if not self._is_stopping else ():  # the goodbye that follows says it for all
+        for request, _ in unconfirmed if not self._is_stopping else ():  # on shutdown, the Bye ends all requests
             self._peer.send(Reject(request, Reason.BUSY))
 
     async def run_secure(self) -> None:
-        """Send what is to go over TLS."""
+        """Upload the chunks that are queued for TLS."""
         while True:
             request, name = await self._secure.get()
             if self._queued.pop(request, None) is None:
@@ -162,7 +160,7 @@ class PeerUploader:
             self._source.chunk_left(self._peer, name)
 
     async def run_tls_fallback(self) -> None:
-        """Move chunks to TLS while no lane works: some firewalls let only the control connection through."""
+        """Move chunks to TLS while there is no data connection. Some firewalls let only TLS through."""
         while True:
             await self.wait_for_work()
             await asyncio.sleep(TLS_FALLBACK_S / 4)
@@ -177,7 +175,7 @@ class PeerUploader:
         with self._handing_over():
             chunk = await self._source.open(name)
             self._answer(request, None if chunk is None else chunk.size)
-            self._source.chunk_left(self._peer, name)  # what has begun to leave has left, as far as others wait for it
+            self._source.chunk_left(self._peer, name)  # reported at the start, so that the next waiting peer is served
             if chunk is not None:
                 unconfirmed.append((request, chunk.size))
                 while sum(size for _, size in unconfirmed) > UNCONFIRMED_BYTES + chunk.size:
@@ -189,7 +187,7 @@ class PeerUploader:
 
     @contextlib.contextmanager
     def _handing_over(self) -> Iterator[None]:
-        """As long as a chunk is being handed to the network."""
+        """Count an upload as in progress while the context lasts."""
         self._sending_count += 1
         self._idle.clear()
         try:
@@ -200,7 +198,7 @@ class PeerUploader:
                 self._idle.set()
 
     async def _next(self, gone: asyncio.Future[Any]) -> tuple[int, bytes | None]:
-        """The next chunk to send, or no name once the lane is gone."""
+        """Return the next (request, chunk name), with None as the name once the connection has closed."""
         if not self._plain.empty():
             return self._plain.get_nowait()
         getting = asyncio.ensure_future(self._plain.get())
@@ -211,7 +209,7 @@ class PeerUploader:
             getting.cancel()
 
     def _answer(self, request: int, size: int | None) -> None:
-        """Count a chunk that is about to leave; None: say that it is gone."""
+        """Count a chunk that is about to be sent, or reject its request as missing if `size` is None."""
         if size is None:
             self._peer.send(Reject(request, Reason.MISSING))
         else:

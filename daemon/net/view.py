@@ -18,7 +18,7 @@ class Lag:
 
     versions: int
     seconds: float
-    """Since the oldest version that is not committed here was announced."""
+    """The time since the oldest version that is not committed here was announced."""
 
 
 class View:
@@ -31,16 +31,16 @@ class View:
         self._first_seen_s: dict[str, dict[tuple[int, int], float]] = {}  # when each version was first seen
 
     def manifest(self, name: bytes) -> Manifest | None:
-        """The manifest with this digest, if it is known."""
+        """Return the manifest with this digest, if it is known."""
         return self._swarm.gossip.manifests.get(name)
 
     def transition_to(self, stream: str, manifest: bytes) -> Transition | None:
-        """A transition that leads to a version and whose lists are here: a step if there is one."""
+        """Return a patch that leads to a version and whose metadata is stored, preferring an incremental one."""
         found = [each for each in self.with_metadata(stream) if each.target == manifest]
         return min(found, key=lambda each: each.kind, default=None)
 
     def with_metadata(self, stream: str) -> list[Transition]:
-        """Transitions of a stream whose lists (layout, digest table, index) are all in the store."""
+        """Return the patches of a stream whose metadata (layout, digest table, index) is all stored."""
         patches = self._swarm.downloader.inventory.patches
         return [
             each
@@ -49,7 +49,7 @@ class View:
         ]
 
     def complete(self, stream: str) -> list[Transition]:
-        """Transitions of a stream of which every chunk is in the store, lists included."""
+        """Return the patches of a stream whose data and metadata chunks are all stored."""
         patches = self._swarm.downloader.inventory.patches
         return [
             each
@@ -58,12 +58,12 @@ class View:
         ]
 
     def metadata_pending(self, stream: str) -> bool:
-        """Whether lists are being fetched that a local base could be compared with."""
+        """Whether metadata is still being fetched that a local base could be compared with."""
         wanted = self._swarm.downloader.planner.wanted_metadata()
         return any(each.stream == stream and each.missing_meta() for each in wanted)
 
     def lag(self, stream: str, current: tuple[int, int] | None) -> Lag:
-        """How far (epoch, version) `current`, None for nothing, is behind the newest announced version."""
+        """Return how far `current`, an (epoch, version) or None, is behind the newest announced version."""
         if stream in self._swarm.downloader.planner.seeding:
             return Lag(0, 0.0)
         self.note_versions(stream)
@@ -80,12 +80,12 @@ class View:
         self._first_seen_s[stream] = {version: known.get(version, now_s) for version in versions}
 
     def planned(self, stream: str) -> frozenset[bytes]:
-        """Attempts that the route to the head goes over."""
+        """Return the publish IDs of the planned chain to the latest version."""
         following = self._swarm.downloader.planner.following.get(stream)
         return frozenset(step.attempt for step in (following.route or ())) if following else frozenset()
 
     def needed_by_joiners(self, stream: str) -> set[bytes]:
-        """Return the publish ids of the chains that connected peers have begun and not yet committed.
+        """Return the publish IDs of the chains that connected peers have begun and not yet committed.
 
         A newer snapshot makes such a chain redundant, but deleting it would throw those peers back to the start.
         """
@@ -105,12 +105,12 @@ class View:
         return needed
 
     def is_usable(self, stream: str, route: Iterable[Transition]) -> bool:
-        """Whether no leg of a route was found bad."""
+        """Whether no patch of a chain has been marked bad."""
         following = self._swarm.downloader.planner.following.get(stream)
         return following is None or all(step.attempt not in following.bad for step in route)
 
     def fetching(self, stream: str) -> tuple[int, int, int] | None:
-        """(version, bytes here, bytes in all) of the route that is being fetched, None when nothing is."""
+        """Return (version, bytes stored, total bytes) of the current download, or None if there is none."""
         if stream in self.joins:
             return self.joins[stream]
         patches = self._swarm.downloader.inventory.patches
@@ -122,9 +122,10 @@ class View:
         return max(step.version[1] for step in chain), max(total - missing, 0), total
 
     def coming(self, stream: str, current: bytes) -> PatchState | None:
-        """The next version's series, once its layout is here: what the route to the head is, or what a head is making.
+        """Return the next patch to apply, once its layout is stored.
 
-        It starts from the version `current`, or from nothing when that is empty.
+        That is the first one of the planned chain, or else one that is still being encoded. It starts from the version
+        `current`, or from nothing if that is empty.
         """
         if stream in self._swarm.downloader.planner.seeding:
             return None
@@ -149,11 +150,11 @@ class View:
         return of is not None and any(part.node == self._swarm.node for part in of.parts)
 
     def chain_bytes_left(self, stream: str) -> int | None:
-        """Bytes still to fetch of the route to the head, None when there is none that peers offer."""
+        """Return the bytes still to fetch of the chain to the latest version, or None if peers offer no chain."""
         return self._swarm.downloader.planner.way_in_bytes(stream)
 
     def has_chunks(self, transition: Transition) -> bool:
-        """Whether any chunk of a transition is here."""
+        """Whether any data chunk of a patch is stored."""
         patch = self._swarm.downloader.inventory.patches.get(transition.attempt)
         if patch is not None and len(transition.parts) > 1 and self._is_ours(patch) and not patch.missing_meta():
             return True  # this node's own part may be empty

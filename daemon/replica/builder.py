@@ -40,12 +40,11 @@ from ...storage.verify import BlockHash, block_checksum, block_digest
 from .patch_reader import chunk_readers, read_digests, read_layout
 
 AT_A_TIME: Final = 4
-"""So many chunks are applied by one thread, as they come over a slow link: others would take longer to start than to
-work."""
+"""Up to this many chunks are applied in one thread, since starting more threads would cost more than the work."""
 
 
 MAX_STANDBY_PATCHES: Final = 4
-"""A twin is copied when the route is longer: each transition looks at the whole model, as copying it does, once."""
+"""After a longer chain the standby slot is copied, because each patch costs a pass over the model, as a copy does."""
 
 PROOF_BYTES: Final = 32 << 20
 """Unused; kept for programs that import it."""
@@ -58,7 +57,7 @@ class _Started:
     attempt: bytes
     writer: SlotWriter
     firsts: list[int]
-    """Where each part's chunks begin, rising."""
+    """The first ordinal of each part, in ascending order."""
     sealers: list[ChunkSealer]
     applied: int = 0
     """Bitmap of ordinals."""
@@ -78,22 +77,22 @@ class EarlyBuild:
 
     @property
     def attempt(self) -> bytes:
-        """The attempt that is being applied, empty when none is. May be read while a call is under way."""
+        """The publish ID of the patch being applied, or empty. May be read during another call."""
         started = self._started
         return started.attempt if started is not None else b""
 
     def lacks(self, attempt: bytes, here: int) -> int:
-        """Of the chunks that are here, a bitmap, those still to be applied; none for an attempt that did not fit."""
+        """Return the chunks in the bitmap `here` that are not applied yet; none for a patch that failed to apply."""
         if attempt == self._refused:
             return 0
         return here & ~self._started.applied if self._started is not None and self._started.attempt == attempt else here
 
     def apply(self, of: Opening | Transition, source: Slot | None, new: Iterable[tuple[int, bytes]]) -> None:
-        """Apply chunks, ordinal and name, of a version that starts from `source`; begins it if need be.
+        """Apply the `new` (ordinal, name) chunks of a patch that starts from `source`, beginning the build if needed.
 
-        Raises SlotsBusyError where it cannot be begun now, what else `StreamSlots.begin` and `SlotWriter.apply` raise,
-        SealError and ChunkMissingError. What was begun is given up then, and not begun again: it is judged when it is
-        complete.
+        Raises SlotsBusyError if no slot is free now. On any other error (those of `StreamSlots.begin` and
+        `SlotWriter.apply`, SealError, ChunkMissingError) the build is rolled back, and the patch is not tried again
+        until it is complete.
         """
         if self.attempt != of.attempt:
             self.roll_back()
@@ -108,7 +107,7 @@ class EarlyBuild:
             raise
 
     def take(self, patch: Transition) -> tuple[SlotWriter, int] | None:
-        """Hand over what was begun of `leg`, and the bitmap of what is applied of it; gives up anything else."""
+        """Hand over the writer and the bitmap of applied chunks if `patch` was begun. Rolls back any other build."""
         started = self._started
         if started is None or started.attempt != patch.attempt:
             self.roll_back()
@@ -117,7 +116,7 @@ class EarlyBuild:
         return started.writer, started.applied
 
     def roll_back(self) -> None:
-        """Undo what was begun, if anything."""
+        """Roll back the build in progress, if any."""
         started, self._started = self._started, None
         if started is not None:
             _log.info("rolling back a partly applied patch", attempt=short(started.attempt))
@@ -153,9 +152,9 @@ class VersionBuilder:
         self._verify_first = verify_first
         self.early = EarlyBuild(slots, store, threads)
         self.early.hash_for = self._hash_for
-        self._signs_checksums = True  # as the publisher did last time: an announcement does not tell
+        self._signs_checksums = True  # as in the last patch, since an announcement does not say
         self.applying: Transition | None = None
-        """The leg that was applied last: the one whose bytes did not fit, after a BaseMismatchError."""
+        """The patch that was applied last. After a BaseMismatchError, it is the one that failed."""
 
     def rebuild(
         self,
@@ -166,9 +165,9 @@ class VersionBuilder:
     ) -> Slot:
         """Build and commit the version that `route` leads to, from a slot, the local `base` or nothing.
 
-        `rebuilt` is called when all its bytes are in the slot, before they are proven and committed.
-        Raises BaseMismatchError or ProofFailedError when the bytes contradict the trainer's, SlotsBusyError,
-        ChunkMissingError, ChunkCorruptError, StorageError; nothing is committed then.
+        `rebuilt` is called when all its bytes are in the slot, before they are verified and committed. Raises
+        BaseMismatchError or ProofFailedError if the bytes differ from the trainer's, and SlotsBusyError,
+        ChunkMissingError, ChunkCorruptError or StorageError. Nothing is committed then.
         """
         started = self.early.take(route[0])
         if started is None:
@@ -217,7 +216,7 @@ class VersionBuilder:
     def _apply(
         self, route: Sequence[Transition], writer: SlotWriter, applied: int, *, hashing: bool = True
     ) -> SlotWriter:
-        """Apply every chunk of a route save those of its first leg that the bitmap `applied` holds."""
+        """Apply every chunk of a chain, except the chunks of its first patch in the bitmap `applied`."""
         try:
             for patch in route:
                 if not applied:
@@ -251,7 +250,10 @@ class VersionBuilder:
             )
 
     def _advanced(self, route: Sequence[Transition]) -> SlotWriter | None:
-        """The slot behind with the route applied; None when there is none, when copying is less work, or it fails."""
+        """Apply a chain to the previous version's slot.
+
+        Returns None if there is none, a copy is cheaper, or it fails.
+        """
         behind = self._slots.find(route[0].source) if route[0].source else None
         if behind is None or len(route) > MAX_STANDBY_PATCHES:
             return None

@@ -28,23 +28,23 @@ class FaultCheck:
         self._metadata = metadata
         self._withdraw = withdraw
         self._mark_bad = mark_bad
-        self._suspect: bytes | None = None  # the attempt that was contradicted last, all slots being right
+        self._suspect: bytes | None = None  # the last patch that failed although all slots were intact
 
     async def judge(self, start: bytes, patch: Transition | None) -> None:
-        """What was built from `start` is not the trainer's: a slot is damaged, or the transition `leg` is bad."""
+        """Handle a build from `start` that gave wrong bytes: withdraw a damaged slot, or else blame `patch`."""
         digests = await self._metadata.digests_of(start) if start else b""
         if digests is None:
-            return  # nothing to judge by: it is tried again
+            return  # no digest table to check against; the build is retried
         if await asyncio.to_thread(self._withdraw_damaged, start, digests) or patch is None:
             return
-        # Giving the spare back may have mended it, so only a second time speaks against the transition.
+        # The rollback may have repaired the spare slot, so a patch is marked bad only when it fails twice.
         attempt, before = patch.attempt, self._suspect
         self._suspect = attempt
         if attempt == before:
             self._mark_bad(attempt)
 
     def _withdraw_damaged(self, manifest: bytes, digests: bytes) -> bool:
-        """Whether any slot of a version is damaged; such a one is withdrawn. Its twin may be, on which was built."""
+        """Withdraw the damaged slots of a version, including the standby. Returns whether there were any."""
         found = [slot for slot in self._slots.slots() if manifest and slot.manifest == manifest and not slot.withdrawn]
         damaged = [slot for slot in found if self._is_damaged(slot, digests)]
         for slot in damaged:

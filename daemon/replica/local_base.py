@@ -19,7 +19,7 @@ _log: Final = structlog.get_logger(__name__)
 
 
 class LocalBase:
-    """The configured base directory of one stream, None without one. Its methods are called on the event loop."""
+    """One stream's configured base directory; `path` is None if it has none. Call its methods on the event loop."""
 
     def __init__(self, stream: str, path: Path | None, view: View, store: ChunkStore, threads: int) -> None:
         self._stream = stream
@@ -29,17 +29,17 @@ class LocalBase:
         self._threads = threads
         self._tried: set[bytes] = set()
         self.source: BaseSource | None = None
-        """The base, once a version was found to be the same."""
+        """The base, once it has matched a version."""
 
     @property
     def is_open(self) -> bool:
-        """Whether it is yet to be found out which version the base is."""
+        """Whether the base's version is still undetermined."""
         return self._path is not None and self.source is None
 
     async def compare(self) -> bool:
-        """Hold the base against every version whose lists are here. Whether the question is settled by that.
+        """Compare the base with every version whose metadata is stored. Returns whether the search is over.
 
-        Raises ChunkMissingError or ChunkCorruptError when the store lost a list: it is fetched again.
+        Raises ChunkMissingError or ChunkCorruptError if the store has lost metadata, which must be fetched again.
         """
         path = self._path
         if path is None or self.source is not None:
@@ -49,7 +49,7 @@ class LocalBase:
                 return True
         if self._view.metadata_pending(self._stream):
             return False
-        self._path = None  # every version was compared: fetch from nothing
+        self._path = None  # no version matches, so download a snapshot
         return True
 
     async def _is_same(self, path: Path, transition: Transition) -> bool:
@@ -57,7 +57,7 @@ class LocalBase:
         try:
             self.source = await asyncio.to_thread(self._verify, path, transition)
         except (ChunkMissingError, ChunkCorruptError):
-            self._tried.discard(transition.attempt)  # it says nothing about the base
+            self._tried.discard(transition.attempt)  # the base was not compared, so try again
             raise
         except StorageError as error:
             _log.info("local base does not match", stream=self._stream, version=transition.version, reason=str(error))

@@ -20,12 +20,12 @@ T = TypeVar("T")
 
 
 def read_blob(store: ChunkStore, ref: BlobRef) -> bytes:
-    """The list that `ref` names. Raises ChunkMissingError, ChunkCorruptError, SealError."""
+    """Return the metadata blob that `ref` names. Raises ChunkMissingError, ChunkCorruptError or SealError."""
     return open_blob(ref, [store.get(name) for name, _ in ref.chunks])
 
 
 def read_layout(store: ChunkStore, transition: Opening | Transition) -> Layout:
-    """The layout that a transition leads to: that of all its parts, in order. Raises LayoutError too."""
+    """Return the layout that a patch leads to, joining its parts in order. Also raises LayoutError."""
     layouts = [
         known_layout(part.layout.root) or decode_layout(read_blob(store, part.layout)) for part in transition.parts
     ]
@@ -34,12 +34,12 @@ def read_layout(store: ChunkStore, transition: Opening | Transition) -> Layout:
 
 
 def read_digests(store: ChunkStore, transition: Transition) -> bytes:
-    """The digest table of the version that a transition leads to: 32 bytes for each block."""
+    """Return the digest table of the version that a patch leads to: 32 bytes per block."""
     return b"".join(read_blob(store, part.digests) for part in transition.parts)
 
 
 def chunk_names(store: ChunkStore, transition: Transition) -> list[bytes]:
-    """Names of every chunk of a transition, its lists' included."""
+    """Return the names of all metadata and data chunks of a patch."""
     names = [name for part in transition.parts for ref in part.blobs for name, _ in ref.chunks]
     for part in transition.parts:
         names += [name for name, _ in index_entries(read_blob(store, part.index))]
@@ -47,9 +47,9 @@ def chunk_names(store: ChunkStore, transition: Transition) -> list[bytes]:
 
 
 def chunk_readers(store: ChunkStore, transition: Transition, applied: int = 0) -> Iterator[Callable[[], memoryview]]:
-    """For each chunk a call that gives its opened contents. Raises SealError for a chunk that belongs elsewhere.
+    """Yield a function per chunk that reads and decrypts it, skipping the ordinals in the bitmap `applied`.
 
-    Chunks whose ordinal is in the bitmap `applied` are left out.
+    The function raises SealError for a chunk that belongs elsewhere.
     """
     skipped = set(iterate(applied))
     for number, part in enumerate(transition.parts):
@@ -82,11 +82,11 @@ class MetadataReader:
         self._store = store
 
     async def digests_of(self, manifest: bytes) -> bytes | None:
-        """The digest table of a version, None when it is not in the store."""
+        """Return a version's digest table, or None if it is not stored."""
         return await self._read(manifest, read_digests)
 
     async def layout_of(self, manifest: bytes) -> Layout | None:
-        """The layout of a version, None when it is not in the store."""
+        """Return a version's layout, or None if it is not stored."""
         return await self._read(manifest, read_layout)
 
     async def _read(self, manifest: bytes, read: Callable[[ChunkStore, Transition], T]) -> T | None:

@@ -49,7 +49,7 @@ PROOF_WAIT_S: Final = 10.0
 """Unused; kept for programs that import it."""
 
 DISK_BYTES_PER_S: Final = 1e9
-"""On a disk, steps are so far apart by default that the whole model could be written in between at this rate."""
+"""The write rate assumed for a disk. By default, commits are as far apart as writing the model at this rate takes."""
 
 LEASE_WAIT_S: Final = 20.0
 """How long a lease request waits for a slot that is being updated in place, verified or repaired."""
@@ -69,7 +69,7 @@ AUDIT_FILES_PER_S: Final = 2000
 
 @dataclass(frozen=True, slots=True)
 class Failure:
-    """What went wrong last, and when (Unix seconds)."""
+    """The last error and its time in Unix seconds."""
 
     at: float
     detail: str
@@ -97,7 +97,7 @@ class Replica:
         self.stream = stream
         self.slots = slots
         self.building_lock = asyncio.Lock()
-        """Held by whoever builds in the slots: this replica, or the publisher on the head."""
+        """Held while a version is built in the slots, by this replica or by the publisher."""
         self.failure: Failure | None = None
         self.rebuilding: int | None = None
         self.rebuilt: Callable[[bytes], object] = lambda _manifest: None
@@ -110,7 +110,7 @@ class Replica:
         self._next_build_s = 0.0  # monotonic: when the next version may be built
         self._threads = threads
         self.metadata = MetadataReader(stream, driver.view, store)
-        """What is listed of its versions: digests and layouts."""
+        """Reads the digest tables and layouts of this stream's versions."""
         self._fault_check = FaultCheck(slots, self.metadata, self.withdraw, partial(driver.mark_bad, stream))
         self._base = LocalBase(stream, base, driver.view, store, threads)
         self._route: tuple[Transition, ...] | None = None
@@ -131,35 +131,38 @@ class Replica:
 
     @property
     def store(self) -> ChunkStore:
-        """Where the chunks are."""
+        """The chunk store."""
         return self._store
 
     @property
     def threads(self) -> int:
-        """Threads that work on one version."""
+        """The number of threads that work on one version."""
         return self._threads
 
-    # -- looking --------------------------------------------------------------------------------------------
+    # -- queries and upkeep ---------------------------------------------------------------------------------
 
     def current(self) -> Slot | None:
-        """The committed version that may be served."""
+        """Return the committed version that may be served."""
         return self.slots.current()
 
     def changes(self) -> asyncio.Event:
-        """An event that is set at the next commit, proof or withdrawal. Take it before looking, then wait."""
+        """Return an event that is set at the next commit, verification or withdrawal.
+
+        Get it before checking the state, so that no change is missed.
+        """
         return self._changed
 
     def committed_at(self, slot: Slot) -> float | None:
-        """When this daemon committed a version, Unix seconds."""
+        """Return when this daemon committed a version, in Unix seconds."""
         return self._committed_at.get(slot.manifest)
 
     def slot_freed(self) -> None:
-        """A reader let go: work that waited for a slot can go on."""
+        """Resume the work that was waiting for a reader to release a slot."""
         self._freed.set()
         self._wake.set()
 
     def maintain_slots(self) -> list[Slot]:
-        """End leases that ran out, and forget slots that somebody removed, which are returned. Called in a thread."""
+        """Expire leases, and forget and return the slots that another process removed. Runs in a thread."""
         self.slots.expire(time.time())
         if self.slots.retry_rollback():
             self._loop.call_soon_threadsafe(self.checked)
@@ -240,7 +243,7 @@ class Replica:
             self.failure = None
 
     def slots_maintained(self, gone: Sequence[Slot]) -> None:
-        """Go on with work that waited for a lease to end or for a slot."""
+        """Report the slots that `maintain_slots` found `gone`, and resume work that was waiting for a slot."""
         self._report_lease_problem()
         if gone:
             _log.error("slots vanished", stream=self.stream, paths=[str(slot.path) for slot in gone])
@@ -250,16 +253,16 @@ class Replica:
             self._wake.set()
 
     def unchecked(self) -> Slot | None:
-        """The newest version that waits to be verified before it may be served: the machine was started anew."""
+        """Return the newest version if it must be verified before it is served, as after a reboot."""
         waiting = [slot for slot in self.slots.slots() if slot.suspect and not slot.twin and not slot.withdrawn]
         return waiting[-1] if waiting and self.current() is None else None
 
     def needed(self) -> frozenset[bytes]:
-        """Attempts whose chunks are about to be applied."""
+        """Return the publish IDs of the patches that are about to be applied."""
         return frozenset(patch.attempt for patch in (*(self._route or ()), *self._standby_chain))
 
     def checked(self) -> None:
-        """A slot was verified, repaired or dropped: say what is held now, and go on with what waited for it."""
+        """Advertise the versions held and resume waiting work, after a slot was verified, repaired or dropped."""
         self._hold()
         current = self.current()
         if current is not None:
@@ -268,46 +271,46 @@ class Replica:
         self._wake.set()
 
     def lost(self) -> None:
-        """Bytes that were counted on are gone: plan and fetch anew."""
+        """Plan and fetch again, because a slot was lost."""
         self._hold()
         self._driver.rescan(self.stream)
         self._notify()
 
     def chunks_lost(self, names: Sequence[bytes]) -> None:
-        """Damaged chunks were taken out of the store: fetch again what of them is wanted here."""
+        """Fetch the wanted ones among these chunks again, after they were removed from the store as damaged."""
         if self._driver.restore(self.stream, frozenset(names)):
             self.report(f"{len(names)} chunks in the store were damaged or deleted by another process: refetching")
             self._notify()
 
     def report(self, detail: str) -> None:
-        """Put what went wrong where the operator sees it."""
+        """Record an error for `status` to show."""
         self.failure = Failure(time.time(), detail)
 
     def _notify(self) -> None:
         self._changed.set()
         self._changed = asyncio.Event()
 
-    # -- what the fleet says --------------------------------------------------------------------------------
+    # -- events from the swarm ------------------------------------------------------------------------------
 
     def start(self) -> None:
-        """Tell the fleet what is held, so that it plans the way to the head."""
+        """Tell the swarm which versions this host holds, so that it plans a chain to the latest one."""
         self._hold()
         current = self.current()
         if current is not None:
             self._driver.set_head(_head(current))
 
     def route_ready(self, route: tuple[Transition, ...]) -> None:
-        """A way to the head is complete in the store."""
-        self._route = route or None  # an empty one: the head is held
+        """Schedule the build of a patch chain whose chunks are all stored."""
+        self._route = route or None  # an empty chain means that the latest version is here
         self._wake.set()
 
     def metadata_arrived(self) -> None:
-        """The lists of some transition have come: a base may be compared now."""
+        """Compare the local base again, now that the metadata of another patch is stored."""
         if self._waits_for_base():
             self._wake.set()
 
     def head_moved(self) -> None:
-        """The manifest of a newer head has come: it may be the base itself, to which no route leads."""
+        """Check whether the new latest version is the local base itself, for which no chain would be reported."""
         if self._base.source is not None:
             self._wake.set()
 
@@ -315,11 +318,15 @@ class Replica:
         return self._base.is_open and not self.slots.slots() and not self.slots.is_updating_in_place
 
     def _held(self) -> frozenset[bytes]:
-        """Versions whose bytes are here.
+        """Return the versions whose bytes are on this host.
 
         One that awaits verification or repair counts, since a few blocks cost less than a snapshot.
         """
-        slots = [self.slots.overwritten(), *self.slots.slots(), self.slots.overwritten()]  # it may start or end now
+        slots = [
+            self.slots.overwritten(),
+            *self.slots.slots(),
+            self.slots.overwritten(),
+        ]  # an update may start or end now
         held = {slot.manifest for slot in slots if slot is not None}
         if self._base.source is not None:
             held.add(self._base.source.manifest)
@@ -331,7 +338,7 @@ class Replica:
     # -- the task -------------------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Work through routes until cancelled."""
+        """Apply patch chains until cancelled."""
         while True:
             await self._wake.wait()
             self._wake.clear()
@@ -348,7 +355,7 @@ class Replica:
                 await self._apply_early()
 
     async def _apply_early(self) -> None:
-        """Apply what has come of the next version. Whatever is in the way, the version is built when it is complete."""
+        """Apply the chunks of the next version that have arrived. If this fails, it is built once it is complete."""
         early = self._builder.early
         async with self.building_lock:
             current = self.current()
@@ -369,47 +376,47 @@ class Replica:
             try:
                 await finish(asyncio.to_thread(early.apply, of, current, new))
             except SlotsBusyError:
-                pass  # a reader holds the slot: perhaps not when the next chunk comes
+                pass  # a reader holds the slot; the next chunk tries again
             except (StorageError, ProtocolError, OSError) as error:
                 _log.info("could not apply chunks early", stream=self.stream, version=of.version, reason=str(error))
             finally:
                 if early.attempt != before:
-                    self._hold()  # a slot has other bytes from now on: no route starts from what it held
+                    self._hold()  # the slot's previous version can no longer start a chain
 
     def _may_begin(self, current: Slot | None) -> bool:
-        """Whether a version may be begun before it is complete: readers of an only slot would have to wait for it."""
+        """Whether an incomplete patch may be applied. Not with one slot, whose readers would have to wait for it."""
         if self.slots.count < 2 or self._pause_left_s() > 0 or self.compares_base:
             return False
         if self.failure is not None:
-            return False  # until a version is committed again, one step at a time
+            return False  # after a failure, no early builds until the next commit
         return current is not None or not self.slots.slots()
 
     @asynccontextmanager
     async def exclusive(self) -> AsyncIterator[None]:
-        """Nothing is built in the slots, nor begun, as long as this is held."""
+        """Roll back any early build, and keep all builds out of the slots while the context lasts."""
         async with self.building_lock:
             await finish(asyncio.to_thread(self._builder.early.roll_back))
             yield
 
     def chunk_stored(self) -> None:
-        """A chunk of the stream is in the store: of the next version, perhaps. What is begun goes on by the few."""
+        """Note a newly stored chunk. An early build in progress is woken only for every AT_A_TIME chunks."""
         self._chunks_stored += 1
         if self._chunks_stored % AT_A_TIME == 0 or not self._builder.early.attempt:
             self._wake.set()
 
     def _can_follow(self, route: Sequence[Transition]) -> bool:
-        """Whether a route that could not be built now may be built later: another is planned when its start is gone."""
+        """Whether a chain that failed to build is worth retrying. If its start is gone, another one is planned."""
         start = route[0].source
         return (not start or start in self._held()) and self._driver.view.is_usable(self.stream, route)
 
     def _may_follow(self, route: Sequence[Transition]) -> bool:
-        """Whether a route may be built now, or its time comes later."""
+        """Whether a chain may be built now. If not, a wakeup follows when it may."""
         start = route[0].source
         if start and self.slots.find(start) is None and any(s.manifest == start for s in self.slots.slots()):
-            return False  # its start is being verified or repaired: `checked` wakes us
+            return False  # its start is being verified or repaired; `checked` wakes the task
         wait_s = self._pause_left_s()
         if wait_s > 0:
-            self._loop.call_later(wait_s, self._wake.set)  # by then the route may be longer: all of it in one go
+            self._loop.call_later(wait_s, self._wake.set)  # any newer patches are then applied in the same build
             return False
         return True
 
@@ -417,7 +424,7 @@ class Replica:
         return max(self._next_build_s, self._disk_pause_until_s) - time.monotonic()
 
     async def _try(self, work: Callable[[], Awaitable[None]]) -> bool:
-        """Do a piece of work. Returns False when it is to be tried again, which is then arranged."""
+        """Run `work` under the build lock. Returns False if it failed and a retry is scheduled."""
         try:
             async with self.building_lock:
                 await work()
@@ -425,7 +432,7 @@ class Replica:
             self._fail(error, BUSY_RETRY_S)
             return False
         except (ChunkMissingError, ChunkCorruptError) as error:
-            # The store lost what it had: plan again, the chunks are fetched anew.
+            # The store has lost chunks. Planning again fetches them.
             self._fail(error, FAILURE_RETRY_S)
             self._driver.rescan(self.stream)
             return True
@@ -436,7 +443,7 @@ class Replica:
 
     def _fail(self, error: Exception, retry_s: float) -> None:
         detail = str(error)
-        if self.failure is None or self.failure.detail != detail:  # said once, however often it is tried again
+        if self.failure is None or self.failure.detail != detail:  # log once, not on every retry
             _log.warning("update postponed", stream=self.stream, reason=detail)
         self.failure = Failure(time.time(), detail)
         if self._retry is not None:
@@ -449,7 +456,7 @@ class Replica:
             self._hold()
 
     async def _serve_base(self) -> None:
-        """Commit a copy of the base when it is the head: no route leads where one is already."""
+        """Commit a copy of the local base if it is the latest version, which needs no patch chain."""
         base, head = self._base.source, self._driver.swarm.gossip.head(self.stream)
         if base is None or head is None or self.slots.slots() or self._driver.view.manifest(base.manifest) != head:
             return
@@ -475,14 +482,14 @@ class Replica:
             raise
         finally:
             self.rebuilding = None
-            self._hold()  # the slot that was built in holds something else now, or nothing
+            self._hold()  # the slot that was used no longer holds its previous version
         self.failure = None
         _log.info("committed", stream=self.stream, version=slot.version, manifest=short(slot.manifest))
         self._standby_chain = tuple(route)
         self.committed(slot)
 
     def committed(self, slot: Slot) -> None:
-        """Tell everyone that a version is committed here."""
+        """Record and advertise that a version is committed here."""
         self._committed_at.setdefault(slot.manifest, time.time())
         held = {each.manifest for each in self.slots.slots()}
         self._committed_at = {manifest: at for manifest, at in self._committed_at.items() if manifest in held}
@@ -495,13 +502,13 @@ class Replica:
         self._notify()
 
     def update_standby(self, route: Sequence[Transition]) -> None:
-        """Bring the standby slot to the committed version when there is time: it was committed by the publisher."""
+        """Schedule an update of the standby slot to a version that the publisher has committed."""
         self._standby_chain = tuple(route)
         self._wake.set()
 
     @property
     def compares_base(self) -> bool:
-        """Whether a local base may save the first transfer yet."""
+        """Whether a local base may still make the first download unnecessary."""
         return self._base.source is not None or self._waits_for_base()
 
     async def _update_standby(self) -> None:
@@ -513,9 +520,9 @@ class Replica:
         try:
             await finish(asyncio.to_thread(self._builder.update_standby, route, current))
         except SlotsBusyError:
-            self._standby_chain = route  # a leased slot is brought up to date when its reader lets go
+            self._standby_chain = route  # retried when the reader releases its lease
         finally:
-            self._hold()  # what the slot held before is not here any more
+            self._hold()  # the slot no longer holds its previous version
         self._notify()
 
     def withdraw(self, slot: Slot) -> Slot:

@@ -16,9 +16,9 @@ _log: Final = structlog.get_logger(__name__)
 
 
 class Reservations:
-    """Space for the downloads of all streams in the file system of `folder`, the chunk store's.
+    """Reserves space for all streams' downloads in the file system of `folder`, the chunk store.
 
-    `space` is shared with the slots where they lie on the same one; `slots` gives those of a stream, None for none.
+    The slots share `space` if they are on the same file system. `slots(stream)` returns a stream's slots, or None.
     """
 
     def __init__(self, space: Space, folder: Path, slots: Callable[[str], StreamSlots | None]) -> None:
@@ -27,12 +27,12 @@ class Reservations:
         self._slots = slots
         self._aside: dict[str, SetAside] = {}
         self.short: dict[str, str] = {}
-        """What is missing, one line for each stream that there is no room for."""
+        """The error message for each stream whose download does not fit."""
 
     def ask(self, stream: str, size_bytes: int, version_bytes: int) -> bool:
-        """Set aside `size_bytes` of chunks, and what a version of `version_bytes` takes beside the slots that are here.
+        """Reserve `size_bytes` for chunks, and the extra slot space for a version of `version_bytes`.
 
-        It takes the place of what was set aside for the stream before. False, and nothing is, when it does not fit.
+        This replaces the stream's previous reservation. Returns False, with nothing reserved, if it does not fit.
         """
         aside, slots = self._aside.get(stream), self._slots(stream)
         if aside is None:
@@ -43,7 +43,7 @@ class Reservations:
                 slots.set_aside(version_bytes)
         except (StorageError, OSError) as error:
             aside.give_back()
-            if stream not in self.short:  # said once, however often it is asked again
+            if stream not in self.short:  # log once, not on every retry
                 _log.warning("download postponed: not enough free space", stream=stream, reason=str(error))
             self.short[stream] = str(error)
             return False

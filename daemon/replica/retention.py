@@ -33,13 +33,13 @@ from .replica import Replica
 _log: Final = structlog.get_logger(__name__)
 
 SWEEP_S: Final = 600.0
-"""So long after the start, orphaned chunks known may still turn out to belong to something."""
+"""For this long after startup, unreferenced chunks are kept in case their patch becomes known."""
 
 SWEEP_CHUNKS: Final = 256
 
 
 def entry_routes(transitions: Iterable[Transition], head: bytes) -> set[bytes]:
-    """Attempts on the cheapest ways to `head` from nothing and from each base: the ways in that must stay complete."""
+    """Return the publish IDs of the cheapest chains to `head` from nothing and from each base. Joiners need these."""
     known = list(transitions)
     starts = [frozenset[bytes](), *(frozenset((each.target,)) for each in known if each.kind is Route.BASE)]
     routes = (plan_route(start, head, known, lambda each: sum(part.size for part in each.parts)) for start in starts)
@@ -49,7 +49,7 @@ def entry_routes(transitions: Iterable[Transition], head: bytes) -> set[bytes]:
 def rollback_chains(
     known: Sequence[Transition], here: Sequence[Transition], gone: Sequence[Transition], limits: Limits
 ) -> set[bytes]:
-    """Return the attempts needed to rebuild the oldest retained version; its successors follow from their own patches.
+    """Return the publish IDs needed to rebuild the oldest retained version. Later ones follow from their patches.
 
     Patches apply only forwards, so a snapshot stays until a newer one precedes every retained version. The result is
     empty if keeping it would exceed `limits.size_bytes`.
@@ -72,10 +72,10 @@ def surplus(
     since: dict[bytes, float],
     now: float,
 ) -> list[Transition]:
-    """Transitions whose chunks need not be kept, oldest first. `pinned` are attempts that stay.
+    """Return the patches whose chunks can be deleted, oldest first. The publish IDs in `pinned` stay.
 
-    `limits.count` counts versions; `since` says when each attempt came (Unix seconds). Lists-only records (BASE)
-    stay: they are small, and say which bytes a base must have.
+    `limits.count` counts versions, and `since` has each patch's arrival in Unix seconds. BASE records stay: they are
+    small, and define the bytes that a base must have.
     """
     known = {each.attempt: each for each in transitions if each.kind is not Route.BASE}
     versions = sorted({(each.epoch, each.version) for each in known.values()})
@@ -94,9 +94,9 @@ def surplus(
 def delete_chunks(
     store: ChunkStore, gone: Iterable[Transition], kept: Iterable[Transition], named: Iterable[bytes] = ()
 ) -> int:
-    """Delete the chunks of `gone` that none of `kept` names; returns how many. Blocking.
+    """Delete the chunks of `gone` that no patch in `kept` shares, and return how many. Blocks.
 
-    `named` are chunks of `gone` that are known otherwise: pages named them, and the index never came.
+    `named` are further chunks to delete, such as those known only from index pages.
     """
     doomed = set(named)
     for transition in gone:
@@ -120,7 +120,7 @@ def _metadata_names(transition: Transition) -> list[bytes]:
 
 
 class Retention:
-    """The retention of all streams on this host. Its methods are called on the event loop."""
+    """Applies the retention limits to all streams on this host. Call its methods on the event loop."""
 
     def __init__(self, driver: SwarmDriver, store: ChunkStore, storage: Storage, *, publisher: bool) -> None:
         self._driver = driver
@@ -128,7 +128,7 @@ class Retention:
         self._publisher = publisher
         self.set_limits(storage)
         self._since: dict[str, dict[bytes, float]] = {}
-        self._unclaimed = set(store.names())  # by what this daemon knows of; found in the store when it started
+        self._unclaimed = set(store.names())  # found at startup and not yet checked by `sweep`
         self._began_s = time.monotonic()
         self._protected: Counter[bytes] = Counter()
 
@@ -143,7 +143,7 @@ class Retention:
             self._protected -= attempts
 
     def set_limits(self, storage: Storage) -> None:
-        """Keep as many versions, bytes and seconds as this says."""
+        """Set the limits on versions, bytes and age from the configuration."""
         self._limits = Limits(storage.retain_versions, storage.retain_bytes or None, storage.retain_age_s or None)
 
     async def run(self, replica: Replica) -> None:
@@ -180,7 +180,7 @@ class Retention:
             gone = [each for each in gone if each.attempt not in needed]
         if not gone:
             return
-        # The lists of what the slots hold stay: they are what the slots are verified by.
+        # Keep the metadata of the versions in the slots, which is needed to verify them.
         held = {slot.manifest for slot in (*replica.slots.slots(), replica.slots.overwritten()) if slot}
         kept = [each for each in known if each not in gone or each.target in held]
         patches = self._driver.swarm.downloader.inventory.patches
@@ -192,23 +192,23 @@ class Retention:
             _log.info("old chunks deleted", stream=stream, transitions=len(gone), chunks=count)
 
     async def sweep(self, *, at_once: bool = False) -> None:
-        """Delete chunks of an earlier run that nothing names: of publishes and downloads that a crash cut short.
+        """Delete the chunks from an earlier run that no patch names, left by a crash during a publish or download.
 
-        They are of no use once every stream is at its head; whatever happens after SWEEP_S, or `at_once`.
+        This waits until every stream is at its latest version or SWEEP_S has passed, unless `at_once` is set.
         """
         if not self._unclaimed or not (at_once or self._is_settled() or time.monotonic() > self._began_s + SWEEP_S):
             return
         inventory, count = self._driver.swarm.downloader.inventory, 0
         while self._unclaimed:
             some = [self._unclaimed.pop() for _ in range(min(SWEEP_CHUNKS, len(self._unclaimed)))]
-            # Asked anew for each few: what is wanted of them meanwhile stays.
+            # Checked per batch, so that a chunk that has been named meanwhile stays.
             lost = [name for name in some if not inventory.is_named(name)]
             count += await asyncio.to_thread(delete_chunks, self._store, (), (), lost)
         if count:
             _log.info("orphaned chunks deleted", chunks=count)
 
     def _is_settled(self) -> bool:
-        """Whether every stream is at its head, and every index in the store has been read."""
+        """Whether every stream is at its latest version, and every stored index has been loaded."""
         fetch = self._driver.swarm.downloader
         following = fetch.planner.following.values()
         patches = [each for each in fetch.inventory.patches.values() if each.transition and not each.missing_meta()]

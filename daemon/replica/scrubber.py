@@ -32,21 +32,21 @@ from .replica import Replica
 _log: Final = structlog.get_logger(__name__)
 
 RETRY_S: Final = 5.0
-"""After a check that could not be done, or mending that failed."""
+"""Delay before a failed check or repair is retried."""
 
 DIGESTS_WAIT_S: Final = 60.0
-"""How long an unserved slot waits for its digest table before it is dropped: it can never be served without."""
+"""How long a slot that cannot be served waits for its digest table before it is dropped."""
 
 REPAIR_BLOCKS: Final = 16
-"""Blocks fetched from other nodes at a time: bounds the memory that mending takes."""
+"""Blocks fetched from peers at a time, which bounds the memory of a repair."""
 
 FetchBlocks = Callable[[bytes, Sequence[int], bytes], Awaitable[dict[int, bytes]]]
-"""(manifest, block numbers, digest table) to the blocks that other nodes gave."""
+"""Takes (manifest, block numbers, digest table) and returns the blocks that peers delivered."""
 
 
 @dataclass(frozen=True, slots=True)
 class Checked:
-    """What a check found in one slot. `left` are the wrong blocks that were not mended."""
+    """The result of checking one slot. `left` counts the wrong blocks that were not repaired."""
 
     slot: Slot
     blocks: int
@@ -58,14 +58,14 @@ class Checked:
 
 @dataclass(slots=True)
 class Checking:
-    """How far a check has come that somebody waits for."""
+    """The progress of a check that a user or a reader is waiting for."""
 
     version: int
     total_bytes: int
     done_bytes: int = 0
 
     def add(self, size_bytes: int) -> None:
-        """So many bytes more are checked."""
+        """Count more bytes as checked."""
         self.done_bytes += size_bytes
 
 
@@ -81,13 +81,13 @@ class Scrubber:
         self.set_pace(every_s=every_s, share=share)
         self._lock = asyncio.Lock()
         self._checked_s: dict[tuple[bytes, bool], float] = {}  # when each slot was written or last verified
-        self._retry_s: dict[tuple[bytes, bool], float] = {}  # slots whose last check did not finish: when next
+        self._retry_s: dict[tuple[bytes, bool], float] = {}  # the next try for slots whose last check did not finish
         self._without_digests_s: dict[bytes, float] = {}
         self.checking: Checking | None = None
-        """What is being verified because somebody asked for it, or before it may be served."""
+        """The running check, if it was requested or a slot cannot be served without it."""
 
     def set_pace(self, *, every_s: float, share: float) -> None:
-        """Check each slot at least so often, with at most this share of the time."""
+        """Check each slot every `every_s` seconds, using at most `share` of one thread's time."""
         self._every_s = every_s
         self._share = share
 
@@ -105,9 +105,9 @@ class Scrubber:
                     await changed.wait()
 
     async def check_all(self, *, repair: bool) -> list[Checked]:
-        """Check every slot now, at full speed. Damaged ones are withdrawn and, with `mend`, repaired at once.
+        """Check every slot now, at full speed. Damaged ones are withdrawn.
 
-        Without, they are repaired afterwards.
+        With `repair` they are repaired before this returns, and otherwise afterwards.
         """
         async with self._lock:
             if self._replica.slots.is_updating_in_place:
@@ -124,7 +124,7 @@ class Scrubber:
     # -- what is due ----------------------------------------------------------------------------------------
 
     def _next(self) -> tuple[Slot | None, float]:
-        """The slot to be checked next, and when (monotonic)."""
+        """Return the next slot to check and its due time on the monotonic clock."""
         slots = self._replica.slots.slots()
         keys = {_key(slot) for slot in slots}
         # Every commit checks every byte, so only slots that stay unchanged become due.
@@ -158,9 +158,9 @@ class Scrubber:
 
     @contextlib.contextmanager
     def _showing(self, slot: Slot, *, asked: bool) -> Iterator[None]:
-        """Have `checking` say how far it has come, where somebody waits for it."""
+        """Track a check's progress in `checking` if anyone is waiting for it."""
         if asked and self.checking is not None:
-            self.checking.version = slot.version  # one of several: they count together
+            self.checking.version = slot.version  # all slots share one progress count
             yield
         elif slot.suspect and not slot.twin:
             self.checking = Checking(slot.version, slot.layout.size)
@@ -193,7 +193,7 @@ class Scrubber:
         return Checked(slot, blocks, len(bad), left)
 
     async def _without_digests(self, slot: Slot, blocks: int) -> Checked:
-        """A slot whose digest table is not here cannot be checked; one that is not served then is of no use."""
+        """Postpone the check of a slot whose digest table is missing. Drops the slot in time if it cannot be served."""
         since_s = self._without_digests_s.setdefault(slot.manifest, time.monotonic())
         self._later(slot, RETRY_S)
         if (slot.suspect or slot.withdrawn) and time.monotonic() - since_s > DIGESTS_WAIT_S:
@@ -204,7 +204,7 @@ class Scrubber:
         return Checked(slot, blocks, 0, 0, "its digest table is missing")
 
     async def _restore_files(self, slot: Slot, error: SlotDamagedError) -> Slot:
-        """A slot that lacks a file, or part of one: withdrawn, with an empty one in its place, which is then mended."""
+        """Withdraw a slot with missing or truncated files, and restore their sizes so that blocks can be repaired."""
         replica = self._replica
         _log.error("files lost", stream=slot.stream, version=slot.version, twin=slot.twin, reason=str(error))
         replica.report(f"version {slot.version} has lost files ({error}): withdrawn for repair")
@@ -214,7 +214,7 @@ class Scrubber:
         return damaged
 
     async def _verify(self, slot: Slot, digests: bytes, *, urgent: bool) -> list[int]:
-        """Numbers of wrong blocks. One that nothing waits for goes slowly, in one thread."""
+        """Return the numbers of the wrong blocks. A routine check runs slowly, in one thread."""
         slots = self._replica.slots
         share = 1.0 if urgent or not (slot.proven or slot.twin) else self._share
         threads = self._replica.threads if share == 1.0 else 1
@@ -238,7 +238,7 @@ class Scrubber:
             return len(bad)
         return await self._repair(damaged, bad, digests)
 
-    # -- mending --------------------------------------------------------------------------------------------
+    # -- repairing ------------------------------------------------------------------------------------------
 
     async def _repair(self, slot: Slot, bad: list[int], digests: bytes) -> int:
         replica = self._replica
@@ -250,7 +250,7 @@ class Scrubber:
                 left = bad
             left = left or await self._verify(slot, digests, urgent=True)
             if left:
-                # Nobody has the bytes: what is here is of no use, and the version comes again by a route.
+                # No source has the right bytes, so drop the slot. A patch chain then rebuilds the version.
                 await asyncio.to_thread(replica.slots.drop, slot)
             else:
                 await asyncio.to_thread(replica.slots.mark_proven, slot)
@@ -268,7 +268,7 @@ class Scrubber:
         return 0
 
     async def _repair_from_peers(self, slot: Slot, left: list[int], digests: bytes) -> list[int]:
-        """Repair blocks with bytes of other nodes; returns those that could not be had."""
+        """Repair blocks with data from peers, and return those that remain wrong."""
         for at in range(0, len(left), REPAIR_BLOCKS):
             some = left[at : at + REPAIR_BLOCKS]
             got = await self._fetch(slot.manifest, some, digests)
