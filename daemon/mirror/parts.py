@@ -23,25 +23,25 @@ STALLED_S: Final = 30.0
 _REQUESTS: Final = 4
 
 
-def _sharded(fleet: SwarmDriver, stream: str) -> Iterator[Transition]:
+def _sharded(driver: SwarmDriver, stream: str) -> Iterator[Transition]:
     """Yield the stream's patches of several parts whose chunks this node knows by name."""
-    for patch in fleet.view.listed(stream):
-        state = fleet.swarm.fetch.stock.series[patch.attempt]
+    for patch in driver.view.with_metadata(stream):
+        state = driver.swarm.downloader.inventory.patches[patch.attempt]
         if len(patch.parts) > 1 and state.named == state.expected():
             yield patch
 
 
-def _chunks(fleet: SwarmDriver, patch: Transition, part: TransitionPart) -> list[tuple[bytes, int]]:
-    state = fleet.swarm.fetch.stock.series[patch.attempt]
+def _chunks(driver: SwarmDriver, patch: Transition, part: TransitionPart) -> list[tuple[bytes, int]]:
+    state = driver.swarm.downloader.inventory.patches[patch.attempt]
     return [state.entry(ordinal) for ordinal in range(part.first, part.first + part.count)]
 
 
-def _current(fleet: SwarmDriver, stream: str, patches: list[Transition]) -> list[Transition]:
+def _current(driver: SwarmDriver, stream: str, patches: list[Transition]) -> list[Transition]:
     """Select the patches from the snapshot on that a new host starts from.
 
     Only these are uploaded again when the mirror loses them. The head may have deleted older ones on purpose.
     """
-    gossip = fleet.swarm.gossip
+    gossip = driver.swarm.gossip
     head = gossip.head_digest(stream)
     chain = bootstrap_chain(gossip.routes(stream), head) if head and patches else []
     start = min(((each.epoch, each.version) for each in chain), default=(0, 0))
@@ -51,9 +51,9 @@ def _current(fleet: SwarmDriver, stream: str, patches: list[Transition]) -> list
 class PartUploader:
     """Uploads the parts that this node made for other nodes' streams. `run` is its task."""
 
-    def __init__(self, bucket: Bucket, fleet: SwarmDriver) -> None:
+    def __init__(self, bucket: Bucket, driver: SwarmDriver) -> None:
         self._bucket = bucket
-        self._fleet = fleet
+        self._driver = driver
         self._done: set[tuple[bytes, bytes]] = set()  # the mirror's place and the publish id
         self._audit_at_s: dict[bytes, float] = {}  # by the mirror's place
         self.problems: list[str] = []
@@ -69,25 +69,25 @@ class PartUploader:
             await asyncio.sleep(RETRY_S if self.problems else POLL_S)
 
     async def _upload_new(self) -> None:
-        fleet = self._fleet
-        self._done = {each for each in self._done if each[1] in fleet.swarm.fetch.stock.series}
-        records = list(fleet.swarm.gossip.mirrors.values())
+        driver = self._driver
+        self._done = {each for each in self._done if each[1] in driver.swarm.downloader.inventory.patches}
+        records = list(driver.swarm.gossip.mirrors.values())
         self._audit_at_s = {each.place: self._audit_at_s.get(each.place, 0.0) for each in records}
         for record in records:
             await self._upload_stream(record)
 
     async def _upload_stream(self, record: MirrorRecord) -> None:
-        fleet = self._fleet
+        driver = self._driver
         present: dict[bytes, int] = {}
         if time.monotonic() >= self._audit_at_s[record.place] and self._own_parts(record.stream):
             with contextlib.suppress(AccessDeniedError):  # then each chunk is looked up by itself
                 present = (await _audit.list_contents(self._bucket, record)).chunks
-            patches = list(_sharded(fleet, record.stream))
-            self._done -= {(record.place, patch.attempt) for patch in _current(fleet, record.stream, patches)}
+            patches = list(_sharded(driver, record.stream))
+            self._done -= {(record.place, patch.attempt) for patch in _current(driver, record.stream, patches)}
             count = sum(part.count for patch in patches for part in patch.parts)
             self._audit_at_s[record.place] = time.monotonic() + _audit.interval_s(count)
         due = [
-            (patch.attempt, [(name, size) for name, size in _chunks(fleet, patch, part) if present.get(name) != size])
+            (patch.attempt, [(name, size) for name, size in _chunks(driver, patch, part) if present.get(name) != size])
             for patch, part in self._own_parts(record.stream)
             if (record.place, patch.attempt) not in self._done
         ]
@@ -97,29 +97,29 @@ class PartUploader:
             self._done.add((record.place, attempt))
 
     def _own_parts(self, stream: str) -> list[tuple[Transition, TransitionPart]]:
-        patches = _sharded(self._fleet, stream)
-        return [(patch, part) for patch in patches for part in patch.parts[1:] if part.node == self._fleet.node]
+        patches = _sharded(self._driver, stream)
+        return [(patch, part) for patch in patches for part in patch.parts[1:] if part.node == self._driver.node]
 
     async def _upload(self, record: MirrorRecord, name: bytes, size: int) -> None:
         path = chunk_path(record, name)
-        if await self._bucket.size(path) != size and (data := await self._fleet.contacts.load(name)) is not None:
+        if await self._bucket.size(path) != size and (data := await self._driver.peers.load(name)) is not None:
             await self._bucket.put(path, data, immutable=True)
 
 
 class RemoteParts:
     """On the head, tracks which of the other nodes' parts have reached the mirror."""
 
-    def __init__(self, bucket: Bucket, fleet: SwarmDriver) -> None:
+    def __init__(self, bucket: Bucket, driver: SwarmDriver) -> None:
         self._bucket = bucket
-        self._fleet = fleet
+        self._driver = driver
         self._arrived: set[bytes] = set()
         self._awaited: dict[str, dict[tuple[bytes, bytes], float]] = {}  # stream -> (node, chunk) -> since when
 
     def patches(self, stream: str, *, arrived: bool) -> list[Transition]:
         """Return the patches of which the head has only its part, and whose other parts have `arrived` or have not."""
         found = []
-        for patch in _sharded(self._fleet, stream):
-            missing = self._fleet.swarm.fetch.stock.series[patch.attempt].missing_data()
+        for patch in _sharded(self._driver, stream):
+            missing = self._driver.swarm.downloader.inventory.patches[patch.attempt].missing_data()
             has_own = not missing & ((1 << patch.parts[0].count) - 1)
             if missing and has_own and (patch.attempt in self._arrived) == arrived:
                 found.append(patch)
@@ -127,12 +127,12 @@ class RemoteParts:
 
     async def check(self, record: MirrorRecord, sizes: dict[bytes, int]) -> None:
         """Look for awaited chunks, and add them to `sizes`, the mirror's known contents. Raises BucketError."""
-        self._arrived &= self._fleet.swarm.fetch.stock.series.keys()
+        self._arrived &= self._driver.swarm.downloader.inventory.patches.keys()
         pending = self.patches(record.stream, arrived=False)
-        current = {patch.attempt for patch in _current(self._fleet, record.stream, pending)}
+        current = {patch.attempt for patch in _current(self._driver, record.stream, pending)}
         due = {
             patch.attempt: [
-                (part.node, *chunk) for part in patch.parts[1:] for chunk in _chunks(self._fleet, patch, part)
+                (part.node, *chunk) for part in patch.parts[1:] for chunk in _chunks(self._driver, patch, part)
             ]
             for patch in pending
         }
@@ -150,7 +150,7 @@ class RemoteParts:
 
     def recheck(self, stream: str) -> None:
         """Count none of the stream's patches as arrived until the next `check`."""
-        self._arrived -= {patch.attempt for patch in _sharded(self._fleet, stream)}
+        self._arrived -= {patch.attempt for patch in _sharded(self._driver, stream)}
 
     def problems(self) -> list[str]:
         """Name the trainer nodes whose uploads have stalled."""

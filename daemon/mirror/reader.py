@@ -45,7 +45,7 @@ class Reader:
     def __init__(
         self,
         bucket: Bucket,
-        fleet: SwarmDriver,
+        driver: SwarmDriver,
         follows: Callable[[str], bool],
         report: Callable[[str, str], None],
         *,
@@ -54,7 +54,7 @@ class Reader:
         owns: Callable[[str], bool] = lambda _stream: False,
     ) -> None:
         self._bucket = bucket
-        self._fleet = fleet
+        self._driver = driver
         self._follows = follows
         self._owns = owns
         self._report = report
@@ -83,7 +83,7 @@ class Reader:
 
     async def _looking(self) -> None:
         while True:
-            for stream, record in list(self._fleet.swarm.gossip.mirrors.items()):
+            for stream, record in list(self._driver.swarm.gossip.mirrors.items()):
                 if not self._follows(stream) or not self._is_due(stream):
                     continue
                 try:
@@ -105,12 +105,12 @@ class Reader:
 
     def _is_needed(self, stream: str) -> bool:
         """Whether nobody is there to be asked, or nobody has what is wanted."""
-        swarm = self._fleet.swarm
-        return not any(swarm.connected()) or swarm.fetch.mirrored.lacks(stream, time.monotonic())
+        swarm = self._driver.swarm
+        return not any(swarm.connected()) or swarm.downloader.mirror_fallback.lacks(stream, time.monotonic())
 
     def problems(self) -> list[str]:
         """Streams whose list cannot be read, and why."""
-        mirrored = self._fleet.swarm.gossip.mirrors
+        mirrored = self._driver.swarm.gossip.mirrors
         return [
             f"stream {stream} cannot be read from the mirror: {what}"
             for stream, what in self._problems.items()
@@ -130,7 +130,7 @@ class Reader:
         except (NotThereError, AccessDeniedError) as error:
             if must_exist:
                 raise
-            self._fleet.swarm.fetch.mirrored.holds(stream, frozenset())
+            self._driver.swarm.downloader.mirror_fallback.holds(stream, frozenset())
             self._failures.pop(stream, None)
             self._problems.pop(stream, None)
             self._tags.pop(stream, None)
@@ -143,17 +143,17 @@ class Reader:
             return
         if got is not None:
             objects = await asyncio.to_thread(open_list, got.data, record)
-            for what in self._fleet.learn(objects):
+            for what in self._driver.learn(objects):
                 self._tell(stream, f"the mirror's index has an invalid record: {what}")
             self._tags[stream] = record, got.tag
-            self._fleet.mirror_holds(stream, self._attempts(objects))
+            self._driver.mirror_holds(stream, self._attempts(objects))
         self._failures.pop(stream, None)
         self._problems.pop(stream, None)
         self._wake.set()
 
     def _attempts(self, objects: list[tuple[ObjectKind, bytes]]) -> frozenset[bytes]:
         """Attempts of the transitions in a list, those that are believed."""
-        transitions = self._fleet.swarm.gossip.transitions
+        transitions = self._driver.swarm.gossip.transitions
         names = [object_digest(data, Transition) for kind, data in objects if kind is ObjectKind.TRANSITION]
         return frozenset(transitions[name].attempt for name in names if name in transitions)
 
@@ -163,7 +163,7 @@ class Reader:
         """Begin to take what is to be taken now, within the limits."""
         room = self._limit_bytes - sum(self._fetching.values())
         while len(self._fetching) < FETCHES and room > 0:
-            orders = self._fleet.swarm.fetch.mirrored.orders(1, time.monotonic())
+            orders = self._driver.swarm.downloader.mirror_fallback.orders(1, time.monotonic())
             if not orders:
                 return
             for order in orders:
@@ -188,17 +188,17 @@ class Reader:
         except BucketError as error:
             self._tell(order.stream, f"could not read the mirror: {error}")
         finally:
-            self._fleet.swarm.fetch.mirrored.close(order, time.monotonic(), arrived=arrived, lacks=lacks)
+            self._driver.swarm.downloader.mirror_fallback.close(order, time.monotonic(), arrived=arrived, lacks=lacks)
 
     async def _take(self, order: Order) -> Kept:
         """Take one chunk into the store, if it is right. Raises BucketError."""
-        await self._fleet.contacts.traffic.allowed()
-        record = self._fleet.swarm.gossip.mirrors.get(order.stream)
+        await self._driver.peers.chunk_io.allowed()
+        record = self._driver.swarm.gossip.mirrors.get(order.stream)
         if record is None:
             raise BucketError(f"stream {order.stream} was deleted", remedy="")
         got = await self._bucket.get(chunk_path(record, order.name), order.size)
         assert got is not None  # no tag was given
-        kept = await self._fleet.keep(order.name, bytearray(got.data))
+        kept = await self._driver.keep(order.name, bytearray(got.data))
         if kept is Kept.DAMAGED:
             what = "refused a chunk from the mirror: it does not match its hash"
             self._tell(order.stream, what, chunk=short(order.name))

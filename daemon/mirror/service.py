@@ -29,7 +29,7 @@ class MirrorService:
     def __init__(
         self,
         config: Mirror,
-        desk: PublishContext,
+        context: PublishContext,
         key: Ed25519PrivateKey | None,
         *,
         follows: Callable[[str], bool],
@@ -50,12 +50,12 @@ class MirrorService:
         bucket = self._bucket = Bucket(config.url)
         self._failures: dict[str, str] = {}
         self._reader = Reader(
-            bucket, desk.fleet, follows, report, poll_s=config.poll_s, memory_limit=desk.memory_limit, owns=owns
+            bucket, context.driver, follows, report, poll_s=config.poll_s, memory_limit=context.memory_limit, owns=owns
         )
-        self._parts = PartUploader(bucket, desk.fleet)
+        self._parts = PartUploader(bucket, context.driver)
         self._writer = None
         if key is not None and bucket.is_writable:
-            self._writer = Writer(bucket, desk, key, owns, partial(self._reader.look, must_exist=True))
+            self._writer = Writer(bucket, context, key, owns, partial(self._reader.look, must_exist=True))
         elif key is not None:
             _log.warning("an http(s) mirror is read-only: use an s3, gs, az or file URL to mirror this node's streams")
 

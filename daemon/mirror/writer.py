@@ -100,23 +100,23 @@ class Writer:
     def __init__(
         self,
         bucket: Bucket,
-        desk: PublishContext,
+        context: PublishContext,
         key: Ed25519PrivateKey,
         owns: Callable[[str], bool],
         look: Callable[[str, MirrorRecord], Awaitable[None]],
     ) -> None:
         self._bucket = bucket
-        self._desk = desk
+        self._context = context
         self._key = key
         self._owns = owns
         self._look = look
-        self._parts = RemoteParts(bucket, desk.fleet)
+        self._parts = RemoteParts(bucket, context.driver)
         self._places: dict[str, _Place] = {}
         self._writes = _Retries("could not write to the mirror; will retry")
         self._upkeep = _Retries("could not list or clean up the mirror; will retry")
         self._writing: str | None = None  # the stream
         self._remembering = asyncio.Lock()
-        stored = desk.catalog.get(_WRITTEN_KEY)
+        stored = context.catalog.get(_WRITTEN_KEY)
         self._written = msgspec.msgpack.decode(stored, type=dict[str, MirrorRecord]) if stored else {}
 
     async def run(self) -> None:
@@ -144,12 +144,12 @@ class Writer:
         ]
 
     async def _repeat(self, retries: _Retries, work: Callable[[str], Awaitable[None]]) -> None:
-        fleet = self._desk.fleet
+        driver = self._context.driver
         while True:
-            streams = {*filter(self._owns, fleet.swarm.gossip.streams), *filter(self._is_deleted, self._written)}
+            streams = {*filter(self._owns, driver.swarm.gossip.streams), *filter(self._is_deleted, self._written)}
             retries.keep(streams)
             for stream in sorted(streams):
-                if not fleet.standing.is_copied:  # two daemons with one home would write over each other
+                if not driver.renewal.is_copied:  # two daemons with one home would write over each other
                     await retries.attempt(stream, work)
             await asyncio.sleep(TURN_S)
 
@@ -173,7 +173,7 @@ class Writer:
     def _is_deleted(self, stream: str) -> bool:
         """Return whether the mirror still holds a deleted stream of this name."""
         written = self._written.get(stream)
-        return written is not None and written.epoch <= self._desk.fleet.swarm.gossip.deleted.get(stream, -1)
+        return written is not None and written.epoch <= self._context.driver.swarm.gossip.deleted.get(stream, -1)
 
     async def _delete(self, stream: str) -> None:
         record = self._written[stream]
@@ -188,7 +188,9 @@ class Writer:
         async with self._remembering:
             written = {name: each for name, each in (self._written | {stream: record}).items() if each is not None}
             if written != self._written:
-                await finish(asyncio.to_thread(self._desk.catalog.put, _WRITTEN_KEY, msgspec.msgpack.encode(written)))
+                await finish(
+                    asyncio.to_thread(self._context.catalog.put, _WRITTEN_KEY, msgspec.msgpack.encode(written))
+                )
                 self._written = written
 
     async def _bring(self, stream: str) -> None:
@@ -227,14 +229,14 @@ class Writer:
 
     def _is_old(self, stream: str, place: _Place) -> bool:
         """Whether the list's beacon is to be replaced by a newer one."""
-        beacon = self._desk.fleet.swarm.gossip.beacons.get(stream)
+        beacon = self._context.driver.swarm.gossip.beacons.get(stream)
         return beacon is not None and beacon[0].at - place.beacon_at >= BEACON_S
 
     def _complete(self, stream: str) -> list[Transition]:
         """Transitions of which every chunk is here, if they lead to the newest version: else nothing is touched."""
-        fleet = self._desk.fleet
-        head = fleet.swarm.gossip.head_digest(stream)
-        here = fleet.view.complete(stream) + self._parts.patches(stream, arrived=True)
+        driver = self._context.driver
+        head = driver.swarm.gossip.head_digest(stream)
+        here = driver.view.complete(stream) + self._parts.patches(stream, arrived=True)
         bases = frozenset(each.target for each in here if each.kind is Route.BASE)
         if head is None or plan_route(bases, head, here, lambda each: sum(part.size for part in each.parts)) is None:
             return []
@@ -262,17 +264,17 @@ class Writer:
 
     def _record(self, stream: str) -> MirrorRecord:
         """Place and key of the mirror; another key when the epoch is new or a member was shut out since."""
-        gossip = self._desk.fleet.swarm.gossip
+        gossip = self._context.driver.swarm.gossip
         known, epoch, revoked = gossip.mirrors.get(stream), gossip.streams[stream].epoch, gossip.members.revoked
         if known is None or known.epoch != epoch or known.serial < revoked:
             place = secrets.token_bytes(16) if known is None else known.place
             record = MirrorRecord(stream, epoch, revoked, place, secrets.token_bytes(32))
-            self._desk.announce([signed(ObjectKind.MIRROR, record, self._key)])
+            self._context.announce([signed(ObjectKind.MIRROR, record, self._key)])
         return gossip.mirrors[stream]
 
     def _sizes(self, transitions: Iterable[Transition]) -> dict[bytes, int]:
         """Every chunk of these transitions, lists included, with its size; those of the oldest version first."""
-        series = self._desk.fleet.swarm.fetch.stock.series
+        series = self._context.driver.swarm.downloader.inventory.patches
         ordered = sorted(transitions, key=lambda each: (each.epoch, each.version, each.kind))
         mine = [series[each.attempt] for each in ordered]
         return {name: size for each in mine for name, size in (*each.meta, *each.chunks.values())}
@@ -286,7 +288,7 @@ class Writer:
 
         async def work() -> None:
             for name in waiting:
-                data = await self._desk.fleet.contacts.load(name)
+                data = await self._context.driver.peers.load(name)
                 if data is None or errors:
                     return
                 try:
@@ -304,7 +306,7 @@ class Writer:
 
     async def _say(self, stream: str, place: _Place, transitions: list[Transition]) -> None:
         """Write the list, if it says something else than it did."""
-        gossip = self._desk.fleet.swarm.gossip
+        gossip = self._context.driver.swarm.gossip
         attempts = frozenset(each.attempt for each in transitions)
         if attempts == place.said and not self._is_old(stream, place):
             return

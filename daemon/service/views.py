@@ -92,31 +92,31 @@ def slot_check(found: Checked) -> SlotCheck:
     )
 
 
-def peer_statuses(fleet: SwarmDriver) -> list[PeerStatus]:
+def peer_statuses(driver: SwarmDriver) -> list[PeerStatus]:
     """The other nodes, the connected ones first, by site."""
-    swarm = fleet.swarm
+    swarm = driver.swarm
     links = {link.node: link for link in swarm.connected()}
     others = [
         (node, record) for node, record in swarm.gossip.nodes.items() if node != swarm.node and not record.unlisted
     ]
     return sorted(
-        (_peer_status(fleet, node, record, links.get(node)) for node, record in others),
+        (_peer_status(driver, node, record, links.get(node)) for node, record in others),
         key=lambda peer: (not peer.connected, peer.site, peer.node),
     )
 
 
-def _peer_status(fleet: SwarmDriver, node: bytes, record: NodeRecord, link: PeerState | None) -> PeerStatus:
-    peer = fleet.contacts.peers.get(link.number) if link else None
+def _peer_status(driver: SwarmDriver, node: bytes, record: NodeRecord, link: PeerState | None) -> PeerStatus:
+    peer = driver.peers.by_number.get(link.number) if link else None
     return PeerStatus(
         node=node.hex(),
         site=record.site,
         addresses=list(record.addresses),
         connected=link is not None,
-        online=fleet.swarm.presence.is_online(node),
+        online=driver.swarm.presence.is_online(node),
         rtt_ms=link.path.srtt_s * 1e3 if link and link.path.srtt_s is not None else None,
         up_bytes_per_s=peer.upload.rate(time.monotonic()) if peer else 0.0,
         down_bytes_per_s=link.path.goodput if link else 0.0,
         lanes=len(peer.lanes) if peer else 0,
-        strikes=fleet.swarm.conducts.strikes(node),
+        strikes=driver.swarm.scores.strikes(node),
         heads=[PeerHead(stream=head.stream, epoch=head.epoch, version=head.version) for head in record.all_heads],
     )
