@@ -62,7 +62,9 @@ class DaemonAddress:
     """Where a daemon answers: a unix socket's path, or "http://HOST:PORT" with a bearer token. None finds it."""
 
     def __init__(self, address: Path | str | None, token: str) -> None:
-        address = _discovery.find_daemon(address)
+        address, token = _discovery.find_daemon(address), token.strip()  # a token file ends with a newline
+        if not (token.isascii() and token.isprintable()):
+            raise BadInputError("the token is not one line of ASCII text; pass the contents of the home's file 'token'")
         self.path: Path | None = Path(address)
         """The unix socket, or None for TCP."""
         self.origin = "http://localhost"

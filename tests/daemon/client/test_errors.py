@@ -3,9 +3,10 @@
 import pickle
 
 import pytest
+from support.local_api import TOKEN
 
 import patchswarm
-from patchswarm import BadInputError, InvalidRequestError, LocalError
+from patchswarm import BadInputError, Client, InvalidRequestError, LocalError
 from patchswarm.daemon.api.problems import as_local
 from patchswarm.daemon.errors import DaemonError, Exit
 
@@ -32,3 +33,11 @@ def test_bad_input_inside_the_daemon_reaches_the_caller_as_an_invalid_request():
     assert (problem.slug, problem.status) == ("invalid-request", 400)
     error = LocalError.of(problem)
     assert (type(error), str(error)) == (InvalidRequestError, "cause")
+
+
+def test_a_token_may_end_with_a_newline_and_a_malformed_one_is_refused(api):
+    url = "http://{}:{}".format(*api.api.tcp)
+    assert Client(url, token=TOKEN + "\n").ready()
+    for token in ("two\nlines", "€"):
+        with pytest.raises(BadInputError, match="token"):
+            Client(url, token=token)
