@@ -103,7 +103,7 @@ class Maintenance:
     async def scrubbing(self) -> None:
         """Hash every chunk again now and then; a damaged one is taken away, and fetched again where it is wanted."""
         while True:
-            await asyncio.sleep(self._storage.verify_every_s)
+            await asyncio.sleep(self._storage.verify_every_s or LEASE_CHECK_S)
             report = ScrubReport()
             with going_on("chunks not checked"):
                 await in_thread(partial(scrub_chunks, self._store, report=report), self._storage.upkeep_share)
