@@ -154,7 +154,7 @@ class Node:
         self._desk = desk
         self._key = identity.publisher_key
         self._anchors: dict[str, Snapshots] = {}
-        self.publisher = Publisher(identity, desk, self.replica, self._make_way)
+        self.publisher = Publisher(identity, desk, self.replica, self._make_way, self._before_publish)
         self.fleet.contacts.blocks.read = BlockReader(self.replicas).read
         room = Reservations(space, chunks, self._slots_of)
         self.fleet.swarm.fetch.routing.room = room.ask
@@ -190,7 +190,7 @@ class Node:
             metrics,
             PatchInspector(self.fleet, store),
             config.storage.slot_dir,
-            self._mirroring.problems if self._mirroring is not None else list,
+            self._problems,
             slots=config.storage.slots,
             backup=Backup.of(catalog),
         )
@@ -325,6 +325,16 @@ class Node:
     async def _make_way(self, stream: str) -> bool:
         """End background work on the slots of a stream, for a publish."""
         return stream in self._anchors and await self._anchors[stream].give_way()
+
+    async def _before_publish(self, stream: str) -> None:
+        if stream in self._anchors:
+            await self._anchors[stream].before_publish()
+
+    def _problems(self) -> list[str]:
+        """Return what is wrong with the mirror and with the streams' bases."""
+        retained = self.config.storage.retain_versions
+        bases = [f"stream {name}: {what}" for name, each in self._anchors.items() if (what := each.problem(retained))]
+        return (self._mirroring.problems() if self._mirroring is not None else []) + bases
 
     def _take(self, effect: LocalEffect) -> None:
         """Do what the fleet wants done on this host."""

@@ -7,17 +7,23 @@ from __future__ import annotations
 
 import asyncio
 import os
+from collections.abc import Collection
 from pathlib import Path
+from typing import Final
 
 from ...protocol.chain.snapshot_policy import registered_bases
 from ...protocol.ids import digest
 from ...protocol.wire.layout import Layout
+from ...protocol.wire.manifest import Route, Transition
 from ...storage.catalog.database import Catalog
 from ...storage.checkpoint.base import verify_base
 from ...storage.errors import BaseDiffersError, StorageError
 from ..config.schema import Stream
 from ..replica.replica import Replica
 from .context import PublishContext
+
+_INTACT: Final = b"+"
+_ALTERED: Final = b"-"
 
 
 def base_setting(manifest: bytes) -> str:
@@ -29,9 +35,6 @@ def remember_base(catalog: Catalog, manifest: bytes, directory: Path, layout: La
     """Record the directory that has just been published as the base with this manifest digest."""
     catalog.put(base_setting(manifest), os.fsencode(directory))
     catalog.put(_verdict_setting(manifest), _stamp(directory, layout) + _INTACT)
-
-
-_INTACT, _ALTERED = b"+", b"-"
 
 
 def _verdict_setting(manifest: bytes) -> str:
@@ -57,6 +60,28 @@ class Bases:
         self._configured = options.base
         self._layouts: dict[bytes, Layout] = {}
 
+    def any(self) -> bool:
+        """Return whether the stream has a base."""
+        return bool(registered_bases(self._routes()))
+
+    def stranded(self, lost: Collection[bytes]) -> dict[bytes, int]:
+        """Return the versions, by manifest digest, that can be rebuilt only from the bases in `lost`."""
+        if not lost:
+            return {}
+        routes = self._routes()
+        reached = {b"", *(each for each in registered_bases(routes) if each not in lost)}
+        manifests = self._context.driver.swarm.gossip.manifests
+        stranded = {each: manifests[each].version if each in manifests else 0 for each in lost}
+        for patch in sorted(routes, key=lambda each: (each.epoch, each.version)):
+            if patch.kind is not Route.BASE and patch.source in reached:
+                reached.add(patch.target)
+            elif patch.kind is not Route.BASE and patch.source in stranded:
+                stranded[patch.target] = patch.version
+        return {name: version for name, version in stranded.items() if name not in reached}
+
+    def _routes(self) -> list[Transition]:
+        return self._context.driver.swarm.gossip.routes(self._replica.stream)
+
     def directory(self, manifest: bytes) -> Path | None:
         """Return where a base was published from or, if that is gone, where the configuration has it."""
         stored = self._context.catalog.get(base_setting(manifest))
@@ -69,17 +94,17 @@ class Bases:
         Files are read only if their sizes or times have changed. A base whose metadata is not here yet is left out.
         """
         usable, lost, lists = {}, {}, self._replica.metadata
-        for manifest in registered_bases(self._context.driver.swarm.gossip.routes(self._replica.stream)):
+        for manifest in registered_bases(self._routes()):
             if (layout := self._layouts.get(manifest) or await lists.layout_of(manifest)) is None:
                 continue
             self._layouts[manifest] = layout
             directory = await asyncio.to_thread(self.directory, manifest)
             if directory is None:
-                lost[manifest] = "its base was not published from a directory; set one as `base` in config.toml"
+                lost[manifest] = "its base was not published from a directory; name a copy as base in config.toml"
             elif await self._is_intact(manifest, directory, layout):
                 usable[manifest] = directory
             else:
-                lost[manifest] = f"its base {directory} was deleted or changed"
+                lost[manifest] = f"its base {directory} was deleted or changed; put it back if you need them"
         return usable, lost
 
     async def _is_intact(self, manifest: bytes, directory: Path, layout: Layout) -> bool:

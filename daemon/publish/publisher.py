@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import secrets
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
@@ -24,9 +23,9 @@ from ..errors import ConflictError, NotRisingError, RefusedError
 from ..home import TOKENS
 from ..pki.identity import Identity
 from ..replica.replica import Replica
+from ._bases import remember_base
 from .context import PublishContext, signed
 from .restore_guard import wait_for_peers
-from .snapshots import base_setting
 from .version_encoder import Draft, Published, VersionEncoder
 
 _FIRST_VERSION: Final = 1
@@ -50,6 +49,7 @@ class Publisher:
     """Publishes versions on the head.
 
     `replica` returns a stream's replica, creating it if needed. `make_way` stops background work on its slots.
+    `before_publish` runs before a publish touches them.
     """
 
     def __init__(
@@ -58,7 +58,9 @@ class Publisher:
         context: PublishContext,
         replica: Callable[[str], Replica],
         make_way: Callable[[str], Awaitable[bool]],
+        before_publish: Callable[[str], Awaitable[None]] | None = None,
     ) -> None:
+        self._before_publish = before_publish
         self._identity = identity
         self._context = context
         self._replica = replica
@@ -97,6 +99,8 @@ class Publisher:
                 self._begin_stream(stream, key)
                 replica = self._replica(stream)
                 await replica.verified()
+                if self._before_publish is not None:
+                    await self._before_publish(stream)
                 async with replica.building_lock:
                     parent = self._parent(stream, replica)
                     draft = Draft(
@@ -118,7 +122,7 @@ class Publisher:
                     self._checks[stream] = made.slot.manifest, made.checks
             if register_only and not isinstance(directory, Source):
                 # Cumulative patches from the base are made later, from these files.
-                self._context.catalog.put(base_setting(made.slot.manifest), os.fsencode(directory))
+                remember_base(self._context.catalog, made.slot.manifest, directory, made.slot.layout)
             return made
 
     @asynccontextmanager

@@ -10,13 +10,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
 import secrets
 import threading
 import time
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
-from pathlib import Path
 from typing import Final
 
 import msgspec
@@ -41,6 +39,8 @@ from ..replica.patch_reader import read_digests, read_layout
 from ..replica.replica import Replica
 from ..runtime.threads import finish
 from ._announcement import Announcer
+from ._bases import Bases
+from ._bases import base_setting as base_setting  # noqa: PLC0414 -- released under this path
 from .chunk_sizing import plan_sizes
 from .context import PublishContext
 from .lost_metadata import LostMetadata
@@ -56,6 +56,9 @@ RETRY_S: Final = 30.0
 LOST_CHAIN_S: Final = 60.0
 """How long peers get to offer a chain to the latest version that this node lacks, before a snapshot replaces it."""
 
+_BASE_CHECK_S: Final = 5.0
+"""How often the directories of bases are checked while rollbacks depend on them."""
+
 
 @dataclass(frozen=True, slots=True)
 class _Work:
@@ -65,6 +68,14 @@ class _Work:
     most_bytes: int
     stop: threading.Event = field(default_factory=threading.Event)
     ended: asyncio.Event = field(default_factory=asyncio.Event)
+
+
+async def _within(event: asyncio.Event, timeout_s: float | None) -> bool:
+    """Wait for an event, and return whether it was set in time."""
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(timeout_s):
+            await event.wait()
+    return event.is_set()
 
 
 class Snapshots:
@@ -91,6 +102,9 @@ class Snapshots:
         self._frozen: Slot | None = None
         self._lost: set[bytes] = set()  # bases whose files are not where they were
         self._metadata = LostMetadata(context, replica.slots)
+        self._bases = Bases(context, replica, options)
+        self._lost_bases: dict[bytes, str] = {}
+        self._making = asyncio.Lock()
         self._working: _Work | None = None
         self._was_cancelled = False
         self._chain_lost_s: float | None = None
@@ -103,15 +117,16 @@ class Snapshots:
             try:
                 if not await self._look():
                     wait_s = BUSY_S
+                while wait_s is None and self._bases.any() and not await _within(changed, _BASE_CHECK_S):
+                    if not self._is_busy():
+                        await self._replace_lost_base()
             except DiffStoppedError:
                 self._was_cancelled, wait_s = True, BUSY_S
                 _log.info("cumulative patch postponed for a publish", stream=self._replica.stream)
             except (StorageError, ProtocolError, OSError) as error:
                 _log.warning("could not create a snapshot", stream=self._replica.stream, reason=str(error))
                 wait_s = RETRY_S
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(wait_s):
-                    await changed.wait()
+            await _within(changed, wait_s)
 
     async def give_way(self) -> bool:
         """Release one pin for a publish that found no free slot. Returns False if nothing is pinned here."""
@@ -129,6 +144,21 @@ class Snapshots:
         await work.ended.wait()
         return True
 
+    async def before_publish(self) -> None:
+        """Save the only slot's version from being overwritten if its base is gone, so that it can be rolled back to."""
+        if self._replica.slots.count == 1:
+            try:
+                await self._replace_lost_base()
+            except (StorageError, ProtocolError, OSError) as error:  # the new version matters more
+                _log.warning("could not create a snapshot", stream=self._replica.stream, reason=str(error))
+
+    def problem(self, retained_versions: int) -> str | None:
+        """Say if a lost base has put one of the last `retained_versions` versions beyond the reach of a rollback."""
+        current, newest = self._replica.current(), max(self._bases.stranded(self._lost_bases).values(), default=None)
+        if current is None or newest is None or newest <= current.version - retained_versions:
+            return None
+        return f"versions up to {newest} cannot be rebuilt for a rollback, because {min(self._lost_bases.values())}"
+
     # -- what is due ----------------------------------------------------------------------------------------
 
     async def _look(self) -> bool:
@@ -142,6 +172,7 @@ class Snapshots:
             if into := await self._metadata.recreate(current):
                 await self._make(Anchor(Route.FULL, b""), current, into)
             return False
+        await self._replace_lost_base()
         routes = self._context.driver.swarm.gossip.routes(replica.stream)
         for base in due_renewals(current.order, routes):
             self._renew(base, current)
@@ -166,13 +197,31 @@ class Snapshots:
                 await self._make(anchor, current)
         return self._chain_lost_s is None
 
+    async def _replace_lost_base(self) -> None:
+        """Make a snapshot of the oldest version in a slot that could only be rebuilt from a base that is gone."""
+        _, self._lost_bases = await self._bases.check()
+        if self._oldest_stranded() is not None:
+            async with self._making:
+                if (slot := self._oldest_stranded()) is not None:
+                    await self._encode_anchor(Anchor(Route.FULL, b""), slot, None)
+
+    def _oldest_stranded(self) -> Slot | None:
+        stranded = self._bases.stranded(self._lost_bases)
+        slots = (each for each in self._replica.slots.slots() if each.manifest in stranded)
+        return min((each for each in slots if not (each.twin or each.withdrawn)), key=lambda e: e.order, default=None)
+
     def _is_chain_lost(self, current: Slot, routes: Iterable[Transition]) -> bool:
         """Return whether no node has had the chunks of a chain to `current` for LOST_CHAIN_S.
 
         That happens when the head loses its chunks, or a host takes over. No later version could be rolled back to.
         """
         routing = self._context.driver.swarm.downloader.planner
-        if routing.obtainable_chain(current.stream, frozenset(registered_bases(routes)), current.manifest) is not None:
+        if (
+            routing.obtainable_chain(
+                current.stream, frozenset(registered_bases(routes).keys() - self._lost_bases), current.manifest
+            )
+            is not None
+        ):
             self._chain_lost_s = None
             return False
         if self._chain_lost_s is None:
@@ -217,6 +266,10 @@ class Snapshots:
         _log.info("base renewed", stream=base.stream, base=short(base.target), version=current.version)
 
     async def _make(self, anchor: Anchor, target: Slot, into: Transition | None = None) -> None:
+        async with self._making:
+            await self._encode_anchor(anchor, target, into)
+
+    async def _encode_anchor(self, anchor: Anchor, target: Slot, into: Transition | None) -> None:
         view, stream = self._context.driver.view, self._replica.stream
         into = into or view.transition_to(stream, target.manifest)
         source = view.transition_to(stream, anchor.source) if anchor.source else None
@@ -285,13 +338,13 @@ class Snapshots:
         slot = self._replica.slots.find(anchor.source)
         if slot is not None:
             return Parent(stack.enter_context(self._replica.slots.hold(slot)), digests)
-        kept = self._context.catalog.get(base_setting(anchor.source))
-        if kept is None:
+        directory = self._bases.directory(anchor.source)
+        if directory is None:
             self._miss(anchor, "its directory is not recorded")
             return None
         layout = read_layout(self._context.store, source)
         try:
-            base = BaseSource(Path(os.fsdecode(kept)), layout, anchor.source, Files())
+            base = BaseSource(directory, layout, anchor.source, Files())
         except BaseDiffersError as error:
             self._miss(anchor, str(error))
             return None
@@ -364,8 +417,3 @@ class Snapshots:
             (part,),
             into.checksums,
         )
-
-
-def base_setting(manifest: bytes) -> str:
-    """The catalog's key for the directory of a registered base."""
-    return f"base/{manifest.hex()}"

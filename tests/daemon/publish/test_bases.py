@@ -1,0 +1,73 @@
+"""Rollbacks go on working when the directory of `publish --base` is deleted or saved over."""
+
+import asyncio
+import os
+import shutil
+
+import pytest
+from support.homes import STREAM, Cluster
+from support.streams import model, write_tree
+
+from patchswarm.daemon.client.errors import UnknownVersionError
+from patchswarm.daemon.publish import snapshots
+from patchswarm.protocol.wire.manifest import Route
+
+
+@pytest.fixture
+async def cluster(root, request, monkeypatch):
+    monkeypatch.setattr(snapshots, "_BASE_CHECK_S", 0.05)
+    async with Cluster(root, storage={"slots": getattr(request, "param", 1)}) as running:
+        await asyncio.to_thread(running.client().publish, write_tree(root / "base", model(1)), stream=STREAM, base=True)
+        yield running
+
+
+def snapshot_versions(cluster):
+    return [each.version for each in cluster.head.driver.swarm.gossip.routes(STREAM) if each.kind is Route.FULL]
+
+
+async def rolled_back(cluster, version):
+    return await cluster.served("head", (await asyncio.to_thread(cluster.client().rollback, STREAM, version)).version)
+
+
+@pytest.mark.parametrize("cluster", [1, 2], indirect=True)
+@pytest.mark.parametrize("lose", [shutil.rmtree, lambda base: write_tree(base, model(2))], ids=["deleted", "replaced"])
+async def test_a_lost_base_becomes_a_snapshot(cluster, root, lose):
+    await cluster.until(lambda: cluster.head.config.storage.slots == 1 or cluster.head.node._anchors[STREAM]._frozen)
+    lose(root / "base")
+    for step in (1, 2):
+        await cluster.publish(model(1, step))
+    await cluster.until(lambda: snapshot_versions(cluster) == [1])
+    assert await rolled_back(cluster, 2) == model(1, 1)
+    assert await rolled_back(cluster, 1) == model(1)
+    assert cluster.problems() == ""
+
+
+async def test_status_names_a_lost_base_while_versions_depend_on_it(cluster, root):
+    for step in (1, 2):
+        await cluster.publish(model(1, step))
+    (root / "base").rename(root / "moved")
+    await cluster.until(lambda: snapshot_versions(cluster) == [3])
+    assert str(root / "base") in cluster.problems()
+    await cluster.publish(model(1, 3))
+    assert await rolled_back(cluster, 3) == model(1, 2)
+    with pytest.raises(UnknownVersionError):
+        await rolled_back(cluster, 2)
+
+    (root / "moved").rename(root / "base")
+    await cluster.until(lambda: cluster.problems() == "")
+    assert await rolled_back(cluster, 2) == model(1, 1)
+
+
+async def test_a_base_that_was_only_touched_needs_no_snapshot(cluster, root):
+    os.utime(root / "base" / "config.json", (1, 1))
+    await cluster.publish(model(1, 1))
+    assert await rolled_back(cluster, 1) == model(1)
+    assert snapshot_versions(cluster) == []
+
+
+async def test_a_rollback_starts_from_a_pin_if_the_base_is_gone(cluster, root):
+    await asyncio.to_thread(cluster.client().pin, STREAM, 1)
+    for step in (1, 2):
+        await cluster.publish(model(1, step))
+    shutil.rmtree(root / "base")
+    assert await rolled_back(cluster, 2) == model(1, 1)
