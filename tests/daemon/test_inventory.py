@@ -1,0 +1,121 @@
+"""`leave`, `stream free`, `stream delete` and `backup` account for every kind of state, and spare the only copy."""
+
+import asyncio
+
+import pytest
+from support.homes import STREAM, Cluster
+from support.streams import model, write_tree
+
+from patchswarm.daemon import backup, decommission
+from patchswarm.daemon.errors import Exit, RefusedError
+from patchswarm.daemon.trainer import staging
+
+
+@pytest.fixture
+async def cluster(root):
+    async with Cluster(root) as running:
+        await running.join("trainer")
+        yield running
+
+
+def only_copy(cluster, name):
+    return cluster.nodes[name].node.service.lifecycle.cluster_streams().streams[0].only_copy
+
+
+def leave_litter(home):
+    """Leave what killed trainers and a killed daemon do."""
+    ranks = staging.ranks_folder(home / "slots" / ".staging", STREAM, "step 1", "")
+    write_tree(staging.rank_folder(ranks, 0), model(1))
+    write_tree(home / "slots" / ".staging" / f"{STREAM}.one-0123456789ab", {"lock": b"", **model(1)})
+    (home / f".undo-{STREAM}").write_bytes(b"old values")
+
+
+async def test_a_trainer_node_leaves_only_once_a_host_has_its_part_and_then_keeps_nothing(cluster):
+    home = cluster.homes["trainer"]
+    await cluster.publish_sharded(model(1))
+    refused = await cluster.command("trainer", "leave", "--yes")
+    assert (refused.exit_code, STREAM in refused.stderr, "--force" in refused.stderr) == (Exit.REFUSED, True, True)
+    await cluster.stop("trainer")
+    with pytest.raises(RefusedError, match=STREAM):
+        await asyncio.to_thread(decommission.leave, home, force=False)
+
+    await cluster.start("trainer")
+    await cluster.join("host")
+    assert await cluster.served("host", 1) == model(1)
+    await cluster.until(lambda: not only_copy(cluster, "trainer"))
+    await cluster.stop("trainer")
+    leave_litter(home.root)
+    for name in ("patchswarm.sock", "patchswarm.sock.shm", ".config.toml.123.tmp"):
+        (home.root / name).touch()
+    await asyncio.to_thread(decommission.leave, home, force=False)
+    assert list(home.root.iterdir()) == []
+    await cluster.join("trainer")
+
+    await cluster.until(lambda: "only copy of version 1" in only_copy(cluster, "host"))
+
+
+async def test_the_mirror_counts_as_a_copy(root):
+    (root / "mirror").mkdir()
+    async with Cluster(root, mirror={"url": f"file://{root}/mirror", "poll_s": 0.1}) as cluster:
+        await cluster.join("trainer")
+        await cluster.publish_sharded(model(1))
+        await cluster.until(lambda: not only_copy(cluster, "trainer"))
+        await asyncio.to_thread(decommission.check, cluster.homes["trainer"], force=False)
+        await cluster.stop("trainer")
+        await cluster.join("host")
+        assert await cluster.served("host", 1) == model(1)
+
+
+async def test_a_rollout_host_leaves_while_the_head_is_down_unless_it_has_a_pin(cluster):
+    await cluster.publish(model(1))
+    await cluster.served("trainer", 1)
+    await asyncio.to_thread(cluster.client("trainer").pin, STREAM, 1)
+    await cluster.publish(model(1, 1))
+    await cluster.served("trainer", 2)
+    await cluster.stop("head")
+    home = cluster.homes["trainer"]
+    assert backup.omitted(home) == [home.root / "pins" / STREAM]
+    with pytest.raises(RefusedError, match="pin of version 1"):
+        await asyncio.to_thread(decommission.check, home, force=False)
+    await asyncio.to_thread(cluster.client("trainer").unpin, STREAM, 1)
+    await asyncio.to_thread(decommission.check, home, force=False)
+
+
+async def test_freeing_the_only_copy_of_a_part_needs_force(cluster):
+    await cluster.publish_sharded(model(1))
+    await cluster.until(lambda: cluster.nodes["trainer"].driver.view.listed(STREAM))
+    await cluster.stop("trainer")
+    home = cluster.homes["trainer"]
+    home.config.write_text(home.config.read_text().replace('# follow = ["*"]', "follow = []"))
+    await cluster.start("trainer")
+    refused = await cluster.command("trainer", "stream", "free", STREAM, "--yes")
+    assert (refused.exit_code, "only copy" in refused.stderr) == (Exit.BAD_INPUT, True)
+    leave_litter(home.root)
+    assert (await cluster.command("trainer", "stream", "free", STREAM, "--yes", "--force")).exit_code == 0
+    assert cluster.of_stream("trainer") == []
+
+
+async def test_a_deletion_spares_only_what_a_running_process_has_staged(cluster):
+    await cluster.publish_sharded(model(1))
+    home = cluster.homes["head"].root
+    with staging.own_folder(home / "slots" / ".staging", STREAM) as in_use:
+        leave_litter(home)
+        assert (await cluster.command("head", "stream", "delete", STREAM, "--yes")).exit_code == 0
+        await cluster.until(lambda: cluster.of_stream("head") == [in_use] and not cluster.of_stream("trainer"))
+
+
+async def test_a_trainer_node_that_missed_a_deletion_drops_its_share_though_the_name_is_in_use_again(cluster):
+    await cluster.publish_sharded(model(1))
+    await cluster.stop("trainer")
+    assert (await cluster.command("head", "stream", "delete", STREAM, "--yes")).exit_code == 0
+    await cluster.until(lambda: not cluster.of_stream("head"))
+    await cluster.publish(model(2))
+    await cluster.start("trainer")
+    assert await cluster.served("trainer", 2) == model(2)
+    await cluster.until(lambda: not (cluster.homes["trainer"].root / "slots" / ".shares" / STREAM).exists())
+
+
+async def test_a_file_of_an_unknown_kind_is_noticed(cluster):
+    await cluster.publish_sharded(model(1))
+    (unknown := cluster.homes["trainer"].root / "slots" / ".cache").touch()
+    assert (cluster.unclaimed("head"), cluster.unclaimed("trainer")) == ([], [unknown])
