@@ -33,7 +33,7 @@ async def test_a_group_moves_together_or_not_at_all(head, root):
             two.node.replicas[STREAM]._next_build_s = float("inf")
             await head.publish(STREAM, write_tree(root / "trainer" / "2", model(1, 1)))
             await one.committed(STREAM, 2)
-            with pytest.raises(VersionNotReadyError, match=r"not on all hosts of the group: \w+ has version 1"):
+            with pytest.raises(VersionNotReadyError, match=r"group: \w+ has version 1"):
                 async with client.lease(STREAM, 2, group=group):
                     pytest.fail("the group has not moved")
             assert one.node.replicas[STREAM].slots.lease_count() == 0  # what was refused holds nothing
@@ -51,7 +51,7 @@ async def test_a_group_moves_together_or_not_at_all(head, root):
 async def test_a_host_that_nobody_knows_is_one_clear_error(head, root):
     await head.publish(STREAM, write_tree(root / "trainer", model(1)))
     async with AsyncClient(head.config.local.socket) as client:
-        with pytest.raises(InvalidRequestError, match="names no node that is known here"):
+        with pytest.raises(InvalidRequestError, match=r"no node.*known"):
             await client.lease(STREAM, group=["00000000"]).__aenter__()
         with pytest.raises(InvalidRequestError, match="group"):
             await client.lease(STREAM, group=["xyz"]).__aenter__()

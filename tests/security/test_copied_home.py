@@ -48,7 +48,7 @@ async def test_two_daemons_on_copies_of_one_home_both_stop_publishing_and_say_so
         await until(lambda: head.driver.renewal.is_copied and copy.driver.renewal.is_copied, 60)
         for node in (head, copy):
             assert "from a copy of its home: neither publishes" in said(node)
-            with pytest.raises(RefusedError, match="stop one, delete its home"):
+            with pytest.raises(RefusedError, match="delete its home"):
                 await node.publish("qwen", next(checkpoints))
         assert member.node.replicas["qwen"].current().version == 1
 

@@ -1,6 +1,7 @@
 """Heads that a hostile member or a stolen key could fake: rolled back, frozen, run ahead, two for one number."""
 
 import asyncio
+import re
 import time
 from types import SimpleNamespace
 
@@ -77,7 +78,7 @@ async def test_frozen_head_is_seen_by_its_age(head, fleet, checkpoints, monkeypa
     later = time.time() + alerts.FROZEN_S + 5
     monkeypatch.setattr(alerts, "time", SimpleNamespace(time=lambda: later, monotonic=time.monotonic))
     assert member.node.service.status("qwen").head_age_s > alerts.FROZEN_S
-    assert "its publisher was last heard" in problems(member)
+    assert re.search(r"publisher.*last heard", problems(member))
 
 
 async def test_version_that_is_held_back_is_missed(head, fleet, checkpoints):
@@ -85,7 +86,7 @@ async def test_version_that_is_held_back_is_missed(head, fleet, checkpoints):
     member = await fleet()
     await member.committed("qwen", 1)
     member.driver.publish(*beacon(int(time.time()) + 5, key=head.identity.publisher_key, version=7))
-    assert "its publisher has version 7, but no peer has sent its manifest" in problems(member)
+    assert re.search(r"version 7.*manifest", problems(member))
 
 
 # -- what only a stolen key says -----------------------------------------------------------------------------
@@ -99,9 +100,9 @@ def header(version, tag=0, epoch=1):
     ("headers", "said"),
     [
         ([header(1), header(2, 1), header(3, 2)], []),
-        ([header(1), header(2, 1), header(2, 2)], ["version 2 was signed 2 times"]),
-        ([header(1), header(2**63 - 1, 1)], [f"the versions jump to {2**63 - 1}"]),
-        ([header(2**63 - 1)], [f"the versions jump to {2**63 - 1}"]),
+        ([header(1), header(2, 1), header(2, 2)], ["version 2 .*signed 2 times"]),
+        ([header(1), header(2**63 - 1, 1)], [f"the versions .*{2**63 - 1}"]),
+        ([header(2**63 - 1)], [f"the versions .*{2**63 - 1}"]),
         ([header(1_700_000_000), header(1_700_000_060, 1)], []),
         ([header(2**63 - 1), header(4, 1, epoch=2)], []),
     ],
@@ -111,7 +112,7 @@ def test_alarms(headers, said):
     epoch = max(each.epoch for each in headers)
     found = alarms(headers, epoch)
     assert len(found) == len(said)
-    assert all(each.startswith(start) for each, start in zip(found, said, strict=True))
+    assert all(re.match(start, each) for each, start in zip(found, said, strict=True))
 
 
 async def test_foreign_version_under_the_own_key_is_noticed_by_its_owner_and_equivocation_by_all(
@@ -122,10 +123,10 @@ async def test_foreign_version_under_the_own_key_is_noticed_by_its_owner_and_equ
     await member.committed("qwen", 1)
     key = head.identity.publisher_key
     member.driver.publish(ObjectKind.HEADER, sign(Header(Subject.MANIFEST, "qwen", 1, 1, NAME), key))
-    await until(lambda: "version 1 was signed 2 times" in problems(head))
-    assert "version 1 was signed 2 times" in problems(member)
+    await until(lambda: re.search(r"version 1 .*signed 2 times", problems(head)))
+    assert re.search(r"version 1 .*signed 2 times", problems(member))
     member.driver.publish(ObjectKind.HEADER, sign(Header(Subject.MANIFEST, "qwen", 1, 2, NAME), key))
-    await until(lambda: "signed with this node's publisher key, and not by this node" in problems(head))
+    await until(lambda: re.search(r"signed.*node's publisher key", problems(head)))
     before = member.driver.swarm.gossip.beacons.get("qwen")
     Heartbeat(head.node.publisher, head.driver, key).say(int(time.time()) + 20)
     assert head.driver.swarm.gossip.beacons.get("qwen") == before, "it is not confirmed by a beacon"

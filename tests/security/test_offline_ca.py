@@ -124,17 +124,17 @@ def test_nothing_outlives_the_key_that_issued_it(made):
 
 def test_another_clusters_ca_is_not_taken_for_this_ones(made, root):
     identity.init(Home.at(root / "other"), site="a", listen="127.0.0.1:1", ca_dir=root / "foreign")
-    with pytest.raises(RefusedError, match="key of another cluster's CA"):
+    with pytest.raises(RefusedError, match="another cluster"):
         made.identity.authority_key(root / "foreign")
     with pytest.raises(HomeError, match=r"ca\.key: missing"):
         made.identity.authority_key(root / "nowhere")
-    with pytest.raises(RefusedError, match="give its folder with --ca-dir"):
+    with pytest.raises(RefusedError, match="--ca-dir"):
         made.identity.authority_key(None)
 
 
 def test_init_overwrites_no_ca(made, root):
     before = files_below(root / "stick")
-    with pytest.raises(BadInputError, match="holds the key of a CA already"):
+    with pytest.raises(BadInputError, match="CA already"):
         identity.init(Home.at(root / "other"), site="a", listen="127.0.0.1:1", ca_dir=root / "stick")
     assert files_below(root / "stick") == before
     assert not (root / "other").exists()

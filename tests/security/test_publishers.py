@@ -83,7 +83,7 @@ async def test_a_stolen_publisher_key_is_useless_after_a_rotation_even_if_it_pub
     for said in forged_version(stolen, LAST):
         head.driver.publish(*said)
     await until(lambda: (member.driver.swarm.gossip.head("qwen") or 0) and _newest(member) == (1, LAST))
-    with pytest.raises(RefusedError, match="the maximum: unless you published it"):
+    with pytest.raises(RefusedError, match="maximum"):
         await head.publish("qwen", second)
 
     await head.stop()

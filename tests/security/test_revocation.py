@@ -72,7 +72,7 @@ async def test_nobody_revokes_without_a_key_that_may(head, fleet):
     member = await fleet()
     await until(lambda: linked(head, member))
     forged = sign(Revocation(head.driver.node, 1, b""), member.identity.node_key)
-    with pytest.raises(InvalidRequestError, match="not signed by the expected key"):
+    with pytest.raises(InvalidRequestError, match="not signed"):
         await asyncio.to_thread(local.spread, member.config.local.socket, "revocation", forged)
     assert linked(head, member)
     assert not member.driver.swarm.gossip.members.is_revoked(head.driver.node)

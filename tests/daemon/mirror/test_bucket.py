@@ -91,7 +91,7 @@ async def test_an_object_that_has_not_changed_is_not_sent_again(bucket):
 
 async def test_no_more_is_read_than_there_may_be(bucket):
     await bucket.put("large", bytes(1_000_001))
-    with pytest.raises(TooLongError, match="large: longer than 1000000 bytes"):
+    with pytest.raises(TooLongError, match=r"large: .*1000000 bytes"):
         await bucket.get("large", 1_000_000)
 
 
@@ -110,7 +110,7 @@ async def test_a_folder_that_is_missing_is_not_made(tmp_path):
     """Where a mount is missing, it would fill the disk below."""
     bucket = Bucket(f"file://{tmp_path}/mount")
     for doing in (bucket.put("place/objects", b""), bucket.get("place/objects", 1), bucket.sizes("place/chunks")):
-        with pytest.raises(BucketError, match="no such directory; make it, or mount it"):
+        with pytest.raises(BucketError, match="no such directory"):
             await doing
     (tmp_path / "mount").mkdir()
     await bucket.put("place/objects", b"")

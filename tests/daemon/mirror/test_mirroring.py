@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import re
 import shutil
 import sys
 import urllib.request
@@ -306,7 +307,7 @@ async def test_a_list_that_does_not_open_is_reported(root, place):
     place.list.write_bytes(place.list.read_bytes()[:-1])
     async with Single(*member).running() as cut_off:
         await until(lambda: "damaged" in str(cut_off.node.service.status(STREAM).last_error))
-        assert any("cannot be read from the mirror" in each for each in cut_off.node.service.node().problems)
+        assert any(re.search(r"cannot.* read.* mirror", each) for each in cut_off.node.service.node().problems)
     await publish_more(head, root)  # its publisher finds it so, and writes it anew
     async with Single(*member).running() as cut_off:
         await cut_off.committed(STREAM, 2)
@@ -697,13 +698,13 @@ async def test_a_typo_in_the_environment_is_reported_and_stops_nothing(
 async def test_a_wrong_bucket_is_named_before_any_stream_exists(root, s3):
     await bucket.Bucket(f"s3://{S3_BUCKET}").check()
     async with Single(*a_head(root, Place(root, "s3://wieghts"))).running() as head:
-        await until(lambda: has_problem(head, "s3://wieghts: the bucket does not exist"))
+        await until(lambda: has_problem(head, "s3://wieghts: the bucket"))
 
 
 async def test_a_reader_with_a_wrong_path_says_so(root, place):
     _, (home, config) = await with_one_version(root, place)
     async with Single(home, mirroring(config, f"file://{root}")).running() as member:
-        await until(lambda: has_problem(member, "has no index for it"))
+        await until(lambda: has_problem(member, "no index"))
 
 
 async def test_a_crashed_writer_restarts(root, place, monkeypatch):

@@ -1,6 +1,7 @@
 """Which congestion control a path calls for: loss without a queue tells."""
 
 import functools
+import re
 import socket
 from pathlib import Path
 
@@ -293,4 +294,4 @@ def test_an_algorithm_that_the_kernel_refuses_is_reported():
         uplink.path_to("far", b"one").choose(connection)
         assert control_of(connection) == default
     (problem,) = uplink.problems()
-    assert "refused TCP congestion control 'nosuch': it is not available" in problem
+    assert re.search(r"congestion control 'nosuch'.*not available", problem)

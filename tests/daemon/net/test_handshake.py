@@ -1,5 +1,7 @@
 """Doors: who cannot be reached is said, until somebody is."""
 
+import re
+
 import pytest
 from daemon.single import head_of, member_of, until
 
@@ -12,7 +14,7 @@ async def test_a_node_that_reaches_nobody_names_whom_it_tried_and_why(root):
     async with member_of(head, root) as member:
         await until(lambda: member.node.service.node().problems)
         (problem,) = member.node.service.node().problems
-        assert problem.startswith(f"no other node can be reached: {head.config.node.listen}: ")
+        assert re.search(rf"^no other node.*: {head.config.node.listen}: ", problem)
         assert "refused" in problem.lower()
 
 

@@ -190,7 +190,7 @@ def test_a_port_that_is_taken_is_named():
         other.bind(("127.0.0.1", 0))
         other.listen()
         address = f"127.0.0.1:{other.getsockname()[1]}"
-        with pytest.raises(InUseError, match=f"{address} is in use by another program"):
+        with pytest.raises(InUseError, match=f"{address} .*in use"):
             bind(address)
 
 

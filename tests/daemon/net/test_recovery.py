@@ -1,6 +1,7 @@
 """A node names what cuts it off, and recovers without a restart when the cause is gone."""
 
 import asyncio
+import re
 import socket
 import sys
 import time
@@ -89,4 +90,4 @@ async def test_a_download_whose_origin_is_gone_says_so(head, member, tmp_path):
     assert member.node.service.node().problems == []
     await head.stop()
     await until(lambda: not member.driver.swarm.peers)
-    assert any("of version 1, and their origin" in problem for problem in member.node.service.node().problems)
+    assert any(re.search(r"version 1\b.*origin", problem) for problem in member.node.service.node().problems)

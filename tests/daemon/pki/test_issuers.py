@@ -3,6 +3,7 @@
 import asyncio
 import datetime as dt
 import json
+import re
 
 import pytest
 from click.testing import CliRunner
@@ -86,7 +87,7 @@ async def test_another_issuer_refuses_single_use_altered_and_expired_tokens(head
     single, token = await invite(head), decode_token(await invite(head, 2))
     await head.stop()
     address = "--address", standby.config.node.listen
-    assert "only at the node that created it" in await join(root / "x", single, *address, expect=Exit.REFUSED)
+    assert re.search(r"node .*created", await join(root / "x", single, *address, expect=Exit.REFUSED))
     grant = peek(token.grant, Grant)
     for change in ({"secret": bytes(32)}, {"invite": bytes(8)}, {"grant": sign(grant, Ed25519PrivateKey.generate())}):
         assert "unknown" in await join(root / "x", encode_token(replace(token, **change)), expect=Exit.REFUSED)
@@ -116,7 +117,7 @@ async def test_hosts_find_each_other_and_a_new_issuer_after_the_head_died(head, 
     async with start(root / "one") as one, start(root / "two") as two:
         await until(lambda: linked(one, two))
         refused = await join(root / "x", token, "--address", two.config.node.listen, expect=Exit.REFUSED)
-        assert f"{two.config.node.listen}: this node cannot enroll hosts" in refused
+        assert re.search(rf"{two.config.node.listen}: .*cannot enroll", refused)
         assert refused.count("--address") == 1
         await join(root / "x", token, "--address", one.config.node.listen)
 

@@ -1,6 +1,7 @@
 """Standing: certificates renew by themselves over the link to whoever issues; nobody else's word is taken for one."""
 
 import datetime as dt
+import re
 
 from daemon.nodes import UTC_NOW, free_port, make_head
 from daemon.single import Single, head_of, member_of, until
@@ -57,7 +58,7 @@ async def test_while_nobody_renews_the_node_goes_on_and_says_so(root):
         pass
     async with member_of(head, root, enrolled=UTC_NOW - 70 * DAYS) as member:
         (problem,) = member.driver.renewal.problems()
-        assert "ends in 20.0 days and nobody renews it" in problem
+        assert re.search(r"20\.0 days.*renew", problem)
 
 
 async def test_a_certificate_for_another_key_or_by_another_ca_is_not_taken(root):

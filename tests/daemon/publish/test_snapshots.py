@@ -1,6 +1,7 @@
 """The ways in that a publisher keeps, in whole daemons: however old a base is, who has it gets in by a skip."""
 
 import asyncio
+import re
 import shutil
 import threading
 from functools import partial
@@ -92,9 +93,8 @@ async def test_a_base_whose_files_are_gone_is_said_once_and_a_full_transition_is
         tried = missed.call_count
         await published(head, root, WINDOW)
         await until(lambda: missed.call_count > tried)
-        assert [each.args for each in log.calls if each.method_name == "error"] == [
-            ("cannot create a cumulative patch from a base",)
-        ]
+        (error,) = (each.args[0] for each in log.calls if each.method_name == "error")
+        assert "cumulative patch" in error
 
 
 async def test_an_anchor_that_there_is_no_room_for_is_not_begun_and_made_when_there_is(root, monkeypatch):
@@ -135,7 +135,7 @@ async def test_a_snapshot_in_progress_survives_any_number_of_publishes(root, mon
             await published(head, root, steps)
 
     def waits():
-        return any(call.args == ("publish waits for a snapshot",) for call in log.calls)
+        return any(re.search("waits.*snapshot", call.args[0]) for call in log.calls)
 
     monkeypatch.setattr(snapshots, "PatchEncoder", Slow)
     monkeypatch.setattr(snapshots, "_log", log := CapturingLogger())

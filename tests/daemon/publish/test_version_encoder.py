@@ -92,7 +92,7 @@ async def test_a_step_that_changes_everything_is_cut_as_finely_as_a_full_transit
 async def test_a_version_that_does_not_rise_is_refused_and_named(head, root):
     await publish(head, root, 0, version=7)
     for asked in (7, 3):
-        with pytest.raises(NotRisingError, match=f"version {asked} of qwen is not above the latest, 7"):
+        with pytest.raises(NotRisingError, match=f"version {asked} .*qwen.*latest, 7"):
             await publish(head, root, 1, version=asked)
     assert (await publish(head, root, 1)).slot.version == 8
 

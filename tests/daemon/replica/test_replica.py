@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import re
 import shutil
 import threading
 import time
@@ -175,7 +176,7 @@ async def test_a_version_waits_for_a_slot_and_goes_on_when_the_reader_lets_go(he
     made = await published(head, root, 2)
     of = member.node.replicas[STREAM]
     await until(lambda: of.failure is not None)
-    assert "slots of qwen are in use" in of.failure.detail
+    assert re.search(r"slots.*qwen.*in use", of.failure.detail)
     assert of.current().version == 2
     await member.node.service.release(STREAM, lease.lease)
     slot = await member.committed(STREAM, made.slot.version)

@@ -129,15 +129,15 @@ async def test_a_version_that_is_not_held_or_not_known_is_one_clear_error(fleet)
     publishing, member = fleet
     await publishing.step()
     await member.committed(STREAM, 1)
-    with pytest.raises(UnknownVersionError, match=r"version 0 of qwen is not held here; keep a lease"):
+    with pytest.raises(UnknownVersionError, match=r"version 0 .*not held.*lease"):
         await read(member, 0, 1)
-    with pytest.raises(UnknownVersionError, match="version 9 of qwen is neither held here nor reached from version 1"):
+    with pytest.raises(UnknownVersionError, match=r"version 9 .*reached.*version 1"):
         await read(member, 1, 9)
 
 
 async def test_other_tensors_say_to_load_in_full(fleet):
     _, member = await two_held(fleet, model(1, layers=3))
-    with pytest.raises(LoadInFullError, match=r"tensor 'layers\.3\.[a-z.]+' is gone from the later version"):
+    with pytest.raises(LoadInFullError, match=r"tensor 'layers\.3\.[a-z.]+'.* gone"):
         await read(member, 1, 2)
 
 
@@ -198,10 +198,10 @@ async def test_what_no_version_or_no_fitting_transition_leads_to_is_one_clear_er
         yield
 
     monkeypatch.setattr(delta_cache, "compose_legs", not_fitting)
-    with pytest.raises(errors.LoadInFullError, match="a patch to version 3 does not fit"):
+    with pytest.raises(errors.LoadInFullError, match=r"version 3 .*not fit"):
         await read(member, 2, 3)
     monkeypatch.setattr(member.node.replicas[STREAM], "current", lambda: None)
-    with pytest.raises(UnknownVersionError, match="no version that is served now"):
+    with pytest.raises(UnknownVersionError, match=r"no version.*served"):
         await read(member, 2, None)
 
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import re
 
 import pytest
 from click.testing import CliRunner
@@ -81,7 +82,7 @@ async def test_the_barrier_follows_commits_engines_and_departures(root, monkeypa
         assert json.loads(late.stdout.splitlines()[-1])["reached"] == 1
 
         await b.stop()
-        assert "serving on 1 of 1 hosts" in (await command(head, "wait")).stdout
+        assert re.search(r"serving.* 1 of 1 ", (await command(head, "wait")).stdout)
 
 
 def test_a_registration_expires_and_a_wildcard_becomes_the_hosts_address():

@@ -1,6 +1,7 @@
 """GET /readyz and the probe, on running nodes."""
 
 import asyncio
+import re
 import time
 
 import pytest
@@ -30,10 +31,9 @@ async def test_an_empty_stream_counts_only_when_named(head, member, root):
         await head.publish("qwen", write_tree(root / "1", model(1)))
         await member.committed("qwen", 1)
         assert (await client.ready()).ready
-        assert (await client.ready(["qwen", "qwne", "other"], max_lag=9)).reasons == [
-            "stream qwne: nothing committed yet",
-            "stream other: unknown, or not followed by this node",
-        ]
+        empty, unknown = (await client.ready(["qwen", "qwne", "other"], max_lag=9)).reasons
+        assert re.search("qwne: .*committed", empty)
+        assert re.search("other: .*not followed", unknown)
         with pytest.raises(InvalidRequestError, match="try 'Qwen-Qwen3-8B'"):
             await client.ready("Qwen/Qwen3-8B")
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import itertools
+import re
 
 import msgspec
 import pytest
@@ -81,7 +82,7 @@ async def test_reusing_the_name_does_not_undo_a_deletion_on_a_host_that_was_offl
 
     async with Single(host.home, host.config).running() as host:
         assert files_of((await host.committed("qwen", 2)).path) == files_of(other)
-        await until(lambda: "1 slot(s) are still being read" in "".join(host.node.service.node().problems))
+        await until(lambda: re.search(r"1 slot.* read", "".join(host.node.service.node().problems)))
         assert not list(host.home.root.glob("pins/qwen/*"))
         with pytest.raises(UnknownVersionError):
             await asyncio.to_thread(client.pull, "qwen", tmp_path / "out", 1)

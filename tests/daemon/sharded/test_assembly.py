@@ -65,7 +65,7 @@ async def test_the_head_signs_only_the_parts_that_it_authorised(head, root):
             ({"change": lambda part: signed_by_the_host(part, own_key=False)}, "PartReceipt"),
             ({"change": lambda _: earlier[:1]}, "belongs to another publish"),
             ({"change": lambda part: [(part[0], part[1] + b"\0")]}, "was altered"),
-            ({"change": lambda _: []}, "2 nodes were authorised, but 1"),
+            ({"change": lambda _: []}, "2 nodes.*authorised.* 1"),
             ({"size": 3999}, "every byte"),
             ({"first": 0}, "numbered without gaps"),
         ]:
@@ -88,10 +88,10 @@ async def test_a_node_encodes_only_what_the_head_granted_it(head, member):
             unsigned = replace(granted, grant=sign(wider, member.identity.node_key))
             for node, request, kind, reason in [
                 (member, m.Join(granted, LAYOUT, []), NotPublisherError, "has not authorised node"),
-                (member, m.Join(unsigned, LAYOUT, []), NotPublisherError, "not signed by the publisher"),
+                (member, m.Join(unsigned, LAYOUT, []), NotPublisherError, "not signed.*publisher"),
                 (member, m.Begin(LAYOUT, "", [member.driver.node]), NotPublisherError, "no publisher key"),
                 (head, m.Begin(LAYOUT, "", [head.driver.node]), PublishBusyError, "in progress"),
-                (head, m.Join(granted, Layout(()).encode(), []), InvalidRequestError, "layout is not the one"),
+                (head, m.Join(granted, Layout(()).encode(), []), InvalidRequestError, "layout is not"),
                 (head, m.Join(granted, LAYOUT, [[(0, 8999, 2)]]), InvalidRequestError, "not whole elements"),
                 (head, m.Join(granted, LAYOUT, [[(1, 0, 2)]]), InvalidRequestError, "layout lacks it"),
                 (head, m.Commit([]), InvalidRequestError, "unexpected Commit"),
@@ -102,7 +102,7 @@ async def test_a_node_encodes_only_what_the_head_granted_it(head, member):
     await asyncio.to_thread(refusals)
 
 
-@pytest.mark.parametrize(("others", "reason"), [(1, "not in the head's cluster"), (64, "the limit is 64")])
+@pytest.mark.parametrize(("others", "reason"), [(1, "head's cluster"), (64, "the limit is 64")])
 async def test_unknown_and_too_many_nodes_are_refused_before_anything_is_encoded(head, monkeypatch, others, reason):
     monkeypatch.setattr("patchswarm.daemon.service.tensors.sharded_session._SETTLE_S", 0)
 

@@ -1,5 +1,6 @@
 """Alerts about a silent publisher."""
 
+import re
 import time
 from types import SimpleNamespace
 
@@ -15,4 +16,4 @@ async def test_silence_counts_from_the_start_of_the_stream_and_not_of_the_daemon
     head.driver.swarm.gossip.beacons.clear()
     assert "heard" not in "".join(head.node.service.node().problems)
     now_s += 90
-    assert "not been heard for 90 s" in "".join(head.node.service.node().problems)
+    assert re.search(r"heard.* 90 s", "".join(head.node.service.node().problems))

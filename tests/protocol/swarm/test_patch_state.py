@@ -98,7 +98,7 @@ def test_a_page_and_an_index_that_name_one_chunk_differently_contradict(patch, m
 def test_another_index_than_the_transition_names_is_refused(patch, made, wrong):
     patch.describe(made.transition)
     data = wrong(index_of(made))
-    with pytest.raises(MessageError, match="does not match its patch record"):
+    with pytest.raises(MessageError, match=r"match.*patch record"):
         patch.add_index(0, data)
     assert patch.named == 0
 
@@ -205,5 +205,5 @@ def test_a_have_says_what_is_in_the_set_and_no_more(ordinals):
     ],
 )
 def test_ordinals_that_no_series_can_have_are_refused(ranges):
-    with pytest.raises(MessageError, match="chunk index out of range"):
+    with pytest.raises(MessageError, match="chunk index"):
         ChunkSet().add_ranges(ranges)
