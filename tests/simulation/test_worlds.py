@@ -1,5 +1,7 @@
 """In seeded worlds of all shapes every live, connected node gets the version, and no invariant breaks."""
 
+from functools import cache
+
 import pytest
 from simulation.worlds import check, liars, make, run, small_map, thin_map, with_host, with_hosts
 from simulator import places
@@ -156,6 +158,20 @@ def test_liars_delay_but_do_not_stop_the_others(lie):
     check(world)
 
 
+def last_s(map_, seed, chunks):
+    """Seconds from the publish until the last honest host of the second site has the version."""
+    world = run(map_, seed, Patch(24_000_000, chunks))
+    check(world)
+    there = [node for node in world.nodes if node.host.site == 1 and not node.host.lie]
+    return max(node.tally.finished_s for node in there) - world.published_s
+
+
+@cache
+def quiet_last_s(seed, beside, chunks):
+    """The same without a liar. A seed always gives the same run, so all lies are compared with one."""
+    return last_s(thin_map(seed, beside, 4), seed, chunks)
+
+
 @pytest.mark.parametrize("lie", LIES)
 @pytest.mark.parametrize(
     ("chunks", "seed", "beside", "liar"),
@@ -167,17 +183,9 @@ def test_one_liar_costs_the_others_half_as_long_again_at_most(lie, chunks, seed,
 
     Or it is one of those over which chunks leave the seed's site.
     """
-    patch = Patch(24_000_000, chunks)
-
-    def last_s(*lying):
-        world = run(liars(thin_map(seed, beside, 4), lie, *lying), seed, patch)
-        check(world)
-        there = [node for node in world.nodes if node.host.site == 1 and not node.host.lie]
-        return max(node.tally.finished_s for node in there) - world.published_s
-
-    quiet_s = last_s()
+    quiet_s = quiet_last_s(seed, beside, chunks)
     assert quiet_s > 4.8, "the link into the site is what counts"
-    assert last_s(liar) < 1.5 * quiet_s
+    assert last_s(liars(thin_map(seed, beside, 4), lie, liar), seed, chunks) < 1.5 * quiet_s
 
 
 def test_the_same_seed_gives_the_same_run():
