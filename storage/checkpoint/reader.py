@@ -217,7 +217,7 @@ def scan(directory: Path, files: Files | None = None) -> Source:
         else:
             scanned.append(File(path, file_regions(headers[path], stamp.size_bytes, str(directory / path))))
     try:
-        layout = with_match_keys(intern_layout(Layout(tuple(scanned))))
+        layout = with_match_keys(intern_layout(Layout(tuple(scanned))), renames=False)
     except (LayoutError, UnicodeEncodeError) as error:
         raise NotACheckpointError(f"{directory} cannot be published: {error}") from None
     _parsed.update({cache_keys[file.path]: file for file in layout.files if file.path in headers})

@@ -5,12 +5,16 @@ from compat.test_rolling_upgrade import CURRENT, add
 from daemon.conftest import Fleet
 from support.checkpoints import files_of
 from support.released import released_command
-from support.weight_formats import write_gguf, write_ranks, write_torch
+from support.weight_formats import write_gguf, write_one, write_ranks, write_torch
 
 from patchswarm.daemon.client.errors import LoadInFullError
 
 pytestmark = pytest.mark.timeout(600)
 FORMATS = {"ranks": write_ranks, "gguf": write_gguf, "torch": write_torch}
+
+
+def write_renamed(folder, step):
+    return write_one(folder.with_name(f"{folder.name}-{step}"), step, f"step-{step}.npy")
 
 
 def publish(fleet, folder, stream):
@@ -23,10 +27,11 @@ def publish(fleet, folder, stream):
 def test_a_released_host_applies_patches_between_keyed_layouts(root, tmp_path):
     with Fleet(root) as fleet:
         add(fleet, "head", CURRENT).start()
-        for stream, write in FORMATS.items():
+        formats = FORMATS | {"renamed": write_renamed}
+        for stream, write in formats.items():
             publish(fleet, write(tmp_path / stream, 0), stream)
         (old := add(fleet, "old", released_command())).start()
-        for stream, write in FORMATS.items():
+        for stream, write in formats.items():
             assert publish(fleet, write(tmp_path / stream, 1), stream) < 0.01
             with old.client.lease(stream):
                 assert publish(fleet, write(tmp_path / stream, 2), stream) < 0.01

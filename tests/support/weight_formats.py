@@ -48,3 +48,15 @@ def write_torch(folder, step, name="pytorch_model", first=()):
     state = {key: torch.from_numpy(values) for key, values in (dict(first) | weights(step)).items()}
     torch.save({"note": "x" * (1 + 100 * step), "model": state}, folder / f"{name}.bin")
     return folder
+
+
+def write_one(folder, step, path):
+    """Write a single tensor, with torch or with numpy as the suffix says."""
+    (folder / path).parent.mkdir(parents=True, exist_ok=True)
+    values = np.stack(list(weights(step, 9).values()))
+    if path.endswith(".npy"):
+        np.save(folder / path, np.concatenate([values[:1], np.stack(list(weights(0, 8).values()))]))
+    else:
+        torch = pytest.importorskip("torch")
+        torch.save(torch.from_numpy(values), folder / path)
+    return folder

@@ -5,7 +5,7 @@ import pytest
 from daemon.single import member_of
 from safetensors.numpy import save_file
 from support.streams import read_tree
-from support.weight_formats import weights, write_gguf, write_ranks, write_torch
+from support.weight_formats import weights, write_gguf, write_one, write_ranks, write_torch
 
 from patchswarm.daemon.publish.chunk_sizing import MAX_JOB_BYTES, plan_sizes
 from patchswarm.daemon.service.views import publish_result
@@ -19,6 +19,9 @@ RUNS = {
     "torch": write_torch,
     "gguf renamed": lambda folder, step: write_gguf(folder, step, f"step{step}", EXTRA if step == 1 else ()),
     "torch renamed": lambda folder, step: write_torch(folder, step, f"step{step}", EXTRA if step == 1 else ()),
+    "one tensor renamed": lambda folder, step: write_one(folder, step, f"step-{9 + step}.pt"),
+    "raw renamed": lambda folder, step: write_one(folder, step, f"global_step_{step}/weights.npy"),
+    "renamed beside safetensors": lambda folder, step: write_one(write_ranks(folder, step, [0]), step, f"v{step}.pt"),
     "all": lambda folder, step: write_torch(write_gguf(write_ranks(folder, step), step), step),
 }
 
