@@ -10,7 +10,7 @@ weights_only = click.option(
     help="Leave out optimizer state, other training state and duplicate weights. Config and tokenizer stay.",
 )
 allow_incomplete = click.option(
-    "--allow-incomplete", is_flag=True, help="Publish even if shards or weights are missing."
+    "--allow-incomplete", is_flag=True, help="Publish even if files are missing or tensors are empty."
 )
 dtype = click.option(
     "--dtype",

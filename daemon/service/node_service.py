@@ -7,7 +7,6 @@ import contextlib
 import time
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
-from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -18,6 +17,7 @@ from ...protocol.wire.layout import Layout
 from ...protocol.wire.manifest import Manifest
 from ...protocol.wire.messages import ObjectKind
 from ...storage.checkpoint.completeness import check_complete
+from ...storage.checkpoint.reader import Source
 from ...storage.errors import LeaseGoneError, SlotGoneError, UnknownLeaseError
 from ...storage.slots.manager import Lease, Slot
 from ..api.backend import HistoryBackend, LifecycleBackend, OpenDelta, OpenVersion
@@ -234,7 +234,12 @@ class NodeService:
             progress(PublishProgress(stage="encode", done_bytes=done_bytes, total_bytes=total_bytes))
 
         start_s = time.monotonic()
-        check = partial(check_complete, previous=await self._latest_layout(stream))
+        previous = await self._latest_layout(stream)
+        warnings: list[str] = []
+
+        def check(source: Source) -> None:
+            warnings.extend(check_complete(source, previous))
+
         try:
             made = await self._publisher.publish(
                 stream,
@@ -253,7 +258,8 @@ class NodeService:
         except ConflictError as error:
             raise PublishBusyError(str(error), remedy="") from None
         self.hosts.published(stream, made.slot.order, time.monotonic() - start_s)
-        return publish_result(made)
+        result = publish_result(made)
+        return msgspec.structs.replace(result, warnings=[*warnings, *result.warnings])
 
     async def _latest_layout(self, stream: str) -> Layout | None:
         """Return the layout of the stream's latest version, even if no slot holds it."""

@@ -6,19 +6,25 @@ The daemon runs this check on every publish, and `watch` runs it to know what to
 
 from __future__ import annotations
 
-import itertools
+import contextlib
+import io
+import json
 import posixpath
 import re
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Final
 
 import msgspec
 
-from ...protocol.wire.layout import File, Layout, Role
+from ...protocol.dtypes import width_bytes
+from ...protocol.wire.layout import File, Layout, Region, Role
 from ..errors import NotACheckpointError
-from . import gguf
-from .file_kinds import is_index, is_weights, matches
+from . import gguf, torch_zip
+from ._lost_tensors import Shapes, counted, listed, lost_data
+from .extents import tile
+from .file_kinds import PROCESSOR_FOLDERS, is_index, is_weights, matches
+from .match_keys import UNNAMED
 from .reader import Source
 
 _SERIES: Final = (
@@ -28,15 +34,23 @@ _SERIES: Final = (
 """File names that state how many shards there are, and the usual number of the first shard."""
 
 _ENGINE_JSON: Final = (
-    "config.json",
-    "adapter_config.json",
-    "generation_config.json",
+    "*config.json",
     "tokenizer.json",
-    "tokenizer_config.json",
+    "*vocab.json",
+    "special_tokens_map.json",
+    "added_tokens.json",
+    "chat_template.json",
+    "normalizer.json",
+    "params.json",
+    "tekken.json",
+    "modules.json",
 )
 """JSON files that engines parse when they load a checkpoint."""
 
-_JSON_END_BYTES: Final = 256
+_ENGINE_FILES: Final = (*_ENGINE_JSON, "*.jinja", "*.model", "*.tiktoken", "merges.txt", "vocab.txt")
+_MAX_JSON_BYTES: Final = 128 * 1024 * 1024
+_SMALL_TORCH_BYTES: Final = 1024 * 1024
+_MAX_WARNINGS: Final = 8
 _MAX_INDEX_BYTES: Final = 256 * 1024 * 1024
 _ZIP_START: Final = b"PK\x03\x04"
 _ZIP_END: Final = b"PK\x05\x06"
@@ -44,7 +58,6 @@ _ZIP_END_BYTES: Final = 22
 _ZIP_COMMENT_BYTES: Final = 65535
 _LFS_POINTER: Final = b"version https://git-lfs"
 _DELTA: Final = "it is a slime delta, which 'patchswarm publish --slime-delta' applies"
-_SHOWN: Final = 3
 
 
 class IncompleteCheckpointError(NotACheckpointError):
@@ -56,13 +69,75 @@ class _Index(msgspec.Struct):
     metadata: dict[str, Any] | None = None
 
 
-def check_complete(source: Source, previous: Layout | None) -> None:
-    """Raise IncompleteCheckpointError unless `source` can follow `previous`, the stream's latest version."""
+def check_complete(source: Source, previous: Layout | None) -> list[str]:
+    """Raise IncompleteCheckpointError unless `source` can follow `previous`, the stream's latest version.
+
+    Return warnings of the losses that may be intended.
+    """
     problem = find_problem(source)
     if problem is None and previous is not None and has_weights(previous) and not has_weights(source.layout):
         problem = f"{why_no_weights(source.layout)}, but the stream's previous version has weights"
+    warnings = []
+    if problem is None and source.layout is not previous:
+        shapes, before = _source_shapes(source), _layout_shapes(previous) if previous else {}
+        problem = lost_data(shapes, before)
+        paths = {file.path for file in source.layout.files}
+        files = [each.path for each in (previous.files if previous else ()) if matches(each.path, _ENGINE_FILES)]
+        gone = {
+            "tensor": [name for name in before if name not in shapes],
+            "file": [path for path in files if path not in paths and "/" not in path],
+        }
+        warnings += [
+            f"this version lacks {counted(names, noun)} of the previous one" for noun, names in gone.items() if names
+        ]
     if problem is not None:
         raise IncompleteCheckpointError(f"{source.directory} is not a complete checkpoint: {problem}")
+    for number, file in enumerate(source.layout.files):
+        if file.path.endswith(".json") and not is_index(file.path):
+            warnings += _side_file_problems(source, number, _content_problem)
+    return warnings[:_MAX_WARNINGS]
+
+
+def side_file_problem(path: str, data: bytes) -> str | None:
+    """Describe a configuration or tokenizer file that is cut off or not yet written. Return None for any other file."""
+    is_cut = data.lstrip()[:1] in (b"", b"\0", b"{", b"[") or data.startswith(_LFS_POINTER)
+    return _content_problem(path, data) if is_cut and _is_loaded(path) else None
+
+
+def _is_loaded(path: str) -> bool:
+    """Return whether engines read a side file. Processors keep their further tokenizers in folders."""
+    folder = posixpath.dirname(path)
+    return matches(path, _ENGINE_FILES) and (not folder or matches(folder, PROCESSOR_FOLDERS))
+
+
+def _layout_shapes(layout: Layout) -> Shapes:
+    return _shapes(region for file in layout.files if is_weights(file.path) for region in file.regions)
+
+
+def _source_shapes(source: Source) -> Shapes:
+    """Return the shapes of the weights. A file of an unknown format counts as one tensor."""
+    regions: list[Region] = []
+    for number, file in enumerate(source.layout.files):
+        if not is_weights(file.path):
+            continue
+        found = file.regions
+        if len(found) == 1 and found[0].role is Role.BLOB:
+            found = (msgspec.structs.replace(found[0], name=file.path),)
+            if file.size <= _SMALL_TORCH_BYTES:  # a scan does not split small files
+                with contextlib.suppress(ValueError, EOFError, OSError):
+                    data = io.BytesIO(source.read(number, 0, file.size).tobytes())
+                    found = tile(torch_zip.torch_extents(data), file.size)
+        regions += found
+    return _shapes(regions)
+
+
+def _shapes(regions: Iterable[Region]) -> Shapes:
+    """Return each name's largest shape, since ranks' files repeat names. Only safetensors regions have real shapes."""
+    return {
+        region.name: region.shape if region.role is Role.TENSOR else (region.size // width_bytes(region.kind),)
+        for region in sorted(regions, key=lambda region: region.size)
+        if region.name and not region.name.startswith(UNNAMED)
+    }
 
 
 def has_weights(layout: Layout) -> bool:
@@ -103,8 +178,8 @@ def _problems(source: Source) -> Iterator[str]:
             shards = {posixpath.normpath(posixpath.join(folder, name)) for name in set(index.weight_map.values())}
             yield from _index_problems(source.layout, file.path, index, shards)
             unindexed -= shards
-        elif "/" not in file.path and matches(file.path, _ENGINE_JSON):
-            yield from _json_problems(source, number)
+        elif _is_loaded(file.path):
+            yield from _side_file_problems(source, number, side_file_problem)
     yield from _series_problems(unindexed, {file.path for file in source.layout.files})
 
 
@@ -116,11 +191,11 @@ def _index_problems(layout: Layout, path: str, index: _Index, shards: set[str]) 
         # A download of "*.json" and "*.safetensors" brings the index of the .bin copy too. Loaders ignore it.
         leftover = absent == shards and ".bin.index" in path and any(name.endswith(".safetensors") for name in files)
         if not leftover:
-            yield f"missing {_listed(sorted(absent))}, which {path} lists"
+            yield f"missing {listed(sorted(absent))}, which {path} lists"
     elif all(shard.endswith(".safetensors") for shard in shards):
         held = {region.name for shard in shards for region in files[shard].regions if region.role is Role.TENSOR}
         if lost := index.weight_map.keys() - held:
-            yield f"no shard holds tensor {_listed(sorted(lost))}, which {path} lists"
+            yield f"no shard holds tensor {listed(sorted(lost))}, which {path} lists"
 
 
 def _series_problems(unindexed: set[str], paths: set[str]) -> Iterator[str]:
@@ -135,7 +210,7 @@ def _series_problems(unindexed: set[str], paths: set[str]) -> Iterator[str]:
                 continue  # an index decides which of these shards belong to the checkpoint
             numbers, width = set(map(int, digits)), min(map(len, digits))
             first = min(usual_first, *numbers)
-            if absent := _listed(
+            if absent := listed(
                 f"{before}{n:0{width}}{after}" for n in range(first, first + total) if n not in numbers
             ):
                 yield f"missing {absent}"
@@ -164,18 +239,24 @@ def _file_problems(source: Source, number: int) -> Iterator[str]:
             yield f"{file.path} is truncated"
 
 
-def _json_problems(source: Source, number: int) -> Iterator[str]:
-    """Check only both ends: a tokenizer has megabytes, and configs may hold NaN, which strict parsers refuse."""
+def _side_file_problems(source: Source, number: int, check: Callable[[str, bytes], str | None]) -> Iterator[str]:
     file = source.layout.files[number]
-    length = min(file.size, _JSON_END_BYTES)
-    if not length:
-        yield f"{file.path} is empty"
-    elif source.read(number, 0, 1).tobytes() == b"{":
-        end = source.read(number, file.size - length, length).tobytes().rstrip()
-        if end and not end.endswith(b"}"):
-            yield f"{file.path} is truncated"
+    if file.size <= _MAX_JSON_BYTES and (problem := check(file.path, source.read(number, 0, file.size).tobytes())):
+        yield problem
 
 
-def _listed(names: Iterable[str]) -> str:
-    first = list(itertools.islice(names, _SHOWN + 1))
-    return ", ".join(first[:_SHOWN]) + (" and more" if len(first) > _SHOWN else "")
+def _content_problem(path: str, data: bytes) -> str | None:
+    if data.startswith(_LFS_POINTER):
+        return f"{path} is a Git LFS pointer"
+    if not data and path.endswith((".json", ".model", ".tiktoken")):
+        return f"{path} is empty"
+    if not path.endswith(".json"):
+        return None
+    try:
+        try:
+            msgspec.json.decode(data, type=msgspec.Raw)  # builds no objects, so a large tokenizer takes milliseconds
+        except msgspec.DecodeError:
+            json.loads(data)  # what loaders use: it also accepts NaN and Infinity
+    except (ValueError, RecursionError) as error:
+        return f"{path} is truncated or not JSON ({error})"
+    return None

@@ -38,6 +38,9 @@ TRAINING_STATE: Final = (
 )
 """Files that trainers save in order to resume. No inference engine reads them."""
 
+PROCESSOR_FOLDERS: Final = ("additional_chat_templates", "*tokenizer*", "*processor*")
+"""The folders in which transformers saves a model's further chat templates and tokenizers."""
+
 _WEIGHTS: Final = (".safetensors", ".bin", ".pt", ".pth", ".ckpt", ".gguf", ".h5", ".msgpack", ".onnx", ".distcp")
 _INDEXES: Final = ("*.safetensors.index*.json", "*.bin.index*.json")
 
