@@ -79,7 +79,8 @@ class Cast:
     keep: Sequence[str] = ()
     """Glob patterns of tensors that stay what they are, such as "*.e_score_correction_bias"."""
     per_tensor: Mapping[str, str] | None = None
-    """Safetensors dtypes by tensor name. If given, `dtype` applies only to the matrices that it does not list."""
+    """Safetensors dtypes by tensor name. If given, `dtype` applies only to the matrices that it does not list, and
+    no tensor is converted to another dtype of the same width."""
 
     @property
     def name(self) -> str | None:
@@ -106,6 +107,8 @@ class Cast:
         target = self.name
         if self.per_tensor is not None:  # an unlisted vector may be a router bias, which needs its FP32
             target = self.per_tensor.get(name, target if dimensions >= 2 else None)
+            if target is not None and FLOAT_BYTES[target] == FLOAT_BYTES[dtype]:
+                return None  # F16 and BF16 each hold values that the other lacks, and neither is a master
         return None if target == dtype else target
 
 
@@ -164,7 +167,7 @@ class Reader:
 
         target = self._target(name, array, cast)
         for part in _parts(array, lambda each: each.flags.c_contiguous, self._limit(array, target)):
-            piece = np.ascontiguousarray(part if target is None else part.astype(target))
+            piece = np.ascontiguousarray(part if target is None else _converted(name, part, target))
             if sys.byteorder == "big" or piece.dtype.byteorder == ">":
                 piece = piece.astype(piece.dtype.newbyteorder("<"))
             yield piece.reshape(-1).view(np.uint8).data
@@ -174,7 +177,7 @@ class Reader:
         target = self._target(name, tensor, cast)
         tensor = tensor.detach().resolve_conj().resolve_neg()
         parts = (
-            _flat(part if target is None else part.to(target)).view(torch.uint8)
+            _flat(part if target is None else _converted(name, part, target)).view(torch.uint8)
             for part in _parts(tensor, lambda each: each.is_contiguous(), self._limit(tensor, target))
         )
         if tensor.device.type == "cuda":
@@ -232,6 +235,28 @@ class Reader:
         return max(1, self._piece_bytes // widest)
 
 
+def _converted(name: str, part: Any, target: Any) -> Any:
+    """Cast a part of a tensor. Raises BadTensorError if a finite value would become infinite."""
+    if _is_torch(part):
+        library, result = sys.modules["torch"], part.to(target)
+    else:
+        library = sys.modules["numpy"]
+        with library.errstate(over="ignore"):
+            result = part.astype(target)
+    may_overflow = _dtype_name(target) == "float16" and library.isinf(result).any()
+    if may_overflow and (library.isinf(result) & ~library.isinf(part)).any():
+        raise overflow(name)
+    return result
+
+
+def overflow(name: str) -> BadTensorError:
+    """Return the error for a tensor whose values do not fit F16."""
+    return BadTensorError(
+        f"tensor {name!r} has values beyond 65504, which become infinite in float16",
+        remedy="publish bfloat16, or exempt the tensor with keep",
+    )
+
+
 def _parts(array: Any, contiguous: Any, limit: int) -> Iterator[Any]:
     """Views of at most `limit` elements that are, in order, all of `array`."""
     count = prod(array.shape)
@@ -265,6 +290,8 @@ def problem_of(tensor: Any) -> str | None:
     if not hasattr(tensor, "dtype") or not hasattr(tensor, "shape"):
         return f"is {type(tensor).__name__}, not a tensor: leave it out of the state dict"
     if _is_torch(tensor):
+        if tuple(getattr(tensor, "ds_shape", tensor.shape)) != tuple(tensor.shape):
+            return "is partitioned by DeepSpeed ZeRO-3: gather it first"
         if tensor.device.type == "meta":
             return "is on the meta device and has no data: load or gather it first"
         if str(tensor.layout) != "torch.strided" or tensor.is_quantized:

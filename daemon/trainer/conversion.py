@@ -19,6 +19,7 @@ from torch.overrides import TorchFunctionMode
 
 from .errors import BadTensorError
 from .export import Group, View
+from .layout_check import Known
 
 _LAYER: Final = re.compile(r"(?:.*?\.[0-9]+\.)?")
 
@@ -64,6 +65,24 @@ def checkpoint_groups(model: Any, state: Mapping[str, Any]) -> tuple[list[Group]
             f"{type(model).__name__} converts weights across layers", remedy="publish what save_pretrained writes"
         )
     return groups, {name: outputs[name] for name in planned}
+
+
+def oriented(groups: list[Group], outputs: dict[str, Any], served: Known) -> tuple[list[Group], dict[str, Any]]:
+    """Transpose fused experts back to the shape that they have in `served`.
+
+    transformers loads some in either orientation and saves them in its own. Engines know only the original one.
+    """
+    result, outputs = [], dict(outputs)
+    for group in groups:
+        views = dict(group.views or {})
+        for name, view in views.items():
+            if len(view.shape) == 3 and ".experts." in name and name in served and served[name][1] != view.shape:
+                turned = View(view.offset, *((each[0], each[2], each[1]) for each in (view.shape, view.stride)))
+                if turned.shape == served[name][1]:
+                    views[name], outputs[name] = turned, outputs[name].mT
+        changed = views and views != group.views
+        result.append(Group.of_views(*next(iter(group.inputs.items())), views) if changed else group)
+    return result, outputs
 
 
 def _convert(revert: _Revert, whole: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:

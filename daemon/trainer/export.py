@@ -44,7 +44,7 @@ class Group:
     """Tensors of the trainer that are converted together into tensors of the checkpoint."""
 
     inputs: Mapping[str, Any]
-    """The trainer's live tensors, which may be DTensors."""
+    """The trainer's live tensors, which may be DTensors. A tensor that comes from the base checkpoint has none."""
     outputs: Sequence[str]
     convert: Callable[[Mapping[str, Any]], Iterable[tuple[str, Any]]]
     """Turns the whole inputs into the outputs, in order. `Export.cast` is still to be applied to them."""
@@ -80,7 +80,12 @@ class Export:
     """The weight file's name without suffix. An "adapter_model" must be a single file."""
     side_files: Mapping[str, bytes] = field(default_factory=dict)
     omitted: frozenset[str] = frozenset()
-    """Tensors that a base checkpoint may have and this one rightly lacks, such as a tied head."""
+    """Tensors that a base checkpoint may have and this one rightly lacks, such as a tied head, or only copies."""
+    warnings: Sequence[str] = ()
+
+    def gathers(self) -> Iterator[tuple[str, Any]]:
+        """Make the collective calls of `tensors()` and convert nothing, for a rank that publishes nothing."""
+        return ((name, gathered(tensor)) for group in self.groups for name, tensor in group.inputs.items())
 
     def tensors(self) -> Iterator[tuple[str, Any]]:
         """Yield each output. DTensors are gathered one group at a time, so every rank must iterate to the end."""

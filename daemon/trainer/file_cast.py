@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 
 from ...protocol.wire.layout import Region, Role
 from ...storage.checkpoint.safetensors import LENGTH_BYTES
-from .arrays import FLOAT_BYTES, Cast, Spec
+from .arrays import FLOAT_BYTES, Cast, Spec, overflow
 from .precision import regions_in
 from .shard_writer import File, header_bytes
 
@@ -71,4 +71,11 @@ def _pieces(stream: BinaryIO, region: Region, offset: int, dtype: str) -> Iterat
         size = min(_PIECE_BYTES, region.size - start)
         if len(data := stream.read(size)) < size:
             return  # the file shrank, which File.add reports
-        yield memoryview(data) if dtype == region.dtype else convert(data, region.dtype, dtype).view(np.uint8).data
+        if dtype == region.dtype:
+            yield memoryview(data)
+            continue
+        values = convert(data, region.dtype, dtype)
+        may_overflow = dtype == "F16" and np.isinf(values).any()
+        if may_overflow and (np.isinf(values) & np.isfinite(convert(data, region.dtype, "F64"))).any():
+            raise overflow(region.name)
+        yield values.view(np.uint8).data

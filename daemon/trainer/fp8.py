@@ -3,12 +3,18 @@
 `NAME.weight` is float8_e4m3fn, and `NAME.weight_scale_inv` has one float32 per square block. Their product is the
 weight. Quantization starts from the 16-bit weights, not the masters: a block's scale then stays the same until its
 largest 16-bit value changes, which keeps patches small.
+
+Loaders expect FP8 in every linear layer and block of experts that `modules_to_not_convert` does not name. transformers
+matches that list against its own module names, by prefix and by suffix. vLLM looks for exact checkpoint names.
 """
 
 from __future__ import annotations
 
 import fnmatch
-from collections.abc import Iterator, Mapping
+import itertools
+import re
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from math import prod
@@ -16,14 +22,19 @@ from typing import Any, Final
 
 import torch
 
+from ...storage.checkpoint._lost_tensors import counted
 from ..errors import BadInputError
+from ._adapters import plain_modules
 from .arrays import FLOAT_BYTES, FLOAT_NAMES, Spec
 from .export import Export, Group
 
-_SCALE: Final = "_scale_inv"
+SCALE: Final = "_scale_inv"
+ENCODER: Final = re.compile(r"vision|visual|image|video|audio|speech")
+"""Matches the names in an encoder of something other than text."""
+
 _LARGEST: Final = 448.0
-_UNQUANTIZED: Final = {"gate", "router", "shared_expert_gate", "score", "visual", "vision_tower", "vision_model"}
-"""Routers, classification heads and vision encoders, which FP8 checkpoints keep in 16 bits."""
+_LAYER: Final = re.compile(r"\.[0-9]+\.")
+_ROUTER: Final = re.compile(r"\.(gate|router|shared_expert_gate)\.")
 
 
 def quantize(weight: torch.Tensor, block: int) -> tuple[torch.Tensor, torch.Tensor]:
@@ -36,16 +47,25 @@ def quantize(weight: torch.Tensor, block: int) -> tuple[torch.Tensor, torch.Tens
     return values.reshape(weight.shape), gain.reciprocal()[:, 0, :, 0]
 
 
+def dequantize(values: torch.Tensor, scales: torch.Tensor, block: Sequence[int]) -> torch.Tensor:
+    """Return the FP32 weight of FP8 values with one scale per `block`. Blocks at the edges may be partial."""
+    scales = scales.float().repeat_interleave(block[0], -2).repeat_interleave(block[1], -1)
+    return values.float() * scales[..., : values.shape[-2], : values.shape[-1]]
+
+
 def quantized(export: Export, model: Any, block: int) -> tuple[Export, dict[str, Any]]:
     """Return the FP8 view of a model's export, and the `quantization_config` for its config.json.
 
-    Raises BadInputError if no layer can be quantized with this block size.
+    Raises BadInputError if the model is quantized already, or no layer can be quantized with this block size.
     """
-    chosen = _choose(export, model, block) if block > 0 else set()
+    if getattr(model.config, "quantization_config", None):
+        raise BadInputError("fp8_block needs a model that is not quantized", remedy="publish it without fp8_block")
+    chosen, reasons = _choose(export, model, block) if block > 0 else (set(), {})
     if not chosen:
+        details = "".join(f"; {counted(names)}: {why}" for why, names in reasons.items())
         raise BadInputError(
-            f"fp8_block={block}: the model has no linear layer whose sides are multiples of it",
-            remedy="choose a smaller block size",
+            f"fp8_block={block}: the model has no linear layer that can be quantized{details}",
+            remedy="choose a smaller block size, or none",
         )
     specs: dict[str, Spec] = {}
     groups = []
@@ -54,43 +74,109 @@ def quantized(export: Export, model: Any, block: int) -> tuple[Export, dict[str,
         specs |= outputs
         convert = partial(_convert, export, group, chosen, block)
         groups.append(group if chosen.isdisjoint(outputs) else Group(group.inputs, list(outputs), convert))
-    skipped = {name for name, spec in export.specs.items() if len(spec.shape) >= 2} - chosen
-    # transformers matches the list against its own module names, engines against the checkpoint's.
-    skipped |= {name for group in export.groups if skipped.issuperset(group.outputs) for name in group.inputs}
     config = {
         "quant_method": "fp8",
         "fmt": "e4m3",
         "activation_scheme": "dynamic",
         "weight_block_size": [block, block],
-        "modules_to_not_convert": sorted({name.rpartition(".")[0] for name in skipped} | {"lm_head"}),
+        "modules_to_not_convert": sorted(_unconverted(export, chosen)),
     }
-    cast = replace(export.cast, keep=(*export.cast.keep, f"*{_SCALE}"))
-    return replace(export, groups=groups, specs=specs, cast=cast), config
+    cast = replace(export.cast, keep=(*export.cast.keep, f"*{SCALE}"))
+    warnings = [f"fp8_block={block} leaves {counted(names)} unquantized: {why}" for why, names in reasons.items()]
+    return replace(export, groups=groups, specs=specs, cast=cast, warnings=[*export.warnings, *warnings]), config
 
 
-def _choose(export: Export, model: Any, block: int) -> set[str]:
-    head = model.get_output_embeddings()
-    linear = {id(each) for each in model.modules() if isinstance(each, torch.nn.Linear) and each is not head}
-    candidates = {
+def _choose(export: Export, model: Any, block: int) -> tuple[set[str], dict[str, list[str]]]:
+    """Return the outputs to quantize, and by reason those that a user would expect among them."""
+    modules = {prefix[:-1]: module for prefix, _, module in plain_modules(model)}
+    decoder = {id(each) for each in model.get_decoder().modules()}
+    in_fp32 = tuple(getattr(model, "_keep_in_fp32_modules", None) or ())
+
+    def is_projection(name: str) -> bool:
+        """Return whether a live tensor is the weight of a linear layer, or of experts, in a decoder layer."""
+        path, _, key = name.rpartition(".")
+        module = modules.get(path)
+        if id(module) not in decoder or not _LAYER.search(name) or ENCODER.search(name) or _ROUTER.search(name):
+            return False
+        if path.endswith(in_fp32):
+            return False
+        return key == "weight" if isinstance(module, torch.nn.Linear) else "expert" in path and "bias" not in key
+
+    chosen: set[str] = set()
+    reasons: defaultdict[str, list[str]] = defaultdict(list)
+    for group in export.groups:
+        inputs, outputs = _matrices(export, group)
+        if not inputs or not all(map(is_projection, inputs)):
+            continue
+        owners = [modules[name.rpartition(".")[0]] for name in inputs]
+        for name in outputs:
+            if not all(_is_loadable(owner, name, export.specs[name]) for owner in owners):
+                reasons[
+                    "loaders do not all read block FP8 for fused 3-D experts or a model's own kinds of layer"
+                ].append(name)
+            elif any(side % block for side in export.specs[name].shape):
+                reasons["a side is not a multiple of the block, which also holds back the layers beside them"].append(
+                    name
+                )
+            elif not any(fnmatch.fnmatchcase(name, pattern) for pattern in export.cast.keep):
+                chosen.add(name)
+    projections = {
         name
         for group in export.groups
-        if all(
-            ".experts." in each or id(model.get_submodule(each.rpartition(".")[0])) in linear for each in group.inputs
-        )
-        for name in group.outputs
-        if name.endswith(".weight")
-        and len(export.specs[name].shape) == 2
-        and export.specs[name].dtype in FLOAT_BYTES
-        and _UNQUANTIZED.isdisjoint(name.split("."))
+        if any(map(is_projection, _matrices(export, group)[0]))
+        for name in _matrices(export, group)[1]
     }
+    while withdrawn := _inconsistent(export, chosen, projections):
+        chosen -= withdrawn
+    return chosen, reasons
+
+
+def _matrices(export: Export, group: Group) -> tuple[list[str], list[str]]:
+    """Return a group's inputs and outputs that are floats of at least two dimensions."""
+    specs = export.specs
+    outputs = [name for name in group.outputs if len(specs[name].shape) >= 2 and specs[name].dtype in FLOAT_BYTES]
+    return [name for name, tensor in group.inputs.items() if outputs and len(tensor.shape) >= 2], outputs
+
+
+def _is_loadable(module: Any, name: str, spec: Spec) -> bool:
+    """Return whether transformers would load this output of `module` correctly in FP8."""
+    if len(spec.shape) != 2 or not name.endswith(".weight"):
+        return False  # without an FP8 GPU, transformers loads fused 3-D experts and ignores their scales
+    if isinstance(module, torch.nn.Linear):  # it leaves a model's own subclasses as they are
+        return not any(each.__module__.startswith("transformers") for each in type(module).__mro__)
+    return not getattr(module, "has_bias", False)
+
+
+def _inconsistent(export: Export, chosen: set[str], projections: set[str]) -> set[str]:
+    """Return the chosen outputs that a loader would expect unquantized, because others are."""
     # Engines fuse sibling projections and a layer's experts, and need one format for all of them.
-    unfit = {
-        _parent(name)
-        for name in candidates
-        if any(side % block for side in export.specs[name].shape)
-        or any(fnmatch.fnmatchcase(name, pattern) for pattern in export.cast.keep)
-    }
-    return {name for name in candidates if _parent(name) not in unfit}
+    unfit = {_parent(name) for name in projections - chosen}
+    withdrawn = {name for name in chosen if _parent(name) in unfit}
+    listed = _unconverted(export, chosen)
+    for group in export.groups:
+        if chosen.isdisjoint(group.outputs):
+            continue
+        inputs, outputs = _matrices(export, group)
+        if not chosen.issuperset(outputs) or any(not listed.isdisjoint(_patterns(name)) for name in inputs):
+            withdrawn |= chosen.intersection(outputs)
+    return withdrawn
+
+
+def _patterns(name: str) -> Iterator[str]:
+    """Yield the entries of `modules_to_not_convert` that make transformers skip the module of a tensor."""
+    parts = name.split(".")[:-1]
+    for length in range(1, len(parts) + 1):
+        yield from (".".join(parts[:length]), ".".join(parts[-length:]))
+
+
+def _unconverted(export: Export, chosen: set[str]) -> set[str]:
+    """Return `modules_to_not_convert`, in the names of both the live model and the checkpoint."""
+    names = itertools.chain.from_iterable(
+        itertools.chain(*_matrices(export, group)) for group in export.groups if chosen.isdisjoint(group.outputs)
+    )
+    # Any other parameter belongs to a module that may have quantized children.
+    owned = (name for name in names if name.endswith(".weight") or "expert" in name.rpartition(".")[0])
+    return {name.rpartition(".")[0] for name in owned if not name.endswith(SCALE)} | {"lm_head"}
 
 
 def _parent(name: str) -> str:
@@ -102,7 +188,7 @@ def _specs(export: Export, name: str, chosen: set[str], block: int) -> Iterator[
     if name in chosen:
         grid = tuple(side // block for side in spec.shape)
         yield name, Spec("F8_E4M3", spec.shape, prod(spec.shape), 1)
-        yield name + _SCALE, Spec("F32", grid, 4 * prod(grid), 4)
+        yield name + SCALE, Spec("F32", grid, 4 * prod(grid), 4)
     else:
         yield name, spec
 
@@ -113,6 +199,6 @@ def _convert(
     for name, tensor in group.convert(whole):
         if name in chosen:
             served = tensor.detach().to(getattr(torch, FLOAT_NAMES[export.specs[name].dtype]))
-            yield from zip((name, name + _SCALE), quantize(served, block), strict=True)
+            yield from zip((name, name + SCALE), quantize(served, block), strict=True)
         else:
             yield name, tensor

@@ -65,10 +65,10 @@ def check_layout(
 ) -> None:
     """Raise LayoutChangedError, naming the differences, unless names, shapes and dtypes are those of `known`.
 
-    Names in `omitted` may be missing. With `narrowing`, FP32 tensors may become 16-bit.
+    Names in `omitted` may be missing or new. With `narrowing`, FP32 tensors may become 16-bit.
     """
     gone = [name for name in known if name not in specs and name not in omitted]
-    new = [name for name in specs if name not in known]
+    new = [name for name in specs if name not in known and name not in omitted]
     other = [
         f"{name} ({known[name][0]} {list(known[name][1])} before, {spec} now)"
         for name, spec in specs.items()

@@ -6,25 +6,29 @@ a model that already uses them.
 
 from __future__ import annotations
 
-import importlib
 import json
 import re
 import sys
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
+from ...storage.checkpoint._lost_tensors import counted
+from ...storage.checkpoint.file_kinds import is_index, is_weights
 from ..errors import BadInputError
-from . import side_files
-from .arrays import planned_spec, problem_of
+from . import _adapters, _chat_templates, side_files
+from .arrays import DTYPES, planned_spec, problem_of
 from .errors import BadTensorError
 from .export import METADATA, Export, Group, untied
 from .layout_check import Known, known_of
-from .precision import choose_cast, main_dtype, served_layout, tensors_in
+from .precision import HALVES, choose_cast, is_auto, main_dtype, served_layout, tensors_in, tensors_of
+from .ranks import INDEX_NAME
 
-_WRAPPERS: Final = re.compile(r"(?<![^.])(?:_orig_mod|_fsdp_wrapped_module|_checkpoint_wrapped_module)\.")
-_PEFT_PREFIX: Final = "base_model.model."
+if TYPE_CHECKING:
+    from ._carried import Carried
+
+_TOKENIZER: Final = "tokenizer.json"
 
 
 @dataclass(frozen=True)
@@ -33,6 +37,10 @@ class Base:
 
     tensors: Known
     files: Mapping[str, bytes]
+    paths: Mapping[str, Path] = field(default_factory=dict)
+    """The file of each tensor that engines load."""
+    left_out: Sequence[str] = ()
+    """Files that may belong to the model, but that a version does not get."""
 
 
 class ModelExporter:
@@ -46,6 +54,7 @@ class ModelExporter:
         self._given = base
         self._base: tuple[str, Base] | None = None
         self._tokenizer: tuple[object, dict[str, bytes]] | None = None
+        self._carried: tuple[object, Carried] | None = None
 
     def base(self, model: Any = None) -> Base:
         """Return the base checkpoint, which is empty if there is none. Raises BadInputError."""
@@ -53,13 +62,13 @@ class ModelExporter:
         if self._base is None or (name and self._base[0] != name):
             directory = self._given or side_files.base_directory(model)
             try:
-                self._base = name, Base(tensors_in(directory), side_files.inherited_files(directory))
+                self._base = name, _read_base(directory, everything=self._given is not None)
             except OSError as error:
                 raise BadInputError(
                     f"cannot read {error.filename}: {error.strerror}",
                     remedy="check the base checkpoint's path and permissions",
                 ) from None
-            self._tokenizer = None
+            self._tokenizer = self._carried = None
         return self._base[1]
 
     def export(
@@ -77,64 +86,142 @@ class ModelExporter:
         Every rank of a sharded model must make this call. Raises BadInputError or BadTensorError.
         """
         model, state = (None, model) if isinstance(model, Mapping) else (unwrap(model), _state_dict(model))
-        wrapped, state = state, _without_wrappers(state)
         base = self.base(model)
-        adapter = _active_adapter(model)
+        adapter = _adapters.active_adapter(model)
         pretrained = adapter is None and _is_pretrained(model)
+        if fp8_block is not None and not pretrained:
+            raise BadInputError(
+                "fp8_block needs a transformers model without adapters", remedy="publish the merged model"
+            )
+        merged = adapter is None and _adapters.has_adapter_layers(model)
         aliases: dict[str, str] = {}
-        if adapter is None:
-            state, aliases = _without_ties(model, state)
+        if adapter is not None:
+            size = getattr(getattr(model, "config", None), "vocab_size", None)
+            resized = json.loads(base.files.get(side_files.CONFIG, b"{}")).get("vocab_size", size) != size
+            state = _adapters.adapter_state(model, state, adapter, resized=resized)
         else:
-            # peft looks tensors up by their modules' names, which include a compiled layer's prefix.
-            state = _without_wrappers(_adapter_state(model, state | dict(wrapped), adapter, base))
-        for name, tensor in state.items():
-            if not hasattr(tensor, "full_tensor") and (problem := problem_of(tensor)):
-                raise BadTensorError(f"tensor {name!r} {problem}")
-        if pretrained:
-            from .conversion import checkpoint_groups
+            state = _adapters.without_wrappers(state)
+            state, aliases = _without_ties(model, _adapters.merged_state(model, state) if merged else state)
+        export = _planned(model if pretrained else None, state, dtype, keep, served_layout(base.tensors, latest))
+        if adapter is not None:
+            warnings = _adapters.adapter_warnings(model, adapter, state) + self._tokenizer_unused(base, tokenizer)
+            files = side_files.adapter_files(model.peft_config[adapter])
+            return replace(export, stem="adapter_model", side_files=files, warnings=warnings)
 
-            groups, outputs = checkpoint_groups(model, state)
-        else:
-            groups, outputs = [Group.unchanged(name, tensor) for name, tensor in state.items()], state
-
-        served = served_layout(base.tensors, latest)
-        cast = choose_cast(dtype, keep, served)
-        specs = {name: planned_spec(name, output, cast) for name, output in outputs.items()}
-        export = Export(groups, specs, cast, METADATA)
-        fields = {}
+        files = self._with_tokenizer(base, tokenizer)
+        warnings = [*export.warnings, *_file_warnings(base, files)]
+        export = replace(export, side_files=files, omitted=frozenset(aliases), warnings=warnings)
+        if not pretrained:
+            return export
+        main, fields = main_dtype(known_of(export.specs)), {}
+        if base.paths.keys() - export.specs.keys():
+            export = self._carry(model, export, base).added_to(export, fp8_block)
         if fp8_block is not None:
-            if not pretrained:
-                raise BadInputError(
-                    "fp8_block needs a transformers model without adapters", remedy="publish the merged model"
-                )
             from .fp8 import quantized
 
             export, fields["quantization_config"] = quantized(export, model, fp8_block)
-        if adapter is not None:
-            return replace(
-                export, stem="adapter_model", side_files=side_files.adapter_files(model.peft_config[adapter])
-            )
+        # modules_to_save trains a copy of the head or the embeddings, which ends their tie.
+        configs = side_files.config_files(model, untie=merged and not aliases)
+        files = configs | files if self._given else files | configs
+        config = side_files.matching_config(files[side_files.CONFIG], configs[side_files.CONFIG])
+        return replace(export, side_files=files | {side_files.CONFIG: side_files.edited_config(config, main, **fields)})
 
-        files = self._with_tokenizer(base, tokenizer)
-        if pretrained:
-            configs = side_files.config_files(model)
-            files = configs | files if self._given else files | configs
-            files[side_files.CONFIG] = side_files.matching_config(files[side_files.CONFIG], configs[side_files.CONFIG])
-            config = side_files.edited_config(files[side_files.CONFIG], main_dtype(known_of(specs)), **fields)
-            files[side_files.CONFIG] = config
-        # transformers drops some tensors on loading, such as multi-token prediction layers.
-        unused = base.tensors.keys() - export.specs.keys() if pretrained else set()
-        return replace(export, side_files=files, omitted=frozenset(unused | aliases.keys()))
+    def _carry(self, model: Any, export: Export, base: Base) -> Carried:
+        from ._carried import Carried
+
+        key = type(model), known_of(export.specs)
+        if self._carried is None or self._carried[0] != key:
+            config = base.files.get(side_files.CONFIG, b"{}")
+            carried = Carried(
+                model, export.specs.keys(), base.tensors, base.paths, config, keeps_config=bool(self._given)
+            )
+            self._carried = key, carried
+        return self._carried[1]
 
     def _with_tokenizer(self, base: Base, tokenizer: Any) -> dict[str, bytes]:
         """Return the base's files with this tokenizer, which is saved again only when it has changed."""
         if tokenizer is None:
             return dict(base.files)
         inner = getattr(tokenizer, "tokenizer", tokenizer)  # a processor wraps one
-        key = id(tokenizer), repr(inner), repr(getattr(tokenizer, "chat_template", None))
+        key = id(tokenizer), repr(inner), [repr(getattr(each, "chat_template", None)) for each in (tokenizer, inner)]
         if self._tokenizer is None or self._tokenizer[0] != key:
             self._tokenizer = key, side_files.with_tokenizer(base.files, tokenizer)
         return dict(self._tokenizer[1])
+
+    def _tokenizer_unused(self, base: Base, tokenizer: Any) -> list[str]:
+        """Warn if an adapter is trained with a tokenizer that differs from the base's."""
+        if tokenizer is None or _TOKENIZER not in base.files:
+            return []
+        ours, theirs = (
+            (files[_TOKENIZER], _chat_templates.tokenizer_templates(files))
+            for files in (self._with_tokenizer(base, tokenizer), base.files)
+        )
+        problem = "the tokenizer or its chat template has changed, but an adapter is served with the base model's"
+        return [] if ours == theirs else [f"{problem}: start engines with the new tokenizer"]
+
+
+def _read_base(directory: Path | None, *, everything: bool) -> Base:
+    if directory is None:
+        return Base({}, {})
+    files = side_files.inherited_files(directory, everything=everything)
+    side_files.check_files(files, directory)
+    others = [path for path in side_files.model_files(directory) if path not in files and not is_index(path)]
+    shards = [path for path in others if path.endswith(".safetensors") and "/" not in path]
+    if (directory / INDEX_NAME).is_file() and "model.safetensors" not in shards:
+        listed = (directory / INDEX_NAME).read_text(encoding="utf-8", errors="replace")
+        shards = [path for path in shards if path in listed]
+    paths = {name: directory / path for path in shards for name in tensors_of(directory / path)}
+    loaded = shards or [path for path in others if is_weights(path) and path.startswith("pytorch_model")]
+    return Base(tensors_in(directory), files, paths, [path for path in others if path not in loaded])
+
+
+def _file_warnings(base: Base, files: Mapping[str, bytes]) -> list[str]:
+    warnings = []
+    if names := [path for path in base.left_out if path not in files]:
+        warnings.append(
+            f"the version lacks {counted(names, 'file')} of the base checkpoint, which may belong to the model: "
+            "side_files=BASE adds all but weight files, and publishing a saved directory keeps every file"
+        )
+    kept = _chat_templates.processor_templates(files) or _chat_templates.tokenizer_templates(files)
+    if _chat_templates.processor_templates(base.files) not in (
+        {},
+        kept,
+        _chat_templates.tokenizer_templates(base.files),
+    ):
+        warnings.append("the tokenizer's new chat template replaces the separate one of the base's processor")
+    return warnings
+
+
+def _planned(pretrained: Any, state: Mapping[str, Any], dtype: Any, keep: Sequence[str], served: Known) -> Export:
+    """Plan the tensors of a checkpoint. With a transformers model, they get the names that it saves them under."""
+    for name, tensor in state.items():
+        if not hasattr(tensor, "full_tensor") and (problem := problem_of(tensor)):
+            raise BadTensorError(f"tensor {name!r} {problem}")
+    if pretrained is not None:
+        from .conversion import checkpoint_groups, oriented
+
+        groups, outputs = oriented(*checkpoint_groups(pretrained, state), served)
+    else:
+        groups, outputs = [Group.unchanged(name, tensor) for name, tensor in state.items()], dict(state)
+    live = {
+        name: (DTYPES.get(str(each.dtype).removeprefix("torch."), ""), each.shape) for name, each in outputs.items()
+    }
+    if (own := main_dtype(live)) in HALVES and own != (usual := main_dtype(served)) and usual in HALVES:
+        # The FP32 tensors of a 16-bit model follow the model's dtype, so that a version has only one.
+        served = {name: (own if each == usual else each, shape) for name, (each, shape) in served.items()}
+    cast = choose_cast(dtype, keep, served)
+    specs = {name: planned_spec(name, output, cast) for name, output in outputs.items()}
+    strict = (getattr(pretrained, "_keep_in_fp32_modules_strict", None) or ()) if is_auto(dtype) else ()
+    rounded = [
+        name
+        for group in groups
+        if any(re.search(pattern, each) for pattern in strict for each in group.inputs)
+        for name in group.outputs
+        if live[name][0] == "F32" and specs[name].dtype in HALVES
+        if own in HALVES or len(live[name][1]) < 2  # among FP32 masters, a matrix is rounded like any other
+    ]
+    warning = f"the model needs {counted(rounded)} in FP32, but the base's 16 bits round them: exempt them with keep"
+    return Export(groups, specs, cast, METADATA, warnings=[warning] if rounded else [])
 
 
 def unwrap(model: Any) -> Any:
@@ -169,10 +256,6 @@ def _state_dict(model: Any) -> dict[str, Any]:
     return dict(model.state_dict())
 
 
-def _without_wrappers(state: Mapping[str, Any]) -> dict[str, Any]:
-    return {_WRAPPERS.sub("", name): tensor for name, tensor in state.items()}
-
-
 def _is_pretrained(model: Any) -> bool:
     modeling = sys.modules.get("transformers.modeling_utils")
     return modeling is not None and isinstance(model, modeling.PreTrainedModel)
@@ -187,27 +270,3 @@ def _without_ties(model: Any, state: Mapping[str, Any]) -> tuple[dict[str, Any],
     order = sorted((name for name in state if name not in ignored), key=lambda name: name in copies)
     kept, aliases = untied({name: state[name] for name in order})
     return {name: tensor for name, tensor in state.items() if name in kept}, aliases
-
-
-def _active_adapter(model: Any) -> str | None:
-    # merge_and_unload may leave peft_config behind on a model that has no adapter any more.
-    if not getattr(model, "peft_config", None) or (
-        _is_pretrained(model) and not any(hasattr(each, "adapter_layer_names") for each in model.modules())
-    ):
-        return None
-    active = model.active_adapters() if callable(model.active_adapters) else model.active_adapters
-    if len(active) != 1:
-        raise BadInputError(f"the model has {len(active)} active adapters: choose one with set_adapter")
-    return str(active[0])
-
-
-def _adapter_state(model: Any, state: dict[str, Any], adapter: str, base: Base) -> dict[str, Any]:
-    # peft's own test for a resized vocabulary would contact the Hub at every step.
-    size = getattr(getattr(model, "config", None), "vocab_size", None)
-    resized = json.loads(base.files.get(side_files.CONFIG, b"{}")).get("vocab_size", size) != size
-    targeted = any(re.search(r"\.(embed_tokens|lm_head)\.lora_", name) for name in state)
-    found = importlib.import_module("peft").get_peft_model_state_dict(
-        model, state_dict=state, adapter_name=adapter, save_embedding_layers=resized or targeted
-    )
-    prefix = _PEFT_PREFIX if _is_pretrained(model) else ""
-    return {prefix + name: tensor for name, tensor in found.items()}

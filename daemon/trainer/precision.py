@@ -11,14 +11,17 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from math import prod
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 from ...protocol.wire.layout import Region, Role
+from ...storage.checkpoint._lost_tensors import counted
 from ...storage.checkpoint.safetensors import LENGTH_BYTES, file_regions, header_length
 from ...storage.errors import StorageError
 from ..errors import BadInputError, reason
-from .arrays import FLOAT_BYTES, Cast, Spec
+from .arrays import FLOAT_BYTES, FLOAT_NAMES, Cast, Spec
 from .layout_check import Known
+
+HALVES: Final = frozenset({"BF16", "F16"})
 
 
 def is_auto(dtype: Any) -> bool:
@@ -41,11 +44,14 @@ def regions_in(path: Path) -> tuple[Region, ...]:
 def tensors_in(directory: Path | None) -> Known:
     """Return the dtype and shape of each tensor in a directory's readable safetensors files."""
     paths = [] if directory is None else sorted(directory.glob("*.safetensors"))
-    tensors: dict[str, tuple[str, tuple[int, ...]]] = {}
-    for path in paths:
-        with contextlib.suppress(BadInputError):  # a clone without Git LFS has only pointers to its weights
-            tensors |= {each.name: (each.dtype, each.shape) for each in regions_in(path) if each.role is Role.TENSOR}
-    return tensors
+    return {name: entry for path in paths for name, entry in tensors_of(path).items()}
+
+
+def tensors_of(path: Path) -> Known:
+    """Return the dtype and shape of each tensor in a safetensors file, or nothing if it cannot be read."""
+    with contextlib.suppress(BadInputError):  # a clone without Git LFS has only pointers to its weights
+        return {each.name: (each.dtype, each.shape) for each in regions_in(path) if each.role is Role.TENSOR}
+    return {}
 
 
 def served_layout(base: Known, latest: Known | None) -> Known:
@@ -75,8 +81,17 @@ def choose_cast(dtype: Any, keep: Sequence[str], served: Known) -> Cast:
     return Cast(main_dtype(served), patterns, {name: each for name, (each, _) in served.items() if each in FLOAT_BYTES})
 
 
+def other_halves(specs: Mapping[str, Spec], served: Known) -> list[str]:
+    """Return the tensors that are F16 where `served` has BF16, or the reverse."""
+    return [name for name, spec in specs.items() if name in served and {spec.dtype, served[name][0]} == HALVES]
+
+
 def master_warnings(specs: Mapping[str, Spec], served: Known, dtype: Any) -> list[str]:
-    """Return a warning if a checkpoint is mostly FP32 although the caller did not ask for that."""
+    """Return a warning if a checkpoint is mostly FP32, or not in the served 16-bit dtype, without the caller asking."""
+    if is_auto(dtype) and (names := other_halves(specs, served)):
+        ours, theirs = (FLOAT_NAMES[each] for each in (specs[names[0]].dtype, served[names[0]][0]))
+        problem = f"the model was {theirs} before, but a cast would alter {counted(names)}, now {ours}"
+        return [f"{problem}: run engines in {ours}, or pass dtype={theirs}"]
     if main_dtype({name: (spec.dtype, spec.shape) for name, spec in specs.items()}) != "F32":
         return []
     usual = main_dtype(served)

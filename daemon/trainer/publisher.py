@@ -21,18 +21,19 @@ from typing import Any, Final
 
 import msgspec
 
+from ...storage.checkpoint._lost_tensors import counted, lost_data
 from ..client.client import Client
 from ..client.fleet import BarrierResult, FleetStatus, Until
 from ..client.schemas import PublishProgress, PublishResult
 from ..errors import BadInputError
 from . import collective, ranks, staging
 from .arrays import PIECE_BYTES, Cast, Reader, Spec
-from .errors import BadTensorError
+from .errors import BadTensorError, LayoutChangedError
 from .export import METADATA, Export, export_tensors, gathered, untied
 from .file_filter import DEFAULT_EXCLUDES, copy_side_files, is_delta, side_files_in
 from .layout_check import Known, Last, check_layout, known_of, last_layout
 from .model_export import ModelExporter, unwrap
-from .precision import choose_cast, is_auto, master_warnings, served_layout
+from .precision import HALVES, choose_cast, is_auto, master_warnings, other_halves, served_layout
 from .retry import TRANSIENT, publish_once, retrying
 from .saved import Prepared, SavedCheckpoint
 from .shard_writer import SHARD_BYTES, Writer, Written
@@ -63,6 +64,7 @@ class _Request:
     base: bool = False
     progress: Callable[[PublishProgress], None] | None = None
     timeout_s: float = RANKS_TIMEOUT_S
+    allow_incomplete: bool = False
 
     def __post_init__(self) -> None:
         _check_label(self.label)
@@ -146,28 +148,30 @@ class Publisher:
                 a mapping are written once, under the first name.
             label: Free text for the version, such as the training step.
             dtype: What floats of 16 bits or more are cast to. "auto" gives each tensor its dtype in the base
-                checkpoint or the latest version, whichever is narrower. None casts nothing.
+                checkpoint or the latest version, whichever is narrower, but never casts between F16 and BF16. None
+                casts nothing.
             keep: Globs of tensor names that are not cast.
             layout_change: Allow tensors whose names, shapes or dtypes differ from the latest version's.
             base: Only register the version, because the hosts already have these bytes.
             exclude: Globs of a directory's files to leave out. The default drops training state and duplicate weights.
-            allow_incomplete: Publish a directory even if shards or weights are missing.
+            allow_incomplete: Publish even if shards are missing or tensors have lost their data.
             progress: Called while the daemon encodes.
 
         Raises:
-            BadTensorError: A value is not a whole tensor of a safetensors dtype.
+            BadTensorError: A value is not a whole tensor of a safetensors dtype, or does not fit `dtype`.
             LayoutChangedError: The tensors differ from the latest version's.
             StagingError: The staging directory is full or not writable.
             LocalError: The daemon refused or could not be reached; see `Client.publish`.
         """
         self.flush()
         if isinstance(source, str | os.PathLike):
-            request = _Request(label, self._known() if is_auto(dtype) else None, dtype, base=base, progress=progress)
+            latest = self._known() if is_auto(dtype) else None
+            request = _Request(label, latest, dtype, base=base, progress=progress, allow_incomplete=allow_incomplete)
             saved = self._saved(Path(source), request, exclude, keep)
-            return self._record(
-                saved.publish(lambda path: self._send(path, request, allow_incomplete=allow_incomplete), base=base)
-            )
-        request = _Request(label, self._known(), dtype, layout_change, base, progress)
+            return self._record(saved.publish(lambda path: self._send(path, request), base=base))
+        request = _Request(
+            label, self._known(), dtype, layout_change, base, progress, allow_incomplete=allow_incomplete
+        )
         cast = self._cast(request, keep)
         if isinstance(source, Mapping):
             return self._record(self._publish_export(export_tensors(source, cast), request))
@@ -184,14 +188,17 @@ class Publisher:
         keep: Sequence[str] = (),
         fp8_block: int | None = None,
         layout_change: bool = False,
+        allow_incomplete: bool = False,
         timeout_s: float = RANKS_TIMEOUT_S,
         progress: Callable[[PublishProgress], None] | None = None,
     ) -> int:
         """Publish the checkpoint that `model.save_pretrained` would write, and return the new version's number.
 
-        The model may be compiled or wrapped for data parallelism. A PEFT model publishes its active adapter, and any
-        other torch module its state dict. Under torch.distributed every rank makes this call and gets the same number,
-        or an error if another rank does not respond within `timeout_s`. A rank may also pass a mapping of its tensors.
+        Tensors of the base checkpoint that the model's class does not load are carried over. The model may be compiled
+        or wrapped for data parallelism. A PEFT model publishes its active adapter, its `get_base_model()` the merged
+        weights, and any other torch module its state dict. Under torch.distributed every rank makes this call and gets
+        the same number, or an error if another rank does not respond within `timeout_s`. A rank may also pass a mapping
+        of its tensors.
 
         `tokenizer` (or a processor) replaces the base checkpoint's. With `fp8_block`, usually 128, linear layers are
         published as FP8 with one scale per square block of that side. See `publish` for the rest, and for errors.
@@ -204,9 +211,11 @@ class Publisher:
                 model, tokenizer=tokenizer, dtype=dtype, keep=keep, fp8_block=fp8_block, latest=latest
             )
 
-        request = _Request(label, None, dtype, layout_change, progress=progress, timeout_s=timeout_s)
+        request = _Request(
+            label, None, dtype, layout_change, progress=progress, timeout_s=timeout_s, allow_incomplete=allow_incomplete
+        )
         if collective.world_size() > 1:
-            return self._record(self._publish_distributed(export, request))
+            return self._record(self._publish_distributed(export, request, quantizes=fp8_block is not None))
         request = replace(request, latest=self._begin())
         return self._record(self._publish_export(export(request.latest), request))
 
@@ -219,6 +228,7 @@ class Publisher:
         keep: Sequence[str] = (),
         layout_change: bool = False,
         exclude: Sequence[str] = DEFAULT_EXCLUDES,
+        allow_incomplete: bool = False,
     ) -> Future[int]:
         """Copy `source` to staging, then publish it on a thread. Return a future of the version's number.
 
@@ -226,7 +236,7 @@ class Publisher:
         waits for this one and raises its error. See `publish` for the arguments.
         """
         self.flush()
-        request = _Request(label, self._known(), dtype, layout_change)
+        request = _Request(label, self._known(), dtype, layout_change, allow_incomplete=allow_incomplete)
         if isinstance(source, str | os.PathLike):
             return self._start(self._saved(Path(source), request, exclude, keep).prepared(copy=True), request)
         cast = self._cast(request, keep)
@@ -245,16 +255,21 @@ class Publisher:
         keep: Sequence[str] = (),
         fp8_block: int | None = None,
         layout_change: bool = False,
+        allow_incomplete: bool = False,
     ) -> Future[int] | None:
         """Do `publish_model` in the background, as `publish_async` does.
 
         Under torch.distributed every rank makes this call. Rank 0 takes the snapshot, and the others get None.
         """
-        request = _Request(label, self._begin(), dtype, layout_change)
+        request = _Request(label, self._begin(), dtype, layout_change, allow_incomplete=allow_incomplete)
         export = self._exporter.export(
             model, tokenizer=tokenizer, dtype=dtype, keep=keep, fp8_block=fp8_block, latest=request.latest
         )
-        tensors = export.tensors()
+        tensors = (
+            export.gathers()
+            if collective.world_size() > 1 and collective.distributed().get_rank()
+            else export.tensors()
+        )
 
         def start() -> None:
             self._start(self._stage_export(export, tensors, request), request)
@@ -335,6 +350,7 @@ class Publisher:
         label: str,
         attempt: str | None = None,
         layout_change: bool = False,
+        allow_incomplete: bool = False,
         timeout_s: float = RANKS_TIMEOUT_S,
         progress: Callable[[PublishProgress], None] | None = None,
     ) -> int:
@@ -352,7 +368,9 @@ class Publisher:
         staging.remove_older_ranks(root, self.stream, folder)
         try:
             written = ranks.gather([folder / f"rank-{rank:05}" for rank in range(world)], timeout_s)
-            request = _Request(label, self._known(), layout_change=layout_change, progress=progress)
+            request = _Request(
+                label, self._known(), layout_change=layout_change, progress=progress, allow_incomplete=allow_incomplete
+            )
             self._check(ranks.specs_of(written), request)
             return self._record(self._send_staged(self._assemble(written, folder, request), request))
         finally:
@@ -363,6 +381,7 @@ class Publisher:
     def _publish_export(self, export: Export, request: _Request) -> PublishResult:
         """Publish through shared memory, or through staged files if the daemon offers none."""
         self._check(export.specs, request, export.omitted)
+        warnings = self._warnings(export.specs, request, export)
 
         def publish(version: int | None) -> PublishResult:
             try:
@@ -377,12 +396,19 @@ class Publisher:
 
         result = publish_once(self.client, self.stream, request.label, publish, self._retry_s)
         self._last = Last(result.manifest, known_of(export.specs))
-        return msgspec.structs.replace(result, warnings=[*self._warnings(export.specs, request), *result.warnings])
+        return msgspec.structs.replace(result, warnings=[*warnings, *result.warnings])
 
-    def _publish_distributed(self, plan: Callable[[Known | None], Export], request: _Request) -> PublishResult:
+    def _publish_distributed(
+        self, plan: Callable[[Known | None], Export], request: _Request, *, quantizes: bool
+    ) -> PublishResult:
         def check(export: Export, specs: Mapping[str, Spec], latest: Known | None) -> list[str]:
             self._check(specs, replace(request, latest=latest), export.omitted)
-            return self._warnings(specs, replace(request, latest=latest))
+            if quantizes and specs.keys() - export.specs.keys():
+                raise BadInputError(
+                    "fp8_block needs every layer on every rank, whole or as a DTensor: the configuration lists them",
+                    remedy="publish pipeline stages without fp8_block",
+                )
+            return self._warnings(specs, replace(request, latest=latest), export)
 
         def publish_alone(
             export: Export, latest: Known | None, gathers: Iterable[tuple[str, Any]] | None
@@ -441,20 +467,18 @@ class Publisher:
             self._last = Last(result.manifest, known_of(staged.specs))
         return staged.finish(result)
 
-    def _send(self, directory: Path, request: _Request, *, allow_incomplete: bool = False) -> PublishResult:
-        publish = partial(self._send_once, directory, request, allow_incomplete=allow_incomplete)
+    def _send(self, directory: Path, request: _Request) -> PublishResult:
+        publish = partial(self._send_once, directory, request)
         return publish_once(self.client, self.stream, request.label, publish, self._retry_s)
 
-    def _send_once(
-        self, directory: Path, request: _Request, version: int | None, *, allow_incomplete: bool = False
-    ) -> PublishResult:
+    def _send_once(self, directory: Path, request: _Request, version: int | None) -> PublishResult:
         return self.client.publish(
             directory,
             stream=self.stream,
             version=version,
             label=request.label,
             base=request.base,
-            allow_incomplete=allow_incomplete,
+            allow_incomplete=request.allow_incomplete,
             progress=request.progress,
         )
 
@@ -503,7 +527,7 @@ class Publisher:
             if self._side_files is not None and not (export and export.side_files):
                 copy_side_files(self._side_files, files)
             staging.share_with_group(folder)
-        return _Staged(files, self._warnings(specs, request), specs=specs)
+        return _Staged(files, self._warnings(specs, request, export), specs=specs)
 
     def _writer(self, folder: Path, cast: Cast, *, single_file: bool = False) -> Writer:
         shard_bytes = 2**63 if single_file else self._shard_bytes
@@ -544,14 +568,29 @@ class Publisher:
     def _cast(self, request: _Request, keep: Sequence[str]) -> Cast:
         return choose_cast(request.dtype, keep, self._served(request) if is_auto(request.dtype) else {})
 
-    def _warnings(self, specs: Mapping[str, Spec], request: _Request) -> list[str]:
-        return master_warnings(specs, self._served(request), request.dtype)
+    def _warnings(self, specs: Mapping[str, Spec], request: _Request, export: Export | None) -> list[str]:
+        warnings = [*master_warnings(specs, self._served(request), request.dtype), *(export.warnings if export else ())]
+        omitted = export.omitted if export else ()
+        absent = [name for name in self._exporter.base().paths if name not in specs and name not in omitted]
+        if absent and (export is None or export.stem == "model"):
+            warnings.append(f"this version lacks {counted(absent)} of the base checkpoint, which engines may need")
+        return warnings
 
     def _check(self, specs: Mapping[str, Spec], request: _Request, omitted: frozenset[str] = frozenset()) -> None:
         if not specs:
             raise BadTensorError(f"there is no tensor to publish in stream {self.stream!r}")
-        if request.latest is not None and not request.layout_change:
-            check_layout(self.stream, request.latest, specs, omitted=omitted, narrowing=is_auto(request.dtype))
+        latest = request.latest
+        if not request.allow_incomplete:
+            before = {name: shape for name, (_, shape) in (latest or {}).items()}
+            if problem := lost_data({name: spec.shape for name, spec in specs.items()}, before):
+                error = BadTensorError if latest is None else LayoutChangedError
+                raise error(problem, remedy="gather the model first, or pass allow_incomplete=True")
+        if latest is None or request.layout_change:
+            return
+        if is_auto(request.dtype):  # these change their dtype with a warning
+            names = [name for name in other_halves(specs, self._served(request)) if latest.get(name, "?")[0] in HALVES]
+            latest = {**latest, **{name: (specs[name].dtype, latest[name][1]) for name in names}}
+        check_layout(self.stream, latest, specs, omitted=omitted, narrowing=is_auto(request.dtype))
 
 
 def share(tensors: Mapping[str, Any], rank: int, world: int) -> Iterator[tuple[str, Any]]:

@@ -5,20 +5,27 @@ from __future__ import annotations
 import copy
 import importlib
 import json
+import os
+import posixpath
 import tempfile
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, Final
 
-from ...storage.checkpoint.file_kinds import TRAINING_STATE, is_index, matches
+from ...storage.checkpoint.completeness import side_file_problem
+from ...storage.checkpoint.file_kinds import PROCESSOR_FOLDERS, is_index, is_weights, matches
 from ..errors import BadInputError
+from . import _chat_templates
 from .arrays import FLOAT_NAMES
+from .file_filter import DEFAULT_EXCLUDES, chosen_files
 
 CONFIG: Final = "config.json"
-_ADAPTER_CONFIG: Final = "adapter_config.json"
 _TOKENIZER: Final = "tokenizer.json"
-_INHERITED: Final = ("*.json", "*.txt", "*.model", "*.model.v*", "*.jinja", "*.tiktoken", "*.py")
-_TOKENIZER_OVERRIDES: Final = ("special_tokens_map.json", "added_tokens.json", "chat_template.*")
+_VOCABULARIES: Final = ("*.txt", "*.model", "*.model.v*", "*.tiktoken", "*.spm", "*.bpe", "*.codes", "*.tokenizer")
+_INHERITED: Final = ("*.json", "*.jinja", "*.py", *_VOCABULARIES)
+_DOCUMENTS: Final = ("*.md", "*.pdf", "*.png", "*.jpg", "*.jpeg", "*.gif", "*.svg", "*.mp4", "LICEN[CS]E*", "NOTICE*")
+_NOT_THE_MODEL: Final = (".*", "__pycache__", "checkpoint-*", "runs", "wandb", "*.log", "adapter_*", *_DOCUMENTS)
+_TOKENIZER_OVERRIDES: Final = ("special_tokens_map.json", "added_tokens.json")
 
 
 def base_directory(model: Any) -> Path | None:
@@ -39,22 +46,46 @@ def local_copy(name: str, revision: str | None = None) -> Path | None:
     return Path(found).parent if isinstance(found, str) else None
 
 
-def inherited_files(base: Path | None) -> dict[str, bytes]:
-    """Read a base checkpoint's configuration, tokenizer and code."""
+def model_files(base: Path | None) -> list[str]:
+    """List a base checkpoint's files, without documents, training state, logs and duplicates. Raises OSError."""
+    if base is None:
+        return []
+    os.scandir(base).close()  # `walk` hides errors, which is right only for the folders inside
+    paths = []
+    for folder, folders, names in os.walk(base, followlinks=True):
+        folders[:] = [name for name in folders if not matches(name, _NOT_THE_MODEL)]
+        files = (Path(folder, name) for name in names if not matches(name, _NOT_THE_MODEL))
+        paths += [file.relative_to(base).as_posix() for file in files if file.is_file()]
+    return chosen_files(sorted(paths), DEFAULT_EXCLUDES)
+
+
+def inherited_files(base: Path | None, *, everything: bool = False) -> dict[str, bytes]:
+    """Read a base checkpoint's configuration, tokenizer and code, or with `everything` all files but the weights."""
+
+    def is_known(path: str) -> bool:
+        folder = posixpath.dirname(path)
+        return matches(path, _INHERITED) and (not folder or matches(folder, PROCESSOR_FOLDERS))
+
     return {
-        path.name: path.read_bytes()
-        for path in (sorted(base.iterdir()) if base is not None else ())
-        if matches(path.name, _INHERITED)
-        and not matches(path.name, (".*", _ADAPTER_CONFIG, *TRAINING_STATE))
-        and not is_index(path.name)
-        and path.is_file()
+        path: Path(base or "", path).read_bytes()
+        for path in model_files(base)
+        if not is_weights(path) and not is_index(path) and (everything or is_known(path))
     }
 
 
-def config_files(model: Any) -> dict[str, bytes]:
+def check_files(files: Mapping[str, bytes], base: Path | None) -> None:
+    """Raise BadInputError if a configuration or tokenizer file of a base checkpoint is cut off."""
+    for path, data in files.items():
+        if problem := side_file_problem(path, data):
+            raise BadInputError(f"the base checkpoint {base} is damaged: {problem}", remedy="restore that file")
+
+
+def config_files(model: Any, *, untie: bool = False) -> dict[str, bytes]:
     """Return a transformers model's config.json and generation_config.json."""
     config = copy.deepcopy(model.config)
     config.architectures = [type(model).__name__.removeprefix("FSDP")]
+    for each in (config, config.get_text_config()) if untie else ():
+        each.tie_word_embeddings = False
     files = _saved(config.save_pretrained)
     if model.can_generate():
         files |= _saved(model.generation_config.save_pretrained)
@@ -70,25 +101,31 @@ def adapter_files(config: Any) -> dict[str, bytes]:
 
 
 def with_tokenizer(inherited: Mapping[str, bytes], tokenizer: Any) -> dict[str, bytes]:
-    """Replace the tokenizer in a base checkpoint's files. An unchanged tokenizer.json keeps its bytes."""
+    """Replace the tokenizer in a base checkpoint's files. An unchanged tokenizer.json keeps its bytes.
+
+    The base's chat templates stay unless the tokenizer has a new one.
+    """
     files = {name: data for name, data in inherited.items() if not matches(name, _TOKENIZER_OVERRIDES)}
     saved = _saved(tokenizer.save_pretrained)
     if _TOKENIZER in saved:
         saved[_TOKENIZER] = _normalized(saved[_TOKENIZER])
         if _TOKENIZER in files and saved[_TOKENIZER] in _equivalents(inherited, tokenizer):
             del saved[_TOKENIZER]
-    return files | saved
+    return _chat_templates.merged(files, saved, is_processor=hasattr(tokenizer, "tokenizer"))
 
 
 def matching_config(given: bytes, own: bytes) -> bytes:
-    """Correct a base checkpoint's config.json if the model, whose config is `own`, was resized or dequantized."""
+    """Correct a base's config.json if the model, whose config is `own`, was resized, untied or (de)quantized."""
     try:
         config, live = json.loads(given), json.loads(own)
         if "quantization_config" not in live:
             config.pop("quantization_config", None)
+        elif "quantization_config" not in config:
+            config["quantization_config"] = live["quantization_config"]
         for theirs, ours in ((config, live), (config.get("text_config") or {}, live.get("text_config") or {})):
-            if "vocab_size" in theirs and "vocab_size" in ours:
-                theirs["vocab_size"] = ours["vocab_size"]
+            theirs.update(
+                {key: ours[key] for key in ("vocab_size", "tie_word_embeddings") if key in theirs and key in ours}
+            )
     except (ValueError, TypeError, AttributeError):
         return given  # `edited_config` reports it
     return given if config == json.loads(given) else _dumped(config)
@@ -120,6 +157,7 @@ def _equivalents(inherited: Mapping[str, bytes], tokenizer: Any) -> Iterator[byt
     yield _normalized(inherited[_TOKENIZER])
     with tempfile.TemporaryDirectory() as folder:
         for name, data in inherited.items():
+            (Path(folder) / name).parent.mkdir(parents=True, exist_ok=True)
             (Path(folder) / name).write_bytes(data)
         try:
             reloaded = type(getattr(tokenizer, "tokenizer", tokenizer)).from_pretrained(folder, local_files_only=True)

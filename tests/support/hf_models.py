@@ -40,6 +40,14 @@ def save_base(folder, kind="llama", **sizes):
     return folder
 
 
+def edit_weights(folder, change):
+    """Add to a checkpoint the tensors that `change` makes of its own."""
+    from safetensors.torch import load_file, save_file
+
+    tensors = {name: each.clone() for name, each in load_file(folder / "model.safetensors").items()}
+    save_file(tensors | change(tensors), folder / "model.safetensors", {"format": "pt"})
+
+
 def load(folder, **options):
     """Load a checkpoint as FP32 master weights."""
     return transformers.AutoModelForCausalLM.from_pretrained(folder, **({"dtype": torch.float32} | options))

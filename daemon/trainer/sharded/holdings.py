@@ -77,9 +77,9 @@ def sample(holding: Holding, export: Export, reader: Reader) -> bytes:
 
 
 def _holding(group: Group, export: Export) -> Holding:
-    name, tensor = next(iter(group.inputs.items()))
     views = group.views or {}
-    rows = _local_rows(name, tensor) if views and all(view.contiguous for view in views.values()) else None
+    in_place = views and all(view.contiguous for view in views.values())
+    rows = _local_rows(*next(iter(group.inputs.items()))) if in_place else None
     if rows is None:
         return Holding(group, tuple(Piece(output, 0, export.specs[output].size_bytes) for output in group.outputs))
     local, first = rows

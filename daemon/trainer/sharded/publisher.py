@@ -249,7 +249,8 @@ class _Attempt:
 
     def _publish_whole(self, latest: Known | None) -> PublishResult:
         self._resources.close()
-        gathers = self._export.tensors() if any(each.is_distributed for each in self._holdings) else None
+        tensors = self._export.tensors if self._is_leader else self._export.gathers
+        gathers = tensors() if any(each.is_distributed for each in self._holdings) else None
 
         def publish() -> PublishResult | None:
             try:

@@ -1,10 +1,11 @@
 """The FP8 view has the bits of transformers' own quantizer, and transformers loads it."""
 
+import copy
 import json
 from types import SimpleNamespace
 
 import pytest
-from support.hf_models import KINDS, load, save_base, save_bf16, step, torch, transformers
+from support.hf_models import KINDS, SIZES, edit_weights, load, save_base, save_bf16, step, torch, transformers
 from support.trainer_head import tensors_of
 
 from patchswarm.daemon.errors import BadInputError
@@ -40,3 +41,78 @@ def test_projections_that_engines_fuse_stay_unquantized_together(publisher, head
     assert {"lm_head", "model.layers.0.self_attn.q_proj", "model.layers.1.mlp.gate_proj"} <= set(skipped)
     with pytest.raises(BadInputError, match="fp8_block=128: the model has no linear layer"):
         publisher.publish_model(model, fp8_block=128)
+
+
+TEXT = SIZES | {"head_dim": 16}
+EXPERTS = {"num_experts_per_tok": 2, "moe_intermediate_size": 48}
+ROPE = {"rope_type": "default", "rope_theta": 1e4, "mrope_section": [4, 2, 2]}
+EYES = {"hidden_size": 32, "intermediate_size": 64}
+MLA = {"q_lora_rank": 32, "kv_lora_rank": 32, "qk_rope_head_dim": 16, "qk_nope_head_dim": 16, "v_head_dim": 16}
+ROUTED = {"n_routed_experts": 4, "n_group": 1, "topk_group": 1, "first_k_dense_replace": 1}
+FAMILIES = {
+    "kimi_k25": {
+        "text_config": SIZES | MLA | EXPERTS | ROUTED,
+        "vision_config": EYES | {"num_hidden_layers": 1, "num_attention_heads": 2},
+        "projection_hidden_size": 32,
+    },
+    "qwen2_audio": {
+        "text_config": TEXT,
+        "audio_config": {"d_model": 32, "encoder_layers": 1, "encoder_attention_heads": 2, "encoder_ffn_dim": 64},
+    },
+    "qwen3_vl_moe": {
+        "text_config": TEXT | EXPERTS | {"num_experts": 3, "rope_parameters": ROPE},
+        "vision_config": EYES | {"depth": 1, "num_heads": 2, "out_hidden_size": 32, "deepstack_visual_indexes": [0]},
+    },
+    "gpt_oss": TEXT | {"num_local_experts": 3, "num_experts_per_tok": 2},
+    "llama4_text": TEXT | {"num_local_experts": 3, "intermediate_size_mlp": 64},
+}
+
+
+def family(kind, folder):
+    """Save a tiny BF16 model, and return its class."""
+    config = transformers.AutoConfig.for_model(kind, **copy.deepcopy(FAMILIES[kind]))
+    name = "ForConditionalGeneration" if config.sub_configs else "ForCausalLM"
+    cls = getattr(transformers, type(config).__name__.removesuffix("Config").removesuffix("Text") + name)
+    cls(config).bfloat16().save_pretrained(folder)
+    return cls
+
+
+def expected_in_fp8(cls, folder):
+    """Return the parameters that transformers allocates in FP8 when it loads a checkpoint on a GPU."""
+    from transformers.quantizers.quantizer_finegrained_fp8 import FineGrainedFP8HfQuantizer
+
+    config = transformers.AutoConfig.from_pretrained(folder)
+    settings = transformers.FineGrainedFP8Config.from_dict(config.quantization_config)
+    with torch.device("meta"):
+        model = cls(config)
+    FineGrainedFP8HfQuantizer(settings, pre_quantized=True)._process_model_before_weight_loading(model)
+    return {name for name, each in model.named_parameters() if each.dtype == torch.float8_e4m3fn}
+
+
+@pytest.mark.parametrize("kind", FAMILIES)
+def test_loaders_expect_fp8_exactly_where_it_is(publisher, head, tmp_path, kind):
+    cls = family(kind, tmp_path / "base")
+    model = cls.from_pretrained(tmp_path / "base")
+    publisher.publish_model(model, fp8_block=16)
+
+    ours, loaded = model.state_dict(), cls.from_pretrained(head.path()).state_dict()
+    torch.testing.assert_close(loaded, ours, rtol=0.07, atol=1e-5)
+    rounded = {name for name in ours if not torch.equal(ours[name], loaded[name])}
+    assert rounded == expected_in_fp8(cls, head.path())
+    assert not [name for name in rounded if any(each in name for each in ("vis", "audio", "projector"))]
+    fused = kind in ("qwen3_vl_moe", "gpt_oss", "llama4_text")
+    assert any(".experts." in name for name in rounded) == (kind == "kimi_k25")
+    assert ["experts.gate_up_proj" in each for each in publisher.last.warnings if "fp8" in each] == [True] * fused
+
+    listed = json.loads((head.path() / "config.json").read_text())["quantization_config"]["modules_to_not_convert"]
+    for name, (dtype, shape, _) in tensors_of(head.path()).items():  # vLLM looks for the checkpoint's own names
+        if len(shape) >= 2 and name.endswith((".weight", "_proj")):
+            assert (name.rpartition(".")[0] in listed) == (dtype != "F8_E4M3"), name
+
+
+def test_fused_experts_keep_the_orientation_of_the_base(publisher, head, tmp_path):
+    cls = family("qwen3_vl_moe", base := tmp_path / "base")
+    edit_weights(base, lambda old: {name: each.mT.contiguous() for name, each in old.items() if ".experts." in name})
+    model = cls.from_pretrained(base)
+    publisher.publish_model(model)
+    assert tensors_of(head.path()) == tensors_of(base)

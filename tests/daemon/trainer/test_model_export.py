@@ -4,12 +4,11 @@ import json
 import shutil
 
 import pytest
-from support.hf_models import KINDS, load, save_base, save_bf16, step, tokenizer, torch, transformers
+from support.hf_models import KINDS, edit_weights, load, save_base, save_bf16, step, tokenizer, torch, transformers
 from support.local_service import STREAM
 from support.trainer_head import tensors_of
 
 from patchswarm import Publisher, share
-from patchswarm.daemon.trainer.errors import LayoutChangedError
 from patchswarm.daemon.trainer.model_export import ModelExporter
 
 
@@ -20,13 +19,6 @@ def base(tmp_path):
 
 def document(path):
     return json.loads(path.read_text())
-
-
-def edit_weights(folder, change):
-    from safetensors.torch import load_file, save_file
-
-    tensors = {name: each.clone() for name, each in load_file(folder / "model.safetensors").items()}
-    save_file(tensors | change(tensors), folder / "model.safetensors", {"format": "pt"})
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -91,14 +83,6 @@ def test_a_model_loaded_from_fp32_masters_continues_a_bf16_stream(publisher, hea
     load(base).save_pretrained(tmp_path / "masters")
     publisher.publish_model(load(tmp_path / "masters"))
     assert tensors_of(head.path()) == tensors_of(base)
-
-
-def test_a_base_with_tensors_that_the_model_drops_can_be_followed(publisher, base, tmp_path):
-    edit_weights(base, lambda old: {"lm_head.weight": old["model.embed_tokens.weight"].clone(), "mtp.x": torch.ones(2)})
-    publisher.publish(base)
-    assert publisher.publish_model(load(base)) == 2
-    with pytest.raises(LayoutChangedError, match="9 missing"):
-        publisher.publish_model(load(save_base(tmp_path / "other", num_hidden_layers=1)))
 
 
 def test_masters_are_warned_of_once_and_the_advice_works(publisher, head, base, caplog):
