@@ -86,7 +86,7 @@ def main():
     for name in PRELOAD:
         importlib.import_module(name)
     importlib.import_module("patchswarm.protocol.codec.chunk").warm_up()
-    importlib.import_module("patchswarm").Client  # noqa: B018 -- loads the client, wherever this release keeps it
+    getattr(importlib.import_module("patchswarm"), "Client", None)  # loads the client, if this release exports it
     gc.freeze()
     gc.enable()
     with socket.socket(fileno=os.dup(0)) as control:
