@@ -19,6 +19,8 @@ from .extents import MAX_ENTRIES, Extent
 MAGIC: Final = b"PK\3\4"
 
 _MAX_PICKLE_BYTES: Final = 64 << 20
+_MAX_DIRECTORY_BYTES: Final = 64 << 20
+_MAX_MEMO_ENTRIES: Final = 4 * MAX_ENTRIES
 _MAX_NAME: Final = 256
 _LOCAL_HEADER: Final = struct.Struct("<26xHH")  # ends with the lengths of the name and of the extra field
 _KINDS: Final = {
@@ -52,7 +54,7 @@ _UNTYPED_KINDS: Final = {
 def torch_extents(file: BinaryIO) -> list[Extent]:
     """Return the storages of a zip file, or none if torch did not write it. Raises ValueError if it is malformed."""
     try:
-        with zipfile.ZipFile(file) as archive:
+        with zipfile.ZipFile(_LimitedReads(file)) as archive:
             members = {
                 member.filename.partition("/")[2]: member
                 for member in archive.infolist()
@@ -67,8 +69,22 @@ def torch_extents(file: BinaryIO) -> list[Extent]:
             for key, (kind, name) in _storages(file.read(pickled.file_size)).items()
             if (member := members.get(f"data/{key}")) is not None
         ]
-    except (zipfile.BadZipFile, struct.error, NotImplementedError, OverflowError) as error:
+    # pickletools warns about a bad escape sequence, which is an exception under `-W error`.
+    except (zipfile.BadZipFile, struct.error, NotImplementedError, OverflowError, DeprecationWarning) as error:
         raise ValueError(f"malformed zip file: {error}") from None
+
+
+class _LimitedReads:
+    """A file for `zipfile`, which would read a directory of any stated size into memory."""
+
+    def __init__(self, file: BinaryIO) -> None:
+        self._file = file
+        self.seek, self.tell = file.seek, file.tell
+
+    def read(self, size: int = -1, /) -> bytes:
+        if size > _MAX_DIRECTORY_BYTES:
+            raise ValueError(f"the zip directory is over the limit of {_MAX_DIRECTORY_BYTES} bytes")
+        return self._file.read(size)  # zipfile reads without a size only within the last 64 KiB
 
 
 def _data_offset(file: BinaryIO, member: zipfile.ZipInfo) -> int:
@@ -107,6 +123,8 @@ def _tokens(pickled: bytes) -> Iterator[tuple[str, str]]:
         name = opcode.name
         if name.endswith(("PUT", "MEMOIZE")):
             memo[len(memo) if argument is None else argument] = top
+            if len(memo) > _MAX_MEMO_ENTRIES:
+                raise ValueError(f"the pickle is over the limit of {_MAX_MEMO_ENTRIES} objects")
         elif name == "STACK_GLOBAL":
             top = ("global", top[1] if top else "")
             yield "stack global", top[1]

@@ -4,13 +4,14 @@ import random
 import time
 
 import pytest
-from fuzzing import run
+from fuzzing import run, weight_files
 from fuzzing.http import fuzz_http
 from fuzzing.mutate import Mutator
 from fuzzing.run import MEMORY_BYTES, fuzz
 from fuzzing.targets import TARGETS, Target
 
 from patchswarm.protocol.errors import MessageError
+from patchswarm.storage.checkpoint.reader import scan
 
 CASES = 400
 BY_NAME = {target.name: target for target in TARGETS}
@@ -25,6 +26,15 @@ def judge(outcome):
 @pytest.mark.parametrize("name", BY_NAME)
 def test_bent_input_raises_what_it_may_and_needs_no_memory(name):
     judge(fuzz(BY_NAME[name], 60, seed=5, most=CASES))
+
+
+def test_the_weight_files_are_split_at_their_tensors_before_they_are_damaged(tmp_path):
+    (tmp_path / "a.gguf").write_bytes(weight_files.gguf_header() + bytes(2 * weight_files.TENSOR_BYTES))
+    for protocol in (2, 4):
+        pickled = weight_files.torch_pickle(protocol)
+        (tmp_path / f"{protocol}.bin").write_bytes(weight_files.torch_file(pickled, zip64=protocol == 4))
+    with scan(tmp_path) as source:
+        assert [sum("weight" in each.name for each in file.regions) for file in source.layout.files] == [2, 2, 2]
 
 
 def test_bent_requests_meet_no_error_of_the_daemons_own():

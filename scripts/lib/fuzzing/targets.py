@@ -44,6 +44,7 @@ from patchswarm.protocol.wire.signatures import SIGNATURE_BYTES, Signable, sign
 from patchswarm.storage.checkpoint.safetensors import file_regions, header_length
 from patchswarm.storage.errors import NotACheckpointError
 
+from . import weight_files
 from .mutate import Mutator
 
 SEEDS: Final = Path(__file__).resolve().parents[3] / "tests" / "golden" / "protocol"
@@ -283,4 +284,6 @@ TARGETS: Final = (
     Target("lanes", (FrameError,), lanes),
     Target("joining", (ProtocolError,), joining),
     Target("safetensors", (NotACheckpointError,), safetensors),
+    Target("gguf", (NotACheckpointError,), weight_files.gguf),
+    Target("torch", (NotACheckpointError,), weight_files.torch),
 )

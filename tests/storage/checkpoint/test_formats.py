@@ -1,14 +1,17 @@
 """GGUF and torch files are split where their own libraries put the tensors, and scanning scales."""
 
 import os
+import struct
+import tracemalloc
 
 import numpy as np
 import pytest
+from fuzzing.weight_files import torch_file, torch_pickle
 from support.weight_formats import write_gguf, write_ranks, write_torch
 
 from patchswarm.protocol.dtypes import Kind
 from patchswarm.protocol.wire import layout as layouts
-from patchswarm.storage.checkpoint import gguf, reader
+from patchswarm.storage.checkpoint import gguf, reader, torch_zip
 from patchswarm.storage.checkpoint.reader import scan
 from patchswarm.storage.errors import NotACheckpointError
 
@@ -58,6 +61,35 @@ def test_a_damaged_or_truncated_file_is_still_covered_exactly(tmp_path, write):
             data[around + random.integers(-700, 700)] = random.integers(256)
         path.write_bytes(data)
         assert scan(tmp_path).layout.size == len(data)
+
+
+def regions_of(path):
+    with scan(path.parent) as source:
+        return source.layout.files[0].regions
+
+
+def test_a_zip_directory_of_a_damaged_size_is_not_read_into_memory(tmp_path):
+    path, size = tmp_path / "model.pt", 256 << 20
+    with path.open("wb") as file:
+        file.write(torch_zip.MAGIC)
+        file.seek(size)
+        file.write(struct.pack("<4s4H2IH", b"PK\5\6", 0, 0, 1, 1, size, 0, 0))
+    tracemalloc.start()
+    try:
+        assert len(regions_of(path)) == 1
+        assert tracemalloc.get_traced_memory()[1] < size / 10
+    finally:
+        tracemalloc.stop()
+
+
+@pytest.mark.parametrize("damage", [b"cbad\\escape\\q\nname\n", b"\x94" * 200], ids=["warning", "too many objects"])
+def test_a_torch_file_with_an_unreadable_pickle_is_one_region(tmp_path, monkeypatch, damage):
+    monkeypatch.setattr(torch_zip, "_MAX_MEMO_ENTRIES", 100)
+    path = tmp_path / "model.pt"
+    path.write_bytes(torch_file(torch_pickle(2)))
+    assert len(regions_of(path)) > 1
+    path.write_bytes(torch_file(torch_pickle(2)[:-1] + damage + b"."))
+    assert len(regions_of(path)) == 1
 
 
 @pytest.mark.parametrize("write", [write_ranks, write_gguf, write_torch])
