@@ -7,17 +7,16 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from itertools import islice
 from types import MappingProxyType
-from typing import Final
+from typing import Final, Protocol
 
 import numpy as np
+import numpy.typing as npt
 import xxhash
 from blake3 import blake3
 
 from ..protocol.ids import digest
 from ..protocol.wire.layout import Layout
-from .checkpoint.mapped_files import Bytes
 from .errors import StorageError
-from .slots.relayout import ByteSource
 
 DIGEST_BYTES: Final = 32
 RUN_BLOCKS: Final = 16  # for one thread in one go
@@ -35,11 +34,23 @@ Hash = Callable[[Sequence[Block]], list[bytes]]
 Spread = Callable[[Hash, Iterable[Sequence[Block]]], Iterable[list[bytes]]]
 """`map`, over threads or not."""
 
-BlockHash = Callable[[Bytes], bytes]
+_Bytes = npt.NDArray[np.uint8]
+BlockHash = Callable[[_Bytes], bytes]
 """`block_digest` or `block_checksum`."""
 
 
-def block_digest(data: Bytes) -> bytes:
+class ByteSource(Protocol):
+    """Where a version's bytes can be read: one of our slots, or a foreign checkpoint."""
+
+    @property
+    def layout(self) -> Layout:
+        """The layout that file numbers refer to."""
+
+    def read(self, file: int, offset: int, size: int) -> _Bytes:
+        """`size` bytes of a file, as uint8. Raises StorageError when they are not there any more."""
+
+
+def block_digest(data: _Bytes) -> bytes:
     """BLAKE3 of contiguous uint8 that come from memory: 32 bytes.
 
     BLAKE3 reads sixteen places a kilobyte apart at once, which no processor's prefetching follows. Each piece is looked
@@ -53,7 +64,7 @@ def block_digest(data: Bytes) -> bytes:
     return hasher.digest()
 
 
-def block_checksum(data: Bytes) -> bytes:
+def block_checksum(data: _Bytes) -> bytes:
     """Return XXH3-128 of contiguous uint8: 16 bytes. It detects damage, but not forgery."""
     hasher = xxhash.xxh3_128()
     hasher.update(data.data)  # unlike the one-shot function, this releases the GIL

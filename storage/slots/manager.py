@@ -15,10 +15,11 @@ from ..checkpoint.mapped_files import MappedFiles
 from ..errors import NoSpaceError, NotNewerError, SlotDamagedError, SlotGoneError, SlotsBusyError, StorageError
 from ..files import Files, make_folders, remove_file, remove_tree
 from ..space import SetAside, Space
+from ..verify import ByteSource
 from .change_log import ChangeHistory, ChangeRecorder, Changes
 from .directories import Directory
 from .journal import Journal
-from .relayout import ByteSource, Plan, plan, reshape
+from .relayout import Plan, plan, reshape
 from .repair import RepairableSlots
 from .state import JOURNAL_NAME, STATE_NAME, Phase
 from .table import Lease, Slot, shown

@@ -6,31 +6,21 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final, Protocol
+from typing import Final
 
 import numpy as np
 
 from ...protocol.wire.layout import BLOCK_BYTES, File, Layout, match_regions
-from ..checkpoint.mapped_files import Bytes, MappedFiles, RegionTable
+from ..checkpoint.mapped_files import MappedFiles, RegionTable
 from ..errors import NoSpaceError, SlotDamagedError
 from ..files import Files, exists, make_folders, named, read_at, remove_file, remove_tree, write_at
 from ..parallel import for_each
+from ..verify import ByteSource
 from .journal import WHOLE, Journal, Touched, undo_difference
 from .state import FRESH_NAME
 
 _PIECE_BYTES: Final = 4 * BLOCK_BYTES
 _PAGE: Final = 4096
-
-
-class ByteSource(Protocol):
-    """Where a version's bytes can be read: one of our slots, or a foreign checkpoint."""
-
-    @property
-    def layout(self) -> Layout:
-        """The layout that file numbers refer to."""
-
-    def read(self, file: int, offset: int, size: int) -> Bytes:
-        """`size` bytes of a file, as uint8. Raises StorageError when they are not there any more."""
 
 
 @dataclass(frozen=True, slots=True)
