@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import random
-from typing import TYPE_CHECKING, Final
+from typing import Final, Protocol
 
 from patchswarm.protocol.errors import ProtocolError
 from patchswarm.protocol.ids import digest
@@ -23,13 +23,11 @@ from patchswarm.protocol.swarm.effects import (
 from patchswarm.protocol.wire.manifest import Transition
 from patchswarm.protocol.wire.messages import META_ORDINAL, Have, Message, ObjectKind, Reject, encode_message
 
-from .places import Host, Lie
-from .release import STREAM, Identity
+from .clock import Clock
+from .places import Host, Lie, Map, Patch
+from .release import STREAM, Cluster, Identity, Release
 from .report import Tally
 from .wire import Parcel, Wire
-
-if TYPE_CHECKING:
-    from .world import World
 
 _OPEN_INDEX_S: Final = 0.001
 _LOOK_S: Final = 0.1
@@ -44,11 +42,37 @@ def address_of(number: int) -> str:
     return f"host-{number}:1"
 
 
+class Surroundings(Protocol):
+    """What a node needs of the world that it lives in."""
+
+    clock: Clock
+    rng: random.Random
+    map: Map
+    patch: Patch
+    cluster: Cluster
+    releases: list[Release]
+    sizes: dict[bytes, int]
+    indexes: dict[bytes, bytes]
+    published_s: float | None
+    violations: list[str]
+    complaints: list[str]
+
+    def seeds(self, place: int) -> tuple[str, ...]:
+        """Return the addresses that a new node is given."""
+
+    def dial(self, node: Node, address: str) -> None:
+        """Begin to connect."""
+
+    def finished(self, node: Node) -> None:
+        """Note that a node serves the last version."""
+
+
 class Node:
     """A host with its daemon. `number` is its place in the world's list."""
 
-    def __init__(self, world: World, number: int, place: int, host: Host, identity: Identity) -> None:
+    def __init__(self, world: Surroundings, number: int, place: int, host: Host, identity: Identity) -> None:
         self.world = world
+        self.clock = world.clock
         self.number = number
         self.place = place
         self.host = host
@@ -77,7 +101,7 @@ class Node:
 
     def start(self) -> None:
         """Come up: hold the base version, say who this is, begin to tick."""
-        now_s = self.world.clock.now_s
+        now_s = self.clock.now_s
         self.alive = True
         self.store.update(name for name, _ in self.world.releases[0].old_chunks)
         self.swarm.announce(self.said, now_s)
@@ -108,7 +132,7 @@ class Node:
         if not self.alive or due_s != self._wake_s:
             return
         self._wake_s = float("inf")
-        now_s = self.world.clock.now_s
+        now_s = self.clock.now_s
         if now_s >= self._looked_s + _LOOK_S:
             self._looked_s = now_s
             self._expected = {wire: None for wire in self._expected if wire.look_at(self)}
@@ -122,7 +146,7 @@ class Node:
     def progressed(self, number: int, total_bytes: int) -> None:
         """So many bytes of chunks have come over a connection by now."""
         if self.alive:
-            self.swarm.report_progress(number, total_bytes, self.world.clock.now_s)
+            self.swarm.report_progress(number, total_bytes, self.clock.now_s)
 
     def carry_out(self) -> None:
         """Do what the core wants done. Called after every call into it."""
@@ -138,7 +162,7 @@ class Node:
         wake_s = self.swarm.wake_s()
         if wake_s < self._wake_s:
             self._wake_s = wake_s
-            self.world.clock.at(wake_s, self._tick, wake_s)
+            self.clock.at(wake_s, self._tick, wake_s)
 
     def _flush(self, outgoing: dict[int, list[Message]]) -> None:
         for link, messages in outgoing.items():
@@ -150,7 +174,7 @@ class Node:
         outgoing.clear()
 
     def _do(self, effect: Effect) -> None:
-        world, now_s = self.world, self.world.clock.now_s
+        world, now_s = self.world, self.clock.now_s
         match effect:
             case Serve():
                 self._serve(effect)
@@ -165,7 +189,7 @@ class Node:
             case Dial():
                 world.dial(self, effect.address)
             case IndexHere():
-                world.clock.at(now_s + _OPEN_INDEX_S, self._open_index, effect.attempt)
+                self.clock.at(now_s + _OPEN_INDEX_S, self._open_index, effect.attempt)
             case HeadMoved():
                 if world.published_s is not None and self.tally.head_known_s is None:
                     self.tally.head_known_s = now_s
@@ -175,21 +199,21 @@ class Node:
                 self.swarm.announce(self.said, now_s)
             case RouteReady():
                 if effect.route:
-                    world.clock.at(max(self._applied_s, now_s), self._commit, effect.route)
+                    self.clock.at(max(self._applied_s, now_s), self._commit, effect.route)
             case _:
                 pass
 
     def _open_index(self, attempt: bytes) -> None:
         series = self.swarm.downloader.inventory.patches.get(attempt)
         if self.alive and series is not None and series.transition is not None:
-            self.swarm.downloader.index_known(attempt, 0, self.world.indexes[attempt], self.world.clock.now_s)
+            self.swarm.downloader.index_known(attempt, 0, self.world.indexes[attempt], self.clock.now_s)
             self.carry_out()
 
     def _commit(self, route: tuple[Transition, ...]) -> None:
         """The route is applied: this version is served from now on."""
         if not self.alive:
             return
-        target, now_s = route[-1], self.world.clock.now_s
+        target, now_s = route[-1], self.clock.now_s
         if target.version < self.version:
             self.world.violations.append(f"node {self.number} went from version {self.version} to {target.version}")
         if target.version > self.version:
@@ -207,30 +231,30 @@ class Node:
             self._sized = message, len(encode_message(message))
         return self._sized[1]
 
-    def link_up(self, wire: Wire, address: str | None) -> None:
+    def link_up(self, wire: Wire, other: Node, address: str | None) -> None:
         """A connection is made."""
-        end, far = wire.end_of(self), wire.far_end(self)
-        end.number = self.swarm.peer_connected(far.node.identity.public, address, self.world.clock.now_s)
+        end = wire.end_of(self)
+        end.number = self.swarm.peer_connected(other.identity.public, address, self.clock.now_s)
         self.wires[end.number] = wire
         self.carry_out()
 
     def wire_down(self, number: int) -> None:
         """A connection is gone."""
         if self.wires.pop(number, None) is not None and self.alive:
-            self.swarm.peer_disconnected(number, self.world.clock.now_s)
+            self.swarm.peer_disconnected(number, self.clock.now_s)
             self.carry_out()
 
     def dial_failed(self, address: str) -> None:
         """Nobody answered."""
         if self.alive:
-            self.swarm.dial_failed(address, self.world.clock.now_s)
+            self.swarm.dial_failed(address, self.clock.now_s)
             self.carry_out()
 
     def receive(self, wire: Wire, number: int, messages: list[Message]) -> None:
         """Control messages came."""
         if not self.alive or number not in self.wires:
             return
-        swarm, now_s = self.swarm, self.world.clock.now_s
+        swarm, now_s = self.swarm, self.clock.now_s
         link = swarm.peers.get(number)
         greeted = link is not None and link.record is not None
         try:
@@ -270,24 +294,24 @@ class Node:
         """The last byte of a chunk came: verify it, in turn."""
         if not self.alive:
             return
-        now_s = self.world.clock.now_s
+        now_s = self.clock.now_s
         self.tally.chunk_bytes += parcel.size
         if self.swarm.expected(number, parcel.name) is None or parcel.name in self.store or not parcel.intact:
             self.tally.useless_bytes += parcel.size
         self.swarm.chunk_received(number, parcel.name)
         self._verified_s = max(self._verified_s, now_s) + parcel.size / self.host.verify_rate
-        self.world.clock.at(self._verified_s, self._verified, number, parcel)
+        self.clock.at(self._verified_s, self._verified, number, parcel)
 
     def chunk_left(self, number: int, name: bytes) -> None:
         """A chunk of a `Serve` was handed to the kernel."""
         if self.alive:
-            self.swarm.chunk_served(number, name, self.world.clock.now_s)
+            self.swarm.chunk_served(number, name, self.clock.now_s)
             self.carry_out()
 
     def _verified(self, number: int, parcel: Parcel) -> None:
         if not self.alive:
             return
-        now_s = self.world.clock.now_s
+        now_s = self.clock.now_s
         if parcel.intact and parcel.name not in self.store:
             self.store.add(parcel.name)
             self._applied_s = max(self._applied_s, now_s) + parcel.size / self.host.apply_rate
@@ -297,11 +321,11 @@ class Node:
     def keep(self, name: bytes) -> None:
         """Take a chunk that was made here."""
         self.store.add(name)
-        self.swarm.downloader.stored(name, self.world.clock.now_s)
+        self.swarm.downloader.stored(name, self.clock.now_s)
 
     def learn(self, kind: ObjectKind, data: bytes) -> None:
         """Take a signed object that was known before the world began."""
-        self.swarm.publish(kind, data, self.world.clock.now_s)
+        self.swarm.publish(kind, data, self.clock.now_s)
 
     # -- lies -----------------------------------------------------------------------------------------------
 

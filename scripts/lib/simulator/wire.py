@@ -6,16 +6,15 @@ Messages arrive in order, after propagation and queueing delay. A partition hold
 from __future__ import annotations
 
 from collections import deque
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple, Protocol
 
 from patchswarm.protocol.wire.messages import Message, Reason, Reject
 
+from .clock import Clock
+from .ground import Ground
 from .network import Lane, Path
-from .places import TRICKLE_RATE, Lie
-
-if TYPE_CHECKING:
-    from .node import Node
-    from .world import World
+from .places import TRICKLE_RATE, Host, Lie
+from .report import Tally
 
 OVERHEAD_BYTES: Final = 4 + 22 + 52
 """Around each control message: frame length, TLS 1.3 record, TCP and IP headers with timestamps."""
@@ -44,12 +43,42 @@ class Parcel(NamedTuple):
     """Whether the rest of it will ever come."""
 
 
+class Endpoint(Protocol):
+    """What a wire needs of the node at each end. `number` is the node's own number for the connection."""
+
+    place: int
+    host: Host
+    alive: bool
+    tally: Tally
+
+    def size_of(self, message: Message) -> int:
+        """Return the encoded size of a message."""
+
+    def receive(self, wire: Wire, number: int, messages: list[Message]) -> None:
+        """Handle control messages."""
+
+    def expects(self, wire: Wire) -> None:
+        """Note that a chunk is on its way."""
+
+    def progressed(self, number: int, total_bytes: int) -> None:
+        """Note how many bytes of chunks have arrived."""
+
+    def chunk_came(self, number: int, parcel: Parcel) -> None:
+        """Handle a complete chunk."""
+
+    def chunk_left(self, number: int, name: bytes) -> None:
+        """Note that a chunk was handed to the kernel."""
+
+    def wire_down(self, number: int) -> None:
+        """Handle the end of the connection."""
+
+
 class End:
     """One node's end of a wire: how it names the link, and what leaves from here."""
 
     __slots__ = ("arrives_s", "held", "in_lane", "lane", "looked_at", "node", "number", "path", "waiting")
 
-    def __init__(self, node: Node, path: Path) -> None:
+    def __init__(self, node: Endpoint, path: Path) -> None:
         self.node = node
         self.path = path
         self.number = -1
@@ -64,25 +93,27 @@ class End:
 class Wire:
     """Built by `World.dial`; ends 0 and 1 belong to the dialler and to the node it reached."""
 
-    __slots__ = ("cut", "ends", "open", "world")
+    __slots__ = ("clock", "cut", "ends", "network", "open")
 
-    def __init__(self, world: World, dialler: Node, other: Node) -> None:
-        self.world = world
-        self.ends = (End(dialler, world.path(dialler, other)), End(other, world.path(other, dialler)))
+    def __init__(self, clock: Clock, ground: Ground, dialler: Endpoint, other: Endpoint) -> None:
+        self.clock = clock
+        self.network = ground.network
+        there, back = ground.path(dialler.place, other.place), ground.path(other.place, dialler.place)
+        self.ends = (End(dialler, there), End(other, back))
         self.open = True
-        self.cut = world.is_cut(dialler, other)
+        self.cut = False
 
-    def end_of(self, node: Node) -> End:
+    def end_of(self, node: Endpoint) -> End:
         """The end at `node`."""
         return self.ends[0] if self.ends[0].node is node else self.ends[1]
 
-    def far_end(self, node: Node) -> End:
+    def far_end(self, node: Endpoint) -> End:
         """The end that is not at `node`."""
         return self.ends[1] if self.ends[0].node is node else self.ends[0]
 
     # -- control --------------------------------------------------------------------------------------------
 
-    def send(self, sender: Node, messages: list[Message]) -> None:
+    def send(self, sender: Endpoint, messages: list[Message]) -> None:
         """Send control messages from `sender`."""
         if not self.open:
             return
@@ -95,8 +126,8 @@ class Wire:
             self._carry(near, messages, size, 0.0)
 
     def _carry(self, near: End, messages: list[Message], size: int, extra_s: float) -> None:
-        clock, path = self.world.clock, near.path
-        arrives_s = clock.now_s + path.delay_s + self.world.network.take_control(path.links, size) + extra_s
+        clock, path = self.clock, near.path
+        arrives_s = clock.now_s + path.delay_s + self.network.take_control(path.links, size) + extra_s
         near.arrives_s = max(near.arrives_s, arrives_s)
         clock.at(near.arrives_s, self._arrive, near, messages)
 
@@ -112,14 +143,14 @@ class Wire:
     def open_lanes(self, dialler_s: float, other_s: float) -> None:
         """Let chunks flow from each end at these times: the lane's handshake is over."""
         for end, ready_s in zip(self.ends, (dialler_s, other_s), strict=True):
-            self.world.clock.at(ready_s, self._lane_ready, end)
+            self.clock.at(ready_s, self._lane_ready, end)
 
     def _lane_ready(self, end: End) -> None:
         if not self.open:
             return
         far = self.ends[1] if end is self.ends[0] else self.ends[0]
         end.lane = Lane(
-            self.world.network,
+            self.network,
             end.path,
             lambda parcel: self._came(far, parcel),
             lambda parcel: self._left(end, parcel),
@@ -129,7 +160,7 @@ class Wire:
         end.lane.block(blocked=self.cut)
         self._hand_over(end)
 
-    def look_at(self, receiver: Node) -> bool:
+    def look_at(self, receiver: Endpoint) -> bool:
         """Let the node learn, when it gets there, how much of what is sent to it has left by now.
 
         Returns whether more is to come than has left.
@@ -142,19 +173,19 @@ class Wire:
         sent = far.lane.sent_bytes()
         if sent > far.looked_at:
             far.looked_at = sent
-            now_s, path = self.world.clock.now_s, far.path
-            arrives_s = now_s + path.delay_s + self.world.network.wait_s(path.links)
-            self.world.clock.at(arrives_s, receiver.progressed, self.end_of(receiver).number, int(sent))
+            now_s, path = self.clock.now_s, far.path
+            arrives_s = now_s + path.delay_s + self.network.wait_s(path.links)
+            self.clock.at(arrives_s, receiver.progressed, self.end_of(receiver).number, int(sent))
         return bool(far.waiting or far.lane.queue)
 
-    def serve(self, sender: Node, parcel: Parcel) -> None:
+    def serve(self, sender: Endpoint, parcel: Parcel) -> None:
         """Queue a chunk behind those already asked for."""
         end = self.end_of(sender)
         end.waiting.append(parcel)
         self.far_end(sender).node.expects(self)
         self._hand_over(end)
 
-    def withdraw(self, sender: Node, request: int) -> None:
+    def withdraw(self, sender: Endpoint, request: int) -> None:
         """Reject a request whose chunk still waits for room in the lane."""
         end = self.end_of(sender)
         for parcel in [parcel for parcel in end.waiting if parcel.request == request]:
@@ -168,7 +199,7 @@ class Wire:
             parcel = end.waiting.popleft()
             end.in_lane += parcel.size
             end.lane.send(parcel, parcel.size)
-            self.world.clock.at(self.world.clock.now_s, end.node.chunk_left, end.number, parcel.name)
+            self.clock.at(self.clock.now_s, end.node.chunk_left, end.number, parcel.name)
 
     def _came(self, end: End, parcel: Parcel) -> None:
         if parcel.ends:
@@ -195,7 +226,7 @@ class Wire:
                 for messages in held:
                     self._carry(end, messages, 0, RESUME_S)
 
-    def close(self, by: Node | None) -> None:
+    def close(self, by: Endpoint | None) -> None:
         """Close the wire. The end at `by` knows at once, the other when the news reaches it; None: neither does."""
         if not self.open:
             return
@@ -208,5 +239,5 @@ class Wire:
         near, far = self.end_of(by), self.far_end(by)
         near.node.wire_down(near.number)
         if not self.cut:
-            wait_s = near.path.delay_s + self.world.network.wait_s(near.path.links)
-            self.world.clock.at(max(near.arrives_s, self.world.clock.now_s + wait_s), far.node.wire_down, far.number)
+            wait_s = near.path.delay_s + self.network.wait_s(near.path.links)
+            self.clock.at(max(near.arrives_s, self.clock.now_s + wait_s), far.node.wire_down, far.number)

@@ -12,12 +12,11 @@ from patchswarm.protocol.wire.messages import ObjectKind
 
 from .clock import Clock
 from .ground import Ground, step_of
-from .network import Path
 from .node import Node, address_of
 from .places import Host, Map, Patch
 from .release import STREAM, Cluster, Object, Release
 from .tcp import Tcp
-from .wire import Wire
+from .wire import Endpoint, Wire
 
 DIAL_TIMEOUT_S: Final = 4.0
 REFUSED_S: Final = 0.1
@@ -126,11 +125,7 @@ class World:
 
     # -- paths ----------------------------------------------------------------------------------------------
 
-    def path(self, a: Node, b: Node) -> Path:
-        """From `a` to `b`."""
-        return self.ground.path(a.place, b.place)
-
-    def is_cut(self, a: Node, b: Node) -> bool:
+    def is_cut(self, a: Endpoint, b: Endpoint) -> bool:
         """Whether nothing gets from `a` to `b`."""
         return (a.host.site in self.parted) != (b.host.site in self.parted) or not (a.alive and b.alive)
 
@@ -141,12 +136,11 @@ class World:
             starting = other is not None and not other.alive and now_s < STARTED_S
             self.clock.at(now_s + (REFUSED_S if starting else DIAL_TIMEOUT_S), node.dial_failed, address)
             return
-        wire = Wire(self, node, other)
+        wire = Wire(self.clock, self.ground, node, other)
         rtt_s = wire.ends[0].path.rtt_s
-        self.clock.at(now_s + 2 * rtt_s, self._connected, wire, address)
+        self.clock.at(now_s + 2 * rtt_s, self._connected, wire, node, other, address)
 
-    def _connected(self, wire: Wire, address: str) -> None:
-        dialler, other = wire.ends[0].node, wire.ends[1].node
+    def _connected(self, wire: Wire, dialler: Node, other: Node, address: str) -> None:
         if not dialler.alive:
             return
         if self.is_cut(dialler, other):
@@ -155,13 +149,12 @@ class World:
         self.wires.add(wire)
         accepted_s = self.clock.now_s + wire.ends[0].path.delay_s
         wire.ends[0].arrives_s = accepted_s
-        self.clock.at(accepted_s, self._accepted, wire)
-        dialler.link_up(wire, address)
+        self.clock.at(accepted_s, self._accepted, wire, dialler, other)
+        dialler.link_up(wire, other, address)
 
-    def _accepted(self, wire: Wire) -> None:
-        other = wire.ends[1].node
+    def _accepted(self, wire: Wire, dialler: Node, other: Node) -> None:
         if wire.open and other.alive:
-            other.link_up(wire, None)
+            other.link_up(wire, dialler, None)
 
     # -- the publish ----------------------------------------------------------------------------------------
 
