@@ -34,9 +34,8 @@ from ...storage.errors import (
 from ...storage.parallel import for_each
 from ...storage.slots.change_log import ChangeLog
 from ...storage.slots.manager import Slot, StreamSlots
-from ...storage.slots.relayout import ByteSource
 from ...storage.slots.writer import SlotWriter
-from ...storage.verify import BlockHash, block_checksum, block_digest
+from ...storage.verify import BlockHash, ByteSource, block_checksum, block_digest
 from .patch_reader import chunk_readers, read_digests, read_layout
 
 AT_A_TIME: Final = 4
