@@ -29,6 +29,11 @@ _ENGINES = ("sglang", "vllm", "openai", "none")
     help="auto (default): apply deltas if the engine has the plugin. delta: require the plugin. full: always reload.",
 )
 @click.option(
+    "--delta-check/--no-delta-check",
+    default=None,
+    help="Compare an engine's first delta with its own full reload. Default: on.",
+)
+@click.option(
     "--engine-key-file",
     metavar="FILE",
     help="File with the engine's admin or API key. Default: $PATCHSWARM_ENGINE_KEY.",

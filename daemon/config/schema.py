@@ -270,6 +270,9 @@ class Gateway(Section, frozen=True):
         Literal["refuse", "wait"],
         _doc("'wait' answers slime's and prime-rl's update calls once the engine serves that version."),
     ] = "refuse"
+    delta_check: Annotated[
+        bool, _doc("Compare an engine's first delta with its own full reload, and reload the modules that differ.")
+    ] = True
 
     def __post_init__(self) -> None:
         if self.listen and not self.listen.endswith(":0"):

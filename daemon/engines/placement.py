@@ -86,6 +86,10 @@ class Trace:
     """Parameters that the loaders compute with, besides copying into them."""
     unfilled: set[str] = field(default_factory=set)
     """Parameters that the placements do not cover. Scalars are exempt: engines add optional scales."""
+    sources: dict[str, set[str]] = field(default_factory=dict)
+    """The checkpoint tensors that reach each parameter, copied or transformed."""
+    stateful: set[str] = field(default_factory=set)
+    """Parameters that the loaders read before they write them."""
 
 
 def model_tensors(model: torch.nn.Module) -> dict[str, torch.Tensor]:
@@ -99,10 +103,15 @@ def extent(tensor: torch.Tensor) -> int:
     return 1 + sum((size - 1) * stride for size, stride in steps) if tensor.numel() else 0
 
 
+def pattern(name: str) -> str:
+    """Return a tensor's name without its layer and expert numbers."""
+    return re.sub(r"\.\d+\.", ".", name)
+
+
 def trace(model: Any, checkpoint: Mapping[str, torch.Tensor]) -> Trace:
     """Trace `model.load_weights`. Reads only the checkpoint's shapes and dtypes, and leaves the model unchanged."""
     # Tensors that differ only in their layer or expert number fail alike, so one pass excludes them all.
-    patterns = {name: re.sub(r"\.\d+\.", ".", name) for name in checkpoint}
+    patterns = {name: pattern(name) for name in checkpoint}
     excluded: set[str] = set()
     for _ in range(_MAX_PASSES):
         recorder = _Recorder(model, {name: checkpoint[name] for name in checkpoint if patterns[name] not in excluded})
@@ -117,9 +126,11 @@ def trace(model: Any, checkpoint: Mapping[str, torch.Tensor]) -> Trace:
         else:
             return Trace(
                 recorder.placements,
-                {name for name in checkpoint if patterns[name] in excluded},
-                recorder.derived & {placement.parameter for placement in recorder.placements},
+                {name for name in checkpoint if patterns[name] in excluded} | recorder.transformed,
+                recorder.derived & recorder.sources.keys(),
                 {name for name, p in model.named_parameters() if p.numel() > max(1, recorder.filled.get(name, 0))},
+                recorder.sources,
+                recorder.stateful,
             )
     return Trace(opaque=set(checkpoint), unfilled=set(dict(model.named_parameters())))
 
@@ -132,14 +143,19 @@ class _Recorder(TorchDispatchMode):
         self.placements: list[Placement] = []
         self.derived: set[str] = set()
         self.filled: dict[str, int] = {}
+        self.sources: dict[str, set[str]] = {}
+        self.stateful: set[str] = set()
+        self.transformed: set[str] = set()
         self.suspects: list[str] = []
         """The checkpoint tensors that the loader handled last."""
         self._inputs = {name: torch.empty(t.shape, dtype=t.dtype, device="meta") for name, t in checkpoint.items()}
-        self._sources = {_storage(tensor): name for name, tensor in self._inputs.items()}
+        self._sources = {storage_id(tensor): name for name, tensor in self._inputs.items()}
+        self._computed: dict[int, tuple[torch.Tensor, list[str]]] = {}
+        """Results computed from checkpoint tensors, with their names. Holding a result keeps its ID unique."""
         self._targets: dict[int, dict[str, torch.Tensor]] = {}
         for name, tensor in model_tensors(model).items():
             with contextlib.suppress(RuntimeError):  # quantized tensor subclasses may have no storage
-                self._targets.setdefault(_storage(tensor), {})[name] = tensor.detach()
+                self._targets.setdefault(storage_id(tensor), {})[name] = tensor.detach()
 
     def feed(self) -> Iterator[tuple[str, torch.Tensor]]:
         for name, tensor in self._inputs.items():
@@ -151,30 +167,60 @@ class _Recorder(TorchDispatchMode):
         kwargs = kwargs or {}
         operation = func.overloadpacket.__name__
         tensors = [leaf for leaf in tree_leaves((args, kwargs)) if isinstance(leaf, torch.Tensor)]
-        sources = [self._sources[key] for key in map(_storage, tensors) if key in self._sources]
-        self.suspects = sources or self.suspects
+        sources = [self._sources[key] for key in map(storage_id, tensors) if key in self._sources]
+        computed = [name for key in map(storage_id, tensors) for name in self._computed.get(key, (None, ()))[1]]
+        self.suspects = sources + computed or self.suspects
         if func.is_view:
             return func(*args, **kwargs)
+        if operation == "copy_" and storage_id(args[1]) in self._computed and not args[0].is_meta:
+            self._record_computed(args[0], computed)
+            return args[0]
         if sources and operation == "copy_":
             self._record(args[0], args[1])
             return args[0]
         if sources and operation in {"clone", "_to_copy"} and kwargs.get("dtype") in {None, args[0].dtype}:
             return args[0].detach()
+        if (sources or computed) and all(tensor.is_meta for tensor in tensors):
+            return self._compute(func, args, kwargs, sources + computed)
         if any(tensor.is_meta for tensor in tensors):
             raise NotImplementedError(f"the loader applies {operation}")
-        for name in (name for tensor in tensors for name in self._targets.get(_storage(tensor), ())):
+        for name in (name for tensor in tensors for name in self._targets.get(storage_id(tensor), ())):
             if operation in {"fill_", "zero_"}:  # padding
                 self.filled[name] = self.filled.get(name, 0) + args[0].numel()
             else:
                 self.derived.add(name)
+                if name not in self.sources:
+                    self.stateful.add(name)
         if func._schema.is_mutable:  # noqa: SLF001 -- torch has no public accessor
             return kwargs.get("out", args[0])
         return func(*args, **kwargs)
 
+    def _compute(self, func: Any, args: Any, kwargs: dict[str, Any], names: list[str]) -> Any:
+        """Follow a transformed tensor, to learn which parameter it fills. It cannot be patched."""
+        self.transformed.update(names)
+        result = func(*args, **kwargs | ({"device": torch.device("meta")} if "device" in kwargs else {}))
+        for tensor in (leaf for leaf in tree_leaves(result) if isinstance(leaf, torch.Tensor)):
+            self._computed[storage_id(tensor)] = tensor, list(set(names))
+        return result
+
+    def _record_computed(self, target: torch.Tensor, names: list[str]) -> None:
+        name, _ = self._parameter(target)
+        self.derived.add(name)
+        self.sources.setdefault(name, set()).update(names)
+        self.filled[name] = self.filled.get(name, 0) + target.numel()
+
+    def _parameter(self, target: torch.Tensor) -> tuple[str, int]:
+        """Return the parameter that `target` is a view of, and the view's offset in it."""
+        for name, parameter in self._targets.get(storage_id(target), {}).items():
+            offset = int(target.storage_offset() - parameter.storage_offset())
+            if target.dtype == parameter.dtype and 0 <= offset <= extent(parameter) - extent(target):
+                return name, offset
+        raise NotImplementedError("the loader copies to a temporary tensor")
+
     def _record(self, target: torch.Tensor, source: torch.Tensor) -> None:
         if not target.numel():
             return
-        tensor = self._sources[_storage(source)]
+        tensor = self._sources[storage_id(source)]
         strides = source.expand(target.shape).stride()
         axes = sorted((a for a in map(Axis, strides, target.shape, target.stride()) if a.size > 1), reverse=True)
         inner = 0
@@ -182,17 +228,16 @@ class _Recorder(TorchDispatchMode):
             if axis.source_stride <= inner:
                 raise NotImplementedError("the loader repeats elements")
             inner += (axis.size - 1) * axis.source_stride
-        for name, parameter in self._targets.get(_storage(target), {}).items():
-            offset = int(target.storage_offset() - parameter.storage_offset())
-            same_types = target.dtype == parameter.dtype and source.dtype == self._inputs[tensor].dtype
-            if same_types and 0 <= offset <= extent(parameter) - extent(target):
-                self.placements.append(Placement(tensor, name, int(source.storage_offset()), offset, tuple(axes)))
-                self.filled[name] = self.filled.get(name, 0) + target.numel()
-                return
-        raise NotImplementedError("the loader copies to a temporary tensor")
+        if source.dtype != self._inputs[tensor].dtype:
+            raise NotImplementedError("the loader reinterprets the bytes")
+        name, offset = self._parameter(target)
+        self.placements.append(Placement(tensor, name, int(source.storage_offset()), offset, tuple(axes)))
+        self.sources.setdefault(name, set()).add(tensor)
+        self.filled[name] = self.filled.get(name, 0) + target.numel()
 
 
-def _storage(tensor: torch.Tensor) -> int:
+def storage_id(tensor: torch.Tensor) -> int:
+    """Return a number that all views of one storage share."""
     return int(tensor.untyped_storage()._cdata)  # noqa: SLF001 -- meta tensors have no address to identify them
 
 

@@ -54,6 +54,8 @@ class Commit(msgspec.Struct, frozen=True, tag=True):
     manifest: str
     reload: bool
     """Reload the repacked tensors too. All ranks get the same value, because loaders may use collectives."""
+    check: bool = False
+    """Reload everything afterwards, and compare the two results."""
 
 
 class Verify(msgspec.Struct, frozen=True, tag=True):
@@ -81,3 +83,9 @@ class Reply(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
     repacked: int = 0
     """Number of tensors that the engine transforms after loading. They are reloaded, and cannot be compared."""
     mismatched: tuple[str, ...] = ()
+    check: bool = False
+    """No delta like the staged one has been compared with a full reload."""
+    stale: tuple[str, ...] = ()
+    """Modules that such a comparison found different. Their weights are reloaded in every update."""
+    asleep: bool = False
+    """The engine has released its memory, and takes no other command."""

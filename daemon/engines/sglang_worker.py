@@ -2,12 +2,24 @@
 
 from __future__ import annotations
 
-from typing import Any
+import contextlib
+import logging
+import os
+import re
+from collections.abc import Callable, Iterator
+from typing import Any, Final
 
+import sglang
+import torch
 from sglang.srt.runtime_context import get_parallel
 
+from ._module_state import addresses
 from .plugin_protocol import Reply
 from .worker import UpdateRefusedError, Worker
+
+_log = logging.getLogger(__name__)
+_SETTING: Final = re.compile(r"backend|quant|dtype|_size$|^enable_|^disable_|^SGL(ANG)?_(?!.*(KEY|PORT|_IP$|_ID$))")
+"""Arguments and environment variables that can select kernels or weight layouts."""
 
 
 class SglangWorker(Worker):
@@ -17,7 +29,16 @@ class SglangWorker(Worker):
         if get_parallel().pp_size > 1:
             raise UpdateRefusedError("only one pipeline stage can reply to the gateway")
         runner = manager.tp_worker.model_runner
-        super().__init__(runner.model)
+        arguments = runner.server_args
+        super().__init__(runner.model, "" if arguments.load_format == "dummy" else arguments.model_path)
+        self._runner = runner
+        self._manager = manager
+        self.moved = False
+        """Whether a tensor has changed its address since the CUDA graphs were captured."""
+        settings = {name: getattr(arguments, name) for name in dir(arguments) if _SETTING.search(name)} | os.environ
+        plain = sorted(each for each in settings.items() if _SETTING.search(each[0]) and isinstance(each[1], str | int))
+        device = torch.cuda.get_device_name() if torch.cuda.is_available() else "cpu"
+        self.identity = f"sglang {sglang.__version__} {device} {plain}"
         self._scheduler = manager.scheduler
         self._updater = runner.weight_updater
         self.text_only = not runner.model_config.is_multimodal
@@ -31,8 +52,43 @@ class SglangWorker(Worker):
     def handle(self, message: str) -> Reply:
         """Run a command after any overlapped forward pass has finished."""
         self._scheduler.wait_for_launched_forward()
+        self.asleep = bool(self._manager.offload_tags)
         with self._updater.weight_scope():
             return super().handle(message)
+
+    def check_reload(self, path: str, load: Callable[[], Any]) -> Any:
+        """Run SGLang's own full reload and return its reply, turned into a failure if it skipped a module."""
+        self._scheduler.wait_for_launched_forward()
+        self.forget()
+        reply: Any = None
+        try:
+            with self.changing(), self.reloading(path):
+                reply = load()
+        except UpdateRefusedError as error:
+            if reply.success:
+                reply.success, reply.message = False, str(error)
+        return reply
+
+    @contextlib.contextmanager
+    def changing(self) -> Iterator[None]:
+        """Notice tensors that a loader replaces instead of overwriting, as Kimi-Linear's does with `w_kc`."""
+        before = addresses(self.model)
+        try:
+            yield
+        finally:
+            after = addresses(self.model)
+            if moved := [key for key in before if after.get(key) != before[key]]:
+                _log.info("patchswarm: the update moved %d tensors, such as %s", len(moved), ".".join(moved[0]))
+                self.moved = True
+
+    def recapture(self) -> None:
+        """Capture the CUDA graphs again. Every rank must call this if one of them has `moved`."""
+        runner = self._runner
+        if runner.decode_cuda_graph_runner not in {None, runner.eager_runner}:
+            runner.recapture_decode_cuda_graph()
+        if runner.prefill_cuda_graph_runner not in {None, runner.eager_runner}:
+            runner.init_prefill_cuda_graph()
+        self.moved = False
 
     def reload(self, path: str, names: set[str] | None) -> None:
         """Call SGLang's disk loader with a name filter."""

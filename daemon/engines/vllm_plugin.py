@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Iterable
 from typing import Any, Final
 
 import msgspec
@@ -18,7 +19,9 @@ def register() -> None:
     with contextlib.suppress(ImportError):
         from vllm.v1.worker.worker_base import WorkerWrapperBase
 
-        setattr(WorkerWrapperBase, METHOD, _handle)
+        # The wrapper forwards these calls to its worker, unless it defines them itself.
+        for name, method in {METHOD: _handle, "sleep": _sleep, "discard": _discard, "wake_up": _wake_up}.items():
+            setattr(WorkerWrapperBase, name, method)
     with contextlib.suppress(ImportError, ValueError):  # ValueError: already registered
         from vllm.distributed.weight_transfer.factory import WeightTransferEngineFactory
 
@@ -33,4 +36,26 @@ def _handle(wrapper: Any, message: str) -> Any:
             wrapper.patchswarm_worker = VllmWorker(wrapper.worker)
         except (ImportError, AttributeError) as error:
             return msgspec.to_builtins(Reply(error=f"the plugin does not support this vLLM version ({error})"))
+    state = vars(wrapper)
+    wrapper.patchswarm_worker.asleep = bool(state.get("patchswarm_released"))
+    if state.pop("patchswarm_discarded", False):
+        wrapper.patchswarm_worker.forget(discarded=True)
     return msgspec.to_builtins(wrapper.patchswarm_worker.handle(message))
+
+
+def _sleep(wrapper: Any, level: int = 1, **options: Any) -> Any:
+    wrapper.patchswarm_released = {"weights", "kv_cache"}
+    if level > 1:
+        wrapper.patchswarm_discarded = True
+    return wrapper.worker.sleep(level, **options)
+
+
+def _discard(wrapper: Any, tags: Iterable[str]) -> Any:
+    vars(wrapper).setdefault("patchswarm_released", set()).update(tags)
+    return wrapper.worker.discard(tags)
+
+
+def _wake_up(wrapper: Any, tags: Iterable[str] | None = None, **options: Any) -> Any:
+    result = wrapper.worker.wake_up(tags, **options)
+    wrapper.patchswarm_released = vars(wrapper).get("patchswarm_released", set()) - set(tags) if tags else set()
+    return result

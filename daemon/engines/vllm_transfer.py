@@ -10,14 +10,17 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any, Final
 
+import torch
 from vllm.distributed import get_tensor_model_parallel_rank, get_tensor_model_parallel_world_size
 from vllm.distributed.weight_transfer.base import (
     WeightTransferEngine,
     WeightTransferInitInfo,
     WeightTransferUpdateInfo,
 )
+from vllm.model_executor.model_loader.weight_utils import finalize_model_weights
 
 from ..errors import BadInputError
+from ._module_state import fixed_addresses
 from .in_place import Move, move_in_place
 from .vllm_plugin import BACKEND
 
@@ -77,7 +80,9 @@ class DeltaTransferEngine(WeightTransferEngine[InitInfo, UpdateInfo]):
         )
 
     def finish_weight_update(self) -> None:
-        """Nothing to finish."""
+        """Rebuild the tensors that modules derive from their weights, such as MLA's absorbed projections."""
+        with torch.no_grad(), fixed_addresses(self.model):
+            finalize_model_weights(self.model)
 
     def shutdown(self) -> None:
         """Nothing is kept."""

@@ -3,28 +3,37 @@
 from __future__ import annotations
 
 import contextlib
-import functools
-from collections.abc import Callable, Iterator
+import json
 from typing import Any
 
 import torch
+import vllm
 from vllm.config import set_current_vllm_config
 from vllm.model_executor.model_loader.reload.direct import reloads_directly
 from vllm.model_executor.model_loader.reload.lifecycle import finish_reload, weight_update_active
 from vllm.model_executor.model_loader.weight_utils import finalize_model_weights
-from vllm.model_executor.utils import weights_already_processed
 
+from ._checkpoint import MappedCheckpoint
+from ._module_state import fixed_addresses
+from ._vllm_reload import corrected_reload
 from .plugin_protocol import Reply
-from .worker import MappedCheckpoint, Worker
+from .worker import Worker
 
 
 class VllmWorker(Worker):
     """Updates the model of one vLLM rank."""
 
     def __init__(self, worker: Any) -> None:
-        super().__init__(worker.get_model())
+        config = worker.vllm_config
+        super().__init__(
+            worker.get_model(), "" if config.load_config.load_format == "dummy" else config.model_config.model
+        )
         self._worker = worker
         self.text_only = not worker.model_config.is_multimodal_model
+        device = torch.cuda.get_device_name() if torch.cuda.is_available() else "cpu"
+        with contextlib.suppress(AttributeError):  # another release of vLLM then repeats the delta check at each start
+            settings = json.dumps([config.compile_factors(), vllm.envs.compile_factors()], sort_keys=True, default=str)
+            self.identity = f"vllm {vllm.__version__} {device} {settings}"
         if worker.parallel_config.enable_eplb:
             self.unsupported = "expert load balancing moves weights between ranks"
 
@@ -35,7 +44,7 @@ class VllmWorker(Worker):
 
     def reload(self, path: str, names: set[str] | None) -> None:
         """Call vLLM's `reload_weights`. Only its layerwise mode accepts part of a checkpoint."""
-        with _repacking_cpu_experts(self.model):
+        with corrected_reload(self.model):
             try:
                 if names is None or reloads_directly(self.model):
                     self._worker.reload_weights(weights_path=path)
@@ -47,26 +56,11 @@ class VllmWorker(Worker):
                     finish_reload(self.model, self._worker.model_config, self._worker.device)
 
     def refresh(self) -> None:
-        """Do what vLLM does after it has received weights in kernel format."""
-        with torch.no_grad(), weights_already_processed():
+        """Run the modules' post-load hooks, which rebuild derived tensors such as MLA's absorbed projections."""
+        with torch.no_grad():  # not under `weights_already_processed`, where some hooks keep their old results
             finalize_model_weights(self.model)
         self._worker.model_runner.on_target_weights_replaced()
 
-
-@contextlib.contextmanager
-def _repacking_cpu_experts(model: torch.nn.Module) -> Iterator[None]:
-    """Work around vLLM 0.35 packing unquantized CPU experts only on the first load, which corrupts every reload."""
-    with contextlib.ExitStack() as undo:
-        methods: set[Any] = {getattr(module, "quant_method", None) for module in model.modules()}
-        for method in methods:
-            experts = getattr(getattr(method, "moe_kernel", None), "fused_experts", None)
-            if any(kind.__name__ == "CPUUnquantizedExperts" for kind in type(experts).__mro__):
-                process = functools.partial(_process_as_first_load, method, method.process_weights_after_loading)
-                method.process_weights_after_loading = process
-                undo.callback(delattr, method, "process_weights_after_loading")
-        yield
-
-
-def _process_as_first_load(method: Any, process: Callable[[torch.nn.Module], None], layer: torch.nn.Module) -> None:
-    method.moe_kernel = None
-    process(layer)
+    def changing(self) -> contextlib.AbstractContextManager[None]:
+        """Keep every tensor at its address, because vLLM cannot capture its CUDA graphs again."""
+        return fixed_addresses(self.model)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -55,6 +55,10 @@ class WeightMap:
         self._layout = _layout(checkpoint)
         self._formats = {name: _format(tensor) for name, tensor in model_tensors(model).items()}
         self._random = np.random.default_rng()
+        self._suspect: set[str] = set()
+        self._reloaded: tuple[str, ...] = ()
+        self._powers_of_two: set[str] = set()
+        """Scales that matched while they were powers of two. DeepGEMM requantizes a layer with any other scale."""
 
     def fits(self, checkpoint: Checkpoint) -> bool:
         """Return whether a checkpoint has the traced names, shapes and dtypes."""
@@ -63,44 +67,65 @@ class WeightMap:
     def calibrate(self, checkpoint: Checkpoint) -> list[str]:
         """Classify the tensors by comparing the model with the checkpoint that it has just loaded.
 
-        Returns the matrices that were direct before and differ now, which means that the load failed.
+        Returns the matrices that were direct before and differ now, which means that the load failed. Quantized
+        modules are exempt, because whether an engine requantizes them can depend on their values.
         """
         parameters = model_tensors(self._model)
         suspect, failed = self.trace.derived | self.trace.unfilled, []
+        quantized = {_module(name) for name in self.trace.sources if self._formats[name][0].itemsize == 1}
+        rounded: dict[str, bool] = {}
         for placement in self.trace.placements:
             parameter = parameters.get(placement.parameter)
             if parameter is None or _format(parameter) != self._formats[placement.parameter]:
                 suspect.add(placement.parameter)
                 continue
-            sample = self._expect(parameters, checkpoint, placement, self._draw(placement))
+            module, source = _module(placement.parameter), checkpoint[placement.tensor]
+            scales = module in quantized and "scale" in placement.parameter and source.element_size() > 1
+            if scales:
+                rounded[placement.tensor] = _are_powers_of_two(source)
+            ordinals = np.arange(placement.size) if scales else self._draw(placement)
+            sample = self._expect(parameters, checkpoint, placement, ordinals)
             matrix = len(placement.axes) > 1
             if not sample.match():
                 suspect.add(placement.parameter)
-                if matrix and placement.tensor in self.direct:
+                if matrix and placement.tensor in self.direct and module not in quantized:
                     failed.append(placement.tensor)
             elif matrix and (sample.values == sample.values.median()).float().mean() > 0.9:
                 suspect.add(placement.parameter)  # a constant matrix matches in any element order
         if not failed:
-            self._classify(suspect)
+            self._suspect, self._powers_of_two = suspect, {name for name in rounded if rounded[name]}
+            self._classify()
         return failed
 
-    def _classify(self, suspect: Collection[str]) -> None:
+    def always_reload(self, modules: Collection[str]) -> None:
+        """Treat all weights in these modules and their submodules as repacked. "" is the whole model."""
+        self._reloaded = tuple(name and f"{name}." for name in modules)
+        self._classify()
+
+    def unproven_scales(self, delta: Delta) -> list[str]:
+        """Return the scales that a delta takes off powers of two. Only a reload shows what the engine makes of them."""
+        changed = self._powers_of_two.intersection(delta).intersection(self.direct)
+        return sorted(name for name in changed if not _are_powers_of_two(_values(delta[name], slice(None))))
+
+    def _classify(self) -> None:
         """Engines repack whole modules, so a module's tensors are all direct or all repacked."""
         names = {id(tensor): name for name, tensor in model_tensors(self._model).items()}
-        modules = {_module(name) for name in suspect}
+        sources = self.trace.sources
+        modules = {_module(name) for name in self._suspect}
+        modules |= {_module(name) for name in sources if name.startswith(self._reloaded)}
         for module in filter(_has_hidden_state, self._model.modules()):
             modules |= {_module(names[id(tensor)]) for tensor in module.parameters(recurse=False)}
-        placements = self.trace.placements
-        repacked: set[str] = set()
-        while (grown := {each.tensor for each in placements if _module(each.parameter) in modules}) != repacked:
-            repacked = grown
-            modules |= {_module(each.parameter) for each in placements if each.tensor in repacked}
+        repacked, count = set(self.trace.opaque), -1
+        while len(repacked) != count:
+            count = len(repacked)
+            modules |= {_module(name) for name in sources if not repacked.isdisjoint(sources[name])}
+            repacked.update(*(sources[name] for name in sources if _module(name) in modules))
         self.direct = {}
-        for each in placements:
+        for each in self.trace.placements:
             if each.tensor not in repacked:
                 self.direct.setdefault(each.tensor, []).append(each)
         # A tensor without a placement usually belongs to another rank, but may fill a parameter in an untraced way.
-        self.repacked = self._layout.keys() - self.direct if self.trace.unfilled else repacked | self.trace.opaque
+        self.repacked = self._layout.keys() - self.direct if self.trace.unfilled else repacked
 
     def translate(self, delta: Delta, base: Checkpoint | None = None) -> list[Elements]:
         """Return this rank's writes for the direct tensors of a delta, or with `base`, what they overwrite."""
@@ -111,11 +136,7 @@ class WeightMap:
                 chosen, targets = placement.locate(changed.indices)
                 if not chosen.size:
                     continue
-                if base is None:
-                    dtype = getattr(torch, TORCH.get(changed.dtype, "uint8"))
-                    values = torch.from_numpy(changed.values[chosen].view(np.uint8)).view(dtype)
-                else:
-                    values = _take(base[name], changed.indices[chosen])
+                values = _values(changed, chosen) if base is None else _take(base[name], changed.indices[chosen])
                 parts.setdefault(placement.parameter, []).append(self._elements(parameters, placement, targets, values))
         # One write per parameter: a fused one can hold hundreds of experts, and each write is a transfer to the device.
         return [_joined(parts.pop(parameter)) for parameter in list(parts)]
@@ -129,8 +150,17 @@ class WeightMap:
 
     def everything(self, checkpoint: Checkpoint) -> Iterator[Elements]:
         """Yield all that the model must hold of the direct tensors, in batches of bounded size."""
+        return self._all(checkpoint, (each for group in self.direct.values() for each in group))
+
+    def holds(self, checkpoint: Checkpoint, parameters: Collection[str]) -> bool:
+        """Return whether parameters hold exactly what plain copies from a checkpoint would put there."""
+        placements = [each for each in self.trace.placements if each.parameter in parameters]
+        copied = {each.parameter for each in placements} - self.trace.derived
+        return copied.issuperset(parameters) and all(each.match() for each in self._all(checkpoint, placements))
+
+    def _all(self, checkpoint: Checkpoint, placements: Iterable[Placement]) -> Iterator[Elements]:
         parameters = model_tensors(self._model)
-        for each in (each for group in self.direct.values() for each in group):
+        for each in placements:
             for first in range(0, each.size, _BATCH):
                 yield self._expect(parameters, checkpoint, each, np.arange(first, min(first + _BATCH, each.size)))
 
@@ -166,6 +196,15 @@ def _has_hidden_state(module: torch.nn.Module) -> bool:
         return True  # vLLM's CPU kernels keep a packed copy there
     method = getattr(module, "quant_method", None)
     return not (method is None or "Unquantized" in type(method).__name__ or getattr(method, "block_quant", False))
+
+
+def _values(changed: Any, chosen: Indices | slice) -> torch.Tensor:
+    dtype = getattr(torch, TORCH.get(changed.dtype, "uint8"))
+    return torch.from_numpy(np.array(changed.values[chosen]).view(np.uint8)).view(dtype)
+
+
+def _are_powers_of_two(values: torch.Tensor) -> bool:
+    return bool((values.float().frexp().mantissa == 0.5).all())
 
 
 def _joined(parts: list[Elements]) -> Elements:

@@ -41,15 +41,24 @@ class Plan:
     """The delta also reloads repacked tensors."""
     keep_cache: bool = False
     """Running requests can keep their KV cache."""
+    check: bool = False
+    """The delta is followed by a full reload, and the workers compare the two results."""
 
 
 class Loader:
     """Loads versions into one engine. The updater decides when, and pauses the engine. Methods raise EngineError."""
 
     def __init__(
-        self, engine: Engine, mode: UpdateMode = "auto", socket: Path | str | None = None, timeout_s: float = 600.0
+        self,
+        engine: Engine,
+        mode: UpdateMode = "auto",
+        socket: Path | str | None = None,
+        timeout_s: float = 600.0,
+        *,
+        delta_check: bool = True,
     ) -> None:
         self.mode = mode
+        self._delta_check = delta_check
         self._engine = engine
         address = find_daemon(socket)
         self._socket = address if isinstance(address, str) else str(address.absolute())
@@ -104,7 +113,7 @@ class Loader:
 
     async def apply_delta(self, load: Load, plan: Plan) -> None:
         """Apply the staged delta, and label the engine once every worker has checked a sample."""
-        await self._engine.call_plugin(Commit(load.applied.manifest, plan.reload))
+        await self._engine.call_plugin(Commit(load.applied.manifest, plan.reload, plan.check))
         await self._engine.set_version(load.applied.version)
         if (label := (await self._engine.running()).label) != str(load.applied.version):
             raise EngineAnswerError(f"the engine reports version {label!r} after the delta to {load.applied.version}")
@@ -157,9 +166,11 @@ class Loader:
             if waited_s > self._timeout_s:
                 raise EngineAnswerError(f"the workers did not prepare it within {self._timeout_s:g} s")
             await asyncio.sleep(_POLL_S + waited_s / 20)  # an RPC that waited would stop generation
+        check = self._delta_check and any(reply.check for reply in replies)
         if repacked := max(reply.repacked for reply in replies):
-            return Plan("delta", f"{repacked} tensors that the engine repacks are reloaded", reload=True)
-        return Plan("delta", "the engine has the plugin", keep_cache=all(reply.text_only for reply in replies))
+            return Plan("delta", f"{repacked} tensors that the engine repacks are reloaded", reload=True, check=check)
+        keep_cache = not check and all(reply.text_only for reply in replies)
+        return Plan("delta", "the engine has the plugin", keep_cache=keep_cache, check=check)
 
     async def _check(self, load: Load) -> None:
         if self._engine.name == "openai":

@@ -48,6 +48,7 @@ def configured(section: Gateway, socket: Path | str) -> GatewayConfig:
         group=section.group,
         token=token,
         update=section.update,
+        delta_check=section.delta_check,
         access=Access.of(section),
         wait_on_update_calls=section.update_calls == "wait",
         engine_keys=_engine_keys(section.engine_key_file),

@@ -86,6 +86,8 @@ class GatewayConfig:
     """Bearer tokens for the gateway's own calls to the engine."""
     access: Access = field(default_factory=Access)
     wait_on_update_calls: bool = False
+    delta_check: bool = True
+    """Compare the first delta with a full reload."""
 
     def check(self) -> None:
         """Raise ConfigError for what cannot be."""
@@ -144,7 +146,7 @@ async def _leader(
     engine = await stack.enter_async_context(_engine(config))
     group = await stack.enter_async_context(Group(client, config.group, config.token))
     tasks = await stack.enter_async_context(_tasks())
-    loader = Loader(engine, config.update, config.socket, config.load_timeout_s)
+    loader = Loader(engine, config.update, config.socket, config.load_timeout_s, delta_check=config.delta_check)
     mover = Updater(
         engine, gate, group, quiesce=config.quiesce, drain_s=config.drain_s, watch_s=config.watch_s, loader=loader
     )

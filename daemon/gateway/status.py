@@ -56,6 +56,8 @@ class MoveInfo(msgspec.Struct, frozen=True):
     """"delta", "full" or "adapter"."""
     reason: str = ""
     prepared_s: float = 0.0
+    checked: bool = False
+    """The delta was compared with a full reload, which the pause includes."""
 
 
 class Status(msgspec.Struct, frozen=True, kw_only=True):
@@ -75,6 +77,8 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
     last_error: str | None = None
     streams: list[StreamInfo] = []
     moves: list[MoveInfo] = []
+    stale_modules: list[str] = []
+    """Modules that patching left different from a full reload. Their weights are reloaded in every update."""
     holds: int = 0
     """Versions held for the leader of a group."""
 
@@ -103,6 +107,7 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
             last_error=mover.failure or None,
             streams=streams,
             moves=[MoveInfo(**asdict(report)) for report in mover.moves],
+            stale_modules=mover.stale_modules,
         )
 
     @classmethod

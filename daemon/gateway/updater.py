@@ -22,7 +22,7 @@ from ..client.schemas import VersionInfo
 from ..engines.plugin_protocol import Reply
 from ..errors import DaemonError
 from .admission import AdmissionGate, Drain
-from .drivers.base import Engine, EngineAnswerError, EngineError, EngineGoneError, Load, Running
+from .drivers.base import Engine, EngineAnswerError, EngineAsleepError, EngineError, EngineGoneError, Load, Running
 from .errors import EngineUnavailableError, GroupNotReadyError, WeightVersionMovedError
 from .follower import Follower, Target
 from .group_lease import Group
@@ -54,6 +54,7 @@ class UpdateReport:
     method: str = "full"
     reason: str = ""
     prepared_s: float = 0.0
+    checked: bool = False
 
 
 class Updater:
@@ -79,6 +80,8 @@ class Updater:
         """Why the engine does not answer, or ""."""
         self.moves: list[UpdateReport] = []
         """The last ones, newest last."""
+        self.stale_modules: list[str] = []
+        """Modules that patching left different from a full reload. Their weights are reloaded instead."""
         self.followers: Sequence[Follower] = ()
         self.loader = loader or Loader(engine)
         self._engine = engine
@@ -92,6 +95,10 @@ class Updater:
         self._busy = asyncio.Lock()
         """Held while the engine is moved, or asked what it holds: the two must not see each other half done."""
         self._lost = ""
+        self._suspended = False
+        """Somebody else has paused the engine or put it to sleep, and only they may end that."""
+        self._owes_resume = False
+        """The last pause failed, and may have taken effect all the same."""
         self._paths: dict[str, str | None] = {}
         """The path that the engine should report: that of its last full load."""
         self._refused: dict[str, str] = {}
@@ -180,10 +187,13 @@ class Updater:
             before = self.engine_failure
             try:
                 running = await self._engine.running()
+                base = next((each for each in self.followers if not each.target.adapter and self._engine.loads), None)
+                if base:
+                    self._compare(base, running)
+                await self._check_condition()
                 self.engine_failure = ""
-                for follower in self.followers:
-                    if not follower.target.adapter and self._engine.loads:
-                        await self._compare(follower, running)
+                if base and not self._gate.applied(base.target.stream):
+                    await self._adopt(base, running)
                 await self._compare_adapters()
             except EngineError as error:
                 self.engine_failure = str(error)
@@ -192,17 +202,42 @@ class Updater:
                 self._refused.clear()
                 self._news.set()
 
-    async def _compare(self, follower: Follower, running: Running) -> None:
+    def _compare(self, follower: Follower, running: Running) -> None:
         stream = follower.target.stream
         applied = self._gate.applied(stream)
         if applied is None:
-            await self._adopt(follower, running)
             return
         path = self._paths[stream]
         if running.label != str(applied.version) or running.path not in {None, path}:
             # It was started anew, or somebody else moved it. Its adapters are gone with the weights.
             self._refused.clear()
             self._lose(f"the engine reports version {running.label!r}, not {applied.version}")
+
+    async def _check_condition(self) -> None:
+        """Forget weights that the workers no longer hold. Raises EngineAsleepError if the engine must be left alone.
+
+        A pause counts only while a version is served. Otherwise it is the remainder of an interrupted update.
+        """
+        condition = await self._engine.condition()
+        if condition.paused and self._owes_resume and not condition.asleep:
+            await self._engine.resume()
+            condition, self._owes_resume = replace(condition, paused=False), False
+        self.stale_modules = sorted({name for worker in condition.workers for name in worker.stale})
+        served = {
+            each.target: applied for each in self.followers if (applied := self._gate.applied(each.target.stream))
+        }
+        self._suspended = condition.asleep or (condition.paused and (self._suspended or bool(served)))
+        for target, applied in served.items():
+            if not condition.workers and self._suspended:
+                self._forget(
+                    target, "the engine was suspended, and only the plugin can tell whether it kept its weights"
+                )
+            elif not target.adapter and any(worker.manifest != applied.manifest for worker in condition.workers):
+                self._lose(f"the engine has discarded or replaced version {applied.version}")
+        if self._suspended:
+            raise EngineAsleepError(
+                f"{self._engine.name} is {'asleep' if condition.asleep else 'paused'}; updates wait"
+            )
 
     async def _compare_adapters(self) -> None:
         """Notice a restart by the adapters' paths, if there is no version of the base model to notice it by."""
@@ -292,7 +327,8 @@ class Updater:
 
     def _settle(self) -> None:
         """Let requests in, or say why not."""
-        why = self._lost or (self.engine_failure and f"the engine is not available: {self.engine_failure}")
+        unavailable = self.engine_failure and f"the engine is not available: {self.engine_failure}"
+        why = (self._suspended and unavailable) or self._lost or unavailable
         if why != self._gate.blocked:
             _log.info("not serving" if why else "serving", **({"reason": why} if why else {}))
             self._gate.block(why)
@@ -304,6 +340,9 @@ class Updater:
         self.target = version
         try:
             await self._move(follower.target, version)
+        except EngineAsleepError as error:
+            self.engine_failure = str(error)
+            self._settle()
         except VersionRefusedError as error:
             self.failure = str(error)
             self._refused[version.manifest] = self.failure
@@ -327,6 +366,7 @@ class Updater:
             lease = await holds.enter_async_context(self._group.holding(version))
             async with self._busy:
                 held_s = time.monotonic()
+                await self._check_condition()
                 before = self._gate.applied(version.stream)
                 load = Load(version.stream, str(lease.path), _identity(version), before, target.adapter)
                 plan = await self.loader.plan(load, version.size_bytes)
@@ -354,6 +394,7 @@ class Updater:
             paused_s=time.monotonic() - drained_s,
             method=plan.method,
             reason=plan.reason,
+            checked=plan.check,
         )
         self.moves = [*self.moves[-15:], report]
         _log.info(
@@ -375,15 +416,22 @@ class Updater:
     async def _pause(self, *, idle: bool, keep_cache: bool) -> None:
         """Pause the engine. On failure it keeps serving its current weights."""
         try:
+            await self._check_condition()  # staging and draining can take minutes
+        except EngineError:
+            self.machine.take(Event.FAILED)
+            raise
+        try:
             if self._gate.unsalted:
                 await self._engine.flush()
                 self._gate.unsalted = False
             await self._engine.pause(idle=idle, keep_cache=keep_cache)
         except EngineError:
             self.machine.take(Event.FAILED)
+            self._owes_resume = True
             with contextlib.suppress(EngineError):  # the first error is the one to tell
                 await self._engine.resume()
             raise
+        self._owes_resume = False
         self.machine.take(Event.PAUSED)
 
     async def _load(

@@ -62,6 +62,23 @@ class EngineAnswerError(EngineError):
     """The engine sent an invalid response or reported the wrong weights."""
 
 
+class EngineAsleepError(EngineError):
+    """Somebody other than the gateway has paused the engine or released its memory."""
+
+    remedy = "wake it up or resume it"
+
+
+@dataclass(frozen=True, slots=True)
+class Condition:
+    """Whether an engine can work, and what its workers report."""
+
+    paused: bool = False
+    asleep: bool = False
+    """It has released its memory."""
+    workers: tuple[Reply, ...] = ()
+    """Empty without the plugin."""
+
+
 @dataclass(frozen=True, slots=True)
 class Load:
     """Weights to load: the directory of one version, leased for as long as the load takes."""
@@ -128,6 +145,9 @@ class Engine(Protocol):
 
     async def running(self) -> Running:
         """Return the version and path that the engine reports."""
+
+    async def condition(self) -> Condition:
+        """Return whether the engine is awake. Raises EngineError for a set-up that no gateway can update."""
 
     async def base_model(self) -> str:
         """Return the folder or repository that the engine started with, or "" if unknown."""
@@ -215,6 +235,12 @@ class HttpEngine:
         self._keys = keys
         self._accepted: dict[str, str] = {}
         self._session: aiohttp.ClientSession | None = None
+        self._has_plugin: bool | None = None
+        """None until the engine has been probed, and after a failed connection: it may have restarted."""
+
+    async def condition(self) -> Condition:
+        """Return an awake engine without the plugin, by default."""
+        return Condition()
 
     async def reload_problem(self, tensors: Collection[str]) -> str:
         """Return "": by default, a reload is correct."""
@@ -297,6 +323,7 @@ class HttpEngine:
         except TimeoutError:
             raise EngineHungError(f"{what} did not answer within {timeout_s:g} s") from None
         except (aiohttp.ClientError, OSError) as error:
+            self._has_plugin = None
             raise EngineGoneError(f"{what}: no answer ({error})") from None
         if not 200 <= response.status < 300:
             for secret in self._keys:

@@ -17,6 +17,7 @@ from ..version_policy import Applied
 from .base import (
     NO_PLUGIN,
     PROBE_S,
+    Condition,
     EngineAnswerError,
     EngineRefusedError,
     HttpEngine,
@@ -96,17 +97,27 @@ class SglangEngine(HttpEngine):
         self._served_name = str(arguments.get("served_model_name") or "")
         return str(arguments.get("model_path") or "")
 
+    async def condition(self) -> Condition:
+        """Ask the workers. No route of SGLang's own shows that it has released its memory."""
+        if self._has_plugin is None:
+            with contextlib.suppress(EngineRefusedError):  # a wrong key is reported by the update that needs it
+                await self.probe_plugin()
+        workers = tuple(await self.call_plugin(Describe())) if self._has_plugin else ()
+        return Condition(asleep=any(worker.asleep for worker in workers), workers=workers)
+
     async def probe_plugin(self) -> str:
         """Send a command. Without the plugin, SGLang rejects the unknown action."""
+        self._has_plugin, problem = None, ""
         try:
             await self.call_plugin(Describe())
         except EngineRefusedError as error:
             if error.unauthorized:
                 raise
-            return NO_PLUGIN
+            problem = NO_PLUGIN
         except EngineAnswerError as error:
-            return str(error)
-        return ""
+            problem = str(error)
+        self._has_plugin = not problem
+        return problem
 
     async def call_plugin(self, command: Command) -> list[Reply]:
         """Send the command through /weights_checker; see `sglang_plugin`."""

@@ -6,8 +6,9 @@ Needs VLLM_SERVER_DEV_MODE=1, and VLLM_ALLOW_RUNTIME_LORA_UPDATING=True for adap
 from __future__ import annotations
 
 import contextlib
+import re
 from collections.abc import Collection, Mapping
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 
@@ -17,7 +18,9 @@ from ..response_stamp import Members, encode
 from ..version_policy import Applied
 from .base import (
     NO_PLUGIN,
+    Condition,
     EngineAnswerError,
+    EngineError,
     EngineRefusedError,
     HttpEngine,
     Load,
@@ -30,6 +33,7 @@ from .base import (
 from .routes import VLLM
 
 _ADAPTER_HEADER: Final = "X-Amzn-SageMaker-Adapter-Identifier"
+_ASLEEP: Final = re.compile(r'^vllm:engine_sleep_state\{.*sleep_state="awake".*\} 0\.0$', re.MULTILINE)
 
 
 class VllmEngine(HttpEngine):
@@ -40,7 +44,6 @@ class VllmEngine(HttpEngine):
     pauses = True
     routes = VLLM
     blocked_routes = VLLM.blocked
-    _has_plugin = False
 
     async def pause(self, *, idle: bool, keep_cache: bool = False) -> None:
         """Pause. By default vLLM clears its caches, so running requests are prefilled again afterwards."""
@@ -89,6 +92,18 @@ class VllmEngine(HttpEngine):
         label = (await self.table("GET", "/weight_info")).get("weight_version")
         return Running(label if isinstance(label, str) else None, None)
 
+    async def condition(self) -> Condition:
+        """Ask the workers and GET /is_sleeping, which is true for a mere pause too. /health shows neither."""
+        if self._has_plugin is None:
+            await self.probe_plugin()
+        workers = tuple(await self.call_plugin(Describe())) if self._has_plugin else ()
+        paused = (await self.optional_table("GET", "/is_sleeping")).get("is_sleeping") is True
+        asleep = any(worker.asleep for worker in workers)
+        if paused and not asleep:
+            with contextlib.suppress(EngineRefusedError):
+                asleep = _ASLEEP.search(str(await self.call("GET", "/metrics"))) is not None
+        return Condition(paused, asleep, workers)
+
     async def abort(self, request: Members) -> None:
         """Closing the connection is how vLLM is told."""
 
@@ -130,18 +145,42 @@ class VllmEngine(HttpEngine):
         return ""
 
     async def probe_plugin(self) -> str:
+        """Examine the engine. Raises EngineError if it is only a part of one that works in lockstep."""
+        self._has_plugin = None
+        world = await self.optional_table("GET", "/get_world_size")
+        replica = await self.optional_table("GET", "/get_world_size?include_dp=false")
+        if world != replica:
+            await self._refuse_partial_engine()
+        problem = await self._plugin_problem(world.get("world_size"))
+        self._has_plugin = not problem
+        return problem
+
+    async def _refuse_partial_engine(self) -> None:
+        """Data-parallel ranks of a MoE model compute each other's tokens, and pause only together."""
+        parallel = (await self._config()).get("parallel_config") or {}
+        split = parallel.get("data_parallel_external_lb") or parallel.get("data_parallel_hybrid_lb")
+        if split and parallel.get("is_moe_model") is not False:
+            raise EngineError(
+                "this vLLM server has only some data-parallel ranks of a MoE model, so an update would mix versions",
+                remedy="use one vLLM server and one gateway for all ranks: start the other nodes with --headless, "
+                "without --data-parallel-rank, --data-parallel-external-lb or --data-parallel-hybrid-lb",
+            )
+
+    async def _config(self) -> dict[str, Any]:
+        config = (await self.optional_table("GET", "/server_info?config_format=json")).get("vllm_config")
+        return config if isinstance(config, dict) else {}
+
+    async def _plugin_problem(self, world_size: object) -> str:
         """List the workers' methods first: calling a missing one leaves vLLM's reply queues out of step."""
-        self._has_plugin = False
         workers = (await self.optional_table("POST", "/collective_rpc", {"method": "__dir__"})).get("results")
         if not workers or not all(isinstance(methods, list) and METHOD in methods for methods in workers):
             return NO_PLUGIN
-        if (await self.table("GET", "/get_world_size")).get("world_size") != len(workers):
+        if world_size != len(workers):
             return "with data parallelism, vLLM returns the replies of only one replica"
         try:
             await self.call_plugin(Describe())
         except EngineAnswerError as error:
             return str(error)
-        self._has_plugin = True
         return ""
 
     async def call_plugin(self, command: Command) -> list[Reply]:
@@ -149,11 +188,17 @@ class VllmEngine(HttpEngine):
         return checked_replies(await self._rpc(METHOD, message=msgspec.json.encode(command).decode()))
 
     async def reload_problem(self, tensors: Collection[str]) -> str:
-        """Detect unquantized experts on a CPU, which vLLM does not repack after a reload."""
-        if any(".experts." in name for name in tensors):
-            config = str((await self.optional_table("GET", "/server_info")).get("vllm_config"))
-            if "device_config=cpu" in config and "quantization=None" in config:
-                return "without the plugin, vLLM corrupts MoE experts when it reloads them on a CPU"
+        """Detect the experts that vLLM is known to reload wrongly: unquantized ones on a CPU, and gpt-oss's."""
+        if not any(".experts." in name for name in tensors):
+            return ""
+        info = await self.optional_table("GET", "/server_info")
+        config = str(info.get("vllm_config"))
+        if "device_config=cpu" in config and "quantization=None" in config:
+            return "without the plugin, vLLM corrupts MoE experts when it reloads them on a CPU"
+        biased = any(name.endswith(".experts.gate_up_proj_bias") for name in tensors)
+        plain = biased and any(name.endswith(".experts.gate_up_proj") for name in tensors)
+        if plain and (info.get("vllm_env") or {}).get("VLLM_RELOAD_MODE") != "direct":
+            return "without the plugin or VLLM_RELOAD_MODE=direct, vLLM keeps the old experts of a BF16 gpt-oss"
         return ""
 
     async def _rpc(self, method: str, **kwargs: object) -> list[object]:

@@ -104,7 +104,9 @@ async def measure(
     head: Node, engine: RealEngine, steps: list[tuple[Path, float]]
 ) -> tuple[list[dict[str, float]], int]:
     socket = head.home / "patchswarm.sock"
-    config = GatewayConfig(engine="vllm", engine_url=engine.url, listen=("127.0.0.1", 0), socket=socket, stream=STREAM)
+    config = GatewayConfig(
+        engine="vllm", engine_url=engine.url, listen=("127.0.0.1", 0), socket=socket, stream=STREAM, delta_check=False
+    )
     rows = []
     async with serve_gateway(config) as gateway, VllmEngine(engine.url, load_timeout_s=600) as driver:
         await update(head, gateway, steps[0][0])

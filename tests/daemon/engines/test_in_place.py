@@ -76,6 +76,29 @@ class Engine(torch.nn.Module):
         return {name: values.view(torch.int16).clone() for name, values in self._named.items()}
 
 
+class LoadingEngine(Engine):
+    """The same parameters behind `load_weights`, as real models have them. Its loader is traced."""
+
+    def __init__(self, tensors, rank=0, world=1):
+        super().__init__(tensors, rank, world)
+        self.rank, self.world = rank, world
+
+    def load_weights(self, weights):
+        offsets = {"q": 0, "k": HIDDEN, "v": HIDDEN + KV, "gate": 0, "up": INNER}
+        for name, values in weights:
+            dim = 1 if "o_proj" in name or "down_proj" in name else 0
+            share = values if "norm" in name else values.chunk(self.world, dim)[self.rank]
+            part = name.split(".")[-2].removesuffix("_proj")
+            fused = name.replace(f"{part}_proj", "gate_up_proj" if "mlp" in name else "qkv_proj")
+            if (parameter := self._named.get(fused if part in offsets else name)) is not None:
+                parameter.data.narrow(0, offsets.get(part, 0) // self.world, len(share)).copy_(share)
+
+
+@pytest.fixture(params=[LoadingEngine, Engine], ids=["traced", "by name"])
+def build(request):
+    return request.param
+
+
 FUSED_PARTS = ("q", "k", "v", "gate", "up")
 
 
@@ -116,30 +139,48 @@ async def fleet():
 
 
 @pytest.mark.parametrize("world", [1, 2, 4])
-async def test_every_rank_of_a_fused_model_ends_with_its_share_of_the_version(fleet, world):
+async def test_every_rank_of_a_fused_model_ends_with_its_share_of_the_version(fleet, build, world):
     before, after = fleet.versions[:2]
     for rank in range(world):
-        engine = Engine(before, rank, world)
+        engine = build(before, rank, world)
         assert not same(engine, Engine(after, rank, world))
         assert await asyncio.to_thread(move_in_place, engine, fleet.move(), rank=rank, world=world) > 0
         assert same(engine, Engine(after, rank, world))
 
 
-async def test_a_model_that_holds_another_version_is_left_as_it_is(fleet):
-    engine = Engine(fleet.versions[1])
-    with pytest.raises(BadInputError, match="does not hold version 1: load in full"):
+async def test_a_model_that_holds_another_version_is_left_as_it_is(fleet, build):
+    engine = build(fleet.versions[1])
+    with pytest.raises(BadInputError, match="version 1"):
         await asyncio.to_thread(move_in_place, engine, fleet.move(), rank=0, world=1)
     assert same(engine, Engine(fleet.versions[1]))
 
 
-async def test_a_parameter_that_was_transformed_after_loading_is_refused(fleet):
-    engine = Engine(fleet.versions[0])
+async def test_a_parameter_that_was_transformed_after_loading_is_refused(fleet, build):
+    engine = build(fleet.versions[0])
     name = "model.layers.0.mlp.down_proj.weight"
     engine._named[name] = torch.nn.Parameter(engine._named[name].t().contiguous(), requires_grad=False)
     before = engine.bits()
-    with pytest.raises(BadInputError, match=r"down_proj.weight' is \[24, 16\] in the engine and \[16, 24\]"):
+    with pytest.raises(BadInputError, match="down_proj"):
         await asyncio.to_thread(move_in_place, engine, fleet.move(), rank=0, world=1)
     assert all(torch.equal(engine.bits()[name], before[name]) for name in before)
+
+
+async def test_a_parameter_that_was_reordered_after_loading_is_refused(fleet):
+    engine = LoadingEngine(fleet.versions[0])
+    name = "model.layers.0.self_attn.o_proj.weight"
+    engine._named[name].data = engine._named[name].t().contiguous()
+    before = engine.bits()
+    with pytest.raises(BadInputError, match=r"proj\.weight.* repacked"):
+        await asyncio.to_thread(move_in_place, engine, fleet.move(), rank=0, world=1)
+    assert all(torch.equal(engine.bits()[name], before[name]) for name in before)
+
+
+async def test_a_traced_pipeline_stage_takes_what_its_loader_takes(fleet):
+    engine, whole = LoadingEngine(fleet.versions[0]), Engine(fleet.versions[1])
+    for name in [name for name in engine._named if "layers.0" in name]:
+        del engine._named[name], whole._named[name]
+    await asyncio.to_thread(move_in_place, engine, fleet.move(), rank=0, world=1)
+    assert same(engine, whole)
 
 
 async def test_replicated_heads_are_refused_not_guessed(fleet):
@@ -161,14 +202,14 @@ async def test_a_rank_of_a_pipeline_takes_the_layers_that_it_has(fleet):
     assert same(engine, whole)
 
 
-async def test_sglangs_loader_does_what_the_request_says(fleet):
+async def test_sglangs_loader_does_what_the_request_says(fleet, build):
     body = sglang_loader.request(STREAM, 1, 2, socket=fleet.socket, ranks=2)
     assert body["weight_version"] == "2"
     assert body["flush_cache"] is False
     assert len(body["serialized_named_tensors"]) == 2
     module, _, name = body["load_format"].rpartition(".")
     loader = getattr(importlib.import_module(module), name)
-    engine = Engine(fleet.versions[0])
+    engine = build(fleet.versions[0])
     named = pickle.loads(base64.b64decode(body["serialized_named_tensors"][0]))
     await asyncio.to_thread(loader, engine, named)
     assert same(engine, Engine(fleet.versions[1]))
@@ -222,7 +263,10 @@ def vllm(monkeypatch):
     distributed = types.ModuleType("vllm.distributed")
     distributed.get_tensor_model_parallel_rank = lambda: 1
     distributed.get_tensor_model_parallel_world_size = lambda: 2
+    utilities = types.ModuleType("vllm.model_executor.model_loader.weight_utils")
+    utilities.finalize_model_weights = lambda model: model.process_weights_after_loading()
     for name, module in {
+        utilities.__name__: utilities,
         "vllm": types.ModuleType("vllm"),
         "vllm.distributed": distributed,
         "vllm.distributed.weight_transfer": types.ModuleType("vllm.distributed.weight_transfer"),
@@ -239,7 +283,8 @@ async def test_vllms_backend_is_registered_and_updates_its_share(fleet, vllm):
     vllm_plugin.register()
     vllm_plugin.register()  # every process of vLLM may call it again
     parallel = types.SimpleNamespace(tensor_parallel_size=2, pipeline_parallel_size=1)
-    model = Engine(fleet.versions[0], 1, 2)
+    model = LoadingEngine(fleet.versions[0], 1, 2)
+    model.process_weights_after_loading = lambda: setattr(model, "derived", model.bits())
     kind = vllm.registry["patchswarm"]()
     engine = kind(None, types.SimpleNamespace(parallel_config=parallel), torch.device("cpu"), model)
     with pytest.raises(BadInputError, match="init_weight_transfer_engine"):
@@ -251,6 +296,7 @@ async def test_vllms_backend_is_registered_and_updates_its_share(fleet, vllm):
     await asyncio.to_thread(engine.update_weights, {"start": 1, "end": 2})
     engine.finish_weight_update()
     assert same(model, Engine(fleet.versions[1], 1, 2))
+    assert all(torch.equal(model.derived[name], bits) for name, bits in model.bits().items())
     engine.shutdown()
 
 

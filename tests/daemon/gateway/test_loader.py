@@ -5,8 +5,9 @@ import json
 
 import pytest
 
-pytest.importorskip("torch")
+torch = pytest.importorskip("torch")
 
+# ruff: noqa: E402
 from daemon.engines.sharded_model import Model, ModelWorker, checkpoint, save
 from daemon.single import head_of
 
@@ -47,7 +48,7 @@ def step(head, vllm, root):
 
 @pytest.mark.parametrize("head", [1, 2], indirect=True)
 async def test_every_step_after_the_first_is_a_delta(serve, step, vllm):
-    async with serve() as gateway:
+    async with serve(delta_check=False) as gateway:
         assert (await step(gateway, 1)).method == "full"
         for version, reloaded in [(2, []), (3, ["decay", "packed"]), (4, [])]:
             vllm.calls.clear()
@@ -55,6 +56,127 @@ async def test_every_step_after_the_first_is_a_delta(serve, step, vllm):
             assert report.method == "delta", report.reason
             assert [worker.reloaded for worker in vllm.workers] == [reloaded] * 2
             assert dict(vllm.calls)["/pause"].get("clear_cache") == (None if reloaded else "false")
+
+
+async def test_each_kind_of_delta_is_compared_with_a_full_reload_once(serve, step, vllm):
+    async with serve() as gateway:
+        assert [(await step(gateway, version)).checked for version in range(1, 7)] == [0, 1, 1, 0, 0, 0]
+        assert gateway.status.stale_modules == []
+
+
+class Deriving(Model):
+    """Its post-processing keeps a copy of one weight in a module without weights, where no trace sees it."""
+
+    def reload(self, tensors):
+        super().reload(tensors)
+        if "q" in tensors:
+            self.qkv.add_module("kernel", torch.nn.Module())
+            self.qkv.kernel.absorbed = self.qkv.weight.view(torch.int16).t().clone()
+
+
+async def test_a_stale_derived_tensor_is_found_and_reloaded_from_then_on(serve, step, vllm, root, monkeypatch):
+    monkeypatch.setenv("XDG_CACHE_HOME", str(root / "cache"))
+
+    def start(identity):
+        vllm.workers, vllm.label = [ModelWorker(Deriving(rank, checkpoint(9))) for rank in (0, 1)], None
+        for worker in vllm.workers:
+            worker.identity = identity
+
+    async def checked(gateway, version):
+        report = await step(gateway, version)
+        assert report.method == "delta"
+        for rank, worker in enumerate(vllm.workers):
+            assert torch.equal(worker.model.qkv.kernel.absorbed, Deriving(rank, weights(version)).qkv.kernel.absorbed)
+        return report.checked
+
+    start("build 1")
+    async with serve() as gateway:
+        await step(gateway, 1)
+        assert [await checked(gateway, version) for version in (2, 3, 4)] == [True, True, False]
+        assert vllm.workers[0].reloaded == ["decay", "kv", "packed", "q"]
+        await gateway.until(lambda status: status.stale_modules == ["qkv.kernel"])
+    for version, identity, compared in [(5, "build 1", False), (6, "build 2", True)]:
+        start(identity)
+        async with serve() as gateway:
+            await gateway.at(version - 1)
+            assert await checked(gateway, version) is compared
+
+
+class Skipping(ModelWorker):
+    """Reports success, and does not load one tensor."""
+
+    skipped = "packed"
+
+    def reload(self, path, names):
+        super().reload(path, (names or set(checkpoint(0))) - {self.skipped})
+
+
+@pytest.mark.parametrize("skipped", ["packed", "decay", "experts"])
+async def test_a_first_load_that_skips_a_changed_module_fails_and_names_it(serve, head, root, vllm, skipped):
+    vllm.workers[1] = worker = Skipping(Model(1, checkpoint(9)), str(save(root / "origin", checkpoint(9))))
+    worker.skipped = skipped
+    await head.publish(host.STREAM, save(root / "1", weights(1)))
+    async with serve() as gateway:
+        status = await gateway.until(lambda status: status.last_error)
+    assert f"module {skipped!r}" in status.last_error
+    assert (status.ready, status.applied, vllm.label) == (False, None, None)
+    assert worker.model.bits()[f"{skipped}.weight"] == Model(1, checkpoint(9)).bits()[f"{skipped}.weight"]
+
+
+@pytest.mark.parametrize("mode", ["auto", "full"])
+async def test_a_skipped_module_is_tolerated_until_its_tensors_change(serve, step, head, root, vllm, mode):
+    vllm.workers[1] = Skipping(Model(1, weights(0)), str(save(root / "origin", weights(0))))
+    async with serve(update=mode) as gateway:
+        for version in (1, 2):
+            assert (await step(gateway, version)).loads == 1
+        await head.publish(host.STREAM, save(root / "3", weights(3)))
+        status = await gateway.until(lambda status: status.last_error)
+    assert "module 'packed'" in status.last_error
+    assert not status.ready
+
+
+@pytest.mark.parametrize("plugin", [True, False])
+@pytest.mark.parametrize("state", ["paused", "sleeping"])
+async def test_a_suspended_engine_is_not_ready_and_updates_wait(serve, head, root, vllm, state, plugin):
+    vllm.workers = vllm.workers if plugin else ()
+    for version in (1, 2):
+        (save(root / str(version), weights(version)) / "weights.txt").write_text(str(version))
+    await head.publish(host.STREAM, root / "1")
+    async with serve() as gateway:
+        await gateway.at(1)
+        setattr(vllm, state, True)
+        await gateway.until(lambda status: ("paused" if state == "paused" else "asleep") in str(status.reasons))
+        await head.publish(host.STREAM, root / "2")
+        await gateway.until(lambda status: status.state == "fetching" and status.streams[0].held[-1] == 2)
+        assert (await gateway.ask("/v1/completions", {})).status == 503
+        assert (vllm.count("/pause"), vllm.count("/resume")) == (1, 1)
+        setattr(vllm, state, False)
+        assert (await gateway.at(2)).moves[-1].method == ("delta" if plugin else "full")
+
+
+async def test_discarded_weights_are_reloaded_although_the_label_is_unchanged(serve, step, vllm):
+    async with serve() as gateway:
+        await step(gateway, 1)
+        vllm.workers[0].model.embed.weight.zero_()
+        vllm.workers[0].forget(discarded=True)
+        await gateway.until(lambda status: len(status.moves) == 2)
+    assert vllm.workers[0].model.bits() == Model(0, weights(1)).bits()
+
+
+@pytest.mark.parametrize("balancing", ["data_parallel_external_lb", "data_parallel_hybrid_lb"])
+async def test_a_part_of_a_data_parallel_moe_is_refused_before_any_version(serve, vllm, balancing):
+    vllm.replicas, vllm.parallel = 2, {balancing: True, "is_moe_model": True}
+    async with serve() as gateway:
+        assert not (await gateway.until(lambda status: "--headless" in str(status.reasons))).ready
+
+
+async def test_gpt_oss_is_refused_without_the_plugin(serve, head, root, vllm):
+    vllm.workers, vllm.device = (), "cuda"
+    tensors = {f"mlp.experts.{name}": checkpoint(0)["q"] for name in ("gate_up_proj", "gate_up_proj_bias")}
+    await head.publish(host.STREAM, save(root / "1", tensors))
+    async with serve() as gateway:
+        assert "gpt-oss" in (await gateway.until(lambda status: status.last_error)).last_error
+    assert vllm.count("/pause") == 0
 
 
 async def test_a_half_applied_delta_is_reloaded_before_the_engine_resumes(serve, step, vllm):
@@ -65,7 +187,8 @@ async def test_a_half_applied_delta_is_reloaded_before_the_engine_resumes(serve,
         report = await step(gateway, 2)
     assert (report.method, report.loads) == ("full", 2)
     assert "rank 1: ZeroDivisionError" in report.reason
-    assert (vllm.count("/resume"), vllm.calls[-1][0]) == (1, "/resume")
+    changes = [path for path, body in vllm.calls if "Describe" not in str(body)]
+    assert (vllm.count("/resume"), changes[-1]) == (1, "/resume")
 
 
 @pytest.mark.parametrize("cause", ["too dense", "missing.sock"])

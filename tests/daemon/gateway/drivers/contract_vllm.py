@@ -14,6 +14,10 @@ class ContractVllm(ContractEngine):
     kind = "vllm"
     boot_label = None
     replicas = 1
+    parallel = None
+    """The data-parallel settings, if there are replicas."""
+    device = "cpu"
+    sleeping = False
     workers = ()
     """The plugin's workers for two ranks, if the test installs them."""
 
@@ -21,6 +25,8 @@ class ContractVllm(ContractEngine):
         app.router.add_post("/pause", self.pause)
         app.router.add_post("/resume", self.resume)
         app.router.add_get("/is_paused", self.is_paused)
+        app.router.add_get("/is_sleeping", self.is_sleeping)
+        app.router.add_get("/metrics", self.metrics)
         app.router.add_post("/collective_rpc", self.collective_rpc)
         app.router.add_post("/update_weight_version", self.update_weight_version)
         app.router.add_get("/weight_info", self.weight_info)
@@ -38,11 +44,22 @@ class ContractVllm(ContractEngine):
     def needs_key(self, path: str) -> bool:
         return path.startswith(("/v1", "/inference"))
 
-    async def server_info(self, _request: web.Request) -> web.StreamResponse:
-        return web.json_response({"vllm_config": "quantization=None, device_config=cpu"})
+    async def server_info(self, request: web.Request) -> web.StreamResponse:
+        if request.query.get("config_format") == "json":
+            return web.json_response({"vllm_config": {"parallel_config": self.parallel}})
+        return web.json_response({"vllm_config": f"quantization=None, device_config={self.device}"})
 
-    async def world_size(self, _request: web.Request) -> web.StreamResponse:
-        return web.json_response({"world_size": 2 * self.replicas})
+    async def world_size(self, request: web.Request) -> web.StreamResponse:
+        return web.json_response(
+            {"world_size": 2 * (1 if request.query.get("include_dp") == "false" else self.replicas)}
+        )
+
+    async def is_sleeping(self, _request: web.Request) -> web.StreamResponse:
+        return web.json_response({"is_sleeping": self.paused or self.sleeping})
+
+    async def metrics(self, _request: web.Request) -> web.StreamResponse:
+        labels = 'engine="0",model_name="model",sleep_state="awake"'
+        return web.Response(text=f"vllm:engine_sleep_state{{{labels}}} {float(not self.sleeping)}\n")
 
     async def _body(self, request: web.Request) -> dict[str, Any]:
         body = json.loads(await request.text() or "{}")

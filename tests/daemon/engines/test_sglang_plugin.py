@@ -1,0 +1,83 @@
+"""The SGLang plugin's hooks, on as much of SGLang as they call. tests/engines runs them in the real one."""
+
+import contextlib
+import importlib
+import sys
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import msgspec
+import pytest
+
+torch = pytest.importorskip("torch")
+
+from daemon.engines.sharded_model import Model, checkpoint, save  # noqa: E402
+
+from patchswarm.daemon.engines import sglang_plugin  # noqa: E402
+from patchswarm.daemon.engines.plugin_protocol import METHOD, Inspect  # noqa: E402
+
+WORKER = "patchswarm.daemon.engines.sglang_worker"
+
+
+@pytest.fixture
+def peer():
+    """What the other rank reports."""
+    return SimpleNamespace(moved=False)
+
+
+@pytest.fixture
+def manager(monkeypatch, peer, tmp_path):
+    modules = {
+        "sglang": {"__version__": "test"},
+        "sglang.srt.runtime_context": {"get_parallel": lambda: SimpleNamespace(pp_size=1)},
+        "sglang.srt.managers.io_struct": {
+            "CheckWeightsReqOutput": dict,
+            "UpdateWeightFromDiskReqOutput": SimpleNamespace,
+        },
+        "sglang.srt.distributed.communication_op": {
+            "control_request_all_gather_object": lambda own: [own, (own[0], peer.moved)]
+        },
+    }
+    for name, members in modules.items():
+        monkeypatch.setitem(sys.modules, name, SimpleNamespace(__path__=[], __spec__=None, **members))
+    importlib.import_module(WORKER)
+    runner = Mock(model=Model(0, checkpoint(0)), server_args=SimpleNamespace(load_format="dummy"))
+    runner.weight_updater.weight_scope = contextlib.nullcontext
+    manager = Mock(tp_worker=SimpleNamespace(model_runner=runner), offload_tags=set())
+    command = msgspec.json.encode(Inspect(str(save(tmp_path / "new", checkpoint(1))))).decode()
+    reply = sglang_plugin._handle(None, manager, SimpleNamespace(action=METHOD, names=[command]))
+    assert "error" not in reply["message"]
+    yield manager
+    del sys.modules[WORKER]
+
+
+def reload(manager, path, load):
+    def original(manager, request):
+        load(manager.tp_worker.model_runner.model)
+        return SimpleNamespace(success=True, message="")
+
+    return sglang_plugin._check_reload(original, manager, SimpleNamespace(model_path=str(path)))
+
+
+@pytest.mark.parametrize(("here", "elsewhere"), [(False, False), (True, False), (False, True)])
+def test_all_ranks_capture_their_graphs_again_if_a_tensor_moved_on_one(manager, peer, tmp_path, here, elsewhere):
+    def load(model):
+        address = model.packed.weight.data
+        model.reload(checkpoint(1))  # rebinds `packed`
+        if not here:
+            model.packed.weight.data = address.copy_(model.packed.weight)
+
+    peer.moved = elsewhere
+    assert reload(manager, tmp_path / "new", load).success
+    runner = manager.tp_worker.model_runner
+    assert (
+        runner.recapture_decode_cuda_graph.call_count == runner.init_prefill_cuda_graph.call_count == here + elsewhere
+    )
+
+
+def test_a_reload_that_skips_a_module_fails_and_leaves_it_as_it_was(manager, tmp_path):
+    tensors = {name: tensor for name, tensor in checkpoint(1).items() if name != "embed"}
+    reply = reload(manager, tmp_path / "new", lambda model: model.reload(tensors))
+    assert not reply.success
+    assert "'embed'" in reply.message
+    assert manager.tp_worker.model_runner.model.bits()["embed.weight"] == Model(0, checkpoint(0)).bits()["embed.weight"]
