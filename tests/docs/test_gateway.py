@@ -22,7 +22,7 @@ TO_RUN = [
 @pytest.fixture
 async def engine():
     """SGLang, as its sources document it; its tokens name the weights that made them."""
-    engine = ContractSglang()
+    engine = ContractSglang(key="admin-key")
     await engine.start()
     yield engine
     await engine.stop()
@@ -36,6 +36,8 @@ async def test_the_page_leads_to_an_answer_that_says_which_weights_made_it(root,
     (checkpoint / "weights.txt").write_text("1")
     listen = f"127.0.0.1:{free_port()}"
     words = {"http://127.0.0.1:30000": engine.url, "0.0.0.0:9000": listen, "127.0.0.1:9000": listen}
+    (root / "engine.key").write_text(engine.key)
+    words["engine.key"] = str(root / "engine.key")
     async with head_of(root) as head:
         env = {"PATCHSWARM_HOME": str(head.home.root)}
         machine = Machine(root, "head", {"head": head.config.node.listen}, env=env, words=words)

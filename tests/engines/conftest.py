@@ -1,10 +1,12 @@
 """A real daemon and gateway in front of an engine: the stand-ins by default, the real ones under scripts/test_engines.
 
-Each engine starts from the checkpoint `final`, and its first output is the oracle. Tests move it to other weights and
-back, so one start serves as both the fresh engine and the updated one.
+Most engines start from the checkpoint `final`, and their first output is the oracle. Tests move them to other weights
+and back, so one start serves as both the fresh engine and the updated one. The model families get two starts.
 """
 
+import base64
 import contextlib
+import io
 import json
 import os
 import urllib.request
@@ -36,9 +38,19 @@ ARGUMENTS = {
     "sglang-lora": "--enable-lora --max-lora-rank 8 --lora-target-modules o_proj --lora-backend torch_native",
     "sglang-moe": "",
     "sglang-tp2": "--tp-size 2",
+    "vllm-requantizing": "",
+    "vllm-caching": "",
+    "vllm-deepseek_v3-blockfp8-family": '--weight-transfer-config {"backend":"patchswarm"}',
 }
+FAMILIES = {
+    "vllm": "llama gemma3_text mixtral glm4_moe deepseek_v3 gpt_oss qwen3_next llava",
+    "sglang": "llama gemma3_text mixtral glm4_moe",
+}
+ARGUMENTS |= {f"{kind}-{name}-family": "" for kind, names in FAMILIES.items() for name in names.split()}
+KERNELS = ("requantizing", "caching")
+"""Variants of the block-FP8 test kernel that behave as some GPU kernels do."""
 
-collect_ignore = [] if REAL else ["test_real.py"]
+collect_ignore = [] if REAL else ["test_real.py", "test_families.py"]
 
 
 def pytest_generate_tests(metafunc):
@@ -61,21 +73,58 @@ def probe(**fields):
     return body | {"logprobs": 1, "ignore_eos": True, "cache_salt": uuid.uuid4().hex} | fields
 
 
+def picture_probe(**fields):
+    """A probe whose answer depends on the vision encoder."""
+    picture = io.BytesIO()
+    pytest.importorskip("PIL.Image").radial_gradient("L").convert("RGB").save(picture, "PNG")
+    url = f"data:image/png;base64,{base64.b64encode(picture.getvalue()).decode()}"
+    messages = [{"role": "user", "content": [{"type": "image_url", "image_url": {"url": url}}]}]
+    return {
+        name: value for name, value in probe(messages=messages, logprobs=True, **fields).items() if name != "prompt"
+    }
+
+
+def request_for(setup, **fields):
+    return (
+        ("/v1/chat/completions", picture_probe(**fields)) if "llava" in setup else ("/v1/completions", probe(**fields))
+    )
+
+
+def first_output(engine, setup):
+    path, body = request_for(setup)
+    request = urllib.request.Request(engine.url + path, json.dumps(body).encode(), HEADERS)
+    with urllib.request.urlopen(request) as response:
+        return output(json.load(response))
+
+
 def output(answer):
     choice = answer["choices"][0]
+    if "message" in choice:
+        return choice["message"]["content"], [each["logprob"] for each in choice["logprobs"]["content"]]
     return choice["text"], (choice.get("logprobs") or {}).get("token_logprobs")
 
 
 def write_checkpoints(folder, setup):
     """`first`, `middle` and `final` are small steps apart; `other` is unrelated."""
     models = pytest.importorskip("real_engines.models")
-    paths = {"final": models.write_model(folder / "final", moe="moe" in setup)}
-    paths["other"] = models.write_model(folder / "other", moe="moe" in setup, seed=1)
+    if setup.endswith("family"):
+        paths = {
+            "final": pytest.importorskip("real_engines.families").write_family(folder / "final", setup.split("-")[1])
+        }
+    else:
+        paths = {"final": models.write_model(folder / "final", moe="moe" in setup)}
+        paths["other"] = models.write_model(folder / "other", moe="moe" in setup, seed=1)
     paths["middle"] = models.write_step(paths["final"], folder / "middle", seed=2)
     paths["first"] = models.write_step(paths["middle"], folder / "first", seed=3)
-    if "fp8" in setup:
-        quantize = models.write_fp8_view if "block" in setup else models.write_fp8
-        paths = {name: quantize(path, folder / f"{name}-fp8") for name, path in paths.items()}
+    for name, path in paths.items():
+        quantized = folder / f"{name}-fp8"
+        if setup.endswith(KERNELS):
+            rounded = setup.endswith("requantizing") and name != "final"
+            paths[name] = models.write_block_fp8(path, quantized, ".mlp.", rounded=rounded)
+        elif setup.endswith("blockfp8-family"):
+            paths[name] = models.write_block_fp8(path, quantized, "kv_b_proj")
+        elif "fp8" in setup:
+            paths[name] = (models.write_fp8_view if "block" in setup else models.write_fp8)(path, quantized)
     for number, path in enumerate(paths.values()):
         write_weights(path, number)  # what the stand-ins load
     return SimpleNamespace(**paths)
@@ -95,13 +144,21 @@ def real_engine(tmp_path_factory):
                 folder = tmp_path_factory.mktemp(setup)
                 checkpoints = write_checkpoints(folder, setup)
                 options = {"key": KEY, "plugin": "noplugin" not in setup, "arguments": ARGUMENTS[setup].split()}
+                options["environment"] = environment = {"XDG_CACHE_HOME": str(folder / "cache")}
                 if setup == "sglang-tp2":  # on a CPU it wants a NUMA node or a core list per rank
                     cores = os.sched_getaffinity(0)
-                    options["environment"] = {"SGLANG_CPU_OMP_THREADS_BIND": f"{min(cores)}|{max(cores)}"}
+                    environment["SGLANG_CPU_OMP_THREADS_BIND"] = f"{min(cores)}|{max(cores)}"
+                if setup.endswith(KERNELS):
+                    environment["FP8_TEST_KERNEL"] = setup.split("-")[1]
                 engine = stack.enter_context(RealEngine(setup.split("-")[0], checkpoints.final, folder, **options))
-                request = urllib.request.Request(f"{engine.url}/v1/completions", json.dumps(probe()).encode(), HEADERS)
-                with urllib.request.urlopen(request) as response:
-                    current[setup] = engine, checkpoints, output(json.load(response))
+                fresh = first_output(engine, setup)
+                if setup.endswith("family"):
+                    engine.stop()
+                    engine.model = checkpoints.first
+                    engine.start()
+                    engine.wait_ready()
+                    checkpoints.first_output = first_output(engine, setup)
+                current[setup] = engine, checkpoints, fresh
             assert current[setup], f"{setup} did not start"
             return current[setup]
 
@@ -116,7 +173,8 @@ def started(setup, real_engine):
 class Rig:
     """An engine with its checkpoints, a daemon, and a gateway."""
 
-    def __init__(self, head, engine, checkpoints, fresh):
+    def __init__(self, head, setup, engine, checkpoints, fresh):
+        self.setup = setup
         self.head, self.engine, self.checkpoints, self.fresh = head, engine, checkpoints, fresh
         self.stack = contextlib.AsyncExitStack()
 
@@ -143,11 +201,26 @@ class Rig:
     async def ask_engine(self, path, body=None):
         return await host.Gateway(self.engine.url, self.gateway.session, None).ask(path, body, headers=HEADERS)
 
+    async def transfer(self, start, end):
+        """Apply a delta through vLLM's weight transfer routes, as docs/engines.md lists them."""
+        for path, body in [
+            (
+                "/init_weight_transfer_engine",
+                {"init_info": {"stream": "qwen", "socket": str(self.head.config.local.socket)}},
+            ),
+            ("/pause?mode=keep", {}),
+            ("/start_weight_update", {}),
+            ("/update_weights", {"update_info": {"start": start, "end": end}}),
+            ("/finish_weight_update", {"weight_version": str(end)}),
+            ("/resume", {}),
+        ]:
+            assert (await self.ask_engine(path, body)).status == 200, path
+
     async def output(self, version, **fields):
         """Return tokens and logprobs from the gateway, or from the engine itself if `version` is None."""
         if version is None:
-            return output((await self.ask_engine("/v1/completions", probe(**fields))).json())
-        answer = await self.ask("/v1/completions", probe(weight_version={"exact_version": version}, **fields))
+            return output((await self.ask_engine(*request_for(self.setup, **fields))).json())
+        answer = await self.ask(*request_for(self.setup, weight_version={"exact_version": version}, **fields))
         assert answer.status == 200, answer.body
         assert answer.json()["weight_version_start"] == answer.json()["weight_version_end"] == version
         return output(answer.json())
@@ -155,15 +228,15 @@ class Rig:
 
 @pytest.fixture
 async def rig(setup, started, head, tmp_path):
-    """A gateway whose engine serves the checkpoint `first` as version 1."""
+    """A gateway whose engine serves a checkpoint other than the one that it started with, as version 1."""
     async with contextlib.AsyncExitStack() as stack:
         if started is None:
             checkpoints = write_checkpoints(tmp_path, setup)
             standin = (ContractVllm if "vllm" in setup else ContractSglang)(checkpoints.final, KEY)
             started = await stack.enter_async_context(standin), checkpoints, ("0 " * 8, None)
-        rig = Rig(head, *started)
+        rig = Rig(head, setup, *started)
         await stack.enter_async_context(rig.stack)
-        await head.publish(host.STREAM, rig.checkpoints.first)
+        await head.publish(host.STREAM, rig.checkpoints.final if setup.endswith("family") else rig.checkpoints.first)
         await rig.restart_gateway()
         await rig.until(lambda status: status.moves or status.last_error)
         assert rig.gateway.status.last_error is None

@@ -1,5 +1,6 @@
 """Delta updates in real vLLM and SGLang. Run them with scripts/test_engines."""
 
+import asyncio
 import base64
 import pickle
 
@@ -55,6 +56,45 @@ class TestLayouts:
         assert await rig.output(4) == first  # so the full reload of version 1 was right too
 
 
+class TestRequantizingKernel:
+    SETUPS = ("requantizing",)
+
+    async def test_scales_that_stop_being_powers_of_two_are_classified_again(self, rig):
+        assert (await rig.update(rig.checkpoints.middle)).method == "delta"
+        assert (await verify(rig))["ranks"][0]["unchecked"] == 0
+        report = await rig.update(rig.checkpoints.final)
+        assert (report.method, report.loads) == ("full", 1), report
+        assert "weight_scale_inv" in report.reason
+        assert await rig.output(3) == rig.fresh
+        assert (await verify(rig))["ranks"][0]["unchecked"] > 0
+        for checkpoint in (rig.checkpoints.middle, rig.checkpoints.final):
+            assert (await rig.update(checkpoint)).method == "delta"
+        assert await rig.output(5) == rig.fresh
+
+
+class TestCachingKernel:
+    SETUPS = ("caching",)
+
+    async def test_a_hidden_copy_is_found_reloaded_and_remembered_across_a_restart(self, rig):
+        async def step(name):
+            report = await rig.update(getattr(rig.checkpoints, name))
+            assert (report.method, report.loads) == ("delta", 1), report
+            return report.checked
+
+        assert await step("final")
+        assert await rig.output(2) == rig.fresh
+        await rig.until(lambda status: "model.layers.0.mlp.down_proj" in status.stale_modules)
+        assert [await step("middle"), await step("final")] == [True, False]
+        assert await rig.output(4) == rig.fresh
+        moves = len(rig.gateway.status.moves)
+        rig.engine.stop()
+        rig.engine.start()
+        await asyncio.to_thread(rig.engine.wait_ready)
+        await rig.until(lambda status: len(status.moves) > moves)
+        assert [await step("first"), await step("final")] == [False, False]
+        assert await rig.output(6) == rig.fresh
+
+
 class TestFp8View:
     SETUPS = ("blockfp8",)
 
@@ -93,6 +133,26 @@ class TestPlugin:
         await rig.until(lambda status: len(status.moves) == 2)
         assert await rig.output(1) == before
 
+    @pytest.mark.parametrize("discarding", [False, True])
+    async def test_a_sleeping_engine_is_not_ready_and_is_not_woken_by_an_update(self, rig, discarding):
+        if rig.engine.kind == "vllm":
+            sleep, wake = (f"/sleep?level={1 + discarding}", {}), "/wake_up"
+        else:
+            sleep = "/release_memory_occupation", {"tags": ["kv_cache", *["weights"] * discarding]}
+            wake = "/resume_memory_occupation"
+        assert (await rig.ask_engine(*sleep)).status == 200
+        await rig.until(lambda status: "asleep" in str(status.reasons))
+        await rig.head.publish("qwen", rig.checkpoints.final)
+        await rig.until(lambda status: 2 in status.streams[0].held and status.state == "fetching")
+        assert (await rig.ask("/v1/completions", {"prompt": "a"})).status == 503
+        await rig.restart_gateway()
+        await rig.until(lambda status: "asleep" in str(status.reasons))
+        assert rig.gateway.status.moves == []
+        assert (await rig.ask_engine(wake, {})).status == 200
+        await rig.until(lambda status: status.moves)
+        assert await rig.output(2) == rig.fresh
+        assert rig.gateway.status.moves[-1].method == ("full" if discarding else "delta")
+
     async def test_a_running_request_continues_through_a_delta(self, rig):
         body = {"model": "model", "prompt": "Go", "max_tokens": 1000, "n": 4, "ignore_eos": True, "stream": True}
         headers = {"Authorization": f"Bearer {rig.engine.key}"}
@@ -110,18 +170,9 @@ class TestPlugin:
         await rig.head.publish("qwen", rig.checkpoints.final)
         socket = str(rig.head.config.local.socket)
         if rig.engine.kind == "vllm":
-            update = {"update_info": {"start": 1, "end": 2}}
-            for path, body in [
-                ("/init_weight_transfer_engine", {"init_info": {"stream": "qwen", "socket": socket}}),
-                ("/pause?mode=keep", {}),
-                ("/start_weight_update", {}),
-                ("/update_weights", update),
-                ("/finish_weight_update", {"weight_version": "2"}),
-                ("/resume", {}),
-                ("/start_weight_update", {}),
-            ]:
-                assert (await rig.ask_engine(path, body)).status == 200, path
-            repeated = await rig.ask_engine("/update_weights", update)
+            await rig.transfer(1, 2)
+            assert (await rig.ask_engine("/start_weight_update", {})).status == 200
+            repeated = await rig.ask_engine("/update_weights", {"update_info": {"start": 1, "end": 2}})
         else:
             update = sglang_loader.request("qwen", 1, 2, socket=socket)
             assert (await sglang_update(rig, update)).status == 200

@@ -1,11 +1,15 @@
 """A vLLM plugin for tests: multiply by block-scaled FP8 weights in plain torch, on a CPU without AMX.
 
 Only the multiplication is replaced. vLLM still reads the quantization config, and creates and loads the parameters.
+
+$FP8_TEST_KERNEL adds a habit of GPU kernels. With "requantizing", the weights pass through vLLM's own conversion to
+DeepGEMM's power-of-two scales. With "caching", the kernel computes with a copy of them that only a reload renews.
 """
 
 from __future__ import annotations
 
 import importlib
+import os
 from typing import Any
 
 import torch
@@ -14,6 +18,8 @@ import torch
 def register() -> None:
     """Add the kernel after vLLM's own, which therefore win on a CPU that supports them."""
     linear = importlib.import_module("vllm.model_executor.kernels.linear")
+    utilities = importlib.import_module("vllm.model_executor.layers.quantization.utils.fp8_utils")
+    habit = os.environ.get("FP8_TEST_KERNEL")
     base: Any = linear.Fp8BlockScaledMMLinearKernel
 
     class DequantizingKernel(base):  # type: ignore[misc]  # vLLM is only in the engine's environment
@@ -23,9 +29,16 @@ def register() -> None:
         def is_supported(cls, _compute_capability: int | None = None) -> tuple[bool, None]:
             return True, None
 
+        def process_weights_after_loading(self, layer: Any) -> None:
+            super().process_weights_after_loading(layer)
+            self.copy = layer.weight.data.clone() if habit == "caching" else None
+            if habit == "requantizing":
+                utilities.requant_weight_ue8m0_inplace(layer.weight.data, layer.weight_scale_inv.data)
+
         def apply_block_scaled_mm(self, **operands: torch.Tensor) -> torch.Tensor:
+            weight = operands["B"] if self.copy is None else self.copy
             rows, columns = self.weight_group_shape
             scales = operands["Bs"].repeat_interleave(rows, 0).repeat_interleave(columns, 1)
-            return operands["A"].float() @ (operands["B"].float() * scales).T
+            return operands["A"].float() @ (weight.float() * scales).T
 
     linear.register_linear_kernel(DequantizingKernel, linear.PlatformEnum.CPU, "fp8_block")

@@ -22,8 +22,8 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 VERSIONS = {"vllm": "0.35.0", "sglang": "1.0.1"}
-RECIPE = 2
-"""Increase when the installation steps change, so that cached environments are rebuilt."""
+RECIPES = {"vllm": 2, "sglang": 3}
+"""Increase when an engine's installation steps change, so that cached environments are rebuilt."""
 
 VLLM_KERNELS = (
     "cpu_attn", "torch_bindings", "sgl-kernels/fla", "cpu_fused_moe", "utils", "spec_decode_utils", "cpu_isa",
@@ -70,7 +70,7 @@ def install(engine: str) -> Path:
     root = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "patchswarm" / "engines"
     root.mkdir(parents=True, exist_ok=True)
     venv = root / engine
-    stamp, wanted = venv / ".installed", f"{VERSIONS[engine]} {device()} {RECIPE}"
+    stamp, wanted = venv / ".installed", f"{VERSIONS[engine]} {device()} {RECIPES[engine]}"
     with (root / f"{engine}.lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if stamp.exists() and stamp.read_text() == wanted and (venv / "bin/python").exists():
@@ -165,6 +165,8 @@ def _install_sglang_for_cpu(venv: Path) -> None:
     ]
     _pip(venv, "torch==2.14.1", "torchvision==0.29.1", "dill", "jsonschema", *needed)
     (_site_packages(venv) / "sgl_kernel.py").write_text(SGL_KERNEL)
+    updater = _site_packages(venv) / "sglang/srt/managers/scheduler_components/weight_updater.py"
+    _edit(updater, r"torch\.get_device_module\(\)\.synchronize", "torch.cpu.synchronize")  # after a memory release
     for path in (_site_packages(venv) / "sglang/srt/lora").rglob("*.py"):  # pinned memory needs a GPU driver
         path.write_text(path.read_text().replace("pin_memory=True", "pin_memory=False").replace(".pin_memory()", ""))
 

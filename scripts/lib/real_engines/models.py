@@ -56,16 +56,17 @@ def write_model(folder: Path, *, moe: bool = False, seed: int = 0) -> Path:
     folder.mkdir(parents=True)
     save_file(tensors, folder / "model.safetensors", {"format": "pt"})
     (folder / "config.json").write_text(json.dumps(config))
-    _write_tokenizer(folder)
+    write_tokenizer(folder)
     return folder
 
 
 def write_step(source: Path, folder: Path, *, seed: int, fraction: float = 0.02) -> Path:
-    """Copy a checkpoint and change `fraction` of each tensor, by enough to change the logprobs."""
+    """Copy a checkpoint and halve `fraction` of each tensor, and at least one element."""
     random = torch.Generator().manual_seed(seed)
     tensors = read_tensors(source)
     for name, tensor in tensors.items():
         chosen = torch.rand(tensor.shape, generator=random) < fraction
+        chosen.view(-1)[seed % chosen.numel()] = True
         tensors[name] = torch.where(chosen, tensor.float() * 0.5, tensor.float()).to(tensor.dtype)
     return write_variant(source, folder, tensors)
 
@@ -76,10 +77,7 @@ def write_fp8(source: Path, folder: Path) -> Path:
     for name in [name for name in tensors if "_proj." in name]:
         scale = tensors[name].float().abs().max() / torch.finfo(torch.float8_e4m3fn).max
         tensors |= {name: (tensors[name].float() / scale).to(torch.float8_e4m3fn), f"{name}_scale": scale}
-    config = write_variant(source, folder, tensors) / "config.json"
-    scheme = {"quant_method": "fp8", "activation_scheme": "dynamic"}
-    config.write_text(json.dumps(json.loads(config.read_text()) | {"quantization_config": scheme}))
-    return folder
+    return _write_quantized(source, folder, tensors)
 
 
 def write_fp8_view(source: Path, folder: Path) -> Path:
@@ -88,6 +86,30 @@ def write_fp8_view(source: Path, folder: Path) -> Path:
     export = ModelExporter().export(model, fp8_block=128)
     write_variant(source, folder, {name: tensor.detach().clone() for name, tensor in export.tensors()})
     (folder / "config.json").write_bytes(export.side_files["config.json"])
+    return folder
+
+
+def write_block_fp8(source: Path, folder: Path, part: str, *, rounded: bool = False) -> Path:
+    """Copy a checkpoint with the matrices whose names contain `part` in block-scaled FP8.
+
+    With `rounded`, the scales are the smallest powers of two that fit, as DeepGEMM would make them.
+    """
+    tensors, block = read_tensors(source), 128
+    matrices = [name for name, tensor in tensors.items() if tensor.dim() == 2]
+    for name in (name for name in matrices if part in name):
+        blocks = tensors[name].float().unflatten(1, (-1, block)).unflatten(0, (-1, block))
+        scales = blocks.abs().amax((1, 3)) / torch.finfo(torch.float8_e4m3fn).max
+        scales = scales.log2().ceil().exp2() if rounded else scales
+        values = (blocks / scales[:, None, :, None]).to(torch.float8_e4m3fn)
+        tensors |= {name: values.view_as(tensors[name]), f"{name}_scale_inv": scales}
+    kept = [name.removesuffix(".weight") for name in matrices if part not in name]
+    return _write_quantized(source, folder, tensors, weight_block_size=[block, block], modules_to_not_convert=kept)
+
+
+def _write_quantized(source: Path, folder: Path, tensors: Mapping[str, torch.Tensor], **settings: object) -> Path:
+    config = write_variant(source, folder, tensors) / "config.json"
+    scheme = {"quant_method": "fp8", "activation_scheme": "dynamic", **settings}
+    config.write_text(json.dumps(json.loads(config.read_text()) | {"quantization_config": scheme}))
     return folder
 
 
@@ -118,12 +140,13 @@ def write_variant(source: Path, folder: Path, tensors: Mapping[str, torch.Tensor
     return folder
 
 
-def _write_tokenizer(folder: Path) -> None:
+def write_tokenizer(folder: Path, *special: str) -> None:
+    """Write a tokenizer with one token per byte, an end token, and the `special` tokens."""
     alphabet = sorted(pre_tokenizers.ByteLevel.alphabet())
     tokenizer = Tokenizer(models.BPE({symbol: index for index, symbol in enumerate(alphabet)}, []))
     tokenizer.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False)
     tokenizer.decoder = decoders.ByteLevel()
-    tokenizer.add_special_tokens(["<|endoftext|>"])
+    tokenizer.add_special_tokens(["<|endoftext|>", *special])
     tokenizer.save(str(folder / "tokenizer.json"))
     config = {
         "tokenizer_class": "PreTrainedTokenizerFast",
