@@ -213,8 +213,6 @@ RENAMED: Final[dict[str, dict[str, _Old]]] = {
         ),
     },
     "protocol.scheduler.endgame": {
-        "steal": _Old(arguments="chance=rng"),
-        "relieve": _Old(arguments="home=at_origin"),
         "RequestRebalancer": _Old(
             members="move=rebalance yield_queued=cancel_queued came=cancel_duplicates",
             arguments="links=peers depart=send_requests series=patch",

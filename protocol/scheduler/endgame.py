@@ -77,7 +77,7 @@ def _was_relieved(plan: Plan, assignment: Assignment) -> bool:
     return (plan.assigned_to(assignment.me) & bits_of(plan.takeovers.claimed_until_s)).bit_count() > SPARED_CHUNKS
 
 
-def steal(plan: Plan, free: int, rng: Rng, now_s: float, held: Mapping[bytes, int]) -> tuple[int | None, bool]:
+def steal(plan: Plan, free: int, chance: Rng, now_s: float, held: Mapping[bytes, int]) -> tuple[int | None, bool]:
     """Choose a chunk to take from the origin in place of the slowest relay. Returns (ordinal, needs a claim).
 
     `free` are the chunks that only the origin's site has and that are neither stored nor requested. Chunks of this
@@ -88,21 +88,21 @@ def steal(plan: Plan, free: int, rng: Rng, now_s: float, held: Mapping[bytes, in
     if assignment is None or free & plan.mine & plan.owned or _was_relieved(plan, assignment):
         return None, False
     free &= ~bits_of(ordinal for ordinal, until_s in plan.timers.refused_until_s.items() if until_s > now_s)
-    ordinal = _pick_from_slowest(plan, free & plan.mine, rng, now_s, held)
+    ordinal = _pick_from_slowest(plan, free & plan.mine, chance, now_s, held)
     if ordinal is not None:
         plan.owned |= 1 << ordinal
         return ordinal, False
     if not assignment.is_relay or free.bit_count() * LAST_PART > plan.assigned.bit_count():
         return None, False
     others = free & plan.assigned & ~plan.mine & ~plan.takeovers.unclaimable(now_s)
-    ordinal = _pick_from_slowest(plan, others, rng, now_s, held)
+    ordinal = _pick_from_slowest(plan, others, chance, now_s, held)
     if ordinal is not None:
         plan.owned |= 1 << ordinal
         plan.take_over(1 << ordinal, now_s)
     return ordinal, ordinal is not None
 
 
-def _pick_from_slowest(plan: Plan, free: int, rng: Rng, now_s: float, held: Mapping[bytes, int]) -> int | None:
+def _pick_from_slowest(plan: Plan, free: int, chance: Rng, now_s: float, held: Mapping[bytes, int]) -> int | None:
     """Return a random chunk from the later half of what the slowest relay has left in `free`.
 
     That relay works from the front, and the random choice keeps several thieves apart. A relay that is almost done is
@@ -124,7 +124,7 @@ def _pick_from_slowest(plan: Plan, free: int, rng: Rng, now_s: float, held: Mapp
         if theirs.bit_count() > (spared if spares else 0) and left_s > most_s:
             slowest, most_s = theirs, left_s
     count = slowest.bit_count()
-    return nth(slowest, count // 2 + rng.randrange(count - count // 2)) if count else None
+    return nth(slowest, count // 2 + chance.randrange(count - count // 2)) if count else None
 
 
 def _due_for_takeover(
@@ -139,17 +139,17 @@ def _due_for_takeover(
     ]
 
 
-def relieve(plan: Plan, free: int, offered: int, at_origin: int, now_s: float) -> list[int]:
+def relieve(plan: Plan, free: int, offered: int, home: int, now_s: float) -> list[int]:
     """Take over and return chunks of a slow relay at this site, once this relay has none left. The caller claims them.
 
     `free` are neither stored, requested nor available at this site. `offered` are available at remote sites other than
-    the origin's, and `at_origin` from an origin at this site.
+    the origin's, and `home` from an origin at this site.
     """
     assignment = plan.active
     if assignment is None or not assignment.is_relay or free & plan.mine or _was_relieved(plan, assignment):
         return []
-    free &= plan.assigned & (offered | at_origin) & ~plan.takeovers.unclaimable(now_s)
-    relay, slow = _slowest(plan, assignment, free & at_origin, now_s)
+    free &= plan.assigned & (offered | home) & ~plan.takeovers.unclaimable(now_s)
+    relay, slow = _slowest(plan, assignment, free & home, now_s)
     # Chunks of a local origin are available at once, so there is no warm-up to wait for.
     origin_part = _due_for_takeover(plan, assignment, iterate(slow), relay, now_s)
     taken = origin_part if slow else _share_of_slow_relays(plan, assignment, free, now_s)

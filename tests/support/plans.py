@@ -1,4 +1,4 @@
-"""Plans of the borders of one site, in a fleet of a seed and two sites."""
+"""Plans of one site's relays, in a fleet of an origin and two sites."""
 
 from patchswarm.protocol.ids import digest
 from patchswarm.protocol.scheduler._plan_parts import Origin
@@ -8,7 +8,7 @@ from patchswarm.protocol.swarm.peer import PeerState
 from patchswarm.protocol.wire.manifest import NodeRecord
 
 ORIGIN = digest(b"seed")
-OTHER = bytes(32)  # a lesser id than any
+OTHER = bytes(32)  # lower than any node ID
 COUNT = 64
 ALL = (1 << COUNT) - 1
 

@@ -1,4 +1,4 @@
-"""The asking of one border of a small fleet, with links to everyone else."""
+"""The requester of one relay in a small fleet, connected to all other nodes."""
 
 import random
 from types import SimpleNamespace
@@ -33,7 +33,7 @@ ME, NEIGHBOR = next(entry.borders for entry in ROSTER if entry.site == "a")
 
 
 class Harness:
-    """The asking of one border of site a, with a link to everyone else, and what it sent."""
+    """The requester of one relay of site a, its peers, and the effects that it emits."""
 
     def __init__(self, origin_site="home"):
         self.sent = []
@@ -78,19 +78,19 @@ class Harness:
         return next(peer for peer in self.peers.values() if peer.node == node)
 
     def relays_elsewhere(self):
-        """Links to the border of this node's column at the other site, and to its mate."""
+        """Return the relay of this node's column at the other site, and that relay's neighbor."""
         partner = next(node for node in NODES if NODES[node].site == "b" and self.plan.prefetchable(node))
         neighbor = next(node for node in NODES if NODES[node].site == "b" and node != partner)
         return self.peer(partner), self.peer(neighbor)
 
     def add_neighbor(self):
-        """One more member of this site, which is no border; its node id."""
+        """Add a member to this site that is no relay, and return its node ID."""
         node = digest(b"one more")
         self.peers[len(self.peers)] = PeerState(len(self.peers), bytes(32), node, True, 0.0, 0.0, record("a"))
         return node
 
     def asked_of(self):
-        """Chunks asked for now, by the node that they were asked of."""
+        """Send all possible requests, and return their ordinals by node."""
         self.requester.request_all(0.0)
         asked = {}
         for effect in self.sent:

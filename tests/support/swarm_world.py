@@ -1,7 +1,7 @@
-"""A world of nodes that run the protocol core alone: in-memory links, a virtual clock, a seed. No sockets, no files.
+"""Run nodes that consist of the protocol core alone: in-memory connections, a virtual clock, a random seed.
 
-Every message passes through its encoding. A request is followed until it is answered; a second answer, an answer
-nobody asked for or a rule broken by an honest node is an error at once.
+Every message is encoded and decoded. Each request is tracked until it is answered. A duplicate answer, an unrequested
+answer or a protocol violation by an honest node fails the test at once.
 """
 
 from __future__ import annotations
@@ -50,10 +50,10 @@ from .versions import Publisher, Version, key_of, node_record, raw
 
 @dataclass(eq=False)
 class Wire:
-    """One connection: two ends, each a host and the number its core gave the link."""
+    """One connection. Each end is a host and the number that its core gave the connection."""
 
     ends: dict[Host, int] = field(default_factory=dict)
-    free_s: dict[Host, float] = field(default_factory=dict)  # when the last thing sent arrives: order is kept
+    free_s: dict[Host, float] = field(default_factory=dict)  # when the last message sent arrives, to keep the order
     open: bool = True
 
     def other(self, host: Host) -> Host:
@@ -61,7 +61,7 @@ class Wire:
 
 
 class Host:
-    """One node: its core, its store, and the daemon's part of the work."""
+    """One node: its core, its store, and a stand-in for the daemon."""
 
     def __init__(self, world: World, name: str, site: str, *, dialable: bool, seeds: tuple[str, ...], uplink: float):
         self.world = world
@@ -85,7 +85,7 @@ class Host:
         return self.name
 
     def start(self) -> None:
-        """Begin a life, with what the store and catalog kept of the last one."""
+        """Start a new incarnation with the existing store and catalog."""
         self.lives += 1
         self.alive = True
         self.wires: dict[int, Wire] = {}
@@ -101,7 +101,7 @@ class Host:
         self.act()
 
     def stop(self) -> None:
-        """Die without a word."""
+        """Crash without notifying any peer."""
         self.alive = False
         for wire in list(self.wires.values()):
             self.world.cut(wire)
@@ -123,11 +123,11 @@ class Host:
         return self.swarm.node
 
     def peers(self) -> set[str]:
-        """Names of the hosts that this one has a working link to."""
+        """Return the names of the connected hosts."""
         return {self.world.by_node[peer.node].name for peer in self.swarm.connected()}
 
     def has(self, version: Version) -> bool:
-        """Whether every chunk and list of a version is here, and the core holds the version."""
+        """Whether all data and metadata of a version is stored, and the core holds the version."""
         return version.digest in self.held and all(name in self.store for name in (*version.chunks, *version.lists))
 
     # -- publishing -----------------------------------------------------------------------------------------
@@ -138,12 +138,12 @@ class Host:
         self.act()
 
     def begin(self, version: Version) -> None:
-        """Announce a version in the making."""
+        """Announce a publish."""
         self.store |= version.lists
         self.say(version.begin())
 
-    def seed_pages(self, version: Version, count: int | None = None) -> None:
-        """Store a version's chunks and list them; only those of the first `count` pages."""
+    def send_pages(self, version: Version, count: int | None = None) -> None:
+        """Store a version's chunks and send their index pages, or only the first `count` pages."""
         names = iter(version.chunks.items())
         for page in version.pages[:count]:
             listed = dict(itertools.islice(names, self.world.page))
@@ -160,9 +160,9 @@ class Host:
         self.hold(version.digest)
 
     def publish(self, version: Version) -> None:
-        """Announce, seed and sign a drafted version at once."""
+        """Announce, store and sign a drafted version at once."""
         self.begin(version)
-        self.seed_pages(version)
+        self.send_pages(version)
         self.finish(version)
 
     def hold(self, *manifests: bytes) -> None:
@@ -173,7 +173,7 @@ class Host:
     # -- effects --------------------------------------------------------------------------------------------
 
     def act(self) -> None:
-        """Do what the core wants done."""
+        """Run the core's effects."""
         for effect in self.swarm.effects():
             self._do(effect)
 
@@ -205,7 +205,7 @@ class Host:
                 world.later(0.001, lambda: self._open_index(attempt))
             case RouteReady(_, route):
                 if route:
-                    targets = [leg.target for leg in route]
+                    targets = [patch.target for patch in route]
                     world.later(0.001, lambda: self.alive and self.hold(*targets))
             case Dropped(_, names):
                 for name in names:
@@ -249,13 +249,13 @@ class Host:
 
 
 class Liar:
-    """Bends what a host sends; the default bends nothing."""
+    """Alters what a host sends. The base class alters nothing."""
 
     def message(self, message: Message) -> list[Message]:
         return [message]
 
     def chunk(self, sealed: bytes, *, secure: bool) -> bytes | None:
-        """What is sent instead; None for silence."""
+        """Return the bytes to send instead, or None to send nothing."""
         return sealed
 
 
@@ -317,7 +317,7 @@ class World:
     # -- publishing -----------------------------------------------------------------------------------------
 
     def draft(self, head: Host, *, number: int | None = None, after: Version | None = None, **options) -> Version:
-        """The next version, not said yet, with the roster that the head sees."""
+        """Return the next version, unannounced, with the chunk assignment that the head would compute."""
         last = after or (self._versions[-1] if self._versions else None)
         number = number or (last.manifest.version + 1 if last else 1)
         roster = assign_relays(head.swarm.gossip.nodes, head.node)
@@ -362,7 +362,7 @@ class World:
         other.act()
 
     def cut(self, wire: Wire) -> None:
-        """The connection breaks; both ends learn of it."""
+        """Break a connection and notify both ends."""
         if not wire.open:
             return
         wire.open = False
@@ -420,7 +420,7 @@ class World:
             assert self._open.pop((wire, asker, request), None) is not None, f"{asker} was answered twice"
 
     def unanswered(self) -> int:
-        """Requests that are open on links that are."""
+        """Return the unanswered requests on open connections."""
         return len(self._open)
 
     def _arrive(self, host: Host, wire: Wire, act: Callable[[], None]) -> None:

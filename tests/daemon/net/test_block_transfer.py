@@ -1,4 +1,4 @@
-"""Blocks that are sent to peers: one that takes nothing keeps nobody else waiting, and not for long."""
+"""Block uploads: a peer that stops reading blocks no other peer, and is disconnected."""
 
 import asyncio
 from types import SimpleNamespace
@@ -55,7 +55,7 @@ async def send_all(driver, peer, count):
     await asyncio.gather(*(driver.send(peer, number, bytes(32), number) for number in range(count)))
 
 
-async def test_a_peer_that_takes_nothing_keeps_nobody_else_waiting(driver):
+async def test_a_peer_that_stops_reading_blocks_no_other_peer(driver):
     deaf, honest = Taker(1, takes=False), Taker(2)
     holding = asyncio.create_task(send_all(driver, deaf, 2 * SENT_AT_ONCE))
     await asyncio.sleep(0)
@@ -66,7 +66,7 @@ async def test_a_peer_that_takes_nothing_keeps_nobody_else_waiting(driver):
     holding.cancel()
 
 
-async def test_a_peer_that_takes_nothing_is_hung_up_on(driver, monkeypatch):
+async def test_a_peer_that_stops_reading_is_disconnected(driver, monkeypatch):
     monkeypatch.setattr(module, "DRAIN_S", 0.01)
     deaf = Taker(1, takes=False)
     await send_all(driver, deaf, 1)

@@ -1,4 +1,4 @@
-"""One lane: chunks leave from their files whole, or the lane ends; whoever reads slowly is waited for."""
+"""One data connection: a chunk is sent whole from its file or the connection closes, and slow readers are awaited."""
 
 import asyncio
 import os
@@ -27,12 +27,12 @@ def sealed(number):
 
 
 class Ends:
-    """Both ends of a lane in one process; what came at the far one."""
+    """Both ends of a data connection in one process, and the chunks received at the far end."""
 
     def __init__(self):
         self.came = asyncio.Queue()
 
-    def lane(self, *, dialler):
+    def connection(self, *, dialler):
         return DataConnection(
             DataFrameCodec(bytes(32), dialler=dialler),
             unshared(),
@@ -42,10 +42,10 @@ class Ends:
         )
 
     async def open(self):
-        loop, self.far = asyncio.get_running_loop(), self.lane(dialler=False)
+        loop, self.far = asyncio.get_running_loop(), self.connection(dialler=False)
         self.server = await loop.create_server(lambda: self.far, "127.0.0.1", 0)
         _, self.near = await loop.create_connection(
-            lambda: self.lane(dialler=True), *self.server.sockets[0].getsockname()
+            lambda: self.connection(dialler=True), *self.server.sockets[0].getsockname()
         )
         await until(lambda: self.far._transport)
         return self
@@ -55,9 +55,9 @@ class Ends:
             return await self.came.get()
 
     async def close(self):
-        for lane in (self.near, self.far):
-            lane.close()
-            await lane.gone.wait()
+        for connection in (self.near, self.far):
+            connection.close()
+            await connection.gone.wait()
         self.server.close()
         await self.server.wait_closed()
 
@@ -75,16 +75,18 @@ def store(tmp_path):
 
 
 async def stalled(ends, name, chunk):
-    """Send to a peer that reads nothing, until the kernel takes no more; the task that sends."""
+    """Send to a peer that does not read until the socket is full, and return the sending task."""
     ends.far.pause_reading()
     ends.near._out.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, SIZE // 16)
-    ends.far._out.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, SIZE // 16)  # else both together hold a chunk
+    ends.far._out.setsockopt(
+        socket.SOL_SOCKET, socket.SO_RCVBUF, SIZE // 16
+    )  # otherwise the two buffers together hold a chunk
     task = asyncio.create_task(ends.near.send(name, chunk))
     await until(lambda: ends.near.is_full and time.monotonic() - ends.near._sent_at_s > 0.1)
     return task
 
 
-async def test_chunks_leave_from_their_files_and_arrive_whole(ends, store):
+async def test_chunks_are_sent_from_their_files_and_arrive_whole(ends, store):
     for data in map(sealed, range(5)):
         with closing(store.open(store.add(data))) as chunk:
             assert await ends.near.send(digest(data), chunk)
@@ -98,13 +100,13 @@ async def test_both_ends_send_at_once(ends):
     assert {await ends.next(), await ends.next()} == {(digest(there), there), (digest(back), back)}
 
 
-async def test_a_chunk_that_is_removed_while_it_leaves_arrives_whole(ends, store):
+async def test_a_chunk_that_is_removed_while_being_sent_arrives_whole(ends, store):
     data, others = sealed(1), [sealed(number) for number in range(2, 6)]
     name = store.add(data)
     with closing(store.open(name)) as chunk:
         task = await stalled(ends, name, chunk)
         store.remove(name)
-        for other in others:  # a file that may be written over would be by now
+        for other in others:  # a reusable file would be overwritten by now
             store.add(other)
         ends.far.resume_reading()
         assert await task
@@ -125,7 +127,7 @@ async def test_a_chunk_that_is_removed_when_the_kernel_has_all_of_it_arrives_who
     assert await ends.next() == (name, data)
 
 
-async def test_whoever_reads_nothing_is_waited_for_without_holding_up_the_loop(ends):
+async def test_a_peer_that_does_not_read_does_not_block_the_event_loop(ends):
     data = sealed(1)
     task = await stalled(ends, digest(data), chunk_file(data))
     with pytest.raises(TimeoutError):
@@ -140,7 +142,7 @@ async def test_whoever_reads_nothing_is_waited_for_without_holding_up_the_loop(e
 
 
 @pytest.mark.parametrize("side", ["near", "far"])
-async def test_a_lane_that_breaks_in_the_middle_of_a_chunk_ends_the_sending(ends, side):
+async def test_a_connection_that_breaks_in_mid_chunk_ends_the_send(ends, side):
     data = sealed(1)
     task = await stalled(ends, digest(data), chunk_file(data))
     getattr(ends, side).close()
@@ -152,7 +154,7 @@ async def test_a_lane_that_breaks_in_the_middle_of_a_chunk_ends_the_sending(ends
     assert ends.came.empty()
 
 
-async def test_a_file_that_is_shorter_than_its_chunk_ends_the_lane(ends, store, tmp_path):
+async def test_a_file_that_is_shorter_than_its_chunk_closes_the_connection(ends, store, tmp_path):
     name = store.add(sealed(1))
     with closing(store.open(name)) as chunk:
         (path,) = [path for path in tmp_path.rglob("*") if path.is_file()]
@@ -163,7 +165,7 @@ async def test_a_file_that_is_shorter_than_its_chunk_ends_the_lane(ends, store, 
     assert ends.came.empty()
 
 
-async def test_what_is_sent_last_arrives_before_the_lane_ends(ends):
+async def test_the_last_data_arrives_before_the_connection_closes(ends):
     data = sealed(1)
     assert await ends.near.send(digest(data), chunk_file(data))
     finishing = asyncio.create_task(ends.near.finish())
@@ -172,45 +174,45 @@ async def test_what_is_sent_last_arrives_before_the_lane_ends(ends):
         await finishing
 
 
-async def test_what_may_wait_for_a_disk_is_read_in_a_thread_and_verified(store, tmp_path):
+async def test_a_chunk_that_may_not_be_cached_is_read_in_a_thread_and_verified(store, tmp_path):
     data = sealed(1)
     name, bad = store.add(data), store.add(sealed(2))
     (path,) = tmp_path.rglob(bad.hex())
     path.write_bytes(b"torn")
     found = ChunkStore(tmp_path / "chunks")  # as after a restart
-    traffic = ChunkIo(found, Limits(), 1 << 30, list)
+    chunk_io = ChunkIo(found, Limits(), 1 << 30, list)
     assert not found.is_at_hand(name)
-    chunk = await traffic.open(name)
+    chunk = await chunk_io.open(name)
     assert chunk.size == SIZE
     chunk.close()
     assert found.is_at_hand(name)
-    assert await traffic.open(bad) is None
+    assert await chunk_io.open(bad) is None
     assert not found.has(bad)
-    assert await traffic.open(bytes(32)) is None
-    traffic.close()
+    assert await chunk_io.open(bytes(32)) is None
+    chunk_io.close()
 
 
-async def test_a_chunk_that_comes_in_many_small_parts_is_read_in_few(ends, monkeypatch):
+async def test_a_chunk_that_arrives_in_many_small_packets_takes_few_reads(ends, monkeypatch):
     data, part, reads = sealed(1), 16 * 1024, []
     monkeypatch.setattr(
         DataConnection,
         "_gather",
-        lambda lane, gather=DataConnection._gather: reads.append(lane.received_bytes) or gather(lane),
+        lambda connection, gather=DataConnection._gather: reads.append(connection.received_bytes) or gather(connection),
     )
     await slowly(ends, data, part)
     assert await ends.next() == (digest(data), data)
     assert len(reads) < SIZE / part / 2
-    assert await ends.near.send(digest(data), chunk_file(data))  # the next one is heard of from its first byte on
+    assert await ends.near.send(digest(data), chunk_file(data))  # the next chunk wakes the reader at its first byte
     assert await ends.next() == (digest(data), data)
 
 
-async def test_the_buffer_holds_far_more_than_is_let_gather(ends):
-    """One that is full before that much is there, for segments are large and the kernel prunes, is never read again."""
-    for lane in (ends.near, ends.far):
-        assert lane._out.getsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF) >= 4 * MAX_GATHERED_BYTES
+async def test_the_receive_buffer_is_far_larger_than_the_low_water_mark(ends):
+    """A buffer that fills below the mark, as with large segments that the kernel prunes, is never read again."""
+    for connection in (ends.near, ends.far):
+        assert connection._out.getsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF) >= 4 * MAX_GATHERED_BYTES
 
 
-async def test_of_a_chunk_that_comes_slowly_each_part_is_heard_of(ends):
+async def test_every_part_of_a_slow_chunk_is_reported_as_progress(ends):
     data = sealed(1)[: SIZE // 32]
     ends.far._expected = lambda _: len(data)
     task = asyncio.create_task(slowly(ends, data, 8 * 1024, 0.04))
@@ -221,7 +223,7 @@ async def test_of_a_chunk_that_comes_slowly_each_part_is_heard_of(ends):
 
 
 async def slowly(ends, data, part, pause_s=0.001):
-    """Send a chunk as a path does that is slower than the one here: packets come one by one."""
+    """Send a chunk packet by packet, as a slow path delivers it."""
     whole = ends.near._codec.header(digest(data), len(data)) + data
     for begin in range(0, len(whole), part):
         await asyncio.get_running_loop().sock_sendall(ends.near._out, whole[begin : begin + part])
@@ -244,7 +246,7 @@ async def test_padding_is_thrown_away_and_chunks_arrive_whole_behind_it(ends):
     assert not ends.near.is_fresh
 
 
-async def test_a_few_bytes_follow_a_chunk_of_which_some_may_be_missing(ends, monkeypatch):
+async def test_probes_follow_a_chunk_that_is_not_fully_acknowledged(ends, monkeypatch):
     monkeypatch.setattr(module, "read", lambda _: Reading(0.1, 0.1, 0, is_under_way=True))
     await pad(ends.near, MAX_PADDING_BYTES)
     for data in map(sealed, range(3)):
@@ -256,25 +258,25 @@ async def test_a_few_bytes_follow_a_chunk_of_which_some_may_be_missing(ends, mon
     await until(lambda: ends.far.received_bytes == padding + 3 * (chunk + MAX_PROBES * probe))
 
 
-async def test_a_lane_that_bears_loss_begins_anew_after_a_pause(ends):
-    lane, anew = ends.near, []
-    lane._congestion.restart_bbr = anew.append
+async def test_bbr_is_reset_after_a_pause(ends):
+    connection, anew = ends.near, []
+    connection._congestion.restart_bbr = anew.append
 
     async def send():
         data = sealed(1)
-        assert await lane.send(digest(data), chunk_file(data))
+        assert await connection.send(digest(data), chunk_file(data))
         assert await ends.next() == (digest(data), data)
         return len(anew)
 
     assert await send() == 0
-    lane._uses_bbr = True
+    connection._uses_bbr = True
     assert await send() == 0
-    lane._sent_at_s -= module.PAUSE_S
+    connection._sent_at_s -= module.PAUSE_S
     assert await send() == 1
     assert await send() == 1
 
 
-async def test_nothing_follows_a_chunk_that_is_there_or_still_leaves(ends, monkeypatch):
+async def test_no_probe_follows_a_chunk_that_is_acknowledged_or_still_being_sent(ends, monkeypatch):
     monkeypatch.setattr(module, "read", lambda _: Reading(0.1, 0.1, 0))
     data = sealed(1)
     for _ in range(2):
@@ -286,7 +288,7 @@ async def test_nothing_follows_a_chunk_that_is_there_or_still_leaves(ends, monke
 
 
 @pytest.mark.parametrize("size", [0, MAX_PADDING_BYTES])
-async def test_more_padding_than_may_be_sent_or_none_at_all_closes_the_lane(ends, size):
+async def test_excessive_or_empty_padding_closes_the_connection(ends, size):
     ends.far._expected = lambda _: None
     await pad(ends.near, 1)
     await pad(ends.near, size)

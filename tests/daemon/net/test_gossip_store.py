@@ -1,4 +1,4 @@
-"""What the fleet has learned is in the catalog in a moment, and in any case when the node ends."""
+"""Gossiped objects reach the catalog promptly, and at the latest when the node stops."""
 
 import asyncio
 import contextlib
@@ -19,8 +19,8 @@ def catalog(tmp_path):
 
 
 @contextlib.asynccontextmanager
-async def writing(ledger):
-    task = asyncio.create_task(ledger.run())
+async def writing(gossip_store):
+    task = asyncio.create_task(gossip_store.run())
     await asyncio.sleep(0)
     try:
         yield
@@ -35,20 +35,20 @@ def header(number):
     return ObjectKind.HEADER, digest(data), data
 
 
-async def test_what_is_kept_is_written_and_what_is_forgotten_goes(catalog):
-    ledger = GossipStore(catalog)
-    async with writing(ledger):
-        ledger.keep(*header(1))
+async def test_kept_objects_are_written_and_forgotten_ones_deleted(catalog):
+    gossip_store = GossipStore(catalog)
+    async with writing(gossip_store):
+        gossip_store.keep(*header(1))
         await until(lambda: catalog.objects() == [header(1)])
-        ledger.keep(*header(2))
-        ledger.forget([header(1)[1]])
+        gossip_store.keep(*header(2))
+        gossip_store.forget([header(1)[1]])
         await until(lambda: catalog.objects() == [header(2)])
 
 
-async def test_what_was_heard_in_the_last_moment_survives_the_end(catalog):
-    ledger = GossipStore(catalog)
-    async with writing(ledger):
-        ledger.keep(*header(1))
-        await asyncio.sleep(0)  # it may be on its way in a thread by now
-        ledger.keep(*header(2))
+async def test_objects_queued_just_before_shutdown_are_written(catalog):
+    gossip_store = GossipStore(catalog)
+    async with writing(gossip_store):
+        gossip_store.keep(*header(1))
+        await asyncio.sleep(0)  # a thread may be writing it by now
+        gossip_store.keep(*header(2))
     assert sorted(catalog.objects()) == sorted([header(1), header(2)])

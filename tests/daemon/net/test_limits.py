@@ -1,4 +1,4 @@
-"""Rates and threads that an operator sets, as whole daemons keep them, and versions that come faster than that."""
+"""Rate and thread limits in whole daemons, including versions that are published faster than the limit allows."""
 
 import asyncio
 import os
@@ -25,12 +25,12 @@ def root():
 
 
 def checkpoint(directory, number, size=4 * MB):
-    """A model beside `size` bytes that are others with each number."""
+    """A model plus `size` bytes that differ for each number."""
     return write(directory / str(number), model(), side={"big.bin": np.random.default_rng(number).bytes(size)})
 
 
 @pytest.mark.parametrize("side", ["upload", "download"])
-async def test_no_more_moves_than_the_limit_allows(root, tmp_path, side):
+async def test_traffic_stays_within_the_limit(root, tmp_path, side):
     rate = 4 * MB
     async with head_of(root) as head, member_of(head, root) as member:
         limited = head if side == "upload" else member
@@ -43,7 +43,7 @@ async def test_no_more_moves_than_the_limit_allows(root, tmp_path, side):
         assert took_s > 0.8 * least_s  # test_rate_limit.py checks in virtual time that the limit is also reached
 
 
-async def test_a_member_keeps_committing_while_versions_are_published_faster_than_they_come(root, tmp_path):
+async def test_a_member_keeps_committing_while_versions_are_published_faster_than_it_downloads(root, tmp_path):
     async with head_of(root) as head, member_of(head, root) as member:
         await head.publish(STREAM, checkpoint(tmp_path, 1))
         await member.committed(STREAM, 1)
@@ -66,7 +66,7 @@ async def test_a_member_keeps_committing_while_versions_are_published_faster_tha
 
 
 @pytest.mark.parametrize(("asked", "cores", "threads"), [("auto", 1, 1), ("auto", 4, 2), (3, 64, 3), (8, 2, 2)])
-def test_threads_are_as_many_as_were_asked_for_and_no_more_than_cores(asked, cores, threads):
+def test_the_thread_count_follows_the_setting_up_to_the_number_of_cores(asked, cores, threads):
     assert Limits(threads=asked).threads_of(cores, is_head=False) == threads
 
 
@@ -76,7 +76,7 @@ async def test_a_rollout_host_leaves_most_cores_to_its_engine(root, monkeypatch)
         assert [each.node.replica(STREAM).threads for each in (head, member)] == [64, 16]
 
 
-async def test_an_engine_is_answered_while_long_work_has_all_threads_of_the_event_loop(root, tmp_path):
+async def test_an_engine_is_answered_while_long_work_occupies_all_default_threads(root, tmp_path):
     async with head_of(root) as head:
         first, client = model(), Client(head.config.local.socket)
         await head.publish(STREAM, write(tmp_path / "1", first))

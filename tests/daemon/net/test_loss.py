@@ -1,4 +1,4 @@
-"""A lossy path, as whole daemons at both ends of it hear of it."""
+"""Reports of a lossy path between whole daemons."""
 
 import pytest
 from daemon.single import head_of, member_of, short_path, until
@@ -29,7 +29,7 @@ async def test_loss_that_one_host_sees_is_known_at_both_ends_of_the_path_and_now
             assert not elsewhere.driver.peers.uplink.is_lossy
 
 
-async def test_a_packet_that_strayed_counts_at_the_other_end_of_its_lane_alone(head):
+async def test_a_stray_loss_counts_only_at_the_other_end_of_its_connection(head):
     with short_path() as root:
         async with (
             member_of(head, root, "one", site="there") as one,

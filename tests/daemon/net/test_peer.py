@@ -1,4 +1,4 @@
-"""One peer: what it may say, what becomes of requests, and what happens when it does not read."""
+"""One peer: its messages, its requests, and what happens when it does not read."""
 
 import asyncio
 import contextlib
@@ -36,7 +36,7 @@ NAME = digest(CHUNK)
 
 
 class Owner:
-    """A fleet that notes what it is told."""
+    """A `PeerOwner` that records its calls."""
 
     def __init__(self):
         self.messages = asyncio.Queue()
@@ -70,8 +70,8 @@ class Owner:
     def piece_of(self, peer, request):
         return self.requests.get(request)
 
-    def chunk_came(self, peer, lane, name, body):
-        self.came.put_nowait((lane, name, bytes(body)))
+    def chunk_came(self, peer, connection, name, body):
+        self.came.put_nowait((connection, name, bytes(body)))
 
     async def open(self, name):
         return chunk_file(self.chunks[name]) if name in self.chunks else None
@@ -104,7 +104,7 @@ class Wire:
         self.peer = Peer(self.owner, reader, writer, self.address)
         self.running = asyncio.create_task(self.peer.run())
         self.decoder = FrameDecoder()
-        await asyncio.sleep(0)  # it begins
+        await asyncio.sleep(0)  # let it start
         return self
 
     def say(self, *messages):
@@ -144,12 +144,12 @@ async def wire():
 
 @pytest.fixture
 def no_wait(monkeypatch):
-    """Chunks go over TLS at once when there is no lane."""
+    """Send chunks over TLS at once when there is no data connection."""
     monkeypatch.setattr(uploader, "TLS_FALLBACK_S", 0.02)
 
 
-class MadeLane:
-    """A lane as the peer sees it."""
+class FakeConnection:
+    """A data connection as the peer sees it."""
 
     def __init__(self, peer):
         self.peer = peer
@@ -185,31 +185,31 @@ async def test_messages_come_through_in_order(wire):
 
 
 @pytest.mark.parametrize("said", [b"\0\0\0\0", b"\xff\xff\xff\xff", encode_frame(b"\xc1"), encode_frame(b"\x91\x63")])
-async def test_bytes_that_are_no_message_cost_the_link(wire, said):
+async def test_an_undecodable_message_closes_the_connection(wire, said):
     wire.writer.write(said)
     await wire.ended()
     assert await wire.hear() is None
 
 
 @pytest.mark.parametrize("fault", [MessageError("a rule"), KeyError("a mistake of ours"), OSError("a broken disk")])
-async def test_whatever_a_message_brings_about_costs_this_link_and_nothing_else(wire, fault):
+async def test_an_error_in_a_message_handler_ends_only_this_connection(wire, fault):
     wire.owner.fault = fault
     wire.say(Ping(1))
-    await wire.ended()  # and raises nothing: the task group of the fleet goes on
+    await wire.ended()  # raises nothing, so the driver's task group continues
 
 
-async def test_what_has_come_over_lanes_counts_also_when_they_are_gone(wire):
-    one, two = MadeLane(wire.peer), MadeLane(wire.peer)
-    for lane, received_bytes in ((one, 1000), (two, 500)):
-        wire.peer.add_connection(lane)
-        lane.received_bytes = received_bytes
+async def test_bytes_received_on_closed_data_connections_still_count(wire):
+    one, two = FakeConnection(wire.peer), FakeConnection(wire.peer)
+    for connection, received_bytes in ((one, 1000), (two, 500)):
+        wire.peer.add_connection(connection)
+        connection.received_bytes = received_bytes
     assert wire.peer.received_bytes == 1500
     one.close()
     two.received_bytes += 1
     assert wire.peer.received_bytes == 1501
 
 
-async def test_who_says_too_much_is_heard_more_slowly(wire, monkeypatch):
+async def test_a_flooding_peer_is_read_more_slowly(wire, monkeypatch):
     monkeypatch.setattr(message_limit, "BURST", 10 * message_limit.PING)
     monkeypatch.setattr(message_limit, "RATE", 100 * message_limit.PING)
     wire.peer._message_limit = message_limit.MessageLimit(time.monotonic())
@@ -219,7 +219,7 @@ async def test_who_says_too_much_is_heard_more_slowly(wire, monkeypatch):
     assert time.monotonic() - began_s > 0.25, "ten at once and a hundred a second"
 
 
-async def test_a_peer_that_reads_nothing_is_dropped_and_not_fed(wire, monkeypatch):
+async def test_a_peer_that_stops_reading_is_disconnected(wire, monkeypatch):
     monkeypatch.setattr(module, "MAX_QUEUED_BYTES", 300_000)
     count = 0
     while not wire.peer._closed.is_set():
@@ -229,7 +229,7 @@ async def test_a_peer_that_reads_nothing_is_dropped_and_not_fed(wire, monkeypatc
     await wire.ended()
 
 
-async def test_a_link_that_is_closed_takes_messages_and_does_nothing(wire):
+async def test_sending_on_a_closed_connection_does_nothing(wire):
     wire.peer.close()
     await wire.ended()
     wire.peer.send(Ping(1))
@@ -250,13 +250,13 @@ async def pieces(wire, request):
             return bytes(body)
 
 
-async def test_a_chunk_asked_for_over_tls_comes_in_pieces(wire):
+async def test_a_chunk_requested_over_tls_comes_in_pieces(wire):
     wire.peer.uploader.serve(7, NAME, secure=True)
     assert await pieces(wire, 7) == CHUNK
     assert wire.owner.left == [NAME]
 
 
-async def test_without_lanes_chunks_go_over_tls(wire, no_wait):
+async def test_without_data_connections_chunks_go_over_tls(wire, no_wait):
     wire.peer.uploader.serve(7, NAME, secure=False)
     assert await pieces(wire, 7) == CHUNK
 
@@ -280,13 +280,13 @@ def in_pieces(request, data=CHUNK):
     return [Piece(request, at, len(data), data[at : at + PIECE_BYTES]) for at in range(0, len(data), PIECE_BYTES)]
 
 
-async def test_pieces_make_up_a_chunk_that_was_asked_for(wire):
+async def test_pieces_make_up_a_requested_chunk(wire):
     wire.owner.requests[4] = NAME, len(CHUNK)
     wire.say(*in_pieces(4))
     assert await wire.owner.came.get() == (None, NAME, CHUNK)
 
 
-async def test_pieces_of_what_was_not_asked_for_are_ignored(wire):
+async def test_unrequested_pieces_are_ignored(wire):
     wire.say(*in_pieces(4), Ping(1))
     assert await wire.owner.messages.get() == Ping(1)
     assert wire.owner.came.empty()
@@ -301,7 +301,7 @@ async def test_pieces_of_what_was_not_asked_for_are_ignored(wire):
         lambda first, second: [Piece(4, 0, len(CHUNK) + 1, first.data)],
     ],
 )
-async def test_pieces_that_do_not_follow_each_other_cost_the_link(wire, wrong):
+async def test_pieces_out_of_order_close_the_connection(wire, wrong):
     wire.owner.requests[4] = NAME, len(CHUNK)
     wire.say(*wrong(*in_pieces(4)[:2]))
     await wire.ended()
@@ -316,75 +316,75 @@ async def test_half_a_chunk_is_not_kept_once_its_request_is_closed(wire):
     assert len(wire.peer._pieces) == 1
 
 
-# -- lanes ---------------------------------------------------------------------------------------------------
+# -- data connections ----------------------------------------------------------------------------------------
 
 
-async def test_with_a_lane_chunks_go_over_it(wire):
-    lane = MadeLane(wire.peer)
-    wire.peer.add_connection(lane)
+async def test_chunks_use_a_data_connection_if_there_is_one(wire):
+    connection = FakeConnection(wire.peer)
+    wire.peer.add_connection(connection)
     wire.peer.uploader.serve(1, NAME, secure=False)
-    assert await lane.sent.get() == (NAME, CHUNK)
+    assert await connection.sent.get() == (NAME, CHUNK)
     assert wire.heard == []
-    lane.close()
+    connection.close()
 
 
-async def test_a_chunk_that_has_not_begun_to_leave_can_be_withdrawn(wire):
-    lane = MadeLane(wire.peer)
-    lane.taken.clear()
-    wire.peer.add_connection(lane)
+async def test_a_queued_chunk_can_be_withdrawn(wire):
+    connection = FakeConnection(wire.peer)
+    connection.taken.clear()
+    wire.peer.add_connection(connection)
     for request in range(3):
         wire.peer.uploader.serve(request, NAME, secure=False)
     wire.peer.uploader.withdraw(1)
     wire.peer.uploader.withdraw(7)
     assert await wire.hear() == Reject(1, Reason.BUSY)
     assert wire.owner.left == [NAME]
-    lane.taken.set()
+    connection.taken.set()
     for _ in range(2):
-        await lane.sent.get()
+        await connection.sent.get()
     await asyncio.sleep(0.01)
-    assert lane.sent.empty()
+    assert connection.sent.empty()
     assert wire.heard == []
-    lane.close()
+    connection.close()
 
 
-async def test_a_number_that_is_queued_is_not_queued_again(wire):
+async def test_a_request_number_is_not_queued_twice(wire):
     wire.peer.uploader.serve(1, NAME, secure=False)
     wire.peer.uploader.serve(1, NAME, secure=False)
     assert await wire.hear() == Reject(1, Reason.BUSY)
     assert wire.owner.left == [NAME]
 
 
-async def test_what_a_broken_lane_may_have_swallowed_is_rejected(wire):
-    lane = MadeLane(wire.peer)
-    wire.peer.add_connection(lane)
+async def test_chunks_possibly_lost_on_a_broken_connection_are_rejected(wire):
+    connection = FakeConnection(wire.peer)
+    wire.peer.add_connection(connection)
     for request in range(3):
         wire.peer.uploader.serve(request, NAME, secure=False)
-        await lane.sent.get()
-    lane.close()
+        await connection.sent.get()
+    connection.close()
     assert [await wire.hear() for _ in range(3)] == [Reject(request, Reason.BUSY) for request in range(3)]
     assert wire.owner.left == [NAME] * 3
 
 
-async def test_a_lane_that_opens_when_its_peer_has_gone_is_closed(wire):
+async def test_a_data_connection_that_opens_after_its_peer_has_gone_is_closed(wire):
     wire.peer.close()
     await wire.ended()
-    lane = MadeLane(wire.peer)
-    wire.peer.add_connection(lane)
-    assert lane.gone.is_set()
+    connection = FakeConnection(wire.peer)
+    wire.peer.add_connection(connection)
+    assert connection.gone.is_set()
     assert wire.peer.lanes == []
 
 
-async def test_a_lane_that_opens_while_its_peer_is_going_is_closed(wire):
-    """The task group is ending already: a task begun in it would end the daemon."""
-    lane = MadeLane(wire.peer)
+async def test_a_data_connection_that_opens_while_its_peer_is_closing_is_closed(wire):
+    """The task group is already shutting down, and starting a task in it would end the daemon."""
+    connection = FakeConnection(wire.peer)
     wire.peer._tasks._aborting = True
-    wire.peer.add_connection(lane)
+    wire.peer.add_connection(connection)
     wire.peer._tasks._aborting = False
-    assert lane.gone.is_set()
+    assert connection.gone.is_set()
     assert wire.peer.lanes == []
 
 
-async def test_a_link_whose_lanes_broke_is_offered_another(monkeypatch):
+async def test_a_peer_whose_data_connections_broke_is_offered_another(monkeypatch):
     monkeypatch.setattr(module, "GROWTH_S", 0.01)
     monkeypatch.setattr(module, "REOFFER_S", 0.02)
     wire = await Wire(None).open()
@@ -393,26 +393,26 @@ async def test_a_link_whose_lanes_broke_is_offered_another(monkeypatch):
     await wire.close()
 
 
-async def test_the_side_that_dialled_asks_for_lanes_where_the_other_offers_them(monkeypatch):
+async def test_the_dialing_side_asks_for_connections_and_the_other_offers_them(monkeypatch):
     monkeypatch.setattr(module, "GROWTH_S", 0.01)
     monkeypatch.setattr("patchswarm.daemon.net.pool_size.TRIAL_S", 0.03)
     wire = await Wire("host:1").open()
-    lane = MadeLane(wire.peer)
-    lane.is_full = lane.path_is_full = True
+    connection = FakeConnection(wire.peer)
+    connection.is_full = connection.path_is_full = True
     held = asyncio.Event()
 
     async def stuck():
         wire.peer.upload.add(10**9, module.time.monotonic())
         await held.wait()
 
-    lane.ready = stuck
-    wire.peer.add_connection(lane)
+    connection.ready = stuck
+    wire.peer.add_connection(connection)
     for request in range(3):
         wire.peer.uploader.serve(request, NAME, secure=False)
     with pytest.raises(TimeoutError):
         async with asyncio.timeout(0.1):
             await wire.hear()
-    lane.path_is_full = False  # more lanes would only take from this one before
+    connection.path_is_full = False  # until now, more connections would have added nothing
     assert await wire.hear() == Widen()
     held.set()
     await wire.close()
@@ -424,7 +424,7 @@ async def test_the_empty_messages_of_older_peers_are_ignored(wire):
     assert wire.owner.messages.empty()
 
 
-async def test_lane_messages_are_the_fleets_business(wire):
+async def test_data_connection_messages_are_passed_to_the_owner(wire):
     offer = Lane(bytes(16), bytes(32))
     wire.say(offer, Lossy(), Stray(), Widen())
     assert await wire.owner.messages.get() == offer

@@ -1,4 +1,4 @@
-"""What the fleet has to do for those who wait for a peer, whichever peer that is."""
+"""How `Peers` passes uploads on to the core, and which chunks get low priority."""
 
 import asyncio
 from types import SimpleNamespace
@@ -12,7 +12,7 @@ from patchswarm.storage.chunk_store import ChunkStore
 
 @pytest.fixture
 def done():
-    """What the core heard, and when it was asked what it wants done."""
+    """The calls into the core, and the points at which its effects were run."""
     return []
 
 
@@ -22,9 +22,9 @@ def connected(tmp_path, done):
     return Peers(core, Config(), ChunkStore(tmp_path), lambda: done.append("carried out"), None, lambda _: None, None)
 
 
-async def test_who_waits_for_a_turn_gets_the_chunk_as_soon_as_another_copy_has_left(connected, done):
+async def test_a_waiting_peer_is_served_as_soon_as_another_copy_has_been_sent(connected, done):
     connected.chunk_left(SimpleNamespace(number=3), b"chunk")
-    assert done == [(3, b"chunk")], "not at once: this may be part of doing what the core wants"
+    assert done == [(3, b"chunk")], "deferred, since the caller may be running an effect"
     await asyncio.sleep(0)
     assert done == [(3, b"chunk"), "carried out"]
 
@@ -34,7 +34,7 @@ async def test_who_waits_for_a_turn_gets_the_chunk_as_soon_as_another_copy_has_l
     [(b"", (), True), (b"", ("other",), True), (b"", ("qwen",), False), (b"parent", (), False)],
     ids=["newcomer", "newcomer to this stream", "who has a version", "step"],
 )
-def test_a_whole_model_gives_way_when_it_is_for_a_newcomer(connected, source, held, gives_way):
+def test_a_snapshot_for_a_newcomer_has_low_priority(connected, source, held, gives_way):
     core, peer = connected._swarm, SimpleNamespace(number=3)
     core.peers = {3: SimpleNamespace(node=b"node")}
     core.gossip = SimpleNamespace(

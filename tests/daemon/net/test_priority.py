@@ -1,4 +1,4 @@
-"""What a newcomer fetches gives way to steps, and goes on at once when those are through."""
+"""A newcomer's download yields to incremental patches, and resumes as soon as they are sent."""
 
 import asyncio
 from unittest.mock import AsyncMock, call
@@ -9,7 +9,7 @@ from patchswarm.daemon.net.priority import BLOCK_RATE, SLOW_S, TrafficPriority
 
 
 class Sender:
-    """A lane, and the rates it was limited to."""
+    """A data connection, and the rates that it was limited to."""
 
     is_contended = True
 
@@ -24,42 +24,42 @@ class Sender:
 
 
 @pytest.fixture
-def precedence():
+def priority():
     return TrafficPriority()
 
 
-def test_a_model_goes_on_slowly_while_a_step_leaves_and_as_it_likes_afterwards(precedence):
+def test_a_snapshot_is_throttled_only_while_a_patch_is_being_sent(priority):
     model, step = Sender(500_000), Sender()
     for is_sending in (True, True, False, False):
         step.is_sending = is_sending
-        precedence.update([model, step], 0.1)
+        priority.update([model, step], 0.1)
     assert model.limits == [500_000, 500_000, None]
     assert step.limits == []
 
 
-def test_a_step_that_a_slow_peer_takes_holds_up_no_newcomer(precedence):
+def test_a_patch_to_a_slow_peer_does_not_throttle_a_newcomer(priority):
     model, step = Sender(500_000), Sender()
-    precedence.update([model, step], SLOW_S - 0.1)
-    precedence.update([model, step], SLOW_S)
+    priority.update([model, step], SLOW_S - 0.1)
+    priority.update([model, step], SLOW_S)
     assert model.limits == [500_000, None]
 
 
-def test_models_do_not_give_way_to_each_other(precedence):
-    lanes = [Sender(500_000), Sender(300_000)]
-    precedence.update(lanes, 0.1)
-    assert [lane.limits for lane in lanes] == [[], []]
+def test_snapshots_do_not_yield_to_each_other(priority):
+    connections = [Sender(500_000), Sender(300_000)]
+    priority.update(connections, 0.1)
+    assert [connection.limits for connection in connections] == [[], []]
 
 
 @pytest.mark.parametrize("slow_rate", [0, 500_000], ids=["step", "model"])
-async def test_blocks_give_way_to_steps_alone(precedence, slow_rate, monkeypatch):
+async def test_blocks_yield_only_to_patches(priority, slow_rate, monkeypatch):
     monkeypatch.setattr(asyncio, "sleep", sleep := AsyncMock())
-    precedence.update([Sender(slow_rate)], 0.1)
-    await precedence.give_way(BLOCK_RATE // 20)
+    priority.update([Sender(slow_rate)], 0.1)
+    await priority.give_way(BLOCK_RATE // 20)
     assert sleep.await_args_list == ([] if slow_rate else [call(0.05)])
 
 
-def test_a_joiner_keeps_the_bandwidth_that_a_step_does_not_need(precedence):
+def test_a_joiner_keeps_the_bandwidth_that_a_step_does_not_need(priority):
     model, step = Sender(500_000), Sender()
     step.is_contended = False
-    precedence.update([model, step], 0.1)
+    priority.update([model, step], 0.1)
     assert model.limits == []

@@ -1,4 +1,4 @@
-"""Limits and meters: bytes over time."""
+"""Rate limiters and throughput meters."""
 
 import pytest
 from hypothesis import given

@@ -1,4 +1,4 @@
-"""A daemon that is told to stop in the middle of transfers: it hands over, and whoever fetched from it goes on."""
+"""A daemon that stops during transfers finishes its current uploads, and its peers continue elsewhere."""
 
 import asyncio
 import inspect
@@ -29,7 +29,7 @@ def listen():
 
 
 def note_messages(node):
-    """Every control message that comes to a node from now on."""
+    """Record every control message that a node receives from now on."""
     heard, take = [], node.driver.peers.message
 
     def message(peer, said):
@@ -56,11 +56,11 @@ async def test_a_download_from_a_relay_that_stops_continues_and_fetches_nothing_
             await until(lambda: Bye("stopping") in heard)
             slot = await receiver.committed(STREAM, 1, within_s=60)
             assert got["site"] < published.patch_bytes, "the relay stopped in the middle"
-            assert sum(got.values()) <= published.patch_bytes + MIB, "what was on its way arrived"
+            assert sum(got.values()) <= published.patch_bytes + MIB, "the chunks in flight arrived"
             assert files_of(slot.path) == files_of(directory)
 
 
-async def test_a_node_with_nothing_under_way_parts_at_once(root, monkeypatch):
+async def test_a_node_without_transfers_stops_at_once(root, monkeypatch):
     monkeypatch.setattr(peers, "LEAVE_S", 3600.0)  # waiting for it would exceed the test's time limit
     async with head_of(root) as head, member_of(head, root) as member:
         await until(lambda: head.driver.peers.by_number and member.driver.peers.by_number)
@@ -70,8 +70,8 @@ async def test_a_node_with_nothing_under_way_parts_at_once(root, monkeypatch):
         assert not head.driver.peers.by_number
 
 
-async def test_who_says_goodbye_leaves_it_to_the_other_to_hang_up(root):
-    """Else a peer that is just writing finds the connection broken, and never reads why."""
+async def test_after_its_bye_a_node_lets_the_peer_close_first(root):
+    """Otherwise a peer that is writing would find the connection reset and never read the Bye."""
     closed = []
 
     def note_close(name, node):
@@ -92,7 +92,7 @@ async def test_who_says_goodbye_leaves_it_to_the_other_to_hang_up(root):
         assert closed[0] == "head"
 
 
-async def test_a_peer_that_takes_nothing_does_not_hold_up_a_stop(root, tmp_path, monkeypatch):
+async def test_a_peer_that_stops_reading_does_not_delay_shutdown(root, tmp_path, monkeypatch):
     monkeypatch.setattr(peers, "LEAVE_S", 0.3)
     directory = write(tmp_path / "1", model(), side={"big.bin": np.random.default_rng(5).bytes(64 * MIB)})
     async with head_of(root) as head, member_of(head, root) as member:
@@ -104,7 +104,7 @@ async def test_a_peer_that_takes_nothing_does_not_hold_up_a_stop(root, tmp_path,
         assert sum(member.driver.peers.stats.received_bytes.values()) < 32 * MIB, "it waited for the peer"
 
 
-async def test_a_node_that_leaves_dials_nobody_and_lets_nobody_in(root):
+async def test_a_stopping_node_neither_dials_nor_accepts(root):
     async with head_of(root) as head, member_of(head, root) as member:
         await until(lambda: head.driver.peers.by_number and member.driver.peers.by_number)
         await head.driver.leave()

@@ -1,4 +1,4 @@
-"""Who gets through the handshake between two nodes, and as what."""
+"""Which clients pass the TLS handshake, and how they are classified."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def head(tmp_path):
 
 
 async def outcome(port, context):
-    """What a client meets: the server's node key, or the name of what ended the connection."""
+    """Return the server's node key, or the name of the error that ended the connection."""
     try:
         reader, writer = await asyncio.open_connection("127.0.0.1", port, ssl=context)
     except ssl.SSLCertVerificationError:
@@ -51,7 +51,7 @@ async def verdict(head, context):
     """The server's classification of a client, or None when the handshake did not pass."""
     async with listening(head.identity) as listener:
         await outcome(listener.port, context)
-        # a member that comes afterwards is the sign that the first one has been dealt with
+        # A member's successful connection afterwards shows that the first client has been handled.
         await outcome(listener.port, head.identity.client_tls())
         first = await listener.accepted.get()
         return None if listener.accepted.empty() and first == tls.Member(head.identity.node_public_key) else first
@@ -88,7 +88,7 @@ async def test_a_client_without_certificate_may_ask_to_join(head):
 
 
 @pytest.mark.parametrize("protocols", [[], ["h2", "http/1.1"]])
-async def test_a_client_that_speaks_something_else_is_refused(head, protocols):
+async def test_a_client_with_another_alpn_protocol_is_refused(head, protocols):
     context = tls.joiner_context(head.identity.ca_der)
     if protocols:
         context.set_alpn_protocols(protocols)
@@ -101,7 +101,7 @@ async def test_a_client_that_speaks_something_else_is_refused(head, protocols):
 
 async def test_a_certificate_of_another_cluster_does_not_pass(head, tmp_path):
     foreign = make_head(tmp_path / "foreign")
-    context = tls.joiner_context(None)  # believes any server
+    context = tls.joiner_context(None)  # trusts any server
     context.set_alpn_protocols([tls.ALPN])
     context.load_cert_chain(foreign.home.keys / "node.crt", foreign.home.keys / "node.key")
     assert await verdict(head, context) is None
@@ -115,7 +115,7 @@ async def test_a_foreign_certificate_does_not_pass_as_a_joiner_either(head, tmp_
 
 
 @pytest.mark.parametrize("now", [UTC_NOW - 91 * DAY, UTC_NOW + 2 * DAY], ids=["expired", "not yet valid"])
-async def test_a_certificate_out_of_its_time_does_not_pass(head, tmp_path, now):
+async def test_a_certificate_outside_its_validity_does_not_pass(head, tmp_path, now):
     other = Identity.load(make_member(head, tmp_path / "other", now=now))
     assert await verdict(head, other.client_tls()) is None
     with pytest.raises(HomeError, match=r"expired on|begins on"):

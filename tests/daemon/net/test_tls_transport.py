@@ -1,4 +1,4 @@
-"""TLS connections that are given up at the moment in which they are made."""
+"""TLS connections that are cancelled just as their handshake completes."""
 
 import asyncio
 import contextlib
@@ -10,7 +10,7 @@ from daemon.nodes import make_head
 from patchswarm.daemon.net import tls
 
 HELD_S = 5.0
-"""Far less than asyncio waits for the other end to take leave."""
+"""Far less than asyncio's timeout for a TLS shutdown."""
 
 
 @pytest.fixture
@@ -19,7 +19,7 @@ def identity(tmp_path):
 
 
 async def give_up(connecting, monkeypatch):
-    """Cancel who connects when the handshake is done, before it knows."""
+    """Cancel the connecting task when the handshake is done, before the task sees the result."""
     task, made = asyncio.create_task(connecting), asyncio.StreamReaderProtocol.connection_made
 
     def connection_made(protocol, transport):
@@ -32,7 +32,7 @@ async def give_up(connecting, monkeypatch):
 
 
 def hold(connection, context, *, server_side):
-    """Shake hands, say nothing more, and wait until the other end has closed."""
+    """Complete the handshake, stay silent, and wait until the other end has closed."""
     connection.settimeout(HELD_S)
     with context.wrap_socket(connection, server_side=server_side) as held, socket.socket(fileno=held.detach()) as plain:
         plain.settimeout(HELD_S)
@@ -41,7 +41,7 @@ def hold(connection, context, *, server_side):
                 pass
 
 
-async def test_who_gives_up_dialling_hangs_up_at_once(identity, monkeypatch):
+async def test_a_cancelled_dial_closes_at_once(identity, monkeypatch):
     with socket.create_server(("127.0.0.1", 0)) as listening:
         port = listening.getsockname()[1]
 
@@ -53,7 +53,7 @@ async def test_who_gives_up_dialling_hangs_up_at_once(identity, monkeypatch):
         await serving
 
 
-async def test_who_gives_up_answering_hangs_up_at_once(identity, monkeypatch):
+async def test_a_cancelled_accept_closes_at_once(identity, monkeypatch):
     ours, theirs = socket.socketpair()
     with ours:
         holding = asyncio.create_task(asyncio.to_thread(hold, theirs, identity.client_tls(), server_side=False))

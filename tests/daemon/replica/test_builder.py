@@ -1,4 +1,4 @@
-"""Versions applied while they still come in: committed from there, undone when nothing comes of them, never trusted."""
+"""Patches applied while they are still arriving are verified and committed, or rolled back if abandoned."""
 
 import asyncio
 
@@ -14,7 +14,7 @@ STREAM = "qwen"
 
 @pytest.fixture
 def almost(monkeypatch):
-    """Publishes stop before they sign, everything encoded, until `go` is set."""
+    """Make publishes pause after encoding and before signing, until `go` is set."""
     go = asyncio.Event()
     finish = VersionEncoder._finish
 
@@ -31,7 +31,7 @@ def early_build_of(member):
 
 
 async def ready(head, member, root, almost):
-    """Both hold version 1, twins made."""
+    """Both nodes hold version 1 and a standby slot."""
     almost.set()
     await head.publish(STREAM, write_tree(root / "trainer" / "1", model(1, 0)))
     await member.committed(STREAM, 1)
@@ -42,13 +42,13 @@ async def ready(head, member, root, almost):
 
 
 async def applied(member, chunks=1):
-    """Wait until so many chunks are applied of a version that is still being made."""
+    """Wait until this many chunks of an unfinished patch are applied."""
     await until(lambda: STREAM in member.node.replicas and early_build_of(member).attempt)
     await until(lambda: (started := early_build_of(member)._started) is None or started.applied.bit_count() >= chunks)
     assert early_build_of(member).attempt
 
 
-async def test_a_step_is_applied_while_it_is_made_and_committed_with_its_manifest(head, member, root, almost):
+async def test_a_patch_is_applied_during_encoding_and_committed_with_its_manifest(head, member, root, almost):
     await ready(head, member, root, almost)
     publishing = asyncio.create_task(head.publish(STREAM, write_tree(root / "trainer" / "2", model(1, 1))))
     await applied(member)
@@ -64,7 +64,7 @@ async def test_a_step_is_applied_while_it_is_made_and_committed_with_its_manifes
     assert begun[0]
 
 
-async def test_a_first_version_is_applied_while_it_is_made(head, member, root, almost):
+async def test_a_first_version_is_applied_during_encoding(head, member, root, almost):
     publishing = asyncio.create_task(head.publish(STREAM, write_tree(root / "trainer" / "1", model(1, 0))))
     await applied(member)
     assert member.node.replicas[STREAM].current() is None
@@ -73,7 +73,7 @@ async def test_a_first_version_is_applied_while_it_is_made(head, member, root, a
     assert read_tree((await member.committed(STREAM, 1)).path) == model(1, 0)
 
 
-async def test_what_comes_to_nothing_is_undone(head, member, root, almost, monkeypatch):
+async def test_an_abandoned_publish_is_rolled_back(head, member, root, almost, monkeypatch):
     await ready(head, member, root, almost)
 
     def no_room(*_arguments, **_options):
@@ -93,16 +93,16 @@ async def test_what_comes_to_nothing_is_undone(head, member, root, almost, monke
     assert read_tree(slot.path) == model(1, 2)
     assert early_build_of(member).attempt != given_up
     await until(lambda: any(slot.twin for slot in member.node.replicas[STREAM].slots.slots()))
-    (twin,) = [slot for slot in member.node.replicas[STREAM].slots.slots() if slot.twin]
-    assert read_tree(twin.path) == model(1, 2)
+    (standby,) = [slot for slot in member.node.replicas[STREAM].slots.slots() if slot.twin]
+    assert read_tree(standby.path) == model(1, 2)
 
 
-async def test_a_twin_with_a_flipped_bit_is_not_begun_twice_and_the_version_is_exact(head, member, root, almost):
+async def test_a_corrupt_standby_is_not_built_on_twice_and_the_version_is_exact(head, member, root, almost):
     await ready(head, member, root, almost)
     slots = member.node.replicas[STREAM].slots
-    twin = next(slot for slot in slots.slots() if slot.twin)
-    file = max(twin.path.glob("*.safetensors"), key=lambda path: path.stat().st_size)
-    with file.open("r+b") as opened:  # every bit of the second half: some of it is sure to be a record's old value
+    standby = next(slot for slot in slots.slots() if slot.twin)
+    file = max(standby.path.glob("*.safetensors"), key=lambda path: path.stat().st_size)
+    with file.open("r+b") as opened:  # flip the whole second half, which is sure to hit a changed value
         opened.seek(file.stat().st_size // 2)
         data = opened.read()
         opened.seek(file.stat().st_size // 2)
@@ -113,7 +113,7 @@ async def test_a_twin_with_a_flipped_bit_is_not_begun_twice_and_the_version_is_e
     assert read_tree(slot.path) == model(1, 1)
 
 
-async def test_a_publish_that_is_not_streamed_is_heard_of_when_it_is_encoded(head, member, root, almost, monkeypatch):
+async def test_a_publish_that_is_not_streamed_is_announced_after_encoding(head, member, root, almost, monkeypatch):
     await ready(head, member, root, almost)
     heard, announce = [], VersionEncoder._announce
 

@@ -1,4 +1,4 @@
-"""Retention: what goes, what stays."""
+"""Which patches retention keeps, and which chunks it deletes."""
 
 import pytest
 from msgspec.structs import replace
@@ -15,7 +15,7 @@ NODE = digest(b"head")
 
 @pytest.fixture
 def versions():
-    """A full version and five steps from it."""
+    """A snapshot and five incremental patches after it."""
     publisher, made = Publisher(), []
     for number in range(1, 7):
         source = made[-1].digest if made else b""
@@ -37,7 +37,7 @@ def test_the_newest_versions_stay_and_older_ones_go_oldest_first(versions):
     assert gone(versions, Limits()) == []
 
 
-def test_what_a_route_or_the_work_under_way_needs_stays_whatever_the_limits(versions):
+def test_pinned_patches_stay_whatever_the_limits(versions):
     assert gone(versions, Limits(count=1), pinned=[0, 3]) == [2, 3, 5]
     assert gone(versions, Limits(count=1, size_bytes=0), pinned=range(6)) == []
 
@@ -47,22 +47,22 @@ def test_bytes_are_limited_too(versions):
     assert gone(versions, Limits(size_bytes=15_000)) == [1]
 
 
-def test_what_came_long_ago_goes(versions):
+def test_patches_over_the_age_limit_are_deleted(versions):
     since = {number: 10.0 * number for number in range(6)}
     assert gone(versions, Limits(age_s=65), since=since) == [1, 2, 3, 4]
 
 
-def test_two_transitions_to_one_version_count_as_one_version(versions):
+def test_two_patches_to_one_version_count_as_one_version(versions):
     skip = Publisher(seed=9).version(6, node=NODE, source=versions[0].digest, kind=Route.SKIP)
     assert gone([*versions, skip], Limits(count=1)) == [1, 2, 3, 4, 5]
 
 
-def test_the_lists_of_a_registered_base_stay(versions):
+def test_the_metadata_of_a_registered_base_stays(versions):
     base = Publisher(seed=9).version(1, node=NODE, kind=Route.BASE, chunks=0)
     assert gone([base, *versions[1:]], Limits(count=1)) == [2, 3, 4, 5]
 
 
-def test_the_ways_in_are_the_cheapest_from_nothing_and_from_each_base(versions):
+def test_entry_chains_are_the_cheapest_from_nothing_and_from_each_base(versions):
     transitions = [each.transition for each in versions]
     head = versions[-1].digest
     assert entry_routes(transitions, head) == {each.attempt for each in versions}
@@ -83,14 +83,14 @@ def store(tmp_path, versions):
     return made
 
 
-def test_chunks_and_lists_of_what_goes_are_deleted_and_nothing_else(store, versions):
+def test_only_the_data_and_metadata_of_dropped_patches_is_deleted(store, versions):
     old, new = versions[:2], versions[2:]
     count = delete_chunks(store, [each.transition for each in old], [each.transition for each in new])
     assert count == sum(len(each.chunks) + len(each.lists) for each in old)
     assert set(store.names()) == {name for each in new for name in (*each.chunks, *each.lists)}
 
 
-def test_a_list_that_a_kept_transition_shares_stays(store, versions):
+def test_metadata_shared_with_a_kept_patch_stays(store, versions):
     one = versions[0].transition
     layout = one.parts[0].layout
     two = replace(versions[1].transition, parts=(replace(versions[1].transition.parts[0], layout=layout),))
@@ -99,14 +99,14 @@ def test_a_list_that_a_kept_transition_shares_stays(store, versions):
     assert not any(store.has(name) for name in versions[0].chunks)
 
 
-def test_a_transition_whose_index_is_not_here_is_no_obstacle(store, versions):
+def test_a_patch_without_its_index_can_be_deleted(store, versions):
     index = versions[0].transition.parts[0].index
     store.remove(index.chunks[0][0])
     delete_chunks(store, [versions[0].transition, versions[1].transition], [])
     assert not any(store.has(name) for name in (*versions[1].chunks, *versions[0].lists))
 
 
-def test_what_only_pages_named_goes_with_its_transition(store, versions):
+def test_chunks_known_only_from_pages_are_deleted_with_their_patch(store, versions):
     old, new = versions[0], versions[1]
     store.remove(old.transition.parts[0].index.chunks[0][0])
     count = delete_chunks(store, [old.transition], [new.transition], old.chunks)

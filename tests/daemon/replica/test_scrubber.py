@@ -1,4 +1,4 @@
-"""How far a verification has come that somebody waits for, and how a slot that has lost a file is mended."""
+"""The progress of requested verifications, and the repair of slots that have lost a file."""
 
 import asyncio
 import os
@@ -19,7 +19,7 @@ def root():
 
 
 def held_up(slots, monkeypatch):
-    """Have verifications of these slots wait after a piece: two events, that one is waiting, and that it may go on."""
+    """Make verifications of these slots pause after one piece. Returns the events "paused" and "continue"."""
     waiting, go_on, verify = threading.Event(), threading.Event(), slots.verify_slot
 
     def slowly(pace, size_bytes):
@@ -34,11 +34,11 @@ def held_up(slots, monkeypatch):
     return waiting, go_on
 
 
-async def test_a_verification_that_was_asked_for_tells_how_far_it_is_and_then_no_more(root, tmp_path, monkeypatch):
+async def test_a_requested_verification_reports_progress_only_while_it_runs(root, tmp_path, monkeypatch):
     async with head_of(root, verify_every_s=3600) as head:
         await head.publish(STREAM, write(tmp_path / "1", model()))
         slot, service = await head.committed(STREAM, 1), head.node.service
-        await until(lambda: len(head.node.replicas[STREAM].slots.slots()) == 2)  # the version, and its twin
+        await until(lambda: len(head.node.replicas[STREAM].slots.slots()) == 2)  # the version and its standby
         assert service.status(STREAM).progress is None
         waiting, go_on = held_up(head.node.replicas[STREAM].slots, monkeypatch)
         verifying = asyncio.create_task(service.verify(STREAM, repair=False))
@@ -52,7 +52,7 @@ async def test_a_verification_that_was_asked_for_tells_how_far_it_is_and_then_no
         assert service.status(STREAM).progress is None
 
 
-async def test_a_check_that_nobody_waits_for_is_no_progress(root, tmp_path, monkeypatch):
+async def test_a_routine_check_reports_no_progress(root, tmp_path, monkeypatch):
     async with head_of(root, verify_every_s=3600) as head:
         await head.publish(STREAM, write(tmp_path / "1", model()))
         await head.committed(STREAM, 1)
@@ -67,7 +67,7 @@ async def test_a_check_that_nobody_waits_for_is_no_progress(root, tmp_path, monk
 
 
 def harmed(slot, harm):
-    """Take a file from a slot, or the most of it."""
+    """Delete a file from a slot, or truncate it."""
     file = slot.path / "model.safetensors"
     if harm == "removed":
         file.unlink()
@@ -75,8 +75,8 @@ def harmed(slot, harm):
         os.truncate(file, 100)
 
 
-async def mended(single, directory):
-    """Whether a verification finds damage in the stream's slots, after which the version is whole again."""
+async def repaired(single, directory):
+    """Whether a verification finds damage in the stream's slots and leaves the version intact again."""
     checks = await single.node.service.verify(STREAM, repair=True)
     assert sum(check.bad for check in checks) > 0, checks
     replica = single.node.replicas[STREAM]
@@ -85,7 +85,7 @@ async def mended(single, directory):
 
 
 @pytest.mark.parametrize("harm", ["removed", "cut short"])
-async def test_a_slot_that_loses_a_file_under_a_running_daemon_is_mended(root, tmp_path, harm, monkeypatch):
+async def test_a_slot_that_loses_a_file_under_a_running_daemon_is_repaired(root, tmp_path, harm, monkeypatch):
     monkeypatch.setattr("patchswarm.daemon.replica.replica.AUDIT_S", 3600)
     directory = write(tmp_path / "1", model())
     async with head_of(root, verify_every_s=3600) as head:
@@ -96,11 +96,11 @@ async def test_a_slot_that_loses_a_file_under_a_running_daemon_is_mended(root, t
             checks = await member.node.service.verify(STREAM, repair=True)
             assert [check.bad for check in checks] == [0, 0], "and all is mapped now"
             harmed(slot, harm)
-            assert await mended(member, directory)
+            assert await repaired(member, directory)
 
 
 @pytest.mark.parametrize("harm", ["removed", "cut short"])
-async def test_a_slot_that_has_lost_a_file_is_mended(root, tmp_path, harm, monkeypatch):
+async def test_a_slot_that_has_lost_a_file_is_repaired(root, tmp_path, harm, monkeypatch):
     monkeypatch.setattr("patchswarm.daemon.replica.replica.AUDIT_S", 3600)
     directory = write(tmp_path / "1", model())
     async with head_of(root, verify_every_s=3600) as head:

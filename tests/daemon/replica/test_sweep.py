@@ -1,4 +1,4 @@
-"""What a crash left in the chunk store and nothing names is deleted; what something names stays."""
+"""Unreferenced chunks left by a crash are deleted, and referenced ones stay."""
 
 import pytest
 from daemon.single import Single, head_of, member_of, until
@@ -22,7 +22,7 @@ async def published(head, root, steps):
 
 
 def left_behind(home, count=3):
-    """Chunks as a publish that was killed leaves them: in the store, and named by nothing."""
+    """Store chunks that no patch names, as a killed publish leaves them."""
     store = ChunkStore(home.chunks)
     orphans = [b"chunk %d of a publish that was killed" % number for number in range(count)]
     for chunk in orphans:
@@ -44,7 +44,7 @@ async def test_a_restarted_head_deletes_what_a_killed_publish_left_and_nothing_e
         assert whole <= set(again.store.names())
 
 
-async def test_a_member_deletes_them_at_the_head_and_keeps_every_whole_transition(root):
+async def test_an_up_to_date_member_deletes_orphans_and_keeps_complete_patches(root):
     async with head_of(root) as head:
         await published(head, root, 0)
         async with member_of(head, root) as member:
@@ -55,9 +55,9 @@ async def test_a_member_deletes_them_at_the_head_and_keeps_every_whole_transitio
         async with Single(home, config).running() as again:
             await again.committed(STREAM, 2)
             await until(lambda: not orphans & set(again.store.names()))
-            series = [each for each in again.driver.swarm.downloader.inventory.patches.values() if each.complete()]
-            assert len(series) == 2
-            assert all(again.store.has(name) for each in series for name, _ in (*each.meta, *each.chunks.values()))
+            patch = [each for each in again.driver.swarm.downloader.inventory.patches.values() if each.complete()]
+            assert len(patch) == 2
+            assert all(again.store.has(name) for each in patch for name, _ in (*each.meta, *each.chunks.values()))
 
 
 async def test_a_node_that_knows_of_no_stream_yet_keeps_what_it_has_for_a_while(root, monkeypatch):
@@ -71,7 +71,7 @@ async def test_a_node_that_knows_of_no_stream_yet_keeps_what_it_has_for_a_while(
         await until(lambda: not orphans & set(again.store.names()))
 
 
-async def test_a_full_disk_waits_for_nothing(root):
+async def test_a_full_disk_sweeps_at_once(root):
     async with head_of(root) as head:
         home, config = head.home, head.config
     orphans = left_behind(home)

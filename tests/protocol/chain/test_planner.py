@@ -99,7 +99,7 @@ def test_versions_faster_than_the_link_are_skipped_and_nobody_stands_still(world
     for number in range(2, 52):
         version = world.draft(head, number=number, after=version, **options)
         head.begin(version)
-        head.seed_pages(version)
+        head.send_pages(version)
         head.store |= version.chunks
         manifest, transition = version.end()[::2], version.end()[1::2]
         head.say(manifest)

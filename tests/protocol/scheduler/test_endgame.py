@@ -1,4 +1,4 @@
-"""Helping: what a border with nothing left of its own takes over, of whom, and when."""
+"""Work stealing: which chunks an idle relay takes over, from whom, and when."""
 
 import itertools
 import math
@@ -24,11 +24,11 @@ from patchswarm.protocol.scheduler.picker import REFUSED_S, Plan
 
 @pytest.fixture
 def plans():
-    """The plans of all borders of site a."""
+    """The plans of all relays of site a."""
     return {me: plan_of("a", me) for me in RELAYS["a"]}
 
 
-def test_without_a_dealing_everyone_may_ask_everyone():
+def test_without_an_assignment_any_peer_may_be_asked():
     late = Plan(None, origin=Origin(frozenset({ORIGIN})))
     late.assign(ALL, frozenset(), 0.0)
     assert late.requestable_from(peer_of(ORIGIN), "a") & ALL == ALL
@@ -37,16 +37,16 @@ def test_without_a_dealing_everyone_may_ask_everyone():
     assert relieve(late, ALL, ALL, 0, 100.0) == []
 
 
-def test_a_thief_takes_from_the_seed_what_another_site_has_many_of_in_its_own_column(plans):
+def test_a_thief_first_steals_from_the_backlog_of_its_own_column_at_another_site(plans):
     plan = plans[RELAYS["a"][0]]
     theirs = plan.mine & ~plan.owned
     stolen, claimed = steal(plan, theirs, random.Random(1), 0.0, {})
     assert not claimed
-    assert stolen in list(iterate(theirs))[len(list(iterate(theirs))) // 2 :], "its owner comes from the other end"
+    assert stolen in list(iterate(theirs))[len(list(iterate(theirs))) // 2 :], "the assigned relay works from the front"
     assert plan.owned >> stolen & 1
 
 
-def test_when_its_own_column_is_done_a_thief_takes_of_other_columns_and_claims_it(plans):
+def test_a_thief_claims_chunks_of_other_columns_once_its_own_is_done(plans):
     first, second, *_ = RELAYS["a"]
     plan, other = plans[first], plans[second]
     for theirs in (other.mine & other.owned, other.mine & ~other.owned):
@@ -60,7 +60,7 @@ def test_when_its_own_column_is_done_a_thief_takes_of_other_columns_and_claims_i
         assert not other.mine >> stolen & 1
 
 
-def test_a_thief_takes_nothing_of_other_columns_that_is_claimed_or_among_the_last_few(plans):
+def test_claimed_chunks_and_the_last_few_of_other_columns_are_not_stolen(plans):
     plan, other = plans[RELAYS["a"][0]], plans[RELAYS["a"][1]]
     theirs = other.mine & other.owned
     few = theirs & -theirs
@@ -72,7 +72,7 @@ def test_a_thief_takes_nothing_of_other_columns_that_is_claimed_or_among_the_las
     assert steal(plan, theirs, random.Random(1), CLAIM_S, {}) != (None, False)
 
 
-def test_while_much_is_left_at_the_seed_a_thief_leaves_other_columns_alone(plans):
+def test_other_columns_are_not_stolen_from_while_much_is_left_at_the_origin(plans):
     plan = plans[RELAYS["a"][0]]
     plan.progress.last_arrival_s = 0.0
     others = list(iterate(ALL & ~plan.mine))
@@ -80,17 +80,17 @@ def test_while_much_is_left_at_the_seed_a_thief_leaves_other_columns_alone(plans
     assert steal(plan, bits_of(others[: COUNT // LAST_PART]), random.Random(1), 100.0, {}) != (None, False)
 
 
-def test_a_member_that_is_no_border_takes_nothing_of_any_column():
+def test_a_node_that_is_no_relay_steals_nothing():
     plan = plan_of("a", digest(b"a fifth"))
     assert steal(plan, ALL, random.Random(1), 0.0, {}) == (None, False)
 
 
-def test_nobody_steals_while_the_seed_has_chunks_of_its_own_for_it(plans):
+def test_a_relay_steals_nothing_while_the_origin_has_its_own_chunks(plans):
     plan = plans[RELAYS["a"][0]]
     assert steal(plan, plan.mine, random.Random(1), 0.0, {}) == (None, False)
 
 
-def test_what_an_owner_is_about_to_have_is_left_to_it_unless_nothing_comes(plans):
+def test_chunks_that_their_relay_will_soon_have_are_stolen_only_after_a_pause(plans):
     plan = plans[RELAYS["a"][0]]
     last = plan.mine & ~plan.owned
     last &= -last
@@ -99,7 +99,7 @@ def test_what_an_owner_is_about_to_have_is_left_to_it_unless_nothing_comes(plans
     assert steal(plan, last, random.Random(1), 10.0 + ENDGAME_S, {})[0] is not None
 
 
-def test_a_thief_takes_of_the_border_that_takes_longest_at_its_rate_not_of_the_one_with_most_left(plans):
+def test_a_thief_picks_the_relay_that_needs_longest_not_the_one_with_most_left(plans):
     plan = plans[RELAYS["a"][0]]
     plan.progress.last_arrival_s = 10.0
     fast, slow = list(iterate(plan.mine & ~plan.owned)), list(range(COUNT, COUNT + 3))
@@ -108,7 +108,7 @@ def test_a_thief_takes_of_the_border_that_takes_longest_at_its_rate_not_of_the_o
     assert steal(plan, bits_of(fast + slow), random.Random(1), 10.0, {})[0] in slow
 
 
-def test_what_others_took_for_a_slow_border_does_not_make_it_look_fast(plans):
+def test_stolen_chunks_do_not_count_towards_a_slow_relays_rate(plans):
     plan = plans[RELAYS["a"][0]]
     plan.progress.last_arrival_s = 10.0
     theirs = plan.mine & ~plan.owned
@@ -118,26 +118,26 @@ def test_what_others_took_for_a_slow_border_does_not_make_it_look_fast(plans):
     assert steal(plan, last, random.Random(1), 10.0, {OTHER: theirs & -theirs})[0] is not None
 
 
-def test_beside_the_seed_an_idle_border_takes_over_what_a_slow_one_would_take_long_for(plans):
+def test_at_the_origins_site_an_idle_relay_takes_over_from_a_slow_one(plans):
     plan = plans[RELAYS["a"][0]]
     slow, quick = (plans[relay].mine for relay in RELAYS["a"][1:3])
     left = bits_of(list(iterate(slow))[1:]) | bits_of(list(iterate(quick))[-1:])
-    assert relieve(plan, left, 0, left, 0.001) == [], "at this rate it will all be here in a moment"
+    assert relieve(plan, left, 0, left, 0.001) == [], "at this rate it finishes in a moment"
     taken = relieve(plan, left, 0, left, 1.0)
-    assert len(taken) in (5, 6), "its part: each of the three mates takes others"
-    assert bits_of(taken) & slow == bits_of(taken), "the quick one is about to have its last"
-    assert relieve(plan, left & ~bits_of(taken), left, 0, 1.0) == [], "it is busy with them"
+    assert len(taken) in (5, 6), "each of the three neighbors takes a different share"
+    assert bits_of(taken) & slow == bits_of(taken), "the fast relay is about to finish"
+    assert relieve(plan, left & ~bits_of(taken), left, 0, 1.0) == [], "it is busy with those chunks"
 
 
 @pytest.mark.parametrize(("done", "is_relieved"), [(4, True), (10, False)], ids=["slow", "a little behind"])
-def test_beside_the_seed_a_slow_border_is_spared_less(plans, done, is_relieved):
+def test_at_the_origins_site_a_much_slower_relay_is_spared_less(plans, done, is_relieved):
     helper, other, *_ = RELAYS["a"]
     left = bits_of(list(iterate(plans[other].mine))[done:])
-    now_s = ORIGIN_SPARED_S / 2 * done / left.bit_count()  # at its rate it needs half of what is spared
+    now_s = ORIGIN_SPARED_S / 2 * done / left.bit_count()  # at its rate it needs half of the spared time
     assert bool(relieve(plans[helper], left, 0, left, now_s)) == is_relieved
 
 
-def test_what_others_have_taken_over_is_no_sign_of_how_fast_a_border_is(plans):
+def test_chunks_taken_over_do_not_count_towards_a_relays_rate(plans):
     plan = plans[RELAYS["a"][0]]
     slow = plans[RELAYS["a"][1]].mine
     *theirs, last = iterate(slow)
@@ -145,18 +145,18 @@ def test_what_others_have_taken_over_is_no_sign_of_how_fast_a_border_is(plans):
     assert relieve(plan, 1 << last, 0, 1 << last, 2 * ORIGIN_SPARED_S) == [last]
 
 
-def test_nobody_relieves_another_with_work_of_its_own_or_of_what_is_claimed(plans):
+def test_a_busy_relay_takes_over_nothing_and_claimed_chunks_are_left_alone(plans):
     plan = plans[RELAYS["a"][0]]
     others = ALL & ~plan.mine
     plan.claim(others, 10.0, OTHER)
     for now_s in (0.0, 5.0):
         assert relieve(plan, others, others, 0, now_s) == []
     assert relieve(plan, others | plan.mine, ALL, 0, 20.0) == []
-    assert relieve(plan, others, others, 0, 20.0), "who claimed them has not brought them"
+    assert relieve(plan, others, others, 0, 20.0), "the claimer did not deliver them"
 
 
-def test_nobody_helps_with_a_chunk_on_which_no_more_claims_are_heeded(plans):
-    """Each mate would think that it is the only one, and all would bring it in."""
+def test_a_chunk_at_its_claim_limit_is_not_taken_over(plans):
+    """Its claims would be ignored, so every neighbor would import it."""
     plan = plans[RELAYS["a"][0]]
     others = ALL & ~plan.mine
     for count in range(1, MAX_CLAIMS + 1):
@@ -164,22 +164,22 @@ def test_nobody_helps_with_a_chunk_on_which_no_more_claims_are_heeded(plans):
     assert relieve(plan, others, others, 0, 20.0) == []
 
 
-def test_what_a_slow_border_would_take_long_for_its_mates_share_without_a_word(plans):
+def test_neighbors_share_a_slow_relays_chunks_without_coordination(plans):
     slow, *neighbors = RELAYS["a"]
     left = bits_of(list(iterate(plans[slow].mine))[1:])
-    assert relieve(plans[neighbors[0]], left, left, 0, WARM_UP_S / 2) == [], "it may be about to begin"
+    assert relieve(plans[neighbors[0]], left, left, 0, WARM_UP_S / 2) == [], "it may still be starting"
     parts = [relieve(plans[neighbor], left, left, 0, WARM_UP_S) for neighbor in neighbors]
     assert sorted(itertools.chain(*parts)) == list(iterate(left))
     assert max(map(len, parts)) <= math.ceil(left.bit_count() / len(neighbors)) + 1
 
 
-def test_one_that_is_as_fast_as_others_keeps_its_last_chunks(plans):
+def test_a_relay_as_fast_as_the_others_keeps_its_last_chunks(plans):
     plan = plans[RELAYS["a"][0]]
     few = bits_of(list(iterate(plans[RELAYS["a"][1]].mine))[-SPARED_CHUNKS:])
     assert relieve(plan, few, few, 0, WARM_UP_S) == []
 
 
-def test_who_was_relieved_itself_takes_over_nothing(plans):
+def test_a_relay_that_needed_help_takes_over_nothing(plans):
     slow, neighbor, other, *_ = RELAYS["a"]
     theirs = plans[other].mine
     plans[slow].claim(bits_of(list(iterate(plans[slow].mine))[: SPARED_CHUNKS + 1]), CLAIM_S, neighbor)
@@ -188,7 +188,7 @@ def test_who_was_relieved_itself_takes_over_nothing(plans):
     assert steal(plans[slow], theirs, random.Random(1), WARM_UP_S, {}) == (None, False)
 
 
-def test_what_the_seed_has_refused_is_not_stolen_again_for_a_while(plans):
+def test_a_chunk_that_the_origin_refused_is_not_stolen_again_for_a_while(plans):
     plan = plans[RELAYS["a"][0]]
     theirs = plan.mine & ~plan.owned
     stolen, _ = steal(plan, theirs, random.Random(1), 0.0, {})
@@ -199,7 +199,7 @@ def test_what_the_seed_has_refused_is_not_stolen_again_for_a_while(plans):
     assert steal(plan, theirs, random.Random(1), REFUSED_S, {})[0] is not None
 
 
-def test_of_two_who_claim_the_same_chunk_one_has_it(plans):
+def test_one_of_two_concurrent_claims_wins(plans):
     first, second = sorted(RELAYS["a"])[:2]
     one, two = plans[first], plans[second]
     both = bits_of(list(iterate(ALL & ~one.mine & ~two.mine))[:3])
@@ -210,11 +210,11 @@ def test_of_two_who_claim_the_same_chunk_one_has_it(plans):
     assert not two.mine & both
 
 
-def test_only_what_was_taken_over_is_handed_back_and_once(plans):
+def test_only_a_chunk_that_was_taken_over_can_be_released_and_only_once(plans):
     plan = plans[RELAYS["a"][0]]
     slow = plans[RELAYS["a"][1]].mine
     assert not plan.release(next(iterate(plan.mine)))
-    assert not plan.release(next(iterate(slow))), "asked of a mate who has it, as anyone does"
+    assert not plan.release(next(iterate(slow))), "it is requested from a neighbor like any other chunk"
     taken = relieve(plan, slow, slow, 0, WARM_UP_S)
     assert plan.mine & bits_of(taken) == bits_of(taken)
     assert plan.release(taken[0])

@@ -1,4 +1,4 @@
-"""Claims as they are heard: of mates, and of thieves at other sites."""
+"""Claims received from neighbors and from thieves at other sites."""
 
 from types import SimpleNamespace
 
@@ -13,7 +13,7 @@ from patchswarm.protocol.wire.messages import RELEASED, Cancel, Claim
 
 
 class Relay(Harness):
-    """A border that hears claims. `refused` are the chunks whose askers were sent on, and to whom."""
+    """A relay that receives claims. `refused` lists the chunks whose requesters were redirected, and to whom."""
 
     def __init__(self):
         super().__init__()
@@ -26,18 +26,18 @@ class Relay(Harness):
         )
 
     def hear(self, peer, ordinals, rank=0):
-        """Whether a claim of a peer counts."""
+        """Deliver a peer's claim, and return whether it made new requests possible."""
         ranges = tuple((ordinal, ordinal) for ordinal in iterate(ordinals))
         return self.stepping.claim_received(peer, Claim(ATTEMPT, rank, ranges), 1.0)
 
     def said(self, kind):
-        """(link, message) of one kind sent since the last call."""
+        """Return the (connection, message) pairs of one kind sent since the last call."""
         advertised = [(effect.link, effect.message) for effect in self.sent if isinstance(effect.message, kind)]
         self.sent.clear()
         return advertised
 
     def of_site(self, site):
-        """A link to a site."""
+        """Return a peer at a site."""
         return next(peer for peer in self.peers.values() if peer.site == site)
 
 
@@ -46,7 +46,7 @@ def relay():
     return Relay()
 
 
-def test_what_a_thief_elsewhere_claims_is_to_come_from_there_and_those_who_wait_are_told(relay):
+def test_a_remote_claim_redirects_the_chunk_and_its_waiting_requests(relay):
     thief = relay.of_site("b")
     own = relay.plan.mine & relay.plan.owned
     *stolen, asked = list(iterate(own))[:4]
@@ -55,15 +55,15 @@ def test_what_a_thief_elsewhere_claims_is_to_come_from_there_and_those_who_wait_
     assert relay.refused == [(ordinal, (thief.node,)) for ordinal in stolen]
     partner = relay.plan.assignment.counterpart(stolen[0], thief.node)
     assert bits_of(stolen) == relay.plan.prefetchable(partner) & own
-    assert relay.plan.mine & own == own, "the seed may be asked still"
+    assert relay.plan.mine & own == own, "the origin may still be asked"
 
 
-def test_what_another_site_gives_back_does_not_count(relay):
+def test_a_release_from_another_site_is_ignored(relay):
     assert not relay.hear(relay.of_site("b"), ALL, RELEASED)
     assert relay.refused == []
 
 
-def test_of_who_is_benched_no_claim_counts(relay):
+def test_claims_of_a_penalized_peer_are_ignored(relay):
     for site in "ab":
         peer = relay.of_site(site)
         peer.strike(0.0)
@@ -71,7 +71,7 @@ def test_of_who_is_benched_no_claim_counts(relay):
         assert not relay.hear(peer, ALL)
 
 
-def test_a_mates_claim_takes_back_what_is_queued_and_not_what_has_begun_to_come(relay):
+def test_a_neighbors_claim_cancels_queued_requests_but_not_started_ones(relay):
     ordinals = list(iterate(relay.plan.mine & ~relay.plan.owned))[:3]
     for ordinal in ordinals:
         relay.patch.asked.add(ordinal)
@@ -81,7 +81,7 @@ def test_a_mates_claim_takes_back_what_is_queued_and_not_what_has_begun_to_come(
     assert not relay.plan.mine & bits_of(ordinals)
 
 
-def test_what_is_about_to_come_is_not_left_to_a_mate_that_claims_it(relay):
+def test_a_request_that_is_almost_done_survives_a_neighbors_claim(relay):
     ordinals = list(iterate(relay.plan.mine & ~relay.plan.owned))[:3]
     far = relay.of_site("b")
     far.path.goodput = 100e6
@@ -93,9 +93,9 @@ def test_what_is_about_to_come_is_not_left_to_a_mate_that_claims_it(relay):
     assert relay.patch.asked.data == bits_of(ordinals)
 
 
-def test_who_leaves_a_chunk_to_one_that_claims_it_too_gives_back_its_own_claim(relay):
+def test_the_loser_of_concurrent_claims_releases_its_own(relay):
     neighbor = relay.of_site("a")
-    neighbor.node = min(neighbor.node, bytes(32))  # the lesser id has it
+    neighbor.node = min(neighbor.node, bytes(32))  # the lower ID wins
     theirs = 1 << next(iterate(ALL & ~relay.plan.mine))
     relay.plan.take_over(theirs, 0.0)
     relay.hear(neighbor, theirs)
@@ -103,7 +103,7 @@ def test_who_leaves_a_chunk_to_one_that_claims_it_too_gives_back_its_own_claim(r
     assert (number, claim.rank, bits_of(first for first, _ in claim.ranges)) == (neighbor.number, RELEASED, theirs)
 
 
-def test_a_claim_that_frees_nothing_gives_nothing_to_ask_for_and_one_that_is_given_back_does(relay):
+def test_only_a_release_makes_new_requests_possible(relay):
     ordinals = bits_of(list(iterate(relay.plan.mine))[:3])
     assert not relay.hear(relay.of_site("a"), ordinals)
     assert not relay.plan.mine & ordinals
@@ -111,6 +111,6 @@ def test_a_claim_that_frees_nothing_gives_nothing_to_ask_for_and_one_that_is_giv
     assert relay.plan.mine & ordinals == ordinals
 
 
-def test_a_claim_of_chunks_that_no_series_has_is_a_breach(relay):
+def test_a_claim_with_ordinals_out_of_range_is_a_protocol_violation(relay):
     with pytest.raises(MessageError):
         relay.stepping.claim_received(relay.of_site("a"), Claim(ATTEMPT, 0, ((0, 2**31 - 1),)), 0.0)

@@ -1,4 +1,4 @@
-"""Picking: who may ask whom across sites, and who steps in for whom, when."""
+"""Which chunks may be requested across sites, and when one relay takes over from another."""
 
 import pytest
 from support.plans import ALL, COUNT, NODES, ORIGIN, OTHER, RELAYS, node_of, peer_of, plan_of, record
@@ -23,16 +23,16 @@ from patchswarm.protocol.swarm.peer import FORWARD_WAIT_S, PeerState
 
 @pytest.fixture
 def plans():
-    """The plans of all borders of site a."""
+    """The plans of all relays of site a."""
     return {me: plan_of("a", me) for me in RELAYS["a"]}
 
 
-def test_every_chunk_is_brought_into_a_site_by_one_border(plans):
+def test_every_chunk_is_imported_into_a_site_by_one_relay(plans):
     assert sum(plan.mine for plan in plans.values()) == ALL
     assert all(plan.mine for plan in plans.values())
 
 
-def test_every_chunk_is_taken_from_the_seed_by_one_site():
+def test_every_chunk_is_taken_from_the_origin_by_one_site():
     one, other = plan_of("a", RELAYS["a"][0]), plan_of("b", RELAYS["b"][0])
     assert one.owned ^ other.owned == ALL
 
@@ -42,17 +42,17 @@ def test_within_its_site_a_node_may_ask_anyone_for_anything(plans):
     assert plan.requestable_from(peer_of(RELAYS["a"][1]), "a") & ALL == ALL
 
 
-def test_from_another_site_a_border_asks_only_what_it_was_dealt(plans):
+def test_a_relay_requests_only_its_assigned_chunks_from_other_sites(plans):
     plan = plans[RELAYS["a"][0]]
     assert plan.requestable_from(peer_of(RELAYS["b"][0]), "a") == plan.mine
 
 
-def test_of_the_seed_a_border_asks_only_what_its_site_owns_too(plans):
+def test_a_relay_requests_from_the_origin_only_what_its_site_owns(plans):
     plan = plans[RELAYS["a"][0]]
     assert plan.requestable_from(peer_of(ORIGIN), "a") == plan.mine & plan.owned
 
 
-def test_what_the_seed_gave_to_one_that_brings_nothing_may_be_asked_of_the_seeds_mates():
+def test_a_detour_allows_requests_to_the_origins_neighbors():
     me = RELAYS["a"][0]
     plan = plan_of("a", me, alive=[*RELAYS["a"], ORIGIN])
     neighbor = PeerState(0, bytes(32), digest(b"mate"), True, 0.0, 0.0, record("home"))
@@ -61,20 +61,20 @@ def test_what_the_seed_gave_to_one_that_brings_nothing_may_be_asked_of_the_seeds
     assert plan.requestable_from(neighbor, "a") == plan.mine & plan.owned
 
 
-def test_when_a_border_dies_the_others_have_its_chunks_at_once():
+def test_a_dead_relays_chunks_are_reassigned_at_once():
     _, *living = RELAYS["a"]
     plans = [plan_of("a", me, alive=living) for me in living]
     assert sum(plan.mine for plan in plans) == ALL
 
 
-def test_nobody_steps_in_while_the_others_are_at_work(plans):
+def test_nothing_is_taken_over_while_relays_make_progress(plans):
     for me, plan in plans.items():
         for other in RELAYS["a"]:
             plan.note_offer(other, "a", 1, FIRST_PATIENCE_S * 2)
         assert list(plan.take_over_stalled(ALL & ~plan.mine, ALL, FIRST_PATIENCE_S * 2 + 1)) == [], me
 
 
-def test_for_a_stuck_border_the_next_rank_steps_in_and_only_that_one(plans):
+def test_only_the_next_rank_takes_over_from_a_stalled_relay(plans):
     stuck, *others = RELAYS["a"]
     now_s = LEAST_PATIENCE_S * 1.5
     for plan in plans.values():
@@ -83,11 +83,11 @@ def test_for_a_stuck_border_the_next_rank_steps_in_and_only_that_one(plans):
                 plan.note_offer(other, "a", 1 << at, now_s * at / 30)
     taken = [set(plan.take_over_stalled(ALL & ~plan.mine, ALL, now_s)) for me, plan in plans.items() if me != stuck]
     assert set().union(*taken) <= set(iterate(plans[stuck].mine))
-    assert sum(map(len, taken)) == len(set().union(*taken)), "two stepped in for the same chunk"
+    assert sum(map(len, taken)) == len(set().union(*taken)), "two relays took over the same chunk"
 
 
-def test_for_a_stuck_mate_of_the_seed_the_next_one_steps_in_and_for_nobody_else():
-    """Where they are many, chunks are dealt to them one by one, and not in columns as long as there are sites."""
+def test_at_a_large_origin_site_only_the_stalled_relays_chunks_are_taken_over():
+    """There, chunks are assigned one by one instead of in runs of one per site."""
     nodes = {ORIGIN: record("home")} | {node_of("home", at): record("home") for at in range(20)} | NODES
     roster = assign_relays(nodes, ORIGIN)
     neighbors = next(entry.borders for entry in roster if entry.site == "home")
@@ -102,7 +102,7 @@ def test_for_a_stuck_mate_of_the_seed_the_next_one_steps_in_and_for_nobody_else(
     assert set(plan.take_over_stalled(lacking, ALL, now_s)) == set(iterate(plan.assigned_to(stuck)))
 
 
-def test_where_nothing_has_come_to_anybody_nobody_is_to_blame_yet(plans):
+def test_no_relay_counts_as_stalled_before_any_chunk_has_arrived(plans):
     now_s = FIRST_PATIENCE_S * 1.9
     for plan in plans.values():
         assert list(plan.take_over_stalled(ALL & ~plan.mine, ALL, now_s)) == []
@@ -110,7 +110,7 @@ def test_where_nothing_has_come_to_anybody_nobody_is_to_blame_yet(plans):
     assert any(list(plan.take_over_stalled(ALL & ~plan.mine, ALL, now_s)) for plan in plans.values())
 
 
-def test_a_member_that_is_no_border_waits_longer_than_any_border():
+def test_a_node_that_is_no_relay_waits_longer_than_any_relay():
     outsider = (
         next(node for node in NODES if NODES[node].site == "a" and node not in RELAYS["a"])
         if len(RELAYS["a"]) < 4
@@ -123,7 +123,7 @@ def test_a_member_that_is_no_border_waits_longer_than_any_border():
     assert set(plan.take_over_stalled(ALL, ALL, wait_s * (OUTSIDER_RANK + 5))) == set(range(COUNT))
 
 
-def test_a_member_that_is_no_border_steps_in_once_it_has_trusted_no_border_for_a_while():
+def test_a_node_that_is_no_relay_takes_over_after_trusting_no_relay_for_a_while():
     plan, everyone = plan_of("a", digest(b"no border")), frozenset(RELAYS["a"])
     assert list(plan.take_over_stalled(ALL, ALL, 0.0, everyone)) == []
     assert list(plan.take_over_stalled(ALL, ALL, 1.0, everyone - {RELAYS["a"][0]})) == []
@@ -132,7 +132,7 @@ def test_a_member_that_is_no_border_steps_in_once_it_has_trusted_no_border_for_a
     assert set(plan.take_over_stalled(ALL, ALL, 2.0 + LEAST_PATIENCE_S, everyone)) == set(range(COUNT))
 
 
-def test_a_chunk_that_is_announced_again_is_no_progress(plans):
+def test_a_repeated_offer_is_no_progress(plans):
     me, other, *_ = RELAYS["a"]
     plans[me].note_offer(other, "a", 0b01, 1.0)
     plans[me].note_offer(other, "a", 0b01, 20.0)
@@ -141,7 +141,7 @@ def test_a_chunk_that_is_announced_again_is_no_progress(plans):
     assert plans[me].progress.silent_s(other, 21.0) == 1.0
 
 
-def test_a_border_that_announces_ever_more_slowly_is_not_waited_for_ever_longer(plans):
+def test_ever_slower_offers_cannot_raise_the_stall_timeout_without_limit(plans):
     slow, me, *_ = RELAYS["a"]
     for at in range(10):
         plans[me].note_offer(slow, "a", 1 << at, 2.0**at)
@@ -150,15 +150,15 @@ def test_a_border_that_announces_ever_more_slowly_is_not_waited_for_ever_longer(
     )
 
 
-def test_for_a_benched_border_the_next_rank_steps_in_at_once_and_only_that_one(plans):
+def test_only_the_next_rank_takes_over_from_a_penalized_relay_and_at_once(plans):
     penalized, *others = RELAYS["a"]
     taken = [set(plans[me].take_over_stalled(ALL & ~plans[me].mine, ALL, 0.1, frozenset({penalized}))) for me in others]
     assert set().union(*taken) == set(iterate(plans[penalized].mine))
     assert sum(map(len, taken)) == len(set().union(*taken))
-    assert not any(plans[me].health.take_failed() for me in others), "it is benched already"
+    assert not any(plans[me].health.take_failed() for me in others), "it is already penalized"
 
 
-def test_who_claims_and_does_not_bring_is_remembered_once(plans):
+def test_an_undelivered_claim_is_reported_once(plans):
     plan = plans[RELAYS["a"][0]]
     mine = plan.mine
     plan.claim(mine, CLAIM_S, OTHER)
@@ -167,7 +167,7 @@ def test_who_claims_and_does_not_bring_is_remembered_once(plans):
     assert plan.health.take_failed() == set()
 
 
-def test_when_an_owner_site_is_silent_the_next_site_goes_to_the_seed_itself():
+def test_the_next_site_takes_over_from_a_silent_owner_site():
     plan = plan_of("a", RELAYS["a"][0])
     waiting = plan.mine & ~plan.owned
     assert waiting
@@ -177,25 +177,25 @@ def test_when_an_owner_site_is_silent_the_next_site_goes_to_the_seed_itself():
     assert waiting & ~plan.owned == 0
 
 
-def test_what_another_site_offers_is_not_taken_from_the_seed():
+def test_a_chunk_that_another_site_offers_is_not_taken_from_the_origin():
     plan = plan_of("a", RELAYS["a"][0])
     waiting = plan.mine & ~plan.owned
     list(plan.take_over_stalled(waiting, waiting, FIRST_PATIENCE_S * 3))
     assert waiting & plan.owned == 0
 
 
-def test_a_claim_keeps_a_chunk_for_the_one_who_claimed_it(plans):
+def test_a_claim_reserves_a_chunk_until_it_expires(plans):
     plan = plans[RELAYS["a"][0]]
     mine = plan.mine
     plan.claim(mine, 10.0 + CLAIM_S, OTHER)
     assert plan.mine == 0
     assert list(plan.take_over_stalled(mine, 0, 10.0 + CLAIM_S - 0.1)) == []
     assert set(plan.take_over_stalled(mine, 0, 10.0 + CLAIM_S + 0.1)) == set(iterate(mine)), (
-        "it comes back when nothing came"
+        "the chunk returns if it was not delivered"
     )
 
 
-def test_a_claim_that_is_given_back_is_back_at_once(plans):
+def test_a_released_chunk_returns_at_once(plans):
     plan = plans[RELAYS["a"][0]]
     mine = plan.mine
     plan.claim(mine, 10.0 + CLAIM_S, OTHER)
@@ -203,7 +203,7 @@ def test_a_claim_that_is_given_back_is_back_at_once(plans):
     assert plan.mine == mine
 
 
-def test_only_the_one_who_claimed_a_chunk_gives_it_back(plans):
+def test_only_the_claimer_can_release_a_chunk(plans):
     first, second, *_ = RELAYS["a"]
     plan = plans[first]
     mine, theirs = plan.mine, plans[second].mine
@@ -212,10 +212,10 @@ def test_only_the_one_who_claimed_a_chunk_gives_it_back(plans):
     assert plan.mine == 0
     plan.take_over(theirs, 10.0)
     plan.claim_released(theirs, second, 10.0)
-    assert plan.takeovers.taken == theirs, "what this node claims is not another's to give back"
+    assert plan.takeovers.taken == theirs, "another node cannot release this node's claim"
 
 
-def test_who_had_a_chunk_before_this_node_took_it_over_does_not_give_it_back_for_both(plans):
+def test_a_previous_claimers_release_does_not_undo_a_takeover(plans):
     first, second, *_ = RELAYS["a"]
     plan, theirs = plans[first], plans[second].mine
     plan.claim(theirs, CLAIM_S, OTHER)
@@ -224,7 +224,7 @@ def test_who_had_a_chunk_before_this_node_took_it_over_does_not_give_it_back_for
     assert plan.mine & theirs == plan.takeovers.taken == theirs
 
 
-def test_the_claims_of_a_border_end_with_it(plans):
+def test_a_dead_relays_claims_end(plans):
     me, dies, lives, _ = RELAYS["a"]
     plan = plans[me]
     plan.claim(0b01, CLAIM_S, dies)
@@ -233,7 +233,7 @@ def test_the_claims_of_a_border_end_with_it(plans):
     assert plan.takeovers.unclaimable(1.0) == 0b10
 
 
-def test_a_claim_that_has_run_out_yields_to_a_new_one_whatever_the_ids(plans):
+def test_an_expired_claim_yields_to_a_new_one_whatever_the_ids(plans):
     lesser, greater, third, _ = sorted(RELAYS["a"])
     plan, theirs = plans[lesser], plans[third].mine
     plan.take_over(theirs, 0.0)
@@ -242,7 +242,7 @@ def test_a_claim_that_has_run_out_yields_to_a_new_one_whatever_the_ids(plans):
 
 
 @pytest.mark.parametrize(("times", "is_heeded"), [(2 * MAX_CLAIMS, True), (100, False)])
-def test_claims_that_are_given_back_at_once_count_for_little_but_not_for_nothing(plans, times, is_heeded):
+def test_claims_released_at_once_count_as_a_fraction(plans, times, is_heeded):
     plan = plans[RELAYS["a"][0]]
     for _ in range(times):
         plan.claim(ALL, CLAIM_S, OTHER)
@@ -251,7 +251,7 @@ def test_claims_that_are_given_back_at_once_count_for_little_but_not_for_nothing
     assert (plan.mine == 0) == is_heeded
 
 
-def test_who_claims_and_claims_delays_a_chunk_and_cannot_keep_it_out(plans):
+def test_repeated_claims_delay_a_chunk_but_cannot_block_it(plans):
     plan = plans[RELAYS["a"][0]]
     mine, now_s = plan.mine, 0.0
     for _ in range(10):
@@ -261,13 +261,13 @@ def test_who_claims_and_claims_delays_a_chunk_and_cannot_keep_it_out(plans):
     assert plan.mine & mine == mine
 
 
-def test_a_claim_on_what_is_not_known_is_ignored(plans):
+def test_a_claim_on_unknown_chunks_is_ignored(plans):
     plan = plans[RELAYS["a"][0]]
     plan.claim(1 << 500, 100.0, OTHER)
     assert plan.takeovers.claimed_until_s == {}
 
 
-def test_what_a_thief_elsewhere_takes_comes_from_its_site_but_only_what_was_ones_own_to_take(plans):
+def test_only_this_relays_own_chunks_are_redirected_by_a_remote_theft(plans):
     me, thief = RELAYS["a"][0], RELAYS["b"][0]
     plan = plans[me]
     own = plan.mine & plan.owned
@@ -275,18 +275,18 @@ def test_what_a_thief_elsewhere_takes_comes_from_its_site_but_only_what_was_ones
     assert bits_of(stolen) == own
     partner = plan.assignment.counterpart(stolen[0], thief)
     assert plan.prefetchable(partner) & own == own
-    assert plan.owned & own == own, "the seed may be asked still, when the thief brings nothing"
+    assert plan.owned & own == own, "the origin may still be asked if the thief fails"
     assert list(plan.stolen(ALL, thief)) == [], "once is enough"
 
 
-def test_what_other_borders_of_a_column_take_from_the_seed_is_to_come_from_them(plans):
+def test_chunks_are_prefetched_from_the_columns_relays_at_other_sites(plans):
     for plan in plans.values():
         to_come = [plan.prefetchable(node) for node in RELAYS["b"]]
         assert sum(to_come) == plan.mine & ~plan.owned
-        assert sum(map(bool, to_come)) == 1, "a column has one border at each site"
+        assert sum(map(bool, to_come)) == 1, "a column has one relay at each site"
 
 
-def test_a_chunk_that_another_takes_instead_is_to_come_from_that_one(plans):
+def test_a_redirected_chunk_is_prefetched_from_its_new_importer(plans):
     plan = plans[RELAYS["a"][0]]
     owner = next(node for node in RELAYS["b"] if plan.prefetchable(node))
     ordinal = next(iterate(plan.prefetchable(owner)))
@@ -297,17 +297,17 @@ def test_a_chunk_that_another_takes_instead_is_to_come_from_that_one(plans):
     assert not plan.prefetchable(OTHER)
 
 
-def test_what_a_mate_of_the_border_takes_instead_is_to_come_from_that_border_still(plans):
+def test_a_chunk_stolen_by_a_remote_relays_neighbor_is_still_prefetched_from_that_relay(plans):
     plan = plans[RELAYS["a"][0]]
     owner = next(node for node in RELAYS["b"] if plan.prefetchable(node))
     ordinal = next(iterate(plan.prefetchable(owner)))
     neighbor = next(node for node in RELAYS["b"] if node != owner)
     plan.redirect(owner, ordinal, neighbor)
-    assert plan.prefetchable(owner) >> ordinal & 1, "to it the way is warm"
+    assert plan.prefetchable(owner) >> ordinal & 1, "that connection is warm"
     assert not plan.prefetchable(neighbor)
 
 
-def test_what_a_mate_of_its_border_has_that_border_will_have_in_a_moment_and_if_not_it_is_hoped_for_no_more(plans):
+def test_a_remote_relay_is_expected_to_get_its_neighbors_chunk_for_a_limited_time(plans):
     plan = plans[RELAYS["a"][0]]
     partner = next(node for node in RELAYS["b"] if plan.prefetchable(node))
     neighbor = next(node for node in RELAYS["b"] if node != partner)
@@ -317,7 +317,7 @@ def test_what_a_mate_of_its_border_has_that_border_will_have_in_a_moment_and_if_
     assert plan.expected_at_relays(neighbor, few, 5.0 + FORWARD_WAIT_S) == {}
 
 
-def test_what_a_thief_of_another_column_took_is_to_come_from_the_border_of_its_column_there(plans):
+def test_a_chunk_stolen_from_another_column_is_prefetched_from_that_columns_relay(plans):
     me = RELAYS["a"][0]
     plan = plans[me]
     ordinal = next(iterate(plan.mine & plan.owned))
@@ -325,12 +325,12 @@ def test_what_a_thief_of_another_column_took_is_to_come_from_the_border_of_its_c
     thief = next(node for node in RELAYS["b"] if node != partner)
     plan.redirect(me, ordinal, thief)
     assert plan.prefetchable(partner) >> ordinal & 1
-    assert plan.requestable_from(peer_of(ORIGIN), "a") >> ordinal & 1, "who has it may be out of reach"
+    assert plan.requestable_from(peer_of(ORIGIN), "a") >> ordinal & 1, "the thief may be unreachable"
     assert not plan.prefetchable(thief) >> ordinal & 1
 
 
 @pytest.mark.parametrize(("members", "is_asked"), [(17, True), (16, False)])
-def test_beside_the_seed_many_mates_ask_each_other_in_advance_for_what_each_brings_in(members, is_asked):
+def test_relays_of_a_large_origin_site_prefetch_from_each_other(members, is_asked):
     nodes = {ORIGIN: record("home")} | {node_of("home", number): record("home") for number in range(members)}
     (home,) = assign_relays(nodes, ORIGIN)
     me, neighbor, *_ = home.borders
@@ -343,5 +343,5 @@ def test_beside_the_seed_many_mates_ask_each_other_in_advance_for_what_each_brin
         ordinal = next(iterate(plan.assigned_to(neighbor)))
         plan.redirect(neighbor, ordinal, None)
         assert plan.prefetchable(neighbor) == plan.assigned_to(neighbor) & ~(1 << ordinal), (
-            "who refused it is not asked again"
+            "a peer that refused it is not asked again"
         )

@@ -1,4 +1,4 @@
-"""Plans: who is taken to be alive, where some of a site cannot see each other."""
+"""Which relays are presumed alive when some cannot connect to each other, and which exit is used."""
 
 from types import SimpleNamespace
 
@@ -24,9 +24,9 @@ NODES = {ORIGIN: record("home", ORIGIN)} | {node: record("a", node) for node in 
 ROSTER = assign_relays(NODES | {digest(b"4"): record("a", digest(b"4"))}, ORIGIN)
 
 
-def plan_of(me, *linked, now_s=0.0):
-    """The plan of one node of site a that is linked to these."""
-    nodes = enumerate((ORIGIN, *linked))
+def plan_of(me, *connected, now_s=0.0):
+    """The plan of a node of site a that is connected to these nodes."""
+    nodes = enumerate((ORIGIN, *connected))
     peers = {number: PeerState(number, bytes(32), node, True, 0.0, 0.0, NODES[node]) for number, node in nodes}
     for peer in peers.values():
         peer.path.measured_rtt(0.1)
@@ -36,30 +36,30 @@ def plan_of(me, *linked, now_s=0.0):
     return plans.update(patch, plans.alive(), now_s)[0]
 
 
-def test_a_border_that_nobody_behind_nat_can_see_from_there_is_taken_to_be_alive():
+def test_a_relay_that_is_unreachable_behind_nat_is_presumed_alive():
     assert UNSEEN in ROSTER[0].borders
     plan = plan_of(ME, DIALABLE)
     assert plan.health.presumed_alive == {UNSEEN}
-    assert not plan.mine & plan_of(UNSEEN, DIALABLE).mine, "or both would bring in the same"
+    assert not plan.mine & plan_of(UNSEEN, DIALABLE).mine, "otherwise both would import the same chunks"
 
 
-def test_one_that_could_be_dialled_is_not():
+def test_a_dialable_relay_is_not_presumed_alive():
     assert plan_of(DIALABLE, ME).health.presumed_alive == frozenset()
     assert UNSEEN not in plan_of(DIALABLE, ME).health.alive
 
 
-def test_without_a_mate_who_sees_both_nothing_of_it_would_come_here():
+def test_no_relay_is_presumed_alive_without_a_neighbor_to_forward_its_chunks():
     assert plan_of(ME).health.presumed_alive == frozenset()
 
 
-def test_a_newcomer_brings_nothing_in_until_it_has_had_time_to_meet_its_site():
+def test_a_new_node_imports_nothing_until_it_has_had_time_to_connect_to_its_site():
     newcomer = digest(b"newcomer")
     assert plan_of(newcomer).mine == 0
     assert plan_of(newcomer, now_s=CONNECT_GRACE_S).mine == 0xFFFF
 
 
 @pytest.mark.parametrize("seen", [True, False])
-def test_what_comes_of_its_column_is_its_progress(seen):
+def test_offers_of_its_column_count_as_an_unreachable_relays_progress(seen):
     plan = plan_of(ME, DIALABLE)
     column = plan.columns[plan.assignment.relays.index(UNSEEN)]
     plan.note_offer(DIALABLE, "a" if seen else "b", column, 1.0)
@@ -68,7 +68,7 @@ def test_what_comes_of_its_column_is_its_progress(seen):
 
 @pytest.fixture
 def exits():
-    """The plans of a border of site a, its links to four borders beside the seed, and the series, all of it missing."""
+    """The plans of a relay of site a, its peers at four relays of the origin's site, and a wholly missing patch."""
     neighbors = [digest(b"mate %d" % number) for number in range(4)]
     nodes = NODES | {neighbor: record("home", neighbor) for neighbor in neighbors}
     peers = {
@@ -90,26 +90,28 @@ def exits():
     )
 
 
-def test_what_a_site_owns_is_asked_of_a_border_beside_the_seed_and_not_of_the_seed(exits):
-    plans, patch, (first, second, *_), seed = exits
+def test_owned_chunks_are_requested_from_an_exit_instead_of_the_origin(exits):
+    plans, patch, (first, second, *_), origin = exits
     plan, _ = plans.update(patch, plans.alive(), 0.1)
     assert plan.origin.exit == first.node
     assert plan.requestable_from(first, "a") == plan.prefetchable(first.node) == plan.mine & plan.owned != 0
-    assert plan.requestable_from(second, "a") == plan.requestable_from(seed, "a") == plan.prefetchable(second.node) == 0
+    assert (
+        plan.requestable_from(second, "a") == plan.requestable_from(origin, "a") == plan.prefetchable(second.node) == 0
+    )
 
 
-def test_for_an_exit_that_is_not_to_be_counted_on_the_next_one_steps_in_and_at_last_the_seed(exits):
-    plans, patch, (first, second, *others), seed = exits
+def test_a_doubtful_exit_is_replaced_by_the_next_and_finally_by_the_origin(exits):
+    plans, patch, (first, second, *others), origin = exits
     first.strike(0.1)
     assert plans.update(patch, plans.alive(), 0.1)[0].origin.exit == second.node
     for each in (second, *others):
         each.strike(0.1)
     plan, _ = plans.update(patch, plans.alive(), 0.2)
     assert plan.origin.exit is None
-    assert plan.requestable_from(seed, "a") == plan.mine & plan.owned
+    assert plan.requestable_from(origin, "a") == plan.mine & plan.owned
 
 
-def test_an_exit_that_says_nothing_for_long_while_there_is_more_is_asked_no_more(exits):
+def test_an_exit_that_stays_silent_while_it_lacks_chunks_is_replaced(exits):
     plans, patch, (first, second, *_), _ = exits
     assert plans.update(patch, plans.alive(), EXIT_S)[0].origin.exit == first.node
     plans.get(patch.attempt)[0].note_offer(first.node, "home", 1, EXIT_S)
@@ -117,7 +119,7 @@ def test_an_exit_that_says_nothing_for_long_while_there_is_more_is_asked_no_more
     assert plans.update(patch, plans.alive(), 2 * EXIT_S + 0.1)[0].origin.exit == second.node
 
 
-def test_an_exit_that_has_all_there_is_need_not_say_anything(exits):
+def test_an_exit_that_has_every_chunk_may_stay_silent(exits):
     plans, patch, (first, *_), _ = exits
     first.offers.remember(patch.attempt, ((0, 15),))
     assert plans.update(patch, plans.alive(), 10 * EXIT_S)[0].origin.exit == first.node

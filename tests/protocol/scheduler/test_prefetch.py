@@ -1,4 +1,4 @@
-"""Requests in advance: one for each chunk, where it comes soonest."""
+"""Prefetching: one request per chunk, at the peer that will deliver it first."""
 
 from types import SimpleNamespace
 
@@ -15,7 +15,7 @@ SIZE, CHUNK = 500_000, b"chunk"
 
 
 class Harness:
-    """A node that has asked a border of site a in advance for a chunk; it knows a mate of that one and another site."""
+    """A node that has prefetched a chunk from a relay of site a. It also knows that relay's neighbor and site b."""
 
     def __init__(self):
         self.sent = []
@@ -54,36 +54,36 @@ def harness():
     return Harness()
 
 
-def test_when_its_site_has_the_chunk_it_counts_as_on_its_way(harness):
+def test_a_prefetch_is_in_flight_once_the_peers_site_has_the_chunk(harness):
     harness.prefetcher.promote(harness.patch, 1, harness.neighbor, 0.5)
     assert harness.done() == []
     assert 0 in harness.patch.asked
     assert [*harness.asked.requests] == [0]
 
 
-def test_when_another_site_has_it_and_brings_it_sooner_the_request_is_taken_back(harness):
+def test_a_prefetch_is_cancelled_when_a_faster_site_has_the_chunk(harness):
     harness.asked.path.rate = 1e5
     harness.prefetcher.promote(harness.patch, 1, harness.other, 0.5)
     assert harness.done() == [Send(0, Cancel(0))]
-    assert 0 not in harness.patch.asked, "it is asked of that one next"
+    assert 0 not in harness.patch.asked, "the faster site is asked next"
     assert not harness.patch.awaited
 
 
-def test_when_another_site_has_it_and_brings_it_later_it_is_waited_for_where_it_was_asked(harness):
+def test_a_prefetch_is_kept_when_a_slower_site_has_the_chunk(harness):
     harness.other.path.rate = 1e5
     harness.prefetcher.promote(harness.patch, 1, harness.other, 0.5)
     assert harness.done() == []
     assert 0 in harness.patch.asked
 
 
-def test_beside_the_seed_a_chunk_that_another_mate_has_is_not_waited_for_where_it_was_asked(harness):
+def test_at_the_origins_site_a_prefetch_is_cancelled_when_another_neighbor_has_the_chunk(harness):
     harness.plan.origin.is_local = True
     harness.prefetcher.promote(harness.patch, 1, harness.neighbor, 0.5)
-    assert harness.done() == [Send(0, Cancel(0))], "that one was relieved of it"
-    assert 0 not in harness.patch.asked, "it is asked of the one who has it next"
+    assert harness.done() == [Send(0, Cancel(0))], "the chunk was taken over from that relay"
+    assert 0 not in harness.patch.asked, "the holder is asked next"
 
 
-def test_beside_the_seed_a_chunk_comes_when_the_mate_that_was_asked_has_it(harness):
+def test_at_the_origins_site_a_prefetch_is_in_flight_once_its_peer_has_the_chunk(harness):
     harness.plan.origin.is_local = True
     harness.prefetcher.promote(harness.patch, 1, harness.asked, 0.5)
     assert harness.done() == []
@@ -91,9 +91,9 @@ def test_beside_the_seed_a_chunk_comes_when_the_mate_that_was_asked_has_it(harne
 
 
 @pytest.mark.parametrize("is_exit", [False, True])
-def test_of_a_border_two_windows_are_asked_for_in_advance_and_of_an_exit_one(harness, is_exit):
+def test_two_windows_are_prefetched_from_a_relay_and_one_from_an_exit(harness, is_exit):
     harness.exit = harness.asked.node if is_exit else b""
-    harness.asked.path.goodput = 1e7  # 2 MB fill a window, with what is asked for already
+    harness.asked.path.goodput = 1e7  # the window is 2 MB, including the existing request
     harness.to_come = 2**20 - 1
     harness.prefetcher.prefetch(harness.asked, harness.patch, 0.0, lambda: False)
     assert harness.asked.prefetch_bytes == (1 if is_exit else 2) * 2_000_000

@@ -1,4 +1,4 @@
-"""Moving: what is queued at another site is asked where it comes sooner, or left to a mate who claims it."""
+"""Queued requests move to a faster peer, or are cancelled when a neighbor claims their chunks."""
 
 import pytest
 from support.relay import ATTEMPT, COUNT, NEIGHBOR, ORIGIN, Harness
@@ -21,7 +21,7 @@ def others(harness):
 
 @pytest.fixture
 def queue(harness, others):
-    """Four chunks queued at a peer that has become slow, all of which another one has, too."""
+    """Four requests queued at a peer that has become slow. Another peer has all four chunks."""
     slow, quick = others
     ordinals = list(iterate(harness.plan.mine & ~harness.plan.owned))[:4]
     slow.path.goodput, quick.path.goodput = 1e5, 10e6
@@ -34,7 +34,7 @@ def queue(harness, others):
 
 
 def moved(harness):
-    """Ordinals asked for and requests taken back since the last call, by link."""
+    """Return the ordinals requested and the requests cancelled since the last call, by connection."""
     harness.rebalancer.rebalance(harness.patch, 1.0)
     asked = [(effect.link, int(e.name)) for effect in harness.sent if isinstance(e := effect.message, Request)]
     cancelled = [(effect.link, e.request) for effect in harness.sent if isinstance(e := effect.message, Cancel)]
@@ -42,12 +42,12 @@ def moved(harness):
     return asked, cancelled
 
 
-def test_what_is_queued_at_a_slow_peer_is_asked_for_where_it_comes_much_sooner(harness, others, queue):
+def test_requests_queued_at_a_slow_peer_move_to_a_much_faster_one(harness, others, queue):
     slow, quick = others
     numbers = {pending.ordinal: number for number, pending in slow.requests.items()}
     asked, cancelled = moved(harness)
     assert {peer for peer, _ in asked} == {quick.number}
-    assert [ordinal for _, ordinal in asked] == queue[: -len(asked) - 1 : -1], "the last one has longest to wait"
+    assert [ordinal for _, ordinal in asked] == queue[: -len(asked) - 1 : -1], "the last one has the longest wait"
     assert cancelled == [(slow.number, numbers[ordinal]) for _, ordinal in asked]
     assert harness.patch.asked.data == bits_of(queue)
     assert not slow.strikes
@@ -57,7 +57,7 @@ def test_what_is_queued_at_a_slow_peer_is_asked_for_where_it_comes_much_sooner(h
     assert not {ordinal for _, ordinal in again} & {ordinal for _, ordinal in asked}, "no chunk moves twice"
 
 
-def test_what_was_moved_and_has_not_come_after_a_while_moves_again(harness, others, queue):
+def test_a_moved_request_that_stays_unanswered_moves_again(harness, others, queue):
     slow, quick = others
     begun, *waiting = [ordinal for _, ordinal in moved(harness)[0]]
     quick.path.rate, slow.path.goodput = 1e5, 10e6
@@ -71,7 +71,7 @@ def test_what_was_moved_and_has_not_come_after_a_while_moves_again(harness, othe
     assert begun in {pending.ordinal for pending in quick.requests.values() if not pending.moved}
 
 
-def test_nothing_moves_to_whom_it_would_not_be_quicker_from_or_who_has_brought_nothing(harness, others, queue):
+def test_no_request_moves_to_a_slower_or_unmeasured_peer(harness, others, queue):
     _, quick = others
     quick.path.goodput = 0.0
     assert moved(harness) == ([], [])
@@ -81,7 +81,7 @@ def test_nothing_moves_to_whom_it_would_not_be_quicker_from_or_who_has_brought_n
     assert moved(harness) == ([], [])
 
 
-def test_what_has_begun_to_come_stays_where_it_is(harness, others, queue):
+def test_a_started_transfer_does_not_move_to_another_site(harness, others, queue):
     slow, _ = others
     for pending in list(slow.requests.values())[1:]:
         slow.mark_moved(pending)
@@ -89,7 +89,7 @@ def test_what_has_begun_to_come_stays_where_it_is(harness, others, queue):
     assert moved(harness) == ([], [])
 
 
-def test_what_has_begun_to_come_slowly_is_asked_of_a_mate_who_has_it(harness, others, queue):
+def test_a_slow_started_transfer_moves_to_a_neighbor_that_has_the_chunk(harness, others, queue):
     slow, quick = others
     quick.path.goodput = 0.0
     neighbor = harness.peer(NEIGHBOR)
@@ -100,30 +100,30 @@ def test_what_has_begun_to_come_slowly_is_asked_of_a_mate_who_has_it(harness, ot
     assert cancelled == [(slow.number, 0)]
 
 
-def test_the_last_chunks_are_also_asked_of_another_site_and_of_the_seed(harness, others, queue):
+def test_the_last_chunks_may_move_to_another_site_or_the_origin(harness, others, queue):
     slow, quick = others
     harness.patch.missing = bits_of(queue[:1])
     for pending in list(slow.requests.values())[1:]:
         slow.close_request(slow.by_name[pending.name], 0.5, arrived=False)
     more = next(ordinal for ordinal in range(64) if ordinal not in queue)
     harness.patch.asked.add(more)
-    assert moved(harness) == ([], []), "as long as more than a few are to come"
+    assert moved(harness) == ([], []), "not while more than a few are outstanding"
     harness.patch.asked.remove(more)
-    assert moved(harness) == ([(quick.number, queue[0])], [(slow.number, 0)]), "though it has begun to come"
+    assert moved(harness) == ([(quick.number, queue[0])], [(slow.number, 0)]), "although its transfer has started"
     harness.plan.timers.moved_at_s.clear()
-    seed = harness.peer(ORIGIN)
-    seed.path.goodput = 1e9
-    seed.offers.remember(ATTEMPT, ((queue[0], queue[0]),))
+    origin = harness.peer(ORIGIN)
+    origin.path.goodput = 1e9
+    origin.offers.remember(ATTEMPT, ((queue[0], queue[0]),))
     slow.add_request(ATTEMPT, queue[0], *harness.patch.entry(queue[0]), 1.0)
     quick.close_request(0, 1.0, arrived=False)
     harness.patch.asked.add(queue[0])
     asked, _ = moved(harness)
-    assert asked == [(seed.number, queue[0])]
+    assert asked == [(origin.number, queue[0])]
 
 
 @pytest.fixture
 def last(harness, others, queue):
-    """The only chunk still to come, at a peer that would take five seconds for it."""
+    """The only outstanding chunk, at a peer that would need five seconds for it."""
     slow, _ = others
     harness.patch.missing = harness.patch.asked.data = bits_of(queue[:1])
     for pending in list(slow.requests.values())[1:]:
@@ -136,32 +136,30 @@ def last(harness, others, queue):
     [(1e5, COUNT, True), (1e6, COUNT, False), (1e5, 3, False)],
     ids=["long", "soon", "one of three"],
 )
-def test_a_last_chunk_that_takes_long_is_also_asked_of_who_has_brought_nothing_yet(
-    harness, others, last, rate, count, goes
-):
+def test_a_slow_last_chunk_may_move_to_an_unmeasured_peer(harness, others, last, rate, count, goes):
     slow, quick = others
     harness.patch.named = (1 << count) - 1
     slow.path.rate, quick.path.goodput = rate, 0.0
     assert moved(harness)[0] == [(quick.number, last)] * goes
 
 
-def test_a_seed_that_has_just_refused_a_chunk_is_not_asked_for_it_again(harness, others, last):
+def test_an_origin_that_has_just_refused_a_chunk_is_not_asked_for_it_again(harness, others, last):
     _, quick = others
     quick.path.goodput = 0.0
-    seed = harness.peer(ORIGIN)
-    seed.path.goodput = 1e9
-    seed.offers.remember(ATTEMPT, ((last, last),))
+    origin = harness.peer(ORIGIN)
+    origin.path.goodput = 1e9
+    origin.offers.remember(ATTEMPT, ((last, last),))
     harness.plan.timers.refused_until_s[last] = 1.5
-    assert seed.number not in dict(moved(harness)[0])
+    assert origin.number not in dict(moved(harness)[0])
     harness.plan.timers.refused_until_s[last] = 0.5
     harness.plan.timers.moved_at_s.clear()
     quick.offers.doubt(ATTEMPT, last, 1.0)
-    assert moved(harness)[0] == [(seed.number, last)]
+    assert moved(harness)[0] == [(origin.number, last)]
 
 
 @pytest.fixture
 def hoped(harness, others):
-    """A chunk asked in advance of a border that was to have it at 0.8 s, and that another one has."""
+    """A chunk prefetched from a relay that should have had it at 0.8 s. Another peer has it."""
     slow, quick = others
     ordinal = next(iterate(harness.plan.mine & ~harness.plan.owned))
     number = slow.add_prefetch(ATTEMPT, ordinal, *harness.patch.entry(ordinal), 0.0)
@@ -173,7 +171,7 @@ def hoped(harness, others):
     return ordinal
 
 
-def test_what_a_border_was_to_get_from_its_mates_and_has_not_got_is_asked_of_another(harness, others, hoped):
+def test_a_stalled_prefetch_moves_to_another_peer(harness, others, hoped):
     slow, quick = others
     harness.rebalancer.rebalance(harness.patch, 0.8 + FORWARD_WAIT_S)
     assert harness.sent == [], "it may be on its way"
@@ -184,7 +182,7 @@ def test_what_a_border_was_to_get_from_its_mates_and_has_not_got_is_asked_of_ano
     ]
 
 
-def test_a_request_that_was_taken_back_of_a_silent_border_does_not_move_once_more(harness, others, hoped):
+def test_a_cancelled_prefetch_does_not_move_again(harness, others, hoped):
     _, quick = others
     harness.rebalancer.rebalance(harness.patch, 2.0)
     [number] = quick.requests
@@ -195,7 +193,7 @@ def test_a_request_that_was_taken_back_of_a_silent_border_does_not_move_once_mor
 
 
 @pytest.mark.parametrize(("says", "wait_s"), [(False, 0.0), (True, FORWARD_WAIT_S)], ids=["silent", "has it"])
-def test_a_border_is_waited_for_as_long_as_something_comes_and_longer_if_it_says_that_it_has_the_chunk(
+def test_a_prefetch_is_kept_while_bytes_arrive_and_longer_if_the_chunk_is_advertised(
     harness, others, hoped, says, wait_s
 ):
     slow, _ = others
@@ -208,13 +206,13 @@ def test_a_border_is_waited_for_as_long_as_something_comes_and_longer_if_it_says
     assert harness.sent
 
 
-def test_what_waits_is_taken_back_when_a_mate_brings_it(harness, queue):
+def test_queued_requests_are_cancelled_when_a_neighbor_imports_their_chunks(harness, queue):
     harness.rebalancer.cancel_queued(harness.patch, bits_of(queue[:2]))
     assert [effect.message for effect in harness.sent] == [Cancel(1)]
     assert harness.patch.asked.data == bits_of([queue[0], *queue[2:]])
 
 
-def test_what_has_come_is_taken_back_from_whoever_was_asked_for_it_too(harness, others, queue):
+def test_duplicate_requests_are_cancelled_when_the_chunk_arrives(harness, others, queue):
     slow, quick = others
     name, size = harness.patch.entry(queue[0])
     quick.add_request(ATTEMPT, queue[0], name, size, 1.0)
@@ -223,5 +221,5 @@ def test_what_has_come_is_taken_back_from_whoever_was_asked_for_it_too(harness, 
     assert [(effect.link, type(effect.message)) for effect in harness.sent] == [(quick.number, Cancel)]
     harness.rebalancer.cancel_duplicates(harness.patch, name)
     assert len(harness.sent) == 1, "once"
-    assert queue[0] not in harness.patch.asked, "it can be asked for again, should the store lose it"
-    assert len(slow.requests) == len(queue) - 1, "what has not come is still to come"
+    assert queue[0] not in harness.patch.asked, "it can be requested again if the store loses it"
+    assert len(slow.requests) == len(queue) - 1, "the other requests are still pending"

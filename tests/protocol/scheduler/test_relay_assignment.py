@@ -1,4 +1,4 @@
-"""Rosters: who fetches what into which site, dealt alike by everyone who holds the same opening."""
+"""The chunk assignment, which every node computes alike from the same announcement."""
 
 from collections import Counter
 
@@ -49,17 +49,17 @@ def holding(nodes, count, stream="qwen"):
     return nodes | {node: msgspec.structs.replace(record, heads=(head,)) for node, record in held.items()}
 
 
-def test_steps_are_dealt_to_those_who_have_a_version_unless_most_have_none():
+def test_newcomers_are_no_relays_unless_most_nodes_are_new():
     nodes, first, last = holding(nodes_of(a=2, b=2, c=1), 3), node_of(0), node_of(4)
     assert newcomers(nodes, "qwen", first) == {node_of(3), last}
-    assert newcomers(nodes, "qwen", last) == {node_of(3)}, "the seed has a version, whether it has said so or not"
+    assert newcomers(nodes, "qwen", last) == {node_of(3)}, "the origin is never a newcomer"
     assert newcomers(nodes, "other", first) == frozenset()
     roster = assign_relays(nodes, first, without=newcomers(nodes, "qwen", first))
     assert {entry.site: entry.borders for entry in roster} == {"a": (node_of(1),), "b": (node_of(2),)}
 
 
 @given(st.integers(0, 2**32))
-def test_borders_are_among_those_that_the_others_are_linked_to_where_any_of_these_has_a_version(chosen):
+def test_the_usual_relays_are_preferred_if_any_of_them_has_a_version(chosen):
     nodes = nodes_of(a=1, b=30)
     cold = frozenset(node for bit, node in enumerate(nodes) if bit and chosen >> bit & 1)
     usual = set(assign_relays(nodes, node_of(0))[0].borders)
@@ -82,14 +82,14 @@ def test_weights_are_spread_and_not_bunched():
 
 
 @given(st.lists(st.integers(0, 40), min_size=1, max_size=8))
-def test_everyone_is_dealt_exactly_its_weight(weights):
+def test_each_index_occurs_as_often_as_its_weight(weights):
     order = smooth_round_robin(weights)
     if not any(weights):
         assert order == []
         return
-    dealt = Counter(order)
+    assigned = Counter(order)
     share = len(order) / sum(weights)
-    assert {index: dealt[index] for index in range(len(weights))} == {
+    assert {index: assigned[index] for index in range(len(weights))} == {
         index: round(weight * share) for index, weight in enumerate(weights)
     }
 
@@ -104,16 +104,16 @@ def test_no_part_of_the_period_strays_far_from_the_weights(weights):
 
 
 @given(st.lists(st.integers(0, 65535), min_size=1, max_size=128))
-def test_no_roster_makes_the_dealing_long(weights):
+def test_the_period_is_bounded_for_any_weights(weights):
     order = smooth_round_robin(weights)
     assert len(order) <= MAX_PERIOD
     assert set(order) == {index for index, weight in enumerate(weights) if weight}
 
 
-# -- rosters -------------------------------------------------------------------------------------------------
+# -- choosing relays -----------------------------------------------------------------------------------------
 
 
-def test_every_site_with_a_member_beside_the_seed_takes_part():
+def test_every_site_with_a_member_other_than_the_origin_takes_part():
     nodes = nodes_of(a=3, b=2, c=1)
     roster = assign_relays(nodes, node_of(0))
     assert [(entry.site, entry.weight > 0) for entry in roster] == [("a", False), ("b", True), ("c", True)]
@@ -128,7 +128,7 @@ def test_a_site_that_nobody_can_dial_owns_nothing():
     assert weights["b"] > 0
 
 
-def test_borders_are_those_that_can_be_dialled_and_change_little():
+def test_relays_are_dialable_and_seldom_change():
     nodes = {node_of(number): record("a", dialable=number % 2 == 0) for number in range(12)}
     chosen = relays_of(nodes, "a", 4)
     assert all(nodes[node].addresses for node in chosen)
@@ -137,14 +137,14 @@ def test_borders_are_those_that_can_be_dialled_and_change_little():
 
 
 @given(st.integers(0, 40), st.integers(1, 16))
-def test_borders_are_a_power_of_two(members, count):
+def test_the_relay_count_is_a_power_of_two(members, count):
     chosen = relays_of(nodes_of(a=members), "a", count)
     assert len(chosen) <= min(members, count, MAX_RELAYS if count == MAX_RELAYS else count)
     assert len(chosen) == (1 << (min(members, count).bit_length() - 1) if members else 0)
 
 
 @pytest.mark.parametrize(("sites", "members"), [(1, 1), (20, 50), (MAX_SITES, 20), (300, 2)])
-def test_a_roster_fits_an_opening_whatever_the_fleet(sites, members):
+def test_the_assignment_fits_an_announcement_for_any_fleet(sites, members):
     nodes = {node_of(number): record("x" * 55 + f"{number % sites:05d}") for number in range(sites * members)}
     roster = assign_relays(nodes, node_of(0))
     assert len(roster) <= MAX_SITES
@@ -157,10 +157,10 @@ def test_a_roster_fits_an_opening_whatever_the_fleet(sites, members):
     [(None, 10, 8), (960, 10, 8), (959, 10, 4), (160, 10, 2), (3, 10, 2), (3, 40, 1), (3, 4, 8)],
     ids=str,
 )
-def test_of_few_chunks_few_borders_of_each_other_site_bring_some_in_if_there_are_many_sites(chunks, others, far):
+def test_a_small_patch_for_many_sites_uses_few_relays_per_site(chunks, others, far):
     nodes = nodes_of(a=21, **{f"b{number}": 20 for number in range(others)})
     home, *rest = assign_relays(nodes, node_of(0), chunks)
-    assert len(home.borders) == 20, "all mates of the seed"
+    assert len(home.borders) == 20, "all of the origin's neighbors"
     assert {len(entry.borders) for entry in rest} == {far}
 
 
@@ -169,16 +169,16 @@ def test_of_few_chunks_few_borders_of_each_other_site_bring_some_in_if_there_are
     [([1], 64), ([2, 3], 140), ([7] + [8] * 7, 1280), ([8] * 16, 1280), ([49] + [8] * 19, 1344), ([16] * 20, 2560)],
     ids=str,
 )
-def test_borders_have_many_chunks_each_as_long_as_that_makes_not_too_many_in_all(relays, chunks):
+def test_the_chunk_count_follows_the_relay_count_up_to_a_limit(relays, chunks):
     assert chunks_for(relays) == chunks
 
 
-def test_a_seed_that_nobody_knows_yet_has_no_site_of_its_own():
+def test_an_unknown_origin_has_no_site_of_its_own():
     roster = assign_relays(nodes_of(a=1), digest(b"stranger"))
     assert [entry.weight > 0 for entry in roster] == [True]
 
 
-# -- dealing -------------------------------------------------------------------------------------------------
+# -- assigning chunks ----------------------------------------------------------------------------------------
 
 rosters = st.lists(st.tuples(st.integers(0, 4), st.integers(1, 9)), min_size=1, max_size=5).map(
     lambda drawn: assign_relays(
@@ -193,17 +193,17 @@ rosters = st.lists(st.tuples(st.integers(0, 4), st.integers(1, 9)), min_size=1, 
 
 
 def views(roster, entry):
-    """The dealing as each border of a site sees it."""
+    """The assignment as each relay of a site sees it."""
     return {relay: Assignment(roster, entry.site, relay) for relay in entry.borders}
 
 
 @given(rosters, st.integers(0, 10_000), st.data())
-def test_one_living_border_of_every_site_answers_for_each_chunk(roster, ordinal, data):
+def test_each_chunk_has_one_live_relay_at_every_site(roster, ordinal, data):
     for entry in roster:
         seen = views(roster, entry)
         alive = frozenset(data.draw(st.sets(st.sampled_from(entry.borders), min_size=1)))
         ranks = {relay: seen[relay].rank(ordinal, alive) for relay in alive}
-        assert sorted(ranks.values()) == list(range(len(alive))), "ranks are dealt without gap or tie"
+        assert sorted(ranks.values()) == list(range(len(alive))), "ranks have no gaps or ties"
         first = next(relay for relay, rank in ranks.items() if rank == 0)
         assert {view.relay(ordinal, alive) for relay, view in seen.items() if relay in alive} == {first}
 
@@ -219,7 +219,7 @@ def test_one_site_owns_each_chunk_and_the_others_have_a_rank(roster, ordinal):
         assert ranks[owners.pop()] == 0
 
 
-def test_when_a_border_dies_its_rank_passes_on_at_once():
+def test_a_dead_relays_rank_passes_on_at_once():
     roster = assign_relays(nodes_of(a=1, b=4), node_of(0))
     (entry,) = [entry for entry in roster if entry.site == "b"]
     seen, everyone = views(roster, entry), frozenset(entry.borders)
@@ -230,7 +230,7 @@ def test_when_a_border_dies_its_rank_passes_on_at_once():
         assert seen[order[1]].relay(ordinal, rest) == order[1]
 
 
-def test_chunks_are_shared_evenly_among_sites_and_borders():
+def test_chunks_are_shared_evenly_among_sites_and_relays():
     roster = assign_relays(nodes_of(a=1, b=4, c=4, d=4), node_of(0))
     count = 12 * 16
     by_site = Counter(Assignment(roster, "b", b"").owner(ordinal) for ordinal in range(count))
@@ -241,7 +241,7 @@ def test_chunks_are_shared_evenly_among_sites_and_borders():
         assert set(by_relay.values()) == {count // len(entry.borders)}
 
 
-def test_every_node_knows_which_border_takes_a_chunk_from_the_seed():
+def test_every_node_knows_which_relay_takes_a_chunk_from_the_origin():
     roster = assign_relays(nodes_of(a=1, b=4, c=4, d=4), node_of(0))
     for entry in roster[1:]:
         for relay in entry.borders:
@@ -251,8 +251,8 @@ def test_every_node_knows_which_border_takes_a_chunk_from_the_seed():
                 assert takes == (view.importer(ordinal) == relay)
 
 
-def test_a_border_owns_its_share_of_what_its_site_owns():
-    """Columns are dealt so that the border that brings in an ordinal is spread over the ordinals its site owns too."""
+def test_each_relay_gets_an_equal_share_of_the_chunks_that_its_site_owns():
+    """The columns must spread the owned chunks over all relays, and not only the chunks as a whole."""
     roster = assign_relays(nodes_of(a=1, b=4, c=4), node_of(0))
     (entry,) = [entry for entry in roster if entry.site == "b"]
     view, everyone = Assignment(roster, "b", entry.borders[0]), frozenset(entry.borders)
@@ -261,19 +261,19 @@ def test_a_border_owns_its_share_of_what_its_site_owns():
     assert set(shares.values()) == {len(owned) // len(entry.borders)}
 
 
-def test_all_mates_of_the_seed_bring_chunks_in_whatever_their_number():
+def test_all_neighbors_of_the_origin_import_chunks_whatever_their_number():
     home = assign_relays(nodes_of(a=8, b=8), node_of(0))[0]
     assert len(home.borders) == 7
 
 
-def test_each_of_many_mates_of_the_seed_has_something_to_bring_in_from_the_first_chunks_on():
+def test_every_relay_of_a_large_origin_site_has_work_from_the_first_chunks_on():
     roster = assign_relays(nodes_of(a=41, b=2, c=2, d=2), node_of(0))
     view, everyone = Assignment(roster, "a", b""), frozenset(roster[0].borders)
     assert {view.relay(ordinal, everyone) for ordinal in range(40)} == everyone
 
 
 @pytest.mark.parametrize("neighbors", [3, 40])
-def test_every_site_knows_which_mate_of_the_seed_brings_a_chunk_in(neighbors):
+def test_every_site_knows_which_neighbor_of_the_origin_imports_a_chunk(neighbors):
     home, other, _ = roster = assign_relays(nodes_of(a=1 + neighbors, b=2, c=2), node_of(0))
     at_home, elsewhere = Assignment(roster, "a", b""), Assignment(roster, "b", other.borders[0])
     for ordinal in range(64):
@@ -281,13 +281,13 @@ def test_every_site_knows_which_mate_of_the_seed_brings_a_chunk_in(neighbors):
         assert elsewhere.counterpart(ordinal, home.borders[0]) == brings
 
 
-def test_borders_of_another_site_have_their_own_exits_beside_the_seed_and_the_others_step_in():
+def test_each_remote_relay_has_its_own_exit_and_the_others_as_fallbacks():
     home, other = roster = assign_relays(nodes_of(a=6, b=8), node_of(0))
     exits = [Assignment(roster, "b", me).exit_relays({"a"}) for me in other.borders]
     assert [each[0] for each in exits] == [home.borders[at % 5] for at in range(8)]
     assert all(set(each) == set(home.borders) for each in exits)
     assert Assignment(roster, "b", digest(b"no border")).exit_relays({"a"}) == ()
-    assert Assignment(roster, "b", other.borders[0]).exit_relays({"c"}) == (), "nobody but the seed is there"
+    assert Assignment(roster, "b", other.borders[0]).exit_relays({"c"}) == (), "the origin is alone at its site"
 
 
 @pytest.mark.parametrize("neighbors", [3, 40])
@@ -301,7 +301,7 @@ def test_columns_follow_each_other_from_the_first_ordinal_on(neighbors):
         ]
 
 
-def test_beside_the_seed_of_a_large_site_the_exits_have_no_chunk_more_than_others():
+def test_exits_of_a_large_origin_site_get_no_more_chunks_than_other_relays():
     home, other, _ = roster = assign_relays(nodes_of(a=41, b=2, c=2), node_of(0))
     view, everyone = Assignment(roster, "a", b""), frozenset(home.borders)
     brought = Counter(view.relay(ordinal, everyone) for ordinal in range(3 * 40 + 30))
@@ -310,7 +310,7 @@ def test_beside_the_seed_of_a_large_site_the_exits_have_no_chunk_more_than_other
     assert set(brought.values()) == {3, 4}
 
 
-def test_beside_the_seed_of_a_large_site_the_exits_have_one_round_off_in_eight():
+def test_exits_of_a_large_origin_site_skip_one_round_in_eight():
     home, other, _ = roster = assign_relays(nodes_of(a=41, b=2, c=2), node_of(0))
     view, everyone = Assignment(roster, "a", b""), frozenset(home.borders)
     exits = {Assignment(roster, "b", me).exit_relays({"a"})[0] for me in other.borders}
@@ -321,21 +321,21 @@ def test_beside_the_seed_of_a_large_site_the_exits_have_one_round_off_in_eight()
         assert brought == {node: 7 if node in exits else 8 for node in home.borders}
 
 
-def test_a_site_outside_the_roster_takes_no_part_and_may_ask_anyone():
+def test_a_site_outside_the_assignment_may_ask_anyone():
     assignment = Assignment((RosterSite("a", 16, (node_of(1),)),), "elsewhere", node_of(2))
     assert not assignment.takes_part
     assert not assignment.is_relay
     assert assignment.site_rank(7) == 0
 
 
-def test_the_seeds_own_site_comes_last_for_what_others_own():
+def test_the_origins_site_ranks_last_for_chunks_that_others_own():
     roster = assign_relays(nodes_of(a=2, b=1, c=1), node_of(0))
     assert Assignment(roster, "a", node_of(1)).site_rank(0) == 2
     assert not Assignment(roster, "a", node_of(1)).owns_any("a")
     assert Assignment(roster, "a", node_of(1)).owns_any("b")
 
 
-def test_the_dealing_stays_the_same_through_its_encoding():
+def test_the_assignment_survives_encoding():
     roster = assign_relays(nodes_of(a=1, b=5, c=2), node_of(0))
     again = msgspec.msgpack.decode(msgspec.msgpack.encode(roster), type=tuple[RosterSite, ...])
     before, after = Assignment(roster, "b", b""), Assignment(again, "b", b"")

@@ -1,4 +1,4 @@
-"""Asking across sites: of several that have a chunk, the one from which it comes soonest."""
+"""Choosing the peer for a request: of several that have a chunk, the one that delivers it first."""
 
 import math
 
@@ -25,11 +25,11 @@ def harness():
 
 @pytest.fixture
 def others(harness):
-    """The border of this node's column at the other site, and its mate, who both have what that site takes."""
+    """The relay of this node's column at the other site, and its neighbor. Both have that site's chunks."""
     return harness.relays_elsewhere()
 
 
-def test_a_chunk_is_asked_of_the_one_from_which_it_comes_sooner_although_that_one_is_busy(harness, others):
+def test_a_busy_warm_peer_is_preferred_to_an_idle_cold_one(harness, others):
     warm, cold = others
     ordinal = next(iterate(harness.plan.mine & ~harness.plan.owned))
     warm.path.goodput = 10e6
@@ -37,12 +37,12 @@ def test_a_chunk_is_asked_of_the_one_from_which_it_comes_sooner_although_that_on
         warm.add_request(ATTEMPT, COUNT, b"something else", SIZE, 0.0)
     for peer in others:
         peer.offers.remember(ATTEMPT, ((ordinal, ordinal),))
-    assert harness.asked_of() == {}, "what is under way there will be here before a cold connection has begun"
+    assert harness.asked_of() == {}, "its queue drains before a cold connection gets going"
     warm.path.goodput = 1e5
     assert harness.asked_of() == {cold.node: {ordinal}}
 
 
-def test_a_chunk_that_a_mate_is_to_get_in_a_moment_is_waited_for_where_the_way_is_warm(harness, others):
+def test_a_warm_peer_that_is_about_to_get_a_chunk_is_waited_for(harness, others):
     warm, cold = others
     ordinal = next(iterate(harness.plan.prefetchable(warm.node)))
     cold.offers.remember(ATTEMPT, ((ordinal, ordinal),))
@@ -52,7 +52,7 @@ def test_a_chunk_that_a_mate_is_to_get_in_a_moment_is_waited_for_where_the_way_i
     assert harness.asked_of() == {warm.node: {ordinal}}
 
 
-def test_what_the_border_of_a_column_is_about_to_have_is_not_asked_of_its_mate_over_a_cold_connection(harness, others):
+def test_a_chunk_expected_at_the_columns_relay_is_not_requested_from_its_cold_neighbor(harness, others):
     warm, cold = others
     stolen = next(iterate(harness.plan.mine & harness.plan.owned))
     harness.patch.missing = 1 << stolen
@@ -61,10 +61,10 @@ def test_what_the_border_of_a_column_is_about_to_have_is_not_asked_of_its_mate_o
     warm.path.goodput = 10e6
     assert harness.asked_of() == {}
     warm.path.rate = 1e4
-    assert harness.asked_of() == {cold.node: {stolen}}, "over that one it would take longer"
+    assert harness.asked_of() == {cold.node: {stolen}}, "the cold connection would take longer"
 
 
-def test_who_said_that_it_is_busy_is_not_waited_for(harness, others):
+def test_a_peer_that_rejected_a_chunk_as_busy_is_not_waited_for(harness, others):
     warm, cold = others
     ordinal = next(iterate(harness.plan.mine & ~harness.plan.owned))
     warm.path.goodput = 10e6
@@ -74,7 +74,7 @@ def test_who_said_that_it_is_busy_is_not_waited_for(harness, others):
     assert harness.asked_of() == {cold.node: {ordinal}}
 
 
-def test_what_is_taken_of_another_column_is_claimed_before_it_is_asked_for(harness):
+def test_a_chunk_of_another_column_is_claimed_before_it_is_requested(harness):
     theirs = bits_of(list(iterate(ALL & ~harness.plan.mine))[-COUNT // LAST_PART :])
     harness.patch.missing = theirs
     harness.peer(ORIGIN).offers.remember(ATTEMPT, ((0, COUNT - 1),))
@@ -90,13 +90,13 @@ def test_what_is_taken_of_another_column_is_claimed_before_it_is_asked_for(harne
     assert isinstance(harness.sent[0].message, Claim)
 
 
-def test_a_seed_that_says_nothing_of_what_is_here_already_is_stolen_from_all_the_same(harness):
+def test_stealing_works_if_the_origin_does_not_advertise_chunks_that_are_stored_here(harness):
     theirs = harness.patch.missing = harness.plan.mine & ~harness.plan.owned
     harness.peer(ORIGIN).offers.remember(ATTEMPT, tuple((ordinal, ordinal) for ordinal in iterate(theirs)))
     assert harness.asked_of()[ORIGIN] <= set(iterate(theirs))
 
 
-def test_nothing_is_stolen_while_the_seed_has_yet_to_get_what_is_missing_here(harness):
+def test_nothing_is_stolen_while_the_origin_still_lacks_missing_chunks(harness):
     theirs = harness.plan.mine & ~harness.plan.owned
     harness.patch.missing = theirs
     harness.peer(ORIGIN).offers.remember(
@@ -105,7 +105,7 @@ def test_nothing_is_stolen_while_the_seed_has_yet_to_get_what_is_missing_here(ha
     assert harness.asked_of() == {}
 
 
-def test_the_border_from_which_a_chunk_is_stolen_is_told(harness):
+def test_the_assigned_relay_is_told_of_a_stolen_chunk(harness):
     theirs = harness.plan.mine & ~harness.plan.owned
     harness.patch.missing = theirs
     harness.peer(ORIGIN).offers.remember(ATTEMPT, ((0, COUNT - 1),))
@@ -120,7 +120,7 @@ def test_the_border_from_which_a_chunk_is_stolen_is_told(harness):
     assert told == {ordinal: harness.plan.assignment.importer(ordinal) for ordinal in asked}
 
 
-def test_of_a_mate_with_a_slow_uplink_one_asks_for_each_chunk_and_the_others_after_a_while(harness):
+def test_nodes_take_turns_requesting_from_a_slow_neighbor(harness):
     neighbor = harness.peer(NEIGHBOR)
     neighbor.path.goodput = 1e9
     neighbor.offers.remember(ATTEMPT, ((0, COUNT - 1),))
@@ -139,17 +139,17 @@ def test_of_a_mate_with_a_slow_uplink_one_asks_for_each_chunk_and_the_others_aft
     harness.requester.request_all(0.0)
     assert not harness.sent
     harness.requester.request_all(FORWARD_WAIT_S * len(others))
-    assert harness.sent, "whose turn it was may be gone"
+    assert harness.sent, "the node whose turn it was may be gone"
 
 
-def test_what_nobody_else_asks_a_slow_mate_for_yet_is_asked_of_it_first(harness):
+def test_a_nodes_own_turn_at_a_slow_neighbor_is_requested_first(harness):
     neighbor = harness.peer(NEIGHBOR)
     neighbor.path.goodput = neighbor.path.rate = SIZE / (2 * SLOW_NEIGHBOR_S)
     neighbor.offers.remember(ATTEMPT, ((0, COUNT - 1),))
     others = sorted((ME, harness.add_neighbor()))
     harness.plan.timers.offered_since_s = dict.fromkeys(
         range(COUNT), -FORWARD_WAIT_S * MOST_TURNS
-    )  # it is everyone's turn for all of them
+    )  # by now every node may request every chunk
     for _ in range(COUNT // len(others)):
         (ordinal,) = harness.asked_of()[NEIGHBOR]
         assert ordinal % len(others) == others.index(ME)
@@ -158,7 +158,7 @@ def test_what_nobody_else_asks_a_slow_mate_for_yet_is_asked_of_it_first(harness)
     assert harness.asked_of()[NEIGHBOR], "then the others"
 
 
-def test_in_a_large_site_too_it_is_everyones_turn_after_a_while(harness):
+def test_in_a_large_site_every_nodes_turn_comes_within_a_bounded_time(harness):
     neighbor = harness.peer(NEIGHBOR)
     neighbor.path.goodput = neighbor.path.rate = SIZE / (2 * SLOW_NEIGHBOR_S)
     neighbor.offers.remember(ATTEMPT, ((0, COUNT - 1),))
@@ -177,7 +177,7 @@ def test_in_a_large_site_too_it_is_everyones_turn_after_a_while(harness):
     assert harness.sent
 
 
-def test_who_waits_long_for_what_it_has_asked_for_asks_no_other_site_for_more(harness):
+def test_a_node_with_a_long_backlog_sends_no_more_requests_to_other_sites(harness):
     harness.peer(ORIGIN).offers.remember(ATTEMPT, ((0, COUNT - 1),))
     here = COUNT // 2
     harness.patch.missing = ALL & ~((1 << here) - 1)
@@ -190,7 +190,7 @@ def test_who_waits_long_for_what_it_has_asked_for_asks_no_other_site_for_more(ha
     assert harness.sent
 
 
-def test_one_to_which_nothing_is_dealt_asks_for_as_much_as_there_is_room_for(harness):
+def test_a_node_outside_the_assignment_has_no_backlog_limit(harness):
     harness.plan = Plan(None, origin=Origin(frozenset({ORIGIN}), frozenset({"home"})))
     harness.peer(ORIGIN).offers.remember(ATTEMPT, ((0, COUNT - 1),))
     harness.patch.asked = ChunkSet(bits_of(range(COUNT // 2)))
@@ -200,7 +200,7 @@ def test_one_to_which_nothing_is_dealt_asks_for_as_much_as_there_is_room_for(har
 
 @pytest.fixture
 def beside_the_origin():
-    """This border, its seed, and a border at another site, who both offer the same chunk, which is to come here."""
+    """This relay, an origin at its site, and a remote relay. Both peers offer the same missing chunk."""
     harness = Harness(origin_site="a")
     ordinal = next(iterate(harness.plan.mine))
     harness.patch.missing = 1 << ordinal
@@ -211,14 +211,14 @@ def beside_the_origin():
     return harness, there
 
 
-def test_what_a_seed_of_this_site_offers_is_asked_of_it(beside_the_origin):
+def test_a_chunk_that_a_local_origin_offers_is_requested_from_it(beside_the_origin):
     harness, there = beside_the_origin
     there.path.rate = 1e6
     assert [*harness.asked_of()] == [ORIGIN]
 
 
-def test_a_seed_that_fetches_its_own_chunks_back_waits_for_nobodys_turn(harness):
-    """It is in no row of mates: its roster has everyone but itself."""
+def test_an_origin_that_refetches_its_own_chunks_takes_no_turns(harness):
+    """The assignment lists every node but the origin, so it has no place in the order."""
     harness.plan.origin.nodes = frozenset({ME})
     neighbor = harness.peer(NEIGHBOR)
     neighbor.path.goodput = neighbor.path.rate = SIZE / (2 * SLOW_NEIGHBOR_S)

@@ -1,4 +1,4 @@
-"""What is held against a peer whose chunk is late, and what is not."""
+"""Which delays count against a peer, and which do not."""
 
 import pytest
 from support.relay import ATTEMPT, record
@@ -19,7 +19,7 @@ def peer():
 
 
 def late(peer, for_s, each=lambda now_s: None):
-    """Ordinals that were given up while time passed, a tenth of a second at a time."""
+    """Advance time in steps of 0.1 s, and return the ordinals that timed out."""
     given_up = []
     watch = RequestTimeouts({0: peer}, lambda _: None, lambda pending: given_up.append(pending.ordinal))
     for tenth in range(1, int(for_s * 10) + 1):
@@ -35,13 +35,13 @@ def test_a_peer_that_sends_nothing_is_late(peer):
     assert peer.strikes == 1
 
 
-def test_a_chunk_that_is_here_is_not_late_however_long_the_disk_takes(peer):
+def test_a_received_chunk_is_not_late_however_long_the_disk_takes(peer):
     peer.progressed(SIZE, 0.05)
     peer.mark_received(NAME)
     assert late(peer, 60.0) == []
     assert not peer.score.is_penalized
 
 
-def test_while_this_node_does_not_read_nobody_is_late(peer):
+def test_no_peer_is_late_while_this_node_does_not_read(peer):
     assert late(peer, 10.0, peer.extend_deadlines) == []
     assert not peer.score.is_penalized

@@ -1,4 +1,4 @@
-"""What a peer says it has, and what of that is believed."""
+"""The chunks that a peer advertises, and which of its offers are trusted."""
 
 import pytest
 from hypothesis import given
@@ -15,7 +15,7 @@ def offers():
     return Availability()
 
 
-def test_an_offer_that_was_not_kept_is_not_believed_for_a_while_however_often_it_is_repeated(offers):
+def test_a_failed_offer_is_ignored_for_a_while_even_if_it_is_repeated(offers):
     offers.remember(ATTEMPT, ((0, 3),))
     offers.doubt(ATTEMPT, 2, 0.0)
     assert offers.of(ATTEMPT).data == 0b1011
@@ -25,7 +25,7 @@ def test_an_offer_that_was_not_kept_is_not_believed_for_a_while_however_often_it
     assert offers.of(ATTEMPT).data == 0b1111
 
 
-def test_a_doubt_can_be_taken_back(offers):
+def test_a_doubt_can_be_withdrawn(offers):
     offers.remember(ATTEMPT, ((0, 3),))
     offers.doubt(ATTEMPT, 2, 0.0)
     offers.trust(ATTEMPT, 2)
@@ -47,7 +47,7 @@ def test_haves_add_up(advertised):
     assert offers._advertised_bytes == sum(each.size_bytes() for each in offers._advertised.values())
 
 
-def test_what_a_peer_says_takes_bounded_memory(offers):
+def test_a_peers_offers_take_bounded_memory(offers):
     for number in range(MAX_PATCHES + 200):
         offers.remember(number.to_bytes(16, "big"), ((0, 10),))
     assert len(offers._advertised) == MAX_PATCHES
@@ -57,21 +57,21 @@ def test_what_a_peer_says_takes_bounded_memory(offers):
     assert offers.of((299).to_bytes(16, "little")) == ChunkSet(1 << MAX_CHUNKS - 1)
 
 
-def test_what_a_peer_has_no_time_for_and_what_it_has_not_are_told_apart(offers):
+def test_busy_and_missing_chunks_are_told_apart(offers):
     offers.remember(ATTEMPT, ((0, 3),))
     offers.defer(ATTEMPT, 1)
     assert offers.deferred(ATTEMPT) == ChunkSet(0b10)
-    assert offers.of(ATTEMPT).data == 0b1111, "it has it still"
+    assert offers.of(ATTEMPT).data == 0b1111, "the peer still has it"
     offers.undefer(0.0)
     assert offers.deferred(ATTEMPT) is None
     assert offers.retract(ATTEMPT, 2, 0.0)
-    assert not offers.retract(ATTEMPT, 2, 0.0), "it offers that no more"
+    assert not offers.retract(ATTEMPT, 2, 0.0), "the offer is retracted"
     assert offers.advertised(ATTEMPT).data == 0b1011
     offers.expire_doubts(DOUBT_S + 1)
     assert offers.of(ATTEMPT).data == 0b1011
 
 
-def test_what_is_deferred_for_a_time_outlasts_turns():
+def test_a_timed_deferral_outlasts_early_undefer_calls():
     offers = Availability()
     offers.defer(ATTEMPT, 0)
     offers.defer(ATTEMPT, 1, until_s=2.0)

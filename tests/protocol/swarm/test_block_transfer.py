@@ -1,4 +1,4 @@
-"""Blocks: asked of who holds them, a few at a time, elsewhere when one fails, and given up when nobody is left."""
+"""Block requests go to holders a few at a time, move on after a failure, and end when no peer is left."""
 
 from types import SimpleNamespace
 
@@ -35,7 +35,7 @@ class World:
         self.blocks = BlockTransfer(gossip, self.peers, self.sent.append, "a")
 
     def requests(self):
-        """(link, request, block) of the requests sent since the last call."""
+        """Return the (connection, request, block) of the requests sent since the last call."""
         sent, self.sent[:] = self.sent[:], []
         return [(each.link, each.message.request, each.message.block) for each in sent]
 
@@ -53,7 +53,7 @@ def test_the_nearest_holder_is_asked_first_and_each_for_a_few_at_a_time(world):
     assert [block for _, _, block in asked] == list(range(3 * BLOCKS_PER_PEER))
 
 
-def test_a_block_that_comes_makes_room_for_the_next(world):
+def test_an_arriving_block_makes_room_for_the_next(world):
     world.blocks.want(MANIFEST, range(100), 0.0)
     peer, request, _ = world.requests()[0]
     world.blocks.arrived(peer, request, 1.0, good=True)
@@ -61,7 +61,7 @@ def test_a_block_that_comes_makes_room_for_the_next(world):
 
 
 @pytest.mark.parametrize("how", ["rejected", "wrong", "silent", "gone"])
-def test_what_one_peer_fails_to_bring_is_asked_of_another(world, how):
+def test_a_block_that_one_peer_fails_to_deliver_is_requested_from_another(world, how):
     world.blocks.want(MANIFEST, [7], 0.0)
     [(peer, request, _)] = world.requests()
     if how == "rejected":
@@ -76,7 +76,7 @@ def test_what_one_peer_fails_to_bring_is_asked_of_another(world, how):
     assert (other != peer, block) == (True, 7)
 
 
-def test_when_everybody_refused_the_block_is_given_up(world):
+def test_a_block_that_every_peer_refused_is_unobtainable(world):
     world.blocks.want(MANIFEST, [7], 0.0)
     for _ in range(3):
         assert world.blocks.unobtainable(MANIFEST) == set()
@@ -89,14 +89,14 @@ def test_when_everybody_refused_the_block_is_given_up(world):
     assert len(world.requests()) == 1, "a later try asks them all again"
 
 
-def test_a_reject_that_answers_nothing_changes_nothing(world):
+def test_a_reject_of_an_unknown_request_is_ignored(world):
     world.blocks.want(MANIFEST, [7], 0.0)
     world.requests()
     world.blocks.handle_message(world.peers[EMPTY], BlockReject(12345, Reason.MISSING), 1.0)
     assert world.requests() == []
 
 
-def test_a_peer_that_asks_for_too_much_at_a_time_is_rejected(world):
+def test_a_peer_with_too_many_requests_is_rejected(world):
     peer = world.peers[EMPTY]
     for number in range(SERVED_PER_PEER + 1):
         world.blocks.handle_message(peer, BlockRequest(number, MANIFEST, number), 0.0)
@@ -108,7 +108,7 @@ def test_a_peer_that_asks_for_too_much_at_a_time_is_rejected(world):
     assert world.sent == [ServeBlock(EMPTY, 99, MANIFEST, 1)]
 
 
-def test_nothing_is_asked_for_while_the_download_limit_is_used_up(world):
+def test_nothing_is_requested_while_the_download_limit_is_used_up(world):
     world.blocks.want(MANIFEST, range(100), 0.0)
     peer, request, _ = world.requests()[0]
     world.blocks.hold_off(5.0)
@@ -119,7 +119,7 @@ def test_nothing_is_asked_for_while_the_download_limit_is_used_up(world):
     assert len(world.requests()) == 1
 
 
-def test_blocks_behind_one_that_comes_slowly_are_waited_for(world):
+def test_requests_queued_behind_a_slow_block_do_not_time_out(world):
     world.blocks.want(MANIFEST, range(2), 0.0)
     world.requests()
     for at_s in (0.9 * SILENCE_S, 1.8 * SILENCE_S):

@@ -1,4 +1,4 @@
-"""What a fleet does, told in sentences: whole nodes wired back to back, with a clock of their own."""
+"""The behavior of whole nodes, connected in memory and run on a virtual clock."""
 
 from collections import Counter
 
@@ -26,7 +26,7 @@ from patchswarm.protocol.wire.messages import (
 
 
 def copies_out_of(world, version, site):
-    """How often each chunk of a version left for another site than it came from, into `site`."""
+    """Count how often each chunk of a version was sent across sites into `site`."""
     return sum(
         count
         for (name, chunk), count in world.received.items()
@@ -34,7 +34,7 @@ def copies_out_of(world, version, site):
     )
 
 
-# -- the way of a version ------------------------------------------------------------------------------------
+# -- delivering a version ------------------------------------------------------------------------------------
 
 
 def test_a_version_published_on_one_reaches_all():
@@ -47,7 +47,7 @@ def test_a_version_published_on_one_reaches_all():
     assert world.unanswered() == 0
 
 
-def test_no_chunk_is_asked_twice_without_need():
+def test_no_chunk_is_requested_twice_without_need():
     world = World()
     head, *others = world.fleet(a=2, b=3, c=3)
     world.run(5)
@@ -83,12 +83,12 @@ def test_peers_fetch_while_the_head_still_encodes():
     world.run(5)
     version = world.draft(head, chunks=16)
     head.begin(version)
-    head.seed_pages(version, 2)
+    head.send_pages(version, 2)
     world.run(2)
     listed = list(version.chunks)[: 2 * world.page]
     assert all(name in host.store for host in others for name in listed)
-    assert not any(host.held for host in others), "only the manifest lets anyone commit"
-    head.seed_pages(version)
+    assert not any(host.held for host in others), "nothing is committed before the manifest exists"
+    head.send_pages(version)
     head.finish(version)
     world.until(lambda: world.all_have(version), 10)
 
@@ -100,7 +100,7 @@ def test_the_head_leaves_after_one_copy_is_out_and_the_others_finish():
     version = world.publish(head, chunks=40)
     names = {*version.chunks, *version.lists}
     world.until(lambda: names <= set().union(*(host.store for host in others)), 10)
-    assert not any(host.has(version) for host in others), "the head is to leave before anyone has it all"
+    assert not any(host.has(version) for host in others), "the head must leave before any host is complete"
     head.stop()
     world.until(lambda: world.all_have(version), 30)
 
@@ -131,7 +131,7 @@ def test_a_late_joiner_gets_everything():
     world.until(lambda: world.all_have(versions[-1]), 20)
     late = world.add("late", "b")
     world.until(lambda: late.has(versions[-1]), 20)
-    assert late.held == {version.digest for version in versions}, "from nothing, over every step"
+    assert late.held == {version.digest for version in versions}, "from the snapshot through every patch"
 
 
 def test_a_node_that_was_away_catches_up_by_itself():
@@ -148,7 +148,7 @@ def test_a_node_that_was_away_catches_up_by_itself():
     assert not any(world.received[away.name, name] > 1 for name in first.chunks), "what it had was not fetched again"
 
 
-def test_a_node_behind_nat_receives_and_gives_over_the_connections_it_made():
+def test_a_node_behind_nat_downloads_and_uploads_over_its_outgoing_connections():
     world = World()
     head = world.add("head", "a", seeds=())
     head.say([world.publisher.record()])
@@ -164,7 +164,7 @@ def test_a_node_behind_nat_receives_and_gives_over_the_connections_it_made():
     world.until(lambda: late.has(version), 60)
 
 
-def test_only_the_lists_and_steps_that_are_missing_are_fetched():
+def test_only_missing_metadata_and_patches_are_fetched():
     world = World()
     head, follower = world.fleet(a=1)
     world.run(2)
@@ -177,17 +177,17 @@ def test_only_the_lists_and_steps_that_are_missing_are_fetched():
     assert {name for host, name in world.received if host == follower.name}.isdisjoint({*one.chunks, *two.chunks})
 
 
-# -- attempts ------------------------------------------------------------------------------------------------
+# -- publish attempts ----------------------------------------------------------------------------------------
 
 
-def test_a_retry_voids_the_earlier_attempt_and_nothing_is_left_of_it():
+def test_a_retry_drops_the_earlier_attempt_completely():
     world = World()
     head, *others = world.fleet(a=1, b=2)
     world.run(5)
     world.publish(head)
     failed = world.draft(head, chunks=16)
     head.begin(failed)
-    head.seed_pages(failed, 2)
+    head.send_pages(failed, 2)
     world.run(3)
     assert all(name in host.store for host in others for name in list(failed.chunks)[:8])
     retried = world.publish(head)
@@ -206,7 +206,7 @@ def test_a_chunk_that_arrives_after_its_attempt_was_dropped_is_not_kept():
     world.run(5)
     failed = world.draft(head, chunks=30)
     head.begin(failed)
-    head.seed_pages(failed, 3)
+    head.send_pages(failed, 3)
     world.until(lambda: world.unanswered() >= 4, 5)
     world.run(0.1)
     retried = world.publish(head)
@@ -216,14 +216,14 @@ def test_a_chunk_that_arrives_after_its_attempt_was_dropped_is_not_kept():
     assert any(world.received[follower.name, name] for name in failed.chunks), "none arrived late"
 
 
-def test_a_version_whose_record_is_late_survives_the_opening_of_the_next():
-    """The publisher may open version 2 while the transition record of version 1 is still on the way to someone."""
+def test_a_version_whose_record_is_late_survives_the_next_announcement():
+    """The publisher may announce version 2 while the patch record of version 1 is still on its way to a host."""
     world = World()
     head, follower = world.fleet(a=1)
     world.run(2)
     one = world.draft(head, chunks=8)
     head.begin(one)
-    head.seed_pages(one)
+    head.send_pages(one)
     world.run(2)
     assert set(one.chunks) <= set(follower.store)
     world.received.clear()
@@ -257,7 +257,7 @@ def test_objects_far_behind_the_head_are_forgotten_everywhere(monkeypatch):
     assert {host.name: len(host.catalog) for host in world.hosts.values()} == lives
 
 
-# -- damage, loss and lies -----------------------------------------------------------------------------------
+# -- corruption, loss and faulty peers -----------------------------------------------------------------------
 
 
 class Silence(Liar):
@@ -267,22 +267,22 @@ class Silence(Liar):
         return None
 
 
-class DamagedLanes(Liar):
-    """Whatever goes over a lane is damaged on the way."""
+class CorruptDataConnections(Liar):
+    """Corrupts every chunk sent over a data connection."""
 
     def chunk(self, sealed, *, secure):
         return sealed if secure else sealed[:-1] + bytes([sealed[-1] ^ 1])
 
 
 class WrongBytes(Liar):
-    """Sends other bytes than were asked for, on every way."""
+    """Sends wrong bytes over both data connections and TLS."""
 
     def chunk(self, sealed, *, secure):
         return bytes(len(sealed))
 
 
 class FalseHave(Liar):
-    """Says again and again that it has everything."""
+    """Repeatedly advertises every chunk."""
 
     def __init__(self, attempt, count):
         self.have = Have(attempt, ((0, count - 1),))
@@ -292,7 +292,7 @@ class FalseHave(Liar):
 
 
 class AlwaysBusy(FalseHave):
-    """Says that it has everything, and has no time for anyone."""
+    """Advertises every chunk and rejects every request as busy."""
 
     def __init__(self, version, host):
         super().__init__(version.attempt, len(version.chunks))
@@ -306,8 +306,8 @@ class AlwaysBusy(FalseHave):
             self.asked(peer, request, now_s)
 
 
-class GarbageOnLanes(AlwaysBusy):
-    """Says that it has everything, and sends garbage over lanes, also when it was asked for a chunk over TLS."""
+class GarbageOnDataConnections(AlwaysBusy):
+    """Advertises every chunk and sends garbage over data connections, even for requests that ask for TLS."""
 
     def refuse(self, peer, request, now_s):
         if request.name in self.names:
@@ -320,7 +320,7 @@ class GarbageOnLanes(AlwaysBusy):
 
 
 class FalseClaim(Liar):
-    """Claims every chunk again and again, and brings none."""
+    """Repeatedly claims every chunk and imports none."""
 
     def __init__(self, attempt, count):
         self.claim = Claim(attempt, 0, ((0, count - 1),))
@@ -330,28 +330,28 @@ class FalseClaim(Liar):
 
 
 class Mute(Liar):
-    """Says hello, and then keeps the link alive with what needs no daemon: it runs none."""
+    """Sends Hello and then only keepalive traffic. It never answers, because it runs no daemon."""
 
     def message(self, message):
         return [message] if isinstance(message, Hello | Ping) else []
 
 
 class Lazy(Liar):
-    """A border that takes part in all but the work: it asks nobody for anything."""
+    """A relay that speaks the protocol but requests no chunks."""
 
     def message(self, message):
         return [] if isinstance(message, Request | Have) else [message]
 
 
 class SlowClock(Silence):
-    """Answers pings as if a round trip took a week, to be waited for."""
+    """Answers pings as if a round trip took a week, to get long deadlines."""
 
     def message(self, message):
         return [Pong(0)] if isinstance(message, Pong) else [message]
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_every_request_is_answered_once_while_links_break_and_everyone_finishes(seed):
+def test_every_request_is_answered_once_while_connections_break_and_everyone_finishes(seed):
     world = World(seed)
     head, *_ = world.fleet(a=2, b=3, c=2)
     world.run(5)
@@ -369,7 +369,7 @@ def test_every_request_is_answered_once_while_links_break_and_everyone_finishes(
         world.run(3)
     world.until(lambda: world.all_have(versions[-1]), 60)
     world.run(3)
-    assert world.unanswered() == 0  # an answer twice, or to nobody, fails at once
+    assert world.unanswered() == 0  # a duplicate or unrequested answer fails at once
     for host in world.hosts.values():
         for peer in host.swarm.peers.values():
             assert not peer.requests, host
@@ -379,10 +379,10 @@ def test_every_request_is_answered_once_while_links_break_and_everyone_finishes(
         assert host.swarm.downloader.uploader.idle, host
 
 
-def test_damage_on_lanes_is_asked_again_over_tls_and_blames_nobody():
+def test_corruption_on_a_data_connection_is_retried_over_tls_without_a_penalty():
     world = World()
     head, follower = world.fleet(b=1)
-    head.liar = DamagedLanes()
+    head.liar = CorruptDataConnections()
     world.run(5)
     version = world.publish(head, chunks=12)
     world.until(lambda: world.all_have(version), 20)
@@ -392,7 +392,7 @@ def test_damage_on_lanes_is_asked_again_over_tls_and_blames_nobody():
     assert {world.received[follower.name, name] for name in version.chunks} == {2}
 
 
-def test_who_sends_wrong_bytes_is_struck_and_the_others_are_asked():
+def test_a_peer_that_sends_wrong_bytes_is_penalized_and_others_are_asked():
     world = World()
     head, liar, *_ = world.fleet(b=3)
     world.run(5)
@@ -407,7 +407,7 @@ def test_who_sends_wrong_bytes_is_struck_and_the_others_are_asked():
     assert set(strikes.values()) == {0}
 
 
-def test_a_peer_that_offers_what_it_has_not_is_soon_asked_no_more():
+def test_a_peer_with_false_offers_is_soon_no_longer_asked():
     world = World()
     head, liar, *_ = world.fleet(b=3)
     world.run(5)
@@ -431,17 +431,17 @@ def test_a_silent_peer_delays_its_chunks_and_nothing_else():
     assert took < 20
 
 
-def test_a_member_that_runs_no_daemon_is_dealt_nothing():
+def test_a_member_that_runs_no_daemon_gets_no_chunks_assigned():
     world = World()
     head, mute, *honest = world.fleet(b=4)
     mute.liar = Mute()
     world.run(5)
-    assert all("b0" in host.peers() for host in honest), "it is linked"
+    assert all("b0" in host.peers() for host in honest), "it is connected"
     version = world.publish(head, chunks=40)
     assert world.until(lambda: world.all_have(version, honest), 30) < 1.5
 
 
-def test_for_a_border_that_does_nothing_its_site_waits_once_and_three_times_at_most():
+def test_an_idle_relay_delays_its_site_at_most_three_times():
     world = World()
     head, lazy, *honest = world.fleet(b=4)
     world.run(5)
@@ -455,7 +455,7 @@ def test_for_a_border_that_does_nothing_its_site_waits_once_and_three_times_at_m
     assert took[-1] < 2, took
 
 
-def test_nobody_waits_for_the_deadline_of_a_peer_that_lies_about_its_round_trip():
+def test_a_false_round_trip_does_not_extend_deadlines():
     world = World()
     head, *_ = world.fleet(b=1)
     slow = world.add("slow", "c")
@@ -468,7 +468,7 @@ def test_nobody_waits_for_the_deadline_of_a_peer_that_lies_about_its_round_trip(
 
 
 @pytest.mark.parametrize("sites", [{"b": 3}, {"b": 2, "c": 2}])
-def test_who_claims_everything_and_brings_nothing_only_delays(sites):
+def test_a_peer_that_claims_everything_and_imports_nothing_only_causes_delay(sites):
     world = World()
     head, liar, *_ = world.fleet(**sites)
     world.run(5)
@@ -478,7 +478,7 @@ def test_who_claims_everything_and_brings_nothing_only_delays(sites):
     world.until(lambda: world.all_have(version), 60)
 
 
-def test_what_is_asked_for_at_one_time_fits_the_memory():
+def test_requested_bytes_stay_within_the_memory_limit():
     world = World(inflight_limit=100_000)
     head, *others = world.fleet(a=3, b=1)
     world.run(5)
@@ -494,7 +494,7 @@ def test_what_is_asked_for_at_one_time_fits_the_memory():
     assert 100_000 <= most < 100_000 + 40_000  # one chunk more
 
 
-def test_a_peer_that_answers_nothing_for_long_is_hung_up_on():
+def test_a_peer_that_answers_nothing_for_long_is_disconnected():
     world = World()
     head, follower = world.fleet(a=1)
     world.run(5)
@@ -505,10 +505,10 @@ def test_a_peer_that_answers_nothing_for_long_is_hung_up_on():
     world.until(lambda: world.hangups[follower.name] > 0, 120)
 
 
-# -- links ---------------------------------------------------------------------------------------------------
+# -- connections ---------------------------------------------------------------------------------------------
 
 
-def test_simultaneous_dials_end_in_one_link():
+def test_simultaneous_dials_end_in_one_connection():
     world = World()
     head = world.add("head", seeds=())
     other = world.add("other", seeds=())
@@ -521,28 +521,28 @@ def test_simultaneous_dials_end_in_one_link():
     assert world.hangups["head"] + world.hangups["other"] <= 4
 
 
-def test_two_nodes_that_are_each_others_seed_settle_on_one_link_and_stay_so():
+def test_two_nodes_that_list_each_other_as_seeds_keep_one_connection():
     world = World()
     world.add("head", seeds=("other:1",))
     world.add("other", seeds=("head:1",))
     world.run(5)
     hangups = sum(world.hangups.values())
     world.run(120)
-    assert sum(world.hangups.values()) == hangups, "they go on dialling each other"
+    assert sum(world.hangups.values()) == hangups, "they keep dialing each other"
     assert world.hosts["head"].peers() == {"other"}
 
 
-def test_a_silent_link_is_found_dead_within_seconds():
+def test_a_silent_connection_is_closed_within_seconds():
     world = World()
     head, _ = world.fleet(a=1)
     world.run(3)
     (wire,) = head.wires.values()
-    world._arrive = lambda host, wire, act: None  # everything is swallowed from now on
+    world._arrive = lambda host, wire, act: None  # drop everything from now on
     world.run(SILENT_S + 2)
     assert not wire.open
 
 
-def test_a_link_that_is_only_slow_to_answer_lives():
+def test_a_connection_that_is_only_slow_stays_open():
     world = World()
     head, other = world.fleet(a=1)
     world.run(3)
@@ -551,7 +551,7 @@ def test_a_link_that_is_only_slow_to_answer_lives():
     assert world.hangups[head.name] == world.hangups[other.name] == 0
 
 
-def test_an_idle_fleet_says_little():
+def test_an_idle_fleet_sends_few_messages():
     world = World()
     hosts = world.fleet(a=7, b=7, c=7)
     world.run(60)
@@ -565,8 +565,8 @@ def test_an_idle_fleet_says_little():
     world.send = count
     world.run(60)
     peers = len(hosts) - 1
-    assert max(words.values()) < 60 * peers, "words a second of one node: less than one to each peer"
-    assert all(len(host.peers()) == peers for host in hosts), "and yet every link is known to live"
+    assert max(words.values()) < 60 * peers, "less than one message per peer and second"
+    assert all(len(host.peers()) == peers for host in hosts), "every connection stays open"
 
 
 def test_a_fleet_is_fully_connected_within_seconds():
@@ -596,7 +596,7 @@ def test_a_restarted_node_takes_its_old_place_at_once():
     world = World()
     head, other = world.fleet(a=1)
     world.run(3)
-    other.alive = False  # killed: its links do not notice
+    other.alive = False  # killed: its peers do not notice
     other.wires.clear()
     other.start()
     world.run(3)
@@ -604,7 +604,7 @@ def test_a_restarted_node_takes_its_old_place_at_once():
     assert sum(peer.node == other.node for peer in head.swarm.connected()) == 1
 
 
-def test_an_earlier_life_of_a_node_is_not_let_in_and_told_what_is_known_of_it():
+def test_an_older_incarnation_is_refused_and_sent_the_newer_record():
     world = World()
     _, other = world.fleet(a=1)
     world.run(3)
@@ -623,7 +623,7 @@ def test_an_earlier_life_of_a_node_is_not_let_in_and_told_what_is_known_of_it():
     assert world.offences == []
 
 
-# -- rules ---------------------------------------------------------------------------------------------------
+# -- protocol rules ------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -636,12 +636,12 @@ def test_an_earlier_life_of_a_node_is_not_let_in_and_told_what_is_known_of_it():
         Have(bytes(16), ((2**31, 2**31 + 5000),)),
     ],
 )
-def test_what_breaks_a_rule_costs_its_sender_the_link(message):
+def test_a_protocol_violation_closes_the_senders_connection(message):
     world = World()
     _, other = world.fleet(a=1)
     world.run(3)
     (wire,) = other.wires.values()
-    if isinstance(message, Request):  # no rule is broken: a chunk that is not here is rejected
+    if isinstance(message, Request):  # no violation: a request for a missing chunk is rejected
         world.send(other, wire, message)
         world.run(1)
         assert world.offences == []
@@ -664,8 +664,8 @@ def test_a_requester_is_told_busy_when_four_copies_are_under_way_and_gets_it_lat
     assert digest(next(iter(version.chunks.values()))) in version.chunks
 
 
-def test_what_a_mate_has_no_time_for_is_asked_for_a_moment_later_with_all_else(monkeypatch):
-    """Until then somebody else may say that it is there, too: who looks at each refusal looks in vain most times."""
+def test_chunks_that_a_busy_neighbor_rejected_are_retried_together_after_a_delay(monkeypatch):
+    """Another peer may offer them meanwhile, and a full scan after every reject would mostly find nothing."""
     world = World()
     head = world.add("head", seeds=(), uplink=100_000.0)
     head.say([world.publisher.record()])
@@ -689,7 +689,7 @@ def test_what_a_mate_has_no_time_for_is_asked_for_a_moment_later_with_all_else(m
     assert refused > 16
 
 
-def test_a_mate_that_says_it_has_all_and_is_always_busy_is_waited_for_no_longer_than_that():
+def test_a_neighbor_that_is_always_busy_is_waited_for_only_a_limited_time():
     world = World()
     head, liar, *honest = world.fleet(b=3)
     world.run(5)
@@ -699,28 +699,28 @@ def test_a_mate_that_says_it_has_all_and_is_always_busy_is_waited_for_no_longer_
     liar.liar = AlwaysBusy(version, liar)
     head.begin(version)
     world.run(1.2)
-    head.seed_pages(version)
+    head.send_pages(version)
     head.finish(version)
     assert world.until(lambda: world.all_have(version, honest), 30) < REFUSING_S + 5
 
 
-def test_who_answers_over_a_lane_what_was_asked_for_over_tls_is_to_blame_for_what_comes():
+def test_a_peer_that_ignores_the_request_for_tls_is_penalized_for_corrupt_data():
     world = World()
     head, liar, *honest = world.fleet(b=3)
     world.run(5)
     version = world.draft(head, chunks=40)
-    liar.liar = GarbageOnLanes(version, liar)
+    liar.liar = GarbageOnDataConnections(version, liar)
     liar.store.update(version.chunks)
     head.begin(version)
     world.run(1.2)
-    head.seed_pages(version)
+    head.send_pages(version)
     head.finish(version)
     world.until(lambda: world.all_have(version, honest), 10)
-    assert world.asked_of[liar.name] < 3 * len(version.chunks), "it is benched before it has wasted much"
+    assert world.asked_of[liar.name] < 3 * len(version.chunks), "it is penalized before it has wasted much"
     assert any(peer.strikes for host in honest for peer in host.swarm.connected() if peer.node == liar.node)
 
 
-def test_a_head_gets_back_what_it_has_lost():
+def test_a_head_recovers_the_chunks_it_has_lost():
     world = World()
     head, *_ = world.fleet(a=2, b=2)
     world.run(5)
@@ -736,21 +736,21 @@ def test_a_head_gets_back_what_it_has_lost():
     world.until(lambda: gone in head.store, 10)
 
 
-def test_who_wants_only_the_lists_asks_again_where_they_were_refused(monkeypatch):
+def test_a_node_that_wants_only_metadata_retries_after_a_reject(monkeypatch):
     do = Host._do
 
-    def lists_only(self, effect):
+    def metadata_only(self, effect):
         if isinstance(effect, StreamKnown) and self.name != "head":
             self.swarm.downloader.hold(effect.stream, self.held, metadata_first=True, now_s=self.world.now_s)
             self.act()
         else:
             do(self, effect)
 
-    monkeypatch.setattr(Host, "_do", lists_only)
+    monkeypatch.setattr(Host, "_do", metadata_only)
     world = World()
     head = world.add("head", "a", seeds=(), uplink=300.0)
     head.say([world.publisher.record()])
     version = world.publish(head, chunks=12)
     world.run(1)
-    hosts = [world.add(f"host{number}", "a", dialable=False) for number in range(6)]  # linked to the head alone
+    hosts = [world.add(f"host{number}", "a", dialable=False) for number in range(6)]  # connected only to the head
     world.until(lambda: all(version.lists.keys() <= host.store.keys() for host in hosts), 60)

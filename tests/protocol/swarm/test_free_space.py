@@ -1,11 +1,11 @@
-"""Room is asked for before the first request, for all that is still to come; without it nothing is asked for."""
+"""Space for the whole download is reserved before the first request. Without space, nothing is requested."""
 
 import pytest
 from support.swarm_world import World
 
 
 class Disk:
-    """Room for so many bytes in all; what was asked, in order."""
+    """A disk of limited size that records the reservations made."""
 
     def __init__(self, free):
         self.free = free
@@ -27,7 +27,7 @@ def world():
 
 
 def watched(world, disk):
-    """A head and a member; at every request of the member, what was set aside for it."""
+    """A head and a member, with the space that was reserved at each of the member's requests."""
     head, member = world.fleet(b=1)
     member.swarm.downloader.planner.room = disk.ask
     world.run(5)
@@ -47,7 +47,7 @@ def received(world, version, member):
     return sum(world.received[member.name, name] for name in version.chunks)
 
 
-def test_all_of_a_version_is_set_aside_before_its_first_chunk_is_asked_for(world):
+def test_a_whole_version_is_reserved_before_its_first_chunk_is_requested(world):
     disk = Disk(10**9)
     head, member, covered = watched(world, disk)
     version = world.draft(head, chunks=24)
@@ -60,7 +60,7 @@ def test_all_of_a_version_is_set_aside_before_its_first_chunk_is_asked_for(world
     assert {version for _, version in disk.asked if version} == {100 * whole}
 
 
-def test_nothing_is_asked_for_without_room_and_all_comes_once_there_is(world):
+def test_nothing_is_requested_until_there_is_space(world):
     disk = Disk(0)
     head, member, covered = watched(world, disk)
     version = world.publish(head, chunks=8)
@@ -71,7 +71,7 @@ def test_nothing_is_asked_for_without_room_and_all_comes_once_there_is(world):
     world.until(lambda: member.has(version), 5)
 
 
-def test_what_is_set_aside_shrinks_as_chunks_come_and_ends_with_the_last(world):
+def test_the_reservation_shrinks_as_chunks_arrive_and_ends_with_the_last(world):
     disk = Disk(10**9)
     head, member, _ = watched(world, disk)
     head.uplink = 200_000.0
@@ -86,7 +86,7 @@ def test_what_is_set_aside_shrinks_as_chunks_come_and_ends_with_the_last(world):
     assert disk.aside[world.publisher.stream] == 0
 
 
-def test_a_version_in_the_making_is_set_aside_by_the_step_before_it(world):
+def test_an_unfinished_patch_is_reserved_at_the_size_of_the_previous_one(world):
     disk = Disk(10**9)
     head, member, covered = watched(world, disk)
     first = world.publish(head, chunks=8)
@@ -96,13 +96,13 @@ def test_a_version_in_the_making_is_set_aside_by_the_step_before_it(world):
     version = world.draft(head, chunks=8)
     del covered[:]
     head.begin(version)
-    head.seed_pages(version, 1)
+    head.send_pages(version, 1)
     world.run(2)
     assert covered
     assert covered[0] >= sum(map(len, step.chunks.values()))
 
 
-def test_a_disk_that_fills_in_mid_download_stops_it_and_it_goes_on_later(world):
+def test_a_disk_that_fills_in_mid_download_pauses_it(world):
     disk = Disk(10**9)
     head, member, covered = watched(world, disk)
     head.uplink = 200_000.0

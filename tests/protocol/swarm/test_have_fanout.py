@@ -1,4 +1,4 @@
-"""Telling: in a large site few are told of a chunk at once, and all hear of it."""
+"""In a large site, a HAVE goes to few nodes at once and reaches all through a tree."""
 
 from collections import Counter
 from types import SimpleNamespace
@@ -20,7 +20,7 @@ CHUNKS = 64
 
 
 @given(st.integers(2, 600))
-def test_every_place_of_a_ring_has_one_parent(size):
+def test_every_position_of_a_ring_has_one_parent(size):
     parents = Counter(child for place in range(size) for child in children_of(place, size))
     assert parents == Counter(range(1, size))
 
@@ -68,7 +68,7 @@ class Site:
         return {neighbor for neighbor, ordinals in told.items() if ordinals} - {node}
 
     def spread(self, ordinal, start, silent=frozenset()):
-        """Who hears of a chunk that `start` brings in, and all words that it takes: (who, whom)."""
+        """Return the nodes that hear of a chunk imported by `start`, and the (sender, receiver) of each HAVE."""
         self.plans[start].note_arrival(ordinal, 0.1, 1.0)
         heard, queue, words = {start}, [start], []
         while queue:
@@ -88,7 +88,7 @@ def large():
 
 @pytest.mark.parametrize("ordinal", range(8))
 @pytest.mark.parametrize("bringer", [0, 1])
-def test_a_chunk_gets_to_everyone_over_links_that_there_are(large, ordinal, bringer):
+def test_a_chunk_reaches_everyone_over_existing_connections(large, ordinal, bringer):
     heard, words = large.spread(ordinal, large.plans[large.members[0]].assignment.relays[bringer])
     assert heard == set(large.members)
     assert len(words) < 1.5 * len(large.members)
@@ -96,13 +96,13 @@ def test_a_chunk_gets_to_everyone_over_links_that_there_are(large, ordinal, brin
     assert all(neighbor in wanted[node] or node in wanted[neighbor] for node, neighbor in words)
 
 
-def test_no_member_passes_on_much_more_than_the_others(large):
+def test_no_member_forwards_much_more_than_the_others(large):
     start = large.plans[large.members[0]].assignment.relays[0]
     asked = Counter(node for ordinal in range(CHUNKS) for node, _ in large.spread(ordinal, start)[1] if node != start)
     assert max(asked.values()) < 4 * CHUNKS
 
 
-def test_who_brings_a_chunk_in_stands_in_for_a_root_that_is_gone(large):
+def test_the_importer_stands_in_for_a_root_that_is_gone(large):
     start, root = large.plans[large.members[0]].assignment.relays[:2]
     ordinal = next(each for each in range(8) if len(large.told_by(root, each)) > len(large.told_by(start, each)) + 5)
     number = next(number for number, peer in large.peers.items() if peer.node == root)
@@ -115,13 +115,13 @@ def test_who_brings_a_chunk_in_stands_in_for_a_root_that_is_gone(large):
     "site",
     [
         pytest.param(lambda: Site(SMALL_SITE), id="small"),
-        pytest.param(lambda: Site(SMALL_SITE + 1, home="a"), id="with the seed"),
+        pytest.param(lambda: Site(SMALL_SITE + 1, home="a"), id="with the origin"),
         pytest.param(lambda: Site(SMALL_SITE + 1, behind_nat=2), id="with members behind NAT"),
     ],
 )
-def test_all_are_told_of_all_at_once_in_a_site_that_is(site):
+def test_no_tree_is_used_at_small_origin_or_partly_undialable_sites(site):
     assert site().uses_tree() == {False}
 
 
-def test_few_are_in_any_other():
+def test_other_sites_use_the_tree():
     assert Site(SMALL_SITE + 1).uses_tree() == {True}

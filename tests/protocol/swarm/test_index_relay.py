@@ -1,4 +1,4 @@
-"""To whom index pages go, at once and a little later."""
+"""Which peers get an index page at once, and which later."""
 
 from types import SimpleNamespace
 
@@ -10,7 +10,7 @@ from patchswarm.protocol.swarm.patch_state import PatchState
 from patchswarm.protocol.swarm.peer import PeerState
 
 SITES = "aaabbbbc"
-"""Sites of the peers by the number of their link; this node is at the first one."""
+"""The peers' sites by connection number. This node is at the first one."""
 
 NEIGHBORS, FAR = {0, 1, 2}, {3, 4, 5, 6, 7}
 MADE_HERE = -1
@@ -40,18 +40,18 @@ def patch():
     return PatchState("qwen", bytes(16), (1, 1), b"")
 
 
-def test_the_maker_sends_a_page_to_its_mates_and_to_a_few_nodes_of_every_other_site(paging, patch, sent):
+def test_the_origin_sends_a_page_to_its_neighbors_and_a_few_nodes_of_every_other_site(paging, patch, sent):
     paging.forward(patch, 0, b"page", MADE_HERE, 0.0)
     assert set(sent) > NEIGHBORS
     assert [SITES[number] for number in set(sent) - NEIGHBORS] == ["b"] * COPIES_PER_SITE + ["c"]
 
 
-def test_others_pass_it_on_within_their_site_and_not_to_whom_they_have_it_from(paging, patch, sent):
+def test_other_nodes_forward_a_page_within_their_site_except_to_its_sender(paging, patch, sent):
     paging.forward(patch, 0, b"page", 1, 0.0)
     assert sorted(sent) == [0, 2]
 
 
-def test_who_shows_no_sign_of_it_gets_it_later_once(paging, peers, patch, sent):
+def test_a_peer_that_shows_no_sign_of_a_page_gets_it_once_more(paging, peers, patch, sent):
     peers[3].offers.remember(patch.attempt, ((0, 20),))
     peers[4].offers.remember(patch.attempt, ((0, 9),))
     paging.forward(patch, 10, b"page", 1, 0.0)
@@ -66,7 +66,7 @@ def test_who_shows_no_sign_of_it_gets_it_later_once(paging, peers, patch, sent):
 
 
 @pytest.mark.parametrize("ends", ["finished", "given up"])
-def test_nobody_needs_the_pages_of_a_patch_that_is_over(paging, patch, sent, ends):
+def test_pages_of_a_finished_or_dropped_patch_are_not_resent(paging, patch, sent, ends):
     paging.forward(patch, 0, b"page", 1, 0.0)
     sent.clear()
     if ends == "finished":

@@ -1,4 +1,4 @@
-"""Stock: which chunks exist, as pages and openings tell, in whatever order they come."""
+"""The inventory learns chunks from announcements and index pages in any order, and advertises them."""
 
 import math
 from types import SimpleNamespace
@@ -34,20 +34,20 @@ def version(publisher):
 
 @pytest.fixture
 def inventory(publisher):
-    """The stock of a node that knows the stream and nothing else."""
+    """The inventory of a node that knows only the stream."""
     gossip = Gossip(raw(publisher.ca))
     gossip.learn(*publisher.record())
     return ChunkInventory(gossip, {}, lambda _: None, lambda _: False, ALL_TOLD, lambda: "a")
 
 
-def test_pages_that_come_before_their_opening_are_kept_for_it(inventory, version):
+def test_pages_that_precede_their_announcement_are_buffered(inventory, version):
     for page in version.pages:
         assert inventory.add_index_page(page, PEER.number, 0.0) is None
     inventory.describe(version.opening, 0.0)
     assert inventory.patches[version.attempt].named == 0b111111
 
 
-def test_a_page_that_somebody_else_has_signed_is_dropped_and_blames_nobody_who_sent_the_opening(inventory, version):
+def test_an_early_page_with_a_wrong_signature_is_dropped_without_an_error(inventory, version):
     page = IndexPage("qwen", version.attempt, 0, 0, bytes(36))
     inventory.add_index_page(sign(page, Publisher(epoch=2).key), PEER.number, 0.0)
     inventory.add_index_page(version.pages[1], PEER.number, 0.0)
@@ -55,7 +55,7 @@ def test_a_page_that_somebody_else_has_signed_is_dropped_and_blames_nobody_who_s
     assert inventory.patches[version.attempt].named == 0b1100
 
 
-def test_what_one_peer_says_too_early_is_bounded_and_goes_with_its_link(inventory, publisher, version):
+def test_early_pages_are_bounded_per_peer_and_dropped_with_its_connection(inventory, publisher, version):
     others = [
         publisher.version(1, node=NODE, chunks=2, page=2) for _ in range(2 + EARLY_BYTES // len(version.pages[0]))
     ]
@@ -64,7 +64,7 @@ def test_what_one_peer_says_too_early_is_bounded_and_goes_with_its_link(inventor
     for other in others:
         inventory.add_index_page(other.pages[0], PEER.number, 0.0)
     inventory.describe(version.opening, 0.0)
-    assert inventory.patches[version.attempt].named == 0b1100, "the oldest went, of that peer's own"
+    assert inventory.patches[version.attempt].named == 0b1100, "that peer's oldest pages were dropped"
     inventory.describe(others[-1].opening, 0.0)
     assert inventory.patches[others[-1].attempt].named == 0b11
     inventory.peer_lost(PEER)
@@ -74,13 +74,13 @@ def test_what_one_peer_says_too_early_is_bounded_and_goes_with_its_link(inventor
 
 @pytest.fixture
 def advertised():
-    """What a `telling` stock has sent: (link, ranges) of each HAVE."""
+    """The (connection, ranges) of each HAVE sent by an inventory from `fanout`."""
     return []
 
 
 @pytest.fixture
 def fanout(publisher, advertised):
-    """Makes a stock at site "a" that knows the chunks of a version and is linked to nodes: (id, site) by number."""
+    """Makes an inventory at site "a" that knows a version's chunks. `nodes` maps connection numbers to (ID, site)."""
 
     def make(version, nodes, whom=ALL_TOLD):
         gossip = Gossip(raw(publisher.ca))
@@ -102,7 +102,7 @@ def fanout(publisher, advertised):
     return make
 
 
-def test_what_a_benched_peer_says_it_has_is_told_to_it_all_the_same(fanout, advertised, version):
+def test_a_penalized_peer_gets_haves_even_for_chunks_it_advertises(fanout, advertised, version):
     inventory, peers = fanout(version, {7: (digest(b"peer"), "b")})
     first, second, *_ = version.chunks
     peers[7].offers.remember(version.attempt, ((0, 5),))
@@ -116,12 +116,12 @@ def test_what_a_benched_peer_says_it_has_is_told_to_it_all_the_same(fanout, adve
     assert told(1.1) == []
     peers[7].strike(2.0)
     inventory.stored(second, 2.0)
-    assert told(2.1) == [((0, 1),)], "what was kept from it before, too"
+    assert told(2.1) == [((0, 1),)], "including those that were skipped earlier"
     inventory.stored(second, 3.0)
     assert told(3.1) == []
 
 
-def test_a_chunk_is_offered_at_once_and_what_comes_soon_after_together(fanout, version):
+def test_the_first_chunk_is_offered_at_once_and_the_next_ones_in_a_batch(fanout, version):
     inventory, _ = fanout(version, {7: (digest(b"peer"), "a")}, FROM_NEIGHBORS)
     for name, now_s in zip(version.chunks, (1.0, 1.005, 1.01), strict=False):
         inventory.stored(name, now_s)
@@ -132,7 +132,7 @@ def test_a_chunk_is_offered_at_once_and_what_comes_soon_after_together(fanout, v
     assert due_s == 1.0 + HAVE_DELAY_S
 
 
-def test_what_this_node_brings_in_waits_for_nothing(fanout, version):
+def test_imported_chunks_are_offered_without_delay(fanout, version):
     inventory, _ = fanout(version, {7: (digest(b"peer"), "a")})
     for name, now_s in zip(version.chunks, (1.0, 1.005, 1.01), strict=False):
         inventory.stored(name, now_s)
@@ -153,18 +153,18 @@ def test_in_a_large_site_few_are_told_at_once_and_all_later(fanout, advertised, 
     assert advertised == [(1, ((0, 0),)), (2, ((0, 0),))]
 
 
-def test_who_brings_nothing_into_another_site_is_told_later_and_all_at_once(fanout, advertised, publisher):
+def test_remote_nodes_that_are_no_relays_get_one_delayed_batch(fanout, advertised, publisher):
     relay, neighbor, stranger = digest(b"border"), digest(b"mate"), digest(b"stranger")
     version = publisher.version(1, node=NODE, chunks=3, roster=(RosterSite("b", 16, (relay,)),))
     inventory, _ = fanout(version, {1: (relay, "b"), 2: (neighbor, "b"), 3: (stranger, "c"), 4: (digest(b"near"), "a")})
     for ordinal, name in enumerate(version.chunks):
         inventory.stored(name, ordinal / 40)
         inventory.send_haves(inventory.due_s())
-        assert advertised == [(peer, ((ordinal, ordinal),)) for peer in (1, 3, 4)], "no roster deals for site c"
+        assert advertised == [(peer, ((ordinal, ordinal),)) for peer in (1, 3, 4)], "site c is not in the assignment"
         advertised.clear()
     assert inventory.due_s() == pytest.approx(LATER_S)
     inventory.send_haves(inventory.due_s())
-    assert advertised == [], "the last came only just before"
+    assert advertised == [], "the last chunk arrived too recently"
     assert inventory.due_s() == pytest.approx(2 * LATER_S)
     inventory.send_haves(inventory.due_s())
     assert advertised == [(2, ((0, 2),))]

@@ -1,4 +1,4 @@
-"""Allowance: who says too much is heard more slowly, and what is useful is free."""
+"""A peer that sends too many messages is slowed down, and useful traffic is free."""
 
 import pytest
 
@@ -15,7 +15,7 @@ def allowance():
     return MessageLimit(0.0)
 
 
-def test_a_newcomer_may_say_much_at_once_and_more_is_heard_at_a_steady_rate(allowance):
+def test_a_new_peer_may_send_a_burst_and_then_a_steady_rate(allowance):
     for _ in range(int(BURST)):
         allowance.charge(HAVE, 0.0)
     assert allowance.wait_s(0.0) == 0.0
@@ -25,8 +25,8 @@ def test_a_newcomer_may_say_much_at_once_and_more_is_heard_at_a_steady_rate(allo
     assert allowance.wait_s(100 / RATE) == 0.0
 
 
-def test_many_ranges_are_dear(allowance):
-    """They are put together one by one, on the event loop."""
+def test_many_ranges_are_expensive(allowance):
+    """They are merged one by one on the event loop."""
     many = Have(ATTEMPT, tuple((4 * number, 4 * number) for number in range(4096)))
     for _ in range(int(BURST / (1 + 4096 / RANGES))):
         allowance.charge(many, 0.0)
@@ -35,7 +35,7 @@ def test_many_ranges_are_dear(allowance):
     assert allowance.wait_s(0.0) > 0.0
 
 
-def test_sums_that_are_answered_by_names_are_dear(allowance):
+def test_bucket_digests_are_expensive(allowance):
     for _ in range(int(BURST / BUCKETS)):
         allowance.charge(Buckets(bytes(2048)), 0.0)
     assert allowance.wait_s(0.0) == 0.0
@@ -43,14 +43,14 @@ def test_sums_that_are_answered_by_names_are_dear(allowance):
     assert allowance.wait_s(0.0) > 0.0
 
 
-def test_requests_that_are_served_and_pieces_that_were_asked_for_are_free(allowance):
+def test_served_requests_and_requested_pieces_are_free(allowance):
     for number in range(100_000):
         allowance.charge(Request(number, NAME), 0.0)
         allowance.charge(Piece(number, 0, 1, b"x"), 0.0)
     assert allowance.wait_s(0.0) == 0.0
 
 
-def test_refusals_and_pings_are_dear(allowance):
+def test_rejects_and_pings_are_expensive(allowance):
     for _ in range(int(BURST / (REFUSAL + PING))):
         allowance.charge_reply(NO, 0.0)
         allowance.charge(Ping(1), 0.0)
@@ -59,19 +59,19 @@ def test_refusals_and_pings_are_dear(allowance):
     assert allowance.wait_s(0.0) > 0.0
 
 
-def test_what_is_answered_with_anything_else_costs_nothing_more(allowance):
+def test_replies_other_than_rejects_cost_nothing(allowance):
     for _ in range(2 * int(BURST)):
         allowance.charge_reply(HAVE, 0.0)
     assert allowance.wait_s(0.0) == 0.0
 
 
-def test_bytes_that_nobody_asked_for_are_paid_for(allowance):
+def test_unrequested_bytes_are_charged(allowance):
     for _ in range(int(BURST) + 10):
         allowance.charge_unrequested(0.0)
     assert allowance.wait_s(0.0) == pytest.approx(10 / RATE)
 
 
-def test_no_more_gathers_than_a_burst(allowance):
+def test_tokens_accumulate_only_up_to_the_burst(allowance):
     assert allowance.wait_s(1e6) == 0.0
     for _ in range(int(BURST) + 10):
         allowance.charge(HAVE, 1e6)

@@ -1,4 +1,4 @@
-"""What is asked of a mirror: chunks that nobody offers, in any order, at once where there is nobody."""
+"""A mirror is asked for the chunks that no peer offers, at once if there are no peers."""
 
 from dataclasses import replace
 
@@ -17,7 +17,7 @@ def world():
 
 
 def taught(member, head, *versions):
-    """The member learns these versions as from a mirror's list, which has every chunk of them."""
+    """Give the member these versions as if from the index of a mirror that has all their chunks."""
     gossip = head.swarm.gossip
     attempts = {version.attempt for version in versions}
     bodies = {version.digest for version in versions}
@@ -28,7 +28,7 @@ def taught(member, head, *versions):
 
 
 def take(world, member, contents, limit_bytes=10**9):
-    """Take from the mirror what the member asks for now; what it asked for."""
+    """Deliver the chunks that the member orders from the mirror now, and return the orders."""
     orders = member.swarm.downloader.mirror_fallback.orders(limit_bytes, world.now_s)
     for order in orders:
         if order.name in contents:
@@ -64,8 +64,8 @@ def test_a_node_that_reaches_nobody_gets_a_version_from_a_mirror(world):
     assert take(world, member, contents) == []
 
 
-def test_the_cheapest_route_counts_though_no_peer_offers_any(world):
-    """A full transition of one leg costs more than steps over which less has to come."""
+def test_the_cheapest_chain_is_chosen_though_no_peer_offers_any(world):
+    """A single snapshot costs more than a chain of incremental patches with fewer bytes."""
     head, member, versions = alone(world, 3)
     taught(member, head, versions[0])
     contents = contents_of(*versions)
@@ -82,7 +82,7 @@ def test_the_cheapest_route_counts_though_no_peer_offers_any(world):
     assert asked == {versions[1].attempt, versions[2].attempt}
 
 
-def test_nothing_is_asked_of_a_mirror_that_a_peer_offers(world):
+def test_a_chunk_that_a_peer_offers_is_not_taken_from_the_mirror(world):
     head, member = world.fleet(b=1)
     world.run(3)
     version = world.publish(head)
@@ -110,7 +110,7 @@ def test_peers_are_given_a_moment_before_the_mirror_is_asked(world):
     assert {order.name for order in ask.orders(10**9, world.now_s)} == set(version.lists)
 
 
-def test_no_more_is_asked_for_at_a_time_than_there_is_room_for(world):
+def test_orders_stay_within_the_byte_limit(world):
     head, member, (version,) = alone(world, 1)
     taught(member, head, version)
     take(world, member, contents_of(version))
@@ -133,7 +133,7 @@ def test_a_chunk_that_the_mirror_lacks_is_asked_for_again_after_a_while(world):
 
 
 def two_ways(world):
-    """A member at version 1, linked to a head that has a large full transition to version 2, and an empty step."""
+    """A member at version 1, and a head that has both a large snapshot of version 2 and an empty incremental patch."""
     head, member = world.fleet(b=1)
     world.run(3)
     first = world.publish(head)
@@ -147,14 +147,14 @@ def two_ways(world):
     return head, member, step, full
 
 
-def test_the_two_ways_are_there(world):
-    """Without a mirror the member takes the one that the head offers."""
+def test_without_a_mirror_the_offered_chain_is_used(world):
+    """This is the baseline for the tests below."""
     _, member, step, _ = two_ways(world)
     world.until(lambda: step.digest in member.held, 30)
 
 
 @pytest.mark.parametrize("lacks", [True, False], ids=["that lacks a chunk", "that does not answer"])
-def test_a_mirror_keeps_nobody_from_a_way_that_peers_offer(world, lacks):
+def test_a_failing_mirror_does_not_block_a_chain_that_peers_offer(world, lacks):
     _, member, step, _ = two_ways(world)
     ask = member.swarm.downloader.mirror_fallback
     ask.holds(STREAM, frozenset((step.attempt,)))
@@ -172,7 +172,7 @@ def test_a_mirror_keeps_nobody_from_a_way_that_peers_offer(world, lacks):
     assert step.digest in member.held
 
 
-def test_a_mirror_that_answers_again_is_counted_on_at_once(world):
+def test_a_mirror_that_answers_again_is_used_at_once(world):
     head, member, (version,) = alone(world, 1)
     taught(member, head, version)
     ask, counted = member.swarm.downloader.mirror_fallback, member.swarm.downloader.planner.mirrored
@@ -185,7 +185,7 @@ def test_a_mirror_that_answers_again_is_counted_on_at_once(world):
     assert counted[STREAM] == {version.attempt}
 
 
-def test_what_the_mirror_is_not_known_to_hold_is_wanted_and_not_asked_for(world):
+def test_patches_that_the_mirror_does_not_list_are_wanted_but_not_ordered(world):
     head, member, (version,) = alone(world, 1)
     taught(member, head, version)
     ask = member.swarm.downloader.mirror_fallback
@@ -195,7 +195,7 @@ def test_what_the_mirror_is_not_known_to_hold_is_wanted_and_not_asked_for(world)
     assert not ask.lacks("llama", world.now_s)
 
 
-def test_what_comes_from_the_mirror_is_offered_to_mates(world):
+def test_chunks_from_the_mirror_are_offered_to_neighbors(world):
     head, member, (version,) = alone(world, 1)
     neighbor = world.add("mate", "b", seeds=("member:1",))
     world.run(3)

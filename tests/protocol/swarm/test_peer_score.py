@@ -1,4 +1,4 @@
-"""Conduct: strikes, benches, and how they pass."""
+"""Strikes and penalties, and how they expire."""
 
 import pytest
 
@@ -21,7 +21,7 @@ def score():
     return PeerScore()
 
 
-def test_a_strike_benches_for_a_while(score):
+def test_a_strike_causes_a_temporary_penalty(score):
     score.strike(5.0)
     score.forgive(5.0 + PENALTY_S - 0.1)
     assert score.is_penalized
@@ -29,17 +29,17 @@ def test_a_strike_benches_for_a_while(score):
     assert not score.is_penalized
 
 
-def test_each_bench_is_twice_as_long_as_the_last_up_to_a_limit(score):
-    now_s, benches = 0.0, []
+def test_each_penalty_is_twice_as_long_as_the_last_up_to_a_limit(score):
+    now_s, penalties = 0.0, []
     for _ in range(8):
         score.strike(now_s)
-        benches.append(score.penalized_until_s - now_s)
+        penalties.append(score.penalized_until_s - now_s)
         now_s += ONE_EVENT_S
-    assert benches == [min(PENALTY_S * 2**at, MAX_PENALTY_S) for at in range(8)]
-    assert benches[-1] == MAX_PENALTY_S
+    assert penalties == [min(PENALTY_S * 2**at, MAX_PENALTY_S) for at in range(8)]
+    assert penalties[-1] == MAX_PENALTY_S
 
 
-def test_what_fails_at_one_time_is_one_strike(score):
+def test_simultaneous_failures_are_one_strike(score):
     for at in range(8):
         score.strike(3.0 + at * ONE_EVENT_S / 10)
     assert score.strikes == 1
@@ -57,14 +57,14 @@ def test_strikes_are_forgiven_one_by_one(score):
     assert score.strikes == 0
 
 
-def test_who_brings_it_after_all_is_taken_back_the_first_times_only(score):
+def test_a_delivered_chunk_ends_only_the_first_penalties(score):
     for count in range(SECOND_CHANCES + 1):
         score.strike(count * 2 * ONE_EVENT_S)
         score.delivered()
         assert score.is_penalized == (count == SECOND_CHANCES)
 
 
-def test_offers_that_are_not_stood_by_add_up_to_a_strike_and_a_chunk_that_comes_makes_up_for_them(score):
+def test_false_offers_add_up_to_a_strike_unless_a_chunk_is_delivered(score):
     for _ in range(BROKEN_OFFERS - 1):
         score.broke_offer(1.0)
     score.delivered()
@@ -76,20 +76,20 @@ def test_offers_that_are_not_stood_by_add_up_to_a_strike_and_a_chunk_that_comes_
     assert score.is_penalized
 
 
-def test_conduct_outlives_a_connection_and_is_forgotten_when_all_is_forgiven():
-    conducts = PeerScores()
-    conducts.of(NODE).strike(0.0)
-    conducts.expire(frozenset(), 5.0)
-    assert conducts.of(NODE).is_penalized
-    conducts.expire(frozenset(), FORGIVE_S + 5)
-    assert len(conducts) == 0
-    conducts.of(NODE)
-    conducts.expire(frozenset({NODE}), FORGIVE_S + 6)
-    assert len(conducts) == 1, "as long as it is linked"
+def test_a_score_outlives_its_connection_until_it_is_clean():
+    scores = PeerScores()
+    scores.of(NODE).strike(0.0)
+    scores.expire(frozenset(), 5.0)
+    assert scores.of(NODE).is_penalized
+    scores.expire(frozenset(), FORGIVE_S + 5)
+    assert len(scores) == 0
+    scores.of(NODE)
+    scores.expire(frozenset({NODE}), FORGIVE_S + 6)
+    assert len(scores) == 1, "kept while the node is connected"
 
 
-def test_what_is_held_against_a_node_outlives_its_connection():
-    conducts = PeerScores()
-    conducts.of(b"struck").strike(0.0)
-    conducts.expire(frozenset(), 1.0)
-    assert [conducts.strikes(node) for node in (b"struck", b"stranger")] == [1, 0]
+def test_strikes_outlive_the_connection():
+    scores = PeerScores()
+    scores.of(b"struck").strike(0.0)
+    scores.expire(frozenset(), 1.0)
+    assert [scores.strikes(node) for node in (b"struck", b"stranger")] == [1, 0]

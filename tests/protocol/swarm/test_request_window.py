@@ -1,4 +1,4 @@
-"""Paths: round trips, windows, and how fast chunks come."""
+"""Round-trip times, windows and delivery rates."""
 
 import pytest
 
@@ -19,7 +19,7 @@ def test_round_trips_are_smoothed_as_rfc_6298_says(path):
     assert path.min_rtt_s == 0.1
 
 
-def test_our_own_queues_do_not_widen_the_window(path):
+def test_queueing_delay_does_not_widen_the_window(path):
     path.measured_rtt(0.1)
     for _ in range(50):
         path.measured_rtt(3.0)
@@ -27,7 +27,7 @@ def test_our_own_queues_do_not_widen_the_window(path):
     assert path.window_bytes() == pytest.approx(2 * 10e6 * 0.1, rel=0.01)
 
 
-def test_within_a_site_the_window_holds_more_than_the_path_does(path):
+def test_within_a_site_the_window_exceeds_the_bandwidth_delay_product(path):
     path.measured_rtt(0.0002)
     path.goodput = 100e6
     assert path.window_bytes() == pytest.approx(2 * 100e6 * LEAST_RTT_S)
@@ -40,6 +40,6 @@ def test_a_pause_of_one_round_trip_does_not_make_a_path_look_dead(path):
     path.begin(0.0)
     path.moved(100_000, 2 * rtt_s, asked=True)
     path.moved(100_000, 3 * rtt_s - 0.01, asked=True)
-    assert path.rate is None, "TCP's window may have been out"
+    assert path.rate is None, "TCP's window may have been full"
     path.moved(100_000, (1 + RATED_RTTS) * rtt_s, asked=True)
     assert path.rate == pytest.approx(100_000 / (RATED_RTTS * rtt_s))

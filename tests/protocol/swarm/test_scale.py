@@ -42,7 +42,7 @@ def test_a_new_peer_gets_the_pages_of_a_long_publish_in_instalments(monkeypatch)
     (head,) = world.fleet()
     version = world.draft(head, chunks=12, size=100)
     head.begin(version)
-    head.seed_pages(version)
+    head.send_pages(version)
     world.run(5)
     late = world.add("late", "b")
     assert world.until(lambda: version.chunks.keys() <= late.store.keys()) > 4

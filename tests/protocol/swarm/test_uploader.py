@@ -1,4 +1,4 @@
-"""Serving: every request is answered once, some of them not before their chunk has come."""
+"""Every request is answered exactly once, and may first wait for its chunk."""
 
 from types import SimpleNamespace
 
@@ -14,7 +14,7 @@ ME, CHUNK = digest(b"me"), digest(b"chunk")
 
 
 class Harness:
-    """A `Uploader` with six peers of one site, its own or another, and what it wants done."""
+    """An `Uploader` with six peers at one site, local or remote, and the effects that it emits."""
 
     def __init__(self, *, near=False, large=False):
         self.effects, self.store, self.coming = [], set(), {CHUNK}
@@ -63,7 +63,7 @@ def refused(number, reason=Reason.BUSY, holders=()):
     return Send(number, Reject(1, reason, tuple(holders)))
 
 
-def test_a_request_for_what_is_on_its_way_waits_and_is_served_when_it_comes(harness):
+def test_a_request_for_an_expected_chunk_waits_and_is_served_on_arrival(harness):
     harness.ask(0)
     assert harness.done() == []
     harness.come()
@@ -72,13 +72,13 @@ def test_a_request_for_what_is_on_its_way_waits_and_is_served_when_it_comes(harn
     assert harness.uploader.idle
 
 
-def test_a_request_for_what_is_not_to_come_is_rejected(harness):
+def test_a_request_for_a_chunk_that_is_not_expected_is_rejected(harness):
     harness.coming.clear()
     harness.ask(0)
     assert harness.done() == [refused(0, Reason.MISSING)]
 
 
-def test_those_who_wait_are_served_as_many_at_a_time_as_may(harness):
+def test_waiting_requests_are_served_up_to_the_upload_limit(harness):
     for number in range(6):
         harness.ask(number)
     harness.come()
@@ -87,7 +87,7 @@ def test_those_who_wait_are_served_as_many_at_a_time_as_may(harness):
     assert harness.served_to() == [MAX_COPIES]
 
 
-def test_a_mate_that_asks_while_enough_copies_are_under_way_is_told_where():
+def test_a_neighbor_over_the_upload_limit_is_told_the_recipients():
     harness = Harness(near=True)
     harness.come()
     for number in range(MAX_COPIES + 1):
@@ -96,7 +96,7 @@ def test_a_mate_that_asks_while_enough_copies_are_under_way_is_told_where():
     assert last == refused(MAX_COPIES, holders=[harness.peers[number].node for number in range(MAX_COPIES)])
 
 
-def test_in_a_large_site_all_get_it_who_were_told():
+def test_in_a_large_site_all_notified_peers_are_served():
     harness = Harness(near=True, large=True)
     harness.come()
     for number in range(6):
@@ -104,7 +104,7 @@ def test_in_a_large_site_all_get_it_who_were_told():
     assert harness.served_to() == list(range(6))
 
 
-def test_who_asks_from_another_site_meanwhile_waits_for_its_turn(harness):
+def test_a_remote_peer_over_the_upload_limit_waits_for_its_turn(harness):
     harness.come()
     for number in range(MAX_COPIES + 1):
         harness.ask(number)
@@ -113,7 +113,7 @@ def test_who_asks_from_another_site_meanwhile_waits_for_its_turn(harness):
     assert harness.served_to() == [MAX_COPIES]
 
 
-def test_who_has_waited_for_long_is_sent_away(harness):
+def test_a_request_that_has_waited_too_long_is_rejected(harness):
     harness.ask(0)
     harness.uploader.tick(WAITING_S - 0.1)
     assert harness.done() == []
@@ -123,22 +123,22 @@ def test_who_has_waited_for_long_is_sent_away(harness):
     assert harness.done() == []
 
 
-def test_a_request_that_waits_can_be_taken_back(harness):
+def test_a_waiting_request_can_be_cancelled(harness):
     harness.ask(0)
     harness.uploader.handle_cancel(harness.peers[0], 7)
-    assert harness.done() == [Withdraw(0, 7)], "its chunk may be queued still"
+    assert harness.done() == [Withdraw(0, 7)], "its chunk may still be queued"
     harness.uploader.handle_cancel(harness.peers[0], 1)
     assert harness.done() == [refused(0)]
     assert harness.uploader.idle
 
 
-def test_who_waits_is_told_who_has_it_instead(harness):
+def test_waiting_requests_are_referred_to_another_holder(harness):
     harness.ask(0)
     harness.uploader.refused(CHUNK, (harness.peers[3].node,))
     assert harness.done() == [refused(0, holders=[harness.peers[3].node])]
 
 
-def test_one_peer_cannot_have_any_number_of_requests_wait(harness):
+def test_a_peers_waiting_requests_are_limited(harness):
     names = [digest(b"%d" % number) for number in range(MAX_WAITING + 1)]
     harness.coming.update(names)
     for name in names:
@@ -146,7 +146,7 @@ def test_one_peer_cannot_have_any_number_of_requests_wait(harness):
     assert harness.done() == [refused(0, Reason.MISSING)]
 
 
-def test_nothing_is_kept_of_a_link_that_is_gone(harness):
+def test_nothing_is_kept_of_a_disconnected_peer(harness):
     harness.ask(0)
     harness.ask(1)
     harness.come()
@@ -158,7 +158,7 @@ def test_nothing_is_kept_of_a_link_that_is_gone(harness):
     assert harness.uploader.idle
 
 
-def test_a_node_that_stops_turns_away_who_waits_and_whoever_asks_even_for_what_it_has(harness):
+def test_a_stopping_node_rejects_waiting_and_new_requests(harness):
     harness.ask(0)
     harness.uploader.stop()
     assert harness.done() == [refused(0, Reason.STOPPING)]
@@ -167,8 +167,8 @@ def test_a_node_that_stops_turns_away_who_waits_and_whoever_asks_even_for_what_i
     assert harness.done() == [refused(1, Reason.STOPPING)]
 
 
-def test_who_is_being_sent_a_chunk_is_not_sent_it_again_meanwhile(harness):
-    """It would take the places of others."""
+def test_a_chunk_is_not_sent_to_one_peer_twice_at_a_time(harness):
+    """The duplicate would take another peer's upload slot."""
     harness.come()
     harness.ask(0)
     harness.ask(0)
@@ -178,16 +178,16 @@ def test_who_is_being_sent_a_chunk_is_not_sent_it_again_meanwhile(harness):
     assert harness.served_to() == [0]
 
 
-def test_who_waits_for_a_chunk_waits_once(harness):
+def test_a_peer_has_one_waiting_request_per_chunk(harness):
     harness.ask(0)
     harness.ask(0, request=2)
     assert harness.done() == [Send(0, Reject(2, Reason.BUSY))]
     harness.ask(1)
     harness.come()
-    assert harness.served_to() == [0, 1], "one peer that asks again and again keeps nobody else off"
+    assert harness.served_to() == [0, 1], "repeated requests of one peer do not block others"
 
 
-def test_nothing_is_left_to_do_when_those_who_have_not_got_it_yet_want_it_no_more(harness):
+def test_the_uploader_is_idle_once_the_remaining_requests_are_cancelled(harness):
     for number in range(6):
         harness.ask(number)
     harness.come(now_s=1.0)
