@@ -199,9 +199,25 @@ RENAMED: Final[dict[str, dict[str, _Old]]] = {
         "TimelineRecorder": _Old(arguments="fleet=driver"),
     },
     "protocol.chain.planner": {
+        "FollowedStream": _Old(
+            members="lists_of=metadata_of lists_first=metadata_first",
+            arguments="lists_of=metadata_of lists_first=metadata_first",
+        ),
         "ChainPlanner": _Old(
-            members="wanted_lists=wanted_metadata want_lists=want_metadata",
-            arguments="lists_first=metadata_first",
+            members="wanted_lists=wanted_metadata want_lists=want_metadata way_in_bytes=chain_bytes_left",
+            arguments="links=peers series=patches lists_first=metadata_first",
+        ),
+    },
+    "protocol.gossip.anti_entropy": {
+        "AntiEntropy": _Old(
+            members="introduce=add_hello_record receive=handle_message greet=peer_connected lost=peer_lost",
+            arguments="links=peers link=peer",
+        ),
+    },
+    "protocol.gossip.report_tree": {
+        "ReportTree": _Old(
+            members="receive=handle_message greet=peer_connected lost=peer_lost",
+            arguments="links=peers link=peer",
         ),
     },
     "protocol.scheduler.downloader": {

@@ -1,8 +1,8 @@
-"""Backoff: waits that double with each failure, for as long as failures go on."""
+"""Compute exponential backoff delays."""
 
 from __future__ import annotations
 
 
 def doubled(first_s: float, times: int, most_s: float) -> float:
-    """`first_s` doubled so many times, `most_s` at most: after weeks too, when no float holds the power."""
+    """Return `first_s` doubled this many times, at most `most_s`. Does not overflow for any count."""
     return min(first_s * 2.0 ** min(times, 64), most_s)

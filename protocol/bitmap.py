@@ -24,9 +24,9 @@ def mask(first: int, last: int) -> int:
 
 
 def bits_of_ranges(ranges: Sequence[tuple[int, int]]) -> int:
-    """Bitmap of (first, last) ranges, rising and not touching.
+    """Return the bitmap of ascending, non-adjacent (first, last) ranges.
 
-    Takes time for the ranges and for the last ordinal, not for their product: a peer chooses both.
+    The time is linear in the number of ranges plus the last ordinal, not their product, since a peer chooses both.
     """
     if len(ranges) == 1:
         return mask(*ranges[0])

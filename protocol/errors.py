@@ -20,7 +20,7 @@ class SignatureError(ProtocolError):
 
 
 class SealError(ProtocolError):
-    """A sealed chunk does not open under its key and associated data."""
+    """An encrypted chunk does not decrypt under its key and associated data."""
 
 
 class LayoutError(ProtocolError):
@@ -32,4 +32,4 @@ class CodecError(ProtocolError):
 
 
 class BaseMismatchError(CodecError):
-    """The old values a record was made against are not the ones it is applied to."""
+    """A record was applied to other old values than those it was encoded against."""

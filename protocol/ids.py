@@ -13,22 +13,22 @@ import msgspec
 from .errors import MessageError
 
 Digest = Annotated[bytes, msgspec.Meta(min_length=32, max_length=32)]
-"""BLAKE3 of something, 32 bytes. A chunk's name is the digest of its sealed bytes."""
+"""A 32-byte BLAKE3 hash. A chunk's name is the digest of its encrypted bytes."""
 
 MaybeDigest = Annotated[bytes, msgspec.Meta(max_length=32)]
-"""A digest, or empty bytes for "nothing" (the source of a full transition)."""
+"""A digest, or empty bytes for none, as in the source of a snapshot."""
 
 Key = Annotated[bytes, msgspec.Meta(min_length=32, max_length=32)]
 """A raw 32-byte key: Ed25519 public key, or AES-256 key."""
 
 Attempt = Annotated[bytes, msgspec.Meta(min_length=16, max_length=16)]
-"""Random id of one making of one transition. Nothing made under another attempt mixes with it."""
+"""Random ID of one publish attempt. It keeps the chunks and records of different attempts apart."""
 
 Counter = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
 """Epochs, versions, sizes and offsets: 63 bits, so that SQLite and every language can hold them."""
 
 Ordinal = Annotated[int, msgspec.Meta(ge=0, le=2**32 - 1)]
-"""Number of a chunk within one transition."""
+"""The index of a chunk within its patch."""
 
 _STREAM_NAME: Final = r"^[A-Za-z0-9][A-Za-z0-9._-]{0,63}\Z"
 
@@ -36,10 +36,10 @@ StreamName = Annotated[str, msgspec.Meta(pattern=_STREAM_NAME)]
 """A stream's name; also a folder name on every host, so its alphabet is narrow."""
 
 MAX_CHUNK_BYTES: Final = 4 * 1024 * 1024 + 64 * 1024
-"""Longest sealed chunk: 4 MiB of contents, and room for what a record of incompressible bytes adds."""
+"""The largest encrypted chunk: 4 MiB of contents, plus the overhead of a record of incompressible bytes."""
 
 ChunkSize = Annotated[int, msgspec.Meta(ge=16, le=MAX_CHUNK_BYTES)]
-"""Bytes of one sealed chunk, at least its tag."""
+"""The size of an encrypted chunk, which includes its authentication tag."""
 
 
 def digest(data: bytes | bytearray | memoryview) -> bytes:
@@ -88,5 +88,5 @@ def matches_stream(patterns: Iterable[str], stream: str) -> bool:
 
 
 def short(value: bytes) -> str:
-    """First 10 hex digits of an id or digest: enough for people, as in git."""
+    """Return the first 10 hex digits of an ID or digest, for display."""
     return value[:5].hex()

@@ -238,7 +238,7 @@ def _tokens(config: LocalConfig) -> dict[str, Right]:
 
 @asynccontextmanager
 async def _running(app: web.Application) -> AsyncIterator[web.AppRunner]:
-    """A runner for `app`. Handlers are cancelled when their caller hangs up: nobody works for the dead."""
+    """Return a runner for `app` that cancels a handler when its client disconnects."""
     runner = web.AppRunner(app, handler_cancellation=True, access_log=None, shutdown_timeout=_SHUTDOWN_S)
     try:
         await runner.setup()

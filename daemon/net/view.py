@@ -151,7 +151,7 @@ class View:
 
     def chain_bytes_left(self, stream: str) -> int | None:
         """Return the bytes still to fetch of the chain to the latest version, or None if peers offer no chain."""
-        return self._swarm.downloader.planner.way_in_bytes(stream)
+        return self._swarm.downloader.planner.chain_bytes_left(stream)
 
     def has_chunks(self, transition: Transition) -> bool:
         """Whether any data chunk of a patch is stored."""

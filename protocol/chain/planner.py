@@ -21,69 +21,69 @@ from ..wire.manifest import Route, Transition
 from .shortest_path import plan_route
 
 _UNOBTAINABLE: Final = 2**50
-"""Added to the cost of a transition that lacks chunks of which no connected peer offers any."""
+"""Added to the cost of a patch if no connected peer offers any of its missing chunks."""
 
 _METADATA_TICKS: Final = 5
 """Seconds for which a planned patch's metadata may lack an offer. Offers of metadata can trail those of data."""
 
 _NEAR: Final = 4
-"""So many bytes that a peer of this site offers count as one that has to cross from another."""
+"""This many bytes available at this site cost as much as one byte from another site."""
 
 _FIRST_STEP_SHARE: Final = 1 / 64
-"""Guess of a step's size over that of its version, before any step of the stream is known."""
+"""The assumed size of an incremental patch relative to its version, until the stream has had one."""
 
 
 @dataclass(slots=True)
 class FollowedStream:
-    """One stream that this node keeps up with."""
+    """The planning state of one followed stream."""
 
     stream: str
     held: frozenset[bytes] = frozenset()  # manifest digests that a slot or base has
-    bad: set[bytes] = field(default_factory=set)  # attempts that contradicted a verified base
-    restore: set[bytes] = field(default_factory=set)  # attempts that were whole here until the store lost a chunk
-    lists_of: frozenset[bytes] = frozenset()  # manifests whose lists are wanted though no route goes there
-    lists_first: bool = False  # a local base waits to be compared: fetch blobs only
+    bad: set[bytes] = field(default_factory=set)  # publish IDs that failed on a verified base
+    restore: set[bytes] = field(default_factory=set)  # publish IDs that were complete until the store lost a chunk
+    metadata_of: frozenset[bytes] = frozenset()  # versions whose metadata is wanted outside the chain
+    metadata_first: bool = False  # a local base awaits comparison: fetch only metadata
     route: tuple[Transition, ...] | None = None
-    newest: bytes = b""  # manifest that was the head at the last plan
-    aim: bytes = b""  # manifest on the route that is built as soon as its legs are here
-    announced: tuple[bytes, ...] | None = None  # attempts of the last RouteReady
-    asked_room: tuple[bytes, ...] | None = None  # attempts that room was asked for since the last plan
-    has_room: bool = True  # the answer
-    partial: bytes = b""  # version of a copy that is being fetched by blocks: the route starts there
+    newest: bytes = b""  # the latest manifest at the last plan
+    aim: bytes = b""  # the version in the chain that is built as soon as its patches are stored
+    announced: tuple[bytes, ...] | None = None  # the publish IDs of the last RouteReady
+    asked_room: tuple[bytes, ...] | None = None  # the publish IDs that space was last requested for
+    has_room: bool = True  # the answer to that request
+    partial: bytes = b""  # the version of a copy being fetched by blocks, where the chain starts
 
 
 class ChainPlanner:
-    """Plans all followed streams. `series` is the inventory's patch table; `site()` returns the local site."""
+    """Plans all followed streams. `patches` is the inventory's table; `site()` returns the local site."""
 
     def __init__(
         self,
         gossip: Gossip,
-        links: Mapping[int, PeerState],
-        series: Mapping[bytes, PatchState],
+        peers: Mapping[int, PeerState],
+        patches: Mapping[bytes, PatchState],
         emit: Callable[[Effect], None],
         site: Callable[[], str],
     ) -> None:
         self._gossip = gossip
-        self._links = links
-        self._series = series
+        self._peers = peers
+        self._patches = patches
         self._emit = emit
         self._site = site
         self.room: Callable[[str, int, int], bool] = lambda _stream, _size, _version: True
-        """Asked before the first request, and at each plan: whether the host can keep so many bytes that are still to
-        come of a stream, and then build a version of so many; (stream, 0, 0) when nothing is to come any more."""
+        """Reserves space: takes (stream, bytes to download, size of the version) and returns whether they fit. It is
+        called before the first request and after each plan, and with (stream, 0, 0) to release the space."""
         self.mirrored: dict[str, frozenset[bytes]] = {}
-        """By stream, attempts that can be had of a mirror, every chunk of them."""
+        """By stream, the publish IDs of the patches that the mirror holds completely."""
         self.seeding: set[str] = set()
         """Streams of which this trainer node wants no version, only the metadata that names its own chunks."""
         self.following: dict[str, FollowedStream] = {}
-        self._unoffered: dict[bytes, int] = {}  # attempt -> ticks for which nobody offered its missing metadata
+        self._unoffered: dict[bytes, int] = {}  # publish ID -> ticks without an offer of its metadata
         self._stale: dict[str, float] = {}  # stream -> since when its plan is out of date
 
     def hold(self, stream: str, held: frozenset[bytes], *, metadata_first: bool) -> None:
-        """Say which manifests of `stream` this host has the bytes of; starts following it."""
+        """Set the versions of `stream` that this host holds, as manifest digests, and start following the stream."""
         following = self.following.setdefault(stream, FollowedStream(stream))
         following.held = held
-        following.lists_first = metadata_first
+        following.metadata_first = metadata_first
         self.plan(stream)
 
     def discard_plan(self, stream: str) -> None:
@@ -100,7 +100,7 @@ class ChainPlanner:
 
     def obtainable_chain(self, stream: str, held: frozenset[bytes], target: bytes) -> tuple[Transition, ...] | None:
         """Return the cheapest chain to any version whose patches are all here or on offer, or None."""
-        chain = self._way_to(target, FollowedStream(stream, held, self.following[stream].bad))
+        chain = self._chain_to(target, FollowedStream(stream, held, self.following[stream].bad))
         return chain if self._bytes_left_of(chain) < _UNOBTAINABLE else None
 
     def follow_partial(self, stream: str, manifest: bytes) -> None:
@@ -117,36 +117,36 @@ class ChainPlanner:
         return route[0] if route and self._is_here(route[0].attempt) else None
 
     def mark_bad(self, stream: str, attempt: bytes) -> None:
-        """Leave a transition out of every route: a verified base contradicted it."""
+        """Exclude a patch from all chains, because it failed to apply to a verified base."""
         self.following[stream].bad.add(attempt)
         self.plan(stream)
 
     def restore(self, stream: str, attempts: Iterable[bytes]) -> None:
-        """Fetch what is missing of these attempts, though no route may go over them: others count on them."""
+        """Fetch the lost chunks of these patches even if no chain needs them, since peers may."""
         self.following[stream].restore.update(attempts)
 
     def announce_again(self, stream: str) -> None:
-        """Hand the route over once more when it is complete again."""
+        """Emit RouteReady again once the chain is complete."""
         if stream in self.following:
             self.following[stream].announced = None
 
     def plan_soon(self, stream: str, now_s: float) -> None:
-        """Plan at the next `plan_due`: once for all that a newcomer learns in one breath."""
+        """Plan a stream at the next `plan_due`, so that a burst of records causes only one plan."""
         self._stale.setdefault(stream, now_s)
 
     def due_s(self) -> float:
-        """Since when something waits to be planned; infinity when nothing does."""
+        """Return since when a plan has been pending, or infinity."""
         return min(self._stale.values()) if self._stale else math.inf
 
     def plan_due(self) -> bool:
-        """Plan what waits for it. Returns whether anything did."""
+        """Run the pending plans, and return whether there were any."""
         stale, self._stale = self._stale, {}
         for stream in stale:
             self.plan(stream)
         return bool(stale)
 
     def plan(self, stream: str) -> None:
-        """Plan the route of one stream anew."""
+        """Plan the patch chain of one stream."""
         following = self.following.get(stream)
         target = self._gossip.head_digest(stream)
         if following is None or target is None or stream in self.seeding:
@@ -155,27 +155,29 @@ class ChainPlanner:
         self._aim_before_gap(following)
         announced = following.announced or ()
         if following.route is None or _attempts(following.route)[: len(announced)] != announced:
-            following.announced = None  # it was handed over for nothing, and is again when it is the plan again
+            following.announced = None  # the reported chain is obsolete; report it again if it returns
         if following.asked_room:
-            following.asked_room = None  # less is to come by now, or more
+            following.asked_room = None  # the remaining size may have changed
         self.check_ready(stream)
 
     def _route(self, following: FollowedStream, target: bytes) -> tuple[Transition, ...] | None:
-        """The cheapest way to the newest manifest, or a started one to the aim while less is missing of that."""
+        """Return the cheapest chain to the latest version, or a started one to `aim` if that has less left."""
         if following.partial:
             patches = [each for each in self._gossip.routes(following.stream) if each.source]
             return plan_route({following.partial}, target, patches, self._cost, frozenset(following.bad))
-        route = self._way_to(target, following)
+        route = self._chain_to(target, following)
         is_late = target != following.newest and route is not None and self._has_begun(route)
-        if route is not None:  # else its manifest is known before the way there
+        if route is not None:  # otherwise the manifest has arrived before its patch record
             following.newest = target
-        if following.aim in {leg.target for leg in route or ()}:
+        if following.aim in {patch.target for patch in route or ()}:
             if is_late:
-                following.aim = next((leg.target for leg in route or () if not self._is_here(leg.attempt)), target)
+                following.aim = next(
+                    (patch.target for patch in route or () if not self._is_here(patch.attempt)), target
+                )
             return route
         if self._is_ahead(following.aim, following.held):
-            started = self._way_to(following.aim, following)
-            left = self._bytes_left_of(started)  # nothing once it was handed over: then the newest comes next
+            started = self._chain_to(following.aim, following)
+            left = self._bytes_left_of(started)  # 0 once it is complete; the latest version then comes next
             if started and self._has_begun(started) and 0 < left <= self._bytes_left_of(route):
                 return started
         following.aim = target
@@ -184,7 +186,7 @@ class ChainPlanner:
     def _aim_before_gap(self, following: FollowedStream) -> None:
         """Build the stored part of the chain if nobody offers its next patch, as when the head node died mid-upload."""
         route = following.route or ()
-        stored = sum(1 for _ in itertools.takewhile(lambda leg: self._is_here(leg.attempt), route))
+        stored = sum(1 for _ in itertools.takewhile(lambda patch: self._is_here(patch.attempt), route))
         if (
             0 < stored < len(route)
             and self._bytes_left(route[stored]) >= _UNOBTAINABLE
@@ -192,12 +194,12 @@ class ChainPlanner:
         ):
             following.aim = route[stored - 1].target
 
-    def _way_to(self, target: bytes, following: FollowedStream) -> tuple[Transition, ...] | None:
-        ways = self._gossip.routes(following.stream)
-        return plan_route(following.held, target, ways, self._cost, frozenset(following.bad))
+    def _chain_to(self, target: bytes, following: FollowedStream) -> tuple[Transition, ...] | None:
+        known = self._gossip.routes(following.stream)
+        return plan_route(following.held, target, known, self._cost, frozenset(following.bad))
 
     def _is_ahead(self, manifest: bytes, held: frozenset[bytes]) -> bool:
-        """Whether a version that was aimed at is newer than all that are held."""
+        """Whether a version is newer than all that are held."""
         order = self._order(manifest)
         return order is not None and all(order > (self._order(each) or order) for each in held)
 
@@ -206,17 +208,17 @@ class ChainPlanner:
         return None if known is None else (known.epoch, known.version)
 
     def _has_begun(self, route: tuple[Transition, ...]) -> bool:
-        """Whether anything of a route was asked for."""
-        legs = [self._series[leg.attempt] for leg in route if leg.attempt in self._series]
-        return any(series.have.data or series.asked.data for series in legs)
+        """Whether any data chunk of a chain is stored or requested."""
+        states = [self._patches[patch.attempt] for patch in route if patch.attempt in self._patches]
+        return any(state.have.data or state.asked.data for state in states)
 
     def check_ready(self, stream: str) -> None:
-        """Hand over what is complete of the route, as far as what it aims at or further, unless it was already."""
+        """Emit RouteReady for the stored part of the chain if it reaches `aim` and has not been reported."""
         following = self.following.get(stream)
-        if following is None or following.route is None or following.lists_first or following.partial:
+        if following is None or following.route is None or following.metadata_first or following.partial:
             return
-        ready = tuple(itertools.takewhile(lambda leg: self._is_here(leg.attempt), following.route))
-        if ready != following.route and following.aim not in {leg.target for leg in ready}:
+        ready = tuple(itertools.takewhile(lambda patch: self._is_here(patch.attempt), following.route))
+        if ready != following.route and following.aim not in {patch.target for patch in ready}:
             return
         attempts = _attempts(ready)
         if attempts != following.announced:
@@ -224,47 +226,47 @@ class ChainPlanner:
             self._emit(RouteReady(stream, ready))
 
     def _is_here(self, attempt: bytes) -> bool:
-        series = self._series.get(attempt)
-        return series is not None and series.complete()
+        state = self._patches.get(attempt)
+        return state is not None and state.complete()
 
     def _cost(self, transition: Transition) -> int:
-        """Bytes still to fetch, those that can be had within this site at a part of it."""
+        """Return the bytes still to fetch, with those available at this site discounted."""
         missing = self._bytes_left(transition)
         if not missing or missing >= _UNOBTAINABLE:
             return missing
-        series, site = self._series[transition.attempt], self._site()
-        lacking = (series.expected() or 0) & ~series.have.data
+        state, site = self._patches[transition.attempt], self._site()
+        lacking = (state.expected() or 0) & ~state.have.data
         near = 0
-        for link in self._links.values():
-            offered = link.offers.advertised(series.attempt)
-            if offered is not None and link.site == site and not (link.score.is_penalized or link.is_refusing):
+        for peer in self._peers.values():
+            offered = peer.offers.advertised(state.attempt)
+            if offered is not None and peer.site == site and not (peer.score.is_penalized or peer.is_refusing):
                 near |= offered.data & lacking
         share = near.bit_count() / max(lacking.bit_count(), 1)
         return missing - int(missing * share * (_NEAR - 1) / _NEAR)
 
     def _bytes_left(self, transition: Transition) -> int:
-        series = self._series.get(transition.attempt)
-        if series is None:
+        state = self._patches.get(transition.attempt)
+        if state is None:
             return _UNOBTAINABLE
-        if series.complete():
+        if state.complete():
             return 0
-        obtainable = transition.attempt in self.mirrored.get(transition.stream, ()) or self._is_offered(series)
-        return series.missing_bytes() + (0 if obtainable else _UNOBTAINABLE)
+        obtainable = transition.attempt in self.mirrored.get(transition.stream, ()) or self._is_offered(state)
+        return state.missing_bytes() + (0 if obtainable else _UNOBTAINABLE)
 
-    def _is_offered(self, series: PatchState) -> bool:
-        """Whether some connected peer has anything of what is still missing.
+    def _is_offered(self, state: PatchState) -> bool:
+        """Whether a connected peer advertises any missing chunk of a patch, even if that offer is doubted.
 
-        Blobs count where only blobs are missing: versions of one layout share them, so whoever has deleted all of a
-        step's chunks goes on to offer those. An offer that is doubted for a while is one still.
+        Metadata chunks count only if no data is missing. Versions share them, so a peer that has deleted a patch's data
+        may still offer them.
         """
-        if self._unoffered.get(series.attempt, 0) >= _METADATA_TICKS:
+        if self._unoffered.get(state.attempt, 0) >= _METADATA_TICKS:
             return False
-        missing = (series.expected() or 0) & ~series.have.data
-        blobs = 0 if missing else series.missing_meta()
+        missing = (state.expected() or 0) & ~state.have.data
+        blobs = 0 if missing else state.missing_meta()
         return any(
             offered.data & missing or offered.meta & blobs
             for offered in (
-                link.offers.advertised(series.attempt) for link in self._links.values() if not link.is_refusing
+                peer.offers.advertised(state.attempt) for peer in self._peers.values() if not peer.is_refusing
             )
             if offered is not None
         )
@@ -274,7 +276,7 @@ class ChainPlanner:
 
         Without its index, a patch's chunks cannot be requested, so a stale offer of them would never be withdrawn.
         """
-        planned = {leg.attempt for each in self.following.values() for leg in each.route or ()}
+        planned = {patch.attempt for each in self.following.values() for patch in each.route or ()}
         self._unoffered = {
             attempt: self._unoffered.get(attempt, 0) + 1
             for attempt in planned.union(self._unoffered)
@@ -282,23 +284,23 @@ class ChainPlanner:
         }
 
     def _lacks_metadata_offer(self, attempt: bytes) -> bool:
-        series = self._series.get(attempt)
-        blobs = 0 if series is None else series.missing_meta()
-        for link in self._links.values():
-            offered = link.offers.advertised(attempt) if blobs else None
+        state = self._patches.get(attempt)
+        blobs = 0 if state is None else state.missing_meta()
+        for peer in self._peers.values():
+            offered = peer.offers.advertised(attempt) if blobs else None
             if offered is not None:
                 blobs &= ~offered.meta
         return bool(blobs)
 
     def _is_whole(self, attempt: bytes) -> bool:
-        series = self._series.get(attempt)
-        return series is None or series.complete()
+        state = self._patches.get(attempt)
+        return state is None or state.complete()
 
     def wanted(self) -> list[PatchState]:
-        """Series to fetch, most urgent first: the legs of each route, then what a head is still making."""
+        """Return the patches to fetch, most urgent first: each planned chain, then those still being encoded."""
         wanted: list[PatchState] = []
-        for following in sorted(self.following.values(), key=lambda each: not each.held):  # a model gives way to steps
-            if following.lists_first:
+        for following in sorted(self.following.values(), key=lambda each: not each.held):  # joins come last
+            if following.metadata_first:
                 continue
             found = self._wanted_of(following)
             if self._finds_room(following, found):
@@ -307,107 +309,109 @@ class ChainPlanner:
 
     def _wanted_of(self, following: FollowedStream) -> list[PatchState]:
         route = following.route or ()
-        legs = [self._series[leg.attempt] for leg in route if leg.attempt in self._series]
-        wanted = [series for series in legs if not series.complete()]
+        states = [self._patches[patch.attempt] for patch in route if patch.attempt in self._patches]
+        wanted = [state for state in states if not state.complete()]
         if following.restore:
             following.restore = {each for each in following.restore if not self._is_whole(each)}
-            wanted += [self._series[attempt] for attempt in sorted(following.restore - {leg.attempt for leg in route})]
-        making = [
-            series
-            for series in self._series.values()
-            if series.transition is None and series.stream == following.stream
+            wanted += [
+                self._patches[attempt] for attempt in sorted(following.restore - {patch.attempt for patch in route})
+            ]
+        unfinished = [
+            state for state in self._patches.values() if state.transition is None and state.stream == following.stream
         ]
-        if making and following.stream not in self.seeding:
-            targets = following.held.union((leg.target for leg in route), (following.partial,))
-            wanted += [series for series in making if not series.source or series.source in targets]
+        if unfinished and following.stream not in self.seeding:
+            targets = following.held.union((patch.target for patch in route), (following.partial,))
+            wanted += [state for state in unfinished if not state.source or state.source in targets]
         return wanted
 
     def _finds_room(self, following: FollowedStream, wanted: list[PatchState]) -> bool:
-        """Whether the host has room for what is wanted of one stream; asked once for the same series."""
-        attempts = tuple([series.attempt for series in wanted])
+        """Whether the host has space for a stream's wanted patches. Asks only once for the same patches."""
+        attempts = tuple([state.attempt for state in wanted])
         if attempts != following.asked_room and (attempts or following.asked_room is not None):
             following.asked_room = attempts
-            size = sum(self._bytes_to_come(series) for series in wanted)
+            size = sum(self._bytes_to_come(state) for state in wanted)
             version_bytes = 0 if following.partial else max(map(self._version_bytes, wanted), default=0)
             following.has_room = self.room(following.stream, size, version_bytes)
         return following.has_room
 
-    def _bytes_to_come(self, series: PatchState) -> int:
-        """Bytes still to fetch. One in the making is taken to be as large as the stream's newest step."""
-        missing = series.missing_bytes()
-        if series.opening is None or series.transition is not None:
+    def _bytes_to_come(self, state: PatchState) -> int:
+        """Return the bytes still to fetch. An unfinished patch is assumed to be as large as the previous one."""
+        missing = state.missing_bytes()
+        if state.opening is None or state.transition is not None:
             return missing
-        steps = [each for each in self._gossip.routes(series.stream) if each.kind is Route.STEP]
+        steps = [each for each in self._gossip.routes(state.stream) if each.kind is Route.STEP]
         newest = max(steps, key=lambda each: (each.epoch, each.version), default=None)
-        if not series.source:
-            expected = series.opening.size
+        if not state.source:
+            expected = state.opening.size
         elif newest is None:
-            expected = int(series.opening.size * _FIRST_STEP_SHARE)
+            expected = int(state.opening.size * _FIRST_STEP_SHARE)
         else:
             expected = sum(part.size for part in newest.parts)
-        return missing + max(expected - series.named_bytes, 0)
+        return missing + max(expected - state.named_bytes, 0)
 
-    def _version_bytes(self, series: PatchState) -> int:
-        """Size of the version that a series leads to, 0 while that is not known."""
-        if series.opening is not None:
-            return series.opening.size
-        manifest = self._gossip.manifests.get(series.transition.target) if series.transition is not None else None
+    def _version_bytes(self, state: PatchState) -> int:
+        """Return the size of the version that a patch leads to, or 0 if it is unknown."""
+        if state.opening is not None:
+            return state.opening.size
+        manifest = self._gossip.manifests.get(state.transition.target) if state.transition is not None else None
         return manifest.size if manifest is not None else 0
 
     def wanted_metadata(self) -> list[PatchState]:
-        """Series of which only the blobs are wanted: to compare a local base with, or to fetch a version in blocks."""
-        return [series for stream in self.seeding for series in self._unlisted_since_snapshot(stream)] + [
-            series
+        """Return the patches of which only the metadata is wanted, to compare a local base or to fetch blocks."""
+        return [state for stream in self.seeding for state in self._without_metadata(stream)] + [
+            state
             for following in self.following.values()
-            if following.lists_first or following.lists_of or following.partial
-            for series in self._series.values()
-            if series.stream == following.stream
-            and series.transition is not None
+            if following.metadata_first or following.metadata_of or following.partial
+            for state in self._patches.values()
+            if state.stream == following.stream
+            and state.transition is not None
             and (
-                series.transition.target in following.lists_of
-                or series.transition.target == following.partial
-                or (following.lists_first and series.transition.kind in (Route.FULL, Route.BASE))
+                state.transition.target in following.metadata_of
+                or state.transition.target == following.partial
+                or (following.metadata_first and state.transition.kind in (Route.FULL, Route.BASE))
             )
         ]
 
-    def _unlisted_since_snapshot(self, stream: str) -> list[PatchState]:
+    def _without_metadata(self, stream: str) -> list[PatchState]:
         """Return the multi-part patches that lack metadata here, except old ones that retention may have deleted."""
-        patches = [each for each in self._gossip.routes(stream) if len(each.parts) > 1 and each.attempt in self._series]
+        patches = [
+            each for each in self._gossip.routes(stream) if len(each.parts) > 1 and each.attempt in self._patches
+        ]
         shortcuts = (each for each in self._gossip.routes(stream) if each.kind in (Route.FULL, Route.SKIP))
         first = max(((each.epoch, each.version) for each in shortcuts), default=(0, 0))
-        states = (self._series[each.attempt] for each in patches)
+        states = (self._patches[each.attempt] for each in patches)
         return [state for state in states if state.version >= first and state.missing_meta()]
 
     def unavailable(self, stream: str) -> tuple[PatchState, int] | None:
         """Return the first planned patch with chunks that neither a peer nor the mirror offers, and their count."""
         following = self.following.get(stream)
-        for leg in (following.route or ()) if following else ():
-            series = self._series.get(leg.attempt)
-            if series is None or leg.attempt in self.mirrored.get(stream, ()):
+        for patch in (following.route or ()) if following else ():
+            state = self._patches.get(patch.attempt)
+            if state is None or patch.attempt in self.mirrored.get(stream, ()):
                 continue
-            data, meta = (series.expected() or 0) & ~series.have.data, series.missing_meta()
-            for link in self._links.values():
-                if (offered := link.offers.advertised(leg.attempt)) is not None:
+            data, meta = (state.expected() or 0) & ~state.have.data, state.missing_meta()
+            for peer in self._peers.values():
+                if (offered := peer.offers.advertised(patch.attempt)) is not None:
                     data, meta = data & ~offered.data, meta & ~offered.meta
             if data or meta:
-                return series, data.bit_count() + meta.bit_count()
+                return state, data.bit_count() + meta.bit_count()
         return None
 
-    def way_in_bytes(self, stream: str) -> int | None:
-        """Bytes still to fetch of the route, None when there is none whose every leg somebody offers."""
+    def chain_bytes_left(self, stream: str) -> int | None:
+        """Return the bytes still to fetch of the planned chain, or None if no chain is fully on offer."""
         following = self.following.get(stream)
         left = self._bytes_left_of(following.route if following is not None else None)
         return None if left >= _UNOBTAINABLE else left
 
     def _bytes_left_of(self, route: tuple[Transition, ...] | None) -> int:
-        return _UNOBTAINABLE if route is None else sum(self._bytes_left(leg) for leg in route)
+        return _UNOBTAINABLE if route is None else sum(self._bytes_left(patch) for patch in route)
 
     def want_metadata(self, stream: str, manifests: frozenset[bytes]) -> None:
-        """Fetch the lists of the transitions to these versions, whatever the route is."""
+        """Fetch the metadata of the patches to these versions, even if they are not in the planned chain."""
         if stream in self.following:
             self.following[stream].lists_of = manifests
 
 
 def _attempts(route: tuple[Transition, ...]) -> tuple[bytes, ...]:
-    """What tells one route from another."""
-    return tuple(leg.attempt for leg in route)
+    """Return a chain's publish IDs, which identify it."""
+    return tuple(patch.attempt for patch in route)

@@ -24,10 +24,10 @@ def plan_route(
     missing_bytes: Callable[[Transition], int],
     bad: AbstractSet[bytes] = frozenset(),
 ) -> tuple[Transition, ...] | None:
-    """The cheapest legs from any of the manifest digests in `held`, or from nothing, to `target`.
+    """Return the cheapest patch chain to `target` from any manifest digest in `held`, or from nothing.
 
-    `missing_bytes` says how much of a transition is not on this host yet; transitions whose attempt is in `bad`
-    are left out. Returns () when `target` is held, None when no route is known. Deterministic.
+    `missing_bytes` gives the part of a patch that is not on this host yet. Patches whose publish ID is in `bad` are
+    left out. Returns () if `target` is held, and None if no chain is known. The result is deterministic.
     """
     if target in held:
         return ()
@@ -35,30 +35,30 @@ def plan_route(
     for transition in transitions:
         if transition.kind is not Route.BASE and transition.attempt not in bad:
             edges.setdefault(transition.source, []).append(transition)
-    came_by: dict[bytes, Transition | None] = {}  # manifest -> last leg of the cheapest route there
+    came_by: dict[bytes, Transition | None] = {}  # manifest -> last patch of the cheapest chain to it
     queued = itertools.count()
     queue: list[tuple[tuple[int, int, int], bytes, bytes, int, Transition | None]] = [
         ((0, 0, 0), start, b"", next(queued), None) for start in sorted({NOTHING, *held})
     ]
     while queue:
-        # Among equals the attempt decides, which every node sees alike.
-        (fetch, apply, legs), at, _, _, last = heapq.heappop(queue)
+        # Ties are broken by publish ID, so that all nodes choose alike.
+        (fetch, apply, length), at, _, _, last = heapq.heappop(queue)
         if at in came_by:
             continue
         came_by[at] = last
         if at == target:
             return _walk_back(came_by, at)
-        for leg in edges.get(at, ()):
-            if leg.target not in came_by:
-                size = sum(part.size for part in leg.parts)
-                cost = (fetch + missing_bytes(leg), apply + size, legs + 1)
-                heapq.heappush(queue, (cost, leg.target, leg.attempt, next(queued), leg))
+        for patch in edges.get(at, ()):
+            if patch.target not in came_by:
+                size = sum(part.size for part in patch.parts)
+                cost = (fetch + missing_bytes(patch), apply + size, length + 1)
+                heapq.heappush(queue, (cost, patch.target, patch.attempt, next(queued), patch))
     return None
 
 
 def _walk_back(came_by: dict[bytes, Transition | None], at: bytes) -> tuple[Transition, ...]:
     route: list[Transition] = []
-    while (leg := came_by[at]) is not None:
-        route.append(leg)
-        at = leg.source
+    while (patch := came_by[at]) is not None:
+        route.append(patch)
+        at = patch.source
     return tuple(reversed(route))

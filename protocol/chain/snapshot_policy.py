@@ -15,19 +15,19 @@ from ..wire.manifest import Route, Transition
 from .shortest_path import plan_route
 
 _FAR: Final = WINDOW * 3 // 4
-"""Transitions this many versions old are about to be forgotten by everyone."""
+"""Patches this many versions old are about to leave the gossip window."""
 
 
 @dataclass(frozen=True, slots=True)
 class Anchor:
-    """A transition to be made to the newest version. `source` is empty for a full one."""
+    """A snapshot or cumulative patch to encode for the latest version. `source` is empty for a snapshot."""
 
     kind: Route
     source: bytes
 
 
 def registered_bases(transitions: Iterable[Transition]) -> dict[bytes, Transition]:
-    """The newest lists-only record of each registered base, by the base's manifest."""
+    """Return the newest record of each registered base, by the base's manifest."""
     found: dict[bytes, Transition] = {}
     for each in transitions:
         if each.kind is Route.BASE and (each.target not in found or _order(found[each.target]) < _order(each)):
@@ -36,9 +36,9 @@ def registered_bases(transitions: Iterable[Transition]) -> dict[bytes, Transitio
 
 
 def due_renewals(order: tuple[int, int], transitions: Iterable[Transition]) -> list[Transition]:
-    """Records of bases that are to be signed again, for the newest version (epoch, version): before all forget them.
+    """Return the base records to sign again before they leave the gossip window, given the latest (epoch, version).
 
-    Their lists say which bytes a base has, so a host that holds it needs them however old the base is.
+    Their metadata defines a base's bytes, so a host that holds the base needs them however old it is.
     """
     epoch, version = order
     bases = registered_bases(transitions).values()
@@ -54,12 +54,12 @@ def due_anchors(
     anchor_every: int,
     full_every: int,
 ) -> list[Anchor]:
-    """What is due now that `version` with manifest `head` is the newest, most useful first.
+    """Return the snapshots and cumulative patches due for `version` with manifest `head`, most useful first.
 
-    `frozen` is (manifest, version) of the last anchor, whose bytes the publisher still holds. 0 for either interval
-    means never, but what a complete way in lacks is made in any case: a full one when the way in from nothing is gone
-    or costs over twice its full transition, a skip when that from a base is gone, and either when it is about to be
-    forgotten.
+    `frozen` is the (manifest, version) of the last cumulative patch's target, whose bytes the publisher still holds. An
+    interval of 0 means never, but new hosts must always have a chain. So a snapshot is due if the chain from nothing is
+    gone or over twice the size of its snapshot, a cumulative patch if the chain from a base is gone, and either if its
+    chain is about to leave the gossip window.
     """
     known = list(transitions)
     bases = registered_bases(known)
@@ -73,13 +73,13 @@ def due_anchors(
 
 
 def _skip_due(base: bytes, head: bytes, version: int, known: list[Transition], anchor_every: int) -> bool:
-    """Whether the way in from one base has to be made anew."""
-    way_in = plan_route(frozenset((base,)), head, [each for each in known if each.kind is not Route.FULL], size_of)
-    if way_in is None:
+    """Whether a new cumulative patch from one base is due."""
+    chain = plan_route(frozenset((base,)), head, [each for each in known if each.kind is not Route.FULL], size_of)
+    if chain is None:
         return True
-    if not way_in:
+    if not chain:
         return False  # the base is the newest version
-    if version - way_in[0].version >= _FAR:
+    if version - chain[0].version >= _FAR:
         return True
     began = min(each.version for each in known if base in {each.target, each.source})
     skips = [each.version for each in known if each.kind is Route.SKIP and each.source == base]
@@ -89,15 +89,15 @@ def _skip_due(base: bytes, head: bytes, version: int, known: list[Transition], a
 def _full_due(head: bytes, version: int, known: list[Transition], full_every: int, *, has_base: bool) -> bool:
     fulls = [each for each in known if each.kind is Route.FULL]
     if not fulls and has_base:
-        # A stream that began with a base has no full one until somebody asks for it by `full_every`: who has nothing
-        # fetches blocks.
+        # A stream that began with a base gets a snapshot only through `full_every`. Hosts without the base fetch
+        # blocks.
         return bool(full_every) and any(version - each.version >= full_every for each in known)
     if full_every and fulls and version - max(each.version for each in fulls) >= full_every:
         return True
-    way_in = plan_route(frozenset(), head, known, size_of)
-    if way_in is None:
+    chain = plan_route(frozenset(), head, known, size_of)
+    if chain is None:
         return True
-    return sum(size_of(leg) for leg in way_in) > 2 * size_of(way_in[0]) or version - way_in[0].version >= _FAR
+    return sum(size_of(patch) for patch in chain) > 2 * size_of(chain[0]) or version - chain[0].version >= _FAR
 
 
 def _order(transition: Transition) -> tuple[int, int]:
@@ -105,5 +105,5 @@ def _order(transition: Transition) -> tuple[int, int]:
 
 
 def size_of(transition: Transition) -> int:
-    """Sealed bytes of a transition's chunks."""
+    """Return the encrypted size of a patch's data chunks."""
     return sum(part.size for part in transition.parts)

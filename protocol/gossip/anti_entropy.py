@@ -17,17 +17,17 @@ from .state import Body, Gossip, Learned
 
 PULL_RETRY_S: Final = 2.0
 GIVE_BYTES: Final = 2 * 1024 * 1024
-"""Objects given to one peer per second: a newcomer to a large fleet is fed, not flooded. The rest it asks for again."""
+"""The object bytes sent to one peer per second, so that a new node is not flooded. It asks again for the rest."""
 
 TAKE_BYTES: Final = 16 * 1024 * 1024
-"""Objects taken from one peer per second: eight times what an honest one gives."""
+"""The object bytes accepted from one peer per second: eight times what an honest one sends."""
 
 COMPARED_EACH_TURN: Final = 4
-"""Links whose sets are compared each second at least. Where the last comparison found a difference, the next second's
-follows in any case: what a few links learn, all have a few turns later, without one word a second on each of many."""
+"""The minimum number of peers whose sets are compared each second. A peer that differed is compared again in the next
+second, so news spreads within a few rounds without a message per second on every connection."""
 
 COMPARED_EVERY: Final = 8
-"""Turns after which every link has been compared, however many there are."""
+"""Every peer is compared at least once in this many seconds, however many there are."""
 
 _INVENTORY_MAX: Final = 1800
 _PULL_MAX: Final = 1024
@@ -43,7 +43,7 @@ class AntiEntropy:
     def __init__(
         self,
         gossip: Gossip,
-        links: Mapping[int, PeerState],
+        peers: Mapping[int, PeerState],
         emit: Callable[[Effect], None],
         learned: Callable[[Learned, bytes], None],
         outdated: Callable[[Body], None],
@@ -51,81 +51,81 @@ class AntiEntropy:
         chance: Rng,
     ) -> None:
         self.gossip = gossip
-        self._links = links
+        self._peers = peers
         self._emit = emit
         self._learned = learned
         self._outdated = outdated
         self._follows = follows
         self._chance = chance
-        self._pulls: dict[bytes, tuple[int, float]] = {}  # body digest -> (link asked, when to ask another)
-        self._missed: set[bytes] = set()  # bodies that someone was asked for and did not bring
-        self._waiting: dict[bytes, set[int]] = {}  # body digest -> links that asked before it was here
-        self._taken: dict[int, int] = {}  # link -> bytes of objects that it sent since the last tick
-        self._given: dict[int, int] = {}  # link -> bytes of objects given to it since the last tick
-        self._differing: set[int] = set()  # links that were found to hold another set since the last tick
+        self._pulls: dict[bytes, tuple[int, float]] = {}  # body digest -> (connection asked, when to ask another)
+        self._missed: set[bytes] = set()  # bodies that a peer was asked for and did not send
+        self._waiting: dict[bytes, set[int]] = {}  # body digest -> connections that asked for it too early
+        self._taken: dict[int, int] = {}  # connection -> object bytes received since the last tick
+        self._given: dict[int, int] = {}  # connection -> object bytes sent since the last tick
+        self._differing: set[int] = set()  # connections whose set differed since the last tick
         self._turn = 0
 
     def publish(self, kind: ObjectKind, data: bytes, now_s: float) -> None:
-        """Take an object made on this node."""
+        """Add and spread an object created on this node."""
         self._take(None, kind, data, now_s)
 
-    def introduce(self, link: PeerState, record: bytes, now_s: float) -> None:
-        """Take the node record that a peer has said in its hello."""
-        self._take(link, ObjectKind.NODE, record, now_s)
+    def add_hello_record(self, peer: PeerState, record: bytes, now_s: float) -> None:
+        """Add the node record from a peer's Hello."""
+        self._take(peer, ObjectKind.NODE, record, now_s)
 
-    def receive(self, link: PeerState, message: Message, now_s: float) -> None:
-        """Handle one gossip message. Raises MessageError for one too many."""
+    def handle_message(self, peer: PeerState, message: Message, now_s: float) -> None:
+        """Handle one gossip message. Raises MessageError if the peer exceeds its rate limit."""
         match message:
             case Summary():
                 if message.digest != self.gossip.summary():
-                    self._differing.add(link.number)
-                    self._send(link, Buckets(self.gossip.sums()))
+                    self._differing.add(peer.number)
+                    self._send(peer, Buckets(self.gossip.sums()))
             case Buckets():
-                self._differing.add(link.number)
+                self._differing.add(peer.number)
                 for number in self.gossip.differing(message.sums):
-                    self._send(link, Inventory(number, tuple(sorted(self.gossip.bucket(number))[:_INVENTORY_MAX])))
+                    self._send(peer, Inventory(number, tuple(sorted(self.gossip.bucket(number))[:_INVENTORY_MAX])))
             case Inventory():
-                self._compare(link, message)
+                self._compare(peer, message)
             case Headers():
-                self._count(link, sum(map(len, message.items)))
+                self._count(peer, sum(map(len, message.items)))
                 for item in message.items:
-                    self._take(link, ObjectKind.HEADER, item, now_s)
+                    self._take(peer, ObjectKind.HEADER, item, now_s)
             case Pull():
                 for name in message.digests:
-                    self._give(link, name)
+                    self._give(peer, name)
             case Object():
-                self._count(link, len(message.data))
-                self._take(link, message.kind, message.data, now_s)
+                self._count(peer, len(message.data))
+                self._take(peer, message.kind, message.data, now_s)
             case _:
                 raise AssertionError(message)
 
-    def greet(self, link: PeerState, now_s: float) -> None:
-        """Begin with a new peer: compare sets, tell of how young the heads are, ask for what others did not bring."""
-        self._summarise(link)
+    def peer_connected(self, peer: PeerState, now_s: float) -> None:
+        """Send a new peer the summary and the heartbeats, and pull the bodies that others did not send."""
+        self._summarise(peer)
         for _, data in self.gossip.beacons.values():
-            self._send(link, Object(ObjectKind.BEACON, data))
+            self._send(peer, Object(ObjectKind.BEACON, data))
         missed = sorted(self._missed)
         for at in range(0, len(missed), _PULL_MAX):
-            self._pull(link, missed[at : at + _PULL_MAX], now_s)
+            self._pull(peer, missed[at : at + _PULL_MAX], now_s)
 
-    def _count(self, link: PeerState, size_bytes: int) -> None:
-        taken = self._taken[link.number] = self._taken.get(link.number, 0) + size_bytes
+    def _count(self, peer: PeerState, size_bytes: int) -> None:
+        taken = self._taken[peer.number] = self._taken.get(peer.number, 0) + size_bytes
         if taken > TAKE_BYTES:
             raise MessageError(f"over {TAKE_BYTES} bytes of signed objects received within a second")
 
-    def _summarise(self, link: PeerState) -> None:
-        self._send(link, Summary(self.gossip.summary()))
+    def _summarise(self, peer: PeerState) -> None:
+        self._send(peer, Summary(self.gossip.summary()))
 
     def tick(self, now_s: float) -> None:
-        """Compare with those whose turn it is, and ask again for bodies that did not come. Call about once a second."""
+        """Compare sets with the peers whose turn it is, and retry overdue pulls. Call about once a second."""
         self._given.clear()
         self._taken.clear()
-        ready = [link for link in self._links.values() if link.record is not None]
+        ready = [peer for peer in self._peers.values() if peer.record is not None]
         self._turn += 1
         turns = max(1, min(COMPARED_EVERY, len(ready) // COMPARED_EACH_TURN))
-        for at, link in enumerate(ready, self._turn):
-            if at % turns == 0 or link.number in self._differing:
-                self._summarise(link)
+        for at, peer in enumerate(ready, self._turn):
+            if at % turns == 0 or peer.number in self._differing:
+                self._summarise(peer)
         self._differing.clear()
         wanted = {header.digest for header in self.gossip.lacking() if self._follows(header.stream)}
         for name in [name for name in self._pulls if name not in wanted]:
@@ -136,61 +136,61 @@ class AntiEntropy:
             return
         for name in overdue:
             asked = self._pulls.get(name, (-1, 0.0))[0]
-            others = [link for link in ready if link.number != asked] or ready
-            # By lot: two neighbours that lack it themselves must not be asked in turn for ever.
+            others = [peer for peer in ready if peer.number != asked] or ready
+            # A random choice, so that two peers that both lack it are not asked in turn forever.
             self._pull(others[self._chance.randrange(len(others))], [name], now_s)
 
-    def lost(self, link: PeerState) -> None:
-        """Forget what was asked of a link that is gone; the next tick asks another."""
+    def peer_lost(self, peer: PeerState) -> None:
+        """Make the pulls from a disconnected peer overdue, so that the next tick asks another."""
         for name, (asked, _) in self._pulls.items():
-            if asked == link.number:
+            if asked == peer.number:
                 self._pulls[name] = (asked, 0.0)
-        for links in self._waiting.values():
-            links.discard(link.number)
+        for peers in self._waiting.values():
+            peers.discard(peer.number)
 
-    def _compare(self, link: PeerState, inventory: Inventory) -> None:
+    def _compare(self, peer: PeerState, inventory: Inventory) -> None:
         theirs = set(inventory.digests)
         mine = self.gossip.bucket(inventory.bucket)
         lacking = [name for name in theirs - mine if name[0] == inventory.bucket]
         for at in range(0, len(lacking), _PULL_MAX):
-            self._send(link, Pull(tuple(sorted(lacking)[at : at + _PULL_MAX])))
+            self._send(peer, Pull(tuple(sorted(lacking)[at : at + _PULL_MAX])))
         if len(theirs) < _INVENTORY_MAX:
             for name in sorted(mine - theirs):
-                self._give(link, name)
+                self._give(peer, name)
 
-    def _give(self, link: PeerState, name: bytes) -> None:
+    def _give(self, peer: PeerState, name: bytes) -> None:
         held = self.gossip.get(name)
         if held is not None:
-            given = self._given.get(link.number, 0)
+            given = self._given.get(peer.number, 0)
             if given < GIVE_BYTES:
-                self._given[link.number] = given + len(held[1])
-                self._send(link, Object(*held))
+                self._given[peer.number] = given + len(held[1])
+                self._send(peer, Object(*held))
         elif self.gossip.announced(name) is not None:
-            self._waiting.setdefault(name, set()).add(link.number)
+            self._waiting.setdefault(name, set()).add(peer.number)
 
-    def _take(self, link: PeerState | None, kind: ObjectKind, data: bytes, now_s: float) -> None:
+    def _take(self, peer: PeerState | None, kind: ObjectKind, data: bytes, now_s: float) -> None:
         new = self.gossip.learn(kind, data)
         if new is None:
             return
         name = object_digest(data, type(new))
         if not isinstance(new, Beacon):
             self._emit(Persist(kind, name, data))
-        origin = link.number if link else -1
-        others = [other for other in self._links.values() if other.number != origin and other.record is not None]
+        sender = peer.number if peer else -1
+        others = [other for other in self._peers.values() if other.number != sender and other.record is not None]
         if isinstance(new, Header):
             for other in others:
                 self._send(other, Headers((data,)))
-            if link is not None and self._follows(new.stream) and not self.gossip.knows(new.digest):
-                self._pull(link, [new.digest], now_s)
+            if peer is not None and self._follows(new.stream) and not self.gossip.knows(new.digest):
+                self._pull(peer, [new.digest], now_s)
         elif isinstance(new, StreamRecord | Revocation | MirrorRecord | Beacon) or _is_shutdown(new):
             for other in others:
                 self._send(other, Object(kind, data))
-        elif link is None:
-            for other in others:  # made here: saves everyone the round trip of a pull, or a comparison
+        elif peer is None:
+            for other in others:  # created here: pushing saves everyone a pull or a comparison
                 self._send(other, Object(kind, data))
         for waiting in self._waiting.pop(name, ()):
-            if waiting in self._links and link is not None:
-                self._send(self._links[waiting], Object(kind, data))
+            if waiting in self._peers and peer is not None:
+                self._send(self._peers[waiting], Object(kind, data))
         self._pulls.pop(name, None)
         self._missed.discard(name)
         self._learned(new, name)
@@ -198,10 +198,10 @@ class AntiEntropy:
         if isinstance(new, StreamRecord):
             for early in self.gossip.take_early(new):
                 with contextlib.suppress(ProtocolError):
-                    self._take(link, ObjectKind.HEADER, early, now_s)
+                    self._take(peer, ObjectKind.HEADER, early, now_s)
 
     def _forget(self) -> None:
-        """Let go of what the last object has made old."""
+        """Drop the objects that the last one has superseded."""
         dropped = self.gossip.take_dropped()
         if dropped:
             self._emit(Forget(tuple(name for name, _ in dropped)))
@@ -210,14 +210,14 @@ class AntiEntropy:
             if body is not None:
                 self._outdated(body)
 
-    def _pull(self, link: PeerState, names: Iterable[bytes], now_s: float) -> None:
+    def _pull(self, peer: PeerState, names: Iterable[bytes], now_s: float) -> None:
         names = tuple(names)
         for name in names:
-            self._pulls[name] = (link.number, now_s + PULL_RETRY_S)
-        self._send(link, Pull(names))
+            self._pulls[name] = (peer.number, now_s + PULL_RETRY_S)
+        self._send(peer, Pull(names))
 
-    def _send(self, link: PeerState, message: Message) -> None:
-        self._emit(Send(link.number, message))
+    def _send(self, peer: PeerState, message: Message) -> None:
+        self._emit(Send(peer.number, message))
 
 
 def _is_shutdown(value: Learned) -> bool:

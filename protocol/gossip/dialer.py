@@ -16,15 +16,15 @@ LAST_RETRY_S: Final = 15.0
 HEAD_START_S: Final = 2.0
 DIALS_PER_TURN: Final = 16
 ENOUGH: Final = 3
-"""Links with which a node needs its seeds no more."""
+"""With this many peers, a node stops dialing its seed addresses."""
 
 
 @dataclass(slots=True)
 class _Try:
     failures: int = 0
     next_s: float = 0.0
-    dialling: bool = False  # from the dial to the end of the connection it made
-    node: bytes = b""  # who answered there last
+    dialling: bool = False  # from the dial until its connection ends
+    node: bytes = b""  # the node that last answered there
 
 
 class Dialer:
@@ -44,17 +44,16 @@ class Dialer:
         connected: AbstractSet[bytes],
         now_s: float,
     ) -> list[str]:
-        """Addresses to dial now.
+        """Return the addresses to dial now, at most one per node.
 
-        Of two nodes that can dial each other the one with the smaller id does so at once and the other waits a
-        little, so that they seldom meet in the middle. At the first call nobody is waited for: a node that has come
-        back knows others, and they do not know yet that it is there. Of a node's addresses one is tried at a time.
+        If two nodes can dial each other, the one with the higher ID waits a little, to avoid duplicate connections.
+        There is no wait on the first call, because the others do not know yet that this node has restarted.
         """
         has_just_begun, self._has_looked = not self._has_looked, True
         known: dict[str, bytes] = {}
         for node in wanted:
             for address in nodes[node].addresses if node in nodes else ():
-                # Who is connected may claim an address that is another's.
+                # A connected node may advertise an address that belongs to another.
                 if address not in known or known[address] in connected:
                     known[address] = node
         mine = nodes[me].addresses if me in nodes else ()
@@ -80,7 +79,7 @@ class Dialer:
         return due
 
     def failed(self, address: str, now_s: float) -> None:
-        """The dial failed, or the connection it made ended: wait, longer each time, with jitter."""
+        """Back off exponentially, with jitter, after a dial failed or its connection ended."""
         attempt = self._tries.setdefault(address, _Try())
         wait_s = doubled(FIRST_RETRY_S, attempt.failures, LAST_RETRY_S)
         attempt.failures += 1
@@ -88,13 +87,13 @@ class Dialer:
         attempt.next_s = now_s + wait_s * self._chance.uniform(0.5, 1.0)
 
     def worked(self, address: str, node: bytes) -> None:
-        """The dial led to a member that said hello."""
+        """Record that a dial reached a member that sent its Hello."""
         attempt = self._tries.setdefault(address, _Try())
         attempt.failures = 0
         attempt.node = node
 
     def reachable(self, addresses: Iterable[str], now_s: float) -> None:
-        """One of the same site was reached: those that failed are tried again now, for a path may have healed."""
+        """Retry these addresses now. Another node at their site was reached, so the path may work again."""
         for address in addresses:
             attempt = self._tries.get(address)
             if attempt is not None and attempt.failures and not attempt.dialling:

@@ -22,7 +22,7 @@ class DigestSet:
         self._set: dict[bytes, tuple[ObjectKind, bytes]] = {}
         self._buckets: list[set[bytes]] = [set() for _ in range(_BUCKETS)]
         self._sums = [0] * _BUCKETS
-        self._summary = b""  # empty when the set has changed since
+        self._summary = b""  # cached; empty after a change
 
     def sums(self) -> bytes:
         """XOR of the first 8 bytes of the digests in each of the 256 buckets."""

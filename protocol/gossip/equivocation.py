@@ -9,11 +9,11 @@ from typing import Final
 from ..wire.manifest import Header, Subject
 
 JUMP: Final = 2**32
-"""Versions left out in one go: no trainer's counter does that."""
+"""A gap between version numbers that no trainer's counter produces."""
 
 
 def alarms(headers: Iterable[Header], epoch: int, backup: str = "", backup_had: tuple[int, int] = (0, 0)) -> list[str]:
-    """What is wrong with the versions announced in this epoch of a stream, one line each.
+    """Return one line for each anomaly in the versions announced in this epoch of a stream.
 
     On a restored head, `backup` names the backup, and `backup_had` is the latest (epoch, version) in it.
     """
@@ -36,6 +36,6 @@ def alarms(headers: Iterable[Header], epoch: int, backup: str = "", backup_had: 
     versions = sorted(said)
     jumps = [(low, high) for low, high in pairwise(versions) if high - low > JUMP]
     if not jumps and versions and versions[0] >= 2**62:
-        jumps = [(0, versions[0])]  # what was before is forgotten already
+        jumps = [(0, versions[0])]  # the earlier versions have left the gossip window
     found += [f"the versions jump to {high}: was the publisher key stolen?" for _, high in jumps]
     return found

@@ -11,17 +11,17 @@ from ..wire.manifest import SERIAL_BITS, IssuedMembership, Issuer, Membership, N
 from ..wire.signatures import peek, verify
 
 MAX_REVOKED: Final = 20_000
-"""Keys that may be revoked in the life of a cluster; 2 MiB of memory."""
+"""The most keys that a cluster can ever revoke. They take 2 MiB of memory."""
 
 LIVELY_S: Final = 600
-"""A node that has said nothing of itself for so long is left out of rosters. A living one speaks every REFRESH_S."""
+"""A node whose record is older than this is assigned no chunks. A running node signs a new one every REFRESH_S."""
 
 REFRESH_S: Final = 120
 GONE_S: Final = 86_400
-"""A node that has said nothing for so long is forgotten."""
+"""A node whose record is older than this is forgotten."""
 
 FUTURE_S: Final = 3600
-"""How far ahead of this node's clock a record may be dated: clocks are off, but nobody stays for years."""
+"""How far ahead of this node's clock a record may be dated. Without a limit, a record could avoid expiry for years."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,10 +40,10 @@ def verify_issuer(data: bytes, ca_key: bytes) -> Issuer:
 
 
 def verify_membership(data: bytes, ca_key: bytes) -> Member:
-    """The membership in `data`, whoever of those entitled signed it. Raises SignatureError or MessageError."""
+    """Verify a membership signed by the CA or an issuing key. Raises SignatureError or MessageError."""
     try:
         own = verify(data, Membership, ca_key)
-    except ProtocolError as error:  # not the CA's own; one by an issuing key names it
+    except ProtocolError as error:  # not signed by the CA; try the issuing key that it names
         try:
             lent = peek(data, IssuedMembership)
         except ProtocolError:
@@ -67,7 +67,7 @@ class Members:
     def __init__(self, ca_key: bytes) -> None:
         self.ca_key = ca_key
         self.unix_s = 0
-        self._revoked: dict[bytes, bytes] = {}  # key id -> the object that says so
+        self._revoked: dict[bytes, bytes] = {}  # key ID -> the digest of its revocation
 
     @property
     def revoked(self) -> int:
@@ -79,7 +79,7 @@ class Members:
         return key_id in self._revoked
 
     def revoke(self, data: bytes, name: bytes) -> Revocation | None:
-        """Take a signed revocation with digest `name`; None when the key is revoked already, or one too many.
+        """Add a signed revocation with digest `name`. Returns None if the key is already revoked or the table is full.
 
         Raises SignatureError or MessageError.
         """
@@ -90,24 +90,24 @@ class Members:
             issuer = verify_issuer(said.issuer, self.ca_key)
             verify(data, Revocation, issuer.key)
             if self.is_revoked(digest(issuer.key)):
-                return None  # who brings it may not know yet
+                return None  # the sender may not know yet
         else:
             verify(data, Revocation, self.ca_key)
         self._revoked[said.key_id] = name
         return said
 
     def ended(self, member: Member) -> bool:
-        """Whether a membership counts for nothing any more."""
+        """Whether a membership has expired or was revoked."""
         if member.not_after <= self.unix_s or self.is_revoked(digest(member.node_key)):
             return True
         return member.issuer is not None and self.is_revoked(digest(member.issuer))
 
     def is_lively(self, record: NodeRecord) -> bool:
-        """Whether the node spoke of late. Everybody did, as long as the time of day is not known."""
+        """Whether a node's record is recent. True for all while the wall clock is unknown."""
         return not self.unix_s or said_at_s(record) + LIVELY_S > self.unix_s
 
     def is_gone(self, record: NodeRecord) -> bool:
-        """Whether a record is so old that its node is gone, or dated so far ahead that nobody could ever tell."""
+        """Whether a record has expired, or is dated so far ahead that it never would."""
         if not self.unix_s:
             return False
         return not self.unix_s - GONE_S < said_at_s(record) < self.unix_s + FUTURE_S

@@ -14,7 +14,7 @@ from .membership import Member, Members, verify_membership
 
 MAX_NODES: Final = 20_000
 MAX_RECORDS: Final = 64
-"""Records of one node that are taken in one second."""
+"""The most records accepted from one node per second."""
 
 
 class NodeTable(DigestSet):
@@ -25,7 +25,7 @@ class NodeTable(DigestSet):
         self._ca_key = ca_key
         self._node_digests: dict[bytes, bytes] = {}
         self._memberships: dict[bytes, Member] = {}
-        self._spoke: dict[bytes, int] = {}  # node -> how many records of it were taken in this second
+        self._spoke: dict[bytes, int] = {}  # node -> its records accepted in this second
         self.members = Members(ca_key)
         self.nodes: dict[bytes, NodeRecord] = {}
         self.connected: frozenset[bytes] = frozenset()
@@ -34,18 +34,18 @@ class NodeTable(DigestSet):
         """Counts nodes that appear, stop, restart, or change their site or addresses."""
 
     def tell_time(self, unix_s: int) -> None:
-        """Take the time of day; nodes whose membership has ended, or that have long been silent, are dropped."""
+        """Set the wall-clock time, and drop the nodes whose membership or record has expired."""
         if unix_s != self.members.unix_s:
             self._spoke.clear()
         self.members.unix_s = unix_s
         self._drop_nodes()
 
     def node_digest(self, node: bytes) -> bytes:
-        """Digest of a node's record, which is here."""
+        """Return the digest of a known node's record."""
         return self._node_digests[node]
 
     def is_member(self, node: bytes) -> bool:
-        """Whether a node's record is here and its membership goes on."""
+        """Whether a node's record is known and its membership is valid."""
         return node in self._memberships
 
     def lively(self) -> dict[bytes, NodeRecord]:
@@ -68,9 +68,9 @@ class NodeTable(DigestSet):
         if current is None and len(self.nodes) >= MAX_NODES:
             return None
         if self.members.unix_s and self._spoke.get(node, 0) >= MAX_RECORDS:
-            return None  # one who says too much is heard again in the next second
+            return None  # rate limited until the next second
         if self.members.is_revoked(node) or self.members.is_gone(record):
-            return None  # who brings it may not know yet, or have another clock
+            return None  # the sender may not know yet, or have a different clock
         verify(data, NodeRecord, record.node_key)
         member = verify_membership(record.membership, self._ca_key)
         if member.node_key != record.node_key:

@@ -68,7 +68,7 @@ class ReportTree:
     """Reports, relays and observes for node `me`. Until `local` is set, it only relays."""
 
     def __init__(
-        self, gossip: Gossip, links: Mapping[int, PeerState], emit: Callable[[Effect], None], me: bytes
+        self, gossip: Gossip, peers: Mapping[int, PeerState], emit: Callable[[Effect], None], me: bytes
     ) -> None:
         self.local: LocalHost | None = None
         self.observed: dict[str, float] = {}
@@ -76,7 +76,7 @@ class ReportTree:
         self.due_s = math.inf
         """When `begin_round` must be called."""
         self._gossip = gossip
-        self._links = links
+        self._peers = peers
         self._emit = emit
         self._me = me
         self._table = FleetTable(gossip)
@@ -102,7 +102,7 @@ class ReportTree:
 
     def hosts(self, stream: str, present: Mapping[bytes, NodeRecord], now_s: float) -> list[HostState]:
         """Return the hosts of an observed stream. `present` holds the nodes that gossip considers online."""
-        heard_s = {link.node: link.heard_at_s for link in self._links.values() if link.record}
+        heard_s = {peer.node: peer.heard_at_s for peer in self._peers.values() if peer.record}
         return self._table.hosts(stream, present, heard_s | {self._me: now_s}, now_s)
 
     def begin_round(self, now_s: float) -> None:
@@ -140,24 +140,24 @@ class ReportTree:
             if stream in branch.sent:
                 self._report(branch, [stream], now_s)
 
-    def receive(self, link: PeerState, message: Subscribe | Report, now_s: float) -> None:
+    def handle_message(self, peer: PeerState, message: Subscribe | Report, now_s: float) -> None:
         """Handle a message. Every hop verifies, so a ProtocolError is the sending peer's fault."""
         if isinstance(message, Subscribe):
-            self._subscribed(link, message, now_s)
+            self._subscribed(peer, message, now_s)
         else:
-            self._reported(link, message, now_s)
+            self._reported(peer, message, now_s)
 
-    def greet(self, link: PeerState) -> None:
+    def peer_connected(self, peer: PeerState) -> None:
         """Send the current subscriptions to a new peer."""
         for branch in self._branches.values():
-            self._offer(branch, link)
+            self._offer(branch, peer)
 
-    def lost(self, link: PeerState, now_s: float) -> None:
+    def peer_lost(self, peer: PeerState, now_s: float) -> None:
         """Tell the observers whose tree used a closed connection."""
         for branch in self._branches.values():
-            if link.number in branch.children:
-                branch.children.remove(link.number)
-                self._send(branch, [], now_s, lost=(link.node,))
+            if peer.number in branch.children:
+                branch.children.remove(peer.number)
+                self._send(branch, [], now_s, lost=(peer.node,))
 
     def tick(self, now_s: float) -> None:
         """Expire subscriptions, repeat an unanswered round and report unannounced changes. Call once a second."""
@@ -173,7 +173,7 @@ class ReportTree:
 
     # -- the tree -------------------------------------------------------------------------------------------
 
-    def _subscribed(self, link: PeerState, message: Subscribe, now_s: float) -> None:
+    def _subscribed(self, peer: PeerState, message: Subscribe, now_s: float) -> None:
         subscription = peek(message.data, Subscription)
         observer = subscription.observer
         record = self._gossip.nodes.get(observer)
@@ -186,23 +186,23 @@ class ReportTree:
         verify(message.data, Subscription, record.node_key)
         if self._charge(observer, _ROUND_CHARGE):
             self._rounds[observer] = record.incarnation, subscription.round
-            direct = (each for each in self._links.values() if each.node == observer and each.record)
-            self._join(subscription, message, next(direct, link).number, now_s)
+            direct = (each for each in self._peers.values() if each.node == observer and each.record)
+            self._join(subscription, message, next(direct, peer).number, now_s)
 
     def _join(self, subscription: Subscription, message: Subscribe, parent: int | None, now_s: float) -> None:
         old = self._branches.get(subscription.observer)
         forwarded = {node: last for node, last in old.forwarded.items() if node in self._gossip.nodes} if old else {}
         branch = _Branch(subscription, message, parent, now_s + EXPIRY_S, forwarded, old.children if old else set())
         self._branches[subscription.observer] = branch
-        for link in self._links.values():
-            self._offer(branch, link)
+        for peer in self._peers.values():
+            self._offer(branch, peer)
         self._report(branch, subscription.streams, now_s)
 
-    def _offer(self, branch: _Branch, link: PeerState) -> None:
-        if link.record and link.record.revision and link.number != branch.parent:
-            self._emit(Send(link.number, branch.message))
+    def _offer(self, branch: _Branch, peer: PeerState) -> None:
+        if peer.record and peer.record.revision and peer.number != branch.parent:
+            self._emit(Send(peer.number, branch.message))
 
-    def _reported(self, link: PeerState, message: Report, now_s: float) -> None:
+    def _reported(self, peer: PeerState, message: Report, now_s: float) -> None:
         report = peek(message.data, HostReport)
         branch, record = self._branches.get(report.observer), self._gossip.nodes.get(report.node)
         if branch is None or record is None or report.round > branch.subscription.round:
@@ -212,7 +212,7 @@ class ReportTree:
         verify(message.data, HostReport, record.node_key)
         if self._charge(report.node, max(len(message.data), _REPORT_CHARGE)):
             branch.forwarded[report.node] = report.round, report.serial
-            branch.children.add(link.number)
+            branch.children.add(peer.number)
             self._deliver(branch, report, message, now_s)
 
     def _report(self, branch: _Branch, streams: Iterable[str], now_s: float) -> None:
@@ -244,7 +244,7 @@ class ReportTree:
     def _deliver(self, branch: _Branch, report: HostReport, message: Report, now_s: float) -> None:
         if branch.parent is None:
             self._collect(report, now_s)
-        elif branch.parent in self._links:
+        elif branch.parent in self._peers:
             self._emit(Send(branch.parent, message))
 
     def _charge(self, signer: bytes, size_bytes: int) -> bool:

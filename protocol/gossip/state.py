@@ -37,16 +37,16 @@ WINDOW: Final = 1024
 The rule uses content only, so that all nodes drop the same."""
 
 MAX_HEADERS: Final = 16 * WINDOW
-"""Headers of one epoch of a stream, whatever its publisher signs; as many again for manifests.
+"""The most headers kept per epoch of a stream, and as many again for manifests.
 
-Each epoch has its own: a stolen key must not fill what its successor needs.
+The limit is per epoch, so that a stolen key cannot use up the space that its successor needs.
 """
 
 MAX_EARLY: Final = 4096
 """Headers that came before their stream's record, so that one round of anti-entropy suffices in whatever order."""
 
 BEACON_AHEAD_S: Final = 60
-"""How far ahead of this node's clock a beacon may be dated."""
+"""How far ahead of this node's clock a heartbeat may be dated."""
 
 MAX_STREAMS: Final = 256
 Body = Opening | Manifest | Transition
@@ -76,7 +76,7 @@ class Gossip(NodeTable):
         self._dropped: list[tuple[bytes, Body | None]] = []
         self._early: dict[bytes, tuple[str, int, bytes]] = {}  # digest -> stream, epoch, signed header: not verified
         self.beacons: dict[str, tuple[Beacon, bytes]] = {}
-        """Stream -> its publisher's latest beacon, and its signed bytes. Not part of the set that nodes compare."""
+        """Each stream's latest heartbeat and its signed bytes. Not part of the set that nodes compare."""
         self.streams: dict[str, StreamRecord] = {}
         """The newest record of each stream that is not deleted."""
         self.deleted: dict[str, int] = {}
@@ -120,7 +120,7 @@ class Gossip(NodeTable):
         return (header for name, header in self._announced.items() if name not in self._bodies)
 
     def lacks_opening(self, stream: str, version: tuple[int, int]) -> bool:
-        """Whether an opening of this (epoch, version) is announced whose body is not here yet."""
+        """Whether a publish announcement for this (epoch, version) has a header here but no body yet."""
         return any(
             header.subject is Subject.OPENING
             and (header.epoch, header.version) == version
@@ -151,7 +151,7 @@ class Gossip(NodeTable):
         return iter(self._headers.get(stream, {}).values())
 
     def routes(self, stream: str) -> list[Transition]:
-        """Every transition of `stream` whose body is here."""
+        """Return every patch record of `stream` whose body is here."""
         return list(self._routes.get(stream, {}).values())
 
     def publisher(self, stream: str, epoch: int) -> bytes | None:
@@ -168,7 +168,7 @@ class Gossip(NodeTable):
         return False
 
     def take_early(self, record: StreamRecord) -> list[bytes]:
-        """Signed headers that waited for this record. Who sent them is forgotten: learn them, and blame nobody."""
+        """Return and remove the unverified headers that waited for this record. Their senders are not known."""
         of = record.stream, record.epoch
         names = [name for name, (stream, epoch, _) in self._early.items() if (stream, epoch) == of]
         return [self._early.pop(name)[2] for name in names]
@@ -179,12 +179,12 @@ class Gossip(NodeTable):
         return dropped
 
     def publishers(self) -> set[bytes]:
-        """Ids of the nodes that made the transitions and openings held here."""
+        """Return the IDs of the nodes that encoded the patches known here."""
         makers: list[Transition | Opening] = [*self.transitions.values(), *self.openings.values()]
         return {part.node for made in makers for part in made.parts}
 
     def sites_of(self, nodes: Iterable[bytes]) -> frozenset[str]:
-        """Where these nodes are, as far as that is known."""
+        """Return the known sites of these nodes."""
         return frozenset(self.nodes[node].site for node in nodes if node in self.nodes)
 
     def durable(self) -> Iterator[tuple[ObjectKind, bytes, bytes]]:
@@ -193,7 +193,7 @@ class Gossip(NodeTable):
         return iter(sorted(everything, key=lambda item: (item[0], item[1])))
 
     def words_for(self, stream: str, bodies: AbstractSet[bytes]) -> list[tuple[ObjectKind, bytes]]:
-        """Kind and signed bytes of all that a node must learn, in this order, to believe these bodies of a stream."""
+        """Return the (kind, signed bytes) objects, in order, that a node needs to verify these bodies of a stream."""
         headers = self._headers.get(stream, {})
         words = [
             held
@@ -207,7 +207,7 @@ class Gossip(NodeTable):
         return sorted(words)
 
     def introductions(self) -> list[tuple[ObjectKind, bytes]]:
-        """Kind and signed bytes of what leads to each stream in a mirror: its record, and the mirror's."""
+        """Return the (kind, signed bytes) of each mirrored stream's record and mirror record."""
         streams = {(record.stream, record.epoch) for record in self.mirrors.values()}
         words = [self._set[name] for name in self._mirror_digests.values()]
         for kind, data in self._set.values():
@@ -220,9 +220,9 @@ class Gossip(NodeTable):
     # -- learning -------------------------------------------------------------------------------------------
 
     def learn(self, kind: ObjectKind, data: bytes) -> Learned | None:
-        """Take a signed object. Returns it when it is new, None when it is known, older, of no use or one too many.
+        """Add a signed object. Returns it if it is new, and None if it is known, outdated, unusable or over a limit.
 
-        Raises SignatureError or MessageError for an object that should not exist: the sender is at fault.
+        Raises SignatureError or MessageError for an invalid object, which is the sender's fault.
         """
         match kind:
             case ObjectKind.STREAM:
@@ -254,9 +254,9 @@ class Gossip(NodeTable):
         known = self._publishers.get((record.stream, record.epoch))
         if known is not None:
             self.contradictions.add(record.stream)
-            return None  # the CA's fault, and not that of whoever brings it; another epoch mends it
+            return None  # the CA's fault, not the sender's; a new epoch resolves it
         if len(self.streams) >= MAX_STREAMS and record.stream not in self.streams:
-            return None  # who brings it is not at fault
+            return None  # not the sender's fault
         self._publishers[record.stream, record.epoch] = record.publisher
         current = self.streams.get(record.stream)
         if current is None or record.epoch > current.epoch:
@@ -313,12 +313,12 @@ class Gossip(NodeTable):
         record = self.streams.get(said.stream)
         known = self.beacons.get(said.stream)
         if record is None or said.epoch != record.epoch:
-            return None  # of a stream that is not known yet, or under a key that counts no more
+            return None  # the stream is unknown, or the key was replaced
         if known is not None and (said.epoch, said.at) <= (known[0].epoch, known[0].at):
             return None
         verify(data, Beacon, record.publisher)
         if self.members.unix_s and said.at > self.members.unix_s + BEACON_AHEAD_S:
-            return None  # else whoever stole the key could keep a frozen head young for years
+            return None  # or a stolen key could make a frozen head look alive for years
         self.beacons[said.stream] = said, data
         return said
 
@@ -381,7 +381,7 @@ class Gossip(NodeTable):
             self._heads[stream] = name
 
     def _prune(self, stream: str) -> None:
-        """Drop what the newest manifest header has made old."""
+        """Drop the headers that the newest manifest has pushed out of the window."""
         headers, newest = self._headers[stream], self._newest[stream]
         for epoch in sorted(newest)[:-2]:
             del newest[epoch]
@@ -418,8 +418,8 @@ def _kept(header: Header, newest: Mapping[int, Header]) -> bool:
     """Whether `header` still matters, `newest` being the newest manifest header of each epoch of its stream."""
     epochs = sorted(newest)[-2:]
     if not epochs or header.epoch > epochs[-1]:
-        return True  # the first words of an epoch
-    if header.subject is Subject.OPENING:  # the newest version's stays: its roster deals the chunks
+        return True  # a new epoch that has no manifest yet
+    if header.subject is Subject.OPENING:  # the newest version's stays for its chunk assignment
         return header.epoch == epochs[-1] and header.version >= newest[header.epoch].version
     if header.epoch in epochs:
         return header.version > newest[header.epoch].version - WINDOW

@@ -23,15 +23,15 @@ from ..wire.manifest import NodeRecord
 from .state import Gossip
 
 FULL_MESH: Final = 48
-"""Fleets up to this size are a full mesh; sites up to half of it too, SMALL_SITE."""
+"""Fleets up to this size are a full mesh, and so are sites up to half of it (SMALL_SITE)."""
 
 SMALL_SITE: Final = FULL_MESH // 2
 
 FAR_LINKS: Final = 2
-"""Next nodes in both directions on a ring over the whole fleet."""
+"""A node's neighbors in each direction on the ring of the whole fleet."""
 
 FAR_SITES: Final = 8
-"""Sites of the roster to which one that has no room in it is linked."""
+"""A site that does not fit in the chunk assignment connects to this many sites that do."""
 
 
 Sites = Mapping[str, Mapping[bytes, NodeRecord]]
@@ -52,7 +52,7 @@ class Topology:
         self._wanted: set[bytes] = set()
 
     def wanted(self) -> AbstractSet[bytes]:
-        """Ids of the nodes that this one wants to be linked to."""
+        """Return the IDs of the nodes that this one should be connected to."""
         publishers = self._gossip.publishers()
         if self._moves != self._gossip.moves or self._publishers != publishers:
             self._moves, self._publishers = self._gossip.moves, publishers
@@ -65,24 +65,24 @@ class Topology:
 
 
 def wanted_links(nodes: Mapping[bytes, NodeRecord], me: bytes, publishers: AbstractSet[bytes]) -> set[bytes]:
-    """Ids of the nodes that `me` wants to be linked to, itself not among them."""
+    """Return the IDs of the other nodes that `me` should be connected to."""
     others = set(nodes) - {me}
     if len(others) < FULL_MESH or me not in nodes:
         return others
     sites = by_site(nodes)
     mine = sites[nodes[me].site]
-    borders = hubs_of(sites, nodes[me].site, publishers)
-    inside = {*borders, *_borders_beside(publishers, sites, nodes[me].site)}
+    relays = hubs_of(sites, nodes[me].site, publishers)
+    inside = {*relays, *_origin_site_relays(publishers, sites, nodes[me].site)}
     wanted = set(mine) if len(mine) <= SMALL_SITE else {*inside, *_chords(mine, me)}
     wanted.update(_ring(nodes, me, FAR_LINKS))
-    dealt = sorted(sites)[: 2 * MAX_SITES]  # some of them get no part, for nobody there is alive, or has a version
-    takes_part = nodes[me].site in dealt
+    assigned = sorted(sites)[: 2 * MAX_SITES]  # twice the limit: sites without a usable host are skipped
+    takes_part = nodes[me].site in assigned
     if me in inside and takes_part:
         wanted.update(publishers & others)
-    if me in borders:
-        for site in dealt if takes_part else _some(dealt, nodes[me].site, FAR_SITES):
+    if me in relays:
+        for site in assigned if takes_part else _some(assigned, nodes[me].site, FAR_SITES):
             if site != nodes[me].site:
-                wanted.update(_columns(borders.index(me), len(borders), hubs_of(sites, site, publishers)))
+                wanted.update(_columns(relays.index(me), len(relays), hubs_of(sites, site, publishers)))
     return wanted - {me}
 
 
@@ -95,16 +95,16 @@ def by_site(nodes: Mapping[bytes, NodeRecord]) -> Sites:
 
 
 def hubs_of(sites: Sites, site: str, publishers: AbstractSet[bytes]) -> list[bytes]:
-    """Members of a site to which all others there are linked: all borders that a roster may name.
+    """Return the members of a site that all others there connect to: every relay that an assignment may name.
 
-    A publisher is none, if others are there: what it makes leaves over them.
+    A publisher is left out unless it is alone, because its chunks leave through the others.
     """
     members = {node: record for node, record in sites[site].items() if node not in publishers} or sites[site]
     return relays_of(members, site, max_relays(min(len(sites), MAX_SITES), len(members)))
 
 
-def _borders_beside(publishers: AbstractSet[bytes], sites: Sites, site: str) -> set[bytes]:
-    """The borders that a roster names at a site for each publisher that is there, which is none itself."""
+def _origin_site_relays(publishers: AbstractSet[bytes], sites: Sites, site: str) -> set[bytes]:
+    """Return the relays that an assignment would name at a site for each publisher there."""
     found: set[bytes] = set()
     for publisher in publishers & sites[site].keys():
         others = {node: record for node, record in sites[site].items() if node != publisher}
@@ -113,13 +113,13 @@ def _borders_beside(publishers: AbstractSet[bytes], sites: Sites, site: str) -> 
 
 
 def _columns(index: int, count: int, theirs: list[bytes]) -> list[bytes]:
-    """Borders of another site that are dealt some of the same columns. Both counts are powers of two."""
+    """Return the relays of another site that share columns with this one. Both counts are powers of two."""
     step = min(count, len(theirs))
-    return [border for at, border in enumerate(theirs) if at % step == index % step]
+    return [relay for at, relay in enumerate(theirs) if at % step == index % step]
 
 
 def _some(sites: Iterable[str], site: str, count: int) -> list[str]:
-    """So many of `sites`, others for each site: a hash decides."""
+    """Return `count` of `sites`, chosen by a hash so that each `site` gets different ones."""
     return heapq.nsmallest(count, sites, key=lambda each: digest(f"{each}\n{site}".encode()))
 
 
@@ -143,16 +143,16 @@ def _at_distances(nodes: Mapping[bytes, NodeRecord], me: bytes, distances: Itera
 
 
 def ring_of(nodes: Iterable[bytes]) -> list[bytes]:
-    """Nodes in the order in which they stand on the ring: that of a hash."""
+    """Return the nodes in ring order, which is that of a hash of their IDs."""
     return sorted(nodes, key=lambda node: (digest(b"ring" + node), node))
 
 
 def label_of(node: bytes, current: str, links: Iterable[PeerState]) -> str:
-    """The label of an unlabelled node that now calls its site `current` ("" at first)."""
+    """Return the site label for an unlabeled node that uses `current` so far ("" at first)."""
     own = PREFIX + node[:5].hex()
     near = [
-        link.site
-        for link in links
-        if link.site.startswith(PREFIX) and link.path.min_rtt_s is not None and link.path.min_rtt_s < NEAR_S
+        peer.site
+        for peer in links
+        if peer.site.startswith(PREFIX) and peer.path.min_rtt_s is not None and peer.path.min_rtt_s < NEAR_S
     ]
     return min([own, *near, *([current] if current else [])])

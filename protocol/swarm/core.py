@@ -181,8 +181,8 @@ class Swarm:
             self._dialer.failed(address, now_s)
         if peer.record is not None:
             self.presence.lost(peer.node)
-        self._anti_entropy.lost(peer)
-        self.reports.lost(peer, now_s)
+        self._anti_entropy.peer_lost(peer)
+        self.reports.peer_lost(peer, now_s)
         self.downloader.peer_lost(peer, now_s)
         self.blocks.peer_lost(peer, now_s)
 
@@ -216,11 +216,11 @@ class Swarm:
             case Bye():
                 self._hangup(peer, message.reason)
             case Summary() | Buckets() | Inventory() | Headers() | Pull() | Object():
-                self._anti_entropy.receive(peer, message, now_s)
+                self._anti_entropy.handle_message(peer, message, now_s)
             case BlockRequest() | BlockReject():
                 self.blocks.handle_message(peer, message, now_s)
             case Subscribe() | Report():
-                self.reports.receive(peer, message, now_s)
+                self.reports.handle_message(peer, message, now_s)
             case Hello():
                 raise MessageError("second hello")
             case _:
@@ -242,7 +242,7 @@ class Swarm:
         if self.gossip.members.is_gone(record):  # no protocol violation: a ban would outlast the clock's correction
             self._hangup(peer, "clock skew")
             return
-        self._anti_entropy.introduce(peer, message.record, now_s)
+        self._anti_entropy.add_hello_record(peer, message.record, now_s)
         known = self.gossip.nodes.get(peer.node)
         if known is None:
             raise MessageError(f"node {short(peer.node)} is not a member, or its membership has expired")
@@ -267,8 +267,8 @@ class Swarm:
             if loser is peer:
                 return
         self._ping(peer, now_s)
-        self._anti_entropy.greet(peer, now_s)
-        self.reports.greet(peer)
+        self._anti_entropy.peer_connected(peer, now_s)
+        self.reports.peer_connected(peer)
         self.downloader.inventory.advertise_to(peer)
         self.downloader.request(now_s)
 

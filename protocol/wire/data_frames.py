@@ -30,10 +30,10 @@ HEADER_BYTES: Final = 64
 MAC_BYTES: Final = 16
 
 PADDING: Final = bytes(32)
-"""The name that padding goes by."""
+"""The chunk name that marks padding."""
 
 MAX_PADDING_BYTES: Final = 1024 * 1024
-"""Of a lane, in each direction."""
+"""The limit per data connection and direction."""
 
 MAX_PROBES: Final = 4
 """Single bytes of padding that may follow a chunk."""
@@ -46,13 +46,13 @@ def _mac(key: bytes, direction: bytes, data: bytes) -> bytes:
 
 
 def encode_preamble(lane: bytes, key: bytes) -> bytes:
-    """The dialler's first 40 bytes on a lane with this 16-byte id and 32-byte key."""
+    """Return the 40 bytes with which the dialing side opens a data connection, given its offer's ID and key."""
     opening = MAGIC + lane
     return opening + _mac(key, b"P", opening)
 
 
 def preamble_lane(data: bytes) -> bytes:
-    """The 16-byte lane id in a preamble. Raises FrameError when it is none."""
+    """Return the 16-byte offer ID in a preamble. Raises FrameError if it is not a preamble."""
     if len(data) != PREAMBLE_BYTES or not data.startswith(MAGIC):
         raise FrameError("invalid data connection preamble")
     return data[len(MAGIC) : len(MAGIC) + 16]
@@ -74,13 +74,13 @@ class DataFrameCodec:
         self._received = 0
 
     def header(self, name: bytes, size: int) -> bytes:
-        """Header of the next chunk to send."""
+        """Return the header of the next chunk to send."""
         fields = _FIELDS.pack(self._sent, size, 0, name)
         self._sent += 1
         return fields + _mac(self._key, self._out, fields)
 
     def open_header(self, data: bytes) -> tuple[bytes, int]:
-        """(name, size) of the next chunk to come. Raises FrameError for a header that the peer did not send so."""
+        """Return the (name, size) of the next incoming chunk. Raises FrameError if the header is not authentic."""
         if not hmac.compare_digest(_mac(self._key, self._in, data[:-MAC_BYTES]), data[-MAC_BYTES:]):
             raise FrameError("a data frame's MAC does not match")
         sequence, size, zero, name = _FIELDS.unpack(data[:-MAC_BYTES])

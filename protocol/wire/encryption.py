@@ -26,7 +26,7 @@ MAX_BLOB_BYTES: Final = 256 * 1024 * 1024
 """Longest layout, digest table or index: enough for 30 TB of weights."""
 
 INDEX_ENTRY: Final = struct.Struct("<32sI")
-"""One chunk in an index page or blob: name, then size of the sealed chunk in bytes, little-endian."""
+"""One chunk in an index page or blob: its name, then its encrypted size in bytes, little-endian."""
 
 _BLOB_PIECE: Final = 4 * 1024 * 1024
 _MAX_WINDOW: Final = 8 * 1024 * 1024
@@ -46,13 +46,13 @@ class ChunkSealer:
         return b"patchswarm chunk 1\0" + self._context + ordinal.to_bytes(4, "big")
 
     def seal(self, ordinal: int, contents: bytes) -> memoryview:
-        """Sealed bytes of a chunk's contents: 16 bytes longer."""
+        """Encrypt a chunk's contents. The result is 16 bytes longer."""
         sealed = unfilled(len(contents) + TAG_BYTES)
         self._aead.encrypt_into(ordinal.to_bytes(12, "big"), contents, self._aad(ordinal), sealed)
         return sealed
 
     def open(self, ordinal: int, sealed: bytes | memoryview) -> memoryview:
-        """Contents of a sealed chunk. Raises SealError when it does not belong under this ordinal."""
+        """Decrypt a chunk. Raises SealError if it does not belong under this ordinal."""
         if not TAG_BYTES <= len(sealed) <= MAX_CHUNK_BYTES:
             raise SealError(f"chunk {ordinal} has {len(sealed)} bytes, outside {TAG_BYTES} to {MAX_CHUNK_BYTES}")
         contents = unfilled(len(sealed) - TAG_BYTES)
@@ -64,12 +64,12 @@ class ChunkSealer:
 
 
 def unfilled(size: int) -> memoryview:
-    """Memory for a chunk that is not filled with zeros first: that takes a tenth as long as to seal what goes there."""
+    """Return an uninitialized buffer. Zeroing it would add a tenth to the time of encrypting into it."""
     return np.empty(size, np.uint8).data
 
 
 def seal_blob(data: bytes, key: bytes) -> tuple[BlobRef, list[bytes]]:
-    """A reference to `data` and the sealed chunks that carry it, under a fresh 32-byte `key`."""
+    """Encrypt `data` under a fresh 32-byte `key`, and return its reference and its chunks."""
     if len(data) > MAX_BLOB_BYTES:
         raise SealError(f"metadata blob of {len(data)} bytes is over the limit of {MAX_BLOB_BYTES}")
     root = digest(data)
@@ -84,7 +84,7 @@ def seal_blob(data: bytes, key: bytes) -> tuple[BlobRef, list[bytes]]:
 
 
 def open_blob(ref: BlobRef, pieces: Sequence[bytes | memoryview]) -> bytes:
-    """The list that `ref` names, from its sealed chunks in order. Raises SealError when it is not that list."""
+    """Return the blob that `ref` names, from its encrypted chunks in order. Raises SealError on a mismatch."""
     if ref.size > MAX_BLOB_BYTES:
         raise SealError(f"metadata blob of {ref.size} bytes is over the limit of {MAX_BLOB_BYTES}")
     aead = AESGCM(ref.key)
@@ -93,7 +93,7 @@ def open_blob(ref: BlobRef, pieces: Sequence[bytes | memoryview]) -> bytes:
             aead.decrypt(number.to_bytes(12, "big"), piece, _blob_aad(ref.root)) for number, piece in enumerate(pieces)
         )
         with zstandard.ZstdDecompressor(max_window_size=_MAX_WINDOW).stream_reader(packed) as reader:
-            data = reader.read(ref.size + 1)  # never more, whatever the frame says
+            data = reader.read(ref.size + 1)  # bounded, whatever size the zstd frame declares
     except (InvalidTag, zstandard.ZstdError):
         raise SealError(f"metadata blob {short(ref.root)} does not open") from None
     if len(data) != ref.size or digest(data) != ref.root:
@@ -106,7 +106,7 @@ def _blob_aad(root: bytes) -> bytes:
 
 
 def index_entries(data: bytes) -> list[tuple[bytes, int]]:
-    """(name, sealed size) of every chunk in an index page or blob. Raises SealError for a torn or absurd one."""
+    """Return the (name, encrypted size) entries of an index page or blob. Raises SealError if it is malformed."""
     if len(data) % INDEX_ENTRY.size:
         raise SealError(f"index of {len(data)} bytes is not a whole number of {INDEX_ENTRY.size}-byte entries")
     entries = list(INDEX_ENTRY.iter_unpack(data))

@@ -41,7 +41,7 @@ _TOKEN_PREFIX: Final = "patchswarm"  # noqa: S105 -- what every token begins wit
 _CHECKSUM_BYTES: Final = 4
 
 Certificate = Annotated[bytes, msgspec.Meta(min_length=1, max_length=2048)]
-"""An X.509 certificate, DER; behind a node's own that of the issuing key that signed it, if the CA did not."""
+"""A DER X.509 certificate. A node's own is followed by its issuing key's, unless the CA signed it."""
 
 InviteId = Annotated[bytes, msgspec.Meta(min_length=8, max_length=8)]
 
@@ -69,7 +69,7 @@ class IssuerProof(msgspec.Struct, frozen=True, array_like=True):
 
 
 class TokenError(ProtocolError):
-    """A text that is no token, or one that was damaged on its way."""
+    """The text is not a token, or was damaged in transit."""
 
 
 class Token(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
@@ -92,9 +92,9 @@ def encode_token(token: Token) -> str:
 
 
 def decode_token(text: str) -> Token:
-    """The token in `text`; white space is ignored, for lines that were wrapped on their way.
+    """Parse a token, ignoring white space so that wrapped lines work.
 
-    Raises TokenError saying whether it is no token at all, another version's, or damaged.
+    Raises TokenError, which says whether the text is no token, of another format version, or damaged.
     """
     head, mark, body = "".join(text.split()).partition("_")
     number = head.removeprefix(_TOKEN_PREFIX)
@@ -129,7 +129,7 @@ def _checksum(body: bytes) -> bytes:
 
 
 class Reason(IntEnum):
-    """Why a joiner is refused. `UNKNOWN` also covers a wrong secret: a stranger learns nothing from the difference."""
+    """Why a joiner is refused. `UNKNOWN` also covers a wrong secret, so that a non-member learns nothing."""
 
     MALFORMED = 0
     NOT_ISSUER = 1
@@ -166,7 +166,7 @@ class Welcome(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, 
 
 
 class Refusal(msgspec.Struct, frozen=True, array_like=True, tag=3):
-    """The joiner is not let in."""
+    """The joiner is refused."""
 
     reason: Reason
 
@@ -179,7 +179,7 @@ class Introduction(msgspec.Struct, frozen=True, array_like=True, tag=4):
 
 
 class Possession(msgspec.Struct, frozen=True, array_like=True):
-    """Says, signed with `node_key`, that the joiner holds that key and means this very exchange."""
+    """Proves, by a signature with `node_key`, that the joiner holds that key in this very exchange."""
 
     domain: ClassVar[bytes] = b"patchswarm join 1\0"
     challenge: Key

@@ -12,13 +12,13 @@ from typing import Final
 from ..errors import FrameError
 
 MAX_FRAME_BYTES: Final = 64 * 1024
-"""Longest frame body. Nothing on the control plane is larger; bulk travels on lanes."""
+"""The largest frame body. Bulk data travels on data connections instead."""
 
 _LENGTH: Final = struct.Struct(">I")
 
 
 def encode_frame(body: bytes) -> bytes:
-    """Length prefix and body. Raises FrameError above MAX_FRAME_BYTES: our own mistake, never the peer's."""
+    """Return a body with its length prefix. Raises FrameError above MAX_FRAME_BYTES, which is a local bug."""
     if len(body) > MAX_FRAME_BYTES:
         raise FrameError(f"frame of {len(body)} bytes is over the limit of {MAX_FRAME_BYTES}")
     return _LENGTH.pack(len(body)) + body
@@ -31,9 +31,9 @@ class FrameDecoder:
         self._buffer = bytearray()
 
     def feed(self, data: bytes | bytearray | memoryview) -> list[bytes]:
-        """Take bytes as they came; return the bodies of the frames they complete, in order.
+        """Add received bytes, and return the bodies of the frames that they complete, in order.
 
-        Raises FrameError for a frame that is empty or over MAX_FRAME_BYTES. The connection is then useless.
+        Raises FrameError for a frame that is empty or over MAX_FRAME_BYTES. The connection must then be closed.
         """
         buffer = self._buffer
         buffer += data

@@ -22,7 +22,7 @@ REVISION: Final = 1
 connection on a message type that it does not know."""
 
 SERIAL_BITS: Final = 24
-"""Low bits of a node record's serial that only count."""
+"""The low bits of a node record's serial, which count the records signed within one second."""
 
 Label = Annotated[str, msgspec.Meta(max_length=MAX_LABEL)]
 Site = Annotated[str, msgspec.Meta(max_length=64)]
@@ -51,9 +51,9 @@ class Membership(msgspec.Struct, frozen=True, array_like=True, omit_defaults=Tru
 
 
 class Issuer(msgspec.Struct, frozen=True, array_like=True):
-    """Lets another key speak for the CA until `not_after`: it enrols, renews and revokes nodes. Signed by the CA.
+    """Authorizes another key to enroll, renew and revoke nodes until `not_after`. Signed by the CA.
 
-    Stream records it may not sign.
+    That key may not sign stream records.
     """
 
     domain: ClassVar[bytes] = b"patchswarm issuer 1\0"
@@ -76,9 +76,10 @@ class IssuedMembership(msgspec.Struct, frozen=True, array_like=True, omit_defaul
 
 
 class Revocation(msgspec.Struct, frozen=True, array_like=True):
-    """Says that a node's key, or an issuing key, counts for nothing any more. For ever: there is no way back in.
+    """Permanently revokes a node's key or an issuing key.
 
-    `key_id` is the BLAKE3 of the raw public key, a node's id. Signed by the CA, or by the key in `issuer`.
+    `key_id` is the BLAKE3 of the raw public key, which is also a node's ID. Signed by the CA, or by the key in
+    `issuer`.
     """
 
     domain: ClassVar[bytes] = b"patchswarm revoke 1\0"
@@ -98,17 +99,17 @@ class Head(msgspec.Struct, frozen=True, array_like=True):
 
 
 class NodeRecord(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
-    """What a node says of itself. Signed by the node's own key; only the node itself ever raises `serial`.
+    """A node's description of itself, signed by its own key. Only that node raises `serial`.
 
-    `incarnation` is drawn afresh at every start of the daemon: two live records of one node with different
-    incarnations mean a copied home. `addresses` is empty for a node that cannot be dialled (behind NAT).
+    `incarnation` is random for every start of the daemon, so two live records of one node with different incarnations
+    mean a copied home. `addresses` is empty for a node that cannot be dialed (behind NAT).
     """
 
     domain: ClassVar[bytes] = b"patchswarm node 1\0"
     node_key: Key
     incarnation: Attempt
     serial: Counter
-    """From bit SERIAL_BITS on the Unix second of signing, or a later one that an earlier record named."""
+    """The bits from SERIAL_BITS up hold the Unix second of signing, or a later one if an earlier record had that."""
     site: Site
     addresses: Annotated[tuple[Address, ...], msgspec.Meta(max_length=8)]
     heads: Annotated[tuple[Head, ...], msgspec.Meta(max_length=64)]
@@ -135,10 +136,10 @@ class NodeRecord(msgspec.Struct, frozen=True, array_like=True, omit_defaults=Tru
 
 
 class BlobRef(msgspec.Struct, frozen=True, array_like=True):
-    """A long list outside a signed object: `size` bytes with BLAKE3 `root`, zstd, sealed into named chunks.
+    """Refers to a metadata blob of `size` bytes with BLAKE3 `root`, stored as compressed, encrypted chunks.
 
-    `key` opens them (AES-256-GCM, nonce = number of the chunk). The same blob is referred to again,
-    name for name, by later versions whose list did not change.
+    `key` decrypts them (zstd inside AES-256-GCM, with the chunk's number as the nonce). Later versions whose blob is
+    unchanged refer to the same chunks.
     """
 
     root: Digest
@@ -148,7 +149,7 @@ class BlobRef(msgspec.Struct, frozen=True, array_like=True):
 
 
 class OpeningPart(msgspec.Struct, frozen=True, array_like=True):
-    """One publisher's share of a version in the making; its chunks are numbered from `first`."""
+    """One publisher's share of an announced patch. Its chunks are numbered from `first`."""
 
     node: Digest
     key: Key
@@ -157,7 +158,7 @@ class OpeningPart(msgspec.Struct, frozen=True, array_like=True):
 
 
 class RosterSite(msgspec.Struct, frozen=True, array_like=True):
-    """A site that does not hold the version yet: its share of the owners, and the nodes that fetch for it."""
+    """One site in a chunk assignment: its share of the owned chunks (`weight`) and its relays (`borders`)."""
 
     site: Site
     weight: Annotated[int, msgspec.Meta(ge=0, le=65535)]
@@ -165,7 +166,7 @@ class RosterSite(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Opening(msgspec.Struct, frozen=True, array_like=True):
-    """First word of a transition in the making. `source` is empty when it starts from nothing."""
+    """Announces a patch that is being encoded. `source` is empty for a snapshot; `roster` is the chunk assignment."""
 
     domain: ClassVar[bytes] = b"patchswarm opening 1\0"
     stream: StreamName
@@ -180,7 +181,7 @@ class Opening(msgspec.Struct, frozen=True, array_like=True):
 
 
 class IndexPage(msgspec.Struct, frozen=True, array_like=True):
-    """Names and sizes of the chunks `first`, `first` + 1, … of an attempt, in the order they were sealed."""
+    """The names and sizes of a patch's chunks from `first` on, in the order in which they were encrypted."""
 
     domain: ClassVar[bytes] = b"patchswarm page 1\0"
     stream: StreamName
@@ -213,35 +214,35 @@ class Manifest(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Route(IntEnum):
-    """Kinds of transition."""
+    """The kinds of patch."""
 
-    STEP = 0  # from the version before
-    SKIP = 1  # from an older version
-    FULL = 2  # from nothing
-    BASE = 3  # from the same bytes, which the host has already: carries the lists, no chunks
+    STEP = 0  # incremental: from the previous version
+    SKIP = 1  # cumulative: from an older version
+    FULL = 2  # a snapshot: from nothing
+    BASE = 3  # a base that hosts already have: metadata only, no data chunks
 
 
 class TransitionPart(msgspec.Struct, frozen=True, array_like=True):
-    """One publisher's share of a transition: where its chunks start, how many, and the three lists."""
+    """One publisher's share of a patch: its range of chunks and its three metadata blobs."""
 
     node: Digest
     key: Key
     first: Ordinal
     count: Ordinal
     size: Counter
-    """Sealed bytes of all its chunks."""
+    """The encrypted size of all its data chunks."""
     layout: BlobRef
     digests: BlobRef
     index: BlobRef
 
     @property
     def blobs(self) -> tuple[BlobRef, BlobRef, BlobRef]:
-        """Its three lists."""
+        """Its three metadata blobs."""
         return self.layout, self.digests, self.index
 
 
 class Transition(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
-    """How to get from one manifest (or from nothing) to another. Can be added at any later time."""
+    """The record of a finished patch from one manifest, or from nothing, to another. It can be added at any time."""
 
     domain: ClassVar[bytes] = b"patchswarm transition 1\0"
     stream: StreamName
@@ -257,22 +258,22 @@ class Transition(msgspec.Struct, frozen=True, array_like=True, omit_defaults=Tru
 
 
 class MirrorRecord(msgspec.Struct, frozen=True, array_like=True):
-    """Where in a mirror a stream's chunks lie, and the key that what is signed of it is sealed with there.
+    """The location of a stream in a mirror, and the key that encrypts its signed records there.
 
-    Signed by the publisher, and told to members only: whoever has it can read the weights from a mirror.
+    Signed by the publisher and sent only to members, because anyone who has it can read the weights from the mirror.
     """
 
     domain: ClassVar[bytes] = b"patchswarm mirror 1\0"
     stream: StreamName
     epoch: Counter
     serial: Counter
-    """Keys that were revoked in the cluster when this was signed: with each that is, the mirror gets another key."""
+    """The number of keys revoked in the cluster at signing. Each revocation gives the mirror a new key."""
     place: Attempt
     key: Key
 
 
 class Beacon(msgspec.Struct, frozen=True, array_like=True):
-    """Says, again and again, which version is the newest: without it, a freeze could not be told from a quiet trainer.
+    """The publisher's heartbeat, which names the latest version. It tells a cut-off host from an idle trainer.
 
     Signed by the publisher. Only the latest counts, and only in the stream's newest epoch.
     """

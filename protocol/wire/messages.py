@@ -24,10 +24,10 @@ from .signatures import MAX_SIGNED_BYTES, SIGNATURE_BYTES
 
 PROTOCOL_VERSION: Final = 1
 META_ORDINAL: Final = 2**31
-"""Chunks of a transition's blobs are numbered from here in HAVE and REQUEST: layout, then digests, then index."""
+"""The first ordinal of a patch's metadata chunks, which are numbered in the order layout, digests, index."""
 
 RELEASED: Final = 255
-"""Rank of a CLAIM that takes an earlier one back."""
+"""The rank that marks a CLAIM as the release of an earlier one."""
 
 PIECE_BYTES: Final = 48 * 1024
 
@@ -35,14 +35,14 @@ SignedBytes = Annotated[bytes, msgspec.Meta(min_length=SIGNATURE_BYTES + 1, max_
 HeaderBytes = Annotated[bytes, msgspec.Meta(min_length=SIGNATURE_BYTES + 1, max_length=256)]
 Text = Annotated[str, msgspec.Meta(max_length=256)]
 Ranges = Annotated[tuple[tuple[Ordinal, Ordinal], ...], msgspec.Meta(max_length=4096)]
-"""Ordinal ranges as (first, last), both included, rising, not touching."""
+"""Inclusive (first, last) ranges of ordinals, ascending and not adjacent."""
 
 
 class Reason(IntEnum):
     """Why a request is rejected."""
 
     MISSING = 0  # the chunk is not here
-    BUSY = 1  # too much is queued for you: ask later, or elsewhere
+    BUSY = 1  # the sender is overloaded: ask later or elsewhere
     STOPPING = 2
 
 
@@ -72,29 +72,29 @@ class Bye(msgspec.Struct, frozen=True, array_like=True, tag=3):
 
 
 class Lane(msgspec.Struct, frozen=True, array_like=True, tag=4):
-    """From the side that accepted the control connection: dial a lane with this one-time id and this key."""
+    """Offers a data connection with a one-time ID and key. Sent by the side that accepted the control connection."""
 
     lane: Attempt
     key: Key
 
 
 class Widen(msgspec.Struct, frozen=True, array_like=True, tag=5):
-    """From the side that dialled: offer one more lane, those there are do not suffice."""
+    """Asks for the offer of another data connection. Sent by the side that dialed."""
 
 
 class Renew(msgspec.Struct, frozen=True, array_like=True, tag=6):
-    """Asks a node that issues certificates for a new one for the sender; one that does not issue says nothing."""
+    """Asks for a new certificate for the sender. A node that is no issuer does not answer."""
 
 
 class Renewed(msgspec.Struct, frozen=True, array_like=True, tag=7):
-    """Answer to Renew: as in `join.Welcome`."""
+    """The answer to Renew, with the same fields as in `enrollment.Welcome`."""
 
     certificate: Annotated[bytes, msgspec.Meta(min_length=1, max_length=2048)]
     membership: Annotated[bytes, msgspec.Meta(min_length=SIGNATURE_BYTES + 1, max_length=512)]
 
 
 class Summary(msgspec.Struct, frozen=True, array_like=True, tag=8):
-    """Anti-entropy, some links each second: a digest of everything gossiped that the sender holds."""
+    """Starts an anti-entropy round with a digest of all gossiped objects that the sender holds."""
 
     digest: Digest
 
@@ -155,22 +155,22 @@ class Page(msgspec.Struct, frozen=True, array_like=True, tag=13):
 
 
 class Lossy(msgspec.Struct, frozen=True, array_like=True, tag=15):
-    """The path between the sender's site and another loses packets that no queue explains.
+    """Reports that the path between the sender's site and another loses packets without queueing.
 
-    Said to the hosts at both ends, whose connections meet on the same links: they bear loss from now on.
+    It goes to the hosts at both ends, which share the same links and should all switch to BBR.
     """
 
 
 class Stray(msgspec.Struct, frozen=True, array_like=True, tag=26):
-    """A packet got lost on a lane to the receiver, though no queue explains it. It may have been chance."""
+    """Reports one packet lost without queueing on a data connection to the receiver. It may have been chance."""
 
 
 class Nudge(msgspec.Struct, frozen=True, array_like=True, tag=27):
-    """Nothing. TCP misses a packet that got lost when a later one arrives: this is one."""
+    """An empty message that revision 0 sends so that TCP detects a lost packet before it. It is ignored."""
 
 
 class Have(msgspec.Struct, frozen=True, array_like=True, tag=16):
-    """The sender has these chunks of the transition made under `attempt`."""
+    """The sender has these chunks of the patch with the publish ID `attempt`."""
 
     attempt: Attempt
     ranges: Ranges
@@ -199,7 +199,7 @@ class Cancel(msgspec.Struct, frozen=True, array_like=True, tag=19):
 
 
 class Piece(msgspec.Struct, frozen=True, array_like=True, tag=20):
-    """Part of a chunk over TLS, when no lane works: bytes from `offset` of `size`."""
+    """Part of a chunk sent over TLS instead of a data connection: the bytes from `offset` of `size`."""
 
     request: Ordinal
     offset: Ordinal
@@ -208,9 +208,9 @@ class Piece(msgspec.Struct, frozen=True, array_like=True, tag=20):
 
 
 class Claim(msgspec.Struct, frozen=True, array_like=True, tag=21):
-    """The sender fetches these chunks into its site, as the owner of this rank: no one else need.
+    """The sender imports these chunks into its site, so no other node there needs to.
 
-    Said to the sender's site, and across sites to the border that would have taken them from the seed.
+    It goes to the sender's site, and to the remote relay that would have taken the chunks from the origin.
     """
 
     attempt: Attempt
@@ -219,9 +219,9 @@ class Claim(msgspec.Struct, frozen=True, array_like=True, tag=21):
 
 
 class Crossing(msgspec.Struct, frozen=True, array_like=True, tag=25):
-    """The sender gives a chunk to a node of another site.
+    """The sender is uploading a chunk to `node` at another site.
 
-    Said within the seed's site, which each chunk leaves once.
+    It is sent within the origin's site, which each chunk should leave only once.
     """
 
     attempt: Attempt
@@ -230,7 +230,7 @@ class Crossing(msgspec.Struct, frozen=True, array_like=True, tag=25):
 
 
 class BlockRequest(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, tag=22):
-    """Asks for one 4 MiB block of a version that the receiver holds in a slot. Numbered like Request, apart from it."""
+    """Asks for one 4 MiB block of a version in the receiver's slots. Numbered separately from Request."""
 
     request: Ordinal
     manifest: Digest
@@ -318,7 +318,7 @@ def _decoder() -> msgspec.msgpack.Decoder[Any]:
 
 
 def check_message(message: Message) -> Message:
-    """Check what types cannot: ranges rise and do not touch, a piece lies within its chunk."""
+    """Check what the types cannot: ranges are ascending and not adjacent, and a piece lies within its chunk."""
     match message:
         case Have() | Claim():
             previous = -2

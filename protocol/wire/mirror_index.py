@@ -22,7 +22,7 @@ from .messages import ObjectKind, SignedBytes
 from .serialization import pack, unpack
 
 MAX_LIST_BYTES: Final = 64 * 1024 * 1024
-"""Longest list, packed or unpacked: a thousand versions of a model whose own lists have a thousand pieces."""
+"""The largest index, compressed or not: a thousand versions whose metadata has a thousand chunks each."""
 
 NONCE_BYTES: Final = 12
 
@@ -34,20 +34,20 @@ _MAX_WINDOW: Final = 8 * 1024 * 1024
 
 
 class LaterKeyError(SealError):
-    """The list is sealed under a newer record than this node knows."""
+    """The index is encrypted under a newer mirror record than this node knows."""
 
 
 class Listed(msgspec.Struct, frozen=True, array_like=True):
-    """One signed object of a list."""
+    """One signed object in the index."""
 
     kind: ObjectKind
     data: SignedBytes
 
 
 def seal_list(objects: Iterable[tuple[ObjectKind, bytes]], record: MirrorRecord, nonce: bytes) -> bytes:
-    """The list of these signed objects as it lies in a mirror. `nonce` is random, 12 bytes, and never used again.
+    """Return the encrypted index of these signed objects. `nonce` is 12 random bytes, never used again.
 
-    Raises SealError when they are too many.
+    Raises SealError if there are too many.
     """
     body = pack([Listed(kind, data) for kind, data in objects])
     if len(body) > MAX_LIST_BYTES:
@@ -60,10 +60,10 @@ def seal_list(objects: Iterable[tuple[ObjectKind, bytes]], record: MirrorRecord,
 
 
 def open_list(sealed: bytes, record: MirrorRecord) -> list[tuple[ObjectKind, bytes]]:
-    """The signed objects in a mirror's list, none of them verified.
+    """Return the signed objects in a mirror's index, unverified.
 
-    Raises SealError when it is no list, is damaged, or is sealed under another record than this one, LaterKeyError
-    when that is a newer one; MessageError when it is malformed inside.
+    Raises SealError if it is no index, is damaged, or is encrypted under another record; LaterKeyError if that record
+    is newer; MessageError if its contents are malformed.
     """
     if len(sealed) < _HEAD.size or not sealed.startswith(_MAGIC):
         raise SealError(f"the mirror has something else where the list of {record.stream} should be")
@@ -87,16 +87,16 @@ def open_list(sealed: bytes, record: MirrorRecord) -> list[tuple[ObjectKind, byt
 
 
 def list_path(record: MirrorRecord) -> str:
-    """Where the list of signed objects lies, below the mirror's URL."""
+    """Return the path of the index, below the mirror's URL."""
     return f"{record.place.hex()}/objects"
 
 
 def chunks_path(record: MirrorRecord) -> str:
-    """The folder of the chunks."""
+    """Return the folder of the chunks."""
     return f"{record.place.hex()}/chunks"
 
 
 def chunk_path(record: MirrorRecord, name: bytes) -> str:
-    """Where a chunk lies."""
+    """Return the path of a chunk."""
     text = name.hex()
     return f"{chunks_path(record)}/{text[:2]}/{text}"

@@ -45,7 +45,7 @@ def unpack(data: bytes, kind: Any, *, limit: int = _LIMIT) -> Any:
 
 
 def decode(data: bytes, decoder: msgspec.msgpack.Decoder[Any], *, limit: int) -> Any:
-    """`unpack` with a decoder that is at hand: finding that of a union takes as long as decoding a message."""
+    """Like `unpack`, with a given decoder. Looking up a union's decoder takes as long as decoding a message."""
     if len(data) > limit:
         raise MessageError(f"{len(data)} bytes of MessagePack are over the limit of {limit}")
     try:
@@ -70,12 +70,12 @@ def decode(data: bytes, decoder: msgspec.msgpack.Decoder[Any], *, limit: int) ->
 
 @cache
 def decoder_of(kind: Any) -> msgspec.msgpack.Decoder[Any]:
-    """Made once per type: looking into a union of messages takes a hundred times as long as decoding one."""
+    """Return a type's cached decoder. Building one for a union takes a hundred times as long as decoding a message."""
     return msgspec.msgpack.Decoder(kind)
 
 
 def expect(*kinds: Any) -> None:
-    """Make ready for values of these types: the first one of a type takes milliseconds more otherwise."""
+    """Build the decoders of these types now, to save milliseconds on their first use."""
     for kind in kinds:
         decoder_of(kind)
 

@@ -32,7 +32,7 @@ S = TypeVar("S", bound=Signable)
 
 
 def sign(value: Signable, key: Ed25519PrivateKey) -> bytes:
-    """The signed object: signature, then body. Raises MessageError above MAX_SIGNED_BYTES: no peer would take it."""
+    """Return the signature followed by the body. Raises MessageError above MAX_SIGNED_BYTES."""
     body = pack(value)
     _check_size(SIGNATURE_BYTES + len(body), type(value))
     return key.sign(value.domain + body) + body

@@ -26,7 +26,7 @@ ROSTER = assign_relays(NODES, ORIGIN)
 RELAYS = {entry.site: entry.borders for entry in ROSTER}
 
 
-def link_to(node):
+def peer_of(node):
     return PeerState(0, bytes(32), node, True, 0.0, 0.0, NODES[node])
 
 

@@ -320,7 +320,7 @@ def exchange(one, two, now_s=0.0):
         for receiver, messages in moved:
             for message in messages:
                 count += 1
-                receiver.spread.receive(receiver.links[0], decode_message(encode_message(message)), now_s)
+                receiver.spread.handle_message(receiver.links[0], decode_message(encode_message(message)), now_s)
 
 
 def random_objects(chance):
@@ -398,7 +398,7 @@ def test_with_many_links_a_part_is_compared_each_second_and_all_within_a_few(cou
 def test_where_sets_differed_the_next_second_compares_again_and_then_no_more(word):
     node, link = with_links(50), 0  # its own turn is the eighth
     assert link not in compared(node, 1)
-    node.spread.receive(node.links[link], word, 1.5)
+    node.spread.handle_message(node.links[link], word, 1.5)
     assert link in compared(node, 2)
     assert link not in compared(node, 3)
 
@@ -412,7 +412,7 @@ def test_a_nodes_own_record_reaches_every_peer_without_a_comparison():
 
 def test_the_record_in_a_peers_hello_is_not_pushed_on_to_the_others():
     node = with_links(50)
-    node.spread.introduce(node.links[3], node_record(CA, key_of("n")), 0.0)
+    node.spread.add_hello_record(node.links[3], node_record(CA, key_of("n")), 0.0)
     assert len(node.gossip.nodes) == 1
     assert not node.sent()
 
@@ -420,7 +420,7 @@ def test_the_record_in_a_peers_hello_is_not_pushed_on_to_the_others():
 def test_a_node_that_knows_nothing_learns_all_in_one_round():
     one, two = Node(), Node()
     learn(two.gossip, random_objects(random.Random(1)))
-    one.spread.greet(one.links[0], 0.0)
+    one.spread.peer_connected(one.links[0], 0.0)
     exchange(one, two)
     assert one.gossip.summary() == two.gossip.summary()
     assert set(one.gossip.transitions) == set(two.gossip.transitions)
@@ -509,11 +509,11 @@ def test_a_body_is_asked_of_every_peer_in_the_end():
 
 def test_a_new_peer_is_asked_at_once_for_what_others_did_not_bring():
     node = that_lacks_a_body(links=2)
-    node.spread.greet(node.links[1], 1.0)
+    node.spread.peer_connected(node.links[1], 1.0)
     assert pulled(node) == [], "it may still come"
     node.spread.tick(2.5)
     pulled(node)
-    node.spread.greet(node.links[1], 2.6)
+    node.spread.peer_connected(node.links[1], 2.6)
     assert pulled(node) == [1]
 
 
@@ -524,7 +524,7 @@ def test_a_body_asked_for_before_it_is_here_is_sent_when_it_comes():
     for kind, data in [publisher.record(), made.end()[0]]:
         node.spread.publish(kind, data, 0.0)
     node.sent()
-    node.spread.receive(node.links[0], Pull((made.digest,)), 0.0)
+    node.spread.handle_message(node.links[0], Pull((made.digest,)), 0.0)
     assert node.sent() == []
     node.spread._take(node.links[0], *made.end()[2], 0.0)
     assert [message.data for message in node.sent()] == [made.end()[2][1]]
