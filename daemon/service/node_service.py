@@ -79,7 +79,7 @@ class NodeService:
 
     def __init__(
         self,
-        fleet: SwarmDriver,
+        driver: SwarmDriver,
         replicas: dict[str, Replica],
         upkeeps: dict[str, Scrubber],
         publisher: Publisher,
@@ -93,7 +93,7 @@ class NodeService:
         slots: int = 0,
         backup: Backup | None = None,
     ) -> None:
-        self._fleet = fleet
+        self._driver = driver
         self._mirror_problems = mirror_problems
         self._replicas = replicas
         self._upkeeps = upkeeps
@@ -104,10 +104,10 @@ class NodeService:
         self._patches = patches
         self._slot_dir = slot_dir
         self._slots = slots
-        self._deltas = DeltaCache(fleet)
+        self._deltas = DeltaCache(driver)
         self._threads = Reserved("leases")
         self._appeared = asyncio.Event()
-        self._watch = Alerts(fleet, publisher, backup)
+        self._watch = Alerts(driver, publisher, backup)
 
     def stream_appeared(self) -> None:
         """Wake those who wait for a stream that this node did not know yet."""
@@ -129,10 +129,10 @@ class NodeService:
     def status(self, stream: str) -> StreamStatus:
         """One stream."""
         replica = self._replica(stream)
-        gossip = self._fleet.swarm.gossip
+        gossip = self._driver.swarm.gossip
         current = replica.current() or replica.slots.overwritten() or replica.current()  # a commit may fall between
         head = gossip.head_header(stream)
-        lag = self._fleet.view.lag(stream, (current.epoch, current.version) if current else None)
+        lag = self._driver.view.lag(stream, (current.epoch, current.version) if current else None)
         failure = replica.failure
         return StreamStatus(
             stream=stream,
@@ -149,10 +149,10 @@ class NodeService:
         )
 
     def _state(self, replica: Replica, current: Slot | None) -> StreamState:
-        head = self._fleet.swarm.gossip.head_header(replica.stream)
+        head = self._driver.swarm.gossip.head_header(replica.stream)
         if self._publisher.is_publishing(replica.stream):
             return StreamState.PUBLISHING
-        if replica.stream in self._fleet.swarm.fetch.routing.seeding:
+        if replica.stream in self._driver.swarm.downloader.planner.seeding:
             return StreamState.SEEDING
         if replica.rebuilding is not None:
             return StreamState.REBUILDING
@@ -164,14 +164,14 @@ class NodeService:
             return StreamState.CURRENT
         if replica.failure is not None:
             return StreamState.ERROR
-        return StreamState.FETCHING if self._fleet.view.planned(replica.stream) else StreamState.BEHIND
+        return StreamState.FETCHING if self._driver.view.planned(replica.stream) else StreamState.BEHIND
 
     def _progress(self, stream: str) -> Progress | None:
         checking = self._upkeeps[stream].checking
         if checking is not None:
             version, done, total = checking.version, checking.done_bytes, checking.total_bytes
             return Progress(version=version, stage="verify", done_bytes=done, total_bytes=total)
-        fetching = self._fleet.view.fetching(stream)
+        fetching = self._driver.view.fetching(stream)
         if fetching is None:
             return None
         version, done, total = fetching
@@ -193,7 +193,7 @@ class NodeService:
         return sorted([*known, *pins.values()], key=lambda info: (info.epoch, info.version), reverse=True)
 
     def _manifests(self, stream: str) -> list[tuple[bytes, Manifest]]:
-        return [(name, each) for name, each in self._fleet.swarm.gossip.manifests.items() if each.stream == stream]
+        return [(name, each) for name, each in self._driver.swarm.gossip.manifests.items() if each.stream == stream]
 
     async def wait(
         self, stream: str, at_least: int, timeout_s: float, *, epoch: int | None = None
@@ -263,11 +263,11 @@ class NodeService:
 
     async def _latest_layout(self, stream: str) -> Layout | None:
         """Return the layout of the stream's latest version, even if no slot holds it."""
-        replica, latest = self._replicas.get(stream), self._fleet.swarm.gossip.head_digest(stream)
+        replica, latest = self._replicas.get(stream), self._driver.swarm.gossip.head_digest(stream)
         if replica is None or latest is None:
             return None
         slot = replica.current() or replica.unchecked()
-        return slot.layout if slot else await replica.lists.layout_of(latest)
+        return slot.layout if slot else await replica.metadata.layout_of(latest)
 
     async def lease(self, stream: str, version: int | None, ttl_s: float, group: Sequence[str] = ()) -> LeaseInfo:
         """Hold a version's slot, once all of a group have the version."""
@@ -283,7 +283,7 @@ class NodeService:
 
     def _check_host(self, prefix: str, lease: Lease) -> None:
         """Raise VersionNotReadyError unless the one node whose id begins so says that it has the lease's version."""
-        records = self._fleet.swarm.gossip.nodes
+        records = self._driver.swarm.gossip.nodes
         found = [node for node in records if node.hex().startswith(prefix)]
         if len(found) != 1:
             what = f"names {len(found)} nodes" if found else "names no node that is known here"
@@ -310,7 +310,7 @@ class NodeService:
     async def verify(self, stream: str, *, repair: bool) -> list[SlotCheck]:
         """Hold every slot against its digest table."""
         self._replica(stream)
-        return [slot_check(found) for found in await self._upkeeps[stream].check_all(mend=repair)]
+        return [slot_check(found) for found in await self._upkeeps[stream].check_all(repair=repair)]
 
     @asynccontextmanager
     async def open_version(self, stream: str, version: int | None) -> AsyncIterator[OpenVersion]:
@@ -323,7 +323,9 @@ class NodeService:
             if slot is None:
                 raise UnknownVersionError(f"version {lease.version} of {stream} is not here any more")
             info = version_info(replica, slot)
-            yield OpenVersion(lease.path, slot.layout, info, voided, lambda: replica.lists.digests_of(lease.manifest))
+            yield OpenVersion(
+                lease.path, slot.layout, info, voided, lambda: replica.metadata.digests_of(lease.manifest)
+            )
         finally:
             replica.readers.unwatch(lease.manifest, voided)
             await self._let_go(replica, lease)
@@ -346,7 +348,7 @@ class NodeService:
                 lambda: self._try_lease(replica, version, ttl_s, durable=durable), latest=version is None
             )
         except SlotGoneError as error:
-            if replica.stream in self._fleet.swarm.fetch.routing.seeding:
+            if replica.stream in self._driver.swarm.downloader.planner.seeding:
                 raise UnknownVersionError(
                     f"this trainer node holds only its part of {replica.stream}",
                     remedy="read it on a rollout host, or set keep_replica for the stream",
@@ -401,18 +403,18 @@ class NodeService:
 
     def peers(self) -> list[PeerStatus]:
         """The other nodes this one knows."""
-        return peer_statuses(self._fleet)
+        return peer_statuses(self._driver)
 
     def node(self) -> NodeStatus:
         """The node itself, and what is wrong with it."""
-        fleet = self._fleet
+        driver = self._driver
         return NodeStatus(
-            node=fleet.node.hex(),
-            site=fleet.site,
-            certificate_ends_at=fleet.standing.ends_at,
+            node=driver.node.hex(),
+            site=driver.site,
+            certificate_ends_at=driver.renewal.ends_at,
             problems=[
-                *fleet.standing.problems(),
-                *fleet.problems(),
+                *driver.renewal.problems(),
+                *driver.problems(),
                 *self._watch.problems(self._replicas),
                 *self._mirror_problems(),
                 *self.lifecycle.problems(),
@@ -424,7 +426,7 @@ class NodeService:
     async def accept(self, kind: str, data: bytes) -> bool:
         """Take a word of the CA, make it durable and spread it."""
         try:
-            return await self._fleet.accept(ObjectKind[kind.upper()], data)
+            return await self._driver.accept(ObjectKind[kind.upper()], data)
         except ProtocolError as error:
             raise InvalidRequestError(
                 f"the signed record was rejected: {error}",
@@ -433,17 +435,17 @@ class NodeService:
 
     def ready(self, query: ReadinessQuery | None = None) -> Readiness:
         """Return whether this node holds the weights that `query` requires."""
-        return readiness(self.streams(), query or ReadinessQuery(), is_head=self._fleet.standing.is_head)
+        return readiness(self.streams(), query or ReadinessQuery(), is_head=self._driver.renewal.is_head)
 
     def close(self) -> None:
         """Let go of what is kept for readers."""
         self._deltas.close()
 
     def _live_streams(self) -> list[str]:
-        return sorted(stream for stream in self._replicas if not self._fleet.swarm.gossip.is_deleted(stream))
+        return sorted(stream for stream in self._replicas if not self._driver.swarm.gossip.is_deleted(stream))
 
     def _replica(self, stream: str) -> Replica:
-        if self._fleet.swarm.gossip.is_deleted(stream):
+        if self._driver.swarm.gossip.is_deleted(stream):
             raise UnknownStreamError(f"stream {stream!r} was deleted", remedy="see 'patchswarm stream list'")
         replica = self._replicas.get(stream)
         if replica is None:

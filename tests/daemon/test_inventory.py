@@ -83,7 +83,7 @@ async def test_a_rollout_host_leaves_while_the_head_is_down_unless_it_has_a_pin(
 
 async def test_freeing_the_only_copy_of_a_part_needs_force(cluster):
     await cluster.publish_sharded(model(1))
-    await cluster.until(lambda: cluster.nodes["trainer"].driver.view.listed(STREAM))
+    await cluster.until(lambda: cluster.nodes["trainer"].driver.view.with_metadata(STREAM))
     await cluster.stop("trainer")
     home = cluster.homes["trainer"]
     home.config.write_text(home.config.read_text().replace('# follow = ["*"]', "follow = []"))

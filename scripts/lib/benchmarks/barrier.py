@@ -62,7 +62,7 @@ def measure(hosts: int, seed: int) -> dict[str, float]:
 
 def _first_query(world: ReportingWorld, hosts: int) -> dict[str, float]:
     tree, start_s, cpu_s = world.head.swarm.reports, world.clock.now_s, 0.0
-    receive = tree.receive
+    receive = tree.handle_message
 
     def timed(link: PeerState, message: Subscribe | Report, now_s: float) -> None:
         nonlocal cpu_s
@@ -70,7 +70,7 @@ def _first_query(world: ReportingWorld, hosts: int) -> dict[str, float]:
         receive(link, message, now_s)
         cpu_s += time.process_time() - before_s
 
-    tree.receive = timed  # type: ignore[method-assign]
+    tree.handle_message = timed  # type: ignore[method-assign]
     opened_s = _open(world, 1, _BARRIERS[-1:])[_BARRIERS[-1]]
     before_s = time.process_time()
     world.tally(1)

@@ -116,7 +116,7 @@ async def mirrored_up_to(head, version):
 
     def holds():
         place = writing._places.get(STREAM)
-        routes = head.fleet.swarm.gossip.routes(STREAM)
+        routes = head.driver.swarm.gossip.routes(STREAM)
         made = {each.attempt for each in routes if each.version == version}
         return made and place is not None and place.said is not None and made <= place.said
 
@@ -130,7 +130,7 @@ async def knows_the_mirror(member):
 
 def dials_nobody(member, monkeypatch):
     """The member, cut off from a fleet that is alive."""
-    monkeypatch.setattr(member.fleet.doors, "dial", lambda _: asyncio.sleep(0))
+    monkeypatch.setattr(member.driver.handshaker, "dial", lambda _: asyncio.sleep(0))
     return member
 
 
@@ -156,7 +156,7 @@ async def publish_more(head, root, *steps):
     async with Single(*head).running() as running:
         for step in steps:
             await published(running, root, step)
-        await mirrored_up_to(running, running.fleet.swarm.gossip.head(STREAM).version)
+        await mirrored_up_to(running, running.driver.swarm.gossip.head(STREAM).version)
 
 
 # -- reading -------------------------------------------------------------------------------------------------
@@ -182,7 +182,7 @@ async def test_a_member_that_reaches_nobody_catches_up_from_any_kind_of_mirror(r
     async with Single(*member).running() as cut_off:
         slot = await cut_off.committed(STREAM, 3)
         assert whole(root, 2, slot)
-        assert not list(cut_off.fleet.swarm.connected())
+        assert not list(cut_off.driver.swarm.connected())
 
 
 async def test_a_member_that_kept_nothing_but_its_catalog_gets_the_weights_from_nothing(root, place):
@@ -206,7 +206,7 @@ async def test_a_node_that_joined_and_never_reached_anybody_gets_the_weights(roo
         await mirrored_up_to(head, 2)
     async with Single(home, mirroring(joined.config, place.read)).running() as newcomer:
         assert whole(root, 1, await newcomer.committed(STREAM, 2))
-        assert not list(newcomer.fleet.swarm.connected())
+        assert not list(newcomer.driver.swarm.connected())
 
 
 async def test_a_member_that_runs_hears_of_new_versions_when_it_is_cut_off(root, place, monkeypatch):
@@ -215,7 +215,7 @@ async def test_a_member_that_runs_hears_of_new_versions_when_it_is_cut_off(root,
         for step in (1, 2):
             slot = await cut_off.committed(STREAM, await published(running, root, step))
             assert whole(root, step, slot)
-            assert not list(cut_off.fleet.swarm.connected())
+            assert not list(cut_off.driver.swarm.connected())
 
 
 async def test_peers_are_asked_and_not_the_mirror_when_there_are_some(root, place, monkeypatch):
@@ -283,9 +283,9 @@ async def test_an_old_list_takes_nobody_back(root, place):
         place.list.write_bytes(old)
         looked = cut_off.node._mirroring._reader._looked_s[STREAM]
         await until(lambda: cut_off.node._mirroring._reader._looked_s[STREAM] > looked)
-        await until(lambda: len(cut_off.fleet.swarm.fetch.routing.mirrored[STREAM]) == 1)
+        await until(lambda: len(cut_off.driver.swarm.downloader.planner.mirrored[STREAM]) == 1)
         assert cut_off.node.service.status(STREAM).current.version == 2
-        assert cut_off.fleet.swarm.gossip.head(STREAM).version == 2
+        assert cut_off.driver.swarm.gossip.head(STREAM).version == 2
 
 
 async def test_a_beacon_in_the_list_tells_a_quiet_publisher_from_an_old_list(root, place, monkeypatch):
@@ -293,12 +293,12 @@ async def test_a_beacon_in_the_list_tells_a_quiet_publisher_from_an_old_list(roo
     monkeypatch.setattr(heartbeat, "EVERY_S", 0.05)
     head, member = await with_one_version(root, place)
     async with Single(*head).running(), dials_nobody(Single(*member), monkeypatch).running() as cut_off:
-        known = cut_off.fleet.swarm.gossip.beacons
+        known = cut_off.driver.swarm.gossip.beacons
         await until(lambda: STREAM in known)
         first, _ = known[STREAM]
         await until(lambda: known[STREAM][0].at > first.at)
         assert known[STREAM][0].version == 1
-        assert not list(cut_off.fleet.swarm.connected())
+        assert not list(cut_off.driver.swarm.connected())
 
 
 async def test_a_list_that_does_not_open_is_reported(root, place):
@@ -317,7 +317,7 @@ async def test_what_lies_in_a_mirror_says_nothing(root, place):
     head, _ = await with_one_version(root, place)
     await publish_more(head, root, 1)
     async with Single(*head).running() as running:
-        gossip = running.fleet.swarm.gossip
+        gossip = running.driver.swarm.gossip
         secrets = [STREAM.encode(), running.identity.node_id, gossip.streams[STREAM].publisher]
         secrets += [part.key for each in gossip.routes(STREAM) for part in each.parts]
         secrets += [ref.key for each in gossip.routes(STREAM) for part in each.parts for ref in part.blobs]
@@ -330,11 +330,11 @@ async def test_what_lies_in_a_mirror_says_nothing(root, place):
 async def test_a_member_that_is_shut_out_cannot_open_what_is_written_afterwards(root, place):
     head, _ = await with_one_version(root, place)
     async with Single(*head).running() as running:
-        gossip = running.fleet.swarm.gossip
+        gossip = running.driver.swarm.gossip
         before = gossip.mirrors[STREAM]
         open_list(place.list.read_bytes(), before)
         revocation = sign(Revocation(bytes(32), 1_800_000_000, b""), running.identity.ca_key)
-        running.fleet.publish(ObjectKind.REVOCATION, revocation)
+        running.driver.publish(ObjectKind.REVOCATION, revocation)
         await until(lambda: gossip.mirrors[STREAM] != before)
         after = gossip.mirrors[STREAM]
         assert after.place == before.place
@@ -359,7 +359,7 @@ async def test_what_retention_removed_leaves_the_mirror_and_a_way_in_stays(root,
         for steps in range(6):
             version = await published(head, root, steps)
         await mirrored_up_to(head, version)
-        complete = head.fleet.view.complete
+        complete = head.driver.view.complete
         await until(lambda: {bytes.fromhex(path.name) for path in place.chunks} == chunks_of(head, complete(STREAM)))
         member = a_member(root, head_home, head_config, place)
         async with Single(*member).running() as linked:
@@ -371,7 +371,7 @@ async def test_what_retention_removed_leaves_the_mirror_and_a_way_in_stays(root,
 
 
 def chunks_of(head, transitions):
-    series = head.fleet.swarm.fetch.stock.series
+    series = head.driver.swarm.downloader.inventory.patches
     mine = [series[each.attempt] for each in transitions]
     return {name for each in mine for name, _ in (*each.meta, *each.chunks.values())}
 
@@ -467,7 +467,7 @@ async def test_a_head_that_knows_of_no_way_in_touches_nothing(root, place, monke
     monkeypatch.setattr(writer, "GRACE_S", 0.0)
     monkeypatch.setattr(reader.Reader, "_take", lambda *_: asyncio.sleep(0, Kept.NO_ROOM))
     async with Single(*head).running() as emptied:
-        await until(lambda: STREAM in emptied.fleet.swarm.gossip.mirrors)
+        await until(lambda: STREAM in emptied.driver.swarm.gossip.mirrors)
         for _ in range(3):
             await emptied.node._mirroring._writer._bring(STREAM)
         assert place.files == before
@@ -508,7 +508,7 @@ def sizes_in(place):
 
 def opens(place, head):
     with contextlib.suppress(ValueError, SealError):
-        return open_list(place.list.read_bytes(), head.fleet.swarm.gossip.mirrors[STREAM])
+        return open_list(place.list.read_bytes(), head.driver.swarm.gossip.mirrors[STREAM])
     return None
 
 
@@ -577,7 +577,7 @@ async def test_trainer_nodes_upload_their_lost_parts_again_with_or_without_list_
         with job((sys.executable, "-P"), sockets, STREAM) as publish:
             await asyncio.to_thread(publish, write(root / "1", tensors_of()))
         await mirrored_up_to(head, 1)
-        record = head.fleet.swarm.gossip.mirrors[STREAM]
+        record = head.driver.swarm.gossip.mirrors[STREAM]
         before = (await _audit.list_contents(store, record)).chunks
         assert not all(map(head.store.has, before))
 
@@ -636,8 +636,8 @@ async def test_caches_must_revalidate_the_index_and_may_keep_chunks(root, s3, s3
 
     async with Single(*a_head(root, Place(root, s3.mirror_url))).running() as head:
         await mirrored_up_to(head, await published(head, root, 0))
-        record = head.fleet.swarm.gossip.mirrors[STREAM]
-        chunks = chunks_of(head, head.fleet.view.complete(STREAM))
+        record = head.driver.swarm.gossip.mirrors[STREAM]
+        chunks = chunks_of(head, head.driver.view.complete(STREAM))
     assert cache_control(list_path(record)) == "no-cache"
     assert {"immutable" in cache_control(chunk_path(record, name)) for name in chunks} == {True}
 
@@ -648,7 +648,7 @@ async def test_a_403_for_a_missing_object_counts_as_missing(root, s3):
     store = bucket.Bucket(s3.mirror_url)
     async with Single(*head).running() as running:
         await mirrored_up_to(running, await published(running, root, 1))
-        record = running.fleet.swarm.gossip.mirrors[STREAM]
+        record = running.driver.swarm.gossip.mirrors[STREAM]
     await store.delete(chunk_path(record, name) for name in (await _audit.list_contents(store, record)).chunks)
     s3.may_list = False
     async with Single(*member).running() as cut_off:
@@ -721,7 +721,7 @@ async def test_a_stream_deleted_while_the_mirror_was_away_is_removed_later(root,
     away = place.folder.rename(root / "away")
     async with Single(*head).running() as running:
         deletion = sign(StreamRecord(STREAM, 2, bytes(32), deleted=True), running.identity.ca_key)
-        await running.fleet.accept(ObjectKind.STREAM, deletion)
+        await running.driver.accept(ObjectKind.STREAM, deletion)
     away.rename(place.folder)
     async with Single(*head).running() as running:
         await until(lambda: not running.node._mirroring._writer._written)

@@ -1,4 +1,4 @@
-"""Which congestion control a path calls for: loss without a queue tells."""
+"""Choosing the congestion control: loss without queueing delay marks a path as lossy."""
 
 import functools
 import re
@@ -15,7 +15,7 @@ LEAST_S = 0.1
 
 
 def seen(congestion, *looks, least_s=LEAST_S, deviation_s=0.0):
-    """Readings of one connection: pairs of the queue in seconds and how many packets were sent again."""
+    """Feed in readings of one connection, given as pairs of queueing delay and retransmitted packets."""
     readings = [
         Reading(least_s + queue_s, least_s, resent, 9000 * at, deviation_s=deviation_s)
         for at, (queue_s, resent) in enumerate(looks)
@@ -30,7 +30,7 @@ def judged(congestion, *readings):
 
 
 class Here:
-    """This host's uplink, the clock it reads, and the sites and single nodes that it has spoken of and to."""
+    """This host's uplink, its clock, and the sites and nodes that it has sent loss reports for."""
 
     def __init__(self):
         self.now_s, self.said, self.strayed = 0.0, [], []
@@ -51,7 +51,7 @@ def congestion(here):
 
 
 def loses(congestion):
-    """A path shows that it loses packets."""
+    """Make a path show stray losses."""
     return seen(congestion, *((0.0, number) for number in range(LEAST_STRAY + 1)))
 
 
@@ -59,29 +59,29 @@ def test_loss_in_a_long_queue_is_congestion_however_often_it_happens(congestion)
     assert not seen(congestion, *((0.05 + 0.001 * (number % 9), 10 * number) for number in range(100)))
 
 
-def test_loss_in_a_short_queue_is_believed_the_second_time(congestion):
+def test_a_path_is_lossy_after_the_second_loss_in_a_short_queue(congestion):
     assert not seen(congestion, (0.0, 0), (0.05, 0), (0.001, 0), (0.001, 1))
     assert seen(congestion, (0.001, 1), (0.001, 3))
 
 
-def test_a_handful_at_once_is_a_queue_that_was_full_for_a_moment(congestion):
+def test_several_losses_at_once_are_a_brief_queue_overflow(congestion):
     assert not seen(congestion, *((0.0, 5 * number) for number in range(20)))
 
 
-def test_round_trips_that_differ_tell_of_a_queue_that_has_come_and_gone(here):
+def test_round_trip_variation_reveals_a_queue_that_has_drained(here):
     assert not seen(here.to("far"), *((0.0, number) for number in range(20)), deviation_s=0.03)
     assert seen(here.to("near"), *((0.0, number) for number in range(3)), deviation_s=0.01)
 
 
 def full_for_a_moment(congestion):
-    """What a connection of a tenth of a second loses while a queue comes and goes; a new one is read alike."""
+    """Feed in the losses of a 0.1 s path while a queue fills and drains. A new connection looks the same."""
     for number in range(LEAST_STRAY):
         before = Reading(LEAST_S + 0.013, LEAST_S, number, deviation_s=0.045)
         congestion.look(before, Reading(LEAST_S + 0.01, LEAST_S, number + 1, 20_000, deviation_s=0.008))
     return congestion.uplink.is_lossy
 
 
-def test_round_trips_that_differed_tell_of_a_queue(congestion):
+def test_earlier_round_trip_variation_reveals_a_queue(congestion):
     assert not full_for_a_moment(congestion)
 
 
@@ -90,27 +90,27 @@ def meets_queue(congestion, *, acked_bytes=9000, least_s=LEAST_S):
 
 
 @pytest.mark.parametrize(("arrives_bytes", "is_lossy"), [(20_000, True), (244, False)], ids=["chunks", "probes"])
-def test_beside_chunks_that_fill_one_path_a_lane_counts_that_carries_some_itself(here, arrives_bytes, is_lossy):
+def test_only_a_connection_that_carries_data_gives_evidence_of_stray_loss(here, arrives_bytes, is_lossy):
     meets_queue(here.to("far", b"busy"))
     readings = (Reading(LEAST_S, LEAST_S, look, look * arrives_bytes) for look in range(LEAST_STRAY + 1))
     assert judged(here.to("elsewhere"), *readings) == is_lossy
 
 
-def test_repeats_that_nothing_answers_are_one_loss(congestion):
-    """A lane in the lab's T3, the end of whose padding a full queue had dropped."""
+def test_unacknowledged_retransmissions_are_one_loss(congestion):
+    """As in the WAN lab's T3, where a full queue dropped the end of a connection's padding."""
     silent = [Reading(0.223, 0.201, resent, deviation_s=0.013, packets=5) for resent in range(3)]
     assert not judged(congestion, *silent, Reading(0.221, 0.201, 4, 9000, deviation_s=0.013, packets=4))
 
 
 @pytest.mark.parametrize(("queue_s", "is_lossy"), [(0.001, True), (0.05, False)])
-def test_a_loss_is_judged_by_the_answer_that_follows_it(congestion, queue_s, is_lossy):
+def test_a_loss_is_judged_at_the_next_acknowledgment(congestion, queue_s, is_lossy):
     unanswered = [Reading(LEAST_S, LEAST_S, resent, packets=3) for resent in (0, 1, 1)]
     for _ in range(LEAST_STRAY):
         judged(congestion, *unanswered, Reading(LEAST_S + queue_s, LEAST_S, 1, 9000, packets=1))
     assert congestion.uplink.is_lossy == is_lossy
 
 
-def test_what_was_sent_again_in_vain_was_not_lost(congestion):
+def test_a_spurious_retransmission_is_no_loss(congestion):
     for _ in range(9):
         assert not seen(congestion, (0.0, 0), (0.0, 1), (0.0, 0))
 
@@ -120,13 +120,13 @@ def test_a_queue_just_before_the_loss_counts(congestion):
         assert not seen(congestion, (0.05, number), (0.001, number + 1))
 
 
-def test_now_and_then_a_repeat_is_late_and_finds_the_queue_gone(congestion):
+def test_an_occasional_late_retransmission_after_a_queue_is_no_stray_loss(congestion):
     for number in range(40):
         assert not seen(congestion, (0.05, 10 * number), *((0.05, 10 * number + more) for more in range(1, 6)))
         assert not seen(congestion, (0.001, number), (0.001, number + (number % 2)))
 
 
-def test_what_is_known_of_one_path_holds_for_all_from_here_until_it_is_old(here):
+def test_one_lossy_path_marks_all_paths_until_it_expires(here):
     assert loses(here.to("far"))
     assert here.to("near").uplink.is_lossy
     here.now_s = LOSSY_S - 1
@@ -137,7 +137,7 @@ def test_what_is_known_of_one_path_holds_for_all_from_here_until_it_is_old(here)
     assert not here.uplink.is_lossy
 
 
-def test_lanes_to_one_site_are_counted_together_and_others_apart(here):
+def test_losses_are_counted_per_site(here):
     assert not seen(here.to("far"), (0.0, 0), (0.0, 1))
     assert not seen(here.to("near"), (0.0, 0), (0.0, 1))
     assert not seen(here.to(""), (0.0, 0), (0.0, 1))
@@ -145,45 +145,45 @@ def test_lanes_to_one_site_are_counted_together_and_others_apart(here):
     assert seen(here.to("far", b"other"), (0.0, 0), (0.0, 1))
 
 
-def test_others_are_told_when_it_was_seen_on_the_way_to_two_and_once(here):
+def test_a_lossy_path_is_reported_once_and_after_two_witnesses(here):
     assert not seen(here.to("far", b"two"), (0.0, 0), (0.0, 0))
     assert loses(here.to("far", b"one"))
-    assert here.said == [], "one alone may be at fault"
+    assert here.said == [], "a single node may be at fault"
     for _ in range(2):
         assert loses(here.to("far", b"two"))
     assert here.said == ["far"]
     here.now_s = LOSSY_S
     assert loses(here.to("far", b"two"))
-    assert here.said == ["far"], "what was seen of the first one then is over"
+    assert here.said == ["far"], "the first witness has expired"
     assert loses(here.to("far", b"one"))
     assert here.said == ["far", "far"]
 
 
-def test_two_at_different_places_are_enough_and_both_places_are_told(here):
+def test_witnesses_at_two_sites_suffice_and_both_sites_are_told(here):
     assert not seen(here.to("far", b"idle"), (0.0, 0), (0.0, 0))
     assert not seen(here.to("near", b"two"), (0.0, 0), (0.0, 1))
     assert loses(here.to("far", b"one"))
     assert sorted(here.said) == ["far", "near"]
 
 
-def test_who_has_heard_of_loss_tells_others_when_it_is_seen_here_once(here):
+def test_a_received_report_counts_as_one_witness(here):
     assert not seen(here.to("far", b"idle"), (0.0, 0), (0.0, 0))
     assert not seen(here.to("far", b"two"), (0.0, 0), (0.0, 0))
     here.to("near", b"one").hear()
     assert here.uplink.is_lossy
-    assert here.said == [], "whoever said so has told those that it concerns"
+    assert here.said == [], "the reporter has already told those concerned"
     assert seen(here.to("far", b"two"), (0.0, 0), (0.0, 1))
     assert sorted(here.said) == ["far", "near"]
 
 
-def test_what_was_only_late_is_no_witness(here):
+def test_a_late_packet_is_no_witness(here):
     assert not seen(here.to("far", b"idle"), (0.0, 0), (0.0, 0))
     assert not seen(here.to("near", b"two"), (0.0, 0), (0.0, 1), (0.0, 0))
     assert loses(here.to("far", b"one"))
     assert here.said == []
 
 
-def test_a_single_loss_is_told_to_the_other_end_once_it_stands(here):
+def test_a_stray_loss_is_reported_to_the_receiver_once_it_is_confirmed(here):
     path = here.to("far")
     assert not seen(path, (0.0, 0), (0.0, 1), (0.0, 1))
     assert here.strayed == [], "it may have been late"
@@ -193,7 +193,7 @@ def test_a_single_loss_is_told_to_the_other_end_once_it_stands(here):
     assert here.strayed == [b"one"]
 
 
-def test_what_was_only_late_is_told_to_nobody(here):
+def test_a_late_packet_is_not_reported(here):
     path = here.to("far")
     assert not seen(path, (0.0, 0), (0.0, 1), (0.0, 0))
     here.now_s = 60.0
@@ -201,7 +201,7 @@ def test_what_was_only_late_is_told_to_nobody(here):
     assert here.strayed == []
 
 
-def test_what_the_other_ends_have_lost_counts_like_what_is_lost_here(here):
+def test_reported_stray_losses_count_like_local_ones(here):
     here.to("far", b"one").hear_stray()
     assert not here.uplink.is_lossy, "it may have been chance"
     here.to("near", b"two").hear_stray()
@@ -210,13 +210,13 @@ def test_what_the_other_ends_have_lost_counts_like_what_is_lost_here(here):
     assert sorted(here.said) == ["far", "near"]
 
 
-def test_where_there_is_only_one_its_word_is_enough(here):
+def test_a_paths_only_receiver_suffices_as_a_witness(here):
     assert loses(here.to("far"))
     assert here.said == ["far"]
 
 
 @given(st.lists(st.tuples(st.floats(0, 1), st.integers(0, 5)), max_size=30))
-def test_a_path_within_one_place_is_never_lossy(looks):
+def test_a_path_within_a_site_is_never_lossy(looks):
     total, said = 0, []
     for queue_s, more in looks:
         total += more
@@ -240,7 +240,7 @@ def test_a_connection_begins_with_cubic_and_changes_to_bbr_where_the_kernel_lets
         assert control_of(connection) == ("bbr" if "bbr" in available else "cubic")
 
 
-def test_the_kernel_says_how_a_connection_fares():
+def test_tcp_statistics_are_read_from_the_kernel():
     with socket.create_server(("127.0.0.1", 0)) as server, socket.create_connection(server.getsockname()) as connection:
         accepted, _ = server.accept()
         with accepted:
@@ -254,7 +254,7 @@ def test_the_kernel_says_how_a_connection_fares():
     assert 0 < said.sent_packets < 100_000
 
 
-def test_the_kernel_says_how_long_a_full_buffer_held_a_connection_up():
+def test_the_kernel_reports_the_time_limited_by_full_buffers():
     with socket.create_server(("127.0.0.1", 0)) as server, socket.create_connection(server.getsockname()) as connection:
         assert read(connection).limited_s == 0.0
         connection.settimeout(0.5)
@@ -263,7 +263,7 @@ def test_the_kernel_says_how_long_a_full_buffer_held_a_connection_up():
         assert 0.1 < read(connection).limited_s < 10.0
 
 
-def test_of_a_connection_that_is_gone_nothing_is_said():
+def test_a_closed_connection_has_no_statistics():
     connection = socket.socket()
     connection.close()
     assert read(connection) is None

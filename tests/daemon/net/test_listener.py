@@ -1,4 +1,4 @@
-"""The port that faces the fleet: members, lanes, strangers and those who say nothing."""
+"""The peer port: members, data connections, non-members and silent clients."""
 
 import asyncio
 import contextlib
@@ -76,7 +76,7 @@ async def test_a_member_gets_a_control_connection(port, tmp_path):
     assert await works(port, tmp_path)
 
 
-async def test_a_lanes_preamble_is_read_whole_however_it_is_cut(port):
+async def test_a_preamble_is_read_whole_however_it_is_split(port):
     _, writer = await port.dial()
     preamble = encode_preamble(LANE, KEY)
     for byte in preamble:
@@ -98,7 +98,7 @@ GARBAGE = {
 
 
 @pytest.mark.parametrize("said", GARBAGE.values(), ids=GARBAGE)
-async def test_garbage_is_hung_up_on_and_hurts_nobody(port, tmp_path, said):
+async def test_garbage_is_disconnected_and_does_no_harm(port, tmp_path, said):
     reader, writer = await port.dial()
     writer.write(said)
     async with asyncio.timeout(10):
@@ -108,7 +108,7 @@ async def test_garbage_is_hung_up_on_and_hurts_nobody(port, tmp_path, said):
     assert await works(port, tmp_path)
 
 
-async def test_who_says_nothing_is_hung_up_on(port, tmp_path, monkeypatch):
+async def test_a_silent_client_is_disconnected(port, tmp_path, monkeypatch):
     monkeypatch.setattr(module, "FIRST_BYTES_S", 0.1)
     reader, writer = await port.dial()
     assert await closed(reader)
@@ -117,7 +117,7 @@ async def test_who_says_nothing_is_hung_up_on(port, tmp_path, monkeypatch):
     assert await works(port, tmp_path)
 
 
-async def test_a_preamble_that_never_ends_is_hung_up_on(port, monkeypatch):
+async def test_an_endless_preamble_is_disconnected(port, monkeypatch):
     monkeypatch.setattr(module, "FIRST_BYTES_S", 0.1)
     reader, writer = await port.dial()
     writer.write(encode_preamble(LANE, KEY)[:20])
@@ -126,7 +126,7 @@ async def test_a_preamble_that_never_ends_is_hung_up_on(port, monkeypatch):
     assert port.lanes.empty()
 
 
-async def test_a_handshake_that_never_ends_is_hung_up_on(port, tmp_path, monkeypatch):
+async def test_an_endless_handshake_is_disconnected(port, tmp_path, monkeypatch):
     monkeypatch.setattr(module, "FIRST_BYTES_S", 0.1)
     reader, writer = await port.dial()
     writer.write(b"\x16\x03\x01\x02\x00\x01")
@@ -136,24 +136,24 @@ async def test_a_handshake_that_never_ends_is_hung_up_on(port, tmp_path, monkeyp
     assert await works(port, tmp_path)
 
 
-async def test_a_connection_that_is_closed_before_its_first_byte_hurts_nobody(port, tmp_path):
+async def test_a_connection_that_is_closed_before_its_first_byte_does_no_harm(port, tmp_path):
     for _ in range(5):
         _, writer = await port.dial()
         writer.transport.abort()
     assert await works(port, tmp_path)
 
 
-async def test_silent_strangers_keep_nobody_out_however_many(port, tmp_path, monkeypatch):
+async def test_any_number_of_silent_clients_keeps_no_member_out(port, tmp_path, monkeypatch):
     monkeypatch.setattr(module, "MAX_HALF_OPEN", 4)
     strangers = [await port.dial() for _ in range(12)]
     assert await works(port, tmp_path)
     for reader, _ in strangers[:8]:
-        assert await closed(reader), "the oldest make way"
+        assert await closed(reader), "the oldest are evicted"
     for _, writer in strangers:
         writer.close()
 
 
-async def test_who_makes_way_in_the_moment_in_which_its_time_is_up_ends_nothing(port, tmp_path, monkeypatch):
+async def test_evicting_a_connection_as_it_times_out_does_no_harm(port, tmp_path, monkeypatch):
     class Expiring:
         def reschedule(self, _when_s):
             raise RuntimeError("Cannot change state of expiring Timeout")
@@ -163,7 +163,7 @@ async def test_who_makes_way_in_the_moment_in_which_its_time_is_up_ends_nothing(
     assert await works(port, tmp_path)
 
 
-async def test_a_mistake_that_a_connection_brings_to_light_costs_that_one_alone(port, tmp_path, monkeypatch):
+async def test_a_bug_in_a_handler_ends_only_its_connection(port, tmp_path, monkeypatch):
     monkeypatch.setattr(port.accepting, "_data", None)
     reader, writer = await port.dial()
     writer.write(encode_preamble(LANE, KEY))
@@ -172,7 +172,7 @@ async def test_a_mistake_that_a_connection_brings_to_light_costs_that_one_alone(
     assert await works(port, tmp_path)
 
 
-async def test_stopping_closes_what_has_not_spoken_yet(tmp_path):
+async def test_stopping_closes_unauthenticated_connections(tmp_path):
     port = Port(make_head(tmp_path / "head"))
     accepting = Listener(port.listening, port.head.identity.server_tls(), port.control, port.lane)
     task = asyncio.create_task(accepting.run())

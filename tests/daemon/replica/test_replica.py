@@ -1,4 +1,4 @@
-"""A replica in a whole daemon: what keeps it from a version, and what it makes of damage, leases and lies."""
+"""A replica in a whole daemon: how it handles damage, leases and bad patches."""
 
 import asyncio
 import os
@@ -34,7 +34,7 @@ async def member(head, root, monkeypatch):
 
 
 async def travels(head, member, root, steps):
-    """A version gets from the head to the member, byte for byte."""
+    """Check that a version gets from the head to the member, byte for byte."""
     made = await published(head, root, steps)
     slot = await member.committed(STREAM, made.slot.version)
     assert read_tree(slot.path) == model(1, steps)
@@ -61,13 +61,13 @@ def spoil(path):
         file.write(data)
 
 
-async def test_a_version_is_proven_when_it_is_committed(head, member, root):
+async def test_a_version_is_verified_when_it_is_committed(head, member, root):
     for steps in (0, 1):
         await travels(head, member, root, steps)
         assert member.node.replicas[STREAM].current().proven
 
 
-async def test_after_a_commit_the_slot_behind_becomes_a_twin_and_the_version_is_proven(head, member, root):
+async def test_after_a_commit_the_previous_slot_becomes_the_standby(head, member, root):
     await travels(head, member, root, 0)
     await travels(head, member, root, 1)
     await twin_made(member, 2)
@@ -76,7 +76,7 @@ async def test_after_a_commit_the_slot_behind_becomes_a_twin_and_the_version_is_
     assert read_tree(twin.path) == model(1, 1)
 
 
-async def test_what_a_slot_held_before_it_was_written_is_no_way_to_the_head_any_more(head, member, root):
+async def test_an_overwritten_slot_no_longer_starts_a_chain(head, member, root):
     await travels(head, member, root, 0)
     await twin_made(member, 1)
     (first,) = member.driver.swarm.gossip.routes(STREAM)
@@ -86,10 +86,10 @@ async def test_what_a_slot_held_before_it_was_written_is_no_way_to_the_head_any_
     await until(lambda: member.driver.swarm.downloader.planner.following[STREAM].held == {of.current().manifest})
     (step,) = [each for each in member.driver.swarm.gossip.routes(STREAM) if each.source]
     assert of._can_follow((first,))
-    assert not of._can_follow((step,)), "its start was overwritten by the twin"
+    assert not of._can_follow((step,)), "the standby update overwrote its start"
 
 
-async def test_after_many_steps_in_one_go_the_slot_behind_is_copied(head, root, monkeypatch):
+async def test_after_a_long_chain_the_standby_slot_is_copied(head, root, monkeypatch):
     async with member_of(head, root) as member:
         await travels(head, member, root, 0)
         await twin_made(member, 1)
@@ -108,30 +108,30 @@ async def test_after_many_steps_in_one_go_the_slot_behind_is_copied(head, root, 
         await twin_made(again, made.slot.version)
         (twin,) = [slot for slot in slots_of(again, made.slot.version) if slot.twin]
         assert read_tree(twin.path) == model(1, builder.MAX_STANDBY_PATCHES + 2)
-    (own,) = [versions for versions in applied if len(versions) > 1]  # the head brings its own slots on step by step
-    assert own == list(range(2, made.slot.version + 1)), "all in one go, and once"
+    (own,) = [versions for versions in applied if len(versions) > 1]  # the head updates its own slots patch by patch
+    assert own == list(range(2, made.slot.version + 1)), "the whole chain in one build"
 
 
-async def test_a_damaged_spare_is_found_out_and_the_version_built_without_it(head, member, root):
+async def test_a_damaged_spare_is_detected_and_the_version_built_without_it(head, member, root):
     await travels(head, member, root, 0)
     await twin_made(member, 1)
     (twin,) = [slot for slot in slots_of(member, 1) if slot.twin]
     spoil(twin.path / "model-00001.safetensors")
     await travels(head, member, root, 1)
     following = member.driver.swarm.downloader.planner.following[STREAM]
-    assert following.bad == set(), "the transition was not at fault"
+    assert following.bad == set(), "the patch was not at fault"
 
 
-async def test_slots_that_were_all_cut_short_keep_no_version_from_coming(head, member, root):
+async def test_truncated_slots_do_not_block_the_next_version(head, member, root):
     await travels(head, member, root, 0)
     await twin_made(member, 1)
     for slot in slots_of(member, 1):
         os.truncate(slot.path / "model-00001.safetensors", 5000)
     await travels(head, member, root, 1)
-    assert member.driver.swarm.downloader.planner.following[STREAM].bad == set(), "the transition was not at fault"
+    assert member.driver.swarm.downloader.planner.following[STREAM].bad == set(), "the patch was not at fault"
 
 
-async def test_a_slot_behind_that_was_cut_short_is_made_anew_as_the_twin(head, member, root):
+async def test_a_truncated_previous_slot_is_recreated_as_the_standby(head, member, root):
     first = await travels(head, member, root, 0)
     await twin_made(member, 1)
     lease = await member.node.service.lease(STREAM, 1, 600.0)
@@ -141,7 +141,7 @@ async def test_a_slot_behind_that_was_cut_short_is_made_anew_as_the_twin(head, m
     await twin_made(member, 2)
 
 
-async def test_a_transition_that_contradicts_a_whole_base_is_marked_bad_and_not_tried_again(
+async def test_a_patch_that_fails_on_an_intact_base_is_marked_bad_and_not_tried_again(
     head, member, root, monkeypatch
 ):
     await travels(head, member, root, 0)
@@ -163,12 +163,12 @@ async def test_a_transition_that_contradicts_a_whole_base_is_marked_bad_and_not_
     assert step.target == made.slot.manifest
     tried = len([legs for legs in rebuilds if legs[0][0].attempt == attempt])
     member.node.replicas[STREAM].slot_freed()
-    await asyncio.sleep(0.5)  # twice what it waits before it tries again
+    await asyncio.sleep(0.5)  # twice the retry delay
     assert len([legs for legs in rebuilds if legs[0][0].attempt == attempt]) == tried
     assert not any(slot.withdrawn for slot in slots_of(member, 1))
 
 
-async def test_a_version_waits_for_a_slot_and_goes_on_when_the_reader_lets_go(head, member, root):
+async def test_a_version_waits_for_a_slot_until_the_reader_releases_it(head, member, root):
     await travels(head, member, root, 0)
     lease = await member.node.service.lease(STREAM, 1, 600.0)
     await travels(head, member, root, 1)
@@ -186,7 +186,7 @@ async def test_a_version_waits_for_a_slot_and_goes_on_when_the_reader_lets_go(he
 
 
 @pytest.mark.parametrize("removed", ["*", "v*"])
-async def test_slots_removed_under_running_daemons_are_said_and_made_again(head, member, root, monkeypatch, removed):
+async def test_slots_removed_under_running_daemons_are_reported_and_rebuilt(head, member, root, monkeypatch, removed):
     monkeypatch.setattr(maintenance, "LEASE_CHECK_S", 0.05)
     await travels(head, member, root, 0)
     for each in (head, member):
@@ -221,7 +221,7 @@ async def test_a_reader_that_leaves_while_it_takes_its_lease_holds_nothing(head,
         asyncio.run_coroutine_threadsafe(go_on.wait(), loop).result(20)
         return lease(self, *arguments, **options)
 
-    monkeypatch.setattr(StreamSlots, "try_lease", lambda *_arguments, **_options: None)  # a thread is at work
+    monkeypatch.setattr(StreamSlots, "try_lease", lambda *_arguments, **_options: None)  # as if another thread held the lock
     monkeypatch.setattr(StreamSlots, "lease", slow)
 
     async def read():
@@ -273,7 +273,7 @@ async def test_chunks_that_cannot_be_deleted_do_not_end_the_daemon(head, root, m
 
 
 @pytest.mark.parametrize("error", [PermissionError("not yours"), CatalogError("damaged"), SlotsBusyError("busy")])
-async def test_a_stream_that_cannot_be_followed_here_leaves_the_others_be(head, root, monkeypatch, error):
+async def test_a_stream_that_cannot_be_followed_does_not_affect_the_others(head, root, monkeypatch, error):
     with monkeypatch.context() as patch:
         patch.setattr(StreamSlots, "open", lambda self: (_ for _ in ()).throw(error))
         head.node._take(StreamKnown("elsewhere"))
@@ -281,7 +281,7 @@ async def test_a_stream_that_cannot_be_followed_here_leaves_the_others_be(head, 
     assert (await published(head, root, 0)).slot.version == 1
 
 
-async def test_a_catalog_with_thousands_of_objects_is_learned_again_and_what_is_old_forgotten(root, monkeypatch):
+async def test_a_large_catalog_is_reloaded_and_its_old_objects_are_deleted(root, monkeypatch):
     window = 400
     monkeypatch.setattr("patchswarm.protocol.gossip.state.WINDOW", window)
     async with head_of(root) as head:
@@ -312,7 +312,7 @@ def known(single):
     return {name for _, name, _ in single.driver.swarm.gossip.durable()}
 
 
-async def test_serials_rise_over_all_lives(root):
+async def test_serials_rise_across_restarts(root):
     async with head_of(root) as head:
         first = OwnRecord(head.identity, head.catalog, "a", ())
         second = OwnRecord(head.identity, head.catalog, "a", ())
@@ -320,7 +320,7 @@ async def test_serials_rise_over_all_lives(root):
         assert second._incarnation != first._incarnation
 
 
-async def test_when_a_version_was_committed_is_said_or_not_known_but_never_made_up(head, member, root):
+async def test_the_commit_time_is_reported_or_unknown_but_never_invented(head, member, root):
     await travels(head, member, root, 0)
     replica = member.node.replicas[STREAM]
     first, first_s = replica.current(), replica.committed_at(replica.current())

@@ -1,4 +1,4 @@
-"""Series: the numbered chunks of one attempt, their names, and what contradicts."""
+"""The numbered chunks of one patch, their names, and contradictory metadata."""
 
 import msgspec
 import pytest
@@ -37,7 +37,7 @@ def page_of(made, number):
     return peek(made.pages[number], IndexPage), made.pages[number]
 
 
-def test_names_come_page_by_page_and_the_index_says_the_same(patch, made):
+def test_names_arrive_page_by_page_and_match_the_index(patch, made):
     patch.describe(made.opening)
     for number in range(3):
         assert patch.add_page(*page_of(made, number))
@@ -57,7 +57,7 @@ def test_an_index_alone_names_everything(patch, made):
     assert [patch.entry(ordinal) for ordinal in range(10)] == [(name, 40_000) for name in made.chunks]
 
 
-def test_lists_are_numbered_layout_first_so_that_the_openings_numbers_stay(patch, made):
+def test_layouts_are_numbered_first_so_that_the_announcements_numbers_stay(patch, made):
     patch.describe(made.opening)
     (layout,) = patch.meta
     patch.describe(made.transition)
@@ -67,7 +67,7 @@ def test_lists_are_numbered_layout_first_so_that_the_openings_numbers_stay(patch
     assert patch.named_meta == 0b111
 
 
-def test_an_opening_may_come_after_its_transition(patch, made):
+def test_an_announcement_may_arrive_after_its_patch_record(patch, made):
     patch.describe(made.transition)
     before = list(patch.meta)
     patch.describe(made.opening)
@@ -76,7 +76,7 @@ def test_an_opening_may_come_after_its_transition(patch, made):
 
 
 @pytest.mark.parametrize("order", [(0, 1), (1, 0)])
-def test_an_opening_and_a_transition_with_different_layouts_contradict(patch, made, order):
+def test_an_announcement_and_a_record_with_different_layouts_contradict(patch, made, order):
     other = Publisher(seed=1).version(1, node=NODE)
     advertised = (made.opening, other.transition)
     patch.describe(advertised[order[0]])
@@ -95,7 +95,7 @@ def test_a_page_and_an_index_that_name_one_chunk_differently_contradict(patch, m
 @pytest.mark.parametrize(
     "wrong", [lambda data: data[:-36], lambda data: bytes([data[0] ^ 1]) + data[1:], lambda data: data + data]
 )
-def test_another_index_than_the_transition_names_is_refused(patch, made, wrong):
+def test_an_index_that_does_not_match_the_patch_record_is_refused(patch, made, wrong):
     patch.describe(made.transition)
     data = wrong(index_of(made))
     with pytest.raises(MessageError, match=r"match.*patch record"):
@@ -109,7 +109,7 @@ def test_a_torn_index_is_refused(patch, made):
         patch.add_index(0, index_of(made)[:-1])
 
 
-def test_no_series_has_more_chunks_than_bitmaps_may_grow_to(patch, made):
+def test_a_patch_with_too_many_chunks_is_refused(patch, made):
     page = IndexPage("qwen", made.attempt, 0, MAX_CHUNKS - 1, INDEX_ENTRY.pack(bytes(32), 100) * 2)
     with pytest.raises(MessageError, match=f"more than {MAX_CHUNKS} chunks"):
         patch.add_page(page, b"")
@@ -123,7 +123,7 @@ def test_no_series_has_more_chunks_than_bitmaps_may_grow_to(patch, made):
         patch.describe(msgspec.structs.replace(made.transition, parts=(part,)))
 
 
-def test_it_is_complete_when_every_chunk_and_list_is_here(patch, made):
+def test_a_patch_is_complete_when_all_data_and_metadata_is_stored(patch, made):
     patch.describe(made.transition)
     assert not patch.complete()
     patch.add_index(0, index_of(made))
@@ -156,7 +156,7 @@ def test_what_the_store_lost_is_missing_again(patch, made):
     assert (patch.have.data, patch.have.meta) == (0b10, 0b10)
 
 
-def test_every_ordinal_is_placed_once(patch, made):
+def test_each_newly_named_ordinal_is_returned_once(patch, made):
     patch.describe(made.opening)
     patch.add_page(*page_of(made, 0))
     assert patch.take_newly_named() == [META_ORDINAL, 0, 1, 2, 3]
@@ -188,7 +188,7 @@ def test_a_chunk_set_is_a_set(one, other):
 
 
 @given(members)
-def test_a_have_says_what_is_in_the_set_and_no_more(ordinals):
+def test_ranges_describe_exactly_the_set(ordinals):
     made, heard = set_of(ordinals), ChunkSet()
     heard.add_ranges(made.ranges())
     assert (heard.data, heard.meta) == (made.data, made.meta)
@@ -204,6 +204,6 @@ def test_a_have_says_what_is_in_the_set_and_no_more(ordinals):
         ((META_ORDINAL, META_ORDINAL + MAX_META),),
     ],
 )
-def test_ordinals_that_no_series_can_have_are_refused(ranges):
+def test_ordinals_out_of_range_are_refused(ranges):
     with pytest.raises(MessageError, match="chunk index"):
         ChunkSet().add_ranges(ranges)
