@@ -177,6 +177,8 @@ def header_of(specs: Mapping[str, Spec], metadata: Mapping[str, str]) -> bytes:
     entries: dict[str, object] = {"__metadata__": dict(metadata)} if metadata else {}
     at = 0
     for name, spec in specs.items():
+        if not isinstance(name, str) or name == "__metadata__":
+            raise BadTensorError(f"{name!r} cannot be a tensor's name in a safetensors file", remedy="rename it")
         entries[name] = {"dtype": spec.dtype, "shape": spec.shape, "data_offsets": (at, at + spec.size_bytes)}
         at += spec.size_bytes
     return json.dumps(entries, separators=(",", ":"), ensure_ascii=False).encode()

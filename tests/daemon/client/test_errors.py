@@ -1,8 +1,11 @@
 """LocalError catches the errors of the calling process too, and they keep their exit codes and HTTP types."""
 
+import asyncio
 import pickle
 
+import numpy as np
 import pytest
+from daemon.single import head_of
 from support.local_api import TOKEN
 
 import patchswarm
@@ -41,3 +44,14 @@ def test_a_token_may_end_with_a_newline_and_a_malformed_one_is_refused(api):
     for token in ("two\nlines", "€"):
         with pytest.raises(BadInputError, match="token"):
             Client(url, token=token)
+
+
+async def test_a_name_that_safetensors_cannot_hold_is_refused(root):
+    async with head_of(root) as head:
+        publisher = patchswarm.Publisher("qwen", client=Client(head.config.local.socket))
+        for name in (3, "__metadata__"):
+            tensors = {name: np.zeros(4, np.float32)}
+            for source in (tensors, iter(tensors.items())):
+                with pytest.raises(patchswarm.BadTensorError, match=str(name)):
+                    await asyncio.to_thread(publisher.publish, source)
+        assert publisher.last is None
