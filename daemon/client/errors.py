@@ -281,7 +281,7 @@ class StorageFailedError(LocalError):
     exit = Exit.UNEXPECTED
 
 
-_CLASSES: Final = (LocalError, *(kind for kind in LocalError.__subclasses__() if kind.__module__ == __name__))
-
-PROBLEMS: Final = {error.slug: error for error in _CLASSES}
+PROBLEMS: Final = {LocalError.slug: LocalError} | {
+    error.slug: error for error in LocalError.__subclasses__() if error.__module__ == __name__
+}
 """Every problem by its slug. Slugs are part of the API: they are added, never renamed."""

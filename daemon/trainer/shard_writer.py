@@ -177,7 +177,7 @@ def header_of(specs: Mapping[str, Spec], metadata: Mapping[str, str]) -> bytes:
     entries: dict[str, object] = {"__metadata__": dict(metadata)} if metadata else {}
     at = 0
     for name, spec in specs.items():
-        if not isinstance(name, str) or name == "__metadata__":
+        if name == "__metadata__" or not isinstance(name, str):
             raise BadTensorError(f"{name!r} cannot be a tensor's name in a safetensors file", remedy="rename it")
         entries[name] = {"dtype": spec.dtype, "shape": spec.shape, "data_offsets": (at, at + spec.size_bytes)}
         at += spec.size_bytes
