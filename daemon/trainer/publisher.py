@@ -22,6 +22,7 @@ from typing import Any, Final
 import msgspec
 
 from ...storage.checkpoint._lost_tensors import counted, lost_data
+from ..client._text import check_label
 from ..client.client import Client
 from ..client.fleet import BarrierResult, FleetStatus, Until
 from ..client.schemas import PublishProgress, PublishResult
@@ -73,6 +74,7 @@ class _Request:
 def _check_label(label: object) -> None:
     if not isinstance(label, str):
         raise BadInputError(f"label={label!r} is not a string: pass text, such as label=str(step)")
+    check_label(label)
 
 
 def _check_pairs(source: object) -> None:
