@@ -16,7 +16,7 @@ import msgspec
 from ...protocol.errors import MessageError
 from ...protocol.ids import check_stream_name, check_stream_pattern, matches_stream
 from ..errors import BadInputError, ConfigError
-from ..home import Home, write_private
+from ..home import WATCH, Home, write_private
 from .mirror_url import check_url
 from .toml import convert, keys_of, load_tables, read_text, refuse_unknown, to_toml
 from .units import Rate, Size, is_wildcard, parse_address, with_port
@@ -103,7 +103,11 @@ class Storage(Section, frozen=True):
         Path,
         _doc("Directory for checkpoints (<slot_dir>/<stream>/v<N>), relative to the home. Use RAM for large models."),
     ] = Path("slots")
-    slots: Annotated[Count, _doc("Full copies of the checkpoint per stream. With 1, updates are applied in place.")] = 2
+    slots: Annotated[
+        int,
+        msgspec.Meta(ge=1, le=4),
+        _doc("Full copies of the checkpoint per stream. With 1, updates are applied in place."),
+    ] = 2
     memory_limit: Annotated[Size, _doc("Memory limit for chunks and patches in flight.")] = Size(512 * 1024 * 1024)
     retain_versions: Annotated[Count, _doc("Versions per stream whose chunks are kept for others to fetch.")] = 16
     retain_bytes: Annotated[Size, _doc("Size limit of those chunks per stream; 0 for no limit.")] = Size(0)
@@ -277,6 +281,9 @@ class Gateway(Section, frozen=True):
     def __post_init__(self) -> None:
         if self.listen and not self.listen.endswith(":0"):
             parse_address(self.listen)
+        for key in ("load_timeout_s", "read_timeout_s", "body_limit") if self.listen else ():
+            if not getattr(self, key):
+                raise ValueError(f"{key} is 0, so every request would fail; write a large value for no limit")
         for address in self.group:
             parse_address(address)
         if self.stream:
@@ -391,7 +398,11 @@ class Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             except ValueError as error:
                 raise ConfigError(f"{where}: stream.{name}: {error}") from None
         values["stream"] = {name: convert(table, Stream, where, f"stream.{name}") for name, table in streams.items()}
-        return _resolve(cls(**values), home.root)
+        config = _resolve(cls(**values), home.root)
+        for folder in (home.keys, home.invites, home.chunks, *(home.root / name for name in ("pins", "shares", WATCH))):
+            if config.storage.slot_dir.is_relative_to(folder):
+                raise ConfigError(f"{where}: storage.slot_dir: the daemon uses {folder} itself; choose another place")
+        return config
 
 
 def _refuse_misplaced(raw: Mapping[str, Any], where: str) -> None:

@@ -84,6 +84,10 @@ def suspicious_values(path: Path) -> Iterator[str]:
         value = str(tables.get(section, {}).get(key, ""))
         if value.isdecimal() and 0 < int(value) < 10_000:
             yield f"{section}.{key} = {value} is read as bytes; add a unit, as in '{value}MiB'"
+    if str(tables.get("storage", {}).get("verify_every_s")).strip() in {"0", "0.0", "0s"}:
+        yield "storage.verify_every_s = 0 verifies without a pause; write a long time, such as '30d', for rarely"
+    if not int(mode := tables.get("local", {}).get("socket_mode", "0660"), 8) & 0o200:
+        yield f"local.socket_mode = {mode!r} keeps the daemon's own user from connecting; write '0600' or '0660'"
     for key, value in _strings(tables):
         if value != value.strip():
             yield f"{key} = {value!r} begins or ends with a space, which is part of the value; remove it"

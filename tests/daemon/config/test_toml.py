@@ -85,6 +85,8 @@ def test_ambiguous_values_get_a_warning(tmp_path):
         ("storage.slot_dir", "' /dev/shm/slots'", "with a space"),
         ("node.site", "'us-east/a '", "with a space"),
         ("node.advertise", "['a,b']", "one address"),
+        ("storage.verify_every_s", "0", "pause"),
+        ("local.socket_mode", "'0060'", "own user"),
     ],
 )
 def test_text_that_is_taken_literally_gets_a_warning(tmp_path, key, value, warning):
