@@ -24,7 +24,7 @@ from .config.schema import Config
 from .config.toml import load_tables, read_text, to_toml
 from .errors import BadInputError, reason
 from .home import FORMAT, RESTORED, TOKENS, WATCH, Home, write_private
-from .net.known_peers import store_peers
+from .pki._known_peers import store_peers
 from .pki.identity import Identity, load_for_start, write_token
 from .pki.stored import open_catalog, read_gossip, stored_gossip
 from .publish.restore_guard import Backup

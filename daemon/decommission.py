@@ -25,8 +25,8 @@ from .client.errors import LocalError
 from .config.schema import Config
 from .errors import InUseError, RefusedError
 from .home import Home
+from .net._offline_record import announce_left
 from .pki.identity import Identity
-from .pki.offline_record import announce_left
 from .pki.stored import open_catalog, query, read_gossip, stored_gossip
 from .trainer.transport.messages import socket_path
 

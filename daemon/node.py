@@ -21,11 +21,11 @@ from ..protocol.wire.layout import Layout
 from ..protocol.wire.manifest import Header, IndexPage, Manifest, Opening, StreamRecord, Transition
 from ..protocol.wire.serialization import expect
 from ..storage.catalog.database import Catalog
-from ..storage.catalog.recovery import open_catalog
 from ..storage.checkpoint.sigbus import outlive_cut_files
 from ..storage.chunk_store import ChunkStore
 from ..storage.errors import StorageError
 from ..storage.pins import PinStore
+from ..storage.recovery import open_catalog
 from ..storage.slots.manager import StreamSlots
 from ..storage.slots.root import Found, SlotDirectory, open_slot_dir, slot_count
 from ..storage.space import Space

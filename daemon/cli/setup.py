@@ -129,7 +129,8 @@ def join(
     """
     import asyncio
 
-    from ..pki import enrollment, offline_record
+    from ..net._offline_record import announce_enrolled
+    from ..pki import enrollment
 
     if token == "-":  # noqa: S105 -- the usual name of standard input
         token = sys.stdin.read(65536)
@@ -147,7 +148,7 @@ def join(
             told=told,
         )
         joined = asyncio.run(joining)
-        asyncio.run(offline_record.announce_enrolled(home, joined))
+        asyncio.run(announce_enrolled(home, joined))
     _introduce(home, joined.node_id, joined.config, as_json=as_json)
 
 

@@ -42,6 +42,7 @@ from ...storage.catalog.database import Catalog
 from ...storage.chunk_store import ChunkStore
 from ...storage.errors import ChunkCorruptError, ChunkMissingError, StorageError
 from ..config.schema import Config
+from ..pki._known_peers import stored_peers
 from ..pki.enrollment import Issuer
 from ..pki.identity import Identity
 from ..pki.issuers import ClusterView
@@ -50,7 +51,6 @@ from .chunk_io import Kept
 from .dial_policy import DialPolicy
 from .gossip_store import GossipStore
 from .handshake import Handshaker
-from .known_peers import stored_peers
 from .listener import Listener
 from .node_record import OwnRecord, remembered
 from .peers import LEAVE_S, Peers

@@ -13,12 +13,12 @@ from typing import Final
 import structlog
 
 from ...protocol.swarm.core import Swarm
+from ..pki import _tls as tls
+from ..pki._tls import Streams
 from ..pki.enrollment import Issuer, serve_join
-from . import tls
 from .bans import BanList
 from .dial_policy import DialPolicy
 from .listener import PendingHandshakes
-from .tls import Streams
 
 _log: Final = structlog.get_logger(__name__)
 

@@ -18,6 +18,7 @@ from ...protocol.wire.messages import BlockPiece, BlockReject, Bye, Lossy, Messa
 from ...protocol.wire.messages import Lane as LaneOffer
 from ...storage.chunk_store import ChunkFile, ChunkStore
 from ..config.schema import Config
+from ..pki._tls import Streams
 from .block_transfer import BlockTransferDriver
 from .chunk_io import ChunkIo
 from .congestion import Uplink
@@ -27,7 +28,6 @@ from .peer import Peer
 from .priority import TrafficPriority
 from .receiver import ChunkStored, Receiver
 from .stats import Scope, TransferStats
-from .tls import Streams
 from .uploader import Recipient
 
 LEAVE_S: Final = 2.0

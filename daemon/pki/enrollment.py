@@ -54,10 +54,9 @@ from ..config.schema import Config
 from ..config.units import format_host, parse_address
 from ..errors import BadInputError, DaemonError, RefusedError, UnreachableError
 from ..home import Home
-from ..net import tls
-from ..net import tls as secured
-from ..net.known_peers import store_peers
+from . import _tls as tls
 from . import ca, identity, invites, issuers
+from ._known_peers import store_peers
 from .identity import Identity
 from .issuers import ClusterView
 from .stored import read_gossip
@@ -397,7 +396,7 @@ async def _exchange(
     writer = None
     try:
         async with asyncio.timeout(EXCHANGE_TIMEOUT_S):
-            reader, writer = await secured.dial(host, port, context)
+            reader, writer = await tls.dial(host, port, context)
             greeting = await _receive(reader)
             if not isinstance(greeting, Authority):
                 raise MessageError("the first message is no greeting")

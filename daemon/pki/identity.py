@@ -23,7 +23,7 @@ from ..config import schema as configuration
 from ..config.schema import Config
 from ..errors import HomeError, RefusedError
 from ..home import TOKENS, Home, write_private
-from ..net import tls
+from . import _tls as tls
 from . import ca, offline_ca
 from .keyfiles import read_certificate, read_certificates, read_file, read_key, write_key
 from .offline_ca import CA_CERTIFICATE, CA_KEY

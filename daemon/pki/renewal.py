@@ -13,7 +13,7 @@ import ssl
 import time
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
-from typing import Final
+from typing import Final, Protocol
 
 import structlog
 from cryptography import x509
@@ -23,8 +23,7 @@ from ...protocol.ids import short
 from ...protocol.swarm.core import Swarm
 from ...protocol.wire.messages import Message, Renew, Renewed
 from ..errors import DaemonError
-from ..net import tls
-from ..net.node_record import OwnRecord
+from . import _tls as tls
 from . import ca, identity, issuers
 from .enrollment import check_issued
 from .identity import Identity
@@ -44,6 +43,15 @@ Tell = Callable[[int, Message], None]
 """Sends a message on the link with this number."""
 
 
+class _OwnRecord(Protocol):
+    """The part of this node's signed record that a renewal changes."""
+
+    membership: bytes
+
+    def supersede(self, serial: int) -> None:
+        """Make all future records newer than the one with this serial."""
+
+
 class CertificateRenewal:
     """Keeps the node's membership valid and detects copies of its home.
 
@@ -55,7 +63,7 @@ class CertificateRenewal:
         self,
         own: Identity,
         swarm: Swarm,
-        record: OwnRecord,
+        record: _OwnRecord,
         contexts: Sequence[ssl.SSLContext],
         tell: Tell,
         say_record: Callable[[], None],

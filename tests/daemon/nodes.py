@@ -15,7 +15,7 @@ from local_fleet import free_port
 
 from patchswarm.daemon.config.schema import Config
 from patchswarm.daemon.home import Home
-from patchswarm.daemon.net import tls
+from patchswarm.daemon.pki import _tls as tls
 from patchswarm.daemon.pki import ca as authority
 from patchswarm.daemon.pki import identity
 from patchswarm.daemon.pki.identity import Identity

@@ -86,6 +86,52 @@ def test_an_import_for_type_checkers_closes_a_cycle_but_touches_nothing(tmp_path
     )
 
 
+@pytest.mark.parametrize("folder", ["daemon", "daemon/trainer", "storage", "protocol", "scripts/lib"])
+def test_packages_that_import_each_other_are_named_although_no_module_is_in_a_cycle(tmp_path, folder):
+    files = {
+        f"{folder}/a/high.py": "from ..b.low import x\n",
+        f"{folder}/a/low.py": "",
+        f"{folder}/b/high.py": "from ..a import low\n",
+        f"{folder}/b/low.py": "",
+    }
+    returncode, (line,) = check(tmp_path, files)
+    a, b = (f"{folder.replace('/', '.')}.{name}" for name in "ab")
+    assert returncode == 1
+    assert line.startswith(f"package cycle: {a} -> {b} -> {a}")
+    assert f"{b}.high imports {a}.low" in line
+    assert check(tmp_path, files | {f"{folder}/b/high.py": ""})[0] == 0
+
+
+def test_a_package_cycle_may_run_through_a_lone_module(tmp_path):
+    returncode, (line,) = check(tmp_path, {"daemon/net/late.py": "from ..publisher import publish\n"})
+    assert returncode == 1
+    assert "daemon.net.late imports daemon.publisher" in line
+
+
+def test_the_swarm_core_counts_as_one_package(tmp_path):
+    core = {
+        "protocol/swarm/core.py": "from ..scheduler import picker\n",
+        "protocol/swarm/peer.py": "from ..codec import bits\n",
+        "protocol/scheduler/picker.py": "from ..swarm import peer\n",
+    }
+    assert check(tmp_path, core)[0] == 0
+    returncode, (line,) = check(tmp_path, core | {"protocol/codec/late.py": "from ..scheduler import picker\n"})
+    assert returncode == 1
+    assert "protocol.codec.late imports protocol.scheduler.picker" in line
+
+
+def test_scripts_may_import_every_layer_but_not_each_other_in_a_cycle(tmp_path):
+    scripts = {
+        "scripts/lib/demo.py": "from patchswarm.daemon import node\nfrom simulator.world import World\n",
+        "scripts/lib/simulator/world.py": "from .node import Node\n",
+        "scripts/lib/simulator/node.py": "import time\n",
+    }
+    assert check(tmp_path, scripts)[0] == 0
+    returncode, (line,) = check(tmp_path, scripts | {"scripts/lib/simulator/node.py": "import demo\n"})
+    assert returncode == 1
+    assert "scripts.lib.simulator.node -> scripts.lib.demo" in line
+
+
 def test_this_house_holds():
     done = subprocess.run([REPOSITORY / "scripts/check_layers"], capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout

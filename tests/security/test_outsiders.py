@@ -13,8 +13,9 @@ from daemon.single import until
 
 from patchswarm.daemon.errors import RefusedError
 from patchswarm.daemon.home import Home
-from patchswarm.daemon.net import listener, tls
+from patchswarm.daemon.net import listener
 from patchswarm.daemon.net.listener import PendingHandshakes
+from patchswarm.daemon.pki import _tls as tls
 from patchswarm.daemon.pki import enrollment
 from patchswarm.daemon.pki.identity import Identity
 from patchswarm.protocol.wire.data_frames import encode_preamble

@@ -11,7 +11,7 @@ from local_fleet import LocalFleet
 from support.checkpoints import model, write
 
 from patchswarm.daemon.home import Home
-from patchswarm.daemon.net import tls
+from patchswarm.daemon.pki import _tls as tls
 from patchswarm.daemon.pki import ca, identity
 from patchswarm.daemon.pki.identity import Identity
 from patchswarm.daemon.pki.keyfiles import read_key

@@ -20,7 +20,7 @@ from support.logs import logging_restored
 from patchswarm.daemon.config.schema import Config
 from patchswarm.daemon.errors import BadInputError, Exit, HomeError, RefusedError, UnreachableError
 from patchswarm.daemon.home import Home
-from patchswarm.daemon.net import tls
+from patchswarm.daemon.pki import _tls as tls
 from patchswarm.daemon.pki import ca, enrollment, invites
 from patchswarm.daemon.pki.enrollment import Issuer
 from patchswarm.daemon.pki.identity import Identity

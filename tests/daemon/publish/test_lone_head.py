@@ -8,7 +8,7 @@ from support.streams import model, read_tree, write_tree
 
 from patchswarm.daemon.errors import RefusedError
 from patchswarm.storage.catalog.database import log_path
-from patchswarm.storage.catalog.recovery import open_catalog
+from patchswarm.storage.recovery import open_catalog
 
 STREAM = "qwen"
 

@@ -6,8 +6,8 @@ from support.streams import Stream, manifest_of, model
 from patchswarm.protocol.ids import digest
 from patchswarm.protocol.wire.messages import ObjectKind
 from patchswarm.storage.catalog.database import Catalog, Mark
-from patchswarm.storage.catalog.recovery import open_catalog
 from patchswarm.storage.errors import CatalogError, SlotsBusyError
+from patchswarm.storage.recovery import open_catalog
 from patchswarm.storage.slots.manager import StreamSlots
 from patchswarm.storage.slots.root import open_slot_dir
 

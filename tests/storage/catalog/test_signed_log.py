@@ -9,10 +9,10 @@ from hypothesis import strategies as st
 from patchswarm.protocol.ids import digest
 from patchswarm.protocol.wire.messages import ObjectKind
 from patchswarm.storage.catalog.database import Catalog, log_path
-from patchswarm.storage.catalog.recovery import open_catalog
 from patchswarm.storage.catalog.signed_log import FORGOTTEN, SETTING, Entry, SignedLog, encode_log
 from patchswarm.storage.errors import CatalogError, NoSpaceError
 from patchswarm.storage.files import Files
+from patchswarm.storage.recovery import open_catalog
 
 
 def signed(number, kind=ObjectKind.STREAM):

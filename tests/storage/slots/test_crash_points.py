@@ -22,10 +22,10 @@ from patchswarm.protocol.codec import chunk as codec
 from patchswarm.protocol.ids import digest
 from patchswarm.protocol.wire.messages import ObjectKind
 from patchswarm.storage.catalog.database import Mark
-from patchswarm.storage.catalog.recovery import open_catalog
 from patchswarm.storage.chunk_store import ChunkStore
 from patchswarm.storage.errors import ChunkCorruptError, ChunkMissingError, StorageError
 from patchswarm.storage.files import Files
+from patchswarm.storage.recovery import open_catalog
 from patchswarm.storage.retention_policy import sweep
 from patchswarm.storage.slots import writer as building_module
 from patchswarm.storage.slots.integrity import SlotTree

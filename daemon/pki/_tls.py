@@ -19,7 +19,7 @@ from typing import Final
 
 from cryptography import x509
 
-from ..pki.ca import public_key_of
+from .ca import public_key_of
 
 ALPN: Final = "patchswarm/1"
 ALPN_JOIN: Final = "patchswarm-join/1"

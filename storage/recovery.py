@@ -13,16 +13,16 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from ...protocol.errors import MessageError
-from ...protocol.ids import check_stream_name
-from ...protocol.wire.messages import ObjectKind
-from ..errors import CatalogError, HomeError, NotNewerError, SlotStateError
-from ..files import Files, exists, remove_file, sync_folder
-from ..slots.leases import LeaseState
-from ..slots.root import HOME_KEY, home_of
-from ..slots.state import Phase, SlotState, read_state
-from .database import Catalog, LeaseRow, Mark, log_path
-from .signed_log import SETTING, SignedLog
+from ..protocol.errors import MessageError
+from ..protocol.ids import check_stream_name
+from ..protocol.wire.messages import ObjectKind
+from .catalog.database import Catalog, LeaseRow, Mark, log_path
+from .catalog.signed_log import SETTING, SignedLog
+from .errors import CatalogError, HomeError, NotNewerError, SlotStateError
+from .files import Files, exists, remove_file, sync_folder
+from .slots.leases import LeaseState
+from .slots.root import HOME_KEY, home_of
+from .slots.state import Phase, SlotState, read_state
 
 
 @dataclass(frozen=True, slots=True)

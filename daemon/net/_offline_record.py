@@ -12,10 +12,10 @@ from ...protocol.wire.signatures import sign
 from ..config.schema import Config
 from ..config.units import format_address
 from ..home import Home
-from ..net.dial_policy import DialPolicy
-from .enrollment import Joined, deliver_record
-from .identity import Identity
-from .stored import read_gossip
+from ..pki.enrollment import Joined, deliver_record
+from ..pki.identity import Identity
+from ..pki.stored import read_gossip
+from .dial_policy import DialPolicy
 
 _RECIPIENTS: Final = 8
 
