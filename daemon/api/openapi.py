@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Sequence
+from functools import cached_property
 from typing import Any, Final
 
 import msgspec
@@ -33,7 +34,12 @@ class OpenApiEndpoint:
     """GET /openapi.json, about `table` and itself."""
 
     def __init__(self, table: Sequence[Endpoint[Any, Any]]) -> None:
-        self._body = msgspec.json.encode(document((*table, *self.table())))
+        self._described = (*table, *self.table())
+
+    @cached_property
+    def _body(self) -> bytes:
+        """Built at the first request, because most daemons never get one."""
+        return msgspec.json.encode(document(self._described))
 
     def table(self) -> tuple[Endpoint[Any, Any], ...]:
         """The endpoint."""
