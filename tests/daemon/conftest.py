@@ -54,9 +54,9 @@ def fleet_of(request, rollouts):
         shutil.rmtree(root, ignore_errors=True)
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def fleet(request):
-    """A head and a rollout node in each of two sites, shared by all tests that leave it running."""
+    """A head and a rollout node in each of two sites, shared by the tests of a file that leave it running."""
     with fleet_of(request, {"east": "us-east/a", "west": "eu-west/b"}) as shared:
         yield shared
 

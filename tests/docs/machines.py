@@ -30,13 +30,18 @@ class FailedError(AssertionError):
     """A line of a page does not do what the page says; the message has what it printed."""
 
 
+def plain_command(line):
+    """The words of a `patchswarm` line that a shell would only split, so that the fork server can run it; else None."""
+    return [COMMAND, *line.split()[1:]] if re.fullmatch(r"patchswarm( +[\w./:=,@-]+)+ *", line) else None
+
+
 class Running:
     """A program that goes on for ever; made when it has printed `until`."""
 
     def __init__(self, line, until, *, cwd, env):
         self._line, self._until, self._printed = line, until, []
         self._process = subprocess.Popen(
-            ["bash", "-c", f"exec {line}"],
+            plain_command(line) or ["bash", "-c", f"exec {line}"],
             cwd=cwd,
             env=env,
             text=True,
@@ -131,7 +136,7 @@ class Machine:
             elif until:
                 Running(line, until, cwd=self._work, env=self._env).stop()
             else:
-                printed = self._done(["bash", "-eo", "pipefail", "-c", line], f"{block}: {line}")
+                printed = self._done(plain_command(line) or ["bash", "-eo", "pipefail", "-c", line], f"{block}: {line}")
                 if line.startswith("patchswarm invite"):
                     self._said["TOKEN"] = printed.strip()
                 if line.startswith("patchswarm init"):
