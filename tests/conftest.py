@@ -9,6 +9,20 @@ from daemon.single import head_of, member_of, short_path
 from hypothesis import settings
 from support import forking
 
+LONG_FIRST = (
+    "daemon/sharded/",
+    "chaos/",
+    "simulation/",
+    "storage/slots/test_crash_points.py",
+    "daemon/end_to_end/",
+    "compat/",
+    "docs/",
+    "scripts/",
+    "property/",
+    "daemon/",
+    "security/",
+)
+
 settings.register_profile("patchswarm", deadline=None, print_blob=True)
 settings.load_profile("patchswarm")
 
@@ -34,10 +48,22 @@ def pytest_unconfigure():
     forking.close_servers()
 
 
-def pytest_collection_finish():
+@pytest.hookimpl(wrapper=True)
+def pytest_collection():
     """Keep the garbage collector from walking torch, transformers and the collected tests again and again."""
-    gc.collect()
-    gc.freeze()
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.collect()
+        gc.freeze()
+        gc.enable()
+
+
+def pytest_collection_modifyitems(config, items):
+    """Have parallel workers start with the long files, so that all of them end together on short ones."""
+    if hasattr(config, "workerinput"):
+        items.sort(key=lambda item: [not item.nodeid.startswith(f"tests/{start}") for start in LONG_FIRST])
 
 
 @pytest.fixture
