@@ -5,7 +5,7 @@ from argparse import Namespace
 
 import numpy as np
 import pytest
-from support.checkpoints import files_of, model, write
+from support.checkpoints import files_of, model, weights, write
 
 from patchswarm import Publisher
 from patchswarm.daemon.client.errors import BadSourceError, VersionNotReadyError
@@ -41,6 +41,17 @@ def test_an_incomplete_checkpoint_is_refused_on_every_path(fleet, stream, tmp_pa
     assert "--allow-incomplete" in refused
     assert head.publish(folder, stream, "--allow-incomplete")["version"] == 2
     assert publisher.publish(folder, allow_incomplete=True) == 3
+
+
+def test_emptied_tensors_are_refused_and_a_vanished_one_is_named(fleet, stream, tmp_path):
+    head, tensors = fleet.head, model(layers=1, width=16)
+    head.client.publish(write(tmp_path / "whole", tensors), stream=stream)
+    del tensors["layers.0.norm.weight"]
+    (warning,) = head.client.publish(write(tmp_path / "fewer", tensors), stream=stream).warnings
+    assert "layers.0.norm.weight" in warning
+    folder = write(tmp_path / "empty", tensors | {"embed.weight": weights((0,), np.random.default_rng(0))})
+    assert "embed.weight" in head.command("publish", folder, "--stream", stream, expect=Exit.BAD_INPUT).stderr
+    assert head.publish(folder, stream, "--allow-incomplete")["version"] == 3
 
 
 def test_optimizer_state_is_published_with_a_warning_unless_it_is_excluded(fleet, stream, tmp_path):

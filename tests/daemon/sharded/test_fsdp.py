@@ -13,7 +13,9 @@ from types import SimpleNamespace
 import pytest
 from local_fleet import clean_environment, free_port
 from rank_pool import Raised, RankPool
+from support.hf_models import edit_weights
 from support.released import released_command
+from support.trainer_head import tensors_of
 
 from patchswarm import Publisher
 from patchswarm.daemon.client.connection import DaemonAddress, stream_path
@@ -113,6 +115,20 @@ def test_fp8_equals_that_of_one_process(cluster, two):
     result = two.run(jobs.publish, gathers=True, fp8_block=4)[0]
     Publisher("fp8-alone", client=cluster.head.client).publish_model(jobs.new_model("moe"), dtype="bf16", fp8_block=4)
     with cluster.head.client.lease("fp8-alone") as lease:
+        cluster.check(result, reference=lease.path)
+
+
+@pytest.mark.parametrize("fp8_block", [None, 4])
+def test_tensors_that_no_rank_holds_come_from_the_base(cluster, two, fp8_block):
+    base, stream = cluster.folder(), f"carried-{fp8_block}".lower()
+    jobs.new_model("moe").bfloat16().save_pretrained(base)
+    edit_weights(base, lambda old: {"mtp.fc.weight": old["lm_head.weight"] + 1})
+    two.run(jobs.start, stream, "moe", side_files=base)
+    result = two.run(jobs.publish, gathers=bool(fp8_block), fp8_block=fp8_block)[0]
+    alone = Publisher(f"{stream}-alone", client=cluster.head.client, side_files=base)
+    alone.publish_model(jobs.new_model("moe"), fp8_block=fp8_block)
+    with cluster.head.client.lease(alone.stream) as lease:
+        assert tensors_of(lease.path)["mtp.fc.weight"] == tensors_of(base)["mtp.fc.weight"]
         cluster.check(result, reference=lease.path)
 
 
