@@ -149,59 +149,61 @@ class Node:
         self.upkeeps: dict[str, Scrubber] = {}
         self.unusable: dict[str, str] = {}
         """Why each stream whose slots could not be opened failed."""
-        self.fleet = SwarmDriver(identity, config, issuer, store, catalog, self._take)
-        desk = PublishContext(self.fleet, store, catalog, CodecOptions(), config.storage.memory_limit, self._threads)
-        self._desk = desk
+        self.driver = SwarmDriver(identity, config, issuer, store, catalog, self._take)
+        context = PublishContext(
+            self.driver, store, catalog, CodecOptions(), config.storage.memory_limit, self._threads
+        )
+        self._context = context
         self._key = identity.publisher_key
         self._anchors: dict[str, Snapshots] = {}
-        self.publisher = Publisher(identity, desk, self.replica, self._make_way, self._before_publish)
-        self.fleet.contacts.blocks.read = BlockReader(self.replicas).read
+        self.publisher = Publisher(identity, context, self.replica, self._make_way, self._before_publish)
+        self.driver.peers.blocks.read = BlockReader(self.replicas).read
         room = Reservations(space, chunks, self._slots_of)
-        self.fleet.swarm.fetch.routing.room = room.ask
-        retention = Retention(self.fleet, store, config.storage, publisher=self._is_head)
-        self._chores = Maintenance(self.fleet, self.replicas, store, room, retention, config.storage)
+        self.driver.swarm.downloader.planner.room = room.ask
+        retention = Retention(self.driver, store, config.storage, publisher=self._is_head)
+        self._chores = Maintenance(self.driver, self.replicas, store, room, retention, config.storage)
         self._mirroring = None
         if config.mirror.url:
             self._mirroring = MirrorService(
                 config.mirror,
-                desk,
+                context,
                 self._key,
                 follows=config.streams.follows,
                 owns=self.publisher.owns,
                 report=self._report,
             )
-        metrics = Metrics(self.fleet, self.replicas)
+        metrics = Metrics(self.driver, self.replicas)
 
         def observe(stream: str, event: TimelineEvent, since_s: float) -> None:
             metrics.observe(stream, event, since_s)
             hosts.changed(stream)
 
         lives = Timelines(observe)
-        hosts = FleetService(self.fleet, identity, config.node, self.replicas, lives, self.publisher.owns)
+        hosts = FleetService(self.driver, identity, config.node, self.replicas, lives, self.publisher.owns)
         metrics.add(FleetCollector(hosts.owned))
-        self._witness = TimelineRecorder(self.fleet, lives)
+        self._witness = TimelineRecorder(self.driver, lives)
         self.service = NodeService(
-            self.fleet,
+            self.driver,
             self.replicas,
             self.upkeeps,
             self.publisher,
             config.streams.follows,
             lives,
             metrics,
-            PatchInspector(self.fleet, store),
+            PatchInspector(self.driver, store),
             config.storage.slot_dir,
             self._problems,
             slots=config.storage.slots,
             backup=Backup.of(catalog),
         )
-        pins, builder = PinStore(chunks.with_name("pins")), CheckoutBuilder(desk, retention, space, config)
-        catch_up = partial(wait_for_peers, self.fleet.swarm, chunks.parent)
-        self._history = History(self.service, self.replicas, self.fleet.swarm.gossip, builder, pins, catch_up)
-        self._lifecycle = StreamLifecycle(self, desk, pins)
+        pins, builder = PinStore(chunks.with_name("pins")), CheckoutBuilder(context, retention, space, config)
+        catch_up = partial(wait_for_peers, self.driver.swarm, chunks.parent)
+        self._history = History(self.service, self.replicas, self.driver.swarm.gossip, builder, pins, catch_up)
+        self._lifecycle = StreamLifecycle(self, context, pins)
         self.service.history, self.service.lifecycle = self._history, self._lifecycle
         self.service.hosts = hosts
         # The trainer waits for its nodes to encode, so they use as many cores as a head does.
-        encoding = replace(desk, threads=config.limits.threads_of(len(os.sched_getaffinity(0)), is_head=True))
+        encoding = replace(context, threads=config.limits.threads_of(len(os.sched_getaffinity(0)), is_head=True))
         self._trainer = TrainerNode(encoding, config, chunks.with_name("shares"), self.replica, self._make_way)
         self._tensors = TensorServer(
             ShardedSessions(
@@ -218,7 +220,7 @@ class Node:
         local = self.config.local
         async with (
             self._tasks,
-            self.fleet.running(listening),
+            self.driver.running(listening),
             self._tensors.running(),
             serve_local(self.service, _local_config(local)),
         ):
@@ -228,24 +230,24 @@ class Node:
             self._tasks.create_task(self._lifecycle.run())
             self._tasks.create_task(self._trainer.run())
             if self._key is not None:
-                self._tasks.create_task(Heartbeat(self.publisher, self.fleet, self._key).run())
+                self._tasks.create_task(Heartbeat(self.publisher, self.driver, self._key).run())
             if self._mirroring is not None:
                 self._tasks.create_task(self._mirroring.run())
             if self.config.gateway.listen:
                 gateway = configured(self.config.gateway, local.socket)
                 self._tasks.create_task(keep_gateway(gateway))
-            _log.info("ready", node=short(self.fleet.node), site=self.config.node.site, socket=str(local.socket))
+            _log.info("ready", node=short(self.driver.node), site=self.config.node.site, socket=str(local.socket))
             if attend is not None:
                 self._tasks.create_task(attend())
             try:
                 await asyncio.Event().wait()
             finally:
-                await self.fleet.leave()
+                await self.driver.leave()
 
     def reconfigure(self, config: Config) -> None:
         """Go on with another configuration, of which `reloading.RELOADABLE` may differ."""
         self.config = config
-        self.fleet.contacts.traffic.set_limits(config.limits)
+        self.driver.peers.chunk_io.set_limits(config.limits)
         self._chores.set_limits(config.storage)
         for upkeep in self.upkeeps.values():
             upkeep.set_pace(every_s=config.storage.verify_every_s, share=config.storage.upkeep_share)
@@ -268,7 +270,7 @@ class Node:
         made = Replica(
             stream,
             slots,
-            self.fleet,
+            self.driver,
             self._store,
             base=options.base,
             verify_first=storage.verify == "full",
@@ -277,7 +279,7 @@ class Node:
         )
         self.replicas[stream] = made
         upkeep = Scrubber(
-            made, self.fleet.contacts.blocks.fetch, every_s=storage.verify_every_s, share=storage.upkeep_share
+            made, self.driver.peers.blocks.fetch, every_s=storage.verify_every_s, share=storage.upkeep_share
         )
         self.upkeeps[stream] = upkeep
         made.start()
@@ -286,12 +288,12 @@ class Node:
             upkeep.run(),
             self._chores.tending(made),
             self._witness.follow(made),
-            Bootstrap(made, self.fleet).run(),
+            Bootstrap(made, self.driver).run(),
         ]
         if self._key is not None:
             anchors = Snapshots(
                 made,
-                self._desk,
+                self._context,
                 self._key,
                 options,
                 partial(self.publisher.holds_back, stream),
@@ -315,7 +317,7 @@ class Node:
             task.cancel()
         await asyncio.wait(tasks)
         replica.changes().set()  # whoever waits for a version learns that none will come
-        self.fleet.unfollow(stream)
+        self.driver.unfollow(stream)
         self.service.stream_removed(stream)
 
     def is_busy(self, stream: str) -> bool:
@@ -337,22 +339,22 @@ class Node:
         return (self._mirroring.problems() if self._mirroring is not None else []) + bases
 
     def _take(self, effect: LocalEffect) -> None:
-        """Do what the fleet wants done on this host."""
+        """Handle an effect of the swarm that concerns this host."""
         self._witness.saw(effect)
         match effect:
             case StreamKnown(stream) | HeadMoved(stream):
                 self.follow(stream)
-                self.fleet.view.note_versions(stream)
+                self.driver.view.note_versions(stream)
             case RouteReady(stream, route):
                 if stream in self.replicas:
                     self.replicas[stream].route_ready(route)
             case ChunkStored(name):
-                for stream in self.fleet.swarm.fetch.stock.streams_of(name):
+                for stream in self.driver.swarm.downloader.inventory.streams_of(name):
                     if stream in self.replicas:
-                        self.replicas[stream].chunk_came()
+                        self.replicas[stream].chunk_stored()
             case IndexHere():
                 for replica in self.replicas.values():
-                    replica.lists_here()
+                    replica.metadata_arrived()
             case Dropped(_, names):
                 self._remove_soon(names)
 

@@ -86,7 +86,7 @@ async def test_no_path_and_no_secret_of_a_host_is_told_to_other_nodes(head, flee
     said = b"".join(data for _, _, data in member.catalog.objects())
     chunks = b"".join(path.read_bytes() for path in member.home.chunks.rglob("*") if path.is_file())
     manifest = member.driver.swarm.gossip.head_digest("qwen")
-    layout = (await member.node.replicas["qwen"].lists.layout_of(manifest)).encode()
+    layout = (await member.node.replicas["qwen"].metadata.layout_of(manifest)).encode()
     home = Home.at(head.home.root).root
     for path in (home, home.parent, next(checkpoints).parent):
         for text in (said, chunks, layout):

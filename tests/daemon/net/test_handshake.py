@@ -1,4 +1,4 @@
-"""Doors: who cannot be reached is said, until somebody is."""
+"""Failed dials are reported until a connection succeeds."""
 
 import re
 
@@ -18,7 +18,7 @@ async def test_a_node_that_reaches_nobody_names_whom_it_tried_and_why(root):
         assert "refused" in problem.lower()
 
 
-async def test_a_node_that_is_in_touch_with_another_has_no_such_problem(root):
+async def test_a_node_with_a_peer_reports_no_dial_problem(root):
     async with head_of(root) as head, member_of(head, root) as member:
         await until(lambda: list(member.driver.swarm.connected()))
         member.driver.handshaker._unreached["elsewhere:1"] = "no answer"
