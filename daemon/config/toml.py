@@ -111,9 +111,9 @@ def _strings(value: object, key: str = "") -> Iterator[tuple[str, str]]:
 
 def keys_of(kind: type[msgspec.Struct]) -> list[tuple[str, object, str]]:
     """(key, default, description) of every field of a section."""
-    keys = []
+    keys, hints = [], get_type_hints(kind, include_extras=True)
     for field in msgspec.structs.fields(kind):
-        metas = [*get_type_hints(kind, include_extras=True)[field.name].__metadata__]
+        metas = hints[field.name].__metadata__
         description = next(meta.description for meta in metas if meta.description)
         keys.append((field.name, field.default, description))
     return keys
