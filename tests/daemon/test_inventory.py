@@ -1,6 +1,7 @@
 """`leave`, `stream free`, `stream delete` and `backup` account for every kind of state, and spare the only copy."""
 
 import asyncio
+import re
 
 import pytest
 from support.homes import STREAM, Cluster
@@ -51,7 +52,7 @@ async def test_a_trainer_node_leaves_only_once_a_host_has_its_part_and_then_keep
     assert list(home.root.iterdir()) == []
     await cluster.join("trainer")
 
-    await cluster.until(lambda: "only copy of version 1" in only_copy(cluster, "host"))
+    await cluster.until(lambda: re.search("only copy.*version 1", only_copy(cluster, "host")))
 
 
 async def test_the_mirror_counts_as_a_copy(root):

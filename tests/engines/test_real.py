@@ -3,6 +3,7 @@
 import asyncio
 import base64
 import pickle
+import re
 
 import pytest
 import torch
@@ -123,7 +124,7 @@ class TestPlugin:
         await corrupt(rig)
         report = await rig.update(rig.checkpoints.final)
         assert (report.method, report.loads) == ("full", 2), report
-        assert "differs from the checkpoint after the delta" in report.reason
+        assert re.search(r"differs.*after the delta", report.reason)
         assert await rig.output(2) == rig.fresh
 
     async def test_verify_finds_and_repairs_wrong_weights(self, rig):

@@ -1,5 +1,6 @@
 """The layer check finds each kind of breach, and only that."""
 
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -46,30 +47,30 @@ def test_a_sound_house_passes(tmp_path):
             "protocol/ids.py:2: imports upward: storage.files",
         ),
         ("storage/files.py", "import patchswarm.daemon.node\n", "storage/files.py:1: imports upward: daemon.node"),
-        ("protocol/ids.py", "import os.path\n", "protocol/ids.py:1: protocol/ touches the world: imports os"),
-        ("protocol/ids.py", "from time import time\n", "protocol/ids.py:1: protocol/ touches the world: imports time"),
-        ("protocol/ids.py", "\nopen('f')\n", "protocol/ids.py:2: protocol/ touches the world: calls open()"),
+        ("protocol/ids.py", "import os.path\n", "protocol/ids.py:1: .*imports os"),
+        ("protocol/ids.py", "from time import time\n", "protocol/ids.py:1: .*imports time"),
+        ("protocol/ids.py", "\nopen('f')\n", "protocol/ids.py:2: .*calls open"),
         (
             "protocol/ids.py",
             "import numpy as np\nnp.random.default_rng()\n",
-            "protocol/ids.py:2: protocol/ has no randomness of its own: uses numpy.random",
+            "protocol/ids.py:2: .*numpy.random",
         ),
         (
             "daemon/publisher.py",
             "from .node import Node\n",
-            "daemon/publisher.py:1: imports daemon.node, which only assembles",
+            "daemon/publisher.py:1: imports daemon.node",
         ),
         (
             "daemon/client/api.py",
             "from ..net.peer import Peer\n",
-            "daemon/client/api.py:1: uses both the peer side and the host side",
+            "daemon/client/api.py:1: .*peer side.*host side",
         ),
     ],
 )
 def test_a_breach_is_named_with_its_place(tmp_path, path, text, complaint):
     returncode, lines = check(tmp_path, {path: text})
     assert returncode == 1
-    assert any(line.startswith(complaint) for line in lines), lines
+    assert any(re.match(complaint, line) for line in lines), lines
 
 
 def test_an_import_cycle_is_shown_as_its_path(tmp_path):

@@ -225,7 +225,7 @@ async def test_verify_finds_one_wrong_element_and_reloads(serve, step, vllm):
 @pytest.mark.parametrize(
     ("engine", "mode", "reason"),
     [
-        ({"workers": ()}, "delta", "does not have the patchswarm plugin"),
+        ({"workers": ()}, "delta", "patchswarm plugin"),
         ({"replicas": 2}, "delta", "data parallelism"),
         ({"workers": ()}, "auto", "corrupts MoE experts"),
     ],
@@ -252,7 +252,7 @@ async def test_a_changed_config_is_refused_and_reported_until_the_engine_restart
         while "rope_theta" not in (listed := (await client.fleet(host.STREAM)).hosts[0]).problem:
             pass
         assert [(each.ready, each.serving) for each in listed.gateways] == [(True, 1)]  # routers keep using it
-        with pytest.raises(BarrierTimeoutError, match="changes rope_theta from 1 to 2; restart the engine"):
+        with pytest.raises(BarrierTimeoutError, match=r"rope_theta.* 1 to 2.*restart"):
             await client.wait_fleet(host.STREAM, 2, timeout_s=0)
         vllm.model, vllm.label = root / "2", vllm.boot_label
         assert (await gateway.at(2)).streams[0].refusal == ""

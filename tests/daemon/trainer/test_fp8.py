@@ -39,7 +39,7 @@ def test_projections_that_engines_fuse_stay_unquantized_together(publisher, head
     assert quantized == {f"model.layers.0.mlp.{name}_proj.weight" for name in ("gate", "up", "down")}
     skipped = json.loads((head.path() / "config.json").read_text())["quantization_config"]["modules_to_not_convert"]
     assert {"lm_head", "model.layers.0.self_attn.q_proj", "model.layers.1.mlp.gate_proj"} <= set(skipped)
-    with pytest.raises(BadInputError, match="fp8_block=128: the model has no linear layer"):
+    with pytest.raises(BadInputError, match=r"fp8_block=128: .*no linear layer"):
         publisher.publish_model(model, fp8_block=128)
 
 

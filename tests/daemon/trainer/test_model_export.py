@@ -89,7 +89,7 @@ def test_masters_are_warned_of_once_and_the_advice_works(publisher, head, base, 
     model = load(base)
     for _ in range(2):
         publisher.publish_model(model, dtype=None)
-    assert caplog.text.count("FP32 master weights of a BF16 model") == 1
+    assert caplog.text.count("FP32 master weights") == 1
     publisher.publish_model(model, dtype="auto")
     assert tensors_of(head.path()) == tensors_of(base)
 

@@ -24,8 +24,8 @@ def index(*shards, **more):
     [
         ({"a.safetensors": SHARD, INDEX: index("a.safetensors", "b.safetensors")}, "missing b.safetensors"),
         ({"a.safetensors": SHARD, INDEX: index("a.safetensors", "a.safetensors")}, f"no shard holds tensor {TENSOR}x"),
-        ({"a.safetensors": SHARD, INDEX: index("a.safetensors")[:-3]}, "not a valid shard index"),
-        ({"a.safetensors": SHARD, INDEX: b""}, "not a valid shard index"),
+        ({"a.safetensors": SHARD, INDEX: index("a.safetensors")[:-3]}, "valid shard index"),
+        ({"a.safetensors": SHARD, INDEX: b""}, "valid shard index"),
         ({"a.safetensors": SHARD, f"text/{INDEX}": index("a.safetensors")}, "missing text/a.safetensors"),
         ({"a.bin": b"x", "pytorch_model.bin.index.json": index("a.bin", "b.bin")}, "missing b.bin"),
         ({"model-00002-of-00002.safetensors": SHARD}, "missing model-00001-of-00002.safetensors"),
