@@ -3,7 +3,9 @@
 When a module of the table is imported, each old member name becomes a descriptor that forwards to the current one, so
 code that uses the current names never passes through here. The exception is a constructor or function that kept its
 name while an argument was renamed: it is wrapped. A method on a hot path must therefore be renamed together with its
-arguments. Module paths and top-level names are in `_aliases.py`.
+arguments. Only calls, reads and writes are forwarded; a subclass that overrides a method must use the current name.
+
+Module paths and top-level names are in `_aliases.py`. As there, the mechanism comes first and the table last.
 
 Every `import patchswarm.*` runs this file, health probes included, so it imports only the standard library.
 """
@@ -12,6 +14,7 @@ from __future__ import annotations
 
 import functools
 import sys
+import warnings
 from collections.abc import Callable, Sequence
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from operator import attrgetter
@@ -33,6 +36,149 @@ class _Old(NamedTuple):
     members: str = ""
     arguments: str = ""
     fields: str = ""
+
+
+def _pairs(text: str) -> dict[str, str]:
+    return dict(pair.split("=") for pair in text.split())
+
+
+def _warn(old: str, current: str) -> None:
+    warnings.warn(f"{old} is deprecated: it is now {current}", DeprecationWarning, stacklevel=3)
+
+
+def _assign(instance: object, path: str, value: object) -> None:
+    part, _, name = path.rpartition(".")
+    setattr(attrgetter(part)(instance) if part else instance, name, value)
+
+
+def _with_old_arguments(function: Callable[..., Any], arguments: dict[str, str]) -> Callable[..., Any]:
+    """Return `function`, wrapped if any of its arguments has an old name. The signature shows the old names."""
+    code = getattr(function, "__code__", None)
+    names = code.co_varnames[: code.co_argcount + code.co_kwonlyargcount] if code else ()
+    old_names = {current: old for old, current in arguments.items() if current in names}
+    if not old_names:
+        return function
+
+    import inspect
+
+    @functools.wraps(function)
+    def wrapper(*args: Any, **kwargs: Any) -> Any:
+        for current, old in old_names.items() if kwargs else ():
+            if old in kwargs:
+                _warn(f"the argument {old}", current)
+                kwargs[current] = kwargs.pop(old)
+        return function(*args, **kwargs)
+
+    signature = inspect.signature(function)
+    parameters = [each.replace(name=old_names.get(name, name)) for name, each in signature.parameters.items()]
+    vars(wrapper)["__signature__"] = signature.replace(parameters=parameters)
+    return wrapper
+
+
+def _with_old_fields(init: Callable[..., None], fields: list[str], members: dict[str, str]) -> Callable[..., None]:
+    """Return a constructor that also takes the released fields, and stores each in the part that holds it now."""
+    import inspect
+
+    @functools.wraps(init)
+    def wrapper(self: object, *args: Any, **kwargs: Any) -> None:
+        if len(args) > len(fields):
+            raise TypeError(f"{type(self).__name__} takes at most {len(fields)} positional arguments")
+        given = dict(zip(fields, args, strict=False), **kwargs)
+        current = {members.get(name, name): value for name, value in given.items()}
+        init(self, **{name: value for name, value in current.items() if "." not in name})
+        for name in [name for name in current if "." in name]:
+            _assign(self, name, current[name])
+
+    kind = inspect.Parameter.POSITIONAL_OR_KEYWORD
+    parameters = [inspect.Parameter(name, kind, default=...) for name in ("self", *fields)]
+    vars(wrapper)["__signature__"] = inspect.Signature(parameters)
+    return wrapper
+
+
+class _OldMember:
+    """Forwards reads and writes of an old attribute or method name."""
+
+    def __init__(self, owner: type, name: str, current: str, arguments: dict[str, str]) -> None:
+        self._owner = owner
+        self._name = f"{owner.__name__}.{name}"
+        self._current = current
+        self._arguments = arguments
+
+    def __get__(self, instance: object, owner: Any) -> Any:
+        if instance is None:
+            return self._of_class(owner)
+        _warn(self._name, self._current)
+        return _with_old_arguments(attrgetter(self._current)(instance), self._arguments)
+
+    def __set__(self, instance: object, value: object) -> None:
+        _warn(self._name, self._current)
+        _assign(instance, self._current, value)
+
+    def __delete__(self, instance: object) -> None:
+        delattr(instance, self._current)
+
+    def _of_class(self, owner: Any) -> Any:
+        """Return the unbound method, or this descriptor for a data attribute."""
+        part, _, name = self._current.rpartition(".")
+        holder = vars(sys.modules[self._owner.__module__])[self._owner.__annotations__[part]] if part else owner
+        function = getattr(holder, name, None)
+        if not isinstance(function, FunctionType):
+            return self
+
+        @functools.wraps(function)
+        def on_part(instance: object, /, *args: Any, **kwargs: Any) -> Any:
+            return self.__get__(instance, owner)(*args, **kwargs)
+
+        method = _with_old_arguments(function, self._arguments)
+        return functools.update_wrapper(on_part, method) if part else method
+
+
+def _add_old_names(module: ModuleType) -> None:
+    for name, old in RENAMED[module.__name__.removeprefix(_PREFIX)].items():
+        value, members, arguments = vars(module)[name], _pairs(old.members), _pairs(old.arguments)
+        if not isinstance(value, type):
+            vars(module)[name] = _with_old_arguments(value, arguments)
+            continue
+        for key, method in list(vars(value).items()):
+            if key == "__init__" and old.fields:
+                setattr(value, key, _with_old_fields(method, old.fields.split(), members))
+            elif (
+                isinstance(method, FunctionType)
+                and key not in members.values()
+                and (key == "__init__" or not key.startswith("_"))
+            ):
+                setattr(value, key, _with_old_arguments(method, arguments))
+        for key, current in members.items():
+            setattr(value, key, _OldMember(value, key, current, arguments))
+
+
+class RenamedFinder:
+    """The entry in `sys.meta_path` that adds the old names to a module once it has run."""
+
+    @staticmethod
+    def find_spec(name: str, path: Sequence[str] | None, _target: ModuleType | None = None, /) -> ModuleSpec | None:
+        """Return the spec of a module in the table, or None for any other."""
+        if not name.startswith(_PREFIX) or name.removeprefix(_PREFIX) not in RENAMED:
+            return None
+        spec = PathFinder.find_spec(name, path)
+        if spec is None or not isinstance(spec.loader, SourceFileLoader):
+            return spec  # the simulator's compiled modules get no old names
+        spec = AliasFinder.find_spec(name, path) or spec
+        loader: Any = spec.loader
+        execute = loader.exec_module
+
+        def exec_module(module: ModuleType) -> None:
+            execute(module)
+            _add_old_names(module)
+
+        loader.exec_module = exec_module
+        return spec
+
+
+def install() -> None:
+    """Enable the old names in this process. Call it after `_aliases.install`, whose finder this one consults."""
+    if RenamedFinder not in sys.meta_path:
+        sys.meta_path.insert(0, RenamedFinder)
 
 
 RENAMED: Final[dict[str, dict[str, _Old]]] = {
@@ -385,146 +531,3 @@ RENAMED: Final[dict[str, dict[str, _Old]]] = {
     },
 }
 """By module path below `patchswarm`, then by the current name of the class or function."""
-
-
-def _pairs(text: str) -> dict[str, str]:
-    return dict(pair.split("=") for pair in text.split())
-
-
-def _warn(old: str, current: str) -> None:
-    """Old names work silently until every caller in this tree uses the new ones."""
-
-
-def _assign(instance: object, path: str, value: object) -> None:
-    part, _, name = path.rpartition(".")
-    setattr(attrgetter(part)(instance) if part else instance, name, value)
-
-
-def _with_old_arguments(function: Callable[..., Any], arguments: dict[str, str]) -> Callable[..., Any]:
-    """Return `function`, wrapped if any of its arguments has an old name. The signature shows the old names."""
-    code = getattr(function, "__code__", None)
-    names = code.co_varnames[: code.co_argcount + code.co_kwonlyargcount] if code else ()
-    old_names = {current: old for old, current in arguments.items() if current in names}
-    if not old_names:
-        return function
-
-    import inspect
-
-    @functools.wraps(function)
-    def wrapper(*args: Any, **kwargs: Any) -> Any:
-        for current, old in old_names.items() if kwargs else ():
-            if old in kwargs:
-                _warn(f"the argument {old}", current)
-                kwargs[current] = kwargs.pop(old)
-        return function(*args, **kwargs)
-
-    signature = inspect.signature(function)
-    parameters = [each.replace(name=old_names.get(name, name)) for name, each in signature.parameters.items()]
-    vars(wrapper)["__signature__"] = signature.replace(parameters=parameters)
-    return wrapper
-
-
-def _with_old_fields(init: Callable[..., None], fields: list[str], members: dict[str, str]) -> Callable[..., None]:
-    """Return a constructor that also takes the released fields, and stores each in the part that holds it now."""
-    import inspect
-
-    @functools.wraps(init)
-    def wrapper(self: object, *args: Any, **kwargs: Any) -> None:
-        if len(args) > len(fields):
-            raise TypeError(f"{type(self).__name__} takes at most {len(fields)} positional arguments")
-        given = dict(zip(fields, args, strict=False), **kwargs)
-        current = {members.get(name, name): value for name, value in given.items()}
-        init(self, **{name: value for name, value in current.items() if "." not in name})
-        for name in [name for name in current if "." in name]:
-            _assign(self, name, current[name])
-
-    kind = inspect.Parameter.POSITIONAL_OR_KEYWORD
-    parameters = [inspect.Parameter(name, kind, default=...) for name in ("self", *fields)]
-    vars(wrapper)["__signature__"] = inspect.Signature(parameters)
-    return wrapper
-
-
-class _OldMember:
-    """Forwards reads and writes of an old attribute or method name."""
-
-    def __init__(self, owner: type, name: str, current: str, arguments: dict[str, str]) -> None:
-        self._owner = owner
-        self._name = f"{owner.__name__}.{name}"
-        self._current = current
-        self._arguments = arguments
-
-    def __get__(self, instance: object, owner: Any) -> Any:
-        if instance is None:
-            return self._of_class(owner)
-        _warn(self._name, self._current)
-        return _with_old_arguments(attrgetter(self._current)(instance), self._arguments)
-
-    def __set__(self, instance: object, value: object) -> None:
-        _warn(self._name, self._current)
-        _assign(instance, self._current, value)
-
-    def __delete__(self, instance: object) -> None:
-        delattr(instance, self._current)
-
-    def _of_class(self, owner: Any) -> Any:
-        """Return the unbound method, or this descriptor for a data attribute."""
-        part, _, name = self._current.rpartition(".")
-        holder = vars(sys.modules[self._owner.__module__])[self._owner.__annotations__[part]] if part else owner
-        function = getattr(holder, name, None)
-        if not isinstance(function, FunctionType):
-            return self
-
-        @functools.wraps(function)
-        def on_part(instance: object, /, *args: Any, **kwargs: Any) -> Any:
-            return self.__get__(instance, owner)(*args, **kwargs)
-
-        method = _with_old_arguments(function, self._arguments)
-        return functools.update_wrapper(on_part, method) if part else method
-
-
-def _add_old_names(module: ModuleType) -> None:
-    for name, old in RENAMED[module.__name__.removeprefix(_PREFIX)].items():
-        value, members, arguments = vars(module)[name], _pairs(old.members), _pairs(old.arguments)
-        if not isinstance(value, type):
-            vars(module)[name] = _with_old_arguments(value, arguments)
-            continue
-        for key, method in list(vars(value).items()):
-            if key == "__init__" and old.fields:
-                setattr(value, key, _with_old_fields(method, old.fields.split(), members))
-            elif (
-                isinstance(method, FunctionType)
-                and key not in members.values()
-                and (key == "__init__" or not key.startswith("_"))
-            ):
-                setattr(value, key, _with_old_arguments(method, arguments))
-        for key, current in members.items():
-            setattr(value, key, _OldMember(value, key, current, arguments))
-
-
-class RenamedFinder:
-    """The entry in `sys.meta_path` that adds the old names to a module once it has run."""
-
-    @staticmethod
-    def find_spec(name: str, path: Sequence[str] | None, _target: ModuleType | None = None, /) -> ModuleSpec | None:
-        """Return the spec of a module in the table, or None for any other."""
-        if not name.startswith(_PREFIX) or name.removeprefix(_PREFIX) not in RENAMED:
-            return None
-        spec = PathFinder.find_spec(name, path)
-        if spec is None or not isinstance(spec.loader, SourceFileLoader):
-            return spec  # the simulator's compiled modules get no old names
-        spec = AliasFinder.find_spec(name, path) or spec
-        loader: Any = spec.loader
-        execute = loader.exec_module
-
-        def exec_module(module: ModuleType) -> None:
-            execute(module)
-            _add_old_names(module)
-
-        loader.exec_module = exec_module
-        return spec
-
-
-def install() -> None:
-    """Enable the old names in this process. Call it after `_aliases.install`, whose finder this one consults."""
-    if RenamedFinder not in sys.meta_path:
-        sys.meta_path.insert(0, RenamedFinder)

@@ -409,7 +409,7 @@ class ChainPlanner:
     def want_metadata(self, stream: str, manifests: frozenset[bytes]) -> None:
         """Fetch the metadata of the patches to these versions, even if they are not in the planned chain."""
         if stream in self.following:
-            self.following[stream].lists_of = manifests
+            self.following[stream].metadata_of = manifests
 
 
 def _attempts(route: tuple[Transition, ...]) -> tuple[bytes, ...]:

@@ -37,7 +37,7 @@ class Single:
         slot_dir = open_slot_dir(config.storage.slot_dir, self.catalog)
         issuer = Issuer.of(home, self.identity, config)
         self.node = Node(config, self.identity, issuer, self.store, self.catalog, slot_dir, home.chunks)
-        self.driver = self.fleet = self.node.driver
+        self.driver = self.node.driver
 
     async def publish(self, stream, directory, **options):
         return await self.node.publisher.publish(stream, directory, lambda *_: None, **options)
