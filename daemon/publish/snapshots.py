@@ -195,6 +195,8 @@ class Snapshots:
                 return False  # the rest is decided again for the next version
             if frozen is None or anchor.source != frozen[0] or self._frozen is not None:
                 await self._make(anchor, current)
+            if anchor == snapshot and self._chain_lost_s is not None:
+                self._chain_lost_s = time.monotonic() + RETRY_S  # it counts only once the swarm has read its index
         return self._chain_lost_s is None
 
     async def _replace_lost_base(self) -> None:
@@ -216,12 +218,8 @@ class Snapshots:
         That happens when the head loses its chunks, or a host takes over. No later version could be rolled back to.
         """
         routing = self._context.driver.swarm.downloader.planner
-        if (
-            routing.obtainable_chain(
-                current.stream, frozenset(registered_bases(routes).keys() - self._lost_bases), current.manifest
-            )
-            is not None
-        ):
+        bases = frozenset(registered_bases(routes).keys() - self._lost_bases)
+        if routing.obtainable_chain(current.stream, bases, current.manifest) is not None:
             self._chain_lost_s = None
             return False
         if self._chain_lost_s is None:
