@@ -339,6 +339,10 @@ class Watcher:
 
     async def _publish(self, folder: FolderState, versions: Sequence[VersionInfo]) -> None:
         label = self._options.label_of(folder.name)
+        if folder.delta and versions and versions[0].path is None and not self._unrecorded(folder, versions):
+            raise UnavailableError(  # a restored head is still fetching it
+                f"{folder.name} builds on version {versions[0].version}, which this node does not hold yet", remedy=""
+            )
         begun = self._record.intent
         if begun is not None and begun.name == folder.name and begun.stamp in (folder.stamp, folder.content_stamp):
             for version in versions:  # the watcher or the daemon died before the result was recorded

@@ -7,10 +7,13 @@ import shutil
 import subprocess
 import tarfile
 
+import numpy as np
 import pytest
+from support import checkpoints
 from support.homes import STREAM, Cluster
 from support.released import FIRST, SECOND, released_command
-from support.streams import model
+from support.slime_fleet import Trainer
+from support.streams import model, read_tree
 
 from patchswarm.daemon.publish import restore_guard
 
@@ -68,6 +71,26 @@ async def test_lost_state_replays_nothing_and_undoes_no_rollback(cluster, label)
     await watched(cluster, label=label)
     assert len(cluster.labels()) == 4
     assert await watched(cluster, 4, label=label) == [("published", "step_4")]
+
+
+async def test_slime_deltas_go_on_where_the_stream_is_after_a_restore(cluster, root):
+    tensors, random = checkpoints.model(layers=1, width=32), np.random.default_rng(0)
+    trainer = Trainer(cluster.output, {name: each.data.tobytes() for name, each in tensors.items()})
+    await cluster.join("host")
+    await cluster.publish(read_tree(checkpoints.write(root / "base", tensors)), label="weight_v000000")
+    file = await cluster.backup()
+    for step in (1, 2, 3):
+        tensors = checkpoints.stepped(tensors, random)
+        trainer.publish({name: each.data.tobytes() for name, each in tensors.items()})
+        if step == 2:
+            await watched(cluster)
+            await cluster.served("host", 3)
+    await cluster.restore(file)
+    events = await watched(cluster)
+    await cluster.served("head", 3)
+    assert "refused" not in dict(events + await watched(cluster))
+    assert cluster.labels() == [f"weight_v{step:06}" for step in range(4)]
+    assert await cluster.served("host", 4) == read_tree(checkpoints.write(root / "truth", tensors))
 
 
 async def test_another_run_with_the_same_folder_names_is_published(cluster):
