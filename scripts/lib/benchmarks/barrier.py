@@ -64,10 +64,10 @@ def _first_query(world: ReportingWorld, hosts: int) -> dict[str, float]:
     tree, start_s, cpu_s = world.head.swarm.reports, world.clock.now_s, 0.0
     receive = tree.handle_message
 
-    def timed(link: PeerState, message: Subscribe | Report, now_s: float) -> None:
+    def timed(peer: PeerState, message: Subscribe | Report, now_s: float) -> None:
         nonlocal cpu_s
         before_s = time.process_time()
-        receive(link, message, now_s)
+        receive(peer, message, now_s)
         cpu_s += time.process_time() - before_s
 
     tree.handle_message = timed  # type: ignore[method-assign]
