@@ -56,6 +56,8 @@ class WeightMap:
         self._formats = {name: _format(tensor) for name, tensor in model_tensors(model).items()}
         self._random = np.random.default_rng()
         self._suspect: set[str] = set()
+        self._requantized: set[str] = set()
+        """Quantized parameters that once differed from the checkpoint. A later match may be chance."""
         self._reloaded: tuple[str, ...] = ()
         self._powers_of_two: set[str] = set()
         """Scales that matched while they were powers of two. DeepGEMM requantizes a layer with any other scale."""
@@ -71,7 +73,7 @@ class WeightMap:
         modules are exempt, because whether an engine requantizes them can depend on their values.
         """
         parameters = model_tensors(self._model)
-        suspect, failed = self.trace.derived | self.trace.unfilled, []
+        suspect, failed = self.trace.derived | self.trace.unfilled | self._requantized, []
         quantized = {_module(name) for name in self.trace.sources if self._formats[name][0].itemsize == 1}
         rounded: dict[str, bool] = {}
         for placement in self.trace.placements:
@@ -88,7 +90,9 @@ class WeightMap:
             matrix = len(placement.axes) > 1
             if not sample.match():
                 suspect.add(placement.parameter)
-                if matrix and placement.tensor in self.direct and module not in quantized:
+                if module in quantized:
+                    self._requantized.add(placement.parameter)
+                elif matrix and placement.tensor in self.direct:
                     failed.append(placement.tensor)
             elif matrix and (sample.values == sample.values.median()).float().mean() > 0.9:
                 suspect.add(placement.parameter)  # a constant matrix matches in any element order

@@ -119,12 +119,15 @@ def write_checkpoints(folder, setup):
     for name, path in paths.items():
         quantized = folder / f"{name}-fp8"
         if setup.endswith(KERNELS):
-            rounded = setup.endswith("requantizing") and name != "final"
-            paths[name] = models.write_block_fp8(path, quantized, ".mlp.", rounded=rounded)
+            paths[name] = models.write_block_fp8(path, quantized, ".mlp.", rounded="requantizing" in setup)
         elif setup.endswith("blockfp8-family"):
             paths[name] = models.write_block_fp8(path, quantized, "kv_b_proj")
         elif "fp8" in setup:
             paths[name] = (models.write_fp8_view if "block" in setup else models.write_fp8)(path, quantized)
+    if "requantizing" in setup:  # only the scales of `final` are no powers of two
+        tensors = models.read_tensors(paths["final"])
+        scales = {name: 1.25 * tensor for name, tensor in tensors.items() if "scale" in name}
+        paths["final"] = models.write_variant(paths["final"], folder / "final-scaled", tensors | scales)
     for number, path in enumerate(paths.values()):
         write_weights(path, number)  # what the stand-ins load
     return SimpleNamespace(**paths)

@@ -8,8 +8,9 @@ from pathlib import Path
 from typing import Any
 
 import torch
+from safetensors.torch import save_file
 
-from .models import HEAD, HIDDEN, VOCABULARY, write_tokenizer
+from .models import HEAD, HIDDEN, VOCABULARY, read_tensors, write_tokenizer
 
 _PLACEHOLDER = "<image>"
 _PIXELS = 28
@@ -73,6 +74,9 @@ def write_family(folder: Path, family: str) -> Path:
     model.save_pretrained(folder)
     write_tokenizer(folder, _PLACEHOLDER)
     if vision:
+        # Published checkpoints, and so the engines, have one more level than a model that was built from a config.
+        tensors = {name.replace("tower.", "tower.vision_model."): each for name, each in read_tensors(folder).items()}
+        save_file(tensors, folder / "model.safetensors", {"format": "pt"})
         size = {"height": _PIXELS, "width": _PIXELS}
         images = {
             "image_processor_type": "CLIPImageProcessor",
