@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Final
 
 import minilm
-from local_fleet import LocalFleet, Node, free_port
+from local_fleet import LocalFleet, Node, free_port, termination_as_exit
 from trainer import Trainer
 
 from patchswarm.daemon.client.fleet import Registration, ServedVersion
@@ -23,7 +23,7 @@ PICTURE: Final = Path(__file__).resolve().parents[2] / "docs" / "images" / "stat
 STREAM: Final = "policy"
 VERSIONS: Final = 6
 SITES: Final = ("us-east/a", "us-east/a", "eu-west/b", "eu-west/b")
-SIZE: Final = (1200, 800)
+SIZE: Final = (1200, 577)
 
 
 def configure(node: Node, **values: str) -> None:
@@ -79,7 +79,7 @@ def main() -> None:
     argparse.ArgumentParser(prog="scripts/status_picture", description=__doc__).parse_args()
     PICTURE.parent.mkdir(exist_ok=True)
     address = f"127.0.0.1:{free_port()}"
-    with tempfile.TemporaryDirectory() as root, LocalFleet(Path(root)) as fleet:
+    with termination_as_exit(), tempfile.TemporaryDirectory() as root, LocalFleet(Path(root)) as fleet:
         train(fleet, start_fleet(fleet, address))
         asyncio.run(photograph(f"http://{address}/#token={(fleet.head.home / 'token').read_text().strip()}"))
     print(f"wrote docs/images/{PICTURE.name}")

@@ -75,7 +75,7 @@ async def test_the_quick_start_sends_small_patches_and_ends_with_the_published_w
 async def test_the_tutorial_trains_on_rollouts_from_each_published_version(root, monkeypatch):
     """A tiny model replaces the download, and a stand-in for vLLM answers with the version folder that it loaded."""
     pytest.importorskip("transformers")
-    pytest.importorskip("openai")
+    pytest.importorskip("requests")
     model = importlib.import_module("real_engines.models").write_model(root / "model")
     monkeypatch.setattr(contract_vllm, "read_weights", lambda path: int(path.rpartition("/v")[2]))
     async with contract_vllm.ContractVllm(model) as engine:
