@@ -114,7 +114,7 @@ def check_mention(span):
                     continue
                 raise WrongError(f"{span}: no command {word}")
             command = command.commands[word]
-        elif word.startswith("--") and not any(word in option.opts for option in command.params):
+        elif word.startswith("--") and not any(word in each.opts + each.secondary_opts for each in command.params):
             raise WrongError(f"{span}: no option {word}")
 
 

@@ -59,7 +59,7 @@ SHELL = {
         "cd ": Read("downloads a model"),
         "patchswarm init --home": Run(),
         "patchswarm invite": Run(),
-        "patchswarm publish": Run(),
+        "patchswarm publish model": Run(),
         "patchswarm gateway": Run(),
         "curl -s http": Run(),
         "python train.py": Run(),
@@ -67,7 +67,9 @@ SHELL = {
         "patchswarm wait": Run(),
         "patchswarm route": Run(),
         "kill": Run(),
-        **dict.fromkeys(("patchswarm init --site", "patchswarm join"), Read("needs two machines")),
+        **dict.fromkeys(
+            ("patchswarm init --site", "patchswarm join", "patchswarm publish --"), Read("needs two machines")
+        ),
     },
     "docs/deploy.md": {"podman build": _PODMAN, "run()": _PODMAN, "kubectl apply": _CLUSTER, "kubectl exec": _CLUSTER},
     "docs/engines.md": dict.fromkeys(("VLLM_", "SGLANG_"), Read("needs the engine", ("tests/engines/test_real.py",))),
