@@ -109,7 +109,7 @@ async def test_a_trainer_node_that_missed_a_deletion_drops_its_share_though_the_
     await cluster.publish_sharded(model(1))
     await cluster.stop("trainer")
     assert (await cluster.command("head", "stream", "delete", STREAM, "--yes")).exit_code == 0
-    await cluster.until(lambda: not cluster.of_stream("head"))
+    await cluster.freed("head")
     await cluster.publish(model(2))
     await cluster.start("trainer")
     assert await cluster.served("trainer", 2) == model(2)

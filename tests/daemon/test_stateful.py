@@ -172,7 +172,7 @@ class Run:
         assert cluster.labels() == [each.label for each in self.versions]
         if not self.versions:
             for name in cluster.nodes:
-                await cluster.until(lambda name=name: not cluster.of_stream(name))
+                await cluster.freed(name)
         elif "host" in cluster.nodes:
             host, latest = cluster.nodes["host"], cluster.head.driver.swarm.gossip.head_digest(STREAM)
             await cluster.until(lambda: STREAM in host.node.replicas and host.node.replicas[STREAM].slots.find(latest))

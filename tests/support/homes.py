@@ -181,6 +181,12 @@ class Cluster:
             return self.of_stream(name)
         return named + list(self.nodes[name].store.names())
 
+    async def freed(self, name):
+        """Wait until a node has carried out the stream's deletion. It refuses to publish while it does so."""
+        node, gossip = self.nodes[name].node, self.head.driver.swarm.gossip
+        await self.until(lambda: node.service.lifecycle._freed.get(STREAM) == gossip.deleted.get(STREAM))
+        await self.until(lambda: not self.of_stream(name))
+
     @staticmethod
     async def until(condition):
         await until(condition, WAIT_S)

@@ -37,7 +37,7 @@ async def test_a_rollback_and_a_deletion_reach_a_stream_that_was_made_anew_after
         await cluster.publish(model(1))
         file = await cluster.backup()
         assert (await cluster.command("head", "stream", "delete", STREAM, "--yes")).exit_code == 0
-        await cluster.until(lambda: not cluster.of_stream("head"))
+        await cluster.freed("head")
         for step in (1, 2):
             await cluster.served("host", (await cluster.publish(model(1, step))).version)
 

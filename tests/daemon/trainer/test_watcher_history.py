@@ -111,7 +111,7 @@ async def test_a_deleted_stream_is_published_again_once(cluster, has_epochs):
             del done["epoch"]
         file.write_text(json.dumps(state))
     assert (await cluster.command("head", "stream", "delete", STREAM, "--yes")).exit_code == 0
-    await cluster.until(lambda: not cluster.of_stream("head"))
+    await cluster.freed("head")
     assert await watched(cluster) == [("warning", None), ("published", "step_1"), ("published", "step_2")]
     assert await watched(cluster) == []
     assert await cluster.served("head", 4) == model(1, 2)
