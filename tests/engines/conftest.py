@@ -40,6 +40,7 @@ ARGUMENTS = {
     "sglang-tp2": "--tp-size 2",
     "vllm-requantizing": "",
     "vllm-caching": "",
+    "vllm-ranks": "",
     "vllm-deepseek_v3-blockfp8-family": '--weight-transfer-config {"backend":"patchswarm"}',
 }
 FAMILIES = {
@@ -50,7 +51,7 @@ ARGUMENTS |= {f"{kind}-{name}-family": "" for kind, names in FAMILIES.items() fo
 KERNELS = ("requantizing", "caching")
 """Variants of the block-FP8 test kernel that behave as some GPU kernels do."""
 
-collect_ignore = [] if REAL else ["test_real.py", "test_families.py"]
+collect_ignore = [] if REAL else ["test_real.py", "test_families.py", "test_data_parallel.py"]
 
 
 def pytest_generate_tests(metafunc):
