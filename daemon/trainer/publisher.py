@@ -327,8 +327,7 @@ class Publisher:
         torchrun's run ID and restart count. `dtype="auto"` follows `side_files`, or without it the latest version.
         Raises BadTensorError or StagingError.
         """
-        if not 0 <= rank < world:
-            raise BadInputError(f"rank={rank} of world={world}: give a rank from 0 to world - 1")
+        _check_rank(rank, world)
         known = self._known() if is_auto(dtype) and self._side_files is None else None
         cast = self._cast(_Request(label, known, dtype), keep)
         attempt = ranks.default_attempt() if attempt is None else attempt
@@ -595,12 +594,18 @@ class Publisher:
         check_layout(self.stream, latest, specs, omitted=omitted, narrowing=is_auto(request.dtype))
 
 
+def _check_rank(rank: int, world: int) -> None:
+    if not 0 <= rank < world:
+        raise BadInputError(f"rank={rank} of world={world}: give a rank from 0 to world - 1")
+
+
 def share(tensors: Mapping[str, Any], rank: int, world: int) -> Iterator[tuple[str, Any]]:
     """Yield this rank's part of a state dict that all ranks have, for `Publisher.stage`. Parts are of similar size.
 
     Tied tensors are yielded once. DTensors are gathered one at a time, so every rank must iterate to the end, over the
     same names in the same order.
     """
+    _check_rank(rank, world)
     loads = [0] * world
     for name, tensor in untied(tensors)[0].items():
         owner = loads.index(min(loads))

@@ -16,7 +16,7 @@ from .launch import ROOT, isolate
 def main() -> int:
     usage = "%(prog)s [vllm|sglang] [--short] [PYTEST OPTIONS]"
     parser = argparse.ArgumentParser("scripts/test_engines", usage, __doc__, allow_abbrev=False)
-    parser.add_argument("--short", action="store_true", help="start each engine once, with a dense model")
+    parser.add_argument("--short", action="store_true", help="run only a dense model and, in vLLM, gpt-oss")
     options, rest = parser.parse_known_args()
     engines = []
     while rest and not rest[0].startswith("-"):
@@ -30,7 +30,8 @@ def main() -> int:
     except InstallError as error:
         sys.exit(f"error: {error}")
     isolate()
-    os.environ["PATCHSWARM_TEST_ENGINES"] = " ".join(f"{name}-dense" if options.short else name for name in engines)
+    short = [f"{name}-{setup}" for name in engines for setup in ("dense", "gpt_oss")]
+    os.environ["PATCHSWARM_TEST_ENGINES"] = " ".join(short if options.short else engines)
     with termination_as_exit():
         return pytest.main([str(ROOT / "tests/engines"), "--timeout=1200", *rest])
 

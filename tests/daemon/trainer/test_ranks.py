@@ -213,3 +213,9 @@ def test_the_commit_holds_the_whole_against_the_version_before(ranks, state, hea
     assert folders(staging) == []
     stage(ranks, state, "step 2")
     assert ranks[0].commit(world=WORLD, label="step 2", layout_change=True) == 2
+
+
+@pytest.mark.parametrize(("rank", "world"), [(0, 0), (2, 2), (-1, 2)])
+def test_a_share_of_a_rank_that_does_not_exist_is_refused(rank, world):
+    with pytest.raises(BadInputError, match=f"rank={rank}"):
+        list(share({"weight": np.zeros(4)}, rank, world))
