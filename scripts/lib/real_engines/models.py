@@ -97,7 +97,7 @@ def write_block_fp8(source: Path, folder: Path, part: str, *, rounded: bool = Fa
     tensors, block = read_tensors(source), 128
     matrices = [name for name, tensor in tensors.items() if tensor.dim() == 2]
     for name in (name for name in matrices if part in name):
-        blocks = tensors[name].float().unflatten(1, (-1, block)).unflatten(0, (-1, block))
+        blocks = tensors[name].float().view(len(tensors[name]) // block, block, -1, block)
         scales = blocks.abs().amax((1, 3)) / torch.finfo(torch.float8_e4m3fn).max
         scales = scales.log2().ceil().exp2() if rounded else scales
         values = (blocks / scales[:, None, :, None]).to(torch.float8_e4m3fn)

@@ -141,9 +141,7 @@ async def test_a_truncated_previous_slot_is_recreated_as_the_standby(head, membe
     await twin_made(member, 2)
 
 
-async def test_a_patch_that_fails_on_an_intact_base_is_marked_bad_and_not_tried_again(
-    head, member, root, monkeypatch
-):
+async def test_a_patch_that_fails_on_an_intact_base_is_marked_bad_and_not_tried_again(head, member, root, monkeypatch):
     await travels(head, member, root, 0)
     await twin_made(head, 1)
     monkeypatch.setattr(Directories, "audit", lambda *_: False)
@@ -221,7 +219,8 @@ async def test_a_reader_that_leaves_while_it_takes_its_lease_holds_nothing(head,
         asyncio.run_coroutine_threadsafe(go_on.wait(), loop).result(20)
         return lease(self, *arguments, **options)
 
-    monkeypatch.setattr(StreamSlots, "try_lease", lambda *_arguments, **_options: None)  # as if another thread held the lock
+    # As if another thread held the lock.
+    monkeypatch.setattr(StreamSlots, "try_lease", lambda *_arguments, **_options: None)
     monkeypatch.setattr(StreamSlots, "lease", slow)
 
     async def read():
