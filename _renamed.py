@@ -3,7 +3,7 @@
 When a module of the table is imported, each old member name becomes a descriptor that forwards to the current one, so
 code that uses the current names never passes through here. The exception is a constructor or function that kept its
 name while an argument was renamed: it is wrapped. A method on a hot path must therefore be renamed together with its
-arguments. Only calls, reads and writes are forwarded; a subclass that overrides a method must use the current name.
+arguments. A subclass that overrides a method under its old name is called under the current one too.
 
 Module paths and top-level names are in `_aliases.py`. As there, the mechanism comes first and the table last.
 
@@ -108,7 +108,11 @@ class _OldMember:
         if instance is None:
             return self._of_class(owner)
         _warn(self._name, self._current)
-        return _with_old_arguments(attrgetter(self._current)(instance), self._arguments)
+        target = instance
+        for kind in type(instance).__mro__:  # reached through super() from an override, which must not call itself
+            if getattr(vars(kind).get(self._current), "forwards_to_old_name", False):
+                target = super(kind, instance)  # type: ignore[arg-type]
+        return _with_old_arguments(attrgetter(self._current)(target), self._arguments)
 
     def __set__(self, instance: object, value: object) -> None:
         _warn(self._name, self._current)
@@ -133,6 +137,27 @@ class _OldMember:
         return functools.update_wrapper(on_part, method) if part else method
 
 
+def _honor_old_overrides(owner: Any, members: dict[str, str], arguments: dict[str, str]) -> None:
+    """Make our calls of a current name reach a subclass's method of the old name."""
+    old_arguments = {current: old for old, current in arguments.items()}
+
+    def forwarder(old: str) -> Callable[..., Any]:
+        def method(self: object, *args: Any, **kwargs: Any) -> Any:
+            return getattr(self, old)(*args, **{old_arguments.get(name, name): each for name, each in kwargs.items()})
+
+        vars(method)["forwards_to_old_name"] = True
+        return method
+
+    def init_subclass(kind: type, /, **options: Any) -> None:
+        super(owner, kind).__init_subclass__(**options)
+        for old, current in members.items():
+            if isinstance(vars(kind).get(old), FunctionType) and "." not in current and current not in vars(kind):
+                _warn(f"{owner.__name__}.{old}", current)
+                setattr(kind, current, forwarder(old))
+
+    owner.__init_subclass__ = classmethod(init_subclass)
+
+
 def _add_old_names(module: ModuleType) -> None:
     for name, old in RENAMED[module.__name__.removeprefix(_PREFIX)].items():
         value, members, arguments = vars(module)[name], _pairs(old.members), _pairs(old.arguments)
@@ -150,6 +175,7 @@ def _add_old_names(module: ModuleType) -> None:
                 setattr(value, key, _with_old_arguments(method, arguments))
         for key, current in members.items():
             setattr(value, key, _OldMember(value, key, current, arguments))
+        _honor_old_overrides(value, members, arguments)
 
 
 class RenamedFinder:

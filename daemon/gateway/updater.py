@@ -22,7 +22,16 @@ from ..client.schemas import VersionInfo
 from ..engines.plugin_protocol import Reply
 from ..errors import DaemonError
 from .admission import AdmissionGate, Drain
-from .drivers.base import Engine, EngineAnswerError, EngineAsleepError, EngineError, EngineGoneError, Load, Running
+from .drivers.base import (
+    Condition,
+    Engine,
+    EngineAnswerError,
+    EngineAsleepError,
+    EngineError,
+    EngineGoneError,
+    Load,
+    Running,
+)
 from .errors import EngineUnavailableError, GroupNotReadyError, WeightVersionMovedError
 from .follower import Follower, Target
 from .group_lease import Group
@@ -218,7 +227,8 @@ class Updater:
 
         A pause counts only while a version is served. Otherwise it is the remainder of an interrupted update.
         """
-        condition = await self._engine.condition()
+        ask = getattr(self._engine, "condition", None)  # a driver that was written for 0.1.0 has none
+        condition: Condition = (ask and await ask()) or Condition()
         if condition.paused and self._owes_resume and not condition.asleep:
             await self._engine.resume()
             condition, self._owes_resume = replace(condition, paused=False), False

@@ -10,6 +10,7 @@ import pytest
 from support.plans import ALL, ORIGIN, RELAYS, ROSTER, peer_of
 
 from patchswarm import _renamed
+from patchswarm.daemon.net.bans import BanList
 from patchswarm.daemon.publish.context import PublishContext
 from patchswarm.protocol.scheduler.picker import Plan
 from patchswarm.protocol.scheduler.relay_assignment import Assignment, relay_count
@@ -102,3 +103,19 @@ def test_only_constructors_and_rarely_called_methods_are_wrapped():
         if isinstance(value, types.FunctionType) and value.__code__.co_filename == _renamed.__file__
     }
     assert wrapped == {"__init__", *WRAPPED_METHODS}
+
+
+@old_names
+def test_an_override_under_the_old_name_is_called_under_the_current_one():
+    class Lenient(BanList):
+        def is_shunned(self, node_key, now_s):
+            return node_key != b"friend" and super().is_shunned(node_key, now_s)
+
+    class Inverted(Lenient):
+        def is_shunned(self, node_key, now_s):
+            return not super().is_shunned(node_key, now_s)
+
+    for bans, expected in [(Lenient(), [False, True]), (Inverted(), [True, False])]:
+        for key in (b"friend", b"other"):
+            bans.add_violation(key, 0.0)
+        assert [bans.is_banned(key, now_s=0.0) for key in (b"friend", b"other")] == expected
