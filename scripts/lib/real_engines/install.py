@@ -22,7 +22,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 VERSIONS = {"vllm": "0.35.0", "sglang": "1.0.1"}
-RECIPES = {"vllm": 2, "sglang": 3}
+RECIPES = {"vllm": 3, "sglang": 3}
 """Increase when an engine's installation steps change, so that cached environments are rebuilt."""
 
 VLLM_KERNELS = (
@@ -111,7 +111,9 @@ def _install_vllm_for_cpu(venv: Path) -> None:
         if csrc is None:
             raise InstallError(f"could not download vLLM's source:\n{download.stderr[-3000:]}")
         _pip(venv, torch, "numba==0.65.0", "--requirement", csrc.parent / "requirements/common.txt")
-        _pip(venv, "--no-deps", vllm)
+        _pip(venv, "--no-deps", vllm, "torchvision==0.28.0")
+        # Vision models import torchvision. PyPI's build registers operators that a CPU build of torch cannot load.
+        (_site_packages(venv) / "torchvision/_meta_registrations.py").write_text("")
         # Triton's CPU build is not on PyPI, so x86 takes the Triton-free path that Arm uses.
         cpu = _site_packages(venv) / "vllm/platforms/cpu.py"
         _edit(cpu, r"if cls.get_cpu_architecture\(\) == CpuArchEnum.X86 and not HAS_TRITON:", "if False:")
