@@ -105,7 +105,9 @@ class OwnRecord:
 
 def _serial_after(serial: int) -> int:
     """Return the next serial. One so far in the future that peers refuse it came from a wrong clock, and is dropped."""
-    unix_s = int(time.time())
-    if serial >> SERIAL_BITS >= unix_s + FUTURE_S:
-        return unix_s << SERIAL_BITS
-    return max(serial + 1, unix_s << SERIAL_BITS)
+    # The low bits hold the fraction of the second. Without it, a node that is restored within a second of its last
+    # record would repeat that serial. Peers would keep the old record, and the node would not see it as newer.
+    now = int(time.time() * _SERIALS_PER_START)
+    if serial >> SERIAL_BITS >= (now >> SERIAL_BITS) + FUTURE_S:
+        return now
+    return max(serial + 1, now)
