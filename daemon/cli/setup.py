@@ -129,6 +129,8 @@ def join(
     """
     import asyncio
 
+    import uvloop
+
     from ..net._offline_record import announce_enrolled
     from ..pki import enrollment
 
@@ -147,7 +149,7 @@ def join(
             addresses=address,
             told=told,
         )
-        joined = asyncio.run(joining)
+        joined = uvloop.run(joining)  # in the loop of Python 3.11, Ctrl-C during a connect can print a traceback
         asyncio.run(announce_enrolled(home, joined))
     _introduce(home, joined.node_id, joined.config, as_json=as_json)
 
