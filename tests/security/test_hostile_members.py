@@ -309,7 +309,7 @@ async def test_node_that_talks_of_itself_without_end_is_heard_so_often_and_no_mo
 
 
 async def test_one_member_has_few_connections(head, hostile, monkeypatch):
-    monkeypatch.setattr(handshake, "MAX_LINKS", 2)
+    monkeypatch.setattr(handshake, "MAX_CONNECTIONS_PER_NODE", 2)
     others = []
     for _ in range(5):
         other = again_as(hostile)

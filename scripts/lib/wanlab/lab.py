@@ -19,7 +19,7 @@ from .namespaces import LabError, Namespace, make
 from .plan import Plan
 
 _ANSWER_S = 30.0
-_READY_S = 100.0
+_READY_S = 240.0
 """The first hub after a change compiles what it runs."""
 
 _LIBRARY = Path(__file__).parent.parent

@@ -141,7 +141,7 @@ def test_with_an_issuing_key_all_that_it_let_in_are_out(gossip):
 @pytest.fixture
 def swarm():
     made = Swarm(Settings(raw(OTHER), raw(CA), "a", (), ("*",)), lambda _: False, None)
-    made.tell_time(NOW, 0.0)
+    made.set_unix_time(NOW, 0.0)
     made.announce(record(OTHER)[1], 0.0)
     return made
 
