@@ -85,6 +85,31 @@ def oriented(groups: list[Group], outputs: dict[str, Any], served: Known) -> tup
     return result, outputs
 
 
+def named(groups: list[Group], outputs: dict[str, Any], served: Known) -> tuple[list[Group], dict[str, Any]]:
+    """Give tensors the names that they have in `served`, where reverting a renaming has changed one word too many.
+
+    Kimi K2.5 renames its vision tower's `blocks` to `layers` on loading, and so saves its decoder's `layers` as
+    `blocks`. A word is put back only if the live tensor has it, and the result names a tensor that would be missing.
+    """
+    missing = {name: shape for name, (_, shape) in served.items() if name not in outputs}
+    lost_words = {word for name in missing for word in name.split(".") if not word.isdecimal()}
+    result, renamed = [], {}
+    for group in groups:
+        views = {}
+        for name, view in (group.views or {}).items():
+            parts = name.split(".")
+            words = () if name in served else lost_words.intersection(next(iter(group.inputs)).split(".")) - set(parts)
+            guesses = (".".join((*parts[:at], word, *parts[at + 1 :])) for word in words for at in range(len(parts)))
+            found = [each for each in guesses if missing.get(each) == view.shape]
+            if len(found) == 1:
+                renamed[name] = found[0]
+                del missing[found[0]]
+            views[renamed.get(name, name)] = view
+        changed = views and views != group.views
+        result.append(Group.of_views(*next(iter(group.inputs.items())), views) if changed else group)
+    return result, {renamed.get(name, name): each for name, each in outputs.items()}
+
+
 def _convert(revert: _Revert, whole: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
     yield from revert(dict(whole)).items()
 

@@ -198,9 +198,9 @@ def _planned(pretrained: Any, state: Mapping[str, Any], dtype: Any, keep: Sequen
         if not hasattr(tensor, "full_tensor") and (problem := problem_of(tensor)):
             raise BadTensorError(f"tensor {name!r} {problem}")
     if pretrained is not None:
-        from .conversion import checkpoint_groups, oriented
+        from .conversion import checkpoint_groups, named, oriented
 
-        groups, outputs = oriented(*checkpoint_groups(pretrained, state), served)
+        groups, outputs = oriented(*named(*checkpoint_groups(pretrained, state), served), served)
     else:
         groups, outputs = [Group.unchanged(name, tensor) for name, tensor in state.items()], dict(state)
     live = {

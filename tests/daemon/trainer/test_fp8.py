@@ -116,3 +116,16 @@ def test_fused_experts_keep_the_orientation_of_the_base(publisher, head, tmp_pat
     model = cls.from_pretrained(base)
     publisher.publish_model(model)
     assert tensors_of(head.path()) == tensors_of(base)
+
+
+@pytest.mark.parametrize("fp8_block", [None, 16])
+def test_kimis_decoder_layers_keep_the_names_of_the_base(publisher, head, tmp_path, fp8_block):
+    from safetensors.torch import load_file, save_file
+
+    cls, file = family("kimi_k25", tmp_path / "base"), tmp_path / "base" / "model.safetensors"
+    base = {name.replace("model.blocks.", "model.layers."): each.clone() for name, each in load_file(file).items()}
+    save_file(base, file, {"format": "pt"})
+    publisher.publish_model(cls.from_pretrained(tmp_path / "base"), fp8_block=fp8_block)
+    published = load_file(head.path() / "model.safetensors")
+    assert {name for name in published if not name.endswith("_scale_inv")} == base.keys()
+    assert all(torch.equal(published[name], base[name]) for name in base if published[name].dtype == torch.bfloat16)
