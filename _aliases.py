@@ -174,6 +174,13 @@ DOCUMENTED: Final = frozenset(
 )
 """The aliases that a release's docs, deployment files or entry points have named. They never warn."""
 
+_PLANS: Final = _to(
+    "protocol.scheduler.plans",
+    "protocol.scheduler._plan_parts",
+    HOPE_S="FORWARD_WAIT_S",
+    ROSTER_S="ASSIGNMENT_WAIT_S",
+    MEETING_S="CONNECT_GRACE_S",
+)
 ALIASES: Final = {
     # Short paths for the framework hooks.
     "integrations": _to(),
@@ -376,8 +383,8 @@ ALIASES: Final = {
     "protocol.packing": _to("protocol.wire.serialization"),
     "protocol.paging": _to("protocol.swarm.index_relay", Paging="IndexRelay"),
     "protocol.path": _to("protocol.swarm.request_window", Path="RequestWindow"),
-    "protocol.picker": _to("protocol.scheduler.picker"),
-    "protocol.plans": _to("protocol.scheduler.picker"),
+    "protocol.picker": _PLANS,
+    "protocol.plans": _PLANS,
     "protocol.ranges": _to("protocol.bitmap"),
     "protocol.roster": _to("protocol.scheduler.relay_assignment", Dealing="Assignment"),
     "protocol.routing": _to("protocol.chain.planner", Routing="ChainPlanner", Following="FollowedStream"),
@@ -446,7 +453,7 @@ ALIASES: Final = {
     "daemon.local.engines.vllm_plugin": _to("daemon.engines.vllm_plugin"),
     "daemon.local.engines.vllm_transfer": _to("daemon.engines.vllm_transfer"),
     "daemon.local.engines.vllm_worker": _to("daemon.engines.vllm_worker"),
-    "daemon.local.engines.weight_map": _to("daemon.engines.weight_map"),
+    "daemon.local.engines.weight_map": _to("daemon.engines.parameter_patcher"),
     "daemon.local.engines.worker": _to("daemon.engines.worker"),
     "daemon.local.errors": _to("daemon.client.errors"),
     "daemon.local.fleet": _to("daemon.client.fleet"),
@@ -529,13 +536,7 @@ ALIASES: Final = {
         BEGINS_S="WARM_UP_S",
         HOME_SPARED_S="ORIGIN_SPARED_S",
     ),
-    "protocol.scheduler.picker": _to(
-        "protocol.scheduler.picker",
-        "protocol.scheduler._plan_parts",
-        HOPE_S="FORWARD_WAIT_S",
-        ROSTER_S="ASSIGNMENT_WAIT_S",
-        MEETING_S="CONNECT_GRACE_S",
-    ),
+    "protocol.scheduler.picker": _PLANS,
     "protocol.scheduler.relay_assignment": _to(
         "protocol.scheduler.relay_assignment",
         MAX_BORDERS="MAX_RELAYS",

@@ -413,7 +413,7 @@ RENAMED: Final[dict[str, dict[str, _Old]]] = {
             "link=peer flight=pending",
         ),
     },
-    "protocol.scheduler.picker": {
+    "protocol.scheduler.plans": {
         "Plan": _Old(
             members="dealing=assignment deal=assign dealt=assigned dealt_to=assigned_to brought=imports "
             "handed=redirected allowed=requestable_from heard=note_offer to_come=prefetchable "

@@ -19,8 +19,8 @@ import torch
 from blake3 import blake3
 
 from ._module_state import held_tensors
+from .parameter_patcher import WeightMap
 from .placement import model_tensors, pattern
-from .weight_map import WeightMap
 
 _log = logging.getLogger(__name__)
 

@@ -20,8 +20,8 @@ from ._checkpoint import MappedCheckpoint
 from ._delta_check import DeltaCheck
 from ._module_state import fingerprints
 from ._reload_check import Destination, Marks, Origin, destinations
+from .parameter_patcher import Checkpoint, Elements, WeightMap
 from .plugin_protocol import Command, Commit, Describe, Inspect, Loaded, Reload, Reply, Stage, Verify
-from .weight_map import Checkpoint, Elements, WeightMap
 
 _log = logging.getLogger(__name__)
 _DAEMON_TIMEOUT_S = 600.0

@@ -22,7 +22,7 @@ from ..wire.manifest import Manifest, Opening, StreamRecord, Transition
 from ..wire.messages import META_ORDINAL, Cancel, Claim, Crossing, Have, Message, Page, Reason, Reject, Request
 from .endgame import RequestRebalancer
 from .failover import Failover
-from .picker import REFUSED_S, Plans
+from .plans import REFUSED_S, Plans
 from .prefetch import Prefetcher
 from .requests import Requester
 from .timeouts import RequestTimeouts

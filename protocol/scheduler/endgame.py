@@ -18,7 +18,7 @@ from ..swarm.effects import Effect, Send
 from ..swarm.patch_state import PatchState
 from ..swarm.peer import PeerState, PendingRequest
 from ..wire.messages import META_ORDINAL, Cancel
-from .picker import HORIZON, Plan, Plans
+from .plans import HORIZON, Plan, Plans
 from .relay_assignment import Assignment
 
 ENDGAME_S: Final = 0.5

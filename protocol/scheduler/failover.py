@@ -13,7 +13,7 @@ from ..swarm.uploader import Uploader
 from ..wire.messages import META_ORDINAL, RELEASED, Claim
 from ._plan_parts import CLAIM_S
 from .endgame import RequestRebalancer, relieve
-from .picker import BLOB_PATIENCE_S, HORIZON, Plan, Plans
+from .plans import BLOB_PATIENCE_S, HORIZON, Plan, Plans
 from .requests import Requester
 
 

@@ -15,7 +15,7 @@ from ..swarm.inventory import ChunkInventory
 from ..swarm.patch_state import PatchState
 from ..swarm.peer import PeerState, PendingRequest
 from ..wire.messages import Cancel, Request
-from .picker import Plans
+from .plans import Plans
 
 AHEAD: Final = 2
 """Request windows to prefetch from a relay, so that it forwards each chunk without waiting a round trip for a request.

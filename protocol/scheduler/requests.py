@@ -1,4 +1,4 @@
-"""Turn the picker's plan into requests: nearest peers first, each within its window."""
+"""Choose which chunk to request from which peer: nearest peers first, each within its window."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from ..swarm.peer import FORWARD_WAIT_S, PeerState
 from ..swarm.uploader import Uploader
 from ..wire.messages import META_ORDINAL, Claim, Request
 from .endgame import WARM_UP_S, steal
-from .picker import HORIZON, Plan, Plans
+from .plans import HORIZON, Plan, Plans
 from .prefetch import Prefetcher
 
 SLOW_NEIGHBOR_S: Final = 0.25

@@ -13,7 +13,7 @@ from functools import cache
 from ..bitmap import EVERYTHING, iterate, lowest
 from ..gossip.state import Gossip
 from ..gossip.topology import SMALL_SITE, by_site, hubs_of, ring_of
-from ..scheduler.picker import HORIZON, Plans
+from ..scheduler.plans import HORIZON, Plans
 from ..scheduler.relay_assignment import LARGE_SITE_RELAYS
 from .patch_state import PatchState
 

@@ -12,7 +12,7 @@ from support.plans import ALL, ORIGIN, RELAYS, ROSTER, peer_of
 from patchswarm import _renamed
 from patchswarm.daemon.net.bans import BanList
 from patchswarm.daemon.publish.context import PublishContext
-from patchswarm.protocol.scheduler.picker import Plan
+from patchswarm.protocol.scheduler.plans import Plan
 from patchswarm.protocol.scheduler.relay_assignment import Assignment, relay_count
 from patchswarm.protocol.swarm.core import Settings, Swarm
 from patchswarm.protocol.swarm.peer import PeerState
@@ -81,7 +81,7 @@ def test_a_plan_takes_its_released_constructor_and_keeps_its_fields():
     assert (plan.claimed, plan.claimed_by, plan.claims) == ({0: 5.0}, {0: other}, {0: 1.0})
     plan.exit = other
     assert plan.origin.is_exit(other)
-    for name in _renamed.RENAMED["protocol.scheduler.picker"]["Plan"].fields.split():
+    for name in _renamed.RENAMED["protocol.scheduler.plans"]["Plan"].fields.split():
         marker = object()
         assert getattr(Plan(**{"dealing": None, "seeds": frozenset(), name: marker}), name) is marker
 

@@ -2,7 +2,7 @@
 
 from patchswarm.protocol.ids import digest
 from patchswarm.protocol.scheduler._plan_parts import Origin
-from patchswarm.protocol.scheduler.picker import Plan
+from patchswarm.protocol.scheduler.plans import Plan
 from patchswarm.protocol.scheduler.relay_assignment import Assignment, assign_relays
 from patchswarm.protocol.swarm.peer import PeerState
 from patchswarm.protocol.wire.manifest import NodeRecord

@@ -19,7 +19,7 @@ from patchswarm.protocol.scheduler.endgame import (
     relieve,
     steal,
 )
-from patchswarm.protocol.scheduler.picker import REFUSED_S, Plan
+from patchswarm.protocol.scheduler.plans import REFUSED_S, Plan
 
 
 @pytest.fixture

@@ -8,7 +8,7 @@ from support.relay import ALL, ATTEMPT, Harness
 from patchswarm.protocol.bitmap import bits_of, iterate
 from patchswarm.protocol.errors import MessageError
 from patchswarm.protocol.scheduler.failover import Failover
-from patchswarm.protocol.scheduler.picker import Plan
+from patchswarm.protocol.scheduler.plans import Plan
 from patchswarm.protocol.wire.messages import RELEASED, Cancel, Claim
 
 

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from patchswarm.protocol.ids import digest
-from patchswarm.protocol.scheduler.picker import CONNECT_GRACE_S, EXIT_S, Plans
+from patchswarm.protocol.scheduler.plans import CONNECT_GRACE_S, EXIT_S, Plans
 from patchswarm.protocol.scheduler.relay_assignment import assign_relays
 from patchswarm.protocol.swarm.peer import PeerState
 from patchswarm.protocol.wire.manifest import NodeRecord

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from patchswarm.protocol.gossip.topology import SMALL_SITE, wanted_links
 from patchswarm.protocol.ids import digest
-from patchswarm.protocol.scheduler.picker import Plans
+from patchswarm.protocol.scheduler.plans import Plans
 from patchswarm.protocol.scheduler.relay_assignment import assign_relays
 from patchswarm.protocol.swarm.have_fanout import HaveFanout, children_of
 from patchswarm.protocol.swarm.peer import PeerState

@@ -5,7 +5,7 @@ from hypothesis import strategies as st
 from support.swarm_world import World
 
 from patchswarm.protocol.bitmap import bits_of, iterate, lowest, mask, nth, to_ranges
-from patchswarm.protocol.scheduler.picker import HORIZON, Plan
+from patchswarm.protocol.scheduler.plans import HORIZON, Plan
 from patchswarm.protocol.scheduler.relay_assignment import Assignment
 from patchswarm.protocol.swarm import index_relay, patch_state
 from patchswarm.protocol.wire.manifest import RosterSite

@@ -13,7 +13,7 @@ from patchswarm.protocol.scheduler._plan_parts import (
     MOST_PATIENCE_S,
     Origin,
 )
-from patchswarm.protocol.scheduler.picker import (
+from patchswarm.protocol.scheduler.plans import (
     OUTSIDER_RANK,
     Plan,
 )
