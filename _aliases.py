@@ -212,7 +212,9 @@ ALIASES: Final = {
     "daemon.fleet.congestion": _to("daemon.net.congestion", "daemon.net.retired", CAREFUL="CUBIC", STUBBORN="BBR"),
     "daemon.fleet.contacts": _to("daemon.net.peers", Contacts="Peers"),
     "daemon.fleet.crowd": _to("daemon.net.listener", Crowd="PendingHandshakes"),
-    "daemon.fleet.doors": _to("daemon.net.handshake", Doors="Handshaker"),
+    "daemon.fleet.doors": _to(
+        "daemon.net.control_connection", Doors="Handshaker", MAX_LINKS="MAX_CONNECTIONS_PER_NODE"
+    ),
     "daemon.fleet.enrol": _to("daemon.pki.enrollment"),
     "daemon.fleet.fleet": _to("daemon.net.driver", Fleet="SwarmDriver"),
     "daemon.fleet.governing": _to("daemon.pki.revocation", "daemon.pki.rotation"),
@@ -347,7 +349,7 @@ ALIASES: Final = {
     "protocol.alarms": _to("protocol.gossip.equivocation"),
     "protocol.allowance": _to("protocol.swarm.message_limit", Allowance="MessageLimit"),
     "protocol.anchoring": _to("protocol.chain.snapshot_policy"),
-    "protocol.asking": _to("protocol.scheduler.requests", Asking="Requester"),
+    "protocol.asking": _to("protocol.scheduler.chunk_picker", Asking="Requester", SLOW_MATE_S="SLOW_NEIGHBOR_S"),
     "protocol.blocks": _to("protocol.swarm.block_transfer", Blocks="BlockTransfer"),
     "protocol.census": _to("protocol.gossip.node_table", Census="NodeTable"),
     "protocol.chain": _to("protocol.chain.shortest_path"),
@@ -518,7 +520,7 @@ ALIASES: Final = {
     "storage.catalog.recovery": _to("storage.recovery"),
     # Modules that kept their paths, with names that changed after commit 907d539.
     "daemon.net.congestion": _to("daemon.net.congestion", hold_little="limit_unsent"),
-    "daemon.net.handshake": _to("daemon.net.handshake", MAX_LINKS="MAX_CONNECTIONS_PER_NODE"),
+    "daemon.net.handshake": _to("daemon.net.control_connection", MAX_LINKS="MAX_CONNECTIONS_PER_NODE"),
     "daemon.net.node_record": _to("daemon.net.node_record", OUTDO_S="SUPERSEDE_S"),
     "daemon.net.peer": _to("daemon.net.peer", LANE_RETRY_S="REOFFER_S", SECOND_LANE_S="SECOND_CONNECTION_S"),
     "daemon.net.uploader": _to("daemon.net.uploader", LANE_WAIT_S="TLS_FALLBACK_S", UNSURE_BYTES="UNCONFIRMED_BYTES"),
@@ -549,7 +551,7 @@ ALIASES: Final = {
         borders_of="relays_of",
         build_roster="assign_relays",
     ),
-    "protocol.scheduler.requests": _to("protocol.scheduler.requests", SLOW_MATE_S="SLOW_NEIGHBOR_S"),
+    "protocol.scheduler.requests": _to("protocol.scheduler.chunk_picker", SLOW_MATE_S="SLOW_NEIGHBOR_S"),
     "protocol.swarm.availability": _to("protocol.swarm.availability", MAX_SERIES="MAX_PATCHES"),
     "protocol.swarm.block_transfer": _to(
         "protocol.swarm.block_transfer", BLOCKS_PER_LINK="BLOCKS_PER_PEER", SERVED_PER_LINK="SERVED_PER_PEER"

@@ -255,7 +255,7 @@ RENAMED: Final[dict[str, dict[str, _Old]]] = {
             arguments="lists_first=metadata_first",
         ),
     },
-    "daemon.net.handshake": {
+    "daemon.net.control_connection": {
         "Handshaker": _Old(
             members="reach=dial_policy shunned=bans",
             arguments="reach=dial_policy meet=run_peer",
@@ -461,7 +461,7 @@ RENAMED: Final[dict[str, dict[str, _Old]]] = {
             arguments="homes=origin_sites border=relay",
         ),
     },
-    "protocol.scheduler.requests": {
+    "protocol.scheduler.chunk_picker": {
         "Requester": _Old(
             members="ask_all=request_all ask_one=request_from offered=offers_by_distance "
             "offered_by_home_seeds=offered_by_local_origins depart=send_requests tell_site=broadcast_claim",

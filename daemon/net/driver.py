@@ -48,9 +48,9 @@ from ..pki.identity import Identity
 from ..pki.issuers import ClusterView
 from ..pki.renewal import CertificateRenewal
 from .chunk_io import Kept
+from .control_connection import Handshaker
 from .dial_policy import DialPolicy
 from .gossip_store import GossipStore
-from .handshake import Handshaker
 from .listener import Listener
 from .node_record import OwnRecord, remembered
 from .peers import LEAVE_S, Peers

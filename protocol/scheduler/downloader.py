@@ -20,11 +20,11 @@ from ..swarm.peer import PeerState, PendingRequest
 from ..swarm.uploader import Uploader
 from ..wire.manifest import Manifest, Opening, StreamRecord, Transition
 from ..wire.messages import META_ORDINAL, Cancel, Claim, Crossing, Have, Message, Page, Reason, Reject, Request
+from .chunk_picker import Requester
 from .endgame import RequestRebalancer
 from .failover import Failover
 from .plans import REFUSED_S, Plans
 from .prefetch import Prefetcher
-from .requests import Requester
 from .timeouts import RequestTimeouts
 
 RETRY_S: Final = 0.02

@@ -12,9 +12,9 @@ from ..swarm.peer import PeerState, PendingRequest
 from ..swarm.uploader import Uploader
 from ..wire.messages import META_ORDINAL, RELEASED, Claim
 from ._plan_parts import CLAIM_S
+from .chunk_picker import Requester
 from .endgame import RequestRebalancer, relieve
 from .plans import BLOB_PATIENCE_S, HORIZON, Plan, Plans
-from .requests import Requester
 
 
 class Failover:

@@ -12,7 +12,7 @@ from support.little_room import keep_little, take_little
 from support.raw_member import RawMember
 from support.versions import Publisher, key_of, node_record
 
-from patchswarm.daemon.net import handshake
+from patchswarm.daemon.net import control_connection
 from patchswarm.daemon.net.bans import FORGIVEN_S, BanList
 from patchswarm.protocol.gossip import anti_entropy, node_table, state
 from patchswarm.protocol.swarm import message_limit
@@ -309,7 +309,7 @@ async def test_node_that_talks_of_itself_without_end_is_heard_so_often_and_no_mo
 
 
 async def test_one_member_has_few_connections(head, hostile, monkeypatch):
-    monkeypatch.setattr(handshake, "MAX_CONNECTIONS_PER_NODE", 2)
+    monkeypatch.setattr(control_connection, "MAX_CONNECTIONS_PER_NODE", 2)
     others = []
     for _ in range(5):
         other = again_as(hostile)

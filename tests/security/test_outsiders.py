@@ -192,7 +192,7 @@ async def test_a_flood_from_few_addresses_pushes_out_only_its_own():
 
 
 async def test_strangers_that_join_for_ever_keep_nobody_out(head, fleet, root, monkeypatch):
-    monkeypatch.setattr("patchswarm.daemon.net.handshake.MAX_JOINERS", 2)
+    monkeypatch.setattr("patchswarm.daemon.net.control_connection.MAX_JOINERS", 2)
     context = tls.joiner_context(None)
     held = [await asyncio.open_connection(*place(head), ssl=context) for _ in range(8)]
     await until(lambda: len(head.driver.handshaker.joiners) == 2)

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from patchswarm.daemon.api import router
-from patchswarm.daemon.net import connection_pool, dial_policy, handshake, listener, peer, uploader
+from patchswarm.daemon.net import connection_pool, control_connection, dial_policy, listener, peer, uploader
 from patchswarm.daemon.pki import ca
 from patchswarm.daemon.telemetry import alerts
 from patchswarm.protocol.gossip import anti_entropy, membership, node_table, state
@@ -46,8 +46,8 @@ def test_every_test_that_the_page_names_exists_where_it_says():
         ("Signed record;", (f"{signatures.MAX_SIGNED_BYTES:,}".replace(",", " "),)),
         ("Handshake", (f"{listener.FIRST_BYTES_S:.0f} s", f"{core.HELLO_S:.0f} s")),
         ("Silence", (f"{core.SILENT_S:.0f} s",)),
-        ("Half-open", (f"{listener.MAX_HALF_OPEN}; {handshake.MAX_JOINERS}",)),
-        ("Control connections", (f"{handshake.MAX_CONNECTIONS_PER_NODE};",)),
+        ("Half-open", (f"{listener.MAX_HALF_OPEN}; {control_connection.MAX_JOINERS}",)),
+        ("Control connections", (f"{control_connection.MAX_CONNECTIONS_PER_NODE};",)),
         ("Data connection offer", (f"{connection_pool.OFFER_S:.0f} s",)),
         ("Queued requests", (str(uploader.MAX_SERVING),)),
         ("Messages from", (f"{message_limit.RATE:.0f} per second, bursts of {message_limit.BURST:.0f}",)),

@@ -5,10 +5,10 @@ from types import SimpleNamespace
 
 from patchswarm.protocol.ids import digest
 from patchswarm.protocol.scheduler._plan_parts import Origin
+from patchswarm.protocol.scheduler.chunk_picker import Requester
 from patchswarm.protocol.scheduler.endgame import RequestRebalancer
 from patchswarm.protocol.scheduler.plans import Plan
 from patchswarm.protocol.scheduler.relay_assignment import Assignment, assign_relays
-from patchswarm.protocol.scheduler.requests import Requester
 from patchswarm.protocol.swarm.effects import Send
 from patchswarm.protocol.swarm.patch_state import ChunkSet
 from patchswarm.protocol.swarm.peer import PeerState

@@ -26,7 +26,7 @@ WORTH_CHUNKS: Final = 400_000
 
 _CORE: Final = """
 bitmap chain/planner gossip/anti_entropy gossip/state gossip/topology scheduler/relay_assignment scheduler/downloader
-scheduler/endgame scheduler/failover scheduler/plans scheduler/prefetch scheduler/requests scheduler/timeouts
+scheduler/endgame scheduler/failover scheduler/plans scheduler/prefetch scheduler/chunk_picker scheduler/timeouts
 swarm/availability swarm/core swarm/egress_dedup swarm/have_fanout swarm/inventory swarm/patch_state swarm/peer
 swarm/peer_score swarm/uploader scheduler/_plan_parts
 """
