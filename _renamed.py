@@ -111,7 +111,7 @@ class _OldMember:
         target = instance
         for kind in type(instance).__mro__:  # reached through super() from an override, which must not call itself
             if getattr(vars(kind).get(self._current), "forwards_to_old_name", False):
-                target = super(kind, instance)  # type: ignore[arg-type]
+                target = super(kind, instance)
         return _with_old_arguments(attrgetter(self._current)(target), self._arguments)
 
     def __set__(self, instance: object, value: object) -> None:
