@@ -24,6 +24,7 @@ from torch.utils._pytree import tree_leaves
 
 Indices = NDArray[np.int64]
 _MAX_PASSES: Final = 64
+_INTEGERS: Final = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 
 class Axis(NamedTuple):
@@ -32,6 +33,15 @@ class Axis(NamedTuple):
     source_stride: int
     size: int
     target_stride: int
+
+
+class Field(NamedTuple):
+    """The bits of an element that a kernel keeps: `bits` of them from `shift` up, after a cast to `dtype`."""
+
+    dtype: torch.dtype
+    shift: int
+    bits: int
+    """4, 8, 16 or 32."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,11 +55,15 @@ class Placement:
     """Elements from the parameter's first element."""
     axes: tuple[Axis, ...]
     """Sorted by descending source stride."""
+    field: Field | None = None
+    """With a field, target offsets and strides count units of its width. The low half of a byte comes first."""
+    copies: tuple[Axis, ...] = ()
+    """Dimensions along which each value is repeated. Their source stride is 0."""
 
     @property
     def size(self) -> int:
-        """Number of elements."""
-        return prod(axis.size for axis in self.axes)
+        """Number of elements in the target."""
+        return prod(axis.size for axis in self.axes + self.copies)
 
     def locate(self, indices: NDArray[Any]) -> tuple[Indices, Indices]:
         """Map sorted flat checkpoint indices. Return the positions of those in the region, and their targets."""
@@ -63,16 +77,51 @@ class Placement:
             inside &= coordinate < axis.size
             targets += coordinate * axis.target_stride
         chosen = np.flatnonzero(inside & (rest == 0))
-        return chosen + begin, targets[chosen]
+        chosen, targets = chosen + begin, targets[chosen]
+        for axis in self.copies:
+            targets = np.add.outer(targets, np.arange(axis.size) * axis.target_stride).ravel()
+            chosen = chosen.repeat(axis.size)
+        return chosen, targets
 
     def elements(self, ordinals: Indices) -> tuple[Indices, Indices]:
         """Return the source and target indices of the region's elements, which are numbered from 0 to `size`."""
         sources, targets = np.full_like(ordinals, self.source_offset), np.full_like(ordinals, self.target_offset)
-        for axis in reversed(self.axes):
+        for axis in reversed(self.axes + self.copies):
             ordinals, coordinate = np.divmod(ordinals, axis.size)
             sources += coordinate * axis.source_stride
             targets += coordinate * axis.target_stride
         return sources, targets
+
+    def encode(self, values: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
+        """Return the units that a parameter of this dtype holds for checkpoint values."""
+        return encode(values, dtype, self.field)
+
+
+def as_integers(tensor: torch.Tensor) -> torch.Tensor:
+    """View a tensor's elements as integers, so that NaN payloads and -0.0 survive copies and comparisons."""
+    return tensor.view(_INTEGERS[tensor.element_size()])
+
+
+def encode(values: torch.Tensor, dtype: torch.dtype, field: Field | None) -> torch.Tensor:
+    """Return one integer per value: its bits in `dtype`, or else its field. A nibble takes a byte."""
+    if field is None:
+        return as_integers(values.to(dtype))
+    shifted = as_integers(values.to(field.dtype)) >> field.shift
+    return (shifted & 15 if field.bits == 4 else shifted).to(_INTEGERS[max(1, field.bits // 8)])
+
+
+def units(parameter: torch.Tensor, field: Field | None) -> torch.Tensor:
+    """Return a flat integer view of a parameter's memory. For a field of 4 bits, each byte holds two units."""
+    flat = parameter.data.as_strided((extent(parameter),), (1,))
+    return as_integers(flat) if field is None else flat.view(_INTEGERS[max(1, field.bits // 8)])
+
+
+def read_units(parameter: torch.Tensor, field: Field | None, targets: torch.Tensor) -> torch.Tensor:
+    """Return some units of a parameter, on its device."""
+    flat, targets = units(parameter, field), targets.to(parameter.device)
+    if field is None or field.bits != 4:
+        return flat.index_select(0, targets)
+    return flat.index_select(0, targets >> 1) >> ((targets & 1) << 2).to(torch.uint8) & 15
 
 
 @dataclass
@@ -101,6 +150,11 @@ def extent(tensor: torch.Tensor) -> int:
     """Return the number of storage elements from a tensor's first element to its last."""
     steps = zip(tensor.shape, tensor.stride(), strict=True)
     return 1 + sum((size - 1) * stride for size, stride in steps) if tensor.numel() else 0
+
+
+def tensor_format(tensor: torch.Tensor) -> tuple[Any, ...]:
+    """Return a tensor's dtype, shape and strides."""
+    return tensor.dtype, tensor.shape, tensor.stride()
 
 
 def pattern(name: str) -> str:
