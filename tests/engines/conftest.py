@@ -35,7 +35,7 @@ ARGUMENTS = {
     "vllm-tp2": "--tensor-parallel-size 2",
     "sglang-dense": LOADER,
     "sglang-noplugin": "",
-    "sglang-lora": "--enable-lora --max-lora-rank 8 --lora-target-modules o_proj --lora-backend torch_native",
+    "sglang-lora": "--enable-lora --max-lora-rank 8 --lora-target-modules o_proj",
     "sglang-moe": "",
     "sglang-tp2": "--tp-size 2",
     "vllm-requantizing": "",

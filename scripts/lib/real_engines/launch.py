@@ -155,14 +155,16 @@ class RealEngine:
     def _command(self, venv: Path) -> list[str]:
         if self.kind == "vllm":
             program = [f"{venv}/bin/vllm", "serve"]
-            flags = "--enforce-eager --max-model-len 1024 --max-num-seqs 8 --max-num-batched-tokens 256"
+            flags = "--max-model-len 1024 --max-num-seqs 8 --max-num-batched-tokens 256"
             flags += " --kv-cache-memory-bytes 200000000 --gpu-memory-utilization 0.05"
+            if device() == "cpu":
+                flags += " --enforce-eager"
         else:
             program = [f"{venv}/bin/python", "-m", "sglang.launch_server", "--model-path"]
             flags = "--max-total-tokens 4096 --context-length 1024 --sleep-on-idle"
             if device() == "cpu":
                 flags += " --device cpu --attention-backend torch_native --disable-overlap-schedule"
-                flags += " --disable-custom-all-reduce"
+                flags += " --disable-custom-all-reduce --lora-backend torch_native"
         address = ["--served-model-name", self.name, "--host", "127.0.0.1", "--port", str(self.port)]
         return [*program, str(self.model.absolute()), *address, *flags.split(), *self._arguments]
 
