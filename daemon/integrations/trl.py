@@ -34,6 +34,7 @@ class PatchswarmCallback:
         keep: Globs of tensor names that are not cast.
         label: The versions' label, in which {step} is replaced.
         fp8_block: See `Publisher.publish_model`. Needs `every_steps`.
+        fp8_power_of_two: See `Publisher.publish_model`. Needs `fp8_block`.
         blocking: With False, training pauses only for the snapshot; see `Publisher.publish_async`.
         layout_change: Let the run start with other tensor names, shapes or dtypes than the stream has.
 
@@ -50,6 +51,7 @@ class PatchswarmCallback:
         keep: tuple[str, ...] = (),
         label: str = "step {step}",
         fp8_block: int | None = None,
+        fp8_power_of_two: bool = False,
         blocking: bool = True,
         layout_change: bool = False,
     ) -> None:
@@ -59,6 +61,8 @@ class PatchswarmCallback:
             raise BadInputError(
                 "fp8_block needs every_steps: saved checkpoints are not quantized", remedy="pass every_steps"
             )
+        if fp8_power_of_two and fp8_block is None:
+            raise BadInputError("fp8_power_of_two needs fp8_block", remedy="pass fp8_block=128 too")
         try:
             label.format(step=0)
         except (LookupError, ValueError, AttributeError):
@@ -72,7 +76,7 @@ class PatchswarmCallback:
         self._dtype = dtype
         self._keep = keep
         self._label = label
-        self._fp8_block = fp8_block
+        self._fp8: dict[str, Any] = {"fp8_block": fp8_block, "fp8_power_of_two": fp8_power_of_two}
         self._blocking = blocking
         self._layout_change = layout_change
 
@@ -145,7 +149,7 @@ class PatchswarmCallback:
     ) -> None:
         if collective.world_size() == 1 and not state.is_world_process_zero:
             return  # replicas that do not use torch.distributed
-        options = self._options(state) | {"fp8_block": self._fp8_block, "layout_change": layout_change}
+        options = self._options(state) | self._fp8 | {"layout_change": layout_change}
         if blocking:
             self.version = self.publisher.publish_model(model, tokenizer=tokenizer, **options)
         else:

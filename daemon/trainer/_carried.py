@@ -90,9 +90,11 @@ class Carried:
         self._names = sorted(safe)
         self._drop([name for name in left if name not in safe], f"{type(model).__name__} has no place for them")
 
-    def added_to(self, export: Export, fp8_block: int | None) -> Export:
+    def added_to(self, export: Export, fp8_block: int | None, *, power_of_two: bool = False) -> Export:
         """Return `export` with the carried tensors. FP8 ones are dequantized unless the version has their format."""
-        as_is = "quantization_config" in self._live or self._quantization.get("weight_block_size") == [fp8_block] * 2
+        same_blocks = self._quantization.get("weight_block_size") == [fp8_block] * 2
+        same_scales = not power_of_two or self._quantization.get("scale_fmt") == "ue8m0"
+        as_is = "quantization_config" in self._live or (same_blocks and same_scales)
         scaled = set() if as_is else {name for name in self._names if name + SCALE in self._paths}
         wide = next((each.dtype for each in export.specs.values() if each.dtype in ("BF16", "F16")), "F32")
         groups, specs = list(export.groups), dict(export.specs)

@@ -2,7 +2,7 @@
 
 `NAME.weight` is float8_e4m3fn, and `NAME.weight_scale_inv` has one float32 per square block. Their product is the
 weight. Quantization starts from the 16-bit weights, not the masters: a block's scale then stays the same until its
-largest 16-bit value changes, which keeps patches small.
+largest 16-bit value changes, which keeps patches small. With `scale_fmt: "ue8m0"`, every scale is a power of two.
 
 Loaders expect FP8 in every linear layer and block of experts that `modules_to_not_convert` does not name. transformers
 matches that list against its own module names, by prefix and by suffix. vLLM looks for exact checkpoint names.
@@ -14,7 +14,7 @@ import fnmatch
 import itertools
 import re
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from math import prod
@@ -33,18 +33,33 @@ ENCODER: Final = re.compile(r"vision|visual|image|video|audio|speech")
 """Matches the names in an encoder of something other than text."""
 
 _LARGEST: Final = 448.0
+_ROUNDS_TO_LARGEST: Final = 464.0
+_SMALLEST_PEAK: Final = 1e-4
+"""DeepGEMM's `per_block_cast_to_fp8` scales a block with a smaller peak as if it had this one."""
 _LAYER: Final = re.compile(r"\.[0-9]+\.")
 _ROUTER: Final = re.compile(r"\.(gate|router|shared_expert_gate)\.")
 
 
-def quantize(weight: torch.Tensor, block: int) -> tuple[torch.Tensor, torch.Tensor]:
+def quantize(weight: torch.Tensor, block: int, *, power_of_two: bool = False) -> tuple[torch.Tensor, torch.Tensor]:
     """Return the FP8 values and block scales of a matrix whose sides are multiples of `block`."""
     tiles = weight.float().reshape(weight.shape[0] // block, block, -1, block)
     peak = tiles.abs().amax(dim=(1, 3), keepdim=True)
-    gain = _LARGEST / peak
+    gain = _power_of_two_gain(peak) if power_of_two else _LARGEST / peak
     gain = gain.where(~gain.isinf(), 1.0)  # a block of zeros
     values = (tiles * gain).clamp_(-_LARGEST, _LARGEST).to(torch.float8_e4m3fn)
     return values.reshape(weight.shape), gain.reciprocal()[:, 0, :, 0]
+
+
+def _power_of_two_gain(peak: torch.Tensor) -> torch.Tensor:
+    """Return the largest power of two under which each peak still rounds to an FP8 value.
+
+    Engines derive DeepGEMM's scale from the rounded peak. A gain that merely kept the peak under 448 would round those
+    between 224 and 232 to 224, and the engine would double that block's values.
+    """
+    peak = peak.clamp(_SMALLEST_PEAK)
+    mantissa = peak.frexp().mantissa
+    gain = mantissa / peak * 512  # exact, because they differ by a power of two
+    return gain.where(mantissa * 512 <= _ROUNDS_TO_LARGEST, gain / 2)
 
 
 def dequantize(values: torch.Tensor, scales: torch.Tensor, block: Sequence[int]) -> torch.Tensor:
@@ -53,7 +68,7 @@ def dequantize(values: torch.Tensor, scales: torch.Tensor, block: Sequence[int])
     return values.float() * scales[..., : values.shape[-2], : values.shape[-1]]
 
 
-def quantized(export: Export, model: Any, block: int) -> tuple[Export, dict[str, Any]]:
+def quantized(export: Export, model: Any, block: int, *, power_of_two: bool = False) -> tuple[Export, dict[str, Any]]:
     """Return the FP8 view of a model's export, and the `quantization_config` for its config.json.
 
     Raises BadInputError if the model is quantized already, or no layer can be quantized with this block size.
@@ -72,7 +87,7 @@ def quantized(export: Export, model: Any, block: int) -> tuple[Export, dict[str,
     for group in export.groups:
         outputs = {name: spec for each in group.outputs for name, spec in _specs(export, each, chosen, block)}
         specs |= outputs
-        convert = partial(_convert, export, group, chosen, block)
+        convert = partial(_convert, export, group, chosen, partial(quantize, block=block, power_of_two=power_of_two))
         groups.append(group if chosen.isdisjoint(outputs) else Group(group.inputs, list(outputs), convert))
     config = {
         "quant_method": "fp8",
@@ -80,7 +95,7 @@ def quantized(export: Export, model: Any, block: int) -> tuple[Export, dict[str,
         "activation_scheme": "dynamic",
         "weight_block_size": [block, block],
         "modules_to_not_convert": sorted(_unconverted(export, chosen)),
-    }
+    } | ({"scale_fmt": "ue8m0"} if power_of_two else {})
     cast = replace(export.cast, keep=(*export.cast.keep, f"*{SCALE}"))
     warnings = [f"fp8_block={block} leaves {counted(names)} unquantized: {why}" for why, names in reasons.items()]
     return replace(export, groups=groups, specs=specs, cast=cast, warnings=[*export.warnings, *warnings]), config
@@ -194,11 +209,15 @@ def _specs(export: Export, name: str, chosen: set[str], block: int) -> Iterator[
 
 
 def _convert(
-    export: Export, group: Group, chosen: set[str], block: int, whole: Mapping[str, Any]
+    export: Export,
+    group: Group,
+    chosen: set[str],
+    quantizer: Callable[[Any], tuple[Any, Any]],
+    whole: Mapping[str, Any],
 ) -> Iterator[tuple[str, Any]]:
     for name, tensor in group.convert(whole):
         if name in chosen:
             served = tensor.detach().to(getattr(torch, FLOAT_NAMES[export.specs[name].dtype]))
-            yield from zip((name, name + SCALE), quantize(served, block), strict=True)
+            yield from zip((name, name + SCALE), quantizer(served), strict=True)
         else:
             yield name, tensor

@@ -79,6 +79,7 @@ class ModelExporter:
         dtype: Any = "auto",
         keep: Sequence[str] = (),
         fp8_block: int | None = None,
+        fp8_power_of_two: bool = False,
         latest: Known | None = None,
     ) -> Export:
         """Plan a checkpoint; see `Publisher.publish_model`. `latest` holds the tensors of the stream's latest version.
@@ -89,6 +90,8 @@ class ModelExporter:
         base = self.base(model)
         adapter = _adapters.active_adapter(model)
         pretrained = adapter is None and _is_pretrained(model)
+        if fp8_power_of_two and fp8_block is None:
+            raise BadInputError("fp8_power_of_two needs fp8_block", remedy="pass fp8_block=128 too")
         if fp8_block is not None and not pretrained:
             raise BadInputError(
                 "fp8_block needs a transformers model without adapters", remedy="publish the merged model"
@@ -115,11 +118,11 @@ class ModelExporter:
             return export
         main, fields = main_dtype(known_of(export.specs)), {}
         if base.paths.keys() - export.specs.keys():
-            export = self._carry(model, export, base).added_to(export, fp8_block)
+            export = self._carry(model, export, base).added_to(export, fp8_block, power_of_two=fp8_power_of_two)
         if fp8_block is not None:
             from .fp8 import quantized
 
-            export, fields["quantization_config"] = quantized(export, model, fp8_block)
+            export, fields["quantization_config"] = quantized(export, model, fp8_block, power_of_two=fp8_power_of_two)
         # modules_to_save trains a copy of the head or the embeddings, which ends their tie.
         configs = side_files.config_files(model, untie=merged and not aliases)
         files = configs | files if self._given else files | configs

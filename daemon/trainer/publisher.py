@@ -189,6 +189,7 @@ class Publisher:
         dtype: Any = "auto",
         keep: Sequence[str] = (),
         fp8_block: int | None = None,
+        fp8_power_of_two: bool = False,
         layout_change: bool = False,
         allow_incomplete: bool = False,
         timeout_s: float = RANKS_TIMEOUT_S,
@@ -203,14 +204,21 @@ class Publisher:
         of its tensors.
 
         `tokenizer` (or a processor) replaces the base checkpoint's. With `fp8_block`, usually 128, linear layers are
-        published as FP8 with one scale per square block of that side. See `publish` for the rest, and for errors.
+        published as FP8 with one scale per square block of that side. `fp8_power_of_two` makes the scales powers of
+        two, which engines with DeepGEMM need for deltas. See `publish` for the rest, and for errors.
         """
         if not 0 < timeout_s < inf:
             raise BadInputError(f"timeout_s={timeout_s}: give a positive number of seconds")
 
         def export(latest: Known | None) -> Export:
             return self._exporter.export(
-                model, tokenizer=tokenizer, dtype=dtype, keep=keep, fp8_block=fp8_block, latest=latest
+                model,
+                tokenizer=tokenizer,
+                dtype=dtype,
+                keep=keep,
+                fp8_block=fp8_block,
+                fp8_power_of_two=fp8_power_of_two,
+                latest=latest,
             )
 
         request = _Request(
@@ -256,6 +264,7 @@ class Publisher:
         dtype: Any = "auto",
         keep: Sequence[str] = (),
         fp8_block: int | None = None,
+        fp8_power_of_two: bool = False,
         layout_change: bool = False,
         allow_incomplete: bool = False,
     ) -> Future[int] | None:
@@ -265,7 +274,13 @@ class Publisher:
         """
         request = _Request(label, self._begin(), dtype, layout_change, allow_incomplete=allow_incomplete)
         export = self._exporter.export(
-            model, tokenizer=tokenizer, dtype=dtype, keep=keep, fp8_block=fp8_block, latest=request.latest
+            model,
+            tokenizer=tokenizer,
+            dtype=dtype,
+            keep=keep,
+            fp8_block=fp8_block,
+            fp8_power_of_two=fp8_power_of_two,
+            latest=request.latest,
         )
         tensors = (
             export.gathers()

@@ -1,4 +1,4 @@
-"""Measure the patches of real training steps of SmolLM2, beside Fireworks' ARC and XOR + zstd, and in three precisions.
+"""Measure the patches of real training steps of SmolLM2, beside Fireworks' ARC and XOR + zstd, and in four formats.
 
 Every codec goes from safetensors files to a patch, and then patches a copy of the old file in place, which must equal
 the new one. ARC is the `fireworks-delta-compression` package itself. Times are CPU seconds of all threads.
@@ -61,15 +61,16 @@ def spread_masters(model: Any) -> None:
 
 
 def save(model: Any, folder: Path) -> None:
-    """Write the model to the subfolders FP32, BF16 and FP8. FP8 is quantized as the publisher does it."""
+    """Write the model to the subfolders FP32, BF16, FP8 and UE8M0, which is FP8 with power-of-two scales."""
     safetensors, fp8 = map(importlib.import_module, ("safetensors.torch", "patchswarm.daemon.trainer.fp8"))
     masters = {name: weight.detach() for name, weight in model.named_parameters()}
     served = {name: weight.bfloat16() for name, weight in masters.items()}
-    quantized = dict(served)
-    for name, weight in served.items():
-        if name.endswith("_proj.weight"):
-            quantized[name], quantized[f"{name}_scale_inv"] = fp8.quantize(weight, FP8_BLOCK)
-    for form, tensors in (("FP32", masters), ("BF16", served), ("FP8", quantized)):
+    forms = {"FP32": masters, "BF16": served, "FP8": dict(served), "UE8M0": dict(served)}
+    for name in (name for name in served if name.endswith("_proj.weight")):
+        for form in ("FP8", "UE8M0"):
+            pair = fp8.quantize(served[name], FP8_BLOCK, power_of_two=form == "UE8M0")
+            forms[form][name], forms[form][f"{name}_scale_inv"] = pair
+    for form, tensors in forms.items():
         (folder / form).mkdir(parents=True)
         safetensors.save_file(tensors, folder / form / WEIGHTS)
 
@@ -194,7 +195,7 @@ def run_arc(quick: bool, report: dict[str, Any], targets: list[Target]) -> None:
         work = Path(folder)
         for old, new in pairwise(train(work, 1 if quick else 3)):
             cases = compare({**OURS, **ARC, "xor_zstd": encode_xor}, old / "BF16", new / "BF16", work)
-            others = {form: compare(OURS, old / form, new / form, work) for form in ("FP8", "FP32")}
+            others = {form: compare(OURS, old / form, new / form, work) for form in ("FP8", "UE8M0", "FP32")}
             report[f"SmolLM2 {new.name}"] = {"BF16": cases, **others}
             for figure, ours in cases["patchswarm"].items():
                 best = min(cases[name][figure] for name in ARC)

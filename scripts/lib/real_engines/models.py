@@ -13,6 +13,7 @@ import torch
 from safetensors.torch import load_file, save_file
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 
+from patchswarm.daemon.trainer.fp8 import quantize
 from patchswarm.daemon.trainer.model_export import ModelExporter
 
 HIDDEN, HEAD, LAYERS, EXPERTS = 128, 64, 2, 4
@@ -81,9 +82,9 @@ def write_fp8(source: Path, folder: Path) -> Path:
 
 
 def write_fp8_view(source: Path, folder: Path) -> Path:
-    """Copy a checkpoint as `publish_model(model, fp8_block=128)` publishes it."""
+    """Copy a checkpoint as `publish_model(model, fp8_block=128, fp8_power_of_two=True)` publishes it."""
     model = importlib.import_module("transformers").AutoModelForCausalLM.from_pretrained(source)
-    export = ModelExporter().export(model, fp8_block=128)
+    export = ModelExporter().export(model, fp8_block=128, fp8_power_of_two=True)
     write_variant(source, folder, {name: tensor.detach().clone() for name, tensor in export.tensors()})
     (folder / "config.json").write_bytes(export.side_files["config.json"])
     return folder
@@ -97,11 +98,7 @@ def write_block_fp8(source: Path, folder: Path, part: str, *, rounded: bool = Fa
     tensors, block = read_tensors(source), 128
     matrices = [name for name, tensor in tensors.items() if tensor.dim() == 2]
     for name in (name for name in matrices if part in name):
-        blocks = tensors[name].float().view(len(tensors[name]) // block, block, -1, block)
-        scales = blocks.abs().amax((1, 3)) / torch.finfo(torch.float8_e4m3fn).max
-        scales = scales.log2().ceil().exp2() if rounded else scales
-        values = (blocks / scales[:, None, :, None]).to(torch.float8_e4m3fn)
-        tensors |= {name: values.view_as(tensors[name]), f"{name}_scale_inv": scales}
+        tensors[name], tensors[f"{name}_scale_inv"] = quantize(tensors[name], block, power_of_two=rounded)
     kept = [name.removesuffix(".weight") for name in matrices if part not in name]
     return _write_quantized(source, folder, tensors, weight_block_size=[block, block], modules_to_not_convert=kept)
 

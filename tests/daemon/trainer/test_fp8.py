@@ -9,6 +9,7 @@ from support.hf_models import KINDS, SIZES, edit_weights, load, save_base, save_
 from support.trainer_head import tensors_of
 
 from patchswarm.daemon.errors import BadInputError
+from patchswarm.daemon.trainer.fp8 import dequantize, quantize
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -29,6 +30,31 @@ def test_values_and_scales_equal_those_of_transformers(publisher, head, tmp_path
     assert tensors_of(head.path(1)) == tensors_of(head.path(2)) == tensors_of(tmp_path)
 
     loaded = load(head.path(), dtype="auto")  # without a GPU, transformers dequantizes
+    torch.testing.assert_close(loaded.state_dict(), model.state_dict(), rtol=0.07, atol=1e-5)
+
+
+def test_power_of_two_scales_are_what_deepgemm_derives_from_the_result():
+    peaks = torch.arange(0x7F00, dtype=torch.int16).view(torch.bfloat16).float()  # zero and nearly every positive value
+    weight = torch.kron(peaks[:, None], torch.tensor([[-1.0, 0.3], [0.0, 0.01]]))
+    values, scales = quantize(weight, 2, power_of_two=True)
+    restored = dequantize(values, scales, (2, 2))
+    rounded_peaks = restored.view(-1, 4).abs().amax(1).double()
+    assert torch.equal(scales[:, 0], (rounded_peaks.clamp(1e-4) / 448).log2().ceil().exp2().float())
+    torch.testing.assert_close(restored, weight, rtol=1 / 16, atol=2**-32)
+    assert quantize(torch.full((2, 2), torch.inf), 2, power_of_two=True)[1].isnan().all()
+
+
+def test_power_of_two_scales_are_declared_and_transformers_loads_them(publisher, head, tmp_path):
+    from safetensors.torch import load_file
+
+    model = step(load(save_base(tmp_path / "base")))
+    with pytest.raises(BadInputError, match="fp8_power_of_two needs fp8_block"):
+        publisher.publish_model(model, fp8_power_of_two=True)
+    publisher.publish_model_async(model, fp8_block=16, fp8_power_of_two=True).result()
+    assert json.loads((head.path() / "config.json").read_text())["quantization_config"]["scale_fmt"] == "ue8m0"
+    scales = [each for name, each in load_file(head.path() / "model.safetensors").items() if "scale" in name]
+    assert torch.cat([each.flatten() for each in scales]).frexp().mantissa.unique().tolist() == [0.5]
+    loaded = load(head.path(), dtype="auto").float()
     torch.testing.assert_close(loaded.state_dict(), model.state_dict(), rtol=0.07, atol=1e-5)
 
 

@@ -181,15 +181,19 @@ def test_carried_tensors_agree_with_the_fp8_configuration(publisher, head, mtp):
     assert MTP.removesuffix(".weight") in config_of(head.path())["quantization_config"]["modules_to_not_convert"]
 
 
-@pytest.mark.parametrize("fp8_block", [None, 16, 32])
-def test_the_unloaded_tensors_of_an_fp8_base_take_the_format_of_the_version(publisher, head, base, tmp_path, fp8_block):
+@pytest.mark.parametrize(("fp8_block", "rounded"), [(None, False), (16, False), (16, True), (32, False)])
+def test_the_unloaded_tensors_of_an_fp8_base_take_the_format_of_the_version(
+    publisher, head, base, tmp_path, fp8_block, rounded
+):
     from safetensors.torch import load_file
 
     publisher.publish_model(load(base), fp8_block=16)
     fp8 = shutil.copytree(head.path(), tmp_path / "fp8")
     values, scales = quantize(weight := torch.randn(64, 32), 16)
     edit_weights(fp8, lambda _: {MTP: values, f"{MTP}_scale_inv": scales})
-    publisher.publish_model(load(fp8, dtype=torch.bfloat16), fp8_block=fp8_block, layout_change=True)
+    publisher.publish_model(
+        load(fp8, dtype=torch.bfloat16), fp8_block=fp8_block, fp8_power_of_two=rounded, layout_change=True
+    )
 
     found, settings = load_file(head.path() / "model.safetensors"), config_of(head.path()).get("quantization_config")
     assert publisher.last.warnings == []
@@ -197,8 +201,8 @@ def test_the_unloaded_tensors_of_an_fp8_base_take_the_format_of_the_version(publ
         assert settings is None
         assert found.keys() == tensors_of(base).keys() | {MTP}
     else:
-        assert (MTP.removesuffix(".weight") in settings["modules_to_not_convert"]) == (fp8_block != 16)
-    if fp8_block == 16:
+        assert (MTP.removesuffix(".weight") in settings["modules_to_not_convert"]) == (fp8_block != 16 or rounded)
+    if fp8_block == 16 and not rounded:
         found[MTP] = dequantize(found[MTP], found[f"{MTP}_scale_inv"], (16, 16))
     else:
         assert f"{MTP}_scale_inv" not in found
