@@ -14,6 +14,9 @@ import numpy.typing as npt
 import xxhash
 from blake3 import blake3
 
+from ..protocol.codec._blake3 import values_bytes
+from ..protocol.codec._hashing import CHECKSUM_BYTES, hash_each
+from ..protocol.codec._memory import address_of
 from ..protocol.ids import digest
 from ..protocol.wire.layout import Layout
 from .errors import StorageError
@@ -69,6 +72,23 @@ def block_checksum(data: _Bytes) -> bytes:
     hasher = xxhash.xxh3_128()
     hasher.update(data.data)  # unlike the one-shot function, this releases the GIL
     return hasher.digest()
+
+
+def hash_ranges(addresses: npt.ArrayLike, sizes: npt.ArrayLike, hash_block: BlockHash = block_digest) -> _Bytes:
+    """Hash n ranges of memory in one call without the GIL. The caller keeps the memory alive.
+
+    Returns uint8 of shape (n, 32) for `block_digest`, and (n, 16) for `block_checksum`.
+    """
+    starts, lengths = (np.require(each, np.int64, ("C", "W")) for each in (addresses, sizes))
+    if starts.ndim != 1 or starts.shape != lengths.shape or lengths.min(initial=0) < 0:
+        raise ValueError("expected one size of at least 0 for each address")
+    if hash_block not in (block_digest, block_checksum):
+        raise ValueError("the hash must be block_digest or block_checksum")
+    secure = hash_block is block_digest
+    scratch = np.empty(values_bytes.py_func(int(lengths.max(initial=0))) if secure else 0, np.uint8)
+    out = np.empty((len(starts), DIGEST_BYTES if secure else CHECKSUM_BYTES), np.uint8)
+    hash_each(starts, lengths, address_of(scratch) if secure else 0, address_of(out))
+    return out
 
 
 @contextmanager

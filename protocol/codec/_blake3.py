@@ -14,6 +14,7 @@ import numpy as np
 from llvmlite import ir  # type: ignore[import-untyped]
 from numba import types
 
+from ._memory import copy_bytes
 from .bits import cgutils, helper, intrinsic, leaf_kernel
 
 LEAF_BYTES: Final = 1024
@@ -167,15 +168,6 @@ def _padded(context: Any, address: Any, size: Any) -> Any:
     return types.int64(types.int64, types.int64), generate
 
 
-@intrinsic
-def _copy_value(context: Any, source: Any, target: Any) -> Any:
-    def generate(context: Any, builder: Any, signature: Any, args: Any) -> None:
-        source, target = (builder.inttoptr(address, _WORDS.as_pointer()) for address in args)
-        builder.store(builder.load(source, align=1), target, align=1)
-
-    return types.void(types.int64, types.int64), generate
-
-
 @helper
 def values_bytes(size: Any) -> Any:
     """Return the bytes that the values of the leaves of `size` bytes take."""
@@ -222,9 +214,9 @@ def blake3_join(values: int, count: int, root: int, out: int) -> None:
         pairs = count // 2
         blake3_parents(values, pairs, np.int64(root != 0 and count == 2), values)
         if count & 1:
-            _copy_value(values + (count - 1) * VALUE_BYTES, values + pairs * VALUE_BYTES)
+            copy_bytes(values + pairs * VALUE_BYTES, values + (count - 1) * VALUE_BYTES, VALUE_BYTES)
         count -= pairs
-    _copy_value(values, out)
+    copy_bytes(out, values, VALUE_BYTES)
 
 
 @helper

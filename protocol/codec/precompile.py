@@ -9,6 +9,7 @@ import numpy as np
 from numba import types
 
 from . import bands, bitstream, dense, huffman, locate, planes, scan, ulp
+from ._hashing import hash_each
 from .kernel_cache import KernelCache
 
 _I64 = types.int64
@@ -56,6 +57,7 @@ def _signatures() -> list[tuple[Any, tuple[Any, ...]]]:
     rows = scratch(types.uint32, 2)
     pairs = scratch(_I64, 2)
     out: list[tuple[Any, tuple[Any, ...]]] = [
+        (hash_each, (i64, i64, _I64, _I64)),
         (ulp.spread_nibbles, (given(types.uint8), u8)),
         (ulp.join_nibbles, (given(types.uint8), u8)),
         (huffman.quantise, (i64, u8)),
