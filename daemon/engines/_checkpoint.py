@@ -1,30 +1,163 @@
-"""Read a checkpoint folder inside an engine worker."""
+"""Read a checkpoint folder inside an engine worker.
+
+A worker opens a folder for every update and every slice of a verification. Versions of one model have the same headers,
+so these are parsed once, and opening costs nothing per tensor.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+import functools
+import mmap
+from collections.abc import Collection, Iterator, Mapping
+from dataclasses import dataclass, field
+from math import prod
 from pathlib import Path
-from typing import Any
+from typing import Final
 
+import msgspec
+import numpy as np
 import torch
-from safetensors import safe_open
+import xxhash
 
+from ..client.tensors import TORCH
+from ..errors import BadInputError
 from .tensor_names import weight_files
+
+Format = tuple[torch.dtype, tuple[int, ...]]
+"""A tensor's dtype and shape."""
+
+_INDEX: Final = "model.safetensors.index.json"
+_DTYPES: Final[dict[str, torch.dtype]] = {
+    name: getattr(torch, dtype)
+    for name, dtype in (TORCH | {"F8_E4M3FNUZ": "float8_e4m3fnuz", "F8_E5M2FNUZ": "float8_e5m2fnuz"}).items()
+    if hasattr(torch, dtype)
+}
 
 
 class MappedCheckpoint(Mapping[str, torch.Tensor]):
-    """A checkpoint folder's tensors, memory-mapped on access."""
+    """A checkpoint folder's tensors, memory-mapped. Raises BadInputError for a file that is not valid safetensors."""
 
-    def __init__(self, path: str) -> None:
-        files: list[Any] = [safe_open(file, "pt") for file in weight_files(Path(path))]
-        self._files = {name: file for file in files for name in file.keys()}  # noqa: SIM118 -- not a mapping
+    def __init__(self, path: str, only: Collection[str] | None = None) -> None:
+        """With `only`, the other tensors are left out."""
+        folder = Path(path)
+        files = weight_files(folder) if not (folder / _INDEX).exists() else _indexed_files(folder)
+        self._maps = [_map(file) for file in files]
+        self._addresses = [np.frombuffer(each, np.uint8).ctypes.data for each in self._maps]
+        self._places, formats = _read_headers(_Headers.of(files, self._maps))
+        if only is not None:
+            formats = {name: formats[name] for name in sorted(only) if name in formats}
+        self.formats: Mapping[str, Format] = formats
+        """Every tensor's dtype and shape. Checkpoints with equal headers usually share this object."""
+
+    def address(self, name: str) -> int:
+        """Return the address of a tensor's bytes, which is valid as long as this object lives."""
+        file, offset = self._places[name]
+        return int(self._addresses[file] + offset)
 
     def __getitem__(self, name: str) -> torch.Tensor:
-        tensor: torch.Tensor = self._files[name].get_tensor(name)
-        return tensor
+        (file, offset), (dtype, shape) = self._places[name], self.formats[name]
+        if not (count := prod(shape)):
+            return torch.empty(shape, dtype=dtype, device="cpu")
+        tensor = torch.frombuffer(self._maps[file], dtype=dtype, count=count, offset=offset)
+        if offset % dtype.itemsize:  # torch's kernels expect aligned elements
+            tensor = tensor.view(torch.uint8).clone().view(dtype)
+        return tensor.view(shape)
+
+    def __contains__(self, name: object) -> bool:
+        return name in self.formats
 
     def __iter__(self) -> Iterator[str]:
-        return iter(self._files)
+        return iter(self.formats)
 
     def __len__(self) -> int:
-        return len(self._files)
+        return len(self.formats)
+
+
+def _map(file: Path) -> mmap.mmap:
+    with file.open("rb") as opened:
+        try:
+            return mmap.mmap(opened.fileno(), 0, access=mmap.ACCESS_COPY)  # torch takes no read-only memory
+        except ValueError:
+            raise BadInputError(f"{file} is empty") from None
+
+
+@dataclass(frozen=True)
+class _Index:
+    """A folder's index file, compared by content."""
+
+    digest: bytes
+    folder: Path = field(compare=False)
+
+
+def _indexed_files(folder: Path) -> list[Path]:
+    index = _Index(xxhash.xxh3_128_digest((folder / _INDEX).read_bytes()), folder)
+    return [folder / name for name in _read_index(index)]
+
+
+@functools.lru_cache(2)
+def _read_index(index: _Index) -> list[Path]:
+    return [file.relative_to(index.folder) for file in weight_files(index.folder)]
+
+
+@dataclass(frozen=True)
+class _Headers:
+    """The headers and sizes of some files, compared by content."""
+
+    digests: tuple[tuple[bytes, int], ...]
+    files: list[Path] = field(compare=False)
+
+    @classmethod
+    def of(cls, files: list[Path], maps: list[mmap.mmap]) -> _Headers:
+        headers = (memoryview(each)[: 8 + int.from_bytes(each[:8], "little")] for each in maps)
+        return cls(tuple(zip(map(xxhash.xxh3_128_digest, headers), map(len, maps), strict=True)), files)
+
+
+class _Entry(msgspec.Struct, gc=False):
+    """One tensor. The defaults are for `__metadata__`, whose values are strings."""
+
+    dtype: str = ""
+    shape: tuple[int, ...] | str = ""
+    data_offsets: tuple[int, int] | str = ""
+
+
+@functools.lru_cache(2)
+def _read_headers(headers: _Headers) -> tuple[dict[str, tuple[int, int]], dict[str, Format]]:
+    """Return each tensor's file number and offset, and its format."""
+    places: dict[str, tuple[int, int]] = {}
+    formats: dict[str, Format] = {}
+    for number, (file, (_, size_bytes)) in enumerate(zip(headers.files, headers.digests, strict=True)):
+        try:
+            for name, offset, kind in _read_tensors(file, size_bytes):
+                places[name], formats[name] = (number, offset), kind
+        except (ValueError, msgspec.DecodeError) as error:
+            raise BadInputError(f"{file} is not a valid safetensors file: {error}") from None
+    return places, formats
+
+
+def _read_tensors(file: Path, size_bytes: int) -> Iterator[tuple[str, int, Format]]:
+    with file.open("rb") as opened:
+        start = 8 + int.from_bytes(opened.read(8), "little")
+        if start > size_bytes:
+            raise ValueError("its header is truncated")
+        entries = msgspec.json.decode(opened.read(start - 8), type=dict[str, _Entry | None])
+    entries.pop("__metadata__", None)
+    describe = functools.cache(_describe)
+    for name in sorted(entries):
+        entry = entries[name]
+        if entry is None or isinstance(entry.shape, str) or isinstance(entry.data_offsets, str):
+            raise ValueError(f"tensor {name!r} has no shape or no offsets")
+        (first, end), (kind, tensor_bytes) = entry.data_offsets, describe(entry.dtype, entry.shape)
+        if not 0 <= first <= end <= size_bytes - start or end - first != tensor_bytes:
+            raise ValueError(f"the offsets of tensor {name!r} do not fit its shape or the file")
+        yield name, start + first, kind
+
+
+def _describe(dtype: str, shape: tuple[int, ...]) -> tuple[Format, int]:
+    """Return a tensor's format as torch has it, and its size in bytes."""
+    if dtype not in _DTYPES:
+        raise ValueError(f"torch {torch.__version__} has no dtype for {dtype!r}")
+    if min(shape, default=0) < 0:
+        raise ValueError(f"{list(shape)} is not a shape")
+    if dtype == "F4" and shape:  # torch counts pairs of values
+        shape = (*shape[:-1], shape[-1] // 2)
+    return (_DTYPES[dtype], shape), prod(shape) * _DTYPES[dtype].itemsize
