@@ -11,9 +11,11 @@ import asyncio
 import os
 import select
 import threading
+from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
-from socket import AF_UNIX, SO_SNDBUF, SOL_SOCKET
+from socket import AF_UNIX, SO_SNDBUF, SOL_SOCKET, send_fds
+from socket import socket as Socket  # noqa: N812 -- `socket` names descriptors here
 from typing import Final
 
 from aiohttp import web
@@ -59,10 +61,50 @@ class FileSender:
         Raises ConnectionError, the connection aborted, when the reader is gone or takes nothing for
         `read_timeout_s`, when the file ends early, or when `voided` is set on the way.
         """
+        return await self._respond(request, response, span.size, lambda transport: self._pump(transport, span, voided))
+
+    async def share(
+        self, request: web.Request, response: web.StreamResponse, file: int, voided: threading.Event
+    ) -> bool:
+        """Send `response` with a body of one byte, which carries a read-only descriptor of `file`. Raises as `send`.
+
+        Returns False, with nothing sent, if the connection or the system cannot do that.
+        """
+        connection = request.get_extra_info("socket")
+        if connection is None or connection.family != AF_UNIX:
+            return False
+        try:  # a duplicate would be writable, and other readers rely on the same file
+            readable = os.open(f"/proc/self/fd/{file}", os.O_RDONLY | os.O_CLOEXEC)
+        except OSError:
+            return False
+
+        async def write(transport: asyncio.WriteTransport) -> None:
+            if transport.is_closing() or transport.get_write_buffer_size() or voided.is_set():
+                raise ConnectionResetError("the reader disconnected, or the version was withdrawn")
+            with Socket(fileno=os.dup(connection.fileno())) as own:
+                try:
+                    send_fds(own, [b"\0"], [readable])
+                except OSError as error:
+                    raise ConnectionResetError(f"the descriptor was not sent: {error.strerror}") from None
+
+        try:
+            await self._respond(request, response, 1, write)
+        finally:
+            os.close(readable)
+        return True
+
+    async def _respond(
+        self,
+        request: web.Request,
+        response: web.StreamResponse,
+        size: int,
+        write: Callable[[asyncio.WriteTransport], Awaitable[None]],
+    ) -> web.StreamResponse:
+        """Send the header, and then let `write` put `size` bytes on the socket itself."""
         transport = request.transport
         if transport is None or transport.is_closing():
             raise ConnectionResetError("the reader is gone")
-        response.content_length = span.size
+        response.content_length = size
         transport.set_write_buffer_limits(high=0)  # so that drain() below means: the header has left
         try:
             writer = await response.prepare(request)
@@ -70,7 +112,7 @@ class FileSender:
                 return response
             async with asyncio.timeout(self._read_timeout_s):
                 await writer.drain()
-            await self._pump(transport, span, voided)
+            await write(transport)
             await response.write_eof()
         except BaseException as error:
             transport.abort()  # the length was promised: a cut connection is the one honest end

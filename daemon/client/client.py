@@ -135,16 +135,13 @@ class Client:
         """What changes from version `start`, which must be held here, to `end`, the current one for None; see `Delta`.
 
         Lease `start` for as long as deltas from it are wanted. Making it takes as long as reading the version does;
-        it is held in memory. Raises UnknownVersionError, or LoadInFullError when no delta leads there.
+        processes on the daemon's host share its memory. Raises UnknownVersionError, or LoadInFullError when no delta
+        leads there.
         """
-        from .delta import buffer_for, whole  # brings numpy
+        from ._delta_source import fetch_delta  # brings numpy
 
-        with self._exchange(calls.delta(stream, start, end)) as response:
-            buffer = buffer_for(response.length)
-            rest = buffer.data
-            while rest and (size := response.readinto(rest)):
-                rest = rest[size:]
-        return whole(buffer, len(rest))
+        ask = calls.delta(stream, start, end)
+        return fetch_delta(self._address, ask, ask.timeout_s(self._timeout_s))
 
     def tensor_list(self, stream: str, version: int | None = None) -> TensorList:
         """Names, dtypes, shapes and places of a version's tensors, of the current one without a number."""

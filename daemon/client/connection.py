@@ -9,7 +9,7 @@ import socket
 import urllib.parse
 from collections.abc import Iterator, Mapping
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Any, Final, TypeVar
 
 import msgspec
 
@@ -20,6 +20,8 @@ from .errors import ConnectionLostError, LocalError, NotRunningError, Unauthoriz
 from .schemas import Problem
 
 SOCKET_NAME: Final = _discovery.SOCKET_NAME
+DESCRIPTOR: Final = "Patchswarm-Descriptor"
+"""In a request, this header asks for a file's descriptor instead of its bytes. In a response, it announces one."""
 _CONNECT_S: Final = 5.0
 
 T = TypeVar("T")
@@ -92,17 +94,21 @@ class DaemonAddress:
         query: Mapping[str, object] | None = None,
         body: msgspec.Struct | None = None,
         timeout_s: float | None,
+        descriptors: list[int] | None = None,
     ) -> Iterator[http.client.HTTPResponse]:
         """Send one request; the context gives its answer, of which nothing but the header has been read.
 
         `timeout_s` bounds each wait for bytes, None waits for ever. Raises LocalError: the daemon's own reason for
         an answer that is not 2xx, NotRunningError, ConnectionLostError or UnauthorizedError.
+        With `descriptors`, the daemon may answer with an open file. It is added to the list, and the caller closes it.
         """
         given = {name: str(value) for name, value in (query or {}).items() if value is not None}
         target = path + ("?" + urllib.parse.urlencode(given) if given else "")
         data = None if body is None else msgspec.json.encode(body)
         headers = self.headers if data is None else {**self.headers, "Content-Type": "application/json"}
-        connection = self._connect()
+        if descriptors is not None:
+            headers = {**headers, DESCRIPTOR: "1"}
+        connection = self._connect(descriptors)
         try:
             if connection.sock is not None:
                 connection.sock.settimeout(timeout_s)
@@ -127,13 +133,13 @@ class DaemonAddress:
         reason = error.strerror or str(error) or type(error).__name__
         return NotRunningError(f"{self}: no daemon answers here ({reason})")
 
-    def _connect(self) -> http.client.HTTPConnection:
+    def _connect(self, descriptors: list[int] | None) -> http.client.HTTPConnection:
         connection = http.client.HTTPConnection(self._host, self._port or None, timeout=_CONNECT_S)
         try:
             if self.path is None:
                 connection.connect()
             else:
-                connection.sock = _connect_unix(self.path)
+                connection.sock = _connect_unix(self.path, descriptors)
         except OSError as error:
             raise self.refused(error) from None
         return connection
@@ -144,8 +150,25 @@ def read_json(response: http.client.HTTPResponse, kind: type[T]) -> T:
     return decode(b"{}" if response.status == 204 else response.read(), kind)
 
 
-def _connect_unix(path: Path) -> socket.socket:
-    connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_CLOEXEC)
+class _DescriptorSocket(socket.socket):
+    """Keeps the descriptors that arrive with a response, which a plain read would discard."""
+
+    def __init__(self, descriptors: list[int]) -> None:
+        super().__init__(socket.AF_UNIX)
+        self._descriptors = descriptors
+
+    def recv_into(self, buffer: Any, nbytes: int = 0, flags: int = 0) -> int:
+        """Receive bytes as `socket.recv_into` does."""
+        wanted = memoryview(buffer)[: nbytes or None]
+        size, messages, _, _ = self.recvmsg_into([wanted], socket.CMSG_LEN(4), flags | socket.MSG_CMSG_CLOEXEC)
+        for level, kind, data in messages:
+            if (level, kind) == (socket.SOL_SOCKET, socket.SCM_RIGHTS):
+                self._descriptors.extend(memoryview(data).cast("i"))
+        return size
+
+
+def _connect_unix(path: Path, descriptors: list[int] | None = None) -> socket.socket:
+    connection = socket.socket(socket.AF_UNIX) if descriptors is None else _DescriptorSocket(descriptors)
     try:
         connection.settimeout(_CONNECT_S)
         connection.connect(os.fspath(path))

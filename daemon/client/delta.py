@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+import itertools
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cache, cached_property
 from math import prod
 from typing import Any, Final, TypeVar
 
@@ -25,16 +26,32 @@ WIDTHS: Final[dict[str, int]] = (
 """Bytes of an element, by safetensors dtype. Tensors of other dtypes are addressed by the byte."""
 
 _BITS: Final = {"F4": 4, "F6_E2M3": 6, "F6_E3M2": 6}
+_INDEX_WIDTHS: Final = {"I32": 4, "I64": 8}
+_CHECKED: Final = 1 << 18
 
 T = TypeVar("T")
 
 
-class _Entry(msgspec.Struct, frozen=True):
-    """One tensor of the file, as its header has it."""
+class _Entry(msgspec.Struct, frozen=True, gc=False):
+    """One array of the file, as its header has it. The defaults let `__metadata__` pass."""
 
-    dtype: str
-    shape: tuple[int, ...]
-    data_offsets: tuple[int, int]
+    dtype: str = ""
+    data_offsets: tuple[int, int] = (0, -1)
+
+
+class _Metadata(msgspec.Struct, frozen=True):
+    words: dict[str, str] = msgspec.field(name="__metadata__", default={})
+
+
+@dataclass(frozen=True, slots=True)
+class _Columns:
+    """All changed tensors as int64 arrays, in the delta's order. Offsets count bytes from the body's start."""
+
+    counts: NDArray[np.int64]
+    indices_at: NDArray[np.int64]
+    index_widths: NDArray[np.int64]
+    values_at: NDArray[np.int64]
+    value_widths: NDArray[np.int64]
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,50 +89,69 @@ class Delta(Mapping[str, Changed]):
         start = 8 + int.from_bytes(raw[:8].tobytes(), "little") if raw.size >= 8 else raw.size + 1
         if start > raw.size:
             raise LocalError("the daemon sent a delta with a truncated header", remedy="try again")
-        header = _decoded(raw[8:start].tobytes(), dict[str, msgspec.Raw])
-        self._words = _decoded(bytes(header.pop("__metadata__", b"{}")), dict[str, str])
+        header = raw[8:start].tobytes()
+        self._words = _decoded(header, _Metadata).words
         if self._words.get("format") != FORMAT:
             raise LocalError(f"the daemon sent {self._words.get('format', 'something')!r}, not a {FORMAT!r}")
         self.body = raw[start:]
         """(n,) uint8: everything behind the header, the widest entries first."""
-        entries = {name: _decoded(bytes(text), _Entry) for name, text in header.items()}
-        tensors = _decoded(self._words.get("tensors", "{}").encode(), dict[str, tuple[str, tuple[int, ...]]])
-        self._changed = {name: self._read(name, *tensors[name], entries) for name in tensors}
+        self.formats = _decoded(self._words.get("tensors", "{}").encode(), dict[str, tuple[str, tuple[int, ...]]])
+        """The safetensors dtype and the shape of each changed tensor."""
+        self.columns = self._read(_decoded(header, dict[str, _Entry]))
+        """For code that handles all tensors at once. It is not part of the public interface."""
 
-    def _read(self, name: str, dtype: str, shape: tuple[int, ...], entries: dict[str, _Entry]) -> Changed:
-        indices, values = entries.get(f"{name}.indices"), entries.get(f"{name}.values")
-        if indices is None or values is None or (dtype not in WIDTHS and dtype not in _BITS):
-            raise LocalError(f"the daemon sent a delta without indices or values for {name!r}")
-        changed = Changed(
-            name,
-            dtype,
-            shape,
-            self._array(indices, {"I32": "<i4", "I64": "<i8"}.get(indices.dtype, "")),
-            self._array(values, f"<u{WIDTHS.get(dtype, 1)}"),
-            indices.data_offsets[0],
-            values.data_offsets[0],
-        )
-        places = changed.indices
-        count = changed.size_bytes if changed.bytewise else prod(shape)
-        rising = places.size == 0 or (places[0] >= 0 and places[-1] < count and bool(np.all(places[1:] > places[:-1])))
-        if places.size != changed.values.size or not rising:
-            raise LocalError(f"the daemon sent a delta with invalid indices for {name!r}")
-        return changed
+    def _read(self, entries: dict[str, _Entry]) -> _Columns:
+        """Check all tensors together: a delta can have 100,000 of them, with a few changes each."""
+        absent = _Entry()
+        indices = [entries.get(f"{name}.indices", absent) for name in self.formats]
+        values = [entries.get(f"{name}.values", absent) for name in self.formats]
+        try:
+            value_widths, limits = _pairs(map(cache(_width_and_count), self.formats.values()))
+            indices_at, indices_end = _pairs(entry.data_offsets for entry in indices)
+            values_at, values_end = _pairs(entry.data_offsets for entry in values)
+        except OverflowError:
+            raise LocalError("the daemon sent a delta with an impossibly large shape or offset") from None
+        self._require((indices_end != -1) & (values_end != -1) & (value_widths > 0), "without indices or values")
+        index_widths = np.array([_INDEX_WIDTHS.get(entry.dtype, 0) for entry in indices], np.int64)
+        self._require(index_widths > 0, "with invalid indices")
+        for first, end, widths in (indices_at, indices_end, index_widths), (values_at, values_end, value_widths):
+            inside = (first >= 0) & (first <= end) & (end <= self.body.size)
+            self._require(inside & ((first | end) & (widths - 1) == 0), "with invalid offsets")
+        counts = (indices_end - indices_at) // index_widths
+        valid = counts * value_widths == values_end - values_at
+        for width in _INDEX_WIDTHS.values():
+            if (rows := np.flatnonzero((index_widths == width) & (counts > 0))).size:
+                numbers = self.body[: self.body.size // width * width].view(f"<i{width}")
+                first, end = indices_at[rows] // width, indices_end[rows] // width
+                valid[rows] &= (numbers[first] >= 0) & (numbers[end - 1] < limits[rows]) & _rise(numbers, first, end)
+        self._require(valid, "with invalid indices")
+        return _Columns(counts, indices_at, index_widths, values_at, value_widths)
 
-    def _array(self, entry: _Entry, dtype: str) -> NDArray[Any]:
-        first, last = entry.data_offsets
-        if not dtype or not 0 <= first <= last <= self.body.size or (last - first) % np.dtype(dtype).itemsize:
-            raise LocalError(f"the daemon sent a delta with invalid offsets ({entry})")
-        return self.body[first:last].view(dtype)
+    def _require(self, valid: NDArray[np.bool_], problem: str) -> None:
+        if not valid.all():
+            raise LocalError(f"the daemon sent a delta {problem} for {list(self)[int(valid.argmin())]!r}")
+
+    @cached_property
+    def _rows(self) -> dict[str, int]:
+        return {name: row for row, name in enumerate(self.formats)}
 
     def __getitem__(self, name: str) -> Changed:
-        return self._changed[name]
+        row, columns = self._rows[name], self.columns
+        count, indices_at, values_at = (
+            int(each[row]) for each in (columns.counts, columns.indices_at, columns.values_at)
+        )
+        indices = np.frombuffer(self.body, f"<i{columns.index_widths[row]}", count, indices_at)
+        values = np.frombuffer(self.body, f"<u{columns.value_widths[row]}", count, values_at)
+        return Changed(name, *self.formats[name], indices, values, indices_at, values_at)
+
+    def __contains__(self, name: object) -> bool:
+        return name in self.formats
 
     def __iter__(self) -> Iterator[str]:
-        return iter(self._changed)
+        return iter(self.formats)
 
     def __len__(self) -> int:
-        return len(self._changed)
+        return len(self.formats)
 
     @property
     def stream(self) -> str:
@@ -150,7 +186,7 @@ class Delta(Mapping[str, Changed]):
     @property
     def elements(self) -> int:
         """Changed elements in all."""
-        return sum(changed.indices.size for changed in self._changed.values())
+        return int(self.columns.counts.sum())
 
 
 def buffer_for(size_bytes: int | None) -> NDArray[np.uint8]:
@@ -167,6 +203,28 @@ def whole(buffer: NDArray[np.uint8], left_bytes: int) -> Delta:
             f"{buffer.size - left_bytes} of {buffer.size} bytes of a delta arrived", remedy="try again"
         )
     return Delta(buffer)
+
+
+def _width_and_count(tensor: tuple[str, tuple[int, ...]]) -> tuple[int, int]:
+    """Return the bytes of what a tensor's indices count, or 0 for an unknown dtype, and how many it has of that."""
+    dtype, shape = tensor
+    return (1, prod(shape) * _BITS[dtype] // 8) if dtype in _BITS else (WIDTHS.get(dtype, 0), prod(shape))
+
+
+def _pairs(pairs: Iterable[tuple[int, int]]) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
+    flat = np.fromiter(itertools.chain.from_iterable(pairs), np.int64)
+    return flat[::2], flat[1::2]
+
+
+def _rise(numbers: NDArray[Any], first: NDArray[np.int64], end: NDArray[np.int64]) -> NDArray[np.bool_]:
+    """Return whether the numbers rise strictly within each range."""
+    falls, stop = [], int(end.max())
+    for at in range(int(first.min()), stop, _CHECKED):
+        part = numbers[at : min(at + _CHECKED + 1, stop)]
+        falls.append(np.flatnonzero(part[1:] <= part[:-1]) + at + 1)
+    places = np.concatenate(falls)
+    rising: NDArray[np.bool_] = places.searchsorted(first, "right") == places.searchsorted(end)
+    return rising
 
 
 def _decoded(text: bytes, kind: type[T]) -> T:

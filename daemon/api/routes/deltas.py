@@ -7,6 +7,7 @@ from typing import Annotated, Any
 import msgspec
 from aiohttp import web
 
+from ...client.connection import DESCRIPTOR
 from ...client.errors import (
     InvalidRequestError,
     LoadInFullError,
@@ -73,6 +74,10 @@ class DeltaEndpoint:
                 "Patchswarm-Version": str(opened.version),
                 "Patchswarm-Proven": "true" if opened.proven else "false",
             }
+            if DESCRIPTOR in call.request.headers:
+                response = web.StreamResponse(headers={**headers, DESCRIPTOR: "1"})
+                if await self._sender.share(call.request, response, opened.descriptor, opened.voided):
+                    return response
             etag = strong_etag(opened.start_manifest, "delta", opened.manifest)
             span = Span(opened.descriptor, 0, opened.size_bytes)
             return await serve_span(call.request, self._sender, span, etag, headers, opened.voided)

@@ -1,6 +1,8 @@
 """Deltas as clients read them: through the API, and bytes that are none."""
 
 import json
+import mmap
+import os
 
 import numpy as np
 import pytest
@@ -9,6 +11,7 @@ from support.local_service import STREAM
 
 from patchswarm.daemon.client.aio_client import AsyncClient
 from patchswarm.daemon.client.client import Client
+from patchswarm.daemon.client.connection import DaemonAddress
 from patchswarm.daemon.client.delta import Delta, whole
 from patchswarm.daemon.client.errors import ConnectionLostError, LoadInFullError, LocalError, UnknownVersionError
 
@@ -38,6 +41,35 @@ def check(delta):
 def test_the_client_gives_a_delta(offering):
     check(Client(offering.api.socket).delta(STREAM, 1))
     check(Client(offering.api.socket).delta(STREAM, 1, 2))
+
+
+def is_mapped(delta):
+    return isinstance(getattr(delta.body.base.base, "obj", None), mmap.mmap)
+
+
+def test_a_local_client_maps_the_daemons_file_and_cannot_change_it(offering):
+    delta = Client(offering.api.socket).delta(STREAM, 1)
+    assert is_mapped(delta)
+    delta.body[:] = 0
+    descriptors = []
+    path = f"/v1/streams/{STREAM}/delta?from=1"
+    with DaemonAddress(offering.api.socket, "").exchange("GET", path, timeout_s=30, descriptors=descriptors) as answer:
+        assert answer.read() == b"\0"
+    with os.fdopen(*descriptors, "rb") as file:
+        assert file.read() == offering.service.deltas[1, 2]
+        with pytest.raises(OSError, match="Bad file descriptor"):
+            os.pwrite(file.fileno(), b"x", 0)
+
+
+@pytest.mark.parametrize("obstacle", ["an older daemon", "a proxy that drops descriptors"])
+def test_without_a_descriptor_the_delta_is_copied(offering, monkeypatch, obstacle):
+    if obstacle == "an older daemon":
+        monkeypatch.setattr("patchswarm.daemon.api.routes.deltas.DESCRIPTOR", "Unknown")
+    else:
+        monkeypatch.setattr("patchswarm.daemon.api.sendfile.send_fds", lambda own, data, _: own.sendmsg(data))
+    delta = Client(offering.api.socket).delta(STREAM, 1)
+    assert not is_mapped(delta)
+    check(delta)
 
 
 async def test_so_does_the_async_client(offering):
@@ -86,6 +118,8 @@ def rewritten(change):
         lambda header: header["w.indices"].update(data_offsets=[0, 99]),
         lambda header: header["w.indices"].update(data_offsets=[4, 0]),
         lambda header: header["w.values"].update(data_offsets=[0, 3]),
+        lambda header: header["w.values"].update(data_offsets=[1, 5]),
+        lambda header: header["w.values"].update(data_offsets=[0, 2**63]),
         lambda header: header.pop("w.values"),
     ],
 )
