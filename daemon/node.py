@@ -151,7 +151,7 @@ class Node:
         """Why each stream whose slots could not be opened failed."""
         self.driver = SwarmDriver(identity, config, issuer, store, catalog, self._take)
         context = PublishContext(
-            self.driver, store, catalog, CodecOptions(), config.storage.memory_limit, self._threads
+            self.driver, store, catalog, CodecOptions(), config.storage.memory_limit, self._threads, lambda: self.config
         )
         self._context = context
         self._key = identity.publisher_key

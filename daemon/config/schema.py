@@ -171,6 +171,13 @@ class Stream(Section, frozen=True):
     keep_replica: Annotated[
         bool, _doc("On a trainer node of a sharded stream: also keep whole versions, for an engine on this host.")
     ] = False
+    bands: Annotated[
+        Annotated[int, msgspec.Meta(ge=1, le=16)] | Literal["auto"],
+        _doc(
+            "On the head and trainer nodes: 1 makes patches fastest to apply, 4 makes them about 30% smaller. "
+            "'auto' picks whichever reaches the hosts sooner."
+        ),
+    ] = "auto"
 
 
 class Local(Section, frozen=True):

@@ -74,10 +74,10 @@ UNLIMITED: Final = 2**64 - 1
 _SO_MAX_PACING_RATE: Final = 47  # include/uapi/asm-generic/socket.h; Python has no name for it
 
 _INFO_BYTES: Final = 220
-_FIELDS: Final = struct.Struct("=16xI4xI40xII4xI16xI16xQ16xII4xI16xQQ24xI")
+_FIELDS: Final = struct.Struct("=16xI4xI40xII4xI16xI16xQ16xII4xIQ8xQQ24xI")
 """tcpi_snd_mss, tcpi_unacked, tcpi_rtt, tcpi_rttvar, tcpi_snd_cwnd, tcpi_total_retrans, tcpi_bytes_acked,
-tcpi_notsent_bytes, tcpi_min_rtt, tcpi_data_segs_out, tcpi_rwnd_limited, tcpi_sndbuf_limited and tcpi_dsack_dups of
-struct tcp_info (linux/tcp.h). Linux has had the last since 4.19, the others since 4.10."""
+tcpi_notsent_bytes, tcpi_min_rtt, tcpi_data_segs_out, tcpi_delivery_rate, tcpi_rwnd_limited, tcpi_sndbuf_limited and
+tcpi_dsack_dups of struct tcp_info (linux/tcp.h). Linux has had the last since 4.19, the others since 4.10."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,6 +102,8 @@ class Reading:
     """Data packets sent so far."""
     limited_s: float = 0.0
     """The total time for which the send buffer or the receive window has limited sending."""
+    delivery_rate: int = 0
+    """Bytes per second, as last measured while the path was the limit, or higher since."""
 
     @property
     def queue_s(self) -> float:
@@ -307,7 +309,7 @@ def read(connection: socket.socket) -> Reading | None:
     """Return a connection's TCP statistics, or None if they are unavailable."""
     try:
         info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _INFO_BYTES).ljust(_INFO_BYTES, b"\0")
-        *fields, there_us, here_us, spurious = _FIELDS.unpack(info)
+        *fields, delivery_rate, there_us, here_us, spurious = _FIELDS.unpack(info)
     except (OSError, ValueError, AttributeError, struct.error):  # uvloop raises ValueError for a closed socket
         return None
     segment, unacked, rtt_us, var_us, window, resent, acked, unsent, least_us, sent = fields
@@ -322,6 +324,7 @@ def read(connection: socket.socket) -> Reading | None:
         packets=unacked,
         sent_packets=sent,
         limited_s=(there_us + here_us) / 1e6,
+        delivery_rate=delivery_rate,
     )
 
 

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import secrets
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, replace
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from ...protocol.codec.chunk import CodecOptions
+from ...protocol.scheduler.relay_assignment import chunks_for
 from ...protocol.wire.encryption import seal_blob
 from ...protocol.wire.manifest import BlobRef
 from ...protocol.wire.messages import ObjectKind
@@ -15,7 +17,11 @@ from ...protocol.wire.serialization import pack, unpack_as
 from ...protocol.wire.signatures import Signable, object_digest, sign
 from ...storage.catalog.database import Catalog, Mark
 from ...storage.chunk_store import ChunkStore
+from ..config.schema import Config, Stream
+from ..net._link_rate import link_rate
 from ..net.driver import SwarmDriver
+from ._link_choice import is_cpu_bound
+from .chunk_sizing import few_chunks, plan_sizes
 
 Signed = tuple[ObjectKind, bytes, bytes]
 """Kind, digest and signed bytes of an object."""
@@ -31,6 +37,31 @@ class PublishContext:
     codec: CodecOptions
     memory_limit: int
     threads: int
+    config: Callable[[], Config] = Config
+    """Returns the configuration in force."""
+
+    def codec_for(self, stream: str, model_bytes: int, patch_share: float) -> CodecOptions:
+        """Return the options for a patch of about `patch_share` of the model. Call it on the event loop."""
+        bands = self.config().stream.get(stream, Stream()).bands
+        if bands == "auto":
+            bands = 1 if self._is_cpu_bound(stream, model_bytes, patch_share) else self.codec.bands
+        return replace(self.codec, bands=bands)
+
+    def chunks_for(self, stream: str, model_bytes: int, patch_share: float, relays: Iterable[int]) -> int:
+        """Return how many chunks a step should have, given each site's relay count. Call it on the event loop."""
+        if self._is_cpu_bound(stream, model_bytes, patch_share):
+            return few_chunks(int(model_bytes * patch_share), relays, self.threads)
+        return chunks_for(relays)
+
+    def sizes_for(self, stream: str, model_bytes: int, patch_share: float, relays: Iterable[int]) -> tuple[int, int]:
+        """Return `job_bytes` and `chunk_bytes` of a step, for `PatchEncoder`. Call it on the event loop."""
+        wanted = self.chunks_for(stream, model_bytes, patch_share, relays)
+        fast = self._is_cpu_bound(stream, model_bytes, patch_share)
+        return plan_sizes(model_bytes, patch_share, wanted, incremental=True, fast_links=fast)
+
+    def _is_cpu_bound(self, stream: str, model_bytes: int, patch_share: float) -> bool:
+        rate = link_rate(self.driver.swarm, self.driver.peers.by_number, stream)
+        return is_cpu_bound(model_bytes, patch_share, min(rate, self.config().limits.upload or rate), self.threads)
 
     def announce(self, objects: list[Signed]) -> None:
         """Make signed records durable, then gossip them."""

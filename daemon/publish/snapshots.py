@@ -376,7 +376,7 @@ class Snapshots:
             ChunkSealer(opening, 0).seal,
             made=keep,
             advanced=lambda _: None,
-            codec=context.codec,
+            codec=context.codec_for(self._replica.stream, files.layout.size, share),
             job_bytes=job_bytes,
             chunk_bytes=chunk_bytes,
             threads=max(1, context.threads // 2),

@@ -226,7 +226,7 @@ class VersionEncoder:
                     sealer.seal,
                     made=lambda made: hand_over(loop, pages.add, made),
                     advanced=lambda size: hand_over(loop, self._advance, size),
-                    codec=self._context.codec,
+                    codec=self._context.codec_for(draft.stream, self._size, self._patch_share()),
                     job_bytes=job_bytes,
                     chunk_bytes=chunk_bytes,
                     threads=max(1, min(self._context.threads, self._context.memory_limit // batch_bytes(self._size))),
@@ -318,8 +318,10 @@ class VersionEncoder:
         return bytes(len(digests))  # some block is damaged, and there is no telling which: none will match
 
     def _sizes(self, opening: Opening) -> tuple[int, int]:
-        wanted = chunks_for(len(site.borders) for site in opening.roster)
-        return plan_sizes(self._size, self._patch_share(), wanted, incremental=self._draft.parent is not None)
+        relays = [len(site.borders) for site in opening.roster]
+        if self._draft.parent is None:
+            return plan_sizes(self._size, 1.0, chunks_for(relays), incremental=False)
+        return self._context.sizes_for(self._draft.stream, self._size, self._patch_share(), relays)
 
     def _patch_share(self) -> float:
         """The patch over the version, by what the last one was."""

@@ -119,7 +119,7 @@ def test_a_node_advertises_what_others_can_dial(home, text, addresses):
         ("nod = 1", r"unknown key nod;.* node\?"),
         ("[node]\nsites = 'a'", r"unknown key node\.sites;.* site or seeds"),
         ("[log]\nxyz = 1", r"unknown key log\.xyz;.* level, format"),
-        ("[stream.qwen]\nbas = '/x'", r"unknown key stream\.qwen\.bas;.* base\?"),
+        ("[stream.qwen]\nbse = '/x'", r"unknown key stream\.qwen\.bse;.* base\?"),
         ("[node]\nsite = 3", r'node\.site: .*`str`.*`int`.*site = ""'),
         ("node = 3", "node: .*table.*`int`.*brackets"),
         ("stream = 3", "stream: .*table.*`int`.*brackets"),
