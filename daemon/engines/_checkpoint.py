@@ -73,6 +73,13 @@ class MappedCheckpoint(Mapping[str, torch.Tensor]):
         return len(self.formats)
 
 
+def formats_of(checkpoint: Mapping[str, torch.Tensor]) -> Mapping[str, Format]:
+    """Return every tensor's dtype and shape."""
+    if isinstance(checkpoint, MappedCheckpoint):
+        return checkpoint.formats
+    return {name: (tensor.dtype, tuple(tensor.shape)) for name, tensor in checkpoint.items()}
+
+
 def _map(file: Path) -> mmap.mmap:
     with file.open("rb") as opened:
         try:
@@ -141,7 +148,6 @@ def _read_tensors(file: Path, size_bytes: int) -> Iterator[tuple[str, int, Forma
             raise ValueError("its header is truncated")
         entries = msgspec.json.decode(opened.read(start - 8), type=dict[str, _Entry | None])
     entries.pop("__metadata__", None)
-    describe = functools.cache(_describe)
     for name in sorted(entries):
         entry = entries[name]
         if entry is None or isinstance(entry.shape, str) or isinstance(entry.data_offsets, str):
@@ -152,8 +158,9 @@ def _read_tensors(file: Path, size_bytes: int) -> Iterator[tuple[str, int, Forma
         yield name, start + first, kind
 
 
-def _describe(dtype: str, shape: tuple[int, ...]) -> tuple[Format, int]:
-    """Return a tensor's format as torch has it, and its size in bytes."""
+@functools.lru_cache(4096)
+def describe(dtype: str, shape: tuple[int, ...]) -> tuple[Format, int]:
+    """Return a tensor's format as torch has it, and its size in bytes. Raises ValueError."""
     if dtype not in _DTYPES:
         raise ValueError(f"torch {torch.__version__} has no dtype for {dtype!r}")
     if min(shape, default=0) < 0:

@@ -1,236 +1,273 @@
-"""Patch a live model in checkpoint coordinates, and compare it with a checkpoint."""
+"""Patch a live model in checkpoint coordinates, and compare it with a checkpoint.
+
+Everything that costs time per tensor happens when `Elements` are made, which the engine need not wait for. Writing or
+comparing them takes a few operations per device, however many tensors they belong to.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Mapping
+import dataclasses
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from functools import cache, cached_property, partial
 from typing import Any, Final
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 
 from ..client.delta import Delta
-from ..client.tensors import TORCH
-from .placement import Indices, Placement, extent, model_tensors, trace
-
-Checkpoint = Mapping[str, torch.Tensor]
+from ._checkpoint import describe, formats_of
+from ._device_memory import Memory
+from ._layout import Checkpoint as Checkpoint  # noqa: PLC0414 -- part of this module's interface
+from ._layout import Layout
+from ._placement_table import Kind, PlacementTable
+from ._verification import Verified, Verifier
+from .placement import Indices, Placement, as_integers, encode, model_tensors, tensor_format
 
 SAMPLE_REGIONS: Final = 128
 SAMPLE_ELEMENTS: Final = 256
+SLICE_ELEMENTS: Final = 1 << 27
 _BATCH: Final = 1 << 20
 _INTEGERS: Final = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 
 @dataclass(frozen=True, slots=True)
+class _Origins:
+    """Which placement each value of some `Elements` belongs to."""
+
+    placements: Sequence[Placement]
+    rows: Indices
+    ends: Indices
+    memory: Memory
+    """Keeps the parameters' storages alive."""
+
+    def tensor(self, position: int) -> str:
+        return self.placements[int(self.rows[self.ends.searchsorted(position, "right")])].tensor
+
+    def select(self, positions: Indices) -> _Origins:
+        return dataclasses.replace(self, ends=positions.searchsorted(self.ends))
+
+
+@dataclass(frozen=True, slots=True, eq=False)
 class Elements:
-    """Values for some elements of one parameter, as integers so that NaN payloads and -0.0 survive."""
+    """Values for some elements of the parameters on one device, as integers so that NaN payloads and -0.0 survive."""
 
     tensor: str
-    target: torch.Tensor
+    """The first of their checkpoint tensors."""
+    target: torch.Tensor = dataclasses.field(repr=False)
+    """Valid only at `indices`."""
     indices: torch.Tensor
     values: torch.Tensor
+    mask: int = 0
+    """For nibbles, the half of each byte that they are in."""
+    origins: _Origins | None = dataclasses.field(default=None, repr=False)
 
     def write(self) -> None:
-        """Write the values to the parameter."""
+        """Write the values to the parameters."""
         device = self.target.device
-        self.target.index_copy_(0, self.indices.to(device), self.values.to(device))
+        indices, values = self.indices.to(device), self.values.to(device)
+        if self.mask:
+            values = self.target.index_select(0, indices) & (255 - self.mask) | values
+        self.target.index_copy_(0, indices, values)
 
     def match(self) -> bool:
-        """Return whether the parameter holds the values."""
-        return torch.equal(self.target.index_select(0, self.indices.to(self.target.device)).cpu(), self.values)
+        """Return whether the parameters hold the values."""
+        return self.mismatch() is None
+
+    def mismatch(self) -> str | None:
+        """Return a checkpoint tensor whose values the parameters do not hold, or None."""
+        held = self.target.index_select(0, self.indices.to(self.target.device)).cpu()
+        wrong = np.flatnonzero((held & self.mask if self.mask else held).numpy() != self.values.numpy())
+        if not wrong.size:
+            return None
+        return self.origins.tensor(int(wrong[0])) if self.origins else self.tensor
+
+    def thinned(self, count: int = SAMPLE_ELEMENTS) -> Elements:
+        """Return at most `count` of the elements, evenly spread. They check a write where there is no checkpoint."""
+        return self.select(np.arange(0, len(self.indices), max(1, -(-len(self.indices) // count))))
+
+    def select(self, positions: Indices) -> Elements:
+        """Return the elements at some ascending positions."""
+        indices, values = (torch.from_numpy(each.numpy()[positions]) for each in (self.indices, self.values))
+        origins = self.origins and self.origins.select(positions)
+        return dataclasses.replace(self, indices=indices, values=values, origins=origins)
 
 
-class WeightMap:
-    """Maps one checkpoint layout to one rank's parameters.
+class _Compiled:
+    """What is derived from one classification of the tensors."""
 
-    After `calibrate`, each tensor that this rank loads is either `direct` (held as copied, so it can be patched and
-    compared) or `repacked` (transformed by the engine, so it must be reloaded).
-    """
+    def __init__(self, weights: WeightMap) -> None:
+        self.revision = weights.revision
+        self._parameters = weights.parameters
+        dtypes = {name: each[0] for name, each in weights.formats.items()}
+        self.table = PlacementTable(weights.direct, weights.source_formats, dtypes)
+
+    @cached_property
+    def verifier(self) -> Verifier:
+        return Verifier(self.table, self._parameters)
+
+
+@dataclass(frozen=True, slots=True)
+class _Group:
+    """Rows of the table that one operation can write."""
+
+    table: PlacementTable
+    memory: Memory
+    span: torch.Tensor = dataclasses.field(repr=False)
+    kind: Kind
+    members: Indices
+    """Their places among the rows that were grouped."""
+    starts: Indices
+    """The first unit of each one's parameter."""
+
+    def elements(self, rows: Indices, ends: Indices, targets: Indices, values: torch.Tensor) -> list[Elements]:
+        """Pair checkpoint values with their units. Nibbles make two writes, because two can share a byte."""
+        origins = _Origins(self.table.placements, rows, ends, self.memory)
+        width = max(1, self.kind.bits // 8)
+        span = self.span[: len(self.span) // width * width].view(_INTEGERS[width])
+        units = encode(values, self.kind.target, self.kind.field)
+        whole = Elements(origins.tensor(0), span, torch.from_numpy(targets), units, 0, origins)
+        if self.kind.bits != 4:
+            return [whole]
+        halves = [(whole.select(np.flatnonzero(targets & 1 == half)), 4 * half) for half in (0, 1)]
+        return [
+            dataclasses.replace(each, indices=each.indices >> 1, values=each.values << shift, mask=15 << shift)
+            for each, shift in halves
+            if len(each.indices)
+        ]
+
+
+class WeightMap(Layout):
+    """Writes and compares the direct tensors of a layout."""
 
     def __init__(self, model: torch.nn.Module, checkpoint: Checkpoint) -> None:
-        self.trace = trace(model, checkpoint)
-        self.direct: dict[str, list[Placement]] = {}
-        self.repacked: set[str] = set(checkpoint)
-        self._model = model
-        self._layout = _layout(checkpoint)
-        self._formats = {name: _format(tensor) for name, tensor in model_tensors(model).items()}
-        self._random = np.random.default_rng()
-        self._suspect: set[str] = set()
-        self._requantized: set[str] = set()
-        """Quantized parameters that once differed from the checkpoint. A later match may be chance."""
-        self._reloaded: tuple[str, ...] = ()
-        self._powers_of_two: set[str] = set()
-        """Scales that matched while they were powers of two. DeepGEMM requantizes a layer with any other scale."""
+        super().__init__(model, checkpoint)
+        self.source_formats = formats_of(checkpoint)
+        self._sampler = np.random.default_rng()
+        self._compiled: _Compiled | None = None
 
-    def fits(self, checkpoint: Checkpoint) -> bool:
-        """Return whether a checkpoint has the traced names, shapes and dtypes."""
-        return _layout(checkpoint) == self._layout
+    def compile(self) -> None:
+        """Do now what the first update or verification would have to do. It does not touch the model."""
+        from . import _kernels  # brings numba
 
-    def calibrate(self, checkpoint: Checkpoint) -> list[str]:
-        """Classify the tensors by comparing the model with the checkpoint that it has just loaded.
-
-        Returns the matrices that were direct before and differ now, which means that the load failed. Quantized
-        modules are exempt, because whether an engine requantizes them can depend on their values.
-        """
-        parameters = model_tensors(self._model)
-        suspect, failed = self.trace.derived | self.trace.unfilled | self._requantized, []
-        quantized = {_module(name) for name in self.trace.sources if self._formats[name][0].itemsize == 1}
-        rounded: dict[str, bool] = {}
-        for placement in self.trace.placements:
-            parameter = parameters.get(placement.parameter)
-            if parameter is None or _format(parameter) != self._formats[placement.parameter]:
-                suspect.add(placement.parameter)
-                continue
-            module, source = _module(placement.parameter), checkpoint[placement.tensor]
-            scales = module in quantized and "scale" in placement.parameter and source.element_size() > 1
-            if scales:
-                rounded[placement.tensor] = _are_powers_of_two(source)
-            ordinals = np.arange(placement.size) if scales else self._draw(placement)
-            sample = self._expect(parameters, checkpoint, placement, ordinals)
-            matrix = len(placement.axes) > 1
-            if not sample.match():
-                suspect.add(placement.parameter)
-                if module in quantized:
-                    self._requantized.add(placement.parameter)
-                elif matrix and placement.tensor in self.direct:
-                    failed.append(placement.tensor)
-            elif matrix and (sample.values == sample.values.median()).float().mean() > 0.9:
-                suspect.add(placement.parameter)  # a constant matrix matches in any element order
-        if not failed:
-            self._suspect, self._powers_of_two = suspect, {name for name in rounded if rounded[name]}
-            self._classify()
-        return failed
-
-    def always_reload(self, modules: Collection[str]) -> None:
-        """Treat all weights in these modules and their submodules as repacked. "" is the whole model."""
-        self._reloaded = tuple(name and f"{name}." for name in modules)
-        self._classify()
-
-    def unproven_scales(self, delta: Delta) -> list[str]:
-        """Return the scales that a delta takes off powers of two. Only a reload shows what the engine makes of them."""
-        changed = self._powers_of_two.intersection(delta).intersection(self.direct)
-        return sorted(name for name in changed if not _are_powers_of_two(_values(delta[name], slice(None))))
-
-    def _classify(self) -> None:
-        """Engines repack whole modules, so a module's tensors are all direct or all repacked."""
-        names = {id(tensor): name for name, tensor in model_tensors(self._model).items()}
-        sources = self.trace.sources
-        modules = {_module(name) for name in self._suspect}
-        modules |= {_module(name) for name in sources if name.startswith(self._reloaded)}
-        for module in filter(_has_hidden_state, self._model.modules()):
-            modules |= {_module(names[id(tensor)]) for tensor in module.parameters(recurse=False)}
-        repacked, count = set(self.trace.opaque), -1
-        while len(repacked) != count:
-            count = len(repacked)
-            modules |= {_module(name) for name in sources if not repacked.isdisjoint(sources[name])}
-            repacked.update(*(sources[name] for name in sources if _module(name) in modules))
-        self.direct = {}
-        for each in self.trace.placements:
-            if each.tensor not in repacked:
-                self.direct.setdefault(each.tensor, []).append(each)
-        # A tensor without a placement usually belongs to another rank, but may fill a parameter in an untraced way.
-        self.repacked = self._layout.keys() - self.direct if self.trace.unfilled else repacked
+        _kernels.warm_up()
+        _ = self._current().verifier
 
     def translate(self, delta: Delta, base: Checkpoint | None = None) -> list[Elements]:
-        """Return this rank's writes for the direct tensors of a delta, or with `base`, what they overwrite."""
-        parameters = model_tensors(self._model)
-        parts: dict[str, list[Elements]] = {}
-        for name, changed in delta.items():
-            for placement in self.direct.get(name, ()):
-                chosen, targets = placement.locate(changed.indices)
-                if not chosen.size:
-                    continue
-                values = _values(changed, chosen) if base is None else _take(base[name], changed.indices[chosen])
-                parts.setdefault(placement.parameter, []).append(self._elements(parameters, placement, targets, values))
-        # One write per parameter: a fused one can hold hundreds of experts, and each write is a transfer to the device.
-        return [_joined(parts.pop(parameter)) for parameter in list(parts)]
+        """Return this rank's writes for the direct tensors of a delta, or with `base`, what they overwrite.
+
+        Raises ValueError if the delta has other dtypes or shapes than the traced checkpoint.
+        """
+        table = self._current().table
+        rows, entries = table.changed_rows(delta)
+        names = self.direct.keys() & delta.formats.keys()
+        for (dtype, shape), traced in {(delta.formats[name], table.sources[name]) for name in names}:
+            if describe(dtype, shape)[0] != traced:
+                raise ValueError(f"the delta has a tensor of {dtype} {list(shape)} where the model has {traced}")
+        body = delta.body if base is None else _with_old_values(delta, base, names)
+        writes = []
+        for group in self._groups(table, rows):
+            width = group.kind.source.itemsize
+            values = body[: body.size // width * width].view(f"u{width}")
+            for each in table.locate(delta, rows[group.members], entries[group.members], group.starts):
+                taken = torch.from_numpy(values.take(each.values).view(np.uint8)).view(group.kind.source)
+                writes += group.elements(each.rows, each.ends, each.targets, taken)
+        return writes
 
     def sample(self, checkpoint: Checkpoint) -> list[Elements]:
         """Draw a new random sample of what the model must hold. Its size does not depend on the model's."""
-        parameters = model_tensors(self._model)
-        placements = [each for group in self.direct.values() for each in group]
-        chosen = [placements[index] for index in self._random.permutation(len(placements))[:SAMPLE_REGIONS]]
-        return [self._expect(parameters, checkpoint, each, self._draw(each)) for each in chosen]
+        table = self._current().table
+        rows = self._sampler.choice(len(table.placements), min(SAMPLE_REGIONS, len(table.placements)), replace=False)
+        sizes = [table.placements[row].size for row in rows]
+        ordinals = [
+            np.arange(size) if size <= SAMPLE_ELEMENTS else self._sampler.integers(size, size=SAMPLE_ELEMENTS)
+            for size in sizes
+        ]
+        return self._expect(table, checkpoint, rows, ordinals)
+
+    def verify(self, checkpoint: Checkpoint, cursor: int = 0, max_elements: int = SLICE_ELEMENTS) -> Verified:
+        """Compare the next slice of the direct tensors with a checkpoint. A pass starts and ends at cursor 0.
+
+        A cursor stays valid as long as the same tensors are direct.
+        """
+        return self._current().verifier.verify(checkpoint, cursor, max_elements)
 
     def everything(self, checkpoint: Checkpoint) -> Iterator[Elements]:
-        """Yield all that the model must hold of the direct tensors, in batches of bounded size."""
-        return self._all(checkpoint, (each for group in self.direct.values() for each in group))
-
-    def holds(self, checkpoint: Checkpoint, parameters: Collection[str]) -> bool:
-        """Return whether parameters hold exactly what plain copies from a checkpoint would put there."""
-        placements = [each for each in self.trace.placements if each.parameter in parameters]
-        copied = {each.parameter for each in placements} - self.trace.derived
-        return copied.issuperset(parameters) and all(each.match() for each in self._all(checkpoint, placements))
-
-    def _all(self, checkpoint: Checkpoint, placements: Iterable[Placement]) -> Iterator[Elements]:
-        parameters = model_tensors(self._model)
-        for each in placements:
+        """Yield all that the model must hold of the direct tensors, in batches. `verify` compares much faster."""
+        table = self._current().table
+        for row, each in enumerate(table.placements):
             for first in range(0, each.size, _BATCH):
-                yield self._expect(parameters, checkpoint, each, np.arange(first, min(first + _BATCH, each.size)))
+                ordinals = np.arange(first, min(first + _BATCH, each.size))
+                yield from self._expect(table, checkpoint, np.array([row]), [ordinals])
 
-    def _draw(self, placement: Placement) -> Indices:
-        if placement.size <= SAMPLE_ELEMENTS:
-            return np.arange(placement.size)
-        return self._random.integers(placement.size, size=SAMPLE_ELEMENTS)
+    def parameters(self, names: list[str]) -> list[torch.Tensor]:
+        """Return many parameters as `parameter` does, with one look-up for each module."""
+        modules: dict[str, Any] = {"": self._model}
+
+        def module(path: str) -> Any:
+            if path not in modules:
+                parent, _, name = path.rpartition(".")
+                modules[path] = getattr(module(parent), "_modules", {}).get(name)
+            return modules[path]
+
+        found, listed = [], cache(partial(model_tensors, self._model))
+        for name in names:
+            path, _, attribute = name.rpartition(".")
+            tensor = getattr(module(path), "_parameters", {}).get(attribute)
+            if tensor is None:  # a buffer, a plain attribute, or a name that the model makes up
+                tensor = getattr(module(path), attribute, None)
+                tensor = listed().get(name) if tensor is None else tensor
+            if tensor is None or tensor_format(tensor) != self.formats[name]:
+                raise ValueError(f"the engine changed the layout of {name}")
+            found.append(tensor)
+        return found
+
+    def _current(self) -> _Compiled:
+        compiled = self._compiled
+        if compiled is None or compiled.revision != self.revision:
+            compiled = self._compiled = _Compiled(self)
+        return compiled
+
+    def _groups(self, table: PlacementTable, rows: Indices) -> Iterator[_Group]:
+        """Look up where the rows' parameters are now, and group the rows by device and kind."""
+        numbers, owners = np.unique(table.parameter[rows], return_inverse=True)
+        memory = Memory(self.parameters([table.parameters[number] for number in numbers.tolist()]))
+        keys = memory.span_of[owners] * len(table.kinds) + table.kind[rows]
+        for key in np.unique(keys).tolist():
+            members, kind = np.flatnonzero(keys == key), table.kinds[key % len(table.kinds)]
+            starts, misaligned = np.divmod(8 * memory.offsets[owners[members]], kind.bits)
+            if misaligned.any():
+                name = table.placements[rows[members[misaligned.argmax()]]].parameter
+                raise ValueError(f"the memory of {name} is not aligned to its elements")
+            yield _Group(table, memory, memory.spans[key // len(table.kinds)], kind, members, starts)
 
     def _expect(
-        self, parameters: Checkpoint, checkpoint: Checkpoint, placement: Placement, ordinals: Indices
-    ) -> Elements:
-        sources, targets = placement.elements(ordinals)
-        values = _take(checkpoint[placement.tensor], sources)
-        return self._elements(parameters, placement, targets, values)
-
-    def _elements(
-        self, parameters: Checkpoint, placement: Placement, targets: Indices, values: torch.Tensor
-    ) -> Elements:
-        parameter = parameters[placement.parameter].data
-        if _format(parameter) != self._formats[placement.parameter]:
-            raise ValueError(f"the engine changed the layout of {placement.parameter}")
-        flat = _bits(parameter.as_strided((extent(parameter),), (1,)))
-        return Elements(placement.tensor, flat, torch.from_numpy(targets), _bits(values.to(parameter.dtype)))
-
-
-def _has_hidden_state(module: torch.nn.Module) -> bool:
-    """Return whether the engine may derive other values from a module's parameters.
-
-    Block-scaled FP8 is used as stored, or is repacked in a way that `calibrate` sees. Other schemes merge or
-    multiply scales depending on their values, so one matching version proves nothing about the next.
-    """
-    if getattr(getattr(module, "cpu_linear", None), "__closure__", None):
-        return True  # vLLM's CPU kernels keep a packed copy there
-    method = getattr(module, "quant_method", None)
-    return not (method is None or "Unquantized" in type(method).__name__ or getattr(method, "block_quant", False))
+        self, table: PlacementTable, checkpoint: Checkpoint, rows: Indices, ordinals: Sequence[Indices]
+    ) -> list[Elements]:
+        expected = []
+        for group in self._groups(table, rows):
+            targets, values = [], []
+            for member, start in zip(group.members.tolist(), group.starts.tolist(), strict=True):
+                placement = table.placements[rows[member]]
+                sources, units = placement.elements(ordinals[member])
+                targets.append(units + start)
+                values.append(_take(checkpoint[placement.tensor], sources))
+            ends = np.cumsum([each.size for each in targets])
+            joined = torch.cat(values).view(group.kind.source)
+            expected += group.elements(rows[group.members], ends, np.concatenate(targets), joined)
+        return expected
 
 
-def _values(changed: Any, chosen: Indices | slice) -> torch.Tensor:
-    dtype = getattr(torch, TORCH.get(changed.dtype, "uint8"))
-    return torch.from_numpy(np.array(changed.values[chosen]).view(np.uint8)).view(dtype)
-
-
-def _are_powers_of_two(values: torch.Tensor) -> bool:
-    return bool((values.float().frexp().mantissa == 0.5).all())
-
-
-def _joined(parts: list[Elements]) -> Elements:
-    indices, values = torch.cat([part.indices for part in parts]), torch.cat([part.values for part in parts])
-    return Elements(parts[0].tensor, parts[0].target, indices, values)
+def _with_old_values(delta: Delta, base: Checkpoint, names: set[str]) -> NDArray[np.uint8]:
+    """Return an array like the delta's body, which has the values of `base` in place of these tensors' new ones."""
+    body = np.empty(delta.body.size, np.uint8)
+    for name in names:
+        changed = delta[name]
+        old = _take(base[name], changed.indices.astype(np.int64)).numpy().view(np.uint8)
+        body[changed.values_at : changed.values_at + old.size] = old
+    return body
 
 
 def _take(tensor: torch.Tensor, indices: Indices) -> torch.Tensor:
-    return _bits(tensor.reshape(-1)).index_select(0, torch.from_numpy(indices)).view(tensor.dtype)
-
-
-def _bits(tensor: torch.Tensor) -> torch.Tensor:
-    return tensor.view(_INTEGERS[tensor.element_size()])
-
-
-def _format(tensor: torch.Tensor) -> tuple[Any, ...]:
-    return tensor.dtype, tensor.shape, tensor.stride()
-
-
-def _layout(checkpoint: Checkpoint) -> dict[str, tuple[Any, ...]]:
-    return {name: _format(tensor) for name, tensor in checkpoint.items()}
-
-
-def _module(parameter: str) -> str:
-    return parameter.rpartition(".")[0]
+    return as_integers(tensor.reshape(-1)).index_select(0, torch.from_numpy(indices))

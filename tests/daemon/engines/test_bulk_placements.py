@@ -1,0 +1,133 @@
+"""The compiled translation and verification agree with `Placement`, for any strided layout."""
+
+from math import prod
+
+import numpy as np
+import pytest
+
+torch = pytest.importorskip("torch")
+
+from support.deltas import delta_between  # noqa: E402
+
+from patchswarm.daemon.engines import _placement_table, _verification  # noqa: E402
+from patchswarm.daemon.engines.parameter_patcher import WeightMap  # noqa: E402
+from patchswarm.daemon.engines.placement import Axis, Field, Placement, as_integers, read_units  # noqa: E402
+
+NAMES = {torch.bfloat16: "BF16", torch.float32: "F32", torch.uint8: "U8"}
+KINDS = {
+    "plain": (torch.bfloat16, torch.bfloat16, [None]),
+    "bytes": (torch.uint8, torch.uint8, [None]),
+    "cast": (torch.float32, torch.bfloat16, [None]),
+    "nibbles": (torch.uint8, torch.int32, [Field(torch.uint8, 0, 4), Field(torch.uint8, 4, 4)]),
+    "exponents": (torch.float32, torch.int32, [Field(torch.float32, 23, 8)]),
+    "cast exponents": (torch.bfloat16, torch.int32, [Field(torch.float32, 23, 8)]),
+}
+
+
+class Holder(torch.nn.Module):
+    def load_weights(self, weights):
+        pass
+
+
+def random_layout(random, name, fields):
+    """Return a tensor's shape, the placements of a random shard of it in a random order, and their number of units."""
+    shape = random.choice([1, 2, 3, 4, 7, 16], random.integers(0, 5)).tolist()
+    held = [int(random.integers(1, size + 1)) if random.random() < 0.3 else size for size in shape]
+    strides = [prod(shape[dim + 1 :]) for dim in range(len(shape))]
+    start = sum((size - part) * stride for size, part, stride in zip(shape, held, strides, strict=True))
+    sizes = [*held, len(fields), int(random.choice([1, 1, 3]))]
+    order = np.arange(len(sizes)) if random.random() < 0.3 else random.permutation(len(sizes))
+    steps = [prod(size for size, later in zip(sizes, order, strict=True) if later > place) for place in order]
+    axes = tuple(axis for axis in map(Axis, strides, held, steps) if axis.size > 1)
+    copies = (Axis(0, sizes[-1], steps[-1]),) if sizes[-1] > 1 else ()
+    placements = [Placement(name, name, start, 1 + n * steps[-2], axes, f, copies) for n, f in enumerate(fields)]
+    return shape, placements, 1 + prod(sizes)
+
+
+def rank(seed, kind):
+    """Return a map of random layouts, and two versions of its checkpoint."""
+    random, (source, target, fields) = np.random.default_rng(seed), KINDS[kind]
+    model, direct, versions = Holder(), {}, ({}, {})
+    for name in (f"t{number}" for number in range(12)):
+        shape, direct[name], units = random_layout(random, name, fields)
+        model.register_buffer(name, torch.zeros(units + 3, dtype=target)[1:])
+        old, new = (torch.tensor(random.uniform(1, 255, shape)).to(source) for _ in range(2))
+        versions[0][name], versions[1][name] = old, new.where(torch.tensor(random.random(shape) < 0.4), old)
+    weights = WeightMap(model, versions[0])
+    weights.direct, weights.revision = direct, weights.revision + 1
+    return weights, *versions
+
+
+def delta(old, new):
+    def stored(tensors):
+        return {n: (NAMES[t.dtype], tuple(t.shape), as_integers(t).numpy().tobytes()) for n, t in tensors.items()}
+
+    return delta_between(stored(old), stored(new))
+
+
+def differing(weights, tensors):
+    names = set()
+    for each in (each for group in weights.direct.values() for each in group):
+        sources, targets = map(torch.from_numpy, each.elements(np.arange(each.size)))
+        parameter = weights.parameter(each.parameter)
+        expected = each.encode(tensors[each.tensor].reshape(-1)[sources], parameter.dtype)
+        if not torch.equal(read_units(parameter, each.field, targets), expected):
+            names.add(each.tensor)
+    return names
+
+
+def verified(weights, tensors, max_elements):
+    slices = [weights.verify(tensors, 0, max_elements)]
+    while slices[-1].cursor:
+        slices.append(weights.verify(tensors, slices[-1].cursor, max_elements))
+    size = sum(each.size for group in weights.direct.values() for each in group)
+    assert sum(each.elements for each in slices) == slices[0].total == size
+    assert max(each.elements for each in slices) < max_elements + _verification._TILE_ELEMENTS
+    return {name for each in slices for name in each.mismatched}
+
+
+@pytest.fixture(autouse=True)
+def small_batches(monkeypatch):
+    monkeypatch.setattr(_placement_table, "_BATCH", 1)
+    for name, value in {"_RUN_ELEMENTS": 20, "_TILE_ELEMENTS": 64, "_TILE_RUNS": 8, "_CAST_ELEMENTS": 200}.items():
+        monkeypatch.setattr(_verification, name, value)
+
+
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("seed", range(3))
+def test_a_delta_and_a_verification_reach_every_element(seed, kind):
+    weights, old, new = rank(seed, kind)
+    for elements in weights.everything(old):
+        elements.write()
+    assert differing(weights, old) == verified(weights, old, 1 << 30) == set()
+    assert verified(weights, new, 1000) == differing(weights, new) != set()
+    changes = delta(old, new)
+    assert all(each.match() for each in weights.translate(changes, old))
+    writes = weights.translate(changes)
+    assert {each.mismatch() for each in writes} - {None} <= differing(weights, new)
+    for elements in writes:
+        elements.write()
+    assert differing(weights, new) == verified(weights, new, 1000) == set()
+    assert all(each.match() for each in weights.sample(new) + [each.thinned(5) for each in writes])
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_one_wrong_bit_is_found_and_named(kind):
+    weights, old, _ = rank(7, kind)
+    units = list(weights.everything(old))
+    for elements in units:
+        elements.write()
+    for elements in units:
+        for position in {0, len(elements.indices) // 2, len(elements.indices) - 1}:
+            elements.target[elements.indices[position]] ^= 16 if elements.mask == 0xF0 else 1
+            assert verified(weights, old, 1 << 30) == {elements.tensor} == {elements.mismatch()}
+            elements.write()
+
+
+def test_another_layout_is_refused_before_memory_is_read():
+    weights, old, new = rank(0, "plain")
+    other = [tensors | {"t3": torch.full((5,), value).bfloat16()} for tensors, value in ((old, 1), (new, 2))]
+    with pytest.raises(ValueError, match="no tensor 't3' of the dtype and shape"):
+        weights.verify(other[0])
+    with pytest.raises(ValueError, match=r"BF16 \[5\] where the model has"):
+        weights.translate(delta(*other))
