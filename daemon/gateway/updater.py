@@ -376,10 +376,12 @@ class Updater:
             lease = await holds.enter_async_context(self._group.holding(version))
             async with self._busy:
                 held_s = time.monotonic()
-                await self._check_condition()
                 before = self._gate.applied(version.stream)
                 load = Load(version.stream, str(lease.path), _identity(version), before, target.adapter)
-                plan = await self.loader.plan(load, version.size_bytes)
+                try:
+                    plan = await self.loader.plan(load, version.size_bytes)
+                finally:  # staging can take minutes, and an engine that fell asleep makes it fail
+                    await self._check_condition()
                 prepared_s = time.monotonic()
                 self.machine.take(Event.HELD)
                 cut = WeightVersionMovedError(f"the engine is updating to version {version.version}; retry")
@@ -387,7 +389,8 @@ class Updater:
                 async with self._gate.closed(version.stream, load.applied.order, drain, drain_s=self._drain_s, cut=cut):
                     drained_s = time.monotonic()
                     load = replace(load, idle=self._gate.active == 0)
-                    await self._pause(idle=drain is Drain.ALL, keep_cache=plan.keep_cache)
+                    long_drain = drained_s - prepared_s > WATCH_S
+                    await self._pause(idle=drain is Drain.ALL, keep_cache=plan.keep_cache, look=long_drain)
                     plan, loads = await self._load(target, load, plan, lease, holds)
                     self._lost = self._lost if target.adapter else ""
                     path = self._paths[version.stream] if plan.method == "delta" else load.path
@@ -423,10 +426,11 @@ class Updater:
             return Drain.STREAM  # the adapter is unloaded first
         return Drain.ALL if self._quiesce or not self._engine.pauses else Drain.BROKEN
 
-    async def _pause(self, *, idle: bool, keep_cache: bool) -> None:
-        """Pause the engine. On failure it keeps serving its current weights."""
+    async def _pause(self, *, idle: bool, keep_cache: bool, look: bool) -> None:
+        """Pause the engine. On failure it keeps serving its current weights. `look`: it may have fallen asleep."""
         try:
-            await self._check_condition()  # staging and draining can take minutes
+            if look:
+                await self._check_condition()
         except EngineError:
             self.machine.take(Event.FAILED)
             raise

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import hashlib
+from abc import ABC, abstractmethod
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from types import TracebackType
@@ -12,7 +14,7 @@ from typing import Any, Final, Protocol, Self
 import aiohttp
 import msgspec
 
-from ...engines.plugin_protocol import Command, Reply
+from ...engines.plugin_protocol import Command, Describe, Reply
 from ...errors import DaemonError, Exit, UnreachableError
 from ..errors import InvalidRequestError
 from ..response_stamp import Members
@@ -354,3 +356,43 @@ class HttpEngine:
                 root = model.get("root")
                 return root if isinstance(root, str) else None
         return None
+
+
+class PluginEngine(HttpEngine, ABC):
+    """Base class of the drivers whose engines may have the plugin."""
+
+    @abstractmethod
+    async def call_plugin(self, command: Command) -> list[Reply]:
+        """Run a command on every worker. Raises EngineAnswerError if one of them fails."""
+
+    async def _plugin_problem(self) -> str:
+        """Return why no command may be sent, or ""."""
+        return ""
+
+    async def probe_plugin(self) -> str:
+        """Warm up the plugin and return "", or return why it cannot be used."""
+        return (await self._probe())[0]
+
+    async def condition(self) -> Condition:
+        """Ask the workers whether the engine has released its memory, and what it holds."""
+        workers: list[Reply] = []
+        if self._has_plugin:
+            workers = await self.call_plugin(Describe())
+        elif self._has_plugin is None:
+            with contextlib.suppress(EngineRefusedError):  # a wrong key is reported by the update that needs it
+                _, workers = await self._probe()
+        return Condition(asleep=any(worker.asleep for worker in workers), workers=tuple(workers))
+
+    async def _probe(self) -> tuple[str, list[Reply]]:
+        self._has_plugin, workers = None, []
+        if not (problem := await self._plugin_problem()):
+            try:
+                workers = await self.call_plugin(Describe())
+            except EngineRefusedError as error:  # SGLang rejects the unknown action
+                if error.unauthorized:
+                    raise
+                problem = NO_PLUGIN
+            except EngineAnswerError as error:
+                problem = str(error)
+        self._has_plugin = not problem
+        return problem, workers

@@ -10,18 +10,18 @@ from typing import Final
 
 import msgspec
 
-from ...engines.plugin_protocol import METHOD, Command, Describe, Reply
+from ...engines.plugin_protocol import METHOD, Command, Reply
 from ..errors import InvalidRequestError
 from ..response_stamp import Members, assemble, encode, members
 from ..version_policy import Applied
 from .base import (
     NO_PLUGIN,
     PROBE_S,
-    Condition,
     EngineAnswerError,
     EngineRefusedError,
     HttpEngine,
     Load,
+    PluginEngine,
     Running,
     Selection,
     cache_key,
@@ -40,7 +40,7 @@ _MEDIA_PART: Final = re.compile(rb'"type"\s*:\s*"(?:input_)?(?:image|video|audio
 """Quotes inside a JSON string are escaped, so a prompt's text never matches."""
 
 
-class SglangEngine(HttpEngine):
+class SglangEngine(PluginEngine):
     """One SGLang server."""
 
     name = "sglang"
@@ -96,28 +96,6 @@ class SglangEngine(HttpEngine):
         arguments = await self.optional_table("GET", "/server_info")
         self._served_name = str(arguments.get("served_model_name") or "")
         return str(arguments.get("model_path") or "")
-
-    async def condition(self) -> Condition:
-        """Ask the workers. No route of SGLang's own shows that it has released its memory."""
-        if self._has_plugin is None:
-            with contextlib.suppress(EngineRefusedError):  # a wrong key is reported by the update that needs it
-                await self.probe_plugin()
-        workers = tuple(await self.call_plugin(Describe())) if self._has_plugin else ()
-        return Condition(asleep=any(worker.asleep for worker in workers), workers=workers)
-
-    async def probe_plugin(self) -> str:
-        """Send a command. Without the plugin, SGLang rejects the unknown action."""
-        self._has_plugin, problem = None, ""
-        try:
-            await self.call_plugin(Describe())
-        except EngineRefusedError as error:
-            if error.unauthorized:
-                raise
-            problem = NO_PLUGIN
-        except EngineAnswerError as error:
-            problem = str(error)
-        self._has_plugin = not problem
-        return problem
 
     async def call_plugin(self, command: Command) -> list[Reply]:
         """Send the command through /weights_checker; see `sglang_plugin`."""

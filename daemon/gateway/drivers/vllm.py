@@ -12,7 +12,7 @@ from typing import Any, Final
 
 import msgspec
 
-from ...engines.plugin_protocol import METHOD, Command, Describe, Reload, Reply
+from ...engines.plugin_protocol import METHOD, Command, Reload, Reply
 from ...engines.tensor_names import is_wrapped
 from ..response_stamp import Members, encode
 from ..version_policy import Applied
@@ -22,8 +22,8 @@ from .base import (
     EngineAnswerError,
     EngineError,
     EngineRefusedError,
-    HttpEngine,
     Load,
+    PluginEngine,
     Running,
     Selection,
     cache_key,
@@ -36,7 +36,7 @@ _ADAPTER_HEADER: Final = "X-Amzn-SageMaker-Adapter-Identifier"
 _ASLEEP: Final = re.compile(r'^vllm:engine_sleep_state\{.*sleep_state="awake".*\} 0\.0$', re.MULTILINE)
 
 
-class VllmEngine(HttpEngine):
+class VllmEngine(PluginEngine):
     """One vLLM server."""
 
     name = "vllm"
@@ -94,15 +94,13 @@ class VllmEngine(HttpEngine):
 
     async def condition(self) -> Condition:
         """Ask the workers and GET /is_sleeping, which is true for a mere pause too. /health shows neither."""
-        if self._has_plugin is None:
-            await self.probe_plugin()
-        workers = tuple(await self.call_plugin(Describe())) if self._has_plugin else ()
+        condition = await super().condition()
         paused = (await self.optional_table("GET", "/is_sleeping")).get("is_sleeping") is True
-        asleep = any(worker.asleep for worker in workers)
+        asleep = condition.asleep
         if paused and not asleep:
             with contextlib.suppress(EngineRefusedError):
                 asleep = _ASLEEP.search(str(await self.call("GET", "/metrics"))) is not None
-        return Condition(paused, asleep, workers)
+        return Condition(paused, asleep, condition.workers)
 
     async def abort(self, request: Members) -> None:
         """Closing the connection is how vLLM is told."""
@@ -144,44 +142,39 @@ class VllmEngine(HttpEngine):
             return str((await self.table("GET", "/v1/models"))["data"][0]["root"])
         return ""
 
-    async def probe_plugin(self) -> str:
-        """Examine the engine. Raises EngineError if it is only a part of one that works in lockstep."""
-        self._has_plugin = None
-        world = await self.optional_table("GET", "/get_world_size")
-        replica = await self.optional_table("GET", "/get_world_size?include_dp=false")
-        if world != replica:
-            await self._refuse_partial_engine()
-        problem = await self._plugin_problem(world.get("world_size"))
-        self._has_plugin = not problem
-        return problem
+    async def _plugin_problem(self) -> str:
+        """List the workers' methods first: calling a missing one leaves vLLM's reply queues out of step."""
+        expected = await self._worker_count()
+        workers = (await self.optional_table("POST", "/collective_rpc", {"method": "__dir__"})).get("results")
+        if not workers or not all(isinstance(methods, list) and METHOD in methods for methods in workers):
+            return NO_PLUGIN
+        if expected != len(workers):
+            return (
+                f"with data parallelism, only {len(workers)} of {expected} workers reply: "
+                "vLLM's API server needs the plugin of this release too"
+            )
+        return ""
 
-    async def _refuse_partial_engine(self) -> None:
-        """Data-parallel ranks of a MoE model compute each other's tokens, and pause only together."""
+    async def _worker_count(self) -> object:
+        """Count this server's workers. Raises EngineError if they are only a part of those that work in lockstep."""
+        world = (await self.optional_table("GET", "/get_world_size")).get("world_size")
+        replica = (await self.optional_table("GET", "/get_world_size?include_dp=false")).get("world_size")
+        if world == replica or not isinstance(replica, int):
+            return world
         parallel = (await self._config()).get("parallel_config") or {}
-        split = parallel.get("data_parallel_external_lb") or parallel.get("data_parallel_hybrid_lb")
-        if split and parallel.get("is_moe_model") is not False:
+        if not (parallel.get("data_parallel_external_lb") or parallel.get("data_parallel_hybrid_lb")):
+            return world
+        if parallel.get("is_moe_model") is not False:  # its ranks compute each other's tokens, and pause only together
             raise EngineError(
                 "this vLLM server has only some data-parallel ranks of a MoE model, so an update would mix versions",
                 remedy="use one vLLM server and one gateway for all ranks: start the other nodes with --headless, "
                 "without --data-parallel-rank, --data-parallel-external-lb or --data-parallel-hybrid-lb",
             )
+        return replica * (parallel.get("data_parallel_size_local") or 1)
 
     async def _config(self) -> dict[str, Any]:
         config = (await self.optional_table("GET", "/server_info?config_format=json")).get("vllm_config")
         return config if isinstance(config, dict) else {}
-
-    async def _plugin_problem(self, world_size: object) -> str:
-        """List the workers' methods first: calling a missing one leaves vLLM's reply queues out of step."""
-        workers = (await self.optional_table("POST", "/collective_rpc", {"method": "__dir__"})).get("results")
-        if not workers or not all(isinstance(methods, list) and METHOD in methods for methods in workers):
-            return NO_PLUGIN
-        if world_size != len(workers):
-            return "with data parallelism, vLLM returns the replies of only one replica"
-        try:
-            await self.call_plugin(Describe())
-        except EngineAnswerError as error:
-            return str(error)
-        return ""
 
     async def call_plugin(self, command: Command) -> list[Reply]:
         """Send the command through /collective_rpc."""
