@@ -6,13 +6,17 @@ rank, returns a message, and does not wait for running requests, so a delta can 
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable
 from typing import Any, Final
 
 import msgspec
 
+from ._sglang_pipeline import StageReplies
 from .plugin_protocol import METHOD, Reply
 
+_SCHEDULER: Final = "sglang.srt.managers.scheduler.Scheduler"
+_STAGES: Final = "patchswarm_stages"
 _MANAGER: Final = "sglang.srt.managers.scheduler_components.weight_updater.SchedulerWeightUpdaterManager"
 _LOAD: Final = (
     "sglang.srt.model_executor.model_runner_components.weight_updater.WeightUpdater.update_weights_from_tensor"
@@ -29,6 +33,8 @@ def register() -> None:
     HookRegistry.register(f"{_MANAGER}.update_weights_from_disk", _check_reload, HookType.AROUND)
     HookRegistry.register(f"{_MANAGER}.release_memory_occupation", _note_release, HookType.AROUND)
     HookRegistry.register(_LOAD, _guard_loader, HookType.AROUND)
+    HookRegistry.register(f"{_SCHEDULER}.process_input_requests", _poll_stages, HookType.BEFORE)
+    HookRegistry.register(f"{_SCHEDULER}.maybe_sleep_on_idle", _sleep_unless_waiting, HookType.AROUND)
 
 
 def _handle(original: Callable[..., Any], manager: Any, request: Any) -> Any:
@@ -36,31 +42,41 @@ def _handle(original: Callable[..., Any], manager: Any, request: Any) -> Any:
         return original(manager, request)
     from sglang.srt.managers.io_struct import CheckWeightsReqOutput
 
+    def output(replies: list[Reply]) -> Any:
+        # SGLang joins the messages of data-parallel replicas with "|".
+        message = msgspec.json.encode(replies if _speaks_for_its_group() else []).decode().replace("|", r"\u007c")
+        return CheckWeightsReqOutput(success=True, message=message)
+
     try:
         from .sglang_worker import SglangWorker
 
         if not hasattr(manager.tp_worker, "patchswarm_worker"):
             manager.tp_worker.patchswarm_worker = SglangWorker(manager)
-        worker = manager.tp_worker.patchswarm_worker
-        replies = _gather_after_update(worker, worker.handle("".join(request.names or ())))
+        reply = manager.tp_worker.patchswarm_worker.handle("".join(request.names or ()))
     except Exception as error:  # an exception here would stop the scheduler
-        replies = [Reply(error=f"the plugin does not support this SGLang setup ({error})")]
-    # SGLang joins the messages of data-parallel replicas with "|".
-    return CheckWeightsReqOutput(success=True, message=msgspec.json.encode(replies).decode().replace("|", r"\u007c"))
+        reply = Reply(error=f"the plugin does not support this SGLang setup ({error})")
+    manager.tp_worker.patchswarm_spoken = True
+    return _answer(manager, request, reply, output)
 
 
 def _check_reload(original: Callable[..., Any], manager: Any, request: Any) -> Any:
     """Check a full reload on every rank, once a gateway has spoken to the plugin."""
-    worker = getattr(manager.tp_worker, "patchswarm_worker", None)
-    if worker is None or manager.offload_tags:
+    if not hasattr(manager.tp_worker, "patchswarm_spoken") or manager.offload_tags:
         return original(manager, request)
     from sglang.srt.managers.io_struct import UpdateWeightFromDiskReqOutput
 
+    worker = getattr(manager.tp_worker, "patchswarm_worker", None)
+    load = functools.partial(original, manager, request)
     try:
-        reply = worker.check_reload(request.model_path, lambda: original(manager, request))
+        own = worker.check_reload(request.model_path, load) if worker else load()
     except Exception as error:  # it would stop the scheduler
-        reply = UpdateWeightFromDiskReqOutput(success=False, message=f"{type(error).__name__}: {error}")
-    return next((each for each in _gather_after_update(worker, reply) if not each.success), reply)
+        own = UpdateWeightFromDiskReqOutput(success=False, message=f"{type(error).__name__}: {error}")
+
+    def output(replies: list[Reply]) -> Any:
+        error = next((each.error for each in replies if each.error), "")
+        return UpdateWeightFromDiskReqOutput(success=False, message=error) if error else own
+
+    return _answer(manager, request, Reply(error="" if own.success else own.message or "the reload failed"), output)
 
 
 def _note_release(original: Callable[..., Any], manager: Any, request: Any) -> Any:
@@ -71,12 +87,51 @@ def _note_release(original: Callable[..., Any], manager: Any, request: Any) -> A
     return reply
 
 
-def _gather_after_update(worker: Any, reply: object) -> list[Any]:
-    """Return every rank's reply. If a tensor moved on any rank, all capture their CUDA graphs again."""
-    replies, moved = zip(*_gather((reply, worker.moved)), strict=True)
+def _answer(manager: Any, request: Any, reply: Reply, output: Callable[[list[Reply]], Any]) -> Any:
+    """Return the `output` for every rank's reply. In a pipeline, return None and send it when all stages have replied.
+
+    If a tensor moved on any rank of this stage, all of them capture their CUDA graphs again.
+    """
+    from sglang.srt.runtime_context import get_parallel
+
+    worker = getattr(manager.tp_worker, "patchswarm_worker", None)
+    replies, moved = map(list, zip(*_gather((reply, bool(worker and worker.moved))), strict=True))
+    if worker and any(moved):
+        try:
+            worker.recapture()
+        except Exception as error:  # it would stop the scheduler
+            reply = Reply(error=f"the CUDA graphs could not be captured again ({error})")
     if any(moved):
-        worker.recapture()
-    return list(replies)
+        replies = _gather(reply)
+    parallel, scheduler = get_parallel(), manager.scheduler
+    if parallel.pp_size == 1:
+        return output(replies)
+    if parallel.attn_tp_rank == 0 and parallel.attn_cp_rank == 0:
+        if not hasattr(scheduler, _STAGES):
+            from torch.distributed.distributed_c10d import _get_default_store
+
+            stages = StageReplies(_get_default_store(), parallel.tp_rank, parallel.pp_rank, parallel.pp_size)
+            setattr(scheduler, _STAGES, stages)
+        getattr(scheduler, _STAGES).submit(replies, lambda every: scheduler.send_control_output(output(every), request))
+    return None
+
+
+def _speaks_for_its_group() -> bool:
+    """With data-parallel attention, each shard answers, although they usually gather the same replies."""
+    from sglang.srt.runtime_context import get_parallel, is_control_broadcast_local
+
+    return bool(is_control_broadcast_local() or get_parallel().tp_rank == 0)
+
+
+def _poll_stages(scheduler: Any, *_: Any, **__: Any) -> None:
+    if stages := getattr(scheduler, _STAGES, None):
+        stages.poll()
+
+
+def _sleep_unless_waiting(original: Callable[..., Any], scheduler: Any) -> None:
+    """With --sleep-on-idle, the first stage would sleep for a second before it looks for the replies."""
+    if not ((stages := getattr(scheduler, _STAGES, None)) and stages.waiting):
+        original(scheduler)
 
 
 def _guard_loader(original: Callable[..., Any], updater: Any, named_tensors: Any, load_format: Any = None) -> Any:

@@ -11,7 +11,6 @@ from typing import Any, Final
 
 import sglang
 import torch
-from sglang.srt.runtime_context import get_parallel
 
 from ._module_state import addresses
 from .plugin_protocol import Reply
@@ -26,8 +25,6 @@ class SglangWorker(Worker):
     """Updates the model of one SGLang rank."""
 
     def __init__(self, manager: Any) -> None:
-        if get_parallel().pp_size > 1:
-            raise UpdateRefusedError("only one pipeline stage can reply to the gateway")
         runner = manager.tp_worker.model_runner
         arguments = runner.server_args
         super().__init__(runner.model, "" if arguments.load_format == "dummy" else arguments.model_path)

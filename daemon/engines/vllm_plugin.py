@@ -22,10 +22,31 @@ def register() -> None:
         # The wrapper forwards these calls to its worker, unless it defines them itself.
         for name, method in {METHOD: _handle, "sleep": _sleep, "discard": _discard, "wake_up": _wake_up}.items():
             setattr(WorkerWrapperBase, name, method)
+    with contextlib.suppress(ImportError):
+        from vllm.v1.engine.core_client import DPLBAsyncMPClient
+
+        if hasattr(DPLBAsyncMPClient, "call_utility_all_async"):
+            DPLBAsyncMPClient.collective_rpc_async = _call_replicas
     with contextlib.suppress(ImportError, ValueError):  # ValueError: already registered
         from vllm.distributed.weight_transfer.factory import WeightTransferEngineFactory
 
         WeightTransferEngineFactory.register_engine(BACKEND, f"{__package__}.vllm_transfer", "DeltaTransferEngine")
+
+
+async def _call_replicas(
+    client: Any,
+    method: Any,
+    timeout: float | None = None,  # noqa: ASYNC109 -- vLLM's signature
+    args: tuple[Any, ...] = (),
+    kwargs: dict[str, Any] | None = None,
+) -> list[Any]:
+    """Keep the replies of all data-parallel replicas to the gateway's calls. vLLM keeps only the first one's.
+
+    This runs in the API server. Workers cannot gather the replies: dense replicas share no process group, and those of
+    a MoE get a call at different steps, so one would wait in the gather and another in its forward pass.
+    """
+    replicas = await client.call_utility_all_async("collective_rpc", method, timeout, args, kwargs)
+    return [reply for replica in (replicas if method in {METHOD, "__dir__"} else replicas[:1]) for reply in replica]
 
 
 def _handle(wrapper: Any, message: str) -> Any:

@@ -33,6 +33,15 @@ ARGUMENTS = {
     "vllm-fp8": "",
     "vllm-blockfp8": "",
     "vllm-tp2": "--tensor-parallel-size 2",
+    "vllm-dp2-parallel": "--data-parallel-size 2",
+    "vllm-moe-dp2-parallel": "--data-parallel-size 2",
+    "vllm-moe-dp2-ep2-parallel": "--data-parallel-size 2 --enable-expert-parallel",
+    "vllm-moe-tp2-ep2-parallel": "--tensor-parallel-size 2 --enable-expert-parallel",
+    "vllm-pp2-parallel": "--pipeline-parallel-size 2",
+    "sglang-dp2-parallel": "--dp-size 2",
+    "sglang-moe-attention-dp2-parallel": "--tp-size 2 --dp-size 2 --enable-dp-attention",
+    "sglang-moe-ep2-parallel": "--tp-size 2 --ep-size 2",
+    "sglang-moe-pp2-parallel": "--pp-size 2",
     "sglang-dense": LOADER,
     "sglang-noplugin": "",
     "sglang-lora": "--enable-lora --max-lora-rank 8 --lora-target-modules o_proj",
@@ -48,6 +57,11 @@ FAMILIES = {
     "sglang": "llama gemma3_text mixtral glm4_moe",
 }
 ARGUMENTS |= {f"{kind}-{name}-family": "" for kind, names in FAMILIES.items() for name in names.split()}
+VLLM_REPLICAS = {
+    "VLLM_CPU_SIM_MULTI_NUMA": "1",
+    "VLLM_CPU_OMP_THREADS_BIND": "auto",
+    "VLLM_ALLOW_RUNTIME_LORA_UPDATING": "False",
+}
 KERNELS = ("requantizing", "caching")
 """Variants of the block-FP8 test kernel that behave as some GPU kernels do."""
 
@@ -149,9 +163,11 @@ def real_engine(tmp_path_factory):
                 checkpoints = write_checkpoints(folder, setup)
                 options = {"key": KEY, "plugin": "noplugin" not in setup, "arguments": ARGUMENTS[setup].split()}
                 options["environment"] = environment = {"XDG_CACHE_HOME": str(folder / "cache")}
-                if setup == "sglang-tp2":  # on a CPU it wants a NUMA node or a core list per rank
+                if setup.startswith("sglang") and "2" in setup:  # on a CPU it wants a NUMA node or cores per rank
                     cores = os.sched_getaffinity(0)
                     environment["SGLANG_CPU_OMP_THREADS_BIND"] = f"{min(cores)}|{max(cores)}"
+                if setup.startswith("vllm") and "dp2" in setup:
+                    environment |= VLLM_REPLICAS
                 if setup.endswith(KERNELS):
                     environment["FP8_TEST_KERNEL"] = setup.split("-")[1]
                 engine = stack.enter_context(RealEngine(setup.split("-")[0], checkpoints.final, folder, **options))
@@ -220,11 +236,13 @@ class Rig:
         ]:
             assert (await self.ask_engine(path, body)).status == 200, path
 
-    async def output(self, version, **fields):
+    async def output(self, version, replica=None, **fields):
         """Return tokens and logprobs from the gateway, or from the engine itself if `version` is None."""
         if version is None:
             return output((await self.ask_engine(*request_for(self.setup, **fields))).json())
-        answer = await self.ask(*request_for(self.setup, weight_version={"exact_version": version}, **fields))
+        path, body = request_for(self.setup, weight_version={"exact_version": version}, **fields)
+        routing = {} if replica is None else {"X-Data-Parallel-Rank": str(replica)}
+        answer = await self.gateway.ask(path, body, headers=HEADERS | routing)
         assert answer.status == 200, answer.body
         assert answer.json()["weight_version_start"] == answer.json()["weight_version_end"] == version
         return output(answer.json())

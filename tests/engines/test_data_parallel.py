@@ -1,9 +1,10 @@
-"""A real vLLM whose data-parallel ranks each have a server of their own. Run it with scripts/test_engines."""
+"""Data, expert and pipeline parallelism in the real engines. Run these with scripts/test_engines."""
 
 import asyncio
 import contextlib
 
 from daemon.single import until
+from engines.conftest import HEADERS, VLLM_REPLICAS
 from local_fleet import free_port
 from real_engines import models
 from real_engines.launch import RealEngine
@@ -13,16 +14,41 @@ from daemon.gateway import host
 SETUPS = ("vllm-ranks",)
 
 
+class TestTwoRanks:
+    SETUPS = ("parallel",)
+
+    async def test_every_rank_takes_deltas_while_requests_run(self, rig, setup):
+        async def outputs(version):
+            """One from each replica."""
+            if "dp2" not in setup:
+                return [await rig.output(version)]
+            return [await rig.output(version, replica=replica) for replica in (0, 1)]
+
+        first = await outputs(1)
+        assert rig.fresh not in first
+        assert (await rig.update(rig.checkpoints.middle)).checked
+        body = {"model": "model", "prompt": "Go", "max_tokens": 1000, "ignore_eos": True, "stream": True}
+        async with rig.gateway.session.post(f"{rig.gateway.url}/v1/completions", json=body, headers=HEADERS) as stream:
+            await stream.content.readline()
+            result = (await rig.ask("/patchswarm/verify", {})).json()
+            report = await rig.update(rig.checkpoints.final)
+            assert b'"weight_version_start":2,"weight_version_end":3' in await stream.content.read()
+        assert (report.method, report.loads, report.checked) == ("delta", 1, False), report
+        assert await outputs(3) == [rig.fresh] * len(first)
+        assert result["match"]
+        assert [rank["checked"] > 0 for rank in result["ranks"]] == [True, True]
+        assert (await rig.update(rig.checkpoints.first)).method == "delta"
+        assert await outputs(4) == first  # so the full reload of version 1 reached every rank too
+
+
 async def test_a_gateway_for_one_rank_of_a_moe_never_touches_it(setup, head, tmp_path):
     model = models.write_model(tmp_path / "model", moe=True)
     shared = f"--data-parallel-size 2 --data-parallel-address 127.0.0.1 --data-parallel-rpc-port {free_port()}"
-    environment = {"VLLM_CPU_SIM_MULTI_NUMA": "1", "VLLM_CPU_OMP_THREADS_BIND": "auto"}
-    environment["VLLM_ALLOW_RUNTIME_LORA_UPDATING"] = "False"
     with contextlib.ExitStack() as stack:
         ranks = []
         for rank in "01":
             arguments = [*shared.split(), "--data-parallel-rank", rank]
-            ranks.append(RealEngine("vllm", model, tmp_path / rank, arguments=arguments, environment=environment))
+            ranks.append(RealEngine("vllm", model, tmp_path / rank, arguments=arguments, environment=VLLM_REPLICAS))
             stack.callback(ranks[-1].stop)
             ranks[-1].start()
         for engine in ranks:

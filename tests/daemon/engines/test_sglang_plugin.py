@@ -13,8 +13,8 @@ torch = pytest.importorskip("torch")
 
 from daemon.engines.sharded_model import Model, checkpoint, save  # noqa: E402
 
-from patchswarm.daemon.engines import sglang_plugin  # noqa: E402
-from patchswarm.daemon.engines.plugin_protocol import METHOD, Inspect  # noqa: E402
+from patchswarm.daemon.engines import _sglang_pipeline, sglang_plugin  # noqa: E402
+from patchswarm.daemon.engines.plugin_protocol import METHOD, Inspect, Reply  # noqa: E402
 
 WORKER = "patchswarm.daemon.engines.sglang_worker"
 
@@ -29,13 +29,16 @@ def peer():
 def manager(monkeypatch, peer, tmp_path):
     modules = {
         "sglang": {"__version__": "test"},
-        "sglang.srt.runtime_context": {"get_parallel": lambda: SimpleNamespace(pp_size=1)},
+        "sglang.srt.runtime_context": {
+            "get_parallel": lambda: SimpleNamespace(pp_size=1, tp_rank=0),
+            "is_control_broadcast_local": bool,
+        },
         "sglang.srt.managers.io_struct": {
             "CheckWeightsReqOutput": dict,
             "UpdateWeightFromDiskReqOutput": SimpleNamespace,
         },
         "sglang.srt.distributed.communication_op": {
-            "control_request_all_gather_object": lambda own: [own, (own[0], peer.moved)]
+            "control_request_all_gather_object": lambda own: [own, (own[0], peer.moved) if type(own) is tuple else own]
         },
     }
     for name, members in modules.items():
@@ -81,3 +84,19 @@ def test_a_reload_that_skips_a_module_fails_and_leaves_it_as_it_was(manager, tmp
     assert not reply.success
     assert "'embed'" in reply.message
     assert manager.tp_worker.model_runner.model.bits()["embed.weight"] == Model(0, checkpoint(0)).bits()["embed.weight"]
+
+
+def test_the_first_stage_answers_once_all_have_replied_and_names_one_that_never_does(monkeypatch):
+    store, answers = torch.distributed.HashStore(), []
+    stages = [_sglang_pipeline.StageReplies(store, 0, stage, 3) for stage in range(3)]
+    for number, stage in enumerate(stages):
+        assert answers == []
+        stage.submit([Reply(checked=number)], answers.append)
+        stages[0].poll()
+    assert [[reply.checked for reply in answer] for answer in answers] == [[0, 1, 2]]
+    assert (store.num_keys(), stages[0].waiting) == (0, False)
+    monkeypatch.setattr(_sglang_pipeline, "PATIENCE_S", 0)
+    for stage in stages[:2]:
+        stage.submit([Reply()], answers.append)
+    stages[0].poll()
+    assert "stage 2 did not reply" in answers[1][-1].error
