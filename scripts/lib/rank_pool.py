@@ -41,9 +41,9 @@ class RankPool:
     A function's first argument is a namespace that lasts as long as its rank, with `rank` and `world` set.
     """
 
-    def __init__(self, homes: Sequence[Path]) -> None:
+    def __init__(self, homes: Sequence[Path], preload: Sequence[str] = PRELOAD) -> None:
         context = multiprocessing.get_context("forkserver")
-        context.set_forkserver_preload(PRELOAD)
+        context.set_forkserver_preload(list(preload))
         self._folder = tempfile.TemporaryDirectory()
         self._pipes = []
         self.processes = []

@@ -1,0 +1,1 @@
+"""Measure what one training step costs real daemons."""

@@ -1,0 +1,258 @@
+"""Measure what one training step costs real daemons, in reads.
+
+One read is the CPU time that one thread takes to read the model's memory once, measured in the same run. The daemons
+run on loopback with their slots in RAM, and a reader follows the host by deltas. All their CPU time counts.
+
+rows:
+  step      the host until the reader has its delta, the host in all, and the head
+  on_read   the host in all with verify = "on_read"
+  gil       the slope of the time under the GIL, from a quarter of the size to the size
+  threads   the wall time on two threads over that on one
+  rates     step and on_read with 0.05% and 1% changed
+  catch-up  a host that missed 10 steps, at half the size
+  sharded   step and on_read for a stream that two trainer nodes publish
+  project   the projection to 1 TB, from that stream at the size and at a quarter of it
+  against   step with 1% changed, for this checkout and the one that --against names
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from importlib.util import find_spec
+from pathlib import Path
+
+import msgspec
+import releases
+from local_fleet import termination_as_exit
+from targets import Target, close
+
+from patchswarm.daemon.config.schema import Storage
+
+from .fleet import Build, Figures, Fleet, Setup
+from .model import TENSOR_BYTES
+from .projection import Projection
+
+ROWS = ("step", "on_read", "gil", "threads", "rates", "catch-up", "sharded", "project", "against")
+GIB = 1 << 30
+OTHER_SHARES = (0.0005, 0.01)
+MISSED_STEPS = 10
+SIDE_STEPS = 5
+"""The steps of most rows. With the warm-up, they end before the head makes its first cumulative patch."""
+
+
+class Report:
+    """Runs rows, prints them and collects their figures and targets."""
+
+    def __init__(self, setup: Setup, steps: int, rows: set[str]) -> None:
+        self.document: dict[str, object] = {}
+        self.targets: list[Target] = []
+        self._setup = setup
+        self._steps = steps
+        self._side_steps = min(steps, SIDE_STEPS)
+        self._rows = rows
+
+    def ordinary(self) -> None:
+        """Run the rows that share a fleet under the main conditions."""
+        rows, figures = self._rows, {}
+        with Fleet(self._setup) as fleet:
+            if rows & {"step", "gil"}:
+                figures = self._step("step", fleet.steps(self._steps), judged=True)
+            if "on_read" in rows:
+                self._on_read("on_read", fleet, judged=True)
+            if "threads" in rows:
+                self._threads(fleet)
+        if "gil" in rows:
+            with Fleet(replace(self._setup, size_bytes=self._setup.size_bytes // 4)) as fleet:
+                self._gil("gil", ("head", "host"), fleet.steps(self._steps), figures)
+
+    def rates(self) -> None:
+        """Run steps that change less and more."""
+        for share in OTHER_SHARES:
+            with Fleet(replace(self._setup, share=share)) as fleet:
+                self._step(f"step at {share:.2%}", fleet.steps(self._side_steps))
+                self._on_read(f"on_read at {share:.2%}", fleet)
+
+    def catch_up(self) -> None:
+        """Run a host that misses steps."""
+        with Fleet(replace(self._setup, size_bytes=self._setup.size_bytes // 2)) as fleet:
+            figures = self._heading("catch-up", fleet.catch_up(MISSED_STEPS))
+        self._reads(f"a host that missed {MISSED_STEPS} steps, until it serves", figures, "host", 10)
+
+    def sharded(self) -> None:
+        """Run a stream with two trainer nodes, and project from it."""
+        setup = replace(self._setup, trainers=2)
+        with Fleet(setup) as fleet:
+            large = self._step("sharded", fleet.steps(self._side_steps), judged=True)
+            if "sharded" in self._rows:
+                self._on_read("sharded on_read", fleet, judged=True)
+        if "project" in self._rows:
+            with Fleet(replace(setup, size_bytes=setup.size_bytes // 4)) as fleet:
+                small = fleet.steps(self._side_steps)
+            self._gil("sharded gil", ("trainer1", "host"), small, large)
+            projection = Projection(small, large, setup.trainers)
+            print(projection.table(), flush=True)
+            stages = projection.stages(1e12, 16)
+            self.document["projection"] = {"16 nodes": stages, "1 node": projection.stages(1e12, 1)}
+            self.targets.append(Target("projection for 1 TB and 16 nodes", sum(stages.values()), 10, unit=" s"))
+
+    def against(self, name: str, other: Build) -> None:
+        """Run the same dense steps with another checkout's daemons."""
+        runs = []
+        for title, build in ((f"{name} at 1%", other), ("this checkout at 1%", self._setup.build)):
+            with Fleet(replace(self._setup, share=0.01, build=build)) as fleet:
+                runs.append(self._step(title, fleet.steps(self._side_steps)))
+        for row in ("host until delta", "host", "head"):
+            self._line(f"{row} at 1%, over {name}", runs[1][row] / runs[0][row], 1.0, "x")
+
+    def _step(self, title: str, figures: Figures, *, judged: bool = False) -> Figures:
+        self._heading(title, figures)
+        is_sharded = "rank" in figures
+        prefix = "sharded: " if is_sharded else ""
+        figures["trainers"] = figures["head"] + figures.get("trainer1", 0.0)
+        for label, name, limit in (
+            ("host, until the engine has its delta", "host until delta", 1.0),
+            ("host in all", "host", 2.5),
+            ("both trainer nodes' daemons" if is_sharded else "head", "trainers" if is_sharded else "head", 12),
+        ):
+            self._reads(prefix + label, figures, name, limit if judged else None)
+        if is_sharded:
+            self._line("the busier rank, per read of its half", 2 * figures["rank"] / figures["read"], None, " reads")
+            print(f"  {figures['downloaded early']:.0%} of the patch was on the host before the ranks had copied all")
+        for node in ("head", "host"):
+            copies = figures[f"{node} copies"]
+            print(f"  {node}: {copies:.2f} copies of the model and {figures[f'{node} heap MiB']:.0f} MiB of heap")
+            if judged and self._setup.slots == 1 and not is_sharded:
+                self.targets.append(Target(f"copies on the {node}", copies, 1.1))
+        return figures
+
+    def _on_read(self, title: str, fleet: Fleet, *, judged: bool = False) -> None:
+        try:
+            msgspec.convert({"verify": "on_read"}, Storage)
+        except msgspec.ValidationError:
+            print(f"{title}: this checkout has no such setting")
+            return
+        fleet.restart(["host"], storage={"verify": "on_read"})
+        figures = self._heading(title, fleet.steps(self._side_steps))
+        prefix = "sharded: " if "rank" in figures else ""
+        self._reads(f'{prefix}host in all, verify = "on_read"', figures, "host", 1.0 if judged else None)
+
+    def _threads(self, fleet: Fleet) -> None:
+        runs = []
+        for threads in (1, 2):
+            fleet.restart(["head", "host"], limits={"threads": threads}, storage={"verify": Storage().verify})
+            runs.append(self._heading(f"threads = {threads}", fleet.steps(min(self._steps, 3))))
+            print(f"  wall time: head {runs[-1]['head wall']:.3f} s, then host {runs[-1]['host wall']:.3f} s")
+        for node in ("head", "host"):
+            ratio = runs[1][f"{node} wall"] / runs[0][f"{node} wall"]
+            self._line(f"{node}'s wall time on two threads over one", ratio, 0.55, "x")
+
+    def _gil(self, title: str, nodes: tuple[str, ...], small: Figures, large: Figures) -> None:
+        self._heading(title, small)
+        read_s = large["read"] * (1 - small["bytes"] / large["bytes"])
+        for node in nodes:
+            label = f"{'sharded: ' if 'rank' in large else ''}{node} under the GIL, slope"
+            share = 0.5 if node == "trainer1" else 1.0
+            self._line(label, (large[f"{node} GIL"] - small[f"{node} GIL"]) / (read_s * share), 0.05, " reads")
+
+    def _heading(self, title: str, figures: Figures) -> Figures:
+        self.document[title] = figures
+        gib = figures["bytes"] / GIB
+        line = f"{title}: {gib:g} GiB, one read {figures['read'] / gib:.4f} s/GiB"
+        if "changed" in figures:
+            line += f", {figures['changed']:.3%} changed, patch {figures['patch bytes'] / 1e6:.2f} MB"
+            line += f" in {figures['chunks']:.0f} chunks"
+        print(line, flush=True)
+        return figures
+
+    def _reads(self, label: str, figures: Figures, name: str, limit: float | None) -> None:
+        detail = f"{figures[name]:.3f} s"
+        if gil_s := figures.get(f"{name} GIL"):
+            detail += f", {gil_s:.3f} s under the GIL"
+        self._line(label, figures[name] / figures["read"], limit, " reads", detail)
+
+    def _line(self, label: str, value: float, limit: float | None, unit: str, detail: str = "") -> None:
+        target = "" if limit is None else f"target {limit:g}"
+        print(f"  {label:50} {value:6.2f}{unit:6}  {target:11}  {detail}".rstrip(), flush=True)
+        if limit is not None:
+            self.targets.append(Target(label, value, limit, unit=unit))
+
+
+@contextmanager
+def other_build(name: str) -> Iterator[Build]:
+    """Yield the build in a checkout's directory, or that of a commit."""
+    with tempfile.TemporaryDirectory(prefix="step-") as folder:
+        if (Path(name) / "daemon").is_dir():
+            (Path(folder) / "patchswarm").symlink_to(Path(name).resolve())
+            releases.compile_kernels(python := releases.python_in(Path(folder)))
+        else:
+            git = ["git", "-C", str(releases.ROOT), "rev-parse", "--short=7", "--verify", f"{name}^{{commit}}"]
+            commit = subprocess.run(git, capture_output=True, text=True, check=False).stdout.strip()
+            if not commit:
+                raise SystemExit(f"--against {name} is neither a checkout's directory nor a commit")
+            python = releases.python_of(commit)
+        yield Build(python)
+
+
+def parse() -> argparse.Namespace:
+    """Return the arguments, with `only` as the set of rows to run."""
+    parser = argparse.ArgumentParser("bench_step", description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
+    parser.add_argument("--only", metavar="ROW,...", help="run only these rows")
+    parser.add_argument("--size-mib", type=int, default=4096, help="size of the model (default: 4096)")
+    parser.add_argument("--changed", type=float, default=0.15, help="percent changed per step (default: 0.15)")
+    parser.add_argument("--steps", type=int, default=16, help="steps of the rows step and gil (default: 16)")
+    parser.add_argument("--slots", type=int, choices=(1, 2), default=1, help="slots per node (default: 1)")
+    parser.add_argument("--against", metavar="COMMIT|DIR", help="also compare with these daemons, such as 907d539")
+    parser.add_argument("--no-gil", action="store_true", help="do not measure the GIL, and print no projection")
+    parser.add_argument("--dir", type=Path, default=Path("/dev/shm"), help="a tmpfs to work in")  # noqa: S108
+    parser.add_argument("--json", type=Path, metavar="FILE", help="also write every figure to this file")
+    arguments = parser.parse_args()
+    if min(arguments.steps, arguments.size_mib, arguments.changed) <= 0:
+        parser.error("--steps, --size-mib and --changed must be positive")
+    asked = set(arguments.only.split(",")) if arguments.only else set()
+    if asked - set(ROWS):
+        parser.error(f"--only takes {', '.join(ROWS)}")
+    rows = asked or set(ROWS)
+    for applies, unusable, reason in (
+        (arguments.no_gil, {"gil", "project"}, "cannot run with --no-gil"),
+        (arguments.size_mib << 20 < 4 * TENSOR_BYTES, {"gil", "project"}, "needs --size-mib 64 or more"),
+        (not arguments.against, {"against"}, "needs --against"),
+        (not find_spec("torch"), {"sharded", "project"}, "needs torch"),
+    ):
+        if applies and asked & unusable:
+            parser.error(f"the row {min(asked & unusable)} {reason}")
+        rows = rows - unusable if applies else rows
+    arguments.only = rows | {"against"} if arguments.against else rows
+    return arguments
+
+
+def main() -> int:
+    """Run the benchmark and return its exit code."""
+    arguments = parse()
+    rows, size_bytes = arguments.only, arguments.size_mib << 20
+    setup = Setup(size_bytes, arguments.changed / 100, arguments.slots, not arguments.no_gil, arguments.dir, Build())
+    print(f"BF16 in RAM, slots = {setup.slots}, {os.cpu_count()} CPUs, load {os.getloadavg()[0]:.1f}", flush=True)
+    report = Report(setup, arguments.steps, rows)
+    with termination_as_exit():
+        if "against" in rows:
+            with other_build(arguments.against) as build:
+                report.against(arguments.against, build)
+        if rows & {"step", "on_read", "gil", "threads"}:
+            report.ordinary()
+        if "rates" in rows:
+            report.rates()
+        if "catch-up" in rows:
+            report.catch_up()
+        if rows & {"sharded", "project"}:
+            report.sharded()
+    return close(report.document, report.targets, arguments.json)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

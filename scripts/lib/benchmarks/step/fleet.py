@@ -1,0 +1,265 @@
+"""Run a trainer, real daemons on loopback and a reader that follows by deltas, and measure their steps."""
+
+from __future__ import annotations
+
+import contextlib
+import inspect
+import json
+import os
+import re
+import signal
+import statistics
+import subprocess
+import sys
+import tempfile
+import time
+from collections import defaultdict
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from functools import cached_property
+from pathlib import Path
+from types import TracebackType
+from typing import Any, Self
+
+import numpy as np
+from local_fleet import LocalFleet, Node
+from rank_pool import RankPool
+from trainer import read_safetensors
+
+from patchswarm.daemon.client.client import Client
+from patchswarm.daemon.client.delta import Delta
+from patchswarm.daemon.client.schemas import PublishResult
+
+from . import meter, ranks
+from .meter import Meter, Usage
+from .model import Model, name_of
+
+STREAM = "bench"
+TIMEOUT_S = 600.0
+WARM_UP_STEPS = 2
+
+Figures = dict[str, float]
+"""Means per step. Times are seconds; "X GIL" is the part of the CPU time "X" under the GIL."""
+
+_PROBE = """
+import inspect, json
+from patchswarm.daemon.client.client import Client
+print(json.dumps("wait_s" in inspect.signature(Client.delta).parameters))
+"""
+
+
+@dataclass(frozen=True)
+class Build:
+    """The code that the daemons run."""
+
+    python: tuple[str, ...] = (sys.executable, "-P")
+
+    @cached_property
+    def waits_for_deltas(self) -> bool:
+        """Whether a request for a delta can wait for its version."""
+        found = subprocess.run([*self.python, "-c", _PROBE], capture_output=True, check=True).stdout
+        return bool(json.loads(found)) and "wait_s" in inspect.signature(Client.delta).parameters
+
+
+@dataclass(frozen=True)
+class Setup:
+    """The conditions of one fleet."""
+
+    size_bytes: int
+    share: float
+    slots: int
+    count_gil: bool
+    folder: Path
+    build: Build
+    trainers: int = 1
+    """With more than one, the stream is sharded over so many nodes, each with one rank."""
+
+
+class Fleet:
+    """A head, further trainer nodes and one rollout host, with the model's first version everywhere."""
+
+    def __init__(self, setup: Setup) -> None:
+        self._setup = setup
+        self._ranks: RankPool | None = None
+        self._version = 0
+        with contextlib.ExitStack() as stack:
+            homes = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="step-")))
+            self._memory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="step-", dir=setup.folder)))
+            self._reader = stack.enter_context(ThreadPoolExecutor(1))
+            self._fleet = stack.enter_context(LocalFleet(homes))
+            self.model = Model(self._memory / "trainer", setup.size_bytes, setup.share)
+            trainers = [self._add(f"trainer{n}" if n else "head") for n in range(setup.trainers)]
+            self.host = self._add("host")
+            if len(trainers) > 1:
+                self._ranks = stack.enter_context(RankPool([node.home for node in trainers], ranks.PRELOAD))
+                self._ranks.run(ranks.load, STREAM, self.model.file, self.model.count)
+            self._publish()
+            self._wait()
+            self._resources = stack.pop_all()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        if kind is None:
+            self._resources.callback(self._check_files)
+        self._resources.__exit__(kind, error, trace)
+
+    def restart(self, names: list[str], **sections: dict[str, object]) -> None:
+        """Restart daemons with other settings, given by section."""
+        for name in reversed(names):
+            self._fleet.nodes[name].stop()
+        for name in names:
+            for section, settings in sections.items():
+                _configure(self._fleet.nodes[name], section, settings)
+            meter.start(self._fleet.nodes[name], count_gil=self._setup.count_gil)
+
+    def steps(self, count: int) -> Figures:
+        """Warm up, then measure steps. A daemon's time in all runs until it is idle after the last one."""
+        for _ in range(WARM_UP_STEPS):
+            self._step()
+        self._settle(0.5)
+        began = {name: each.read() for name, each in self._meters().items()}
+        steps: defaultdict[str, list[float]] = defaultdict(list)
+        for _ in range(count):
+            for name, value in self._step().items():
+                steps[name].append(value)
+        self._settle(1.0)
+        figures = {
+            name: (statistics.median if "wall" in name else statistics.fmean)(values) for name, values in steps.items()
+        }
+        for name, each in self._meters().items():
+            figures |= _spent(name, began[name], each.read(), count)
+            status = Path(f"/proc/{each.pid}/status").read_text()
+            figures[f"{name} heap MiB"] = int(re.findall(r"RssAnon:\s+(\d+)", status)[0]) / 1024
+            figures[f"{name} copies"] = _allocated_bytes(self._memory / name) / self.model.size_bytes
+        return figures | {"bytes": self.model.size_bytes, "read": self.model.read_s()}
+
+    def catch_up(self, missed: int) -> Figures:
+        """Measure a host that was suspended for some steps, until it grants a lease of the latest version."""
+        self._step()
+        self._settle(0.5)
+        host = Meter.of(self.host)
+        with _suspended(self.host):
+            for _ in range(missed):
+                self.model.step()
+                self._publish()
+            self._settle(0.5)
+            began = host.read()
+        self._wait()
+        with self.host.client.lease(STREAM, self._version):
+            spent = _spent("host", began, host.read())
+        return spent | {"bytes": self.model.size_bytes, "read": self.model.read_s()}
+
+    def _add(self, name: str) -> Node:
+        node = self._fleet.nodes[name] = Node(self._fleet.root, name, "local")
+        node.use((*self._setup.build.python, "-m", "patchswarm.daemon"))
+        if name == "head":
+            node.init()
+        else:
+            node.join(self._fleet.head.invite())
+        _configure(node, "storage", {"slots": self._setup.slots, "slot_dir": str(self._memory / name)})
+        meter.start(node, count_gil=self._setup.count_gil)
+        return node
+
+    def _meters(self) -> dict[str, Meter]:
+        return {name: Meter.of(node) for name, node in self._fleet.nodes.items()}
+
+    def _settle(self, quiet_s: float) -> None:
+        meter.wait_until_idle(list(self._meters().values()), quiet_s)
+
+    def _step(self) -> Figures:
+        self.model.step()
+        self._settle(0.15)
+        host = Meter.of(self.host)
+        before, began = host.read(), time.time()
+        pending = self._reader.submit(self._fetch_delta, self._version, self._setup.build.waits_for_deltas)
+        result, published = self._publish()
+        returned = time.time()
+        delta, at_delta, reader_s = pending.result()
+        self._wait()
+        figures = _spent("host until delta", before, at_delta) | {
+            "reader": reader_s,
+            "head wall": returned - began,
+            "host wall": time.time() - returned,
+            "commit": result.seconds.get("commit", 0.0),
+            "changed": result.changed_fraction,
+            "patch bytes": result.patch_bytes,
+            "delta bytes": delta.body.size,
+            "chunks": result.chunks,
+        }
+        if published:
+            last = max(published, key=lambda each: each.copied_at)
+            figures |= _spent("host while copying", before, last.host)
+            figures["rank"] = max(each.cpu_s for each in published)
+            figures["downloaded early"] = _stored_bytes(self.host, began, last.copied_at) / result.patch_bytes
+        self.model.check(delta)
+        return figures
+
+    def _publish(self) -> tuple[PublishResult, list[ranks.Published]]:
+        published = self._ranks.run(ranks.publish, Meter.of(self.host)) if self._ranks else []
+        head = self._fleet.head.client
+        result = published[0].result if published else head.publish(self.model.file.parent, stream=STREAM)
+        self._version = result.version
+        return result, published
+
+    def _fetch_delta(self, start: int, waits: bool) -> tuple[Delta, Usage, float]:
+        """Return the next delta, the host's clocks on its arrival, and this thread's CPU time."""
+        client, began = self.host.client, time.thread_time()
+        if not waits:
+            client.wait(STREAM, start + 1, TIMEOUT_S)
+        waiting: dict[str, Any] = {"wait_s": TIMEOUT_S} if waits else {}
+        delta = client.delta(STREAM, start, start + 1, **waiting)
+        return delta, Meter.of(self.host).read(), time.thread_time() - began
+
+    def _wait(self) -> None:
+        if self.host.client.wait(STREAM, self._version, TIMEOUT_S) is None:
+            raise SystemExit(f"the host did not reach version {self._version}")
+
+    def _check_files(self) -> None:
+        with self.host.client.lease(STREAM, self._version) as lease:
+            files = (read_safetensors(path)[0] for path in lease.path.glob("*.safetensors"))
+            served = {name: tensor.data for tensors in files for name, tensor in tensors.items()}
+            for number, tensor in enumerate(self.model.tensors):
+                if not np.array_equal(served[name_of(number)].view(np.uint64), tensor.view(np.uint64)):
+                    raise SystemExit("the host serves other bytes than were published")
+
+
+def _spent(name: str, before: Usage, after: Usage, steps: int = 1) -> Figures:
+    return {name: (after.cpu_s - before.cpu_s) / steps, f"{name} GIL": (after.gil_s - before.gil_s) / steps}
+
+
+def _configure(node: Node, section: str, settings: dict[str, object]) -> None:
+    config = node.home / "config.toml"
+    text = re.sub(rf"(?m)^({'|'.join(settings)}) = .*\n", "", config.read_text())
+    lines = "".join(f"{key} = {json.dumps(value)}\n" for key, value in settings.items())
+    before, _, after = text.partition(f"\n[{section}]\n")
+    config.write_text(f"{before}\n[{section}]\n{lines}{after}")
+
+
+@contextlib.contextmanager
+def _suspended(node: Node) -> Iterator[None]:
+    os.kill(node.pid, signal.SIGSTOP)
+    try:
+        yield
+    finally:
+        os.kill(node.pid, signal.SIGCONT)
+
+
+def _files(folder: Path) -> Iterator[os.stat_result]:
+    for parent, _, names in os.walk(folder):
+        for name in names:
+            with contextlib.suppress(FileNotFoundError):
+                yield Path(parent, name).lstat()
+
+
+def _allocated_bytes(folder: Path) -> int:
+    return sum({file.st_ino: file.st_blocks * 512 for file in _files(folder)}.values())
+
+
+def _stored_bytes(node: Node, since: float, until: float) -> int:
+    """Return the size of the chunks that a node stored between two Unix times."""
+    return sum(file.st_size for file in _files(node.home / "chunks") if since <= file.st_mtime <= until)

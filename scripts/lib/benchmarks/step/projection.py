@@ -1,0 +1,112 @@
+"""Project the time from the optimizer step until an engine has its delta, from a sharded stream at two sizes.
+
+Each measured time is split into a fixed part and a part that grows with the model. A stage takes its time under the GIL
+plus its other CPU time spread over its threads, or as long as its memory traffic takes, whichever is longer.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from patchswarm.daemon.config.schema import Limits
+
+CORES = 64
+RANKS_PER_NODE = 8
+LINK_BYTES_PER_S = 10e9 / 8
+MEMORY_BYTES_PER_S = 200e9
+MODELS_GB = (16, 500, 1000)
+NODES = (16, 1)
+
+_CHUNK_COVERS_BYTES = 256 << 20
+_COPY_PASSES = 3
+"""The rank reads its tensors, and a write to a buffer also reads its cache line."""
+_ENCODE_PASSES = 2
+"""The daemon reads the buffer and its share."""
+_ELEMENTS_PER_LINE = 32
+
+Figures = Mapping[str, float]
+
+
+@dataclass(frozen=True)
+class Projection:
+    """The figures of a smaller and a larger model, which `trainers` nodes published."""
+
+    small: Figures
+    large: Figures
+    trainers: int
+
+    def stages(self, size_bytes: float, nodes: int) -> dict[str, float]:
+        """Return the seconds that each stage adds."""
+        node_bytes, scale = size_bytes / nodes, size_bytes / self.large["bytes"]
+        like_node = node_bytes * self.trainers  # the measured fleet's nodes would hold as much of this model
+        rank_s = self._scaled("rank", like_node / RANKS_PER_NODE)
+        copy = max(rank_s, _COPY_PASSES * node_bytes / MEMORY_BYTES_PER_S)
+        encode = max(
+            self._amdahl("trainer1", like_node, CORES),
+            (_ENCODE_PASSES * node_bytes + self._lines_bytes(node_bytes)) / MEMORY_BYTES_PER_S,
+        )
+        commit = self._scaled("commit", size_bytes)
+
+        link_s = scale * self.large["patch bytes"] / LINK_BYTES_PER_S
+        transfer = link_s - min(self.large["downloaded early"] * link_s, copy + encode)
+
+        traffic_bytes = 2 * self._lines_bytes(size_bytes) + 3 * scale * self.large["delta bytes"]
+        threads = Limits().threads_of(CORES, is_head=False)
+        host_s = max(self._amdahl("host until delta", size_bytes, threads), traffic_bytes / MEMORY_BYTES_PER_S)
+        early = self.large["host while copying"] / self.large["host until delta"]
+        decode = host_s - min(early * host_s, copy + encode)
+        return {
+            "copy": copy,
+            "encode": encode,
+            "commit": commit,
+            "transfer": transfer,
+            "decode": decode,
+            "read delta": self._scaled("reader", size_bytes),
+        }
+
+    def table(self) -> str:
+        """Return the assumptions and a Markdown table."""
+        early = self.large["host while copying"] / self.large["host until delta"]
+        machine = (
+            f"Projection, not a measurement: {CORES} such cores and {MEMORY_BYTES_PER_S / 1e9:.0f} GB/s of memory "
+            f"bandwidth per node, {RANKS_PER_NODE} ranks per trainer node, {LINK_BYTES_PER_S * 8 / 1e9:.0f} Gbit/s."
+        )
+        overlap = (
+            "Stages add up, except for what the host was measured to do while the ranks were copying: "
+            f"{self.large['downloaded early']:.0%} of its download and {early:.0%} of its CPU time."
+        )
+        lines = [machine, overlap]
+        names = [*self.stages(1e9, 1), "total"]
+        lines += [f"| model | trainer nodes | {' | '.join(names)} |", "|---" * (len(names) + 2) + "|"]
+        for nodes in NODES:
+            for size_gb in MODELS_GB:
+                seconds = list(self.stages(size_gb * 1e9, nodes).values())
+                cells = " | ".join(f"{each:.1f} s" for each in (*seconds, sum(seconds)))
+                lines.append(f"| {size_gb} GB | {nodes} | {cells} |")
+        return "\n".join(lines)
+
+    def _split(self, name: str) -> tuple[float, float]:
+        """Return a time's fixed seconds and its seconds per byte. Neither is negative, whatever the noise."""
+        slope = (self.large[name] - self.small[name]) / (self.large["bytes"] - self.small["bytes"])
+        slope = min(max(slope, 0.0), self.large[name] / self.large["bytes"])
+        return self.large[name] - slope * self.large["bytes"], slope
+
+    def _scaled(self, name: str, size_bytes: float) -> float:
+        fixed_s, slope = self._split(name)
+        return fixed_s + slope * size_bytes
+
+    def _amdahl(self, name: str, size_bytes: float, threads: int) -> float:
+        """Return a daemon's wall time.
+
+        Much of the time under the GIL is spent per chunk. If the larger model had fewer additional chunks than its
+        additional bytes would make in a huge model, the slope is raised to match.
+        """
+        more_bytes, more_chunks = (self.large[each] - self.small[each] for each in ("bytes", "chunks"))
+        denser = max(1.0, more_bytes / _CHUNK_COVERS_BYTES / max(more_chunks, 1.0))
+        parallel_s = self._scaled(name, size_bytes) - self._scaled(f"{name} GIL", size_bytes)
+        return self._scaled(f"{name} GIL", denser * size_bytes) + max(parallel_s, 0.0) / threads
+
+    def _lines_bytes(self, size_bytes: float) -> float:
+        """Return the size of the cache lines that a step changes."""
+        return size_bytes * (1 - (1 - self.large["changed"]) ** _ELEMENTS_PER_LINE)

@@ -1,0 +1,59 @@
+"""Run another commit of this repository with the current environment's packages."""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+ROOT = Path(__file__).parents[2]
+
+
+class UnknownCommitError(Exception):
+    """The git history lacks a commit."""
+
+
+def python_of(commit: str, *, lend_kernels: bool = True) -> tuple[str, ...]:
+    """Return the arguments that run a Python in which `patchswarm` is that commit. Raises UnknownCommitError.
+
+    The source comes from the git history. It stays in the user's cache folder, so its kernels compile at most once.
+    """
+    folder = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "patchswarm" / f"release-{commit}"
+    package = folder / "patchswarm"
+    package.mkdir(parents=True, exist_ok=True)
+    python = python_in(folder)
+    with (folder / "lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not (folder / "complete").exists():
+            git = ["git", "-C", str(ROOT), "archive", commit, ":(glob)*.py", "daemon", "protocol", "storage"]
+            archive = subprocess.run(git, capture_output=True, check=False)
+            if archive.returncode:
+                raise UnknownCommitError(f"needs commit {commit} in the git history: {archive.stderr.decode().strip()}")
+            subprocess.run(["tar", "-xC", package], input=archive.stdout, check=True)
+            subprocess.run([*python, "-m", "compileall", "-q", package], check=True)
+            if lend_kernels:
+                _lend_kernels(package)
+            compile_kernels(python)
+            (folder / "complete").touch()
+    return python
+
+
+def python_in(folder: Path) -> tuple[str, ...]:
+    """Return the arguments that run a Python in which `patchswarm` is `folder/patchswarm`."""
+    return "env", f"PYTHONPATH={folder}", sys.executable, "-P"
+
+
+def compile_kernels(python: tuple[str, ...]) -> None:
+    """Compile the codec's kernels, unless they are cached."""
+    subprocess.run([*python, "-c", "import patchswarm.protocol.codec.chunk as c; c.warm_up()"], check=True)
+
+
+def _lend_kernels(package: Path) -> None:
+    """Copy our compiled kernels. Their names hold a hash of their source, so the commit loads only its own code."""
+    for kernel in ROOT.glob("protocol/*/__pycache__/*.nb[ci]"):
+        folder = package / kernel.parent.relative_to(ROOT)
+        if folder.is_dir():
+            shutil.copy(kernel, folder)
