@@ -19,6 +19,7 @@ import torch
 from blake3 import blake3
 
 from ._module_state import held_tensors
+from ._slices import aside, breathe
 from .parameter_patcher import WeightMap
 from .placement import model_tensors, pattern
 
@@ -39,7 +40,8 @@ class DeltaCheck:
 
     def __init__(self, model: torch.nn.Module, weights: WeightMap, identity: str) -> None:
         self._weights = weights
-        self._file = _cache_file(model, weights, identity) if identity else None
+        with aside():
+            self._file = _cache_file(model, weights, identity) if identity else None
         self._findings = _Findings()
         if self._file:
             with contextlib.suppress(OSError, msgspec.DecodeError):  # the comparison then runs again
@@ -54,6 +56,7 @@ class DeltaCheck:
         }
         self._kinds = dict.fromkeys(weights.trace.opaque, "repacked")
         for each in weights.trace.placements:
+            breathe()
             risky = len(each.axes) > 1 or not deriving.isdisjoint(_enclosing(each.parameter))
             self._kinds[each.tensor] = pattern(each.tensor) if risky else ""
 

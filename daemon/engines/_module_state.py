@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import operator
 from collections.abc import Iterator
 from types import FunctionType, ModuleType
 from typing import Any, Final, NamedTuple
 
+import numpy as np
 import torch
 
-from .placement import extent
+from .placement import Indices, extent
 
 _WORDS: Final = 1 << 20
 _HELPER_DEPTH: Final = 3
@@ -93,17 +95,53 @@ def addresses(model: torch.nn.Module) -> dict[Key, int]:
     return {key: tensor.data_ptr() for key, tensor in held_tensors(model).items()}
 
 
-@contextlib.contextmanager
-def fixed_addresses(model: torch.nn.Module) -> Iterator[None]:
+class Addresses:
+    """Where the tensors that a model's modules hold are. Making this costs Python per tensor, and using it does not."""
+
+    def __init__(self, model: torch.nn.Module) -> None:
+        self._places = [
+            (module, name, tensor) for module in model.modules() for name, tensor in _tensors(_members(module), 0)
+        ]
+        self._tables = [_table(module, name) for module, name, _ in self._places]
+        self._names = [name for _, name, _ in self._places]
+        self._tensors = [tensor for _, _, tensor in self._places]
+        self._memory = [tensor.data for tensor in self._tensors]
+        self._addresses = _addresses(self._tensors)
+
+    @contextlib.contextmanager
+    def fixed(self) -> Iterator[None]:
+        """Move each tensor that the block replaces back into its old memory, with its new values."""
+        for number, new in self._replaced():  # by the engine itself, since this object was made
+            self._tensors[number], self._memory[number], self._addresses[number] = new, new.data, new.data_ptr()
+        try:
+            yield
+        finally:
+            for number, new in self._replaced():
+                old = self._memory[number]
+                same_format = all(getattr(old, name) == getattr(new, name) for name in ("shape", "dtype", "device"))
+                if old.data_ptr() != new.data_ptr() and same_format and old.stride() == new.stride():
+                    with torch.inference_mode():
+                        old.copy_(new)
+                    new.data = old
+
+    def _replaced(self) -> Iterator[tuple[int, torch.Tensor]]:
+        others = np.fromiter(map(operator.is_not, map(dict.get, self._tables, self._names), self._tensors), bool)
+        for number in np.flatnonzero(others | (_addresses(self._tensors) != self._addresses)).tolist():
+            module, name, _ = self._places[number]
+            if isinstance(new := _members(module).get(name), torch.Tensor) and _has_data(new):
+                yield number, new
+
+
+def _table(module: torch.nn.Module, name: str) -> dict[str, Any]:
+    members = vars(module)
+    return next(table for table in (members["_buffers"], members["_parameters"], members) if name in table)
+
+
+def _addresses(tensors: list[torch.Tensor]) -> Indices:
+    with torch._C.DisableTorchFunction():  # noqa: SLF001 -- vLLM's parameters would run Python for every call
+        return np.fromiter(map(torch.Tensor.data_ptr, tensors), np.int64)
+
+
+def fixed_addresses(model: torch.nn.Module) -> contextlib.AbstractContextManager[None]:
     """Move each tensor that the block replaces back into its old memory, with its new values."""
-    before = {key: tensor.data for key, tensor in held_tensors(model).items()}
-    try:
-        yield
-    finally:
-        for key, new in held_tensors(model).items():
-            old = before.get(key, new)
-            same_format = all(getattr(old, name) == getattr(new, name) for name in ("shape", "dtype", "device"))
-            if old.data_ptr() != new.data_ptr() and same_format and old.stride() == new.stride():
-                with torch.inference_mode():
-                    old.copy_(new)
-                new.data = old
+    return Addresses(model).fixed()

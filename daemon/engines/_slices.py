@@ -103,8 +103,8 @@ class Job(Generic[T]):
 
     def _await_turn(self) -> None:
         with self._changed:
-            self._changed.wait_for(lambda: self._running)
             self._aside = False
+            self._changed.wait_for(lambda: self._running)
         if self._cancelled:
             raise _Cancelled
 

@@ -18,6 +18,8 @@ class Inspect(msgspec.Struct, frozen=True, tag=True):
     """Find where the engine would load a checkpoint's tensors, without changing the model."""
 
     path: str
+    sliced: bool = False
+    """Reply `pending` instead of working for long. See `Continue`."""
 
 
 class Reload(msgspec.Struct, frozen=True, tag=True):
@@ -31,6 +33,15 @@ class Loaded(msgspec.Struct, frozen=True, tag=True):
 
     path: str
     manifest: str
+    sliced: bool = False
+    """Reply `pending` once a sample has matched, and leave the rest of the calibration to `Continue`."""
+
+
+class Continue(msgspec.Struct, frozen=True, tag=True):
+    """Work for another slice of time on the command that replied `pending`. The engine may generate in between.
+
+    The last reply is that command's own. Any other command but `Describe` abandons the work.
+    """
 
 
 class Stage(msgspec.Struct, frozen=True, tag=True, kw_only=True):
@@ -56,6 +67,8 @@ class Commit(msgspec.Struct, frozen=True, tag=True):
     """Reload the repacked tensors too. All ranks get the same value, because loaders may use collectives."""
     check: bool = False
     """Reload everything afterwards, and compare the two results."""
+    sliced: bool = False
+    """Leave the calibration after that reload to `Continue`."""
 
 
 class Verify(msgspec.Struct, frozen=True, tag=True):
@@ -64,7 +77,7 @@ class Verify(msgspec.Struct, frozen=True, tag=True):
     path: str
 
 
-Command = Describe | Inspect | Reload | Loaded | Stage | Commit | Verify
+Command = Describe | Inspect | Reload | Loaded | Continue | Stage | Commit | Verify
 
 
 class Reply(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):

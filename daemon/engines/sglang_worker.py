@@ -96,3 +96,7 @@ class SglangWorker(Worker):
 
     def refresh(self) -> None:
         """Do nothing: SGLang derives tensors inside `load_weights`, where the trace sees it."""
+
+    def plan_refresh(self) -> Callable[[], None]:
+        """Skip the address check too, because nothing runs that could move a tensor."""
+        return self.refresh

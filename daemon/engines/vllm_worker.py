@@ -4,17 +4,19 @@ from __future__ import annotations
 
 import contextlib
 import json
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import torch
 import vllm
 from vllm.config import set_current_vllm_config
+from vllm.model_executor.layers.quantization.base_config import QuantizeMethodBase
 from vllm.model_executor.model_loader.reload.direct import reloads_directly
 from vllm.model_executor.model_loader.reload.lifecycle import finish_reload, weight_update_active
 from vllm.model_executor.model_loader.weight_utils import finalize_model_weights
 
 from ._checkpoint import MappedCheckpoint
-from ._module_state import fixed_addresses
+from ._module_state import Addresses, fixed_addresses
 from ._vllm_reload import corrected_reload
 from .plugin_protocol import Reply
 from .worker import Worker
@@ -61,6 +63,31 @@ class VllmWorker(Worker):
             finalize_model_weights(self.model)
         self._worker.model_runner.on_target_weights_replaced()
 
+    def plan_refresh(self) -> Callable[[], None]:
+        """Find the hooks and note the addresses now, so that the pause does not walk through the model."""
+        hooks, addresses = list(_hooks(self.model, set())), Addresses(self.model)
+
+        def refresh() -> None:
+            with addresses.fixed():
+                with torch.no_grad():
+                    for hook in hooks:
+                        hook()
+                self._worker.model_runner.on_target_weights_replaced()
+
+        return refresh
+
     def changing(self) -> contextlib.AbstractContextManager[None]:
         """Keep every tensor at its address, because vLLM cannot capture its CUDA graphs again."""
         return fixed_addresses(self.model)
+
+
+def _hooks(module: torch.nn.Module, seen: set[torch.nn.Module]) -> Iterator[Callable[[], object]]:
+    """Yield the hooks that `finalize_model_weights` calls, in its order. The delta check would show a difference."""
+    if not isinstance(getattr(module, "quant_method", None), QuantizeMethodBase):
+        for child in module.children():
+            if child not in seen:
+                seen.add(child)
+                yield from _hooks(child, seen)
+    hook = getattr(module, "process_weights_after_loading", None)
+    if callable(hook) and not isinstance(module, QuantizeMethodBase):
+        yield hook

@@ -5,23 +5,26 @@ from __future__ import annotations
 import contextlib
 import logging
 from abc import ABC, abstractmethod
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
+from functools import partial
 
 import msgspec
 import torch
 
 from ..client import calls
+from ..client._delta_source import TooDenseError, fetch_delta
 from ..client._discovery import find_daemon
 from ..client.connection import DaemonAddress
-from ..client.delta import Delta, buffer_for, whole
+from ..client.delta import Delta
 from ._checkpoint import MappedCheckpoint
 from ._delta_check import DeltaCheck
 from ._module_state import fingerprints
 from ._reload_check import Destination, Marks, Origin, destinations
+from ._slices import SLICE_S, Job, aside
 from .parameter_patcher import Checkpoint, Elements, WeightMap
-from .plugin_protocol import Command, Commit, Describe, Inspect, Loaded, Reload, Reply, Stage, Verify
+from .plugin_protocol import Command, Commit, Continue, Describe, Inspect, Loaded, Reload, Reply, Stage, Verify
 
 _log = logging.getLogger(__name__)
 _DAEMON_TIMEOUT_S = 600.0
@@ -39,6 +42,7 @@ class _Staged:
     repacked: int
     changed: frozenset[str]
     uncompared: set[str]
+    refresh: Callable[[], None]
 
 
 class Worker(ABC):
@@ -61,6 +65,11 @@ class Worker(ABC):
         self._check: DeltaCheck | None = None
         self._inspected: WeightMap | None = None
         self._staging: tuple[Stage, Future[_Staged]] | None = None
+        self._job: Job[Reply] | None = None
+        self._spent: _Staged | None = None
+        """The last delta. Freeing it takes time, so that waits for the next command."""
+        self._calibrated = False
+        """Whether the map has been compared with the model since its last full load."""
         self._thread = ThreadPoolExecutor(1, "patchswarm")
 
     @abstractmethod
@@ -75,8 +84,21 @@ class Worker(ABC):
         """Return the context in which weights change. An engine uses it to keep its CUDA graphs valid."""
         return contextlib.nullcontext()
 
+    def plan_refresh(self) -> Callable[[], None]:
+        """Return a function that does `refresh` inside `changing`. Called while the engine generates.
+
+        An engine overrides this to do all that costs time per tensor here, and not in the pause.
+        """
+
+        def refresh() -> None:
+            with self.changing():
+                self.refresh()
+
+        return refresh
+
     def forget(self, *, discarded: bool = False) -> None:
         """Note that the weights are no longer a known version. `discarded`: their memory was released."""
+        self._abandon()
         self._manifest, self._staging = "", None
         if discarded:
             self._origin = Origin("")
@@ -127,30 +149,60 @@ class Worker(ABC):
             return Reply(error=f"{type(error).__name__}: {error}"[:500])
 
     def _run(self, command: Command) -> Reply:
+        self._spent = None
         if self.asleep and not isinstance(command, Describe):
             raise UpdateRefusedError("the engine is asleep")
+        if not isinstance(command, Describe | Continue):
+            self._abandon()
         match command:
             case Describe():
                 pass
+            case Continue():
+                return self._advance()
             case Inspect(path):
-                found = self._inspect(MappedCheckpoint(path)).trace
-                return Reply(complete=not (found.unfilled or found.opaque))
+                return self._start(partial(self._report, path), sliced=command.sliced)
             case Reload(path):
                 self._inspect(MappedCheckpoint(path))
                 self.forget()
                 with self.changing(), self.reloading(path):
                     self.reload(path, None)
             case Loaded():
-                self._loaded(command)
+                return self._loaded(command)
             case Stage():
                 return self._stage(command)
             case Commit():
-                with self.changing():
-                    self._commit(command)
+                return self._commit(command)
             case Verify(path):
                 return self._verify(MappedCheckpoint(path))
+        return self._describe()
+
+    def _describe(self) -> Reply:
         stale = self._check.stale[:_MAX_NAMED] if self._check else []
         return Reply(manifest=self._manifest, stale=tuple(stale), asleep=self.asleep)
+
+    def _start(self, work: Callable[[], Reply], *, sliced: bool) -> Reply:
+        if not sliced:
+            return work()
+        self._job = Job(work)
+        return self._advance()
+
+    def _advance(self) -> Reply:
+        if self._job is None:
+            return self._describe()  # only other ranks had work left
+        return self._job.result() if self._job.advance(SLICE_S) else Reply(pending=True)
+
+    def _abandon(self) -> None:
+        job, self._job = self._job, None
+        if job is not None:
+            job.cancel()
+
+    def _report(self, path: str) -> Reply:
+        with aside():
+            checkpoint = MappedCheckpoint(path)
+        weights = self._inspect(checkpoint)
+        with aside():
+            weights.compile()
+        return Reply(complete=not (weights.trace.unfilled or weights.trace.opaque))
 
     def _inspect(self, checkpoint: Checkpoint) -> WeightMap:
         if self._inspected is None or not self._inspected.fits(checkpoint):
@@ -160,32 +212,74 @@ class Worker(ABC):
             raise UpdateRefusedError(f"the model loads none of these tensors, such as {next(iter(checkpoint))!r}")
         return self._inspected
 
-    def _loaded(self, command: Loaded) -> None:
+    def _loaded(self, command: Loaded) -> Reply:
         self.forget()
         checkpoint = MappedCheckpoint(command.path)
         known, self._map = self._map, self._inspect(checkpoint)
         if self._map is not known:
             self._check = None
-        _calibrate(self._map, checkpoint)
-        self._check = self._check or DeltaCheck(self.model, self._map, self.identity)
-        self._manifest = command.manifest
+        return self._calibrate(self._map, checkpoint, command.manifest, lambda: None, sliced=command.sliced)
+
+    def _calibrate(
+        self, weights: WeightMap, checkpoint: Checkpoint, manifest: str, then: Callable[[], None], *, sliced: bool
+    ) -> Reply:
+        """Calibrate after a full load, and hold `manifest` unless that fails.
+
+        With a mismatch in a first sample, the engine stays paused to the end: only the calibration can tell a failed
+        load from a requantized layer.
+        """
+
+        def work() -> Reply:
+            try:
+                if failed := weights.calibrate(checkpoint):
+                    raise UpdateRefusedError(f"tensor {failed[0]!r} differs from the checkpoint after a full reload")  # noqa: TRY301
+                self._check = self._check or DeltaCheck(self.model, weights, self.identity)
+                then()
+            except Exception:
+                self._manifest = ""
+                raise
+            with aside():
+                weights.compile()
+            self._manifest, self._calibrated = manifest, True
+            return self._describe()
+
+        self._calibrated = False
+        reply = self._start(work, sliced=sliced and _looks_loaded(weights, checkpoint))
+        self._manifest = manifest
+        return reply
+
+    def _prepare(self, weights: WeightMap, check: DeltaCheck, command: Stage) -> _Staged:
+        """Fetch and translate a delta. Runs in a thread while the engine generates, so it uses only host memory."""
+        delta = _fetch(command)
+        if (delta.start_manifest, delta.manifest) != (command.start_manifest, command.manifest):
+            raise UpdateRefusedError(f"the daemon's delta {command.start} to {command.end} belongs to another epoch")
+        if scales := weights.unproven_scales(delta):
+            raise UpdateRefusedError(
+                f"the scales {scales[0]!r} are no longer powers of two, so the engine may requantize"
+            )
+        repacked = len(weights.repacked) if check.stale or not weights.repacked.isdisjoint(delta) else 0
+        sample, changed = weights.sample(MappedCheckpoint(command.path)), frozenset(delta)
+        uncompared = check.uncompared(changed, reload=repacked > 0)
+        return _Staged(weights.translate(delta), sample, repacked, changed, uncompared, self.plan_refresh())
 
     def _stage(self, command: Stage) -> Reply:
         if self.unsupported:
             raise UpdateRefusedError(self.unsupported)
         if self._map is None or self._check is None or self._manifest != command.start_manifest:
             raise UpdateRefusedError(f"the worker does not hold version {command.start}")
+        if not self._calibrated:
+            raise UpdateRefusedError("the calibration after the last full reload was interrupted")
         if not self._map.direct:
             raise UpdateRefusedError("the engine holds no tensor as the checkpoint stores it")
         if self._staging is None or self._staging[0] != command:
-            self._staging = command, self._thread.submit(_prepare, self._map, self._check, command)
+            self._staging = command, self._thread.submit(self._prepare, self._map, self._check, command)
         future = self._staging[1]
         if not future.done():
             return Reply(pending=True)
         staged = future.result()
         return Reply(repacked=staged.repacked, text_only=self.text_only, check=bool(staged.uncompared))
 
-    def _commit(self, command: Commit) -> None:
+    def _commit(self, command: Commit) -> Reply:
         staging, self._staging = self._staging, None
         if self._map is None or self._check is None or staging is None or staging[0].manifest != command.manifest:
             raise UpdateRefusedError("this delta is not staged")
@@ -196,58 +290,55 @@ class Worker(ABC):
                 elements.write()
         sample = staged.sample
         if command.reload:
-            with self.reloading(path, self._map.repacked, staged.changed):
+            with self.changing(), self.reloading(path, self._map.repacked, staged.changed):
                 self.reload(path, self._map.repacked)
             sample = self._map.sample(MappedCheckpoint(path))  # a reload may move parameters
         else:
-            self.refresh()
-        wrong = next((elements.tensor for elements in sample if not elements.match()), None)
+            staged.refresh()
+            self._spent = None if command.check else staged
+        wrong = _first_mismatch(sample)
         if command.check:  # before any refusal, because the other ranks reload too
             patched = fingerprints(self.model)
-            with self.reloading(path, None, staged.changed - self._map.direct.keys()):
+            with self.changing(), self.reloading(path, None, staged.changed - self._map.direct.keys()):
                 self.reload(path, None)
             if not wrong:
                 differing = {key.module for key, _ in patched.items() ^ fingerprints(self.model).items()}
-                _calibrate(self._map, MappedCheckpoint(path))
-                self._check.record(staged.uncompared, differing)
+                record = partial(self._check.record, staged.uncompared, differing)
+                return self._calibrate(
+                    self._map, MappedCheckpoint(path), command.manifest, record, sliced=command.sliced
+                )
         if wrong:
             raise UpdateRefusedError(f"tensor {wrong!r} differs from the checkpoint after the delta")
         self._manifest = command.manifest
+        return self._describe()
 
     def _verify(self, checkpoint: Checkpoint) -> Reply:
-        if self._map is None:
+        if self._map is None or not self._calibrated:
             raise UpdateRefusedError("the gateway has not loaded a version into this worker")
-        mismatched = sorted({each.tensor for each in self._map.everything(checkpoint) if not each.match()})
+        slices = [self._map.verify(checkpoint)]
+        while slices[-1].cursor:
+            slices.append(self._map.verify(checkpoint, slices[-1].cursor))
+        mismatched = sorted({name for each in slices for name in each.mismatched})
         if mismatched:
             self._manifest = ""
         return Reply(checked=len(self._map.direct), repacked=len(self._map.repacked), mismatched=tuple(mismatched[:20]))
 
 
-def _calibrate(weights: WeightMap, checkpoint: Checkpoint) -> None:
-    if failed := weights.calibrate(checkpoint):
-        raise UpdateRefusedError(f"tensor {failed[0]!r} differs from the checkpoint after a full reload")
+def _looks_loaded(weights: WeightMap, checkpoint: Checkpoint) -> bool:
+    try:
+        return _first_mismatch(weights.sample(checkpoint)) is None
+    except ValueError:  # the reload gave a parameter another layout
+        return False
 
 
-def _prepare(weights: WeightMap, check: DeltaCheck, command: Stage) -> _Staged:
-    """Fetch and translate a delta. Runs in a thread while the engine generates, so it uses only host memory."""
-    delta = _fetch(command)
-    if (delta.start_manifest, delta.manifest) != (command.start_manifest, command.manifest):
-        raise UpdateRefusedError(f"the daemon's delta {command.start} to {command.end} belongs to another epoch")
-    if scales := weights.unproven_scales(delta):
-        raise UpdateRefusedError(f"the scales {scales[0]!r} are no longer powers of two, so the engine may requantize")
-    repacked = len(weights.repacked) if check.stale or not weights.repacked.isdisjoint(delta) else 0
-    sample, changed = weights.sample(MappedCheckpoint(command.path)), frozenset(delta)
-    return _Staged(weights.translate(delta), sample, repacked, changed, check.uncompared(changed, reload=repacked > 0))
+def _first_mismatch(sample: list[Elements]) -> str | None:
+    return next(filter(None, map(Elements.mismatch, sample)), None)
 
 
 def _fetch(command: Stage) -> Delta:
     daemon = DaemonAddress(find_daemon(hint=command.socket), "")
     call = calls.delta(command.stream, command.start, command.end)
-    with daemon.exchange(call.method, call.path, query=call.query, timeout_s=_DAEMON_TIMEOUT_S) as response:
-        if command.max_bytes is not None and (response.length or 0) > command.max_bytes:
-            raise UpdateRefusedError(f"the delta is too dense ({response.length} bytes)")
-        buffer = buffer_for(response.length)
-        rest = buffer.data
-        while rest and (size := response.readinto(rest)):
-            rest = rest[size:]
-    return whole(buffer, len(rest))
+    try:
+        return fetch_delta(daemon, call, _DAEMON_TIMEOUT_S, command.max_bytes)
+    except TooDenseError as error:
+        raise UpdateRefusedError(error.args[0]) from None

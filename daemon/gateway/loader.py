@@ -12,7 +12,7 @@ from typing import Final, Literal
 
 from ..client._discovery import find_daemon
 from ..engines import tensor_names
-from ..engines.plugin_protocol import Commit, Describe, Inspect, Loaded, Reply, Stage, Verify
+from ..engines.plugin_protocol import Commit, Continue, Describe, Inspect, Loaded, Reply, Stage, Verify
 from ..errors import BadInputError
 from . import model_config
 from .drivers.base import Engine, EngineAnswerError, EngineError, EngineRefusedError, Load
@@ -23,6 +23,8 @@ _MAX_DELTA_SHARE: Final = 0.25
 """In `auto` mode, a delta above this share of the checkpoint's size costs more than a reload."""
 _SMALL_DELTA_BYTES: Final = 1 << 20
 _POLL_S: Final = 0.01
+_GENERATE_S: Final = 0.1
+"""How long the engine generates between two slices of tracing or calibration."""
 
 
 class VersionRefusedError(EngineError):
@@ -63,6 +65,10 @@ class Loader:
         address = find_daemon(socket)
         self._socket = address if isinstance(address, str) else str(address.absolute())
         self._timeout_s = timeout_s
+        self.calibrating = False
+        """Whether the last load has left work for `calibrate`."""
+        self._sliced = True
+        """False after a calibration has failed late. The next one then ends before the engine serves again."""
         self._no_plugin = "the engine has not been checked yet"
         self._base: tensor_names.Shapes = {}
         self._loaded: tensor_names.Shapes = {}
@@ -113,7 +119,8 @@ class Loader:
 
     async def apply_delta(self, load: Load, plan: Plan) -> None:
         """Apply the staged delta, and label the engine once every worker has checked a sample."""
-        await self._engine.call_plugin(Commit(load.applied.manifest, plan.reload, plan.check))
+        replies = await self._engine.call_plugin(Commit(load.applied.manifest, plan.reload, plan.check, self._sliced))
+        self.calibrating = any(reply.pending for reply in replies)
         await self._engine.set_version(load.applied.version)
         if (label := (await self._engine.running()).label) != str(load.applied.version):
             raise EngineAnswerError(f"the engine reports version {label!r} after the delta to {load.applied.version}")
@@ -123,7 +130,20 @@ class Loader:
         await self._engine.load(load, full=reset)
         await self._engine.confirm(load)
         if not (load.adapter or self._no_plugin):
-            await self._engine.call_plugin(Loaded(load.path, load.applied.manifest))
+            replies = await self._engine.call_plugin(Loaded(load.path, load.applied.manifest, self._sliced))
+            self.calibrating, self._sliced = any(reply.pending for reply in replies), True
+
+    async def calibrate(self) -> None:
+        """Let the workers finish comparing the engine with the version that it has loaded, while it generates."""
+        self.calibrating = self._sliced = False
+        await self._finish([Reply(pending=True)])
+        self._sliced = True
+
+    async def _finish(self, replies: list[Reply]) -> list[Reply]:
+        while any(reply.pending for reply in replies):
+            await asyncio.sleep(_GENERATE_S)
+            replies = await self._engine.call_plugin(Continue())
+        return replies
 
     async def verify(self, path: str) -> list[Reply]:
         """Compare every worker's parameters with a checkpoint folder."""
@@ -180,7 +200,8 @@ class Loader:
             shapes, dtypes = await asyncio.to_thread(_tensors, Path(load.path))
             if problem := tensor_names.find_requantized(dtypes, self._dtypes):
                 raise VersionRefusedError(f"{refused}: {problem}", remedy=_restart_on(load))
-            replies = [] if self._no_plugin else await self._engine.call_plugin(Inspect(load.path))
+            replies = [] if self._no_plugin else await self._engine.call_plugin(Inspect(load.path, sliced=True))
+            replies = await self._finish(replies)
         except (BadInputError, EngineAnswerError) as error:
             raise VersionRefusedError(f"{refused}: {error.args[0]}") from None
         complete = bool(replies) and all(reply.complete for reply in replies)

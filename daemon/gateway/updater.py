@@ -397,25 +397,39 @@ class Updater:
                     self._applied(version, path, proven=lease.proven)
                     await self._resume(version)
                     self._settle()
-        report = UpdateReport(
-            version.stream,
-            version.version,
-            loads,
-            held_s=held_s - began_s,
-            prepared_s=prepared_s - held_s,
-            drained_s=drained_s - prepared_s,
-            paused_s=time.monotonic() - drained_s,
-            method=plan.method,
-            reason=plan.reason,
-            checked=plan.check,
-        )
+                report = UpdateReport(
+                    version.stream,
+                    version.version,
+                    loads,
+                    held_s=held_s - began_s,
+                    prepared_s=prepared_s - held_s,
+                    drained_s=drained_s - prepared_s,
+                    paused_s=time.monotonic() - drained_s,
+                    method=plan.method,
+                    reason=plan.reason,
+                    checked=plan.check,
+                )
+                self._record(report)
+                if self.loader.calibrating:
+                    await self._calibrate(version)
+
+    async def _calibrate(self, version: VersionInfo) -> None:
+        """Finish a large model's calibration while it serves. The weights count as unknown if that fails."""
+        try:
+            async with self._group.holding(version):
+                await self.loader.calibrate()
+        except (EngineError, GroupNotReadyError, LocalError) as error:
+            self._lose(f"version {version.version} could not be checked after its load: {error}")
+            self._news.set()
+
+    def _record(self, report: UpdateReport) -> None:
         self.moves = [*self.moves[-15:], report]
         _log.info(
             "moved",
-            stream=version.stream,
-            version=version.version,
-            method=plan.method,
-            reason=plan.reason,
+            stream=report.stream,
+            version=report.version,
+            method=report.method,
+            reason=report.reason,
             paused_s=round(report.paused_s, 3),
         )
 

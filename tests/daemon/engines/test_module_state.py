@@ -6,7 +6,7 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
-from patchswarm.daemon.engines._module_state import addresses, fingerprints, fixed_addresses  # noqa: E402
+from patchswarm.daemon.engines._module_state import Addresses, addresses, fingerprints, fixed_addresses  # noqa: E402
 from patchswarm.daemon.engines._reload_check import destinations  # noqa: E402
 from patchswarm.daemon.engines.placement import trace  # noqa: E402
 
@@ -34,6 +34,18 @@ def test_a_fingerprint_changes_with_order_and_signs_and_ignores_the_kv_cache():
     before = fingerprints(model)
     model.swapped, model.negated, model.kv_cache = model.swapped.flip(0), -model.negated, torch.zeros(4)
     assert differing(before, model) == {"swapped", "negated"}
+
+
+def test_addresses_noted_early_follow_what_the_engine_replaced_before_the_block():
+    model = torch.nn.Linear(2, 2)
+    model.register_buffer("cache", torch.zeros(2))
+    noted = Addresses(model)
+    model.cache, model.weight.data = torch.ones(2), torch.eye(2)
+    before = addresses(model)
+    with noted.fixed():
+        model.cache, model.bias = model.cache * 3, torch.nn.Parameter(torch.ones(2))
+    assert addresses(model) == before
+    assert (model.cache.tolist(), model.bias.tolist()) == ([3, 3], [1, 1])
 
 
 def test_replaced_tensors_keep_their_addresses_and_get_their_new_values():
