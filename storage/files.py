@@ -66,6 +66,11 @@ class Files:
         """Write `data` at `offset`; the number of bytes written, possibly fewer."""
         return os.pwrite(fd, data[:_IOV_BYTES], offset)
 
+    def copy(self, fd: int, offset: int, source: int, source_offset: int, size: int) -> int:
+        """Copy between two files within the kernel; the number of bytes copied, possibly fewer. Moves `fd`."""
+        os.lseek(fd, offset, os.SEEK_SET)
+        return os.sendfile(fd, source, source_offset, min(size, _IOV_BYTES))
+
     def allocate(self, fd: int, size: int) -> None:
         """Make sure that bytes 0 to `size` exist on the device, so that writing them cannot fail for space."""
         os.posix_fallocate(fd, 0, size)

@@ -15,6 +15,8 @@ _LIBC: Final = ctypes.CDLL(None, use_errno=True)
 _LIBC.mmap.argtypes = (ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int, ctypes.c_int, ctypes.c_int, ctypes.c_int64)
 _LIBC.mmap.restype = ctypes.c_ssize_t
 _LIBC.munmap.argtypes = (ctypes.c_void_p, ctypes.c_size_t)
+_LIBC.madvise.argtypes = (ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int)
+_POPULATE_WRITE: Final = 23  # madvise(2), since Linux 5.14
 
 
 class _Mapping:
@@ -31,3 +33,12 @@ def map_array(fd: int, size: int, *, writable: bool) -> NDArray[np.uint8]:
     if address == -1:
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
     return np.asarray(_Mapping(address, size, writable=writable))
+
+
+def prefault(address: int, size: int) -> None:
+    """Map the pages of a range that is about to be overwritten, in one call instead of one fault per page.
+
+    This is only a hint. Where the kernel refuses it, the writes fault as usual.
+    """
+    start = address - address % mmap.PAGESIZE
+    _LIBC.madvise(start, address + size - start, _POPULATE_WRITE)

@@ -4,31 +4,31 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
-from itertools import islice
+from contextlib import AbstractContextManager, contextmanager
+from functools import partial
+from itertools import pairwise
 from types import MappingProxyType
-from typing import Final, Protocol
+from typing import Final, Protocol, runtime_checkable
 
 import numpy as np
 import numpy.typing as npt
 import xxhash
-from blake3 import blake3
 
 from ..protocol.codec._blake3 import values_bytes
 from ..protocol.codec._hashing import CHECKSUM_BYTES, hash_each
 from ..protocol.codec._memory import address_of
 from ..protocol.ids import digest
-from ..protocol.wire.layout import Layout
+from ..protocol.wire.layout import BLOCK_BYTES, Layout
+from ._file_hashing import file_digests
 from .errors import StorageError
+from .parallel import for_each
 
 DIGEST_BYTES: Final = 32
-RUN_BLOCKS: Final = 16  # for one thread in one go
+RUN_BLOCKS: Final = 16
+"""The most blocks that one thread hashes in one call."""
 
-_LEAD_RUNS: Final = 64
 PIECE_BYTES: Final = 1 << 19
-"""What is hashed in one go: a core's own cache holds it."""
-
-_LINE_BYTES: Final = 64
+"""Unused; kept for programs that import it."""
 
 Block = tuple[int, int, int]
 """File, offset, size."""
@@ -38,6 +38,9 @@ Spread = Callable[[Hash, Iterable[Sequence[Block]]], Iterable[list[bytes]]]
 """`map`, over threads or not."""
 
 _Bytes = npt.NDArray[np.uint8]
+_Blocks = npt.NDArray[np.int64]
+"""One row of file, offset and size for each block."""
+
 BlockHash = Callable[[_Bytes], bytes]
 """`block_digest` or `block_checksum`."""
 
@@ -53,18 +56,18 @@ class ByteSource(Protocol):
         """`size` bytes of a file, as uint8. Raises StorageError when they are not there any more."""
 
 
-def block_digest(data: _Bytes) -> bytes:
-    """BLAKE3 of contiguous uint8 that come from memory: 32 bytes.
+@runtime_checkable
+class FileSource(ByteSource, Protocol):
+    """A `ByteSource` whose files are not mapped, and can be read without a copy in Python."""
 
-    BLAKE3 reads sixteen places a kilobyte apart at once, which no processor's prefetching follows. Each piece is looked
-    through from one end to the other first, and is in the cache then.
-    """
-    hasher = blake3()
-    for at in range(0, len(data), PIECE_BYTES):
-        piece = data[at : at + PIECE_BYTES]
-        np.count_nonzero(piece[::_LINE_BYTES])
-        hasher.update(piece.data)
-    return hasher.digest()
+    def opened(self, file: int) -> AbstractContextManager[int]:
+        """Lend a descriptor of a file. Where reading it fails, `read` raises the error that explains why."""
+
+
+def block_digest(data: _Bytes) -> bytes:
+    """BLAKE3 of uint8 that come from memory: 32 bytes."""
+    data = np.ascontiguousarray(data)
+    return hash_ranges([address_of(data)], [data.nbytes]).tobytes()
 
 
 def block_checksum(data: _Bytes) -> bytes:
@@ -111,10 +114,24 @@ def block_digests(
 
     Blocks whose digest is `known`, by number, are not read.
     """
-    others = (block for number, block in enumerate(source.layout.blocks()) if number not in known)
-    with hashers(threads) as spread:
-        found = _digests(source, others, spread, hash_block)
-        return b"".join(known.get(number) or next(found) for number, _ in enumerate(source.layout.blocks()))
+    count = len(source.layout.derived(_block_table))
+    numbers = np.setdiff1d(np.arange(count), np.fromiter(known, np.int64, len(known)), assume_unique=True)
+    found = hash_blocks(source, numbers, threads, hash_block)
+    if not known:
+        return found.tobytes()
+    given = np.frombuffer(b"".join(known.values()), np.uint8).reshape(len(known), -1)
+    table = np.empty((count, given.shape[1]), np.uint8)
+    table[list(known)], table[numbers] = given, found.reshape(-1, given.shape[1])
+    return table.tobytes()
+
+
+def hash_blocks(
+    source: ByteSource, numbers: npt.ArrayLike, threads: int, hash_block: BlockHash = block_digest
+) -> _Bytes:
+    """Return the hashes of the blocks with these numbers, one row of uint8 for each. Raises what `source` raises."""
+    return _hash_in_threads(
+        source, source.layout.derived(_block_table)[np.asarray(numbers, np.int64)], threads, hash_block
+    )
 
 
 def bad_blocks(source: ByteSource, layout: Layout, digests: bytes, threads: int) -> list[int]:
@@ -122,16 +139,15 @@ def bad_blocks(source: ByteSource, layout: Layout, digests: bytes, threads: int)
 
     `source` has the same layout, or one with the same file numbers. Raises StorageError for a table of wrong length.
     """
-    blocks = checked_blocks(layout, digests)
-    with hashers(threads) as spread:
-        return compare_blocks(source, blocks, digests, 0, len(blocks), spread)
+    blocks = layout.derived(_block_table)
+    _check_length(digests, len(blocks))
+    return _differing(_hash_in_threads(source, blocks, threads, block_digest), digests, 0)
 
 
 def checked_blocks(layout: Layout, digests: bytes) -> list[Block]:
     """All blocks of a layout. Raises StorageError for a digest table of another length."""
     blocks = list(layout.blocks())
-    if len(digests) != len(blocks) * DIGEST_BYTES:
-        raise StorageError(f"digest table of {len(digests)} bytes does not fit a version of {len(blocks)} blocks")
+    _check_length(digests, len(blocks))
     return blocks
 
 
@@ -139,10 +155,14 @@ def compare_blocks(
     source: ByteSource, blocks: Sequence[Block], digests: bytes, first: int, last: int, spread: Spread
 ) -> list[int]:
     """Numbers of the blocks from `first` up to `last` in which `source` differs from a digest table."""
-    found = _digests(source, iter(blocks[first:last]), spread)
-    return [
-        number for number, each in enumerate(found, first) if each != digests[number * DIGEST_BYTES :][:DIGEST_BYTES]
-    ]
+    chosen = blocks[first:last]
+    runs = [chosen[at : at + RUN_BLOCKS] for at in range(0, len(chosen), RUN_BLOCKS)]
+
+    def hash_run(run: Sequence[Block]) -> list[bytes]:
+        return [_hash_in_threads(source, np.array(run, np.int64), 1, block_digest).tobytes()]
+
+    found = b"".join(part for parts in spread(hash_run, runs) for part in parts)
+    return _differing(np.frombuffer(found, np.uint8), digests, first)
 
 
 def good_block(name: bytes, number: int, sources: Iterable[Callable[[int], bytes | None]]) -> bytes | None:
@@ -154,13 +174,74 @@ def good_block(name: bytes, number: int, sources: Iterable[Callable[[int], bytes
     return None
 
 
-def _digests(
-    source: ByteSource, blocks: Iterator[Block], spread: Spread, hash_block: BlockHash = block_digest
-) -> Iterator[bytes]:
-    def hash_run(run: Sequence[Block]) -> list[bytes]:
-        # One block at a time: foreign sources read each into memory of its own.
-        return [hash_block(source.read(*block)) for block in run]
+def _block_table(layout: Layout) -> _Blocks:
+    sizes = np.array([file.size for file in layout.files], np.int64)
+    counts = -(-sizes // BLOCK_BYTES)
+    files = np.repeat(np.arange(len(sizes)), counts)
+    offsets = (np.arange(len(files)) - (counts.cumsum() - counts)[files]) * BLOCK_BYTES
+    return np.column_stack((files, offsets, np.minimum(sizes[files] - offsets, BLOCK_BYTES)))
 
-    while runs := [run for _ in range(_LEAD_RUNS) if (run := list(islice(blocks, RUN_BLOCKS)))]:
-        for found in spread(hash_run, runs):
-            yield from found
+
+def _check_length(digests: bytes, blocks: int) -> None:
+    if len(digests) != blocks * DIGEST_BYTES:
+        raise StorageError(f"digest table of {len(digests)} bytes does not fit a version of {blocks} blocks")
+
+
+def _differing(found: _Bytes, digests: bytes, first: int) -> list[int]:
+    """Return the numbers of the blocks whose digests, from block `first` on, are not those in the table."""
+    expected = np.frombuffer(digests, np.uint8, found.size, first * DIGEST_BYTES)
+    wrong = (found.reshape(-1) != expected).reshape(-1, DIGEST_BYTES).any(axis=1)
+    return [first + int(number) for number in np.flatnonzero(wrong)]
+
+
+def _hash_in_threads(source: ByteSource, blocks: _Blocks, threads: int, hash_block: BlockHash) -> _Bytes:
+    """Cut the blocks into runs that are contiguous in one file, and hash each run in one call."""
+    if not len(blocks):
+        return np.empty((0, CHECKSUM_BYTES if hash_block is block_checksum else DIGEST_BYTES), np.uint8)
+    files, offsets, sizes = blocks.T
+    starts = np.arange(len(blocks)) % min(RUN_BLOCKS, -(-len(blocks) // threads)) == 0
+    starts[1:] |= (files[1:] != files[:-1]) | (offsets[1:] != offsets[:-1] + sizes[:-1])
+    runs = [blocks[first:last] for first, last in pairwise([*np.flatnonzero(starts).tolist(), len(blocks)])]
+    hash_run, found = _run_hasher(source, hash_block), {}
+
+    def work(number: int) -> None:
+        found[number] = hash_run(runs[number])
+
+    for_each(work, range(len(runs)), threads)
+    return np.concatenate([found[number] for number in range(len(runs))])
+
+
+def _run_hasher(source: ByteSource, hash_block: BlockHash) -> Callable[[_Blocks], _Bytes]:
+    if isinstance(source, FileSource):
+        if hash_block is block_digest:
+            return partial(_hash_file, source)
+    elif hash_block in (block_digest, block_checksum):
+        return partial(_hash_memory, source, hash_block)
+    return partial(_hash_singly, source, hash_block)
+
+
+def _hash_memory(source: ByteSource, hash_block: BlockHash, run: _Blocks) -> _Bytes:
+    file, offset, size = _extent(run)
+    data = np.ascontiguousarray(source.read(file, offset, size))
+    if data.nbytes != size:
+        raise StorageError(f"read {data.nbytes} of {size} bytes from {source.layout.files[file].path}")
+    return hash_ranges(run[:, 1] + (address_of(data) - offset), run[:, 2], hash_block)
+
+
+def _hash_file(source: FileSource, run: _Blocks) -> _Bytes:
+    file, offset, size = _extent(run)
+    with source.opened(file) as fd:
+        found = file_digests(fd, offset, size)
+    if len(found) < len(run):  # `read` resumes after a short read, and explains a failed one
+        return np.concatenate((found, _hash_singly(source, block_digest, run[len(found) :])))
+    return found
+
+
+def _hash_singly(source: ByteSource, hash_block: BlockHash, run: _Blocks) -> _Bytes:
+    found = b"".join(hash_block(source.read(*block)) for block in run.tolist())
+    return np.frombuffer(found, np.uint8).reshape(len(run), -1)
+
+
+def _extent(run: _Blocks) -> Block:
+    (file, offset, _), (_, last, size) = run[0].tolist(), run[-1].tolist()
+    return file, offset, last + size - offset

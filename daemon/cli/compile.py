@@ -74,8 +74,9 @@ def _compile_here() -> None:
     """Compile without running any kernel: the target may have instructions that this CPU lacks."""
     from ...protocol.codec.precompile import store_kernels
     from ...protocol.sharding.blake3_tree import signatures
+    from ...storage._file_hashing import signatures as file_signatures
 
     try:
-        click.echo(store_kernels(signatures()))
+        click.echo(store_kernels([*signatures(), *file_signatures()]))
     except OSError as error:
         sys.exit(str(error))

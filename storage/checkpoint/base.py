@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from contextlib import AbstractContextManager
 from functools import cached_property
 from pathlib import Path
 from types import TracebackType
@@ -49,6 +50,10 @@ class BaseSource:
     def read(self, file: int, offset: int, size: int) -> Bytes:
         """`size` bytes of a file in a fresh array. Raises SourceChangedError."""
         return self._source.read(file, offset, size)
+
+    def opened(self, file: int) -> AbstractContextManager[int]:
+        """Lend a descriptor of a file. Raises SourceChangedError."""
+        return self._source.opened(file)
 
     def close(self) -> None:
         """Close all files."""

@@ -99,13 +99,19 @@ class Source:
 
     def read_into(self, file: int, offset: int, out: npt.NDArray[np.uint8]) -> None:
         """Fill `out` (contiguous uint8) with bytes of a file of the layout. Raises SourceChangedError."""
-        opened = self._acquire(file)
-        try:
-            got = read_at(self._files, opened.fd, out.data, offset)
-        finally:
-            self._release(opened)
+        with self.opened(file) as fd:
+            got = read_at(self._files, fd, out.data, offset)
         if got != len(out):
             raise self._changed(file, f"ends at byte {offset + got}")
+
+    @contextlib.contextmanager
+    def opened(self, file: int) -> Iterator[int]:
+        """Lend a descriptor of a file of the layout, which other threads share. Raises SourceChangedError."""
+        opened = self._acquire(file)
+        try:
+            yield opened.fd
+        finally:
+            self._release(opened)
 
     def check_unchanged(self) -> None:
         """Raise SourceChangedError unless every file, and the set of files, is as it was when scanned."""

@@ -9,20 +9,22 @@ Only the version's manifest digest is saved. After a restart or a crash, hashing
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from concurrent.futures import ThreadPoolExecutor
 from itertools import accumulate
 from pathlib import Path
 from typing import Final
 
 import numpy as np
 
+from ...protocol.codec._memory import address_of
 from ...protocol.codec.chunk import apply_chunk
 from ...protocol.codec.record import Reader, Record
 from ...protocol.errors import BaseMismatchError
 from ...protocol.wire.layout import BLOCK_BYTES, Layout
 from ..checkpoint.mapped_files import MappedFiles
 from ..files import Files, make_folders, remove_file, remove_tree
-from ..verify import DIGEST_BYTES, block_digest
+from ..memory_map import prefault
+from ..parallel import for_each
+from ..verify import DIGEST_BYTES, hash_blocks
 from .relayout import make_anew
 
 DIRECTORY_NAME: Final = ".join"
@@ -84,6 +86,8 @@ class PartialCopy:
 
     def write(self, block: int, data: bytes) -> None:
         """Store a block that the caller has verified."""
+        target = self._mapped.view(*self._blocks[block])
+        prefault(address_of(target), target.size)
         self._mapped.write(*self._blocks[block], data)
         self._present[block] = True
 
@@ -99,8 +103,8 @@ class PartialCopy:
             for number in self._allocate(layout):
                 if layout.files[number] in before:
                     self._present[slice(*self._first_blocks[number : number + 2])] = before[layout.files[number]]
-        with ThreadPoolExecutor(self._threads, thread_name_prefix="join") as pool:
-            lost = [block for blocks in pool.map(lambda read: self._apply(read()), chunks) for block in blocks]
+        lost: list[int] = []
+        for_each(lambda read: lost.extend(self._apply(read())), chunks, self._threads)
         self._present[lost] = False
         self._set_version(manifest, digests)
         if self._may_be_ahead:
@@ -134,14 +138,16 @@ class PartialCopy:
                 remove_file(self._files, path)
             elif path.is_dir() and path in sizes:
                 remove_tree(self._files, path)
-        reused = []
-        for number, (path, size) in enumerate(sizes.items()):
-            if path.exists():
-                reused.append(number)
-            else:  # under another name first: a file that is not fully allocated must never be mapped
-                make_anew(self._files, self.directory / _NEW_NAME, size)
-                make_folders(self._files, path.parent)
-                self._files.rename(self.directory / _NEW_NAME, path)
+        reused = [number for number, path in enumerate(sizes) if path.exists()]
+
+        def create(number: int) -> None:
+            # Under another name first: a file that is not fully allocated must never be mapped.
+            path, new = self.directory / layout.files[number].path, self.directory / f"{_NEW_NAME}-{number}"
+            make_anew(self._files, new, layout.files[number].size)
+            make_folders(self._files, path.parent)
+            self._files.rename(new, path)
+
+        for_each(create, sorted(set(range(len(sizes))).difference(reused)), self._threads)
         self._mapped = MappedFiles(self.directory, layout, self._files, writable=True)
         self._blocks = list(layout.blocks())
         self._first_blocks = first_blocks(layout)
@@ -154,14 +160,9 @@ class PartialCopy:
         self._files.rename(self.directory / _NEW_NAME, self.directory / _MANIFEST_NAME)
 
     def _check(self, blocks: Iterable[int]) -> None:
-        def check(share: list[int]) -> None:
-            for block in share:
-                expected = self.digests[block * DIGEST_BYTES : (block + 1) * DIGEST_BYTES]
-                self._present[block] = block_digest(self._mapped.view(*self._blocks[block])) == expected
-
-        listed = list(blocks)
-        with ThreadPoolExecutor(self._threads, thread_name_prefix="join") as pool:
-            list(pool.map(check, (listed[start :: self._threads] for start in range(self._threads))))
+        numbers = np.fromiter(blocks, np.int64)
+        expected = np.frombuffer(self.digests, np.uint8).reshape(-1, DIGEST_BYTES)[numbers]
+        self._present[numbers] = (hash_blocks(self._mapped, numbers, self._threads) == expected).all(axis=1)
 
     def _apply(self, chunk: bytes | memoryview) -> list[int]:
         """Apply the records whose blocks are all present. Returns the blocks that the others leave out of date."""

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
+from itertools import zip_longest
 from pathlib import Path
 from typing import Final
 
@@ -15,12 +17,15 @@ from ..checkpoint.mapped_files import MappedFiles, RegionTable
 from ..errors import NoSpaceError, SlotDamagedError
 from ..files import Files, exists, make_folders, named, read_at, remove_file, remove_tree, write_at
 from ..parallel import for_each
-from ..verify import ByteSource
+from ..verify import ByteSource, FileSource
 from .journal import WHOLE, Journal, Touched, undo_difference
 from .state import FRESH_NAME
 
-_PIECE_BYTES: Final = 4 * BLOCK_BYTES
+_PIECE_BYTES: Final = 16 * BLOCK_BYTES
 _PAGE: Final = 4096
+
+_Piece = tuple[Path, int, int, int, int]
+"""Target, offset in it, source file, offset in that, and size."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,8 +120,7 @@ def reshape(
     try:
         remove_tree(files, fresh)
         files.make_folder(fresh)
-        for file in plan.fresh:
-            _allocate(files, fresh / str(file), plan.new.files[file].size)
+        for_each(lambda file: _allocate(files, fresh / str(file), plan.new.files[file].size), plan.fresh, threads)
     except (OSError, NoSpaceError):
         remove_tree(files, fresh)
         raise
@@ -181,21 +185,38 @@ def _allocate(files: Files, path: Path, size: int) -> None:
 
 def copy_regions(files: Files, source: ByteSource, new: Layout, targets: Mapping[int, Path], threads: int) -> None:
     """Fill files of layout `new` (number to path) with the regions of `source` that match theirs."""
-    for_each(lambda piece: _copy(files, source, *piece), _pieces(source.layout, new, targets), threads)
+    _copy_all(files, source, _pieces(source.layout, new, targets), threads)
+
+
+def _copy_all(files: Files, source: ByteSource, pieces: Iterable[_Piece], threads: int) -> None:
+    """Copy pieces to different targets at the same time, because the kernel serializes the writes to one file."""
+    by_target: defaultdict[Path, list[_Piece]] = defaultdict(list)
+    for piece in pieces:
+        by_target[piece[0]].append(piece)
+    queues = sorted(by_target.values(), key=len, reverse=True)
+    groups = (queues[at : at + threads] for at in range(0, len(queues), threads))
+    in_turn = (piece for group in groups for turn in zip_longest(*group) for piece in turn if piece)
+    for_each(lambda piece: _copy(files, source, *piece), in_turn, threads)
 
 
 def _copy(files: Files, source: ByteSource, path: Path, offset: int, file: int, source_offset: int, size: int) -> None:
-    data = source.read(file, source_offset, size)
+    """Copy within the kernel, which reports a page that it cannot read instead of showing zeros."""
     with named(path):
         fd = files.open_write(path)
         try:
-            write_at(files, fd, data.data, offset)
+            done, step = 0, size
+            if isinstance(source, FileSource):
+                step = BLOCK_BYTES
+                with source.opened(file) as opened, suppress(OSError):  # the loop below recovers, or says why not
+                    done = files.copy(fd, offset, opened, source_offset, size)
+            for at in range(done, size, step):
+                write_at(files, fd, source.read(file, source_offset + at, min(step, size - at)).data, offset + at)
         finally:
             files.close(fd)
 
 
-def _pieces(old: Layout, new: Layout, targets: Mapping[int, Path]) -> Iterator[tuple[Path, int, int, int, int]]:
-    """(target, offset, source file, source offset, size): runs of regions that stay together, cut into pieces."""
+def _pieces(old: Layout, new: Layout, targets: Mapping[int, Path]) -> Iterator[_Piece]:
+    """Yield the runs of regions that stay together, cut into pieces."""
     table = old.derived(RegionTable)
     match = match_regions(old, new)
     at = 0
@@ -254,7 +275,7 @@ def restore(files: Files, directory: Path, touched: Sequence[Touched], good: Map
         remove_file(files, directory / path)
     stray = Plan(None, good.layout, (), (), tuple(whole - numbers.keys()))
     _remove_empty_folders(files, directory, stray)
-    pieces: list[tuple[Path, int, int, int, int]] = []
+    pieces: list[_Piece] = []
     for path in whole & numbers.keys():
         number = numbers[path]
         size = good.layout.files[number].size
@@ -268,10 +289,10 @@ def restore(files: Files, directory: Path, touched: Sequence[Touched], good: Map
         if files.stat(directory / path).st_size != good.layout.files[numbers[path]].size:
             raise SlotDamagedError(f"{directory / path} was truncated and cannot be restored")
         pieces += _cut(directory / path, numbers[path], _merged(spans))
-    for_each(lambda piece: _copy(files, good, *piece), pieces, threads)
+    _copy_all(files, good, pieces, threads)
 
 
-def _cut(path: Path, number: int, spans: Iterable[tuple[int, int]]) -> Iterator[tuple[Path, int, int, int, int]]:
+def _cut(path: Path, number: int, spans: Iterable[tuple[int, int]]) -> Iterator[_Piece]:
     for offset, size in spans:
         for at in range(offset, offset + size, _PIECE_BYTES):
             yield path, at, number, at, min(_PIECE_BYTES, offset + size - at)

@@ -116,7 +116,8 @@ def _train(trainer: Trainer, head: Node, stop: threading.Event, intervals: list[
             return version
 
 
-def _add(fleet: LocalFleet, name: str, slots: int) -> Node:
+def enrol(fleet: LocalFleet, name: str, slots: int) -> Node:
+    """Add the head, or a host, that keeps `slots` slots. Its daemon is not started."""
     node = fleet.nodes[name] = Node(fleet.root, name, "a")
     if name == "head":
         node.init()
@@ -124,6 +125,11 @@ def _add(fleet: LocalFleet, name: str, slots: int) -> Node:
         node.join(fleet.head.invite())
     config = node.home / "config.toml"
     config.write_text(config.read_text().replace("[storage]\n", f"[storage]\nslots = {slots}\nmin_interval_s = 0\n"))
+    return node
+
+
+def _add(fleet: LocalFleet, name: str, slots: int) -> Node:
+    node = enrol(fleet, name, slots)
     node.start()
     return node
 
