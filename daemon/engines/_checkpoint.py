@@ -17,7 +17,7 @@ from typing import Final
 import msgspec
 import numpy as np
 import torch
-import xxhash
+from blake3 import blake3
 
 from ..client.tensors import TORCH
 from ..errors import BadInputError
@@ -97,7 +97,7 @@ class _Index:
 
 
 def _indexed_files(folder: Path) -> list[Path]:
-    index = _Index(xxhash.xxh3_128_digest((folder / _INDEX).read_bytes()), folder)
+    index = _Index(blake3((folder / _INDEX).read_bytes()).digest(), folder)
     return [folder / name for name in _read_index(index)]
 
 
@@ -116,7 +116,7 @@ class _Headers:
     @classmethod
     def of(cls, files: list[Path], maps: list[mmap.mmap]) -> _Headers:
         headers = (memoryview(each)[: 8 + int.from_bytes(each[:8], "little")] for each in maps)
-        return cls(tuple(zip(map(xxhash.xxh3_128_digest, headers), map(len, maps), strict=True)), files)
+        return cls(tuple(zip((blake3(each).digest() for each in headers), map(len, maps), strict=True)), files)
 
 
 class _Entry(msgspec.Struct, gc=False):
