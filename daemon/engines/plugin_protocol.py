@@ -77,7 +77,15 @@ class Verify(msgspec.Struct, frozen=True, tag=True):
     path: str
 
 
-Command = Describe | Inspect | Reload | Loaded | Continue | Stage | Commit | Verify
+class Compare(msgspec.Struct, frozen=True, tag=True):
+    """Do the next slice of `Verify`. The reply is `pending` until the pass is complete."""
+
+    path: str
+    name: str
+    """Identifies the pass. Its slices may see different versions."""
+
+
+Command = Describe | Inspect | Reload | Loaded | Continue | Stage | Commit | Verify | Compare
 
 
 class Reply(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
@@ -96,6 +104,11 @@ class Reply(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
     repacked: int = 0
     """Number of tensors that the engine transforms after loading. They are reloaded, and cannot be compared."""
     mismatched: tuple[str, ...] = ()
+    compares: bool = False
+    """The worker knows `Compare`."""
+    compared: int = 0
+    """How many of its `elements` this pass has compared."""
+    elements: int = 0
     check: bool = False
     """No delta like the staged one has been compared with a full reload."""
     stale: tuple[str, ...] = ()

@@ -7,13 +7,16 @@ import logging
 import os
 import re
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Any, Final
 
+import msgspec
 import sglang
 import torch
 
-from ._module_state import addresses
-from .plugin_protocol import Reply
+from ._drafts import Draft, Drafts
+from ._module_state import addresses, fixed_addresses
+from .plugin_protocol import Reload, Reply
 from .worker import UpdateRefusedError, Worker
 
 _log = logging.getLogger(__name__)
@@ -22,12 +25,14 @@ _SETTING: Final = re.compile(r"backend|quant|dtype|_size$|^enable_|^disable_|^SG
 
 
 class SglangWorker(Worker):
-    """Updates the model of one SGLang rank."""
+    """Updates the model of one SGLang rank, and its draft models."""
 
-    def __init__(self, manager: Any) -> None:
-        runner = manager.tp_worker.model_runner
+    def __init__(self, manager: Any, draft: Any = None) -> None:
+        """`draft` is a draft's model runner. By default, this is the worker of the target."""
+        runner = draft or manager.tp_worker.model_runner
         arguments = runner.server_args
-        super().__init__(runner.model, "" if arguments.load_format == "dummy" else arguments.model_path)
+        super().__init__(runner.model, "" if draft or arguments.load_format == "dummy" else arguments.model_path)
+        self._drafts = Drafts(self, () if draft else _find_drafts(manager))
         self._runner = runner
         self._manager = manager
         self.moved = False
@@ -39,9 +44,7 @@ class SglangWorker(Worker):
         self._scheduler = manager.scheduler
         self._updater = runner.weight_updater
         self.text_only = not runner.model_config.is_multimodal
-        if manager.draft_worker is not None:
-            self.unsupported = "the speculative draft model must be reloaded too"
-        elif getattr(runner, "eplb_manager", None) is not None:
+        if getattr(runner, "eplb_manager", None) is not None:
             self.unsupported = "expert load balancing moves weights between ranks"
         else:
             self.unsupported = self._updater.load_rejection("a delta update") or ""
@@ -51,19 +54,39 @@ class SglangWorker(Worker):
         self._scheduler.wait_for_launched_forward()
         self.asleep = bool(self._manager.offload_tags)
         with self._updater.weight_scope():
-            return super().handle(message)
+            return self._drafts.handle(message, partial(super().handle, message))
+
+    def forget(self, *, discarded: bool = False) -> None:
+        """The drafts' memory is released with the target's."""
+        super().forget(discarded=discarded)
+        if discarded:
+            self._drafts.discard()
 
     def check_reload(self, path: str, load: Callable[[], Any]) -> Any:
-        """Run SGLang's own full reload and return its reply, turned into a failure if it skipped a module."""
+        """Run SGLang's own full reload and return its reply, turned into a failure if it skipped a module.
+
+        SGLang would load the target's files into every draft, so the drafts' workers reload those.
+        """
         self._scheduler.wait_for_launched_forward()
         self.forget()
+        self.asleep = False
         reply: Any = None
-        try:
-            with self.changing(), self.reloading(path):
-                reply = load()
-        except UpdateRefusedError as error:
-            if reply.success:
-                reply.success, reply.message = False, str(error)
+
+        def reload_target() -> Reply:
+            nonlocal reply
+            drafts, self._manager.draft_worker = self._manager.draft_worker, None
+            try:
+                with self.changing(), self.reloading(path):
+                    reply = load()
+            except UpdateRefusedError as error:
+                return Reply(error=str(error))
+            finally:
+                self._manager.draft_worker = drafts
+            return Reply()
+
+        problem = self._drafts.handle(msgspec.json.encode(Reload(path)).decode(), reload_target).error
+        if problem and reply.success:
+            reply.success, reply.message = False, problem
         return reply
 
     @contextlib.contextmanager
@@ -89,7 +112,8 @@ class SglangWorker(Worker):
 
     def reload(self, path: str, names: set[str] | None) -> None:
         """Call SGLang's disk loader with a name filter."""
-        wanted = None if names is None else names.__contains__
+        chosen = self.only if names is None else names
+        wanted = None if chosen is None else chosen.__contains__
         success, message = self._updater.update_weights_from_disk(path, "auto", weight_name_filter=wanted)
         if not success:
             raise UpdateRefusedError(message)
@@ -100,3 +124,26 @@ class SglangWorker(Worker):
     def plan_refresh(self) -> Callable[[], None]:
         """Skip the address check too, because nothing runs that could move a tensor."""
         return self.refresh
+
+
+class _DraftWorker(SglangWorker):
+    """Updates a draft model."""
+
+    @contextlib.contextmanager
+    def changing(self) -> Iterator[None]:
+        """Keep every tensor at its address, because each speculative algorithm captures its graphs in its own way."""
+        with fixed_addresses(self.model):
+            yield
+
+
+def _find_drafts(manager: Any) -> list[Draft]:
+    runners = manager.draft_worker.weight_update_runners() if manager.draft_worker else ()
+    return [
+        Draft(
+            _DraftWorker(manager, runner),
+            runner.model_config.model_path,
+            manager.tp_worker.model_runner.model_config.model_path,
+            runner.weight_updater.weight_scope,
+        )
+        for _, runner in runners
+    ]

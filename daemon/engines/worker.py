@@ -19,12 +19,13 @@ from ..client._discovery import find_daemon
 from ..client.connection import DaemonAddress
 from ..client.delta import Delta
 from ._checkpoint import MappedCheckpoint
+from ._comparison import Comparison
 from ._delta_check import DeltaCheck
 from ._module_state import fingerprints
 from ._reload_check import Destination, Marks, Origin, destinations
 from ._slices import SLICE_S, Job, aside
 from .parameter_patcher import Checkpoint, Elements, WeightMap
-from .plugin_protocol import Command, Commit, Continue, Describe, Inspect, Loaded, Reload, Reply, Stage, Verify
+from .plugin_protocol import Command, Commit, Compare, Continue, Describe, Inspect, Loaded, Reload, Reply, Stage, Verify
 
 _log = logging.getLogger(__name__)
 _DAEMON_TIMEOUT_S = 600.0
@@ -55,6 +56,8 @@ class Worker(ABC):
     """Whether the engine has released its memory."""
     identity = ""
     """The engine's build and settings, under which the delta check is remembered. With "" it is not."""
+    only: frozenset[str] | None = None
+    """For a draft model, its tensors. It sees no others."""
 
     def __init__(self, model: torch.nn.Module, origin: str = "") -> None:
         """`origin` is the checkpoint that the engine started with, if that is known."""
@@ -70,6 +73,7 @@ class Worker(ABC):
         """The last delta. Freeing it takes time, so that waits for the next command."""
         self._calibrated = False
         """Whether the map has been compared with the model since its last full load."""
+        self._comparison = Comparison("")
         self._thread = ThreadPoolExecutor(1, "patchswarm")
 
     @abstractmethod
@@ -79,6 +83,10 @@ class Worker(ABC):
     @abstractmethod
     def refresh(self) -> None:
         """Update whatever the engine derives from parameters that were patched in place."""
+
+    def open(self, path: str) -> MappedCheckpoint:
+        """Map this worker's part of a checkpoint folder."""
+        return MappedCheckpoint(path, self.only)
 
     def changing(self) -> contextlib.AbstractContextManager[None]:
         """Return the context in which weights change. An engine uses it to keep its CUDA graphs valid."""
@@ -113,7 +121,7 @@ class Worker(ABC):
         """
         weights = self._map
         if changed is None:  # a full reload may bring another layout
-            checkpoint = MappedCheckpoint(path)
+            checkpoint = self.open(path)
             weights = next((each for each in (self._map, self._inspected) if each and each.fits(checkpoint)), None)
         if weights is None:
             yield
@@ -134,7 +142,7 @@ class Worker(ABC):
 
     def _is_current(self, weights: WeightMap, skipped: Destination, path: str) -> bool:
         """Return whether parameters that no reload writes have a checkpoint's values all the same."""
-        if weights.holds(MappedCheckpoint(path), skipped.parameters):
+        if weights.holds(self.open(path), skipped.parameters):
             return True
         return weights.direct.keys().isdisjoint(skipped.tensors) and self._origin.equals(path, skipped.tensors)
 
@@ -162,7 +170,7 @@ class Worker(ABC):
             case Inspect(path):
                 return self._start(partial(self._report, path), sliced=command.sliced)
             case Reload(path):
-                self._inspect(MappedCheckpoint(path))
+                self._inspect(self.open(path))
                 self.forget()
                 with self.changing(), self.reloading(path):
                     self.reload(path, None)
@@ -173,12 +181,16 @@ class Worker(ABC):
             case Commit():
                 return self._commit(command)
             case Verify(path):
-                return self._verify(MappedCheckpoint(path))
+                return self._compare(Comparison(""), path, sliced=False)
+            case Compare(path, name):
+                if self._comparison.name != name:
+                    self._comparison = Comparison(name)
+                return self._compare(self._comparison, path, sliced=True)
         return self._describe()
 
     def _describe(self) -> Reply:
         stale = self._check.stale[:_MAX_NAMED] if self._check else []
-        return Reply(manifest=self._manifest, stale=tuple(stale), asleep=self.asleep)
+        return Reply(manifest=self._manifest, stale=tuple(stale), asleep=self.asleep, compares=True)
 
     def _start(self, work: Callable[[], Reply], *, sliced: bool) -> Reply:
         if not sliced:
@@ -198,7 +210,7 @@ class Worker(ABC):
 
     def _report(self, path: str) -> Reply:
         with aside():
-            checkpoint = MappedCheckpoint(path)
+            checkpoint = self.open(path)
         weights = self._inspect(checkpoint)
         with aside():
             weights.compile()
@@ -214,7 +226,7 @@ class Worker(ABC):
 
     def _loaded(self, command: Loaded) -> Reply:
         self.forget()
-        checkpoint = MappedCheckpoint(command.path)
+        checkpoint = self.open(command.path)
         known, self._map = self._map, self._inspect(checkpoint)
         if self._map is not known:
             self._check = None
@@ -258,7 +270,7 @@ class Worker(ABC):
                 f"the scales {scales[0]!r} are no longer powers of two, so the engine may requantize"
             )
         repacked = len(weights.repacked) if check.stale or not weights.repacked.isdisjoint(delta) else 0
-        sample, changed = weights.sample(MappedCheckpoint(command.path)), frozenset(delta)
+        sample, changed = weights.sample(self.open(command.path)), frozenset(delta)
         uncompared = check.uncompared(changed, reload=repacked > 0)
         return _Staged(weights.translate(delta), sample, repacked, changed, uncompared, self.plan_refresh())
 
@@ -292,7 +304,7 @@ class Worker(ABC):
         if command.reload:
             with self.changing(), self.reloading(path, self._map.repacked, staged.changed):
                 self.reload(path, self._map.repacked)
-            sample = self._map.sample(MappedCheckpoint(path))  # a reload may move parameters
+            sample = self._map.sample(self.open(path))  # a reload may move parameters
         else:
             staged.refresh()
             self._spent = None if command.check else staged
@@ -304,24 +316,19 @@ class Worker(ABC):
             if not wrong:
                 differing = {key.module for key, _ in patched.items() ^ fingerprints(self.model).items()}
                 record = partial(self._check.record, staged.uncompared, differing)
-                return self._calibrate(
-                    self._map, MappedCheckpoint(path), command.manifest, record, sliced=command.sliced
-                )
+                return self._calibrate(self._map, self.open(path), command.manifest, record, sliced=command.sliced)
         if wrong:
             raise UpdateRefusedError(f"tensor {wrong!r} differs from the checkpoint after the delta")
         self._manifest = command.manifest
         return self._describe()
 
-    def _verify(self, checkpoint: Checkpoint) -> Reply:
+    def _compare(self, comparison: Comparison, path: str, *, sliced: bool) -> Reply:
         if self._map is None or not self._calibrated:
             raise UpdateRefusedError("the gateway has not loaded a version into this worker")
-        slices = [self._map.verify(checkpoint)]
-        while slices[-1].cursor:
-            slices.append(self._map.verify(checkpoint, slices[-1].cursor))
-        mismatched = sorted({name for each in slices for name in each.mismatched})
-        if mismatched:
+        reply = comparison.advance(self._map, self.open(path), sliced=sliced)
+        if reply.mismatched:
             self._manifest = ""
-        return Reply(checked=len(self._map.direct), repacked=len(self._map.repacked), mismatched=tuple(mismatched[:20]))
+        return reply
 
 
 def _looks_loaded(weights: WeightMap, checkpoint: Checkpoint) -> bool:

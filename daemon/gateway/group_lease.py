@@ -97,6 +97,12 @@ class Group:
             await _all(remote.take() for remote in remotes)
             yield lease
 
+    async def repair(self, version: VersionInfo) -> None:
+        """Have this host's daemon hash and repair its slots. Raises LocalError if the version's stays damaged."""
+        for slot in await self._client.verify(version.stream, repair=True):
+            if slot.left and not slot.twin and (slot.epoch, slot.version) == (version.epoch, version.version):
+                raise LocalError(f"{slot.path} has {slot.left} damaged blocks", remedy="wait for the daemon's repair")
+
     @property
     def _open_session(self) -> aiohttp.ClientSession:
         assert self._session is not None, "enter the group's context first"

@@ -12,7 +12,7 @@ from typing import Final, Literal
 
 from ..client._discovery import find_daemon
 from ..engines import tensor_names
-from ..engines.plugin_protocol import Commit, Continue, Describe, Inspect, Loaded, Reply, Stage, Verify
+from ..engines.plugin_protocol import Commit, Compare, Continue, Describe, Inspect, Loaded, Reply, Stage, Verify
 from ..errors import BadInputError
 from . import model_config
 from .drivers.base import Engine, EngineAnswerError, EngineError, EngineRefusedError, Load
@@ -150,6 +150,10 @@ class Loader:
         if self._no_plugin:
             raise EngineAnswerError(self._no_plugin)
         return await self._engine.call_plugin(Verify(path))
+
+    async def compare(self, path: str, name: str) -> list[Reply]:
+        """Do the next slice of `verify`, in the pass with this name."""
+        return await self._engine.call_plugin(Compare(path, name))
 
     async def _probe(self) -> None:
         """Examine an engine that may have restarted."""

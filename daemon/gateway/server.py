@@ -18,6 +18,7 @@ from ..client.aio_client import AsyncClient
 from ..client.errors import LocalError
 from ..config.units import parse_address
 from ..errors import BadInputError, ConfigError, InUseError, reason
+from ._metrics import render_metrics
 from .access import Access
 from .admission import AdmissionGate
 from .drivers.base import Engine
@@ -88,6 +89,8 @@ class GatewayConfig:
     wait_on_update_calls: bool = False
     delta_check: bool = True
     """Compare the first delta with a full reload."""
+    verify_period_s: float = 3600.0
+    """Time within which every element in the engine is compared with its version; 0 for never."""
 
     def check(self) -> None:
         """Raise ConfigError for what cannot be."""
@@ -148,7 +151,14 @@ async def _leader(
     tasks = await stack.enter_async_context(_tasks())
     loader = Loader(engine, config.update, config.socket, config.load_timeout_s, delta_check=config.delta_check)
     mover = Updater(
-        engine, gate, group, quiesce=config.quiesce, drain_s=config.drain_s, watch_s=config.watch_s, loader=loader
+        engine,
+        gate,
+        group,
+        quiesce=config.quiesce,
+        drain_s=config.drain_s,
+        watch_s=config.watch_s,
+        loader=loader,
+        verify_period_s=config.verify_period_s,
     )
     targets = [Target(config.stream)] if config.stream else []
     targets += [Target(stream, name) for name, stream in sorted(config.adapters.items())]
@@ -304,6 +314,9 @@ def _add_status(app: web.Application, status: Callable[[], Status], proxy: Proxy
     async def own_status(_request: web.Request) -> web.StreamResponse:
         return _json(status())
 
+    async def metrics(_request: web.Request) -> web.StreamResponse:
+        return web.Response(body=render_metrics(status()), content_type="text/plain", charset="utf-8")
+
     async def server_info(request: web.Request) -> web.StreamResponse:
         fields = await proxy.engine_info(request) if proxy else {}
         return web.Response(body=assemble(fields | (members(encode(status())) or {})), content_type="application/json")
@@ -311,6 +324,7 @@ def _add_status(app: web.Application, status: Callable[[], Status], proxy: Proxy
     app.router.add_get("/health", health)
     app.router.add_get("/server_info", server_info)
     app.router.add_get("/patchswarm/status", own_status)
+    app.router.add_get("/patchswarm/metrics", metrics)
 
 
 def _json(value: msgspec.Struct, status: int = 200) -> web.Response:

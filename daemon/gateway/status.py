@@ -7,6 +7,7 @@ from typing import Any, Self
 
 import msgspec
 
+from ._verification import VerificationInfo
 from .admission import AdmissionGate
 from .follower import Follower
 from .updater import Updater
@@ -81,6 +82,7 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
     """Modules that patching left different from a full reload. Their weights are reloaded in every update."""
     holds: int = 0
     """Versions held for the leader of a group."""
+    verification: VerificationInfo | None = None
 
     @classmethod
     def of(
@@ -108,6 +110,7 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
             streams=streams,
             moves=[MoveInfo(**asdict(report)) for report in mover.moves],
             stale_modules=mover.stale_modules,
+            verification=mover.verifier.schedule.info,
         )
 
     @classmethod

@@ -21,6 +21,7 @@ from ..client.errors import LocalError, UnknownVersionError
 from ..client.schemas import VersionInfo
 from ..engines.plugin_protocol import Reply
 from ..errors import DaemonError
+from ._verifier import Verifier
 from .admission import AdmissionGate, Drain
 from .drivers.base import (
     Condition,
@@ -79,6 +80,7 @@ class Updater:
         drain_s: float,
         watch_s: float = WATCH_S,
         loader: Loader | None = None,
+        verify_period_s: float = 0.0,
     ) -> None:
         self.machine = Machine()
         self.target: VersionInfo | None = None
@@ -103,6 +105,9 @@ class Updater:
         self._suspicion = asyncio.Event()
         self._busy = asyncio.Lock()
         """Held while the engine is moved, or asked what it holds: the two must not see each other half done."""
+        self.verifier = Verifier(self.loader, gate, group, self._busy, self._mismatch, verify_period_s)
+        self._doubts_slot = False
+        """The engine differs from the slot, and either may be the one that is damaged."""
         self._lost = ""
         self._suspended = False
         """Somebody else has paused the engine or put it to sleep, and only they may end that."""
@@ -134,6 +139,9 @@ class Updater:
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._watch())
             tasks.create_task(self._drive())
+            for follower in self.followers:
+                if not follower.target.adapter:
+                    tasks.create_task(self.verifier.run(follower))
 
     async def _watch(self) -> None:
         while True:
@@ -232,6 +240,7 @@ class Updater:
         if condition.paused and self._owes_resume and not condition.asleep:
             await self._engine.resume()
             condition, self._owes_resume = replace(condition, paused=False), False
+        self.verifier.workers = condition.workers
         self.stale_modules = sorted({name for worker in condition.workers for name in worker.stale})
         served = {
             each.target: applied for each in self.followers if (applied := self._gate.applied(each.target.stream))
@@ -277,21 +286,15 @@ class Updater:
 
         Returns the version and each worker's result. Raises EngineUnavailableError if they cannot be compared.
         """
-        async with self._busy:
-            applied = self._gate.applied(stream)
-            held = (each for follower in self.followers for each in follower.held)
-            version = next((each for each in held if applied and each.manifest == applied.manifest), None)
-            if version is None:
-                raise EngineUnavailableError("cannot verify: the engine serves no version that this host holds")
-            try:
-                async with self._group.holding(version) as lease:
-                    replies = await self.loader.verify(str(lease.path))
-            except (EngineError, GroupNotReadyError, LocalError) as error:
-                raise EngineUnavailableError(f"cannot verify: {error}") from None
-            if mismatched := [name for reply in replies for name in reply.mismatched]:
-                self._lose(f"tensor {mismatched[0]!r} in the engine differs from version {version.version}")
-                self._news.set()
-            return version.version, replies
+        follower = next((each for each in self.followers if each.target.stream == stream), None)
+        if follower is None:
+            raise EngineUnavailableError("cannot verify: the gateway follows no stream of the model's weights")
+        return await self.verifier.verify(follower)
+
+    def _mismatch(self, why: str) -> None:
+        self._doubts_slot = True
+        self._lose(why)
+        self._news.set()
 
     def _check_proofs(self) -> None:
         """Forget a version that the daemon took back before it was proven: a block of it was wrong."""
@@ -349,7 +352,11 @@ class Updater:
         """One move, with its failure kept."""
         self.target = version
         try:
-            await self._move(follower.target, version)
+            if self._doubts_slot and not follower.target.adapter:
+                await self._group.repair(version)
+                self._doubts_slot = False
+            async with self.verifier.after_update(follower, version):
+                await self._move(follower.target, version)
         except EngineAsleepError as error:
             self.engine_failure = str(error)
             self._settle()

@@ -1,0 +1,107 @@
+"""Continuous verification: its schedule, and passes with a real daemon and the plugin's real workers."""
+
+import mmap
+
+import pytest
+
+pytest.importorskip("torch")
+
+# ruff: noqa: F811
+from daemon.engines.sharded_model import Model
+from daemon.gateway.test_loader import head, serve, step, weights  # noqa: F401
+from prometheus_client.parser import text_string_to_metric_families
+
+from daemon.gateway import host
+from patchswarm.daemon.engines import _comparison
+from patchswarm.daemon.engines.plugin_protocol import Reply
+from patchswarm.daemon.gateway import _verifier
+from patchswarm.daemon.gateway._verification import Verification
+
+
+@pytest.fixture
+def short_slices(monkeypatch):
+    monkeypatch.setattr(_comparison, "SLICE_S", 0)
+    monkeypatch.setattr(_comparison, "STEP_ELEMENTS", 1)
+
+
+def slices(vllm):
+    return sum("Compare" in str(body) for _, body in vllm.calls)
+
+
+def test_a_pass_hurries_when_it_is_late_and_the_next_ends_within_the_period():
+    now = [0.0]
+    schedule = Verification(100, lambda: now[0])
+    assert (schedule.wait_s, schedule.late) == (50, False)
+    now[0] = 50
+    schedule.begin()
+    schedule.record(1, [Reply(pending=True, compared=2, elements=10), Reply(compared=4, elements=4)])
+    for now[0], rest_s in [(59, 3), (61, 0.25)]:
+        assert (schedule.info.progress, schedule.rest_s(1)) == (0.2, rest_s)
+    now[0] = 70
+    schedule.record(2, [Reply(compared=10, elements=10, repacked=3), Reply(compared=4, elements=4)])
+    info = schedule.info
+    assert (info.version, info.duration_s, info.elements, info.unchecked, info.progress) == (2, 20, 14, 3, None)
+    assert now[0] + schedule.wait_s + 2 * info.duration_s <= now[0] + 100
+
+
+async def test_one_wrong_element_is_found_repaired_and_counted(serve, step, vllm, short_slices):
+    async with serve(verify_period_s=0.2) as gateway:
+        await step(gateway, 1)
+        first = (await gateway.until(lambda status: status.verification.passes)).verification
+        assert slices(vllm) > 2
+        vllm.workers[1].model.experts.weight[2, 11, 15] += 1
+        found = (await gateway.until(lambda status: len(status.moves) == 2)).verification
+        await gateway.until(lambda status: status.verification.passes > found.passes)
+        async with gateway.session.get(f"{gateway.url}/patchswarm/metrics") as response:
+            families = text_string_to_metric_families(await response.text())
+    metrics = {each.name.removeprefix("patchswarm_gateway_"): each.value for one in families for each in one.samples}
+    assert vllm.workers[1].model.bits() == Model(1, weights(1)).bits()
+    assert (found.last_mismatch, metrics["verify_mismatches_total"]) == ("experts", 1)
+    assert metrics["verify_completed_timestamp_seconds"] > first.completed_at
+    assert metrics["verify_elements"] == first.elements == 30 * 16 + 16 * 16 + 2 * 8 * 16 + 3 * 16 * 24 + 16 * 16 + 4
+
+
+@pytest.mark.parametrize(("head", "update"), [(1, "auto"), (2, "full")], indirect=["head"])
+async def test_a_pass_survives_updates_between_all_its_slices(serve, step, vllm, short_slices, monkeypatch, update):
+    monkeypatch.setattr(_verifier, "LEASE_S", 0)  # one slice per lease
+
+    async def starve(verifier, _follower):
+        verifier.schedule.postpone("the slot has moved on")
+
+    monkeypatch.setattr(_verifier.Verifier, "run", starve)
+    monkeypatch.setattr(Verification, "starved", True)
+    async with serve(verify_period_s=0.001, update=update, delta_check=False) as gateway:
+        for version in range(1, 12):
+            await step(gateway, version)
+            if (info := gateway.status.verification).passes:
+                break
+    assert (info.passes, info.mismatches) == (1, 0), info
+    assert 2 < slices(vllm) <= version
+
+
+async def test_damage_in_the_slot_does_not_reach_the_engine(serve, step, head, vllm):
+    async with serve(verify_period_s=0.2) as gateway:
+        await step(gateway, 1)
+        (held,) = await head.node.service.versions(host.STREAM)
+        with open(f"{held.path}/model.safetensors", "r+b") as file, mmap.mmap(file.fileno(), 0) as data:  # noqa: ASYNC230, PTH123
+            data[-1] ^= 1
+        await gateway.until(lambda status: status.verification.mismatches)
+        status = await gateway.until(lambda status: len(status.moves) == 2)
+    assert status.verification.mismatches == 1
+    assert [worker.model.bits() for worker in vllm.workers] == [Model(rank, weights(1)).bits() for rank in (0, 1)]
+
+
+async def test_an_update_asks_for_the_condition_once_and_compares_nothing_that_is_not_due(serve, step, vllm):
+    async with serve(watch_s=600) as gateway:
+        await step(gateway, 1)
+        vllm.calls.clear()
+        await step(gateway, 2)
+    assert (sum("Describe" in str(body) for _, body in vllm.calls), slices(vllm)) == (1, 0)
+
+
+async def test_without_the_plugin_the_status_says_why_nothing_is_compared(serve, vllm):
+    vllm.workers = ()
+    async with serve(verify_period_s=0.01) as gateway:
+        status = await gateway.until(lambda status: status.verification.problem)
+    assert "plugin" in status.verification.problem
+    assert status.verification.completed_at is None
