@@ -18,6 +18,7 @@ from daemon.gateway.drivers.contract_engine import write_weights
 from daemon.gateway.drivers.contract_sglang import ContractSglang
 from daemon.gateway.drivers.contract_vllm import ContractVllm
 from daemon.single import until
+from real_engines.install import device
 from real_engines.launch import RealEngine
 
 from daemon.gateway import host
@@ -42,6 +43,9 @@ ARGUMENTS = {
     "sglang-moe-attention-dp2-parallel": "--tp-size 2 --dp-size 2 --enable-dp-attention",
     "sglang-moe-ep2-parallel": "--tp-size 2 --ep-size 2",
     "sglang-moe-pp2-parallel": "--pp-size 2",
+    "vllm-mtp-draft": "" if device() == "cpu" else '--speculative-config {"method":"mtp","num_speculative_tokens":1}',
+    "sglang-mtp-draft": "--speculative-algorithm EAGLE --speculative-num-steps 1 --speculative-eagle-topk 1 "
+    "--speculative-num-draft-tokens 2 --skip-server-warmup",
     "sglang-dense": LOADER,
     "sglang-noplugin": "",
     "sglang-lora": "--enable-lora --max-lora-rank 8 --lora-target-modules o_proj",
@@ -62,10 +66,12 @@ VLLM_REPLICAS = {
     "VLLM_CPU_OMP_THREADS_BIND": "auto",
     "VLLM_ALLOW_RUNTIME_LORA_UPDATING": "False",
 }
+RESTARTED = ("family", "draft")
+"""Setups whose engine starts on `final` for the oracle, and then on `first`."""
 KERNELS = ("requantizing", "caching")
 """Variants of the block-FP8 test kernel that behave as some GPU kernels do."""
 
-collect_ignore = [] if REAL else ["test_real.py", "test_families.py", "test_data_parallel.py"]
+collect_ignore = [] if REAL else ["test_real.py", "test_families.py", "test_data_parallel.py", "test_drafts.py"]
 
 
 def pytest_generate_tests(metafunc):
@@ -105,11 +111,22 @@ def request_for(setup, **fields):
     )
 
 
-def first_output(engine, setup):
-    path, body = request_for(setup)
+def post(engine, path, body):
     request = urllib.request.Request(engine.url + path, json.dumps(body).encode(), HEADERS)
     with urllib.request.urlopen(request) as response:
-        return output(json.load(response))
+        return json.load(response)
+
+
+def first_output(engine, setup):
+    """Return what shows the engine's weights. A draft does not change the output, so its checksums are added."""
+    if setup == "sglang-mtp-draft":  # it cannot generate on a CPU
+        (rank,) = post(engine, "/weights_checker", {"action": "checksum"})["ranks"]
+        drafts = {name: value for name, value in rank["checksums"].items() if name.startswith("draft.")}
+        return rank["per_gpu_checksum"], drafts
+    answer = output(post(engine, *request_for(setup)))
+    if setup == "vllm-mtp-draft":
+        return answer, post(engine, "/collective_rpc", {"method": "draft_checksums"})["results"]
+    return answer
 
 
 def output(answer):
@@ -122,7 +139,9 @@ def output(answer):
 def write_checkpoints(folder, setup):
     """`first`, `middle` and `final` are small steps apart; `other` is unrelated."""
     models = pytest.importorskip("real_engines.models")
-    if setup.endswith("family"):
+    if setup.endswith("draft"):
+        paths = {"final": pytest.importorskip("real_engines.mtp_model").write_mtp_model(folder / "final")}
+    elif setup.endswith("family"):
         paths = {
             "final": pytest.importorskip("real_engines.families").write_family(folder / "final", setup.split("-")[1])
         }
@@ -168,11 +187,13 @@ def real_engine(tmp_path_factory):
                     environment["SGLANG_CPU_OMP_THREADS_BIND"] = f"{min(cores)}|{max(cores)}"
                 if setup.startswith("vllm") and "dp2" in setup:
                     environment |= VLLM_REPLICAS
+                if setup.endswith("draft"):
+                    environment |= {"MTP_TEST_DRAFT": "1", "SGLANG_ENABLE_HEALTH_ENDPOINT_GENERATION": "0"}
                 if setup.endswith(KERNELS):
                     environment["FP8_TEST_KERNEL"] = setup.split("-")[1]
                 engine = stack.enter_context(RealEngine(setup.split("-")[0], checkpoints.final, folder, **options))
                 fresh = first_output(engine, setup)
-                if setup.endswith("family"):
+                if setup.endswith(RESTARTED):
                     engine.stop()
                     engine.model = checkpoints.first
                     engine.start()
@@ -258,7 +279,7 @@ async def rig(setup, started, head, tmp_path):
             started = await stack.enter_async_context(standin), checkpoints, ("0 " * 8, None)
         rig = Rig(head, setup, *started)
         await stack.enter_async_context(rig.stack)
-        await head.publish(host.STREAM, rig.checkpoints.final if setup.endswith("family") else rig.checkpoints.first)
+        await head.publish(host.STREAM, rig.checkpoints.final if setup.endswith(RESTARTED) else rig.checkpoints.first)
         await rig.restart_gateway()
         await rig.until(lambda status: status.moves or status.last_error)
         assert rig.gateway.status.last_error is None

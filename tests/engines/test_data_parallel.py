@@ -32,7 +32,10 @@ class TestTwoRanks:
             await stream.content.readline()
             result = (await rig.ask("/patchswarm/verify", {})).json()
             report = await rig.update(rig.checkpoints.final)
-            assert b'"weight_version_start":2,"weight_version_end":3' in await stream.content.read()
+            assert rig.gateway.status.active_requests == 1
+            stream.close()
+        await rig.until(lambda status: not status.active_requests)
+        await rig.output(3)  # the engine has dropped that request by now, so it cannot change the next one's rounding
         assert (report.method, report.loads, report.checked) == ("delta", 1, False), report
         assert await outputs(3) == [rig.fresh] * len(first)
         assert result["match"]

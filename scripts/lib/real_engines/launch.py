@@ -170,14 +170,14 @@ class RealEngine:
 
 
 def _write_entry_points(folder: Path) -> Path:
-    """Declare this checkout's entry points and the test kernel in `folder`, outside the shared environment."""
+    """Declare this checkout's entry points and the test plugins in `folder`, outside the shared environment."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     info = folder / f"patchswarm-{project['version']}.dist-info"
     info.mkdir(parents=True, exist_ok=True)
     (info / "METADATA").write_text(f"Metadata-Version: 2.1\nName: patchswarm\nVersion: {project['version']}\n")
-    if device() == "cpu":
-        shutil.copy(Path(__file__).with_name("fp8_kernel.py"), folder)
-        project["entry-points"]["vllm.general_plugins"]["fp8_kernel"] = "fp8_kernel:register"
+    for name in ("mtp_draft", "fp8_kernel", "cpu_collectives") if device() == "cpu" else ("mtp_draft",):
+        shutil.copy(Path(__file__).with_name(f"{name}.py"), folder)
+        project["entry-points"]["vllm.general_plugins"][name] = f"{name}:register"
     lines = []
     for group, points in project["entry-points"].items():
         lines += [f"[{group}]", *(f"{name} = {target}" for name, target in points.items())]
