@@ -9,12 +9,43 @@ from typing import Any
 
 import torch
 from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_modes
+from vllm.model_executor.layers.quantization.base_config import QuantizeMethodBase
 from vllm.model_executor.model_loader.reload import layerwise
 from vllm.model_executor.model_loader.reload.direct import reloads_directly
-from vllm.model_executor.model_loader.reload.meta import materialize_layer
+from vllm.model_executor.model_loader.reload.meta import SKIP_TENSORS, materialize_layer
+from vllm.model_executor.model_loader.reload.sanitize import restore_layer_refs
 from vllm.model_executor.model_loader.reload.utils import get_layer_tensors
 
+from ._repacker import Repacker, like
 from .placement import storage_id
+
+
+class VllmRepacker(Repacker):
+    """Runs vLLM's post-processing as its layerwise reload does."""
+
+    flags = "--moe-backend triton and --linear-backend triton (for FP4, cutlass)"
+    rounding_flags = "VLLM_USE_DEEP_GEMM=0"
+
+    def as_loaded(self, module: torch.nn.Module) -> dict[str, torch.Tensor]:
+        """Return the parameters that vLLM recorded when it built the model."""
+        method, info = getattr(module, "quant_method", None), layerwise.LAYERWISE_INFO.get(module)
+        # The loaders of online quantization run the post-processing themselves.
+        if info is None or not isinstance(method, QuantizeMethodBase) or getattr(method, "uses_meta_device", False):
+            return {}
+        recorded = info.restore_metadata[0]
+        kept = {name: each for name, each in module.named_parameters(recurse=False) if name in SKIP_TENSORS}
+        return {
+            name: restore_layer_refs(like(each, each.data.to("meta")), module)
+            for name, each in (recorded and recorded | kept).items()
+        }
+
+    def process(self, module: torch.nn.Module) -> None:
+        """Call the quantization method."""
+        method: Any = module.quant_method
+        vars(module).pop("_already_called_process_weights_after_loading", None)
+        if _packs_once(method):
+            method.moe_kernel = None
+        method.process_weights_after_loading(module)
 
 
 @contextlib.contextmanager
@@ -22,13 +53,16 @@ def corrected_reload(model: torch.nn.Module) -> Iterator[None]:
     """Apply the corrections to the reload inside the block."""
     with contextlib.ExitStack() as undo:
         methods: set[Any] = {getattr(module, "quant_method", None) for module in model.modules()}
-        for method in methods:
-            experts = getattr(getattr(method, "moe_kernel", None), "fused_experts", None)
-            if any(kind.__name__ == "CPUUnquantizedExperts" for kind in type(experts).__mro__):
-                undo.enter_context(_wrapped(method, "process_weights_after_loading", _process_as_first_load))
+        for method in filter(_packs_once, methods):
+            undo.enter_context(_wrapped(method, "process_weights_after_loading", _process_as_first_load))
         if not reloads_directly(model):
             undo.enter_context(_wrapped(model, "load_weights", _load_with_plain_copies))
         yield
+
+
+def _packs_once(method: Any) -> bool:
+    experts = getattr(getattr(method, "moe_kernel", None), "fused_experts", None)
+    return any(kind.__name__ == "CPUUnquantizedExperts" for kind in type(experts).__mro__)
 
 
 @contextlib.contextmanager

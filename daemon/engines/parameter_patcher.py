@@ -22,6 +22,7 @@ from ._device_memory import Memory
 from ._layout import Checkpoint as Checkpoint  # noqa: PLC0414 -- part of this module's interface
 from ._layout import Layout
 from ._placement_table import Kind, PlacementTable
+from ._repacker import Repacker
 from ._verification import Verified, Verifier
 from .placement import Indices, Placement, as_integers, encode, model_tensors, tensor_format
 
@@ -141,8 +142,8 @@ class _Group:
 class WeightMap(Layout):
     """Writes and compares the direct tensors of a layout."""
 
-    def __init__(self, model: torch.nn.Module, checkpoint: Checkpoint) -> None:
-        super().__init__(model, checkpoint)
+    def __init__(self, model: torch.nn.Module, checkpoint: Checkpoint, repacker: Repacker | None = None) -> None:
+        super().__init__(model, checkpoint, repacker)
         self.source_formats = formats_of(checkpoint)
         self._sampler = np.random.default_rng()
         self._compiled: _Compiled | None = None

@@ -11,18 +11,22 @@ from __future__ import annotations
 import contextlib
 import itertools
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from math import prod
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, Self
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch.utils._python_dispatch import TorchDispatchMode
-from torch.utils._pytree import tree_leaves
+from torch.utils._pytree import tree_leaves, tree_map_only
+
+from ._checkpoint import formats_of
+from ._slices import breathe, due
 
 Indices = NDArray[np.int64]
+Parameters = Mapping[torch.nn.Module, Mapping[str, torch.Tensor]]
 _MAX_PASSES: Final = 64
 _INTEGERS: Final = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
@@ -162,37 +166,46 @@ def pattern(name: str) -> str:
     return re.sub(r"\.\d+\.", ".", name)
 
 
-def trace(model: Any, checkpoint: Mapping[str, torch.Tensor]) -> Trace:
-    """Trace `model.load_weights`. Reads only the checkpoint's shapes and dtypes, and leaves the model unchanged."""
+def trace(model: Any, checkpoint: Mapping[str, torch.Tensor], as_loaded: Parameters | None = None) -> Trace:
+    """Trace `model.load_weights`. Reads only the checkpoint's shapes and dtypes, and leaves the model unchanged.
+
+    `as_loaded` gives meta parameters for the modules whose own no longer have the form that the loaders expect.
+    """
+    inputs, patterns = {}, {}
+    for name, (dtype, shape) in formats_of(checkpoint).items():
+        inputs[name], patterns[name] = torch.empty(shape, dtype=dtype, device="meta"), pattern(name)
+        breathe()
     # Tensors that differ only in their layer or expert number fail alike, so one pass excludes them all.
-    patterns = {name: pattern(name) for name in checkpoint}
     excluded: set[str] = set()
     for _ in range(_MAX_PASSES):
-        recorder = _Recorder(model, {name: checkpoint[name] for name in checkpoint if patterns[name] not in excluded})
-        try:
-            with _restored(model), torch.no_grad(), recorder:
-                for _name in model.load_weights(recorder.feed()) or ():  # some loaders are generators
-                    pass
-        except Exception:  # any failure means that this tensor is not loaded by plain copies
-            if not recorder.suspects:
-                break
-            excluded |= {patterns[name] for name in recorder.suspects}
-        else:
-            return Trace(
-                recorder.placements,
-                {name for name in checkpoint if patterns[name] in excluded} | recorder.transformed,
-                recorder.derived & recorder.sources.keys(),
-                {name for name, p in model.named_parameters() if p.numel() > max(1, recorder.filled.get(name, 0))},
-                recorder.sources,
-                recorder.stateful,
-            )
+        breathe()
+        with _Sandbox(model, as_loaded or {}) as sandbox:
+            recorder = _Recorder(model, {name: inputs[name] for name in inputs if patterns[name] not in excluded})
+            sizes = {name: parameter.numel() for name, parameter in model.named_parameters()}
+            try:
+                with torch.no_grad(), recorder:
+                    for _name in model.load_weights(recorder.feed(sandbox.pause)) or ():  # some are generators
+                        pass
+            except Exception:  # any failure means that this tensor is not loaded by plain copies
+                if not recorder.suspects:
+                    break
+                excluded |= {patterns[name] for name in recorder.suspects}
+                continue
+        return Trace(
+            recorder.placements,
+            {name for name in inputs if patterns[name] in excluded} | recorder.transformed,
+            recorder.derived & recorder.sources.keys(),
+            {name for name, size in sizes.items() if size > max(1, recorder.filled.get(name, 0))},
+            recorder.sources,
+            recorder.stateful,
+        )
     return Trace(opaque=set(checkpoint), unfilled=set(dict(model.named_parameters())))
 
 
 class _Recorder(TorchDispatchMode):
     """Record copies from checkpoint tensors into the model, and skip every in-place operation."""
 
-    def __init__(self, model: torch.nn.Module, checkpoint: Mapping[str, torch.Tensor]) -> None:
+    def __init__(self, model: torch.nn.Module, inputs: Mapping[str, torch.Tensor]) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
         self.placements: list[Placement] = []
         self.derived: set[str] = set()
@@ -202,8 +215,8 @@ class _Recorder(TorchDispatchMode):
         self.transformed: set[str] = set()
         self.suspects: list[str] = []
         """The checkpoint tensors that the loader handled last."""
-        self._inputs = {name: torch.empty(t.shape, dtype=t.dtype, device="meta") for name, t in checkpoint.items()}
-        self._sources = {storage_id(tensor): name for name, tensor in self._inputs.items()}
+        self._inputs = inputs
+        self._sources: dict[int, str] = {}
         self._computed: dict[int, tuple[torch.Tensor, list[str]]] = {}
         """Results computed from checkpoint tensors, with their names. Holding a result keeps its ID unique."""
         self._targets: dict[int, dict[str, torch.Tensor]] = {}
@@ -211,8 +224,15 @@ class _Recorder(TorchDispatchMode):
             with contextlib.suppress(RuntimeError):  # quantized tensor subclasses may have no storage
                 self._targets.setdefault(storage_id(tensor), {})[name] = tensor.detach()
 
-    def feed(self) -> Iterator[tuple[str, torch.Tensor]]:
+    def feed(self, pause: Callable[[], None]) -> Iterator[tuple[str, torch.Tensor]]:
         for name, tensor in self._inputs.items():
+            if due():
+                self.__exit__(None, None, None)  # type: ignore[no-untyped-call]  # torch.compile sees modes of any thread
+                try:
+                    pause()
+                finally:
+                    self.__enter__()  # type: ignore[no-untyped-call]
+            self._sources[storage_id(tensor)] = name
             self.suspects = [name]
             yield name, tensor
         self.suspects = []
@@ -226,7 +246,7 @@ class _Recorder(TorchDispatchMode):
         self.suspects = sources + computed or self.suspects
         if func.is_view:
             return func(*args, **kwargs)
-        if operation == "copy_" and storage_id(args[1]) in self._computed and not args[0].is_meta:
+        if operation == "copy_" and storage_id(args[1]) in self._computed and not self._is_input(args[0]):
             self._record_computed(args[0], computed)
             return args[0]
         if sources and operation == "copy_":
@@ -234,9 +254,9 @@ class _Recorder(TorchDispatchMode):
             return args[0]
         if sources and operation in {"clone", "_to_copy"} and kwargs.get("dtype") in {None, args[0].dtype}:
             return args[0].detach()
-        if (sources or computed) and all(tensor.is_meta for tensor in tensors):
+        if (sources or computed) and all(map(self._is_input, tensors)):
             return self._compute(func, args, kwargs, sources + computed)
-        if any(tensor.is_meta for tensor in tensors):
+        if sources or computed:
             raise NotImplementedError(f"the loader applies {operation}")
         for name in (name for tensor in tensors for name in self._targets.get(storage_id(tensor), ())):
             if operation in {"fill_", "zero_"}:  # padding
@@ -247,12 +267,17 @@ class _Recorder(TorchDispatchMode):
                     self.stateful.add(name)
         if func._schema.is_mutable:  # noqa: SLF001 -- torch has no public accessor
             return kwargs.get("out", args[0])
+        if any(tensor.is_meta for tensor in tensors):  # the loader derives something from a stand-in parameter
+            return _on_meta(func, args, kwargs)
         return func(*args, **kwargs)
+
+    def _is_input(self, tensor: torch.Tensor) -> bool:
+        return tensor.is_meta and storage_id(tensor) not in self._targets
 
     def _compute(self, func: Any, args: Any, kwargs: dict[str, Any], names: list[str]) -> Any:
         """Follow a transformed tensor, to learn which parameter it fills. It cannot be patched."""
         self.transformed.update(names)
-        result = func(*args, **kwargs | ({"device": torch.device("meta")} if "device" in kwargs else {}))
+        result = _on_meta(func, args, kwargs)
         for tensor in (leaf for leaf in tree_leaves(result) if isinstance(leaf, torch.Tensor)):
             self._computed[storage_id(tensor)] = tensor, list(set(names))
         return result
@@ -290,23 +315,63 @@ class _Recorder(TorchDispatchMode):
         self.filled[name] = self.filled.get(name, 0) + target.numel()
 
 
+def _on_meta(func: Any, args: Any, kwargs: dict[str, Any]) -> Any:
+    args, kwargs = tree_map_only(torch.Tensor, lambda tensor: tensor.to("meta"), (args, kwargs))
+    return func(*args, **kwargs | ({"device": torch.device("meta")} if "device" in kwargs else {}))
+
+
 def storage_id(tensor: torch.Tensor) -> int:
     """Return a number that all views of one storage share."""
     return int(tensor.untyped_storage()._cdata)  # noqa: SLF001 -- meta tensors have no address to identify them
 
 
-@contextlib.contextmanager
-def _restored(model: torch.nn.Module) -> Iterator[None]:
-    """Undo what a loader assigns: module attributes, entries of their dictionaries, and `parameter.data`."""
-    tables = [vars(module) for module in model.modules()]
-    tables += [value for table in tables for value in table.values() if type(value) is dict]
-    saved = [(table, dict(table)) for table in tables]
-    data = [(tensor, tensor.data) for tensor in model.parameters()]
-    try:
-        yield
-    finally:
-        for table, entries in saved:
+class _State:
+    """What a loader can assign: module attributes, entries of their dictionaries, and `parameter.data`."""
+
+    def __init__(self, model: torch.nn.Module) -> None:
+        tables = [vars(module) for module in model.modules()]
+        tables += [value for table in tables for value in table.values() if type(value) is dict]
+        self._tables = [(table, dict(table)) for table in tables]
+        self._data = [(tensor, tensor.data) for tensor in model.parameters()]
+
+    def restore(self) -> None:
+        for table, entries in self._tables:
             table.clear()
             table.update(entries)
-        for tensor, original in data:
+        for tensor, original in self._data:
             tensor.data = original
+
+
+class _Sandbox:
+    """Lend a model to its loaders, with stand-in parameters, and undo what they assign."""
+
+    def __init__(self, model: torch.nn.Module, as_loaded: Parameters) -> None:
+        self._model, self._as_loaded = model, as_loaded
+
+    def __enter__(self) -> Self:
+        self._serving = _State(self._model)
+        for module, parameters in self._as_loaded.items():
+            set_parameters(module, parameters)
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._serving.restore()
+
+    def pause(self) -> None:
+        """Let the engine generate with its own state, and then continue with the loaders'."""
+        loading = _State(self._model)
+        self._serving.restore()
+        try:
+            breathe()
+        finally:
+            self._serving = _State(self._model)
+            loading.restore()
+
+
+def set_parameters(module: torch.nn.Module, parameters: Mapping[str, torch.Tensor]) -> None:
+    """Replace all of a module's own parameters, including any that post-processing has made plain attributes."""
+    attributes = vars(module)
+    unset = {name: None for name, value in attributes["_parameters"].items() if value is None}
+    attributes["_parameters"] = unset | dict(parameters)
+    for name in parameters:
+        attributes.pop(name, None)

@@ -33,8 +33,17 @@ def register() -> None:
     HookRegistry.register(f"{_MANAGER}.update_weights_from_disk", _check_reload, HookType.AROUND)
     HookRegistry.register(f"{_MANAGER}.release_memory_occupation", _note_release, HookType.AROUND)
     HookRegistry.register(_LOAD, _guard_loader, HookType.AROUND)
+    HookRegistry.register("sglang.srt.model_loader.loader._initialize_model", _record_parameters, HookType.AROUND)
     HookRegistry.register(f"{_SCHEDULER}.process_input_requests", _poll_stages, HookType.BEFORE)
     HookRegistry.register(f"{_SCHEDULER}.maybe_sleep_on_idle", _sleep_unless_waiting, HookType.AROUND)
+
+
+def _record_parameters(original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    from ._sglang_reload import record_parameters
+
+    model = original(*args, **kwargs)
+    record_parameters(model)
+    return model
 
 
 def _handle(original: Callable[..., Any], manager: Any, request: Any) -> Any:
