@@ -17,9 +17,12 @@ from numpy.typing import NDArray
 
 from ..dtypes import Kind, width_bytes
 from ..errors import CodecError
-from .bits import LANES, kernel, plane64
+from ._memory import address_of
+from ._plane_coder import PROBE_BYTES, STORE, UNDECIDED, WORTH, code_planes, decode_planes
+from ._plane_coder import fill_planes as fill_planes  # noqa: PLC0414 - a released name
+from .bits import kernel
 from .pieces import SpanPiece
-from .planes import expand_huffman, huffman_parts, plan_lengths
+from .planes import BODY_ERRORS, expand_huffman, huffman_parts, plan_lengths
 from .record import (
     HUFFMAN,
     LZ4,
@@ -39,8 +42,6 @@ from .scan import ordered, step_between
 from .spans import CodecOptions
 from .ulp import Order, frozen, order_of, pack_nibbles, unpack_nibbles
 
-_PROBE: Final = 16384  # bytes of a plane tried before the whole plane is
-_WORTH: Final = 0.97
 _NEAR: Final = 1.03  # a Huffman code may be so much larger than the general method: it is several times faster
 
 
@@ -79,23 +80,6 @@ def rotates(kind: Kind) -> bool:
     return kind in (Kind.F16, Kind.BF16, Kind.F32, Kind.F64)
 
 
-@kernel
-def fill_planes(values: Any, rotated: Any, planes: Any) -> None:
-    """Fill planes[b * n + i] (width * n,) uint8 with byte b, lowest first, of values[i] rotated left by 0 or 1 bits."""
-    n = values.size
-    bits = np.uint64(8 * values.itemsize)
-    turn = np.uint64(rotated)
-    whole = n // LANES * LANES
-    for i in range(0, whole, LANES):
-        for b in range(values.itemsize):
-            plane64(values, i, rotated, 8 * b, planes, b * n + i)
-    for i in range(whole, n):
-        value = np.uint64(values[i])
-        value = (value << turn) | (value >> (bits - turn)) if turn else value
-        for b in range(values.itemsize):
-            planes[b * n + i] = (value >> np.uint64(8 * b)) & np.uint64(0xFF)
-
-
 def split_planes(values: NDArray[Any], *, rotated: bool = False) -> list[NDArray[np.uint8]]:
     """Elements (n,) to their bytes, one array (n,) per byte, lowest first."""
     if values.itemsize == 1:
@@ -105,32 +89,58 @@ def split_planes(values: NDArray[Any], *, rotated: bool = False) -> list[NDArray
     return np.split(planes, values.itemsize)
 
 
-@kernel
 def put_plane(plane: Any, b: Any, turn: Any, out: Any) -> None:
-    """Set byte b of every out[i] to plane[i], for b from 0 on; then rotate right by `turn` bits."""
-    bits = np.uint64(8 * out.itemsize)
-    shift = np.uint64(8 * b)
-    back = np.uint64(turn)
-    if b == 0:
-        for i in range(out.size):
-            out[i] = plane[i]
-    elif turn == 0:
-        for i in range(out.size):
-            out[i] |= np.uint64(plane[i]) << shift
-    else:
-        for i in range(out.size):
-            value = np.uint64(out[i]) | (np.uint64(plane[i]) << shift)
-            out[i] = (value >> back) | (value << (bits - back))
+    """Set byte b of every out[i] to plane[i], for b from 0 on; then rotate right by `turn` bits.
+
+    Unused; kept for programs that import it.
+    """
+    out[:] = plane if b == 0 else out | plane.astype(out.dtype) << 8 * b
+    if b and turn:
+        out[:] = out >> turn | out << 8 * out.itemsize - turn
 
 
 def join_planes(planes: list[NDArray[np.uint8]], dtype: np.dtype[Any], *, rotated: bool = False) -> NDArray[Any]:
     """Inverse of `split_planes`."""
     if len(planes) == 1:
         return planes[0].view(dtype)
-    out = np.empty(planes[0].size, dtype)
-    for b, plane in enumerate(planes):
-        put_plane(frozen(plane), b, int(rotated and b == len(planes) - 1), out)
+    if len(planes) != dtype.itemsize:
+        raise ValueError(f"{dtype} has {dtype.itemsize} planes, not {len(planes)}")
+    return _decode(
+        [(STORED, np.ascontiguousarray(plane).data) for plane in planes], planes[0].size, rotated=rotated
+    ).view(dtype)
+
+
+def _decode(bodies: Sequence[tuple[int, memoryview]], count: int, *, rotated: bool) -> NDArray[np.uint8]:
+    """Return the bytes of `count` elements from the method and body of each plane. Raises CodecError."""
+    planes = [
+        np.frombuffer(body, np.uint8) if method == HUFFMAN else _expand(body, method, count) for method, body in bodies
+    ]
+    starts = np.array([address_of(plane) for plane in planes], np.int64)
+    sizes = np.array([len(body) if method == HUFFMAN else -1 for method, body in bodies], np.int64)
+    scratch, out = np.empty((len(planes), count), np.uint8), np.empty(len(planes) * count, np.uint8)
+    if error := decode_planes(starts, sizes, count, int(rotated), scratch, out):
+        raise CodecError(BODY_ERRORS[error])
     return out
+
+
+def _encode(values: NDArray[Any], order: Order, method: int, level: int, *, rotated: bool) -> list[bytes | memoryview]:
+    """Return the compressed planes of elements (n,), as parts to be joined."""
+    values = pack_nibbles(values) if order.step_shift else np.ascontiguousarray(values)
+    count, width = values.size, values.itemsize
+    split, bodies = np.empty(values.nbytes * (width > 1), np.uint8), np.empty((width, count + 8), np.uint8)
+    sizes = np.empty(width, np.int64)
+    code_planes(address_of(values), count, width, int(rotated), split, bodies, sizes)
+    planes = (split if width > 1 else values).data
+    parts: list[bytes | memoryview] = []
+    for b, size in enumerate(sizes.tolist()):
+        plane = planes[b * count : (b + 1) * count]
+        if size == UNDECIDED:
+            parts += write_planes([np.frombuffer(plane, np.uint8)], method, level)
+        elif size == STORE:
+            parts += bytes((STORED,)) + varint(count), plane
+        else:
+            parts += bytes((HUFFMAN,)) + varint(size), bodies[b, :size].data
+    return parts
 
 
 def _compress(data: memoryview, method: int, level: int) -> bytes:
@@ -143,15 +153,15 @@ def write_planes(planes: list[NDArray[np.uint8]], method: int, level: int) -> li
     """Planes as parts of bytes to be joined, each compressed by `method` where a sample says that it helps."""
     out: list[bytes | memoryview] = []
     for plane in planes:
-        middle = max(0, (plane.size - _PROBE) // 2)
-        probe = plane[middle : middle + _PROBE]
+        middle = max(0, (plane.size - PROBE_BYTES) // 2)
+        probe = plane[middle : middle + PROBE_BYTES]
         size = len(_compress(probe.data, method, level)) if probe.size else 0
         chosen = method
         coded_size = plan_lengths(probe)[1]
         if coded_size <= _NEAR * size:
             chosen, size = HUFFMAN, coded_size
         body: list[bytes | memoryview] = []
-        if size < _WORTH * probe.size + 32:
+        if size < WORTH * probe.size + 32:
             body = _coded(plane) if chosen == HUFFMAN else [_compress(plane.data, method, level)]
         if not body or total_size(body) >= plane.size:
             out += [bytes((STORED,)), varint(plane.size), plane.data]
@@ -173,13 +183,12 @@ def total_size(parts: Sequence[bytes | memoryview]) -> int:
 
 def read_planes(payload: memoryview, count: int, size: int) -> list[NDArray[np.uint8]]:
     """`count` planes of `size` bytes each. CodecError when the payload holds anything else."""
+    return [_expand(body, method, size) for method, body in _bodies(payload, count)]
+
+
+def _bodies(payload: memoryview, count: int) -> list[tuple[int, memoryview]]:
     reader = Reader(payload)
-    planes = []
-    for _ in range(count):
-        method = reader.byte()
-        body = reader.take(reader.varint())
-        planes.append(_expand(body, method, size))
-    return planes
+    return [(reader.byte(), reader.take(reader.varint())) for _ in range(count)]
 
 
 def _expand(body: memoryview, method: int, size: int) -> NDArray[np.uint8]:
@@ -221,9 +230,14 @@ def _decompress_zstd(body: memoryview, size: int) -> bytearray:
 
 def step_planes(old: NDArray[Any], new: NDArray[Any], order: Order) -> list[NDArray[np.uint8]]:
     """STEPS planes of elements (n,)."""
+    steps = _steps(old, new, order)
+    return [pack_nibbles(steps)] if order.step_shift else split_planes(steps)
+
+
+def _steps(old: NDArray[Any], new: NDArray[Any], order: Order) -> NDArray[Any]:
     steps = np.empty(new.size, order.dtype)
     zigzag_steps(frozen(old), frozen(new), order.flip, order.step_shift, steps)
-    return [pack_nibbles(steps)] if order.step_shift else split_planes(steps)
+    return steps
 
 
 def value_planes(new: NDArray[Any], kind: Kind, order: Order) -> list[NDArray[np.uint8]]:
@@ -254,12 +268,12 @@ def encode_dense(
     raw_bytes = sum(segment.size for segment in segments)
     best = VALUES if old is None else _cheapest(_window(old), _window(new), kind, method, level)[0]
     if best == STEPS and old is not None:
-        payload = write_planes(step_planes(old, new, order), method, level)
+        payload = _encode(_steps(old, new, order), order, method, level, rotated=False)
         if total_size(payload) < raw_bytes:
             start = bytes((STEPS,)) + head + check_of(old).to_bytes(4, "little") + check
             return [start, *payload], segments, changed, total_size(payload)
     if best == VALUES:
-        payload = write_planes(value_planes(new, kind, order), method, level)
+        payload = _encode(new, order, method, level, rotated=rotates(kind))
         if total_size(payload) < raw_bytes:
             return [bytes((VALUES,)) + head + check, *payload], segments, changed, total_size(payload)
     data = pack_nibbles(new) if order.step_shift else new.view(np.uint8)
@@ -273,9 +287,9 @@ def decode_dense(record: Record, old: NDArray[Any]) -> NDArray[Any]:
     if record.type == RAW:
         data = np.frombuffer(record.payload, np.uint8)
         return unpack_nibbles(data) if order.step_shift else data.view(order.dtype)
-    planes = read_planes(record.payload, order.dtype.itemsize, size // order.dtype.itemsize)
-    turned = record.type == VALUES and rotates(record.kind)
-    values = unpack_nibbles(planes[0]) if order.step_shift else join_planes(planes, order.dtype, rotated=turned)
+    width, turned = order.dtype.itemsize, record.type == VALUES and rotates(record.kind)
+    data = _decode(_bodies(record.payload, width), size // width, rotated=turned)
+    values = unpack_nibbles(data) if order.step_shift else data.view(order.dtype)
     if record.type == STEPS:
         out = np.empty(values.size, order.dtype)
         unzigzag_steps(frozen(old), values, order.flip, order.step_shift, out)
@@ -294,9 +308,7 @@ def choose_dense(pieces: Sequence[SpanPiece], kind: Kind, options: CodecOptions)
     if share == 0.0:
         return False
     order = order_of(kind)
-    steps = np.empty(new.size, order.dtype)
-    zigzag_steps(frozen(old), frozen(new), order.flip, order.step_shift, steps)
-    moves = steps[differ] >> order.dtype.type(order.step_shift)
+    moves = _steps(old, new, order)[differ] >> order.dtype.type(order.step_shift)
     step_bits = float(np.mean(np.log2(moves.astype(np.float64) + 1.0))) + 1.0
     mask_bits = 0.0 if share == 1.0 else -share * np.log2(share) - (1 - share) * np.log2(1 - share)
     sparse_bytes = new.size * (mask_bits + share * step_bits) / 8
@@ -321,8 +333,8 @@ def _cheapest(
         return RAW, 0
     order = order_of(kind)
     sizes = {RAW: new.nbytes >> (order.step_shift // 4)}
-    sizes[VALUES] = total_size(write_planes(value_planes(new, kind, order), method, level))
+    sizes[VALUES] = total_size(_encode(new, order, method, level, rotated=rotates(kind)))
     if old is not None:
-        sizes[STEPS] = total_size(write_planes(step_planes(old, new, order), method, level))
+        sizes[STEPS] = total_size(_encode(_steps(old, new, order), order, method, level, rotated=False))
     best = min(sizes, key=lambda name: sizes[name])
     return best, sizes[best]

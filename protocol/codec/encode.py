@@ -13,6 +13,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ..dtypes import BITS, Kind, width_bytes
+from ._joining import joined
 from .bands import SAMPLE_WINDOW, alike, plan_cuts, sample_levels
 from .bitstream import write_events
 from .dense import choose_dense, encode_dense, total_size
@@ -220,7 +221,7 @@ def pack_chunk(records: Sequence[EncodedRecord]) -> EncodedChunk:
         changed += record.changed
         raw_bytes += record.raw_bytes
         payload_bytes += record.payload_bytes
-    data = b"".join((write_header(list(tables)), *parts))
+    data = joined((write_header(list(tables)), *parts))
     return EncodedChunk(data, elements, changed, raw_bytes, payload_bytes, len(records))
 
 
@@ -440,4 +441,4 @@ class KindEncoder:
             parts = halves(draft, self.kind)
             if len(parts) > 1:
                 return [record for half in parts for record in self._dense(half)]
-        return [EncodedRecord(None, b"".join(body), covered * 8 // BITS[self.kind], changed, covered, payload)]
+        return [EncodedRecord(None, joined(body), covered * 8 // BITS[self.kind], changed, covered, payload)]

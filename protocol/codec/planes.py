@@ -15,12 +15,21 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ..errors import CodecError
+from ._memory import load_at, start_of
 from .bits import helper, kernel, load_word, store_word
 from .ulp import frozen
 
 STREAMS: Final = 4
 LONGEST: Final = 11  # bits of a code: five fit the 57 that one load is sure to bring
-_HEAD: Final = 128 + 4 * STREAMS
+HEAD_BYTES: Final = 128 + 4 * STREAMS
+BODY_ERRORS: Final = {
+    1: "a plane's code is cut short",
+    2: "a plane's code lengths are those of no code",
+    3: "a plane's streams do not fill it",
+    4: "a plane's streams do not decode",
+}
+"""What the results of `read_body` mean."""
+
 _LOOK: Final = 1 << LONGEST
 _MOST: Final = 6  # bytes that one look yields at most
 
@@ -61,20 +70,24 @@ def count_bytes(plane: Any, pairs: Any, counts: Any) -> None:
 def assign_lengths(counts: Any, lengths: Any) -> None:
     """Huffman code lengths (256,) uint8 of at most LONGEST bits for `counts` (256,) int64; 0 for what is absent."""
     lengths[:] = 0
-    order: Any = np.argsort(counts, kind="mergesort")
-    first = np.int64(0)
-    while first < 256 and counts[order[first]] == 0:
-        first += 1
-    n = np.int64(256) - first
+    order, n = np.empty(256, np.int64), np.int64(0)
+    for symbol in range(256):  # a stable insertion sort of the bytes that occur, rarest first
+        if counts[symbol]:
+            place = n
+            while place and counts[order[place - 1]] > counts[symbol]:
+                order[place] = order[place - 1]
+                place -= 1
+            order[place] = symbol
+            n += 1
     if n == 0:
         return
     if n == 1:
-        lengths[order[first]] = 1
+        lengths[order[0]] = 1
         return
     weight = np.empty(2 * n, np.int64)
     parent = np.zeros(2 * n, np.int64)
     for i in range(n):
-        weight[i] = counts[order[first + i]]
+        weight[i] = counts[order[i]]
     leaf = np.int64(0)
     node = n
     for made in range(n, 2 * n - 1):
@@ -107,7 +120,7 @@ def assign_lengths(counts: Any, lengths: Any) -> None:
             used += np.int64(1) << (LONGEST - depth[i])
             depth[i] -= 1
     for i in range(n):
-        lengths[order[first + i]] = depth[i]
+        lengths[order[i]] = depth[i]
 
 
 @kernel
@@ -148,14 +161,15 @@ def pair_codes(codes: Any, pairs: Any) -> None:
 def write_plane(plane: Any, codes: Any, pairs: Any, starts: Any, out: Any, sizes: Any) -> None:
     """Write the streams of `plane`: the one of part k from out[starts[k]] on, which has room; fills `sizes` (4,) int64.
 
-    `codes` (256,) as of `assign_codes`, `pairs` as of `pair_codes`.
+    A stream never starts before the previous one ends. `codes` (256,) as of `assign_codes`, `pairs` as of `pair_codes`.
     """
     quarter = part_size(plane.size)
     low = np.uint64(0xFFFF)
     code_mask = np.uint64((1 << 22) - 1)
     sixteen = np.uint64(16)
+    end = np.int64(0)
     for k in range(STREAMS):
-        at = starts[k]
+        at = begin = max(starts[k], end)
         held = np.uint64(0)
         bits = np.uint64(0)
         i = min(k * quarter, plane.size)
@@ -185,7 +199,8 @@ def write_plane(plane: Any, codes: Any, pairs: Any, starts: Any, out: Any, sizes
             bits &= np.uint64(7)
             i += 1
         store_word(out, at, held)
-        sizes[k] = at - starts[k] + np.int64(bits > np.uint64(0))
+        end = at + np.int64(bits > np.uint64(0))
+        sizes[k] = end - begin
 
 
 @kernel
@@ -219,7 +234,7 @@ def fill_looks(codes: Any, looks: Any) -> None:
 
 @kernel
 def read_plane(data: Any, starts: Any, ends: Any, looks: Any, lengths: Any, size: Any, plane: Any) -> Any:
-    """Read `size` bytes to `plane` (size + 8,) uint8 from streams data[starts[k] : ends[k]], with 16 bytes after all.
+    """Read `size` bytes to `plane` uint8 from the streams data[starts[k] : ends[k]]. `data` has at least 8 bytes.
 
     `lengths` (2048,) uint8: bits of the first code in each look. False when a stream is shorter or longer than its
     part, or has no such code.
@@ -276,7 +291,8 @@ def read_plane(data: Any, starts: Any, ends: Any, looks: Any, lengths: Any, size
         while to[k] < stop[k]:
             if bit[k] >= ends[k] * 8:
                 return False
-            look = (load_word(data, bit[k] >> 3) >> np.uint64(bit[k] & 7)) & mask
+            byte = min(bit[k] >> 3, data.size - 8)
+            look = (load_word(data, byte) >> np.uint64(bit[k] - 8 * byte)) & mask
             if looks[look] == 0:
                 return False
             plane[to[k]] = looks[look] & np.uint64(0xFF)
@@ -287,13 +303,38 @@ def read_plane(data: Any, starts: Any, ends: Any, looks: Any, lengths: Any, size
     return True
 
 
+@kernel
+def read_body(body: Any, plane: Any) -> int:
+    """Fill `plane` uint8 from a whole `body`, which is only read. Returns 0, or a key of BODY_ERRORS."""
+    if body.size < HEAD_BYTES:
+        return 1
+    lengths, codes = np.empty(256, np.uint8), np.zeros(256, np.uint32)
+    for symbol in range(256):
+        lengths[symbol] = body[symbol >> 1] >> 4 * (symbol & 1) & 15
+        if lengths[symbol] > LONGEST:
+            return 2
+    if not assign_codes(lengths, codes):
+        return 2
+    starts, ends, end = np.empty(STREAMS, np.int64), np.empty(STREAMS, np.int64), np.int64(HEAD_BYTES)
+    for k in range(STREAMS):
+        starts[k] = end
+        ends[k] = end = end + np.int64(load_at(start_of(body) + 128 + 4 * k, np.uint32))
+    if end != body.size:
+        return 3
+    looks, first = np.empty(_LOOK, np.uint64), np.empty(_LOOK, np.uint8)
+    fill_looks(codes, looks)
+    for look in range(_LOOK):
+        first[look] = lengths[looks[look] & np.uint64(0xFF)]
+    return 0 if read_plane(body, starts, ends, looks, first, plane.size, plane) else 4
+
+
 def plan_lengths(plane: NDArray[np.uint8]) -> tuple[NDArray[np.uint8], int]:
     """Code lengths (256,) uint8 for the bytes of `plane`, and how many bytes it takes coded with them."""
     counts = np.zeros(256, np.int64)
     count_bytes(frozen(plane), np.zeros(1 << 16, np.uint32), counts)
     lengths = np.zeros(256, np.uint8)
     assign_lengths(counts, lengths)
-    return lengths, _HEAD + STREAMS + int(counts @ lengths.astype(np.int64)) // 8
+    return lengths, HEAD_BYTES + STREAMS + int(counts @ lengths.astype(np.int64)) // 8
 
 
 def huffman_parts(plane: NDArray[np.uint8], lengths: NDArray[np.uint8]) -> list[bytes | memoryview]:
@@ -313,25 +354,7 @@ def huffman_parts(plane: NDArray[np.uint8], lengths: NDArray[np.uint8]) -> list[
 
 def expand_huffman(body: memoryview, size: int) -> NDArray[np.uint8]:
     """The `size` bytes of a plane. CodecError when the body holds anything else."""
-    if len(body) < _HEAD:
-        raise CodecError("a plane's code is cut short")
-    nibbles = np.frombuffer(body[:128], np.uint8)
-    lengths = np.empty(256, np.uint8)
-    lengths[0::2], lengths[1::2] = nibbles & 15, nibbles >> 4
-    codes = np.zeros(256, np.uint32)
-    if lengths.max() > LONGEST or not assign_codes(lengths, codes):
-        raise CodecError("a plane's code lengths are those of no code")
-    sizes = np.frombuffer(body[128:_HEAD], "<u4").astype(np.int64)
-    if int(sizes.sum()) != len(body) - _HEAD:
-        raise CodecError("a plane's streams do not fill it")
-    data = np.empty(len(body) + 16, np.uint8)
-    data[: len(body)] = np.frombuffer(body, np.uint8)
-    data[len(body) :] = 0
-    ends = _HEAD + np.cumsum(sizes)
-    looks = np.empty(_LOOK, np.uint64)
-    fill_looks(codes, looks)
-    first = (codes >> np.uint32(16)).astype(np.uint8)[(looks & np.uint64(0xFF)).astype(np.int64)]
-    plane = np.empty(size + 8, np.uint8)
-    if not read_plane(data, ends - sizes, ends, looks, first, size, plane):
-        raise CodecError("a plane's streams do not decode")
-    return plane[:size]
+    plane = np.empty(size, np.uint8)
+    if error := read_body(np.array(body, np.uint8), plane):
+        raise CodecError(BODY_ERRORS[error])
+    return plane

@@ -10,6 +10,8 @@ from numba import types
 
 from . import bands, bitstream, dense, huffman, locate, planes, scan, ulp
 from ._hashing import hash_each
+from ._joining import copy_parts
+from ._plane_coder import code_planes, decode_planes
 from .kernel_cache import KernelCache
 
 _I64 = types.int64
@@ -68,8 +70,10 @@ def _signatures() -> list[tuple[Any, tuple[Any, ...]]]:
         (planes.assign_codes, (u8, u32)),
         (planes.pair_codes, (u32, u32)),
         (planes.write_plane, (given(types.uint8), u32, u32, i64, u8, i64)),
-        (planes.fill_looks, (u32, scratch(types.uint64))),
-        (planes.read_plane, (u8, i64, i64, scratch(types.uint64), u8, _I64, u8)),
+        (planes.read_body, (u8, u8)),
+        (code_planes, (_I64, _I64, _I64, _I64, u8, scratch(types.uint8, 2), i64)),
+        (decode_planes, (i64, i64, _I64, _I64, scratch(types.uint8, 2), u8)),
+        (copy_parts, (pairs, _I64)),
         (bands.best_cuts, (scratch(types.float64), scratch(types.float64), _I64, i64)),
         (bands.symbol_costs, (pairs, pairs, scratch(types.float64))),
         (bands.cheapest_table, (pairs, pairs, scratch(types.float64, 2), _I64)),
@@ -92,8 +96,6 @@ def _signatures() -> list[tuple[Any, tuple[Any, ...]]]:
             (locate.put_values, (own, u32, own, _I64, _I64)),
             (locate.scatter, (own, _I64, given(types.uint32), old)),
             (locate.sort_events, (given(types.uint32), old, old, _I64, u32, own, own)),
-            (dense.fill_planes, (old, _I64, u8)),
-            (dense.put_plane, (given(types.uint8), _I64, _I64, own)),
             (dense.zigzag_steps, (old, old, w, _I64, own)),
             (dense.unzigzag_steps, (old, own, w, _I64, own)),
         ]

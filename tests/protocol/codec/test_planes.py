@@ -9,8 +9,13 @@ from hypothesis import strategies as st
 from support.codec_reference import apply as reference_apply
 from support.codec_reference import huffman as reference_huffman
 
+from patchswarm.protocol.codec import dense
+from patchswarm.protocol.codec._joining import joined
 from patchswarm.protocol.codec.chunk import CodecOptions, Span, apply_chunk, encode_spans
+from patchswarm.protocol.codec.pieces import elements_of
 from patchswarm.protocol.codec.planes import LONGEST, assign_lengths, expand_huffman, huffman_parts, plan_lengths
+from patchswarm.protocol.codec.record import ZSTD
+from patchswarm.protocol.codec.ulp import order_of
 from patchswarm.protocol.dtypes import Kind
 from patchswarm.protocol.errors import CodecError
 
@@ -94,3 +99,57 @@ def test_a_damaged_body_is_refused_or_decodes_within_bounds(data):
         except CodecError:
             continue
         assert plane.size == size
+
+
+def weights(dtype, count=40_003):
+    return np.random.default_rng(4).normal(0, 0.02, count).astype(dtype).view(np.uint8)
+
+
+@pytest.mark.parametrize(
+    ("kind", "new"),
+    [
+        (Kind.F16, weights(np.float16)),
+        (Kind.F32, weights(np.float32)),
+        (Kind.F64, weights(np.float64)),
+        (Kind.I32, skewed(40_003, 9.0).astype(np.int32).view(np.uint8)),
+        (Kind.U8, skewed(40_003, 2.0)),
+        (Kind.U8, skewed(40_003, 30.0)),
+        (Kind.I4, skewed(40_003, 9.0)),
+        (Kind.BF16, np.tile(weights(np.float16, 1_000), 40)),
+        (Kind.BF16, np.zeros(80_000, np.uint8)),
+    ],
+)
+def test_large_planes_are_as_small_as_if_every_method_had_been_tried(kind, new):
+    order = order_of(kind)
+    tried = dense.write_planes(dense.value_planes(elements_of(new, order), kind, order), ZSTD, 1)
+    (chunk,) = encode_spans([Span(0, kind, 0, None, new)], CodecOptions(), 1 << 20)
+    assert chunk.payload_bytes <= 1.01 * dense.total_size(tried)
+    target = np.ones_like(new)
+    apply_chunk(chunk.data, lambda _, offset, size: target[offset : offset + size])
+    assert np.array_equal(target, new)
+
+
+def test_a_plain_decoder_reads_planes_that_were_coded_in_one_call():
+    new = weights(np.float16, 17_001)
+    (chunk,) = encode_spans([Span(0, Kind.F16, 0, None, new)], CodecOptions(), 1 << 20)
+    assert len(chunk.data) < 0.9 * new.size
+    plain = {0: bytearray(new.size)}
+    reference_apply(chunk.data, plain)
+    assert plain[0] == new.tobytes()
+
+
+@pytest.mark.parametrize("dtype", [np.uint16, np.uint32, np.uint64])
+@pytest.mark.parametrize("rotated", [False, True])
+def test_planes_join_to_the_elements_that_were_split(dtype, rotated):
+    values = np.random.default_rng(5).integers(0, np.iinfo(dtype).max, 64 + 37, dtype)
+    planes, one_by_one = dense.split_planes(values, rotated=rotated), np.empty_like(values)
+    assert np.array_equal(dense.join_planes(planes, values.dtype, rotated=rotated), values)
+    for b, plane in enumerate(planes):
+        dense.put_plane(plane, b, int(rotated and b == len(planes) - 1), one_by_one)
+    assert np.array_equal(one_by_one, values)
+
+
+def test_large_parts_join_like_small_ones():
+    large = skewed(200_000, 40.0)
+    for parts in ([], [b"a", b""], [b"head", large.data, b"", large.data[7:], large.tobytes()]):
+        assert joined(parts) == b"".join(parts)
