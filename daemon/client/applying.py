@@ -77,12 +77,16 @@ class Shard:
 
     def select(self, places: Any) -> tuple[Any, Any]:
         """For int64 element numbers (k,) of the whole tensor: which lie in the share, and their numbers there."""
+        row = places // self.inner % self.shape[self.dim] - self.first
+        inside = (row >= 0) & (row < self.size)
+        return inside, self.locate(places[inside])[1]
+
+    def locate(self, places: Any) -> tuple[Any, Any]:
+        """Like `select`, with a number for each of `places`. Those outside the share get meaningless ones."""
         inner, along = self.inner, self.shape[self.dim]
         rows = places // inner
         row = rows % along - self.first
-        inside = (row >= 0) & (row < self.size)
-        rows, row, places = rows[inside], row[inside], places[inside]
-        return inside, (rows // along * self.size + row) * inner + places % inner
+        return (row >= 0) & (row < self.size), (rows // along * self.size + row) * inner + places % inner
 
 
 def within(places: np.ndarray[Any, Any], first: int, last: int) -> slice:
@@ -142,8 +146,7 @@ def apply_delta(
         shard = None if dim is None else Shard.of(name, _held_shape(changed), dim, rank, world)
         writes.append(_Write(changed, _as_integers(changed, target, shard), shard))
     if base is not None:
-        for write in writes:
-            _check_base(write, base[write.changed.name], delta.start)
+        _check_base(writes, base, delta.start)
     here = [write for write in writes if isinstance(write.target, np.ndarray)]
     with ThreadPoolExecutor(threads or min(4, os.cpu_count() or 1)) as pool:
         written = sum(pool.map(lambda piece: _put(*piece), (piece for write in here for piece in _pieces(write))))
@@ -151,27 +154,35 @@ def apply_delta(
     return written + (_apply_on_device(delta, there) if there else 0)
 
 
-def _check_base(write: _Write, base: NDArray[Any], version: int) -> None:
+def _check_base(writes: list[_Write], base: Mapping[str, NDArray[Any]], version: int) -> None:
     """Raise BadInputError unless a sample of what changes has the values of the version that the delta leads from."""
-    places = write.changed.indices[:: max(1, write.changed.indices.size // _SAMPLE)].astype(np.int64)
-    numbers = places
-    if write.shard is not None:
-        inside, numbers = write.shard.select(places)
-        places = places[inside]
-    if not places.size:
-        return
-    width = write.changed.values.itemsize
-    expected = base.reshape(-1).view(f"u{width}")[places]
-    at = np.unravel_index(numbers, tuple(write.target.shape))
-    if isinstance(write.target, np.ndarray):
-        found = write.target[at]
-    else:
-        import torch
+    samples: dict[object, list[tuple[_Write, NDArray[Any], NDArray[Any]]]] = {}
+    for write in writes:
+        places = write.changed.indices[:: max(1, write.changed.indices.size // _SAMPLE)].astype(np.int64)
+        numbers = places
+        if write.shard is not None:
+            inside, numbers = write.shard.select(places)
+            places = places[inside]
+        if places.size:
+            expected = base[write.changed.name].reshape(-1).view(f"u{write.changed.values.itemsize}")[places]
+            device = None if isinstance(write.target, np.ndarray) else write.target.device
+            samples.setdefault(device, []).append((write, numbers, expected))
+    for device, group in samples.items():
+        wanted = [(write.target, numbers) for write, numbers, _ in group]
+        found = _read_from_device(wanted) if device else [target.flat[numbers] for target, numbers in wanted]
+        for (write, _, expected), held in zip(group, found, strict=True):
+            if held.tobytes() != expected.tobytes():
+                raise BadInputError(f"tensor {write.changed.name!r} does not hold version {version}: load in full")
 
-        where = tuple(torch.from_numpy(each).to(write.target.device) for each in at)
-        found = write.target[where].cpu().numpy().view(f"u{width}")
-    if not np.array_equal(found, expected):
-        raise BadInputError(f"tensor {write.changed.name!r} does not hold version {version}: load in full")
+
+def _read_from_device(wanted: list[tuple[torch.Tensor, NDArray[Any]]]) -> list[NDArray[Any]]:
+    """Return the bytes of some row-major elements of each tensor, with one transfer in each direction."""
+    import torch
+
+    numbers = torch.from_numpy(np.concatenate([each for _, each in wanted])).to(wanted[0][0].device)
+    parts = zip(wanted, torch.split(numbers, [each.size for _, each in wanted]), strict=True)
+    found = [target.take(part).view(torch.uint8) for (target, _), part in parts]
+    return np.split(torch.cat(found).cpu().numpy(), np.cumsum([each.numel() for each in found[:-1]], dtype=np.int64))
 
 
 def _as_integers(changed: Changed, target: Any, shard: Shard | None) -> Any:
@@ -251,35 +262,52 @@ def _apply_on_device(delta: Delta, writes: list[_Write]) -> int:
     import torch
 
     bodies: dict[torch.device, torch.Tensor] = {}
-    written = 0
+    written: dict[torch.device, Any] = {}
     for write in writes:
         device = write.target.device
         if device not in bodies:
-            bodies[device] = torch.from_numpy(delta.body).to(device)
-        written += _put_on_device(write, bodies[device])
-    return written
+            bodies[device], written[device] = torch.from_numpy(delta.body).to(device), 0
+        written[device] += _put_on_device(write, bodies[device])
+    return sum(map(int, written.values()))
 
 
-def _put_on_device(write: _Write, body: torch.Tensor) -> int:
+def _put_on_device(write: _Write, body: torch.Tensor) -> int | torch.Tensor:
+    """Write one tensor's changes without waiting for the device. Their number may be a tensor there."""
     import torch
 
-    changed, target = write.changed, write.target
+    changed, target, shard = write.changed, write.target, write.shard
     index_type = torch.int32 if changed.indices.itemsize == 4 else torch.int64
     places = body[changed.indices_at : changed.indices_at + changed.indices.nbytes].view(index_type)
     values = body[changed.values_at : changed.values_at + changed.values.nbytes].view(target.dtype)
-    written = 0
+    written: int | torch.Tensor = 0
     for _, part in _pieces(write):
         numbers, new = places[part].long(), values[part]
-        if write.shard is not None:
-            span = write.shard.span
-            if span is None:
-                inside, numbers = write.shard.select(numbers)
-                new = new[inside]
-            else:
-                numbers = numbers - span[0]
+        if shard is None or shard.span is not None:
+            numbers, written = numbers - (shard.span[0] if shard and shard.span else 0), written + new.numel()
+        elif (own := _first_inside(shard, changed.indices[part])) is not None:
+            # Dropping the other ranks' changes would wait for their count, so they repeat one of this rank's instead.
+            inside, numbers = shard.locate(numbers)
+            numbers, new, written = (
+                numbers.where(inside, numbers[own]),
+                new.where(inside, new[own]),
+                written + inside.sum(),
+            )
+        else:
+            continue
         if target.is_contiguous():
             target.view(-1).index_copy_(0, numbers, new)
         else:
-            target.index_put_(torch.unravel_index(numbers, target.shape), new)
-        written += new.numel()
+            target.index_put_(_coordinates(numbers, target.shape), new)
     return written
+
+
+def _first_inside(shard: Shard, places: NDArray[Any]) -> int | None:
+    for first in range(0, places.size, _SAMPLE):
+        if (inside := shard.locate(places[first : first + _SAMPLE].astype(np.int64))[0]).any():
+            return first + int(inside.argmax())
+    return None
+
+
+def _coordinates(numbers: torch.Tensor, shape: Sequence[int]) -> tuple[torch.Tensor, ...]:
+    """Do what `torch.unravel_index` does, without uploading the shape."""
+    return tuple(numbers // prod(shape[dim + 1 :]) % size for dim, size in enumerate(shape))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import itertools
 import operator
 from collections.abc import Iterator
 from types import FunctionType, ModuleType
@@ -62,18 +63,21 @@ def _has_data(tensor: torch.Tensor) -> bool:
 
 def fingerprints(model: torch.nn.Module) -> dict[Key, int]:
     """Return a checksum of every held tensor's bytes, computed on the tensor's device in bounded memory."""
-    known: dict[tuple[Any, ...], int] = {}
-    result = {}
+    views, sums = {}, {}
     with torch.no_grad():
         for key, tensor in held_tensors(model, _HELPER_DEPTH).items():
-            view = tensor.data_ptr(), tensor.dtype, tensor.shape, tensor.stride()
-            if view not in known:
-                known[view] = _checksum(tensor.data)
-            result[key] = known[view]
-    return result
+            views[key] = view = tensor.device, tensor.data_ptr(), tensor.dtype, tensor.shape, tensor.stride()
+            if view not in sums:
+                sums[view] = _checksum(tensor.data)
+    known: dict[tuple[Any, ...], int] = {}
+    for device in {view[0] for view in sums}:
+        here = [view for view in sums if view[0] == device]
+        numbers = iter(torch.cat([sums[view] for view in here]).tolist())
+        known |= {view: hash(tuple(itertools.islice(numbers, len(sums[view])))) for view in here}
+    return {key: known[view] for key, view in views.items()}
 
 
-def _checksum(tensor: torch.Tensor) -> int:
+def _checksum(tensor: torch.Tensor) -> torch.Tensor:
     """Sum the 32-bit words with random 63-bit factors. Two contents collide with a chance of about 2**-31."""
     dense = tensor if extent(tensor) == tensor.numel() else tensor.contiguous()
     data = dense.as_strided((dense.numel(),), (1,)).view(torch.uint8)
@@ -81,7 +85,7 @@ def _checksum(tensor: torch.Tensor) -> int:
         data = data.view(torch.int32)
     factors = _factors(data.device)
     sums = [(part * factors[: part.numel()]).sum() for part in torch.split(data, _WORDS)]
-    return hash(tuple(torch.stack(sums).tolist()))
+    return torch.stack(sums)
 
 
 @functools.cache

@@ -5,13 +5,15 @@ This module never imports torch: a caller with torch tensors has imported it alr
 
 from __future__ import annotations
 
+import contextlib
 import fnmatch
 import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from math import prod
 from typing import Any, Final
 
+from ._downloads import Downloads, Sink
 from .errors import BadTensorError
 
 DTYPES: Final[dict[str, str]] = {
@@ -37,7 +39,7 @@ DTYPES: Final[dict[str, str]] = {
 """torch's and numpy's (with ml_dtypes) names of dtypes, and safetensors' names for them."""
 
 PIECE_BYTES: Final = 16 * 1024 * 1024
-"""How much of a tensor is on its way at once; two such pieces of pinned memory serve a CUDA device."""
+"""How much of a tensor is on its way at once; a CUDA device needs one such buffer, and two of pinned memory."""
 
 FLOAT_BYTES: Final = {"F64": 8, "F32": 4, "F16": 2, "BF16": 2}
 """The dtypes that can be cast to each other, and their widths."""
@@ -149,11 +151,54 @@ def identity(tensor: Any) -> object | None:
 
 
 class Reader:
-    """Reads tensors piece by piece, with pinned buffers that serve one tensor after another. Not thread-safe."""
+    """Reads tensors piece by piece, through buffers that serve one tensor after another. Not thread-safe."""
 
     def __init__(self, piece_bytes: int = PIECE_BYTES) -> None:
         self._piece_bytes = max(piece_bytes, 16)
-        self._pinned: list[Any] | None = None
+        self._downloads = Downloads(self._piece_bytes)
+        self._batching = False
+
+    @contextlib.contextmanager
+    def batch(self) -> Iterator[None]:
+        """Let `read` defer what is on a device until the block ends or `flush`, so that tensors share transfers."""
+        nested, self._batching = self._batching, True
+        try:
+            yield
+            if not nested:
+                self._downloads.flush()
+        except BaseException:
+            self._downloads.discard()
+            raise
+        finally:
+            self._batching = nested
+
+    def flush(self) -> None:
+        """Complete every `read` so far."""
+        self._downloads.flush()
+
+    def read(self, name: str, tensor: Any, cast: Cast, sink: Sink) -> int:
+        """Give `sink` the tensor's bytes in row-major order, each piece with its offset, and return their number.
+
+        The tensor may change once this returns. Raises BadTensorError, inside `batch` possibly later.
+        """
+        offset = 0
+        if not _is_torch(tensor) or tensor.device.type == "cpu":
+            for piece in self.pieces(name, tensor, cast):
+                sink(offset, piece)
+                offset += piece.nbytes
+        elif 0 not in tensor.shape:
+
+            def check(_: int, overflowed: memoryview) -> None:
+                if overflowed[0]:
+                    raise overflow(name)
+
+            with self.batch():
+                for part in self._bytes(
+                    name, tensor, cast, lambda flag: self._downloads.add(_as_bytes(flag), check, 0)
+                ):
+                    self._downloads.add(part, sink, offset)
+                    offset += part.numel()
+        return offset
 
     def pieces(self, name: str, tensor: Any, cast: Cast) -> Iterator[memoryview]:
         """The tensor's bytes in row-major order. A piece is valid until the next one is asked for."""
@@ -173,43 +218,14 @@ class Reader:
             yield piece.reshape(-1).view(np.uint8).data
 
     def _torch(self, name: str, tensor: Any, cast: Cast) -> Iterator[memoryview]:
-        torch = sys.modules["torch"]
+        return (memoryview(part.cpu().numpy()) for part in self._bytes(name, tensor, cast))
+
+    def _bytes(self, name: str, tensor: Any, cast: Cast, defer: Callable[[Any], None] | None = None) -> Iterator[Any]:
+        """Yield a torch tensor's pieces as flat uint8 tensors on its device."""
         target = self._target(name, tensor, cast)
         tensor = tensor.detach().resolve_conj().resolve_neg()
-        parts = (
-            _flat(part if target is None else _converted(name, part, target)).view(torch.uint8)
-            for part in _parts(tensor, lambda each: each.is_contiguous(), self._limit(tensor, target))
-        )
-        if tensor.device.type == "cuda":
-            yield from self._through_pinned(torch, parts)
-        else:
-            for part in parts:
-                yield memoryview(part.cpu().numpy())
-
-    def _through_pinned(self, torch: Any, parts: Iterator[Any]) -> Iterator[memoryview]:
-        """Copy pieces to the host through two pinned buffers: one is filled while the other is being written out."""
-        if self._pinned is None:
-            try:
-                self._pinned = [torch.empty(self._piece_bytes, dtype=torch.uint8, pin_memory=True) for _ in range(2)]
-            except RuntimeError:  # little memory may be locked here: pageable copies are slower, not wrong
-                self._pinned = []
-        if not self._pinned:
-            for part in parts:
-                yield memoryview(part.cpu().numpy())
-            return
-        before: tuple[Any, Any] | None = None
-        for number, part in enumerate(parts):
-            buffer = self._pinned[number % 2][: part.numel()]
-            buffer.copy_(part, non_blocking=True)
-            copied = torch.cuda.Event()
-            copied.record(torch.cuda.current_stream(part.device))
-            if before is not None:
-                before[1].synchronize()
-                yield memoryview(before[0].numpy())
-            before = buffer, copied
-        if before is not None:
-            before[1].synchronize()
-            yield memoryview(before[0].numpy())
+        for part in _parts(tensor, lambda each: each.is_contiguous(), self._limit(tensor, target)):
+            yield _as_bytes(part if target is None else _converted(name, part, target, defer))
 
     @staticmethod
     def _target(name: str, tensor: Any, cast: Cast) -> Any:
@@ -235,16 +251,22 @@ class Reader:
         return max(1, self._piece_bytes // widest)
 
 
-def _converted(name: str, part: Any, target: Any) -> Any:
-    """Cast a part of a tensor. Raises BadTensorError if a finite value would become infinite."""
+def _converted(name: str, part: Any, target: Any, defer: Callable[[Any], None] | None = None) -> Any:
+    """Cast a part of a tensor. Raises BadTensorError if a finite value would become infinite.
+
+    With `defer`, that gets the answer as a tensor instead, so that the host does not wait for the device.
+    """
     if _is_torch(part):
         library, result = sys.modules["torch"], part.to(target)
     else:
         library = sys.modules["numpy"]
         with library.errstate(over="ignore"):
             result = part.astype(target)
-    may_overflow = _dtype_name(target) == "float16" and library.isinf(result).any()
-    if may_overflow and (library.isinf(result) & ~library.isinf(part)).any():
+    if _dtype_name(target) != "float16":
+        return result
+    if defer is not None:
+        defer((result.isinf() & ~part.isinf()).any())
+    elif library.isinf(result).any() and (library.isinf(result) & ~library.isinf(part)).any():
         raise overflow(name)
     return result
 
@@ -276,9 +298,9 @@ def _parts(array: Any, contiguous: Any, limit: int) -> Iterator[Any]:
                 yield from _parts(row, contiguous, limit)
 
 
-def _flat(part: Any) -> Any:
-    """A torch tensor in one dimension of stride 1, which a contiguous tensor of a single element need not have."""
-    return part.contiguous().reshape(-1).as_strided((part.numel(),), (1,))
+def _as_bytes(part: Any) -> Any:
+    """A torch tensor's bytes. They need a stride of 1, which a contiguous tensor of a single element need not have."""
+    return part.contiguous().reshape(-1).as_strided((part.numel(),), (1,)).view(sys.modules["torch"].uint8)
 
 
 def problem_of(tensor: Any) -> str | None:

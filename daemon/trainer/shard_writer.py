@@ -13,6 +13,7 @@ import json
 import os
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -68,16 +69,25 @@ class File:
 
     def fill(self, name: str, at: int, pieces: Iterable[memoryview]) -> None:
         """Write a reserved tensor's bytes. Raises BadTensorError if there are too many or too few."""
-        spec = self.specs[name]
-        end = at + spec.size_bytes
+        size = 0
         for piece in pieces:
-            if at + piece.nbytes > end:
-                raise BadTensorError(f"tensor {name!r} has more bytes than {spec} takes")
-            with _reporting(self.path):
-                write_at(self._fd, piece, at)
-            at += piece.nbytes
-        if at != end:
-            raise BadTensorError(f"tensor {name!r} has {end - at} bytes less than {spec} takes")
+            self._put(name, at, size, piece)
+            size += piece.nbytes
+        self._check_filled(name, size)
+
+    def read(self, name: str, at: int, reader: Reader, tensor: Any, cast: Cast) -> None:
+        """Like `fill`, from a tensor. Inside `reader.batch`, flush the reader before the file is finished."""
+        self._check_filled(name, reader.read(name, tensor, cast, partial(self._put, name, at)))
+
+    def _put(self, name: str, at: int, offset: int, piece: memoryview) -> None:
+        if offset + piece.nbytes > self.specs[name].size_bytes:
+            raise BadTensorError(f"tensor {name!r} has more bytes than {self.specs[name]} takes")
+        with _reporting(self.path):
+            write_at(self._fd, piece, at + offset)
+
+    def _check_filled(self, name: str, size: int) -> None:
+        if (missing := self.specs[name].size_bytes - size) > 0:
+            raise BadTensorError(f"tensor {name!r} has {missing} bytes less than {self.specs[name]} takes")
 
     def finish(self) -> Written:
         """Write the header."""
@@ -122,8 +132,9 @@ class Writer:
             file = self._new(header_bytes({name: specs[name] for name in names}, metadata), metadata)
             with contextlib.closing(file):
                 offsets = {name: file.reserve(name, specs[name]) for name in names}
-                for name, tensor in itertools.islice(remaining, len(names)):
-                    file.fill(name, offsets.pop(name), self._reader.pieces(name, tensor, self._cast))
+                with self._reader.batch():
+                    for name, tensor in itertools.islice(remaining, len(names)):
+                        file.read(name, offsets.pop(name), self._reader, tensor, self._cast)
                 if offsets:
                     raise BadTensorError(f"tensor {min(offsets)!r} was planned but not produced")
                 written.append(file.finish())
@@ -133,7 +144,7 @@ class Writer:
         """Write tensors as an iterator gives them; each may be forgotten by its giver when the next is asked for."""
         seen: set[str] = set()
         written: list[Written] = []
-        with contextlib.ExitStack() as stack:
+        with contextlib.ExitStack() as stack, self._reader.batch():
             opened: dict[int, File] = {}
             for name, tensor in tensors:
                 if name in seen:
@@ -142,6 +153,7 @@ class Writer:
                 spec = spec_of(name, tensor, self._cast)
                 file = opened.get(spec.width_bytes)
                 if file is not None and not file.has_room(name, spec, self._shard_bytes):
+                    self._reader.flush()
                     written.append(file.finish())
                     file = None
                 if file is None:
@@ -149,7 +161,8 @@ class Writer:
                     file = self._new(max(RESERVED_HEADER_BYTES, needed), metadata)
                     opened[spec.width_bytes] = file
                     stack.callback(file.close)
-                file.add(name, spec, self._reader.pieces(name, tensor, self._cast))
+                file.read(name, file.reserve(name, spec), self._reader, tensor, self._cast)
+            self._reader.flush()
             written.extend(file.finish() for file in opened.values())
         return sorted(written, key=lambda each: each.path)
 

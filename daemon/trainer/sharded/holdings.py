@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from math import prod
 from typing import Any, Final, NamedTuple
@@ -68,12 +68,23 @@ def sample(holding: Holding, export: Export, reader: Reader) -> bytes:
 
     Vectors give none: running statistics rightly differ between replicas.
     """
+    return samples([holding], export, reader)[0]
+
+
+def samples(holdings: Sequence[Holding], export: Export, reader: Reader) -> list[bytes]:
+    """Return the `sample` of each holding, in one transfer from their device."""
+    with reader.batch():
+        buffers = [_read_sample(each, export, reader) for each in holdings]
+    return list(map(bytes, buffers))
+
+
+def _read_sample(holding: Holding, export: Export, reader: Reader) -> bytearray:
     if holding.is_distributed or holding.local is None or len(holding.local.shape) < 2 or not holding.pieces:
-        return b""
+        return bytearray()
     piece, tensor, start = next(holding.sources())
     data = bytearray(min(_SAMPLE_BYTES, piece.size))
     copy_range(reader, piece.name, tensor, export.specs[piece.name], start + piece.size - len(data), memoryview(data))
-    return bytes(data)
+    return data
 
 
 def _holding(group: Group, export: Export) -> Holding:

@@ -29,7 +29,7 @@ from ..transport.checkpoint import plan_checkpoint
 from .assignment import Offer, assign, merged_specs
 from .errors import DaemonUnavailableError, LeaderLostError, ShardedPublishError
 from .group import RankGroup
-from .holdings import Holding, holdings_of, sample
+from .holdings import Holding, holdings_of, samples
 from .sender import ALIGNMENT, Sender, SendPlan
 
 _OUTCOME_S: Final = 5.0
@@ -206,9 +206,9 @@ class _Attempt:
         generated: dict[str, bytes] = {}
 
         def offer() -> Offer:
-            samples = [sample(each, export, self._publisher.reader) for each in holdings]
+            sampled = samples(holdings, export, self._publisher.reader)
             pieces = [each.pieces for each in holdings]
-            return Offer(export.specs, pieces, samples, any(each.is_distributed for each in holdings))
+            return Offer(export.specs, pieces, sampled, any(each.is_distributed for each in holdings))
 
         def plan(offers: list[Offer]) -> tuple[bytes, list[bytearray]]:
             specs.update(merged_specs(offers))

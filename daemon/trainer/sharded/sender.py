@@ -80,12 +80,13 @@ class Sender:
         try:
             self._channel.send(Start(mode))
             slots = self._slots()
-            for piece, tensor, start, spec in sources():
-                done = 0
-                while done < piece.size:
-                    out = next(slots)
-                    copy_range(self._reader, piece.name, tensor, spec, start + done, out)
-                    done += len(out)
+            with self._reader.batch():
+                for piece, tensor, start, spec in sources():
+                    done = 0
+                    while done < piece.size:
+                        out = next(slots)
+                        copy_range(self._reader, piece.name, tensor, spec, start + done, out)
+                        done += len(out)
             next(slots, None)
         except Exception:
             for _ in gathers:  # the other ranks wait for this one in every remaining gather
@@ -102,6 +103,7 @@ class Sender:
             for _, _, size in batch:
                 yield channel.buffers[buffer][at : at + size]
                 at, done = at + padded(size), done + size
+            self._reader.flush()
             channel.send(Filled(buffer))
             if self._progress is not None:
                 self._progress(PublishProgress(stage="encode", done_bytes=done, total_bytes=total))

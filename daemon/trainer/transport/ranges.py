@@ -12,18 +12,20 @@ from ..errors import BadTensorError
 def copy_range(reader: Reader, name: str, tensor: Any, spec: Spec, offset: int, out: memoryview) -> None:
     """Fill `out` with the tensor's row-major bytes from `offset`, counted after the cast to `spec.dtype`.
 
-    Raises BadTensorError if the tensor is too short.
+    Inside `reader.batch`, `out` is complete only after a flush. Raises BadTensorError if the tensor is too short.
     """
     if isinstance(tensor, Raw):
         out[:] = memoryview(tensor.data).cast("B")[offset : offset + len(out)]
         return
     first, skip = divmod(offset, spec.width_bytes)
     elements = _elements(tensor, first, -(-(offset + len(out)) // spec.width_bytes))
-    for piece in reader.pieces(name, elements, Cast(spec.dtype if spec.dtype in FLOAT_BYTES else None)):
-        wanted, skip = piece[skip : skip + len(out)], 0
-        out[: len(wanted)] = wanted
-        out = out[len(wanted) :]
-    if len(out):
+
+    def put(at: int, piece: memoryview) -> None:
+        low, high = max(at, skip), min(at + len(piece), skip + len(out))
+        if low < high:
+            out[low - skip : high - skip] = piece[low - at : high - at]
+
+    if reader.read(name, elements, Cast(spec.dtype if spec.dtype in FLOAT_BYTES else None), put) < skip + len(out):
         raise BadTensorError(f"tensor {name!r} has fewer bytes than {spec} takes")
 
 

@@ -1,0 +1,108 @@
+"""Bring the bytes of many tensors from a device to the host in few transfers.
+
+Each transfer makes the host wait for the device, which costs more than the bytes of a small tensor do. Parts are
+therefore packed into one buffer on the device. Two pinned buffers take turns, so that one is being filled while the
+other is delivered.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import sys
+from collections.abc import Callable
+from typing import Any
+
+Sink = Callable[[int, memoryview], None]
+"""Takes an offset and the bytes that belong there, which are valid only during the call."""
+
+_Delivery = tuple[Sink, int, int, int]
+"""A sink, the offset for it, and the range of the buffer."""
+
+
+class Downloads:
+    """Parts that are on their way to their sinks, which get them in order. Not thread-safe."""
+
+    def __init__(self, buffer_bytes: int) -> None:
+        self._buffer_bytes = buffer_bytes
+        self._pinned: list[Any] | None = None
+        self._queue: tuple[Any, Any] | None = None
+        """The device and the stream that fill `_packed`."""
+        self._packed: Any = None
+        self._deliveries: list[_Delivery] = []
+        self._arriving: tuple[Any, Any, list[_Delivery]] | None = None
+
+    def add(self, part: Any, sink: Sink, offset: int) -> None:
+        """Queue a flat uint8 tensor. It may be overwritten as soon as this returns."""
+        torch = sys.modules["torch"]
+        queue = part.device, torch.cuda.current_stream(part.device) if part.device.type == "cuda" else None
+        if queue != self._queue:
+            self.flush()
+            with torch.inference_mode(False):  # the next part may come outside inference mode
+                self._queue, self._packed = queue, torch.empty(self._buffer_bytes, dtype=torch.uint8, device=queue[0])
+        done, size = 0, part.numel()
+        while done < size:
+            first = self._deliveries[-1][3] if self._deliveries else 0
+            count = min(size - done, self._buffer_bytes - first)
+            self._packed[first : first + count].copy_(part if count == size else part[done : done + count])
+            self._deliveries.append((sink, offset + done, first, first + count))
+            done += count
+            if first + count == self._buffer_bytes:
+                self._send()
+
+    def flush(self) -> None:
+        """Deliver everything, and free the buffer on the device."""
+        if self._deliveries:
+            self._send()
+        self._receive()
+        self._queue = self._packed = None
+
+    def discard(self) -> None:
+        """Forget what has not been delivered."""
+        arriving, self._arriving, self._deliveries = self._arriving, None, []
+        self._queue = self._packed = None
+        if arriving is not None:
+            arriving[0].synchronize()  # the next copy into its buffer may be on another stream
+
+    def _send(self) -> None:
+        torch = sys.modules["torch"]
+        assert self._queue is not None
+        deliveries, self._deliveries = self._deliveries, []
+        packed, stream = self._packed[: deliveries[-1][3]], self._queue[1]
+        if stream is None or not (pinned := self._pinned_buffers()):
+            with contextlib.nullcontext() if stream is None else torch.cuda.stream(stream):
+                _deliver(packed.cpu(), deliveries)
+            return
+        pinned.reverse()
+        with torch.cuda.stream(stream):
+            buffer = pinned[0][: packed.numel()].copy_(packed, non_blocking=True)
+        copied = torch.cuda.Event()
+        copied.record(stream)
+        try:
+            self._receive()
+        finally:
+            self._arriving = copied, buffer, deliveries
+
+    def _receive(self) -> None:
+        arriving, self._arriving = self._arriving, None
+        if arriving is not None:
+            arriving[0].synchronize()
+            _deliver(*arriving[1:])
+
+    def _pinned_buffers(self) -> list[Any]:
+        if self._pinned is None:
+            torch = sys.modules["torch"]
+            try:
+                with torch.inference_mode(False):  # a later publish outside it could not write to an inference tensor
+                    size = self._buffer_bytes
+                    self._pinned = [
+                        torch.empty(size, dtype=torch.uint8, device="cpu", pin_memory=True) for _ in range(2)
+                    ]
+            except RuntimeError:  # little memory may be locked here: pageable copies are slower, not wrong
+                self._pinned = []
+        return self._pinned
+
+
+def _deliver(buffer: Any, deliveries: list[_Delivery]) -> None:
+    data = memoryview(buffer.numpy())
+    for sink, offset, first, end in deliveries:
+        sink(offset, data[first:end])

@@ -1,0 +1,225 @@
+"""The trainer's and the engine's code on a pretend CUDA device: right bytes, and transfers that follow only size."""
+
+import asyncio
+import sys
+import zlib
+from unittest import mock
+
+import pytest
+
+torch = pytest.importorskip("torch")
+
+# ruff: noqa: E402
+import msgspec
+from daemon.engines.sharded_model import Model, ModelWorker, checkpoint, layer, save
+from daemon.single import head_of
+from safetensors.torch import load_file
+from support.deltas import as_numpy, as_torch, delta_between, every_dtype
+from support.pretend_cuda import pretend_cuda
+
+from patchswarm import Client, Publisher, apply_delta
+from patchswarm.daemon.engines import _device_memory
+from patchswarm.daemon.engines.plugin_protocol import Commit, Inspect, Loaded, Reload, Stage, Verify
+from patchswarm.daemon.errors import BadInputError
+from patchswarm.daemon.trainer.arrays import Cast, Reader
+from patchswarm.daemon.trainer.errors import BadTensorError
+from patchswarm.daemon.trainer.export import export_tensors
+from patchswarm.daemon.trainer.sharded.holdings import holdings_of, samples
+from patchswarm.daemon.trainer.sharded.sender import Sender, SendPlan
+from patchswarm.daemon.trainer.transport.checkpoint import plan_checkpoint
+from patchswarm.protocol.sharding.records import BATCH_BYTES, Mode
+
+
+@pytest.fixture
+def cuda():
+    with pretend_cuda() as device:
+        yield device
+
+
+@pytest.fixture
+async def client(root, cuda):  # after the device, so that the event loop's threads have it
+    async with head_of(root) as head:
+        yield Client(head.config.local.socket)
+
+
+def bits(tensors):
+    return {name: tensor.cpu().reshape(-1).view(torch.uint8).tolist() for name, tensor in tensors.items()}
+
+
+def published(client, stream):
+    with client.lease(stream) as lease:
+        return bits({k: v for file in lease.path.glob("*.safetensors") for k, v in load_file(file).items()})
+
+
+def test_the_device_refuses_mixed_operands_and_reads_that_come_too_early(cuda):
+    there, pinned = torch.ones(4).cuda(), torch.zeros(4, pin_memory=True)
+    assert (there[1:] * 2).device == torch.device("cuda", 0)
+    with pytest.raises(RuntimeError, match="same device"):
+        there.index_select(0, torch.tensor([1]))
+    with pytest.raises(TypeError, match="to numpy"):
+        there.numpy()
+    alias = pinned.numpy()
+    with cuda.counting() as traffic:
+        pinned.copy_(there, non_blocking=True)
+        with pytest.raises(RuntimeError, match="before its non-blocking copy"):
+            pinned.numpy()
+        assert not alias.any()
+        assert there.sum().item() == 4
+    assert (pinned.tolist(), traffic.downloads, traffic.uploads) == ([1] * 4, 2, 0)
+
+
+@pytest.mark.parametrize("can_pin", [True, False])
+def test_a_reader_packs_tensors_that_their_owner_reuses_at_once(cuda, can_pin):
+    cuda.can_pin, reader, sizes, found = can_pin, Reader(16), [3, 0, 16, 1, 50, 2], {}
+    scratch = torch.empty(50, dtype=torch.uint8, device="cuda")
+    with cuda.counting() as traffic, reader.batch():
+        for size in sizes:
+            out = found[size] = bytearray()
+            reader.read("x", scratch[:size].fill_(size), Cast(), lambda _, piece, out=out: out.extend(piece))
+    assert found == {size: bytes([size] * size) for size in sizes}
+    assert traffic.downloads == -(-sum(sizes) // 16)
+
+
+WAYS = {
+    "staged": lambda publisher, state, **options: publisher.publish_async(state, **options).result(),
+    "streamed": lambda publisher, state, **options: publisher.publish(iter(state.items()), **options),
+}
+
+
+@pytest.mark.parametrize("way", WAYS)
+async def test_a_publish_makes_as_many_transfers_for_many_tensors_as_for_few(client, cuda, root, way):
+    def transfers(count):
+        publisher = Publisher(f"s{count}", client=client, staging=root / "staging")
+        state = {f"w{number}": torch.randn(8, 512 // count).cuda().t() for number in range(count)}
+        with torch.inference_mode():  # what this allocates must be usable outside it
+            WAYS[way](publisher, state, dtype="float16")
+        state["w0"] += 1
+        with cuda.counting() as traffic:
+            WAYS[way](publisher, state, dtype="float16")
+        assert published(client, f"s{count}") == bits({name: each.half() for name, each in state.items()})
+        state["w1"][0, 0] = 1e6
+        with pytest.raises(BadTensorError, match="'w1' has values beyond"):
+            WAYS[way](publisher, state, dtype="float16")
+        return traffic.transfers
+
+    assert 0 < await asyncio.to_thread(transfers, 64) <= await asyncio.to_thread(transfers, 2)
+
+
+def test_a_rank_of_a_sharded_publish_makes_one_transfer_for_each_batch(cuda):
+    state = {f"w{number}": torch.randn(4, 8) for number in range(50)}
+
+    def sent(tensors):
+        export, reader, filled = export_tensors(tensors, Cast("bfloat16")), Reader(), []
+        channel = mock.Mock(buffers=[memoryview(bytearray(BATCH_BYTES)) for _ in range(8)])
+        channel.send = lambda _message: filled.append([zlib.crc32(each) for each in channel.buffers])
+        holdings, layout = holdings_of(export), plan_checkpoint(export, export.specs, 1 << 30).layout
+        plan = SendPlan(layout, holdings, [1] * len(holdings), with_files=False)
+        Sender(channel, plan, reader, None).send(next(iter(Mode)), holdings, export.specs, {})
+        return samples(holdings, export, reader), filled
+
+    there = {name: each.cuda() for name, each in state.items()}
+    with cuda.counting() as traffic:
+        assert sent(there) == sent(state)
+    assert traffic.transfers == 2
+
+
+@pytest.mark.parametrize("dim", [0, 1])
+def test_apply_delta_makes_four_transfers(cuda, dim):
+    old, new = ({n: t for n, t in every_dtype(1, steps).items() if t[1] == (16, 24)} for steps in (0, 1))
+    dims = dict.fromkeys(old, dim)
+
+    def shard(tensors):
+        return {name: each.chunk(2, dim)[1] for name, each in as_torch(tensors).items() if "F4" not in name}
+
+    held, delta = {name: each.cuda().t().contiguous().t() for name, each in shard(old).items()}, delta_between(old, new)
+    options = {"rank": 1, "world": 2, "shard_dims": dims, "base": as_numpy(old), "ignore_missing": True}
+    with cuda.counting() as traffic:
+        written = apply_delta(held, delta, **options)
+    assert written == apply_delta(shard(old), delta, **options)
+    assert bits(held) == bits(shard(new))
+    assert traffic.transfers <= 4
+    with pytest.raises(BadInputError, match="does not hold version 1"):
+        apply_delta(held, delta, **options)
+
+
+class Experts(torch.nn.ModuleList):
+    """Holds half of the columns of each tensor, in a parameter of its own."""
+
+    def __init__(self, count):
+        super().__init__(layer(4, 4) for _ in range(count))
+
+    def load_weights(self, weights):
+        for name, tensor in weights:
+            self[int(name)].weight.copy_(tensor[:, 4:])
+
+    def reload(self, tensors):
+        self.load_weights(tensors.items())
+
+
+class Rank:
+    """Drives one worker as the gateway does."""
+
+    def __init__(self, model, client, folder, stream):
+        self.worker, self.client, self.folder, self.stream = ModelWorker(model), client, folder, stream
+        self.version = None
+
+    def send(self, command):
+        reply = self.worker.handle(msgspec.json.encode(command).decode())
+        assert not reply.error
+        return reply
+
+    def stage(self, tensors):
+        """Publish a version. Load the first, and stage any other."""
+        old, self.path = self.version, str(save(self.folder / f"{self.stream}-{id(tensors)}", tensors))
+        Publisher(self.stream, client=self.client).publish(self.path)
+        new = self.version = self.client.version(self.stream)
+        if old is None:
+            return [
+                self.send(each) for each in (Inspect(self.path), Reload(self.path), Loaded(self.path, new.manifest))
+            ]
+        ends = {"start": old.version, "start_manifest": old.manifest, "end": new.version, "manifest": new.manifest}
+        command = Stage(attempt="", socket=str(self.client.socket), stream=self.stream, path=self.path, **ends)
+        self.send(command)
+        self.worker._staging[1].result()
+        return self.send(command)
+
+
+async def test_every_layout_is_patched_reloaded_and_verified_on_the_device(client, cuda, root, monkeypatch):
+    monkeypatch.setattr(_device_memory, "_DOWNLOAD_BYTES", 100)
+
+    def update():
+        rank, versions = Rank(Model(1, checkpoint(9)).cuda(), client, root, "s"), [checkpoint(n) for n in range(3)]
+        rank.stage(versions[0])
+        for tensors, check in zip(versions[1:], (True, False), strict=True):
+            reload = rank.stage(tensors).repacked > 0
+            rank.send(Commit(rank.version.manifest, reload=reload, check=check))
+            assert rank.worker.model.bits() == Model(1, tensors).bits()
+        assert rank.send(Verify(rank.path)).mismatched == ()
+        rank.worker.model.experts.weight[2, 11, 15] += 1
+        assert rank.send(Verify(rank.path)).mismatched == ("experts",)
+
+    await asyncio.to_thread(update)
+
+
+@pytest.mark.parametrize("device", ["cpu", "cuda"])
+async def test_a_pause_takes_as_many_transfers_and_python_calls_for_many_tensors_as_for_few(client, cuda, root, device):
+    def costs(count):
+        rank, calls = Rank(Experts(count).to(device), client, root, f"s{count}"), []
+        rank.worker.plan_refresh = lambda: rank.worker.refresh
+        old, new = ({str(number): torch.randn(4, 8).bfloat16() for number in range(count)} for _ in range(2))
+        rank.stage(old)
+        with cuda.counting() as staging:
+            rank.stage(new)
+        with cuda.counting() as pause:
+            sys.setprofile(lambda _frame, event, _value: calls.append(event))
+            rank.send(Commit(rank.version.manifest, reload=False))
+            sys.setprofile(None)
+        assert all(torch.equal(each.weight.cpu(), new[str(n)][:, 4:]) for n, each in enumerate(rank.worker.model))
+        with cuda.counting() as verification:
+            assert rank.send(Verify(rank.path)).mismatched == ()
+        assert (staging.transfers, verification.downloaded_bytes) == (0, 32 * count * (device == "cuda"))
+        return pause.transfers, verification.transfers, len(calls)
+
+    few, many = [await asyncio.to_thread(costs, count) for count in (2, 100)]
+    assert many[:2] == few[:2]
+    assert many[2] < few[2] + 50
