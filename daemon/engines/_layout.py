@@ -137,6 +137,7 @@ class Layout:
         self._suspect = found.differing | found.ambiguous | self._requantized
         self.rounded_scales = found.rounded
         self._classify()
+        breathe()
         self._warn()
         return []
 
@@ -176,8 +177,21 @@ class Layout:
 
     def unproven_scales(self, delta: Delta) -> list[str]:
         """Return the scales that a delta takes off powers of two. Only a reload shows what the engine makes of them."""
-        changed = self.rounded_scales.intersection(delta).intersection(self.direct)
-        return sorted(name for name in changed if not _are_powers_of_two(_values(delta[name])))
+        if not self.rounded_scales:
+            return []
+        names, columns, wrong = list(delta), delta.columns, []
+        watched = self.rounded_scales.intersection(self.direct)
+        rows = np.flatnonzero(np.fromiter(map(watched.__contains__, names), bool, len(names)))
+        dtypes = np.array([delta.formats[names[row]][0] for row in rows.tolist()])
+        for dtype in np.unique(dtypes).tolist():
+            chosen = rows[dtypes == dtype]
+            counts, width = columns.counts[chosen], int(columns.value_widths[chosen[0]])
+            shifts = columns.values_at[chosen] // width - (counts.cumsum() - counts)
+            words = delta.body[: delta.body.size // width * width].view(f"u{width}")
+            values = torch.from_numpy(words[shifts.repeat(counts) + np.arange(counts.sum())].view(np.uint8))
+            exact = _powers_of_two(values.view(getattr(torch, TORCH[dtype]))).numpy()
+            wrong += np.unique(chosen.repeat(counts)[~exact]).tolist()
+        return sorted(names[row] for row in wrong)
 
     def holds(self, checkpoint: Checkpoint, parameters: Collection[str]) -> bool:
         """Return whether parameters hold exactly what loading a checkpoint would put there."""
@@ -246,7 +260,7 @@ class Layout:
                 quantized and "scale" in attribute and self._layout[placements[0].tensor][0].itemsize > 1
             )
             if rounded or (scales and not repacking):
-                exact = {name for name in self.trace.sources[parameter] if _are_powers_of_two(checkpoint[name])}
+                exact = {name for name in self.trace.sources[parameter] if _powers_of_two(checkpoint[name]).all()}
                 found.rounded |= exact
                 if rounded and exact != self.trace.sources[parameter]:
                     found.differing.add(module)
@@ -312,9 +326,11 @@ class Layout:
             repacked.update(*(sources[name] for name in sources if _module(name) in whole))
         direct: dict[str, list[Placement]] = {}
         for placements in self._placements.values():
+            breathe()
             for each in placements:
                 if each.tensor not in repacked:
                     direct.setdefault(each.tensor, []).append(each)
+        breathe()
         if direct != self.direct:
             self.direct = direct
             self.revision += 1
@@ -337,6 +353,7 @@ class Layout:
                     untraced |= tensors
         groups: dict[str, set[str]] = {}
         for tensors in (untraced, *modules.values()):
+            breathe()
             joined = tensors.union(*{id(groups[name]): groups[name] for name in tensors if name in groups}.values())
             groups |= dict.fromkeys(joined, joined)
         return {name: groups[name] for name in self.repacked}
@@ -396,13 +413,9 @@ def _has_hidden_state(module: torch.nn.Module, *, probed: bool) -> bool:
     return not (plain or probed)
 
 
-def _values(changed: Any) -> torch.Tensor:
-    dtype = getattr(torch, TORCH.get(changed.dtype, "uint8"))
-    return torch.from_numpy(np.array(changed.values).view(np.uint8)).view(dtype)
-
-
-def _are_powers_of_two(values: torch.Tensor) -> bool:
-    return bool((values.float().frexp().mantissa == 0.5).all())
+def _powers_of_two(values: torch.Tensor) -> torch.Tensor:
+    exact: torch.Tensor = values.float().frexp().mantissa == 0.5
+    return exact
 
 
 def _layout(checkpoint: Checkpoint) -> dict[str, tuple[Any, ...]]:

@@ -16,6 +16,7 @@ import torch
 
 from ._drafts import Draft, Drafts
 from ._module_state import addresses, fixed_addresses
+from ._sglang_reload import SglangRepacker
 from .plugin_protocol import Reload, Reply
 from .worker import UpdateRefusedError, Worker
 
@@ -34,6 +35,7 @@ class SglangWorker(Worker):
         super().__init__(runner.model, "" if draft or arguments.load_format == "dummy" else arguments.model_path)
         self._drafts = Drafts(self, () if draft else _find_drafts(manager))
         self._runner = runner
+        self.repacker = SglangRepacker(runner.model_config.dtype)
         self._manager = manager
         self.moved = False
         """Whether a tensor has changed its address since the CUDA graphs were captured."""

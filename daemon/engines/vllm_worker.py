@@ -19,7 +19,7 @@ from vllm.model_executor.model_loader.weight_utils import finalize_model_weights
 from ._checkpoint import MappedCheckpoint
 from ._drafts import Draft, Drafts
 from ._module_state import Addresses, fixed_addresses
-from ._vllm_reload import corrected_reload
+from ._vllm_reload import VllmRepacker, corrected_reload
 from .plugin_protocol import Reply
 from .worker import Worker
 
@@ -34,6 +34,7 @@ class VllmWorker(Worker):
         super().__init__(worker.get_model() if model is None else model, origin)
         self._drafts = Drafts(self, _find_drafts(worker) if model is None else ())
         self._worker = worker
+        self.repacker = VllmRepacker()
         self.text_only = not worker.model_config.is_multimodal_model
         device = torch.cuda.get_device_name() if torch.cuda.is_available() else "cpu"
         with contextlib.suppress(AttributeError):  # another release of vLLM then repeats the delta check at each start

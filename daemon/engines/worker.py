@@ -23,6 +23,7 @@ from ._comparison import Comparison
 from ._delta_check import DeltaCheck
 from ._module_state import fingerprints
 from ._reload_check import Destination, Marks, Origin, destinations
+from ._repacker import Repacker
 from ._slices import SLICE_S, Job, aside
 from .parameter_patcher import Checkpoint, Elements, WeightMap
 from .plugin_protocol import Command, Commit, Compare, Continue, Describe, Inspect, Loaded, Reload, Reply, Stage, Verify
@@ -40,7 +41,7 @@ class UpdateRefusedError(Exception):
 class _Staged:
     writes: list[Elements]
     sample: list[Elements]
-    repacked: int
+    reloaded: set[str]
     changed: frozenset[str]
     uncompared: set[str]
     refresh: Callable[[], None]
@@ -56,6 +57,8 @@ class Worker(ABC):
     """Whether the engine has released its memory."""
     identity = ""
     """The engine's build and settings, under which the delta check is remembered. With "" it is not."""
+    repacker: Repacker | None = None
+    """The engine's post-processing. Without it, whatever the engine repacks is reloaded."""
     only: frozenset[str] | None = None
     """For a draft model, its tensors. It sees no others."""
 
@@ -129,7 +132,8 @@ class Worker(ABC):
         expected = [each for each in destinations(self.model, weights.trace) if names is None or each.tensors <= names]
         marks = Marks(self.model, expected)
         try:
-            yield
+            with weights.reloading(names):
+                yield
         finally:
             skipped = marks.remove()
         for each in sorted(skipped, key=lambda each: each.module):
@@ -218,7 +222,7 @@ class Worker(ABC):
 
     def _inspect(self, checkpoint: Checkpoint) -> WeightMap:
         if self._inspected is None or not self._inspected.fits(checkpoint):
-            self._inspected = WeightMap(self.model, checkpoint)
+            self._inspected = WeightMap(self.model, checkpoint, self.repacker)
         found = self._inspected.trace
         if checkpoint and not (found.placements or found.opaque):
             raise UpdateRefusedError(f"the model loads none of these tensors, such as {next(iter(checkpoint))!r}")
@@ -269,10 +273,10 @@ class Worker(ABC):
             raise UpdateRefusedError(
                 f"the scales {scales[0]!r} are no longer powers of two, so the engine may requantize"
             )
-        repacked = len(weights.repacked) if check.stale or not weights.repacked.isdisjoint(delta) else 0
+        reloaded = weights.to_reload(delta)
         sample, changed = weights.sample(self.open(command.path)), frozenset(delta)
-        uncompared = check.uncompared(changed, reload=repacked > 0)
-        return _Staged(weights.translate(delta), sample, repacked, changed, uncompared, self.plan_refresh())
+        uncompared = check.uncompared(changed, reload=bool(reloaded))
+        return _Staged(weights.translate(delta), sample, reloaded, changed, uncompared, self.plan_refresh())
 
     def _stage(self, command: Stage) -> Reply:
         if self.unsupported:
@@ -289,7 +293,7 @@ class Worker(ABC):
         if not future.done():
             return Reply(pending=True)
         staged = future.result()
-        return Reply(repacked=staged.repacked, text_only=self.text_only, check=bool(staged.uncompared))
+        return Reply(repacked=len(staged.reloaded), text_only=self.text_only, check=bool(staged.uncompared))
 
     def _commit(self, command: Commit) -> Reply:
         staging, self._staging = self._staging, None
@@ -302,8 +306,8 @@ class Worker(ABC):
                 elements.write()
         sample = staged.sample
         if command.reload:
-            with self.changing(), self.reloading(path, self._map.repacked, staged.changed):
-                self.reload(path, self._map.repacked)
+            with self.changing(), self.reloading(path, staged.reloaded, staged.changed):
+                self.reload(path, staged.reloaded)
             sample = self._map.sample(self.open(path))  # a reload may move parameters
         else:
             staged.refresh()

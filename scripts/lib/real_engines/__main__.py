@@ -9,7 +9,7 @@ import sys
 import pytest
 from local_fleet import termination_as_exit
 
-from .install import VERSIONS, InstallError, install
+from .install import VERSIONS, InstallError, device, flashinfer_sources, install
 from .launch import ROOT, isolate
 
 
@@ -27,6 +27,8 @@ def main() -> int:
     try:
         for engine in engines:
             install(engine)
+        if device() == "cpu" and not options.short:
+            flashinfer_sources()
     except InstallError as error:
         sys.exit(f"error: {error}")
     isolate()

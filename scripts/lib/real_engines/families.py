@@ -46,6 +46,7 @@ FAMILIES: dict[str, dict[str, Any]] = {
     "llama": _TEXT,
     "gemma3_text": _TEXT | _WINDOWED | {"query_pre_attn_scalar": HEAD},
     "mixtral": _TEXT | {"num_local_experts": 4},
+    "qwen3_moe": _TEXT | {"head_dim": HEAD, "num_experts": 4, "num_experts_per_tok": 2},
     "glm4_moe": _TEXT | _ROUTED | {"head_dim": HEAD, "use_qk_norm": True, "attention_bias": True},
     "deepseek_v3": _TEXT | _ROUTED | _LATENT | {"topk_method": "noaux_tc", "scoring_func": "sigmoid"},
     "gpt_oss": _TEXT | _WINDOWED | {"num_local_experts": 4, "num_experts_per_tok": 2},
@@ -61,10 +62,13 @@ FAMILIES: dict[str, dict[str, Any]] = {
 """Settings by `model_type`. On a CPU, vLLM needs attention heads of size 64, and MLA needs a rank of 512."""
 
 
-def write_family(folder: Path, family: str) -> Path:
-    """Write a BF16 model in which no tensor is constant, with its config, tokenizer and processor."""
+def write_family(folder: Path, family: str, **settings: object) -> Path:
+    """Write a BF16 model in which no tensor is constant, with its config, tokenizer and processor.
+
+    `settings` replace those of the family.
+    """
     transformers = importlib.import_module("transformers")
-    config = transformers.AutoConfig.for_model(family, **FAMILIES[family])
+    config = transformers.AutoConfig.for_model(family, **FAMILIES[family] | settings)
     vision = "vision_config" in FAMILIES[family]
     builder = transformers.AutoModelForImageTextToText if vision else transformers.AutoModelForCausalLM
     model = builder.from_config(config, dtype=torch.bfloat16)

@@ -18,12 +18,16 @@ import shutil
 import subprocess
 import sys
 import tempfile
+import zipfile
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 VERSIONS = {"vllm": "0.35.0", "sglang": "1.0.1"}
 RECIPES = {"vllm": 3, "sglang": 3}
 """Increase when an engine's installation steps change, so that cached environments are rebuilt."""
+
+FLASHINFER = "0.7.6.post1"
+"""The release that vLLM requires."""
 
 VLLM_KERNELS = (
     "cpu_attn", "torch_bindings", "sgl-kernels/fla", "cpu_fused_moe", "utils", "spec_decode_utils", "cpu_isa",
@@ -67,8 +71,7 @@ def device() -> str:
 
 def install(engine: str) -> Path:
     """Return the engine's virtual environment, installing it if necessary. Safe to call concurrently."""
-    root = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "patchswarm" / "engines"
-    root.mkdir(parents=True, exist_ok=True)
+    root = _cache()
     venv = root / engine
     stamp, wanted = venv / ".installed", f"{VERSIONS[engine]} {device()} {RECIPES[engine]}"
     with (root / f"{engine}.lock").open("w") as lock:
@@ -88,6 +91,24 @@ def install(engine: str) -> Path:
         _pip(venv, "blake3", "msgpack", "msgspec")  # what our plugin imports
         stamp.write_text(wanted)
     return venv
+
+
+def flashinfer_sources() -> list[Path]:
+    """Return the files of FlashInfer that hold its row shuffles, which are plain torch. The rest needs a GPU."""
+    folder, names = _cache() / f"flashinfer-{FLASHINFER}", ("flashinfer/utils.py", "flashinfer/fused_moe/core.py")
+    if not all((folder / name).exists() for name in names):
+        with tempfile.TemporaryDirectory() as scratch:
+            download = ["download", "--no-deps", "--only-binary=:all:", "--dest", scratch]
+            _run(sys.executable, "-m", "pip", *download, f"flashinfer-python=={FLASHINFER}")
+            with zipfile.ZipFile(next(Path(scratch).glob("*.whl"))) as wheel:
+                wheel.extractall(folder, names)
+    return [folder / name for name in names]
+
+
+def _cache() -> Path:
+    root = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "patchswarm" / "engines"
+    root.mkdir(parents=True, exist_ok=True)
+    return root
 
 
 def _install_vllm_for_cpu(venv: Path) -> None:

@@ -62,6 +62,12 @@ def isolate() -> None:
     os.execvpe("unshare", [*enter, sys.executable, *sys.orig_argv[1:]], environment)  # noqa: S606
 
 
+def engine_environment() -> dict[str, str]:
+    """Return the variables for a process in an engine's environment: on loopback, offline and without telemetry."""
+    environment = {name: text for name, text in os.environ.items() if not name.startswith(("PYTHON", "PATCHSWARM"))}
+    return environment | _ENVIRONMENT | (_CPU_ENVIRONMENT if device() == "cpu" else {})
+
+
 class RealEngine:
     """One engine process. As a context manager it starts, waits until ready, and stops.
 
@@ -101,8 +107,7 @@ class RealEngine:
         """Start the process without waiting. After `stop`, it starts again on the same port."""
         venv, folder = install(self.kind), self.log.parent.absolute()
         folder.mkdir(parents=True, exist_ok=True)
-        environment = {name: text for name, text in os.environ.items() if not name.startswith(("PYTHON", "PATCHSWARM"))}
-        environment |= _ENVIRONMENT | (_CPU_ENVIRONMENT if device() == "cpu" else {})
+        environment = engine_environment()
         environment |= {"PATH": f"{venv}/bin:{os.environ['PATH']}", "VLLM_PORT": str(_free_port())}
         if self.key:
             environment["VLLM_API_KEY" if self.kind == "vllm" else "SGLANG_ADMIN_API_KEY"] = self.key
