@@ -54,6 +54,8 @@ ARGUMENTS = {
     "vllm-requantizing": "",
     "vllm-caching": "",
     "vllm-ranks": "",
+    "vllm-layouts": "",
+    "sglang-layouts": "",
     "vllm-deepseek_v3-blockfp8-family": '--weight-transfer-config {"backend":"patchswarm"}',
 }
 FAMILIES = {
@@ -71,7 +73,8 @@ RESTARTED = ("family", "draft")
 KERNELS = ("requantizing", "caching")
 """Variants of the block-FP8 test kernel that behave as some GPU kernels do."""
 
-collect_ignore = [] if REAL else ["test_real.py", "test_families.py", "test_data_parallel.py", "test_drafts.py"]
+NEED_ENGINES = ["test_real.py", "test_families.py", "test_data_parallel.py", "test_drafts.py", "test_layouts.py"]
+collect_ignore = [] if REAL else NEED_ENGINES
 
 
 def pytest_generate_tests(metafunc):
