@@ -81,6 +81,11 @@ class Verification:
         self.name, self._began_s = uuid.uuid4().hex, self._clock()
         self._note(progress=0.0)
 
+    def abandon(self) -> None:
+        """End the running pass without a result."""
+        self.name = ""
+        self._note(progress=None)
+
     def postpone(self, problem: str) -> None:
         """Record why a slice could not run."""
         self._note(problem=problem)

@@ -100,6 +100,7 @@ class Verifier:
                 async with self._group.holding(version) as lease:
                     replies = await self._whole_pass(str(lease.path))
             except _FAILURES as error:
+                self.schedule.abandon()
                 raise EngineUnavailableError(f"cannot verify: {error}") from None
             self._record(version, replies)
         return version.version, replies

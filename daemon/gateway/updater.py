@@ -387,8 +387,10 @@ class Updater:
                 load = Load(version.stream, str(lease.path), _identity(version), before, target.adapter)
                 try:
                     plan = await self.loader.plan(load, version.size_bytes)
-                finally:  # staging can take minutes, and an engine that fell asleep makes it fail
-                    await self._check_condition()
+                except VersionRefusedError:
+                    await self._check_condition()  # a sleeping engine refuses every version
+                    raise
+                await self._check_condition()  # after staging, which can take minutes
                 prepared_s = time.monotonic()
                 self.machine.take(Event.HELD)
                 cut = WeightVersionMovedError(f"the engine is updating to version {version.version}; retry")

@@ -134,6 +134,15 @@ class TestPlugin:
         await rig.until(lambda status: len(status.moves) == 2)
         assert await rig.output(1) == before
 
+    async def test_continuous_verification_does_so_by_itself(self, rig):
+        before = await rig.output(1)
+        await rig.restart_gateway(verify_period_s=1)
+        await rig.until(lambda status: status.verification.passes)
+        await corrupt(rig)
+        await rig.until(lambda status: status.moves)
+        assert rig.gateway.status.verification.mismatches == 1
+        assert await rig.output(1) == before
+
     @pytest.mark.parametrize("discarding", [False, True])
     async def test_a_sleeping_engine_is_not_ready_and_is_not_woken_by_an_update(self, rig, discarding):
         if rig.engine.kind == "vllm":

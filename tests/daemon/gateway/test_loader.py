@@ -40,7 +40,7 @@ def step(head, vllm, root):
         await head.publish(host.STREAM, save(root / str(version), weights(version)))
         status = await gateway.at(version)
         for rank, worker in enumerate(vllm.workers):
-            assert worker.model.bits() == Model(rank, weights(version)).bits()
+            assert worker.model.bits() == Model(rank % 2, weights(version)).bits()
         return status.moves[-1]
 
     return publish
@@ -168,6 +168,33 @@ async def test_a_part_of_a_data_parallel_moe_is_refused_before_any_version(serve
     vllm.replicas, vllm.parallel = 2, {balancing: True, "is_moe_model": True}
     async with serve() as gateway:
         assert not (await gateway.until(lambda status: "--headless" in str(status.reasons))).ready
+
+
+@pytest.mark.parametrize(
+    ("replicas", "parallel"),
+    [(2, {"is_moe_model": True}), (3, {"data_parallel_hybrid_lb": True, "is_moe_model": False})],
+)
+async def test_replicas_switch_together_and_all_reload_if_one_fails(serve, step, vllm, replicas, parallel):
+    vllm.replicas, vllm.parallel = replicas, parallel | {"data_parallel_size_local": 2}
+    vllm.workers += [ModelWorker(Model(rank, checkpoint(9))) for rank in (0, 1)]
+    async with serve(delta_check=False) as gateway:
+        await step(gateway, 1)
+        assert (await step(gateway, 2)).method == "delta"
+        await step(gateway, 3)
+        vllm.workers[3].refresh = lambda: 1 / 0
+        assert "rank 3: ZeroDivisionError" in (await step(gateway, 4)).reason
+
+
+async def test_no_version_is_served_after_a_replica_has_not_answered_a_commit(serve, step, head, root, vllm):
+    async with serve() as gateway:
+        await step(gateway, 1)
+    async with serve(load_timeout_s=0.5) as gateway:
+        await gateway.at(1)
+        vllm.silent_after = "Commit"
+        await head.publish(host.STREAM, save(root / "2", weights(2)))
+        status = await gateway.until(lambda status: status.last_error)
+        assert "did not answer" in status.last_error
+        assert (status.applied, vllm.label, (await gateway.ask("/v1/completions", {})).status) == (None, "1", 503)
 
 
 async def test_gpt_oss_is_refused_without_the_plugin(serve, head, root, vllm):

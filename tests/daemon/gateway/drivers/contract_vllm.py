@@ -1,5 +1,6 @@
 """A stand-in for vLLM with fault injection. tests/engines/test_contract.py runs against it and the real engine."""
 
+import asyncio
 import json
 from typing import Any
 
@@ -19,7 +20,9 @@ class ContractVllm(ContractEngine):
     device = "cpu"
     sleeping = False
     workers = ()
-    """The plugin's workers for two ranks, if the test installs them."""
+    """The plugin's workers for each replica's two ranks, if the test installs them."""
+    silent_after = None
+    """From this command on, one worker never answers."""
 
     def routes(self, app: web.Application) -> None:
         app.router.add_post("/pause", self.pause)
@@ -99,8 +102,11 @@ class ContractVllm(ContractEngine):
     async def collective_rpc(self, request: web.Request) -> web.StreamResponse:
         body = await self._body(request)
         if body.get("method") == "__dir__":
-            return web.json_response({"results": [["worker", METHOD] if self.workers else ["worker"]] * 2})
+            return web.json_response({"results": [["worker", METHOD]] * len(self.workers) or [["worker"]] * 2})
         if body.get("method") == METHOD:
+            if self.silent_after is not None and self.silent_after in body["kwargs"]["message"]:
+                self.silent_after = ""
+                await asyncio.Event().wait()
             replies = [worker.handle(**body["kwargs"]) for worker in self.workers]
             return web.json_response({"results": msgspec.to_builtins(replies)})
         if body.get("method") is None:
