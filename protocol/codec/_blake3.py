@@ -74,7 +74,7 @@ def _round(builder: Any, state: list[Any], message: list[Any]) -> None:
 
 
 def _prefetch(builder: Any, start: Any, offset: Any) -> None:
-    """Request as much of the following input as one message per lane consumes.
+    """Request as many bytes from `start` on as one message per lane consumes.
 
     The lanes read eight places a kilobyte apart, which no processor's own prefetching follows.
     """
@@ -82,7 +82,7 @@ def _prefetch(builder: Any, start: Any, offset: Any) -> None:
     prefetch = cgutils.get_or_insert_function(builder.module, kind, "llvm.prefetch.p0")
     ahead = builder.gep(start, [builder.mul(offset, _I64(_LANES))])
     for line in range(_LANES):
-        address = builder.gep(ahead, [_I64(_LANES * LEAF_BYTES + line * _MESSAGE_BYTES)])
+        address = builder.gep(ahead, [_I64(line * _MESSAGE_BYTES)])
         builder.call(prefetch, [address, _I32(0), _I32(3), _I32(1)])
 
 
@@ -100,7 +100,7 @@ def _store(builder: Any, chain: list[Any], out: Any, count: Any) -> None:
 def _define_compress(function: Any) -> None:
     """Write the body of `_compress`."""
     builder = ir.IRBuilder(function.append_basic_block())
-    address, count, size, counter, counter_step, first, last, out = function.args
+    address, count, size, counter, counter_step, first, last, out, ahead = function.args
     start = builder.inttoptr(address, _I8.as_pointer())
     used = [builder.select(builder.icmp_signed(">", count, _I64(lane)), _I64(lane), _I64(0)) for lane in range(_LANES)]
     lanes = [builder.gep(start, [builder.mul(lane, size)]) for lane in used]
@@ -117,7 +117,7 @@ def _define_compress(function: Any) -> None:
     domain = _splat(builder, builder.or_(flags, builder.select(ends, last, _I64(0))))
     state = [*chain, *(_WORDS(word) for word in _IV[:4]), counters, _WORDS(0), length, domain]
     message = _message(builder, lanes, offset)
-    _prefetch(builder, start, offset)
+    _prefetch(builder, builder.inttoptr(ahead, start.type), offset)
     for _ in range(7):
         _round(builder, state, message)
         message = [message[at] for at in _PERMUTATION]
@@ -136,15 +136,25 @@ def _define_compress(function: Any) -> None:
 
 @intrinsic
 def _compress(
-    context: Any, address: Any, count: Any, size: Any, counter: Any, counter_step: Any, first: Any, last: Any, out: Any
+    context: Any,
+    address: Any,
+    count: Any,
+    size: Any,
+    counter: Any,
+    counter_step: Any,
+    first: Any,
+    last: Any,
+    out: Any,
+    ahead: Any,
 ) -> Any:
     """Hash up to eight of `count` adjacent inputs of `size` bytes, each padded with zeros to whole messages.
 
     `first` and `last` are the flags of each input's first and last message. `out` may overlap the inputs.
+    As many bytes as eight inputs have are prefetched from the address `ahead`.
     """
 
     def generate(context: Any, builder: Any, signature: Any, args: Any) -> None:
-        kind = ir.FunctionType(ir.VoidType(), [_I64] * 8)
+        kind = ir.FunctionType(ir.VoidType(), [_I64] * 9)
         function = cgutils.get_or_insert_function(builder.module, kind, "patchswarm_blake3_compress")
         if function.is_declaration:  # one copy per kernel keeps the compile time down
             function.linkage = "linkonce_odr"
@@ -152,7 +162,7 @@ def _compress(
             _define_compress(function)
         builder.call(function, args)
 
-    return types.void(*[types.int64] * 8), generate
+    return types.void(*[types.int64] * 9), generate
 
 
 @intrinsic
@@ -174,21 +184,29 @@ def values_bytes(size: Any) -> Any:
     return max(1, (size + LEAF_BYTES - 1) // LEAF_BYTES) * VALUE_BYTES
 
 
-@leaf_kernel
+@helper
 def blake3_leaves(address: int, size: int, first_leaf: int, root: int, values: int) -> None:
     """Write the value of each leaf of the `size` bytes at `address` to `values`, which has `values_bytes(size)`.
 
     The bytes begin at leaf `first_leaf` of an input of less than 4 TiB, and only the input's last leaf may be short.
     Set `root` if and only if they are the whole input. Tiles of a multiple of 8 KiB use every lane.
     """
+    blake3_leaves_fetching(address, size, first_leaf, root, values, address + _LANES * LEAF_BYTES)
+
+
+@leaf_kernel
+def blake3_leaves_fetching(address: int, size: int, first_leaf: int, root: int, values: int, ahead: int) -> None:
+    """Like `blake3_leaves`, for input that is in the cache: `size` bytes at `ahead` are prefetched meanwhile."""
     last = _LEAF_END | (_ROOT if root and size <= LEAF_BYTES else 0)
     whole, rest = size // LEAF_BYTES, size % LEAF_BYTES
     for leaf in range(0, whole, _LANES):
         start, out = address + leaf * LEAF_BYTES, values + leaf * VALUE_BYTES
-        _compress(start, whole - leaf, LEAF_BYTES, first_leaf + leaf, 1, _LEAF_START, last, out)
+        _compress(
+            start, whole - leaf, LEAF_BYTES, first_leaf + leaf, 1, _LEAF_START, last, out, ahead + start - address
+        )
     if rest or not size:
         start, out = _padded(address + whole * LEAF_BYTES, rest), values + whole * VALUE_BYTES
-        _compress(start, 1, rest, first_leaf + whole, 1, _LEAF_START, last, out)
+        _compress(start, 1, rest, first_leaf + whole, 1, _LEAF_START, last, out, start)
 
 
 @leaf_kernel
@@ -200,7 +218,7 @@ def blake3_parents(children: int, pairs: int, root: int, values: int) -> None:
     last = _ROOT if root else 0
     for pair in range(0, pairs, _LANES):
         start, out = children + pair * _MESSAGE_BYTES, values + pair * VALUE_BYTES
-        _compress(start, pairs - pair, _MESSAGE_BYTES, 0, 0, _PARENT, last, out)
+        _compress(start, pairs - pair, _MESSAGE_BYTES, 0, 0, _PARENT, last, out, start + 2 * _LANES * _MESSAGE_BYTES)
 
 
 @leaf_kernel

@@ -2,22 +2,38 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Sequence
 from typing import Final
 
 import numpy as np
 from numpy.typing import NDArray
 
-from ..dtypes import Kind
-from .bands import TABLE_BITS, cheapest_table, plan_cuts, symbol_costs
-from .encode import Draft, EncodedRecord, Histograms, KindEncoder, group_spans, pack_chunk, split_into_chunks
-from .record import MAX_RECORD_BYTES
+from ._events import FEW_EVENTS, LEFT, SIZE, TILE_BYTES, Events
+from ._memory import address_of
+from ._sparse import (
+    CHANGED,
+    ELEMENTS,
+    HEADER_BYTES,
+    NEW,
+    PAYLOAD_BYTES,
+    RAW_BYTES,
+    RECORDS,
+    RECORDS_END,
+    ROOM,
+    SPARSE_SHARE,
+    TABLES,
+    TABLES_END,
+    OpenChunk,
+    encode_ranges,
+    write_records,
+)
+from .encode import EncodedRecord, KindEncoder, group_spans
+from .record import MAGIC, MAX_RECORD_BYTES, MAX_TABLES, SPARSE, VERSION
 from .spans import CodecOptions, EncodedChunk, Span
-from .ulp import LEVELS
 
-_KEPT_TABLES: Final = 16
-_ENOUGH_CHANGES: Final = 1024  # sampled changes that place the band cuts well
-_REPLAN_BYTES: Final = 64 << 20  # input after which the cuts are placed afresh
+MOST_EVENTS: Final = 2 * MAX_RECORD_BYTES // SPARSE_SHARE + 2 * FEW_EVENTS
+"""The events of a batch that is certain to be sparse, if its elements are nibbles."""
 
 
 class ChunkBuilder:
@@ -28,75 +44,130 @@ class ChunkBuilder:
     """
 
     def __init__(self, options: CodecOptions, max_size: int) -> None:
+        self.open = OpenChunk.allocate(options.bands, max_size)
+        """The chunk that kernels write to."""
         self._options = options
         self._max_size = max_size
-        self._encoders: dict[Kind, _AdaptiveEncoder] = {}
-        self._pending: list[EncodedRecord] = []
-        self._pending_bytes = 0
+        self._events: Events | None = None
+        self._others: list[bytes] = []  # the open chunk's records that no kernel wrote
+        self._full: list[EncodedChunk] = []
+        self._trials: list[EncodedChunk] = []
+        self._tried = np.zeros_like(self.open.counts)  # the open chunk's counts when trials were last taken
+        self._tried_others = 0
+
+    @property
+    def has_full_chunk(self) -> bool:
+        """Whether `take` has a chunk without flushing."""
+        return bool(self._full)
 
     def add(self, spans: Sequence[Span]) -> list[EncodedChunk]:
         """Encode `spans` and queue the records. Return them as chunks of their own, for the caller to verify."""
-        records: list[EncodedRecord] = []
+        self.take_trials()
+        matched = [(span, span.old) for span in spans if span.old is not None and span.new.size]
+        rows = [(s.region, s.kind, s.offset, s.new.size, address_of(old), address_of(s.new)) for s, old in matched]
+        left = [span for span in spans if span.old is None]
+        for number, start, size in self.add_ranges(np.array(rows, np.uint64).view(np.int64).reshape(-1, NEW + 1)):
+            (span, old), end = matched[number], start + size
+            left.append(Span(span.region, span.kind, span.offset + start, old[start:end], span.new[start:end]))
+        self.add_left(left)
+        return self.take_trials()
+
+    def add_ranges(self, ranges: NDArray[np.int64]) -> list[tuple[int, int, int]]:
+        """Write sparse records for ranges of memory, in one call without the GIL. The caller keeps the memory alive.
+
+        `ranges` (n, 6) has rows of region, kind, offset, size, and the addresses of the old and the new bytes. The old
+        address is 0 if there are none. Ranges must not overlap. Returns what is left for `add_left`, as (row, start
+        within it, size): the parts without old bytes, and those with too many changes.
+        """
+        if not len(ranges):
+            return []
+        ranges = np.require(ranges, np.int64, ("C", "W"))
+        calls = len(ranges) + int(ranges[:, SIZE].sum()) // TILE_BYTES
+        if self._events is None or len(self._events.left) < calls:
+            self._events = Events.allocate(2 * calls, MOST_EVENTS)
+        events, row, at = self._events, 0, 0
+        while True:
+            row, at, has_room = encode_ranges(self.open, events, ranges, row, at)
+            if has_room:
+                break
+            self._close()
+            self.finish_batch(events)
+        left, events.counts[LEFT] = events.left[: events.counts[LEFT]], 0
+        return _within_rows(left, ranges) if len(left) else []
+
+    def add_left(self, spans: Sequence[Span]) -> int:
+        """Encode spans that the kernels have left, each in the way that suits it. Returns the records' bytes."""
+        size = 0
         for (kind, incremental), members in group_spans(spans).items():
-            if kind not in self._encoders:
-                self._encoders[kind] = _AdaptiveEncoder(kind, self._options, self._max_size)
-            encoder = self._encoders[kind]
-            records += encoder.encode_changes(members) if incremental else encoder.encode_full(members)
-        self._pending += records
-        self._pending_bytes += sum(record.size for record in records)
-        return [pack_chunk(group) for group in split_into_chunks(records, self._max_size)]
+            encoder = KindEncoder(kind, self._options, self._max_size)
+            for record in encoder.encode_changes(members) if incremental else encoder.encode_full(members):
+                self._append(record)
+                size += record.size
+        return size
+
+    def finish_batch(self, events: Events) -> None:
+        """Write the records that a kernel could not, because the open chunk was full."""
+        while events.elements.any() and not write_records(self.open, events):
+            self._close()
+
+    def take_trials(self) -> list[EncodedChunk]:
+        """Return the records since the last call of this or `take`, as chunks of their own. They also stay queued."""
+        trials, self._trials = [*self._trials, *self._pack(self._tried, self._tried_others)], []
+        self._tried, self._tried_others = self.open.counts.copy(), len(self._others)
+        return trials
 
     def take(self, *, flush: bool = False) -> list[EncodedChunk]:
         """Remove and return the chunks that are full; with `flush`, also the last, partly filled one."""
-        if not flush and self._pending_bytes <= self._max_size:
+        if flush:
+            self._close()
+        chunks, self._full, self._trials = self._full, [], []
+        return chunks
+
+    def _append(self, record: EncodedRecord) -> None:
+        counts, table = self.open.counts, record.table or b""
+        size = HEADER_BYTES + counts[TABLES_END] + counts[RECORDS_END] + len(table) + record.size
+        if size > counts[ROOM] or (table and counts[TABLES] == MAX_TABLES):
+            self._close()
+        if table:
+            self._others.append(bytes((SPARSE, counts[TABLES])))
+            self.open.tables[counts[TABLES_END] :][: len(table)] = np.frombuffer(table, np.uint8)
+            self.open.keys[counts[TABLES]] = 0
+            counts[TABLES] += 1
+            counts[TABLES_END] += len(table)
+        self._others.append(record.body)
+        counts[ROOM] -= record.size
+        added = record.elements, record.changed, record.raw_bytes, record.payload_bytes, 1
+        counts[[ELEMENTS, CHANGED, RAW_BYTES, PAYLOAD_BYTES, RECORDS]] += added
+
+    def _close(self) -> None:
+        whole = self._pack(np.zeros_like(self._tried), 0)
+        self._full += whole
+        self._trials += self._pack(self._tried, self._tried_others) if self._tried[RECORDS] else whole
+        self.open.counts[:] = self._tried[:] = self._tried_others = 0
+        self.open.counts[ROOM] = self._max_size
+        self._others = []
+
+    def _pack(self, since: NDArray[np.int64], others: int) -> list[EncodedChunk]:
+        """Return the open chunk's records after those that `since` and `others` count, unless there are none."""
+        counts, new = self.open.counts, (self.open.counts - since).tolist()
+        if not new[RECORDS]:
             return []
-        groups = split_into_chunks(self._pending, self._max_size)
-        self._pending = [] if flush else groups.pop()
-        self._pending_bytes = sum(record.size for record in self._pending)
-        return [pack_chunk(group) for group in groups]
+        start = MAGIC + bytes((VERSION, counts[TABLES])) + self.open.tables[: counts[TABLES_END]].tobytes()
+        records = self.open.records[since[RECORDS_END] : counts[RECORDS_END]]
+        data = b"".join((start, records.data if records.size else b"", *self._others[others:]))
+        return [EncodedChunk(data, *new[ELEMENTS:])]
 
 
-class _AdaptiveEncoder(KindEncoder):
-    """Keeps band cuts and code tables from one call to the next."""
-
-    record_bytes = MAX_RECORD_BYTES  # the caller bounds it by how much it adds at once
-
-    def __init__(self, kind: Kind, options: CodecOptions, max_size: int) -> None:
-        super().__init__(kind, options, max_size)
-        self._levels = np.zeros((2, LEVELS), np.int64)  # sampled elements and changes since the last fresh plan
-        self._planned_changes = 0
-        self._input_bytes = 0
-        self._tables: list[tuple[bytes, NDArray[np.uint32]]] = []
-        self._costs = np.empty((0, 0))
-
-    def _encode_drafts(self, drafts: Sequence[Draft]) -> list[EncodedRecord]:
-        if self._input_bytes >= _REPLAN_BYTES:
-            self._levels[:] = self._planned_changes = self._input_bytes = 0
-        self._input_bytes += sum(draft.size for draft in drafts)
-        if self._planned_changes < _ENOUGH_CHANGES:
-            self._plan(drafts)
-        return self._encode_alike(drafts)
-
-    def _plan(self, drafts: Sequence[Draft]) -> None:
-        """Sample the drafts, and move the cuts whenever the evidence has tripled: new cuts cost a new table."""
-        present, changed = self._sample(drafts, least=1 << 17)
-        self._levels[0] += present.sum(axis=0)
-        self._levels[1] += changed.sum(axis=0)
-        changes = int(self._levels[1].sum())
-        if changes >= min(3 * self._planned_changes, _ENOUGH_CHANGES):
-            self._planned_changes = changes
-            cuts = plan_cuts(self._levels[0], self._levels[1], 2 * self._input_bytes // self.width, self.options.bands)
-            if not np.array_equal(cuts, self.cuts):
-                self.cuts = cuts
-                self._tables.clear()
-
-    def _choose_table(self, counts: Histograms) -> tuple[bytes, NDArray[np.uint32]]:
-        if self._tables:
-            best = cheapest_table(counts.gaps, counts.steps, self._costs, TABLE_BITS * self.cuts.size)
-            if best >= 0:
-                return self._tables[int(best)]
-        costs = np.empty((1, counts.gaps.size + counts.steps.size))
-        symbol_costs(counts.gaps, counts.steps, costs[0])
-        self._costs = np.concatenate((self._costs, costs))[-_KEPT_TABLES:] if self._tables else costs
-        self._tables = [*self._tables, super()._choose_table(counts)][-_KEPT_TABLES:]
-        return self._tables[-1]
+def _within_rows(left: NDArray[np.int64], ranges: NDArray[np.int64]) -> list[tuple[int, int, int]]:
+    """Return the parts of `ranges` that lie in `left`, where adjacent ones are merged, as (row, start, size)."""
+    rows = ranges[:, : SIZE + 1].view(np.uint64).tolist()
+    starts = sorted((region, offset, size, row) for row, (region, _, offset, size) in enumerate(rows) if size)
+    parts = []
+    for region, _, first, size in left[:, : SIZE + 1].view(np.uint64).tolist():
+        index, at = bisect_left(starts, (region, first + 1)) - 1, first
+        while at < first + size:
+            _, offset, length, row = starts[index]
+            end = min(first + size, offset + length)
+            parts.append((row, at - offset, end - at))
+            index, at = index + 1, end
+    return parts

@@ -5,15 +5,20 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Any
 
+import numba
 import numpy as np
 from numba import types
 
 from . import bands, bitstream, dense, huffman, locate, planes, scan, ulp
+from ._events import Events
 from ._hashing import hash_each
+from ._job import Pass, Window, encode_blocks
 from ._joining import copy_parts
 from ._plane_coder import code_planes, decode_planes
+from ._sparse import OpenChunk, encode_ranges, write_records
 from .kernel_cache import KernelCache
 
+_numba: Any = numba
 _I64 = types.int64
 _WIDTHS = (types.uint8, types.uint16, types.uint32, types.uint64)
 
@@ -78,6 +83,14 @@ def _signatures() -> list[tuple[Any, tuple[Any, ...]]]:
         (bands.symbol_costs, (pairs, pairs, scratch(types.float64))),
         (bands.cheapest_table, (pairs, pairs, scratch(types.float64, 2), _I64)),
         (locate.shift_places, (u32, i64, i64, _I64)),
+    ]
+    typeof, named = _numba.typeof, _numba.types.NamedTuple
+    chunk, events, hashes = typeof(OpenChunk.allocate(1, 1)), typeof(Events.allocate(1, 1)), scratch(types.uint8, 2)
+    shared = named((pairs, pairs, scratch(types.int8), hashes, hashes, hashes, hashes), Pass)
+    out += [
+        (write_records, (chunk, events)),
+        (encode_ranges, (chunk, events, pairs, _I64, _I64)),
+        (encode_blocks, (shared, named((pairs, pairs, u8, u8), Window), chunk, events, *[_I64] * 5)),
     ]
     for w in _WIDTHS:
         old, own, table = given(w), scratch(w), scratch(w, 2)

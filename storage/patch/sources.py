@@ -6,24 +6,64 @@ this node encoded the parent, or against its BLAKE3 digest, which takes several 
 
 from __future__ import annotations
 
+import ctypes
 import itertools
 import threading
 from collections.abc import Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
-from typing import Final, Protocol
+from typing import Final, NamedTuple, Protocol
 
 import numpy as np
 import xxhash
 
+from ...protocol.codec._job import DAMAGED, SOUND, UNKNOWN
 from ...protocol.wire.layout import BLOCK_BYTES, Layout
 from ..checkpoint.mapped_files import Bytes, MappedFiles, RegionTable
+from ..checkpoint.reader import Source
 from ..errors import SlotDamagedError
 from ..verify import DIGEST_BYTES, block_digest
 
 CHECK_BYTES: Final = 16
 Checker: Final = xxhash.xxh3_128
 """What a block's check is made with."""
+
+
+class NewBytes(Protocol):
+    """The version to encode: a checkpoint of the trainer, or a slot that is held."""
+
+    @property
+    def layout(self) -> Layout:
+        """Its layout."""
+
+    def read_into(self, file: int, offset: int, out: Bytes) -> None:
+        """Fill `out`, contiguous uint8, with bytes of a file."""
+
+    def check_unchanged(self) -> None:
+        """Raise SourceChangedError unless the files are still what they were."""
+
+
+class Tap(NamedTuple):
+    """How the encoder's kernel gets a file's bytes without Python. `protocol/codec/_job.py` explains the fields."""
+
+    read: int
+    handle: int
+    ask: int = 0
+    base: int = 0
+
+
+def c_function(name: str) -> int:
+    """Return the address of a function of the C library."""
+    return ctypes.cast(getattr(ctypes.CDLL(None), name), ctypes.c_void_p).value or 0
+
+
+class TappedSource(Source):
+    """A source that is not files, and that the kernel can read all the same."""
+
+    def tap(self) -> AbstractContextManager[Tap | None]:
+        """Lend a way to request blocks of any file, or None if there is none. Raises SourceChangedError."""
+        raise NotImplementedError
 
 
 class OldBytes(Protocol):
@@ -56,27 +96,33 @@ class Parent:
 
 
 class ParentVerifier:
-    """Verifies each block of a parent at most once. Thread-safe."""
+    """Verifies each block of a parent at most once. Thread-safe.
+
+    The encoder's kernel does the same with the same arrays: `states` per block, the `expected` hashes as rows, and each
+    file's `first_blocks`.
+    """
 
     def __init__(self, parent: Parent) -> None:
         self.parent = parent
         counts = [-(-file.size // BLOCK_BYTES) for file in parent.files.layout.files]
-        self._first_block = [0, *itertools.accumulate(counts)]
-        self._known = dict(parent.verified)
+        self.first_blocks = [0, *itertools.accumulate(counts)]
+        blocks = self.first_blocks[-1]
+        has_checks = len(parent.checks) == blocks * CHECK_BYTES
+        hashes, width = (parent.checks, CHECK_BYTES) if has_checks else (parent.digests, DIGEST_BYTES)
+        self.expected = np.frombuffer(bytearray(hashes[: blocks * width].ljust(blocks * width, b"\0")), np.uint8)
+        self.expected = self.expected.reshape(blocks, width)
+        self.states = np.full(blocks, UNKNOWN if hashes else SOUND, np.int8)
+        self.states[list(parent.verified)] = [SOUND if sound else DAMAGED for sound in parent.verified.values()]
+        self._is_trusted = not hashes
         self._lock = threading.Lock()
-        blocks = self._first_block[-1]
-        self._checks = parent.checks if len(parent.checks) == blocks * CHECK_BYTES else b""
 
     @property
     def broken_blocks(self) -> int:
         """How many of the blocks that were looked at are not what they were."""
-        with self._lock:
-            return sum(not sound for sound in self._known.values())
+        return int(np.count_nonzero(self.states == DAMAGED))
 
     def holds(self, file: int, offset: int, size: int) -> bool:
         """Whether every block that these bytes of the parent lie in is what it was."""
-        if not self._checks and not self.parent.digests:
-            return True
         return all(
             self._block(file, index) for index in range(offset // BLOCK_BYTES, -(-(offset + size) // BLOCK_BYTES))
         )
@@ -87,12 +133,12 @@ class ParentVerifier:
         starts = [(file, offset) for file in files for offset in range(0, layout.files[file].size, BLOCK_BYTES)]
         with ThreadPoolExecutor(threads, "verify") as pool:
             list(pool.map(lambda start: self.holds(start[0], start[1], 1), starts))
-        return dict(self._known)
+        known = [] if self._is_trusted else np.flatnonzero(self.states != UNKNOWN).tolist()
+        return {number: bool(self.states[number] == SOUND) for number in known}
 
     def _block(self, file: int, index: int) -> bool:
-        number = self._first_block[file] + index
-        sound = self._known.get(number)
-        if sound is None:
+        number = self.first_blocks[file] + index
+        if self.states[number] == UNKNOWN:
             offset = index * BLOCK_BYTES
             size = min(BLOCK_BYTES, self.parent.files.layout.files[file].size - offset)
             try:
@@ -101,13 +147,13 @@ class ParentVerifier:
                 sound = False
             with self._lock:
                 # The first result stands: in place, its thread may have written to the block since.
-                sound = self._known.setdefault(number, sound)
-        return sound
+                if self.states[number] == UNKNOWN:
+                    self.states[number] = SOUND if sound else DAMAGED
+        return bool(self.states[number] == SOUND)
 
     def _is_sound(self, number: int, block: Bytes) -> bool:
-        if self._checks:
-            return Checker(block.data).digest() == self._checks[number * CHECK_BYTES : (number + 1) * CHECK_BYTES]
-        return block_digest(block) == self.parent.digests[number * DIGEST_BYTES : (number + 1) * DIGEST_BYTES]
+        expected: bytes = self.expected[number].tobytes()
+        return expected == (Checker(block.data).digest() if len(expected) == CHECK_BYTES else block_digest(block))
 
 
 class OverwrittenParent:

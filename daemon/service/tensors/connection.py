@@ -36,13 +36,18 @@ class Connection:
             fcntl.fcntl(descriptor, fcntl.F_ADD_SEALS, fcntl.F_SEAL_SHRINK | fcntl.F_SEAL_GROW | fcntl.F_SEAL_SEAL)
             self.buffers = list(map_array(descriptor, buffers * BATCH_BYTES, writable=True).reshape(buffers, -1))
             with socket.fromfd(writer.get_extra_info("socket").fileno(), socket.AF_UNIX, socket.SOCK_STREAM) as raw:
-                socket.send_fds(raw, [REVISION], [descriptor])
+                self.side, theirs = socket.socketpair()
+                """Carries the sockets on which kernels request blocks, for a client that asks for them."""
+                with theirs, contextlib.ExitStack() as on_failure:
+                    on_failure.enter_context(self.side).setblocking(False)
+                    socket.send_fds(raw, [REVISION], [descriptor, theirs.fileno()])
+                    on_failure.pop_all()
         finally:
             os.close(descriptor)
 
     async def read_until_closed(self, limit_bytes: int = MAX_MESSAGE_BYTES) -> None:
         """Queue incoming messages until the client disconnects or sends more than the protocol allows."""
-        with contextlib.suppress(asyncio.IncompleteReadError, ConnectionError):
+        with self.side, contextlib.suppress(asyncio.IncompleteReadError, ConnectionError):
             while self._frames.qsize() <= len(self.buffers) + 2:
                 size = int.from_bytes(await self._reader.readexactly(LENGTH_BYTES), "little")
                 if size > limit_bytes:

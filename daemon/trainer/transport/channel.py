@@ -5,8 +5,10 @@ from __future__ import annotations
 import contextlib
 import mmap
 import os
+import selectors
 import socket
-from collections.abc import Iterator
+import struct
+from collections.abc import Callable, Generator, Iterator
 from pathlib import Path
 from typing import Final, Self, TypeVar
 
@@ -14,11 +16,12 @@ import msgspec
 
 from ....protocol.sharding.records import BATCH_BYTES
 from ...client.errors import ConnectionLostError, LocalError, NotRunningError
-from .messages import LENGTH_BYTES, REVISION, Answer, Failed, Hello, Message, Welcome, frame, socket_path
+from .messages import LENGTH_BYTES, REVISION, Answer, Failed, Filled, Hello, Message, Read, Welcome, frame, socket_path
 
 M = TypeVar("M", bound=Message)
 
 _CLOSE_S: Final = 10.0
+_REQUEST: Final = struct.Struct("=3q")
 _DECODER: Final = msgspec.msgpack.Decoder(Answer)
 
 
@@ -42,8 +45,8 @@ class Channel:
         with contextlib.ExitStack() as stack:
             self._socket = stack.enter_context(socket.socket(socket.AF_UNIX))
             self._socket.settimeout(timeout_s)
-            self._incoming = stack.enter_context(self._socket.makefile("rb"))
-            memory = self._connect()
+            self._side: socket.socket | None = None
+            memory = self._connect(stack)
             self.buffers = [memory[at : at + BATCH_BYTES] for at in range(0, len(memory), BATCH_BYTES)]
             self.welcome = self.call(Hello(stream, timeout_s and 3 * timeout_s), Welcome)
             self._resources = stack.pop_all()
@@ -68,6 +71,53 @@ class Channel:
         self.send(message)
         return self.receive(kind)
 
+    def serve(self, request: Message, fill: Callable[[int, int, memoryview], None]) -> Generator[Message]:
+        """Send `request`, answer the daemon's reads with `fill(file, offset, out)`, and yield its other messages.
+
+        The daemon's encoder requests blocks without Python, on one socket per buffer. A byte on the side socket asks
+        for those sockets. A request is the file, offset and size as three int64, and its answer is one byte.
+        """
+        with selectors.DefaultSelector() as sockets, contextlib.ExitStack() as lines:
+            sockets.register(self._socket, selectors.EVENT_READ)
+            if self._side is not None and self._timeout_s is None:
+                with contextlib.suppress(OSError):  # the daemon has gone, which the next message reports
+                    self._side.send(b"\0")
+                    sockets.register(self._side, selectors.EVENT_READ)
+            self.send(request)
+            while True:
+                ready = [key for key, _ in sockets.select()] if len(sockets.get_map()) > 1 else []
+                for key in ready:
+                    if key.fileobj is self._side:
+                        sockets.unregister(self._side)
+                        for buffer, line in enumerate(self._receive_lines()):
+                            sockets.register(lines.enter_context(line), selectors.EVENT_READ, (line, buffer))
+                    elif key.data is not None and not self._answer(key.data[0], key.data[1], fill):
+                        sockets.unregister(key.fileobj)
+                if not ready or any(key.fileobj is self._socket for key in ready):
+                    message = self.receive(Message)
+                    if isinstance(message, Read):
+                        fill(message.file, message.offset, self.buffers[message.buffer][: message.size])
+                        self.send(Filled(message.buffer))
+                    else:
+                        yield message
+
+    def _receive_lines(self) -> list[socket.socket]:
+        assert self._side is not None
+        with contextlib.suppress(ConnectionError):
+            return [socket.socket(fileno=each) for each in socket.recv_fds(self._side, 1, len(self.buffers))[1]]
+        return []
+
+    def _answer(self, line: socket.socket, buffer: int, fill: Callable[[int, int, memoryview], None]) -> bool:
+        """Answer one request. Returns False if the daemon has closed the line; a message then says why."""
+        try:
+            file, offset, size = _REQUEST.unpack(line.recv(_REQUEST.size, socket.MSG_WAITALL))
+        except (ConnectionError, struct.error):
+            return False
+        fill(file, offset, self.buffers[buffer][:size])
+        with contextlib.suppress(ConnectionError):
+            line.send(b"\0")
+        return True
+
     def close(self) -> None:
         """Disconnect, and wait until the daemon has released the stream, so that a retry does not find it busy."""
         with self._resources, contextlib.suppress(OSError):
@@ -83,25 +133,30 @@ class Channel:
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def _connect(self) -> memoryview:
+    def _connect(self, stack: contextlib.ExitStack) -> memoryview:
         try:
             self._socket.connect(os.fspath(self._path))
         except OSError as error:
             raise NoChannelError(f"no daemon answers at {self._path} ({error.strerror or error})") from None
         with self._reporting():
-            revision, descriptors, _, _ = socket.recv_fds(self._socket, 1, 1)
+            revision, descriptors, _, _ = socket.recv_fds(self._socket, 1, 2)
         try:
             if revision != REVISION or not descriptors:
                 raise NoChannelError(f"the daemon at {self._path} offers no shared memory to this release")
+            if len(descriptors) > 1:
+                self._side = stack.enter_context(socket.socket(fileno=descriptors.pop()))
             return memoryview(mmap.mmap(descriptors[0], 0))
         finally:
             for descriptor in descriptors:
                 os.close(descriptor)
 
-    def _read(self, size: int) -> bytes:
-        data = self._incoming.read(size)
-        if len(data) != size:
-            raise ConnectionResetError
+    def _read(self, size: int) -> bytearray:
+        """Read no further than asked, so that the socket stays readable while a message waits."""
+        data = bytearray(size)
+        while size:
+            if not (got := self._socket.recv_into(memoryview(data)[-size:])):
+                raise ConnectionResetError
+            size -= got
         return data
 
     @contextlib.contextmanager

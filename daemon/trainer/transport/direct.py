@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 from bisect import bisect_right
 from collections.abc import Callable
@@ -13,7 +14,7 @@ from ..arrays import Reader
 from ..export import Export
 from .channel import Channel
 from .checkpoint import plan_checkpoint
-from .messages import Done, Filled, Message, Progress, Publish, Read
+from .messages import Done, Progress, Publish
 from .ranges import copy_range
 
 _IDLE_BYTES: Final = 256 * 1024 * 1024
@@ -94,13 +95,11 @@ class DirectCheckpoint:
         progress: Callable[[PublishProgress], None] | None,
     ) -> PublishResult:
         """Answer the daemon's reads until it has committed the version. Raises what `Client.publish` raises."""
-        channel.send(Publish(self.layout.encode(), label, version, base))
-        while True:
-            match channel.receive(Message):
-                case Read(buffer, file, offset, size):
-                    self.read_into(file, offset, channel.buffers[buffer][:size])
-                    channel.send(Filled(buffer))
-                case Progress(done) if progress is not None:
-                    progress(done)
-                case Done(result):
-                    return result
+        request = Publish(self.layout.encode(), label, version, base)
+        with contextlib.closing(channel.serve(request, self.read_into)) as messages:
+            while True:
+                match next(messages):
+                    case Progress(done) if progress is not None:
+                        progress(done)
+                    case Done(result):
+                        return result

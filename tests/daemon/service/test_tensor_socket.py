@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import socket
 
 import numpy as np
 import pytest
@@ -12,6 +13,7 @@ from msgspec.structs import replace
 from patchswarm import Client, Publisher
 from patchswarm.daemon.client.errors import ForbiddenError, NotPublisherError
 from patchswarm.daemon.service.tensors import server
+from patchswarm.daemon.service.tensors.memory_source import MemorySource
 from patchswarm.daemon.trainer.arrays import Cast, Raw, Reader
 from patchswarm.daemon.trainer.export import export_tensors
 from patchswarm.daemon.trainer.transport.channel import Channel
@@ -88,3 +90,34 @@ async def test_another_user_needs_the_right_to_publish(root, monkeypatch):
         assert socket_path(config.local.socket).stat().st_mode == config.local.socket.stat().st_mode
         with pytest.raises(ForbiddenError, match="socket_rights"):
             await asyncio.to_thread(Channel, config.local.socket, "s", 60)
+
+
+@pytest.mark.parametrize("trainer_asks", [True, False], ids=["current trainer", "released trainer"])
+async def test_a_step_reads_every_block_once_and_without_python(head, monkeypatch, trainer_asks):
+    publisher, tensors = Publisher("s", client=Client(head.config.local.socket)), state()
+    await asyncio.to_thread(publisher.publish, tensors)
+    tensors["large"][::40, ::9] += 1
+    tensors["large"][1000:1200] += 1  # too dense for a sparse record
+    sizes, by_python, fill, read = [], [], DirectCheckpoint.read_into, MemorySource.read_into
+    monkeypatch.setattr(DirectCheckpoint, "read_into", lambda *given: sizes.append(len(given[3])) or fill(*given))
+    monkeypatch.setattr(MemorySource, "read_into", lambda *given: by_python.append(given) or read(*given))
+    if not trainer_asks:
+        receive = socket.recv_fds
+        monkeypatch.setattr(socket, "recv_fds", lambda own, size, _: receive(own, size, 1))
+    await asyncio.to_thread(publisher.publish, tensors)
+
+    slot = await head.committed("s", 2)
+    assert tensors["large"].tobytes() in b"".join(files(slot).values())
+    assert sum(sizes) == slot.layout.size
+    assert bool(by_python) is not trainer_asks
+
+
+async def test_a_trainer_that_fails_during_a_step_frees_the_encoder(head, monkeypatch):
+    publisher = Publisher("s", client=Client(head.config.local.socket))
+    await asyncio.to_thread(publisher.publish, state())
+    with monkeypatch.context() as patch:
+        patch.setattr(DirectCheckpoint, "read_into", lambda *_: 1 / 0)
+        with pytest.raises(ZeroDivisionError):
+            await asyncio.to_thread(publisher.publish, state())
+
+    assert await asyncio.to_thread(publisher.publish, state()) == 2

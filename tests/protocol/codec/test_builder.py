@@ -2,10 +2,12 @@
 
 import numpy as np
 import pytest
-from support.codec import changed_copy, random_bytes
+from support import codec_reference
+from support.codec import Slot, changed_copy, random_bytes
 
 from patchswarm.protocol.codec.chunk import ChunkBuilder, CodecOptions, Span, apply_chunk, encode_spans
 from patchswarm.protocol.codec.record import MAX_TABLES, Reader
+from patchswarm.protocol.codec.ulp import order_of
 from patchswarm.protocol.dtypes import Kind
 
 
@@ -55,3 +57,59 @@ def test_a_chunk_never_has_more_tables_than_a_decoder_accepts():
             new[:: len(old) // 200] ^= 1
             spans.append(Span(len(spans), kind, 0, old, new))
     assert sum(len(Reader(chunk.data).tables()) for chunk in build(spans, 4 << 20)) > MAX_TABLES
+
+
+def unaligned(data):
+    return np.concatenate((np.zeros(1, np.uint8), data))[1:]
+
+
+@pytest.mark.parametrize("bands", [1, 4, 16])
+def test_the_reference_decoder_reads_every_kind_from_one_call(bands):
+    spans = []
+    for kind in Kind:
+        for elements in (2, 4_200):
+            old = random_bytes(kind, elements, seed=kind)
+            new = changed_copy(kind, old, 0.03, seed=1)
+            new[-1] ^= 0x91
+            spans.append(Span(len(spans) * 7 % 39, kind, 0, unaligned(old), unaligned(new)))
+    builder = ChunkBuilder(CodecOptions(bands), 1 << 20)
+    rows = [(s.region, s.kind, 0, s.new.size, s.old.ctypes.data, s.new.ctypes.data) for s in spans]
+    assert builder.add_ranges(np.array(rows)) == []
+    (chunk,) = builder.take(flush=True)
+    regions = {span.region: bytearray(span.old) for span in spans}
+    codec_reference.apply(chunk.data, regions)
+    assert all(regions[span.region] == span.new.tobytes() for span in spans)
+    assert (chunk.records, chunk.raw_bytes) == (len(Kind), sum(span.new.size for span in spans))
+
+
+@pytest.mark.parametrize("kind", [Kind.I4, Kind.F4, Kind.I8, Kind.F8_E4M3, Kind.F32, Kind.I64])
+def test_bands_pay_off_for_every_width(kind):
+    random, order = np.random.default_rng(0), order_of(kind)
+    old = random.integers(0, 256, 1 << 19, np.uint8)
+    values = old.view(order.dtype)
+    levels = ((values & order.key_mask) - order.key_low) >> order.level_shift
+    moves = (levels < levels.max() / 4) & (random.random(values.size) < 0.05)
+    new = values ^ moves.astype(order.dtype) << order.step_shift
+    span, sizes = Span(0, kind, 0, old, new.view(np.uint8)), []
+    for bands in (1, 4):
+        (chunk,), slot = ChunkBuilder(CodecOptions(bands), 1 << 20).add([span]), Slot({0: old.copy()})
+        apply_chunk(chunk.data, slot.resolve)
+        assert np.array_equal(slot.resolve(0, 0, old.size), span.new)
+        sizes.append(len(chunk.data))
+    assert sizes[1] < 0.93 * sizes[0]
+
+
+def test_ranges_are_cut_into_records_and_what_is_not_sparse_is_handed_back():
+    old = np.zeros(20 << 20, np.uint8)
+    new = old.copy()
+    new[::5000] = new[1 << 20 : 2 << 20] = 1
+    cuts = [(0, 3 << 19), (3 << 19, 19 << 20), (19 << 20, 20 << 20)]
+    rows = np.array([(0, Kind.U8, at, end - at, old.ctypes.data + at, new.ctypes.data + at) for at, end in cuts])
+    rows[2, 4] = 0
+    builder = ChunkBuilder(CodecOptions(), 1 << 20)
+    assert builder.add_ranges(rows) == [(0, 1 << 20, 1 << 19), (1, 0, 1 << 19), (2, 0, 1 << 20)]
+    (chunk,) = builder.take(flush=True)
+    apply_chunk(chunk.data, Slot({0: old}).resolve)
+    new[1 << 20 : 2 << 20] = new[19 << 20 :] = 0
+    assert chunk.records == 2
+    assert np.array_equal(old, new)

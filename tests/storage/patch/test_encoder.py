@@ -1,10 +1,13 @@
 """One pass over a new checkpoint: exact for every reader, whatever has flipped on the head."""
 
+import os
+
 import numpy as np
 import pytest
 from support.streams import Stream, manifest_of, model, safetensors_bytes
 
-from patchswarm.protocol.codec.chunk import ChunkBuilder, CodecOptions
+from patchswarm.protocol.codec.chunk import ChunkBuilder, CodecOptions, Span, encode_spans
+from patchswarm.protocol.dtypes import Kind
 from patchswarm.protocol.wire.layout import BLOCK_BYTES
 from patchswarm.storage.chunk_store import ChunkStore
 from patchswarm.storage.errors import SourceChangedError, StorageError
@@ -213,16 +216,15 @@ def test_a_whole_version_that_does_not_shrink_goes_into_as_many_chunks_as_were_a
 def test_a_chunk_leaves_while_the_next_of_its_block_is_still_to_be_encoded(tmp_path, monkeypatch):
     noise = np.random.default_rng(1).bytes(BLOCK_BYTES)
     head = Head(tmp_path, two={"model.safetensors": safetensors_bytes({"0": ("U8", (BLOCK_BYTES,), noise)})})
-    made_before, add = [], ChunkBuilder.add
+    made_before = []
 
     def encode(*arguments):
         made_before.append(len(head.made))
-        return add(*arguments)
+        return encode_spans(*arguments)
 
-    monkeypatch.setattr(ChunkBuilder, "add", encode)
+    monkeypatch.setattr("patchswarm.storage.patch.encoder.encode_spans", encode)
     head.diff(None, None, chunk_bytes=1 << 20, threads=1).run()
-    assert made_before == list(range(len(head.made)))
-    assert len(made_before) >= 4
+    assert made_before == [0, 1, 2, 3]
 
 
 def test_a_pass_that_is_stopped_says_what_it_has_stored(head):
@@ -274,8 +276,8 @@ def test_the_chunks_do_not_depend_on_the_number_of_threads(tmp_path, job_blocks)
 
 
 def test_an_encoder_fault_is_caught_before_any_chunk_is_stored(head, monkeypatch):
-    add = ChunkBuilder.add
-    monkeypatch.setattr(ChunkBuilder, "add", lambda self, spans: add(self, spans[:1]))
+    monkeypatch.setattr(ChunkBuilder, "_pack", lambda *_: encode_spans([stray], CodecOptions(), BLOCK_BYTES))
+    stray = Span(0, Kind.BYTES, 0, None, np.zeros(1, np.uint8))
     with pytest.raises(StorageError, match="does not decode"):
         head.publish(job_bytes=64 * BLOCK_BYTES)
     assert head.made == []
@@ -293,3 +295,40 @@ def test_batches_of_several_blocks_are_hashed_per_block_and_checked_whole(tmp_pa
     assert found.mended_jobs == 1
     assert head.stream.holds(slot, 2)
     assert rebuilt(tmp_path, head)
+
+
+def long_tensor(step):
+    values = np.random.default_rng(1).integers(0, 1 << 16, 5 * BLOCK_BYTES // 4, np.uint16)
+    values[::999] += step
+    return {"model.safetensors": safetensors_bytes({"w": ("BF16", (len(values),), values.tobytes())})}
+
+
+def test_damage_found_late_in_a_batch_costs_only_its_block(tmp_path, monkeypatch):
+    monkeypatch.setattr("patchswarm.storage.patch.encoder._MIN_BATCHES", 1)
+    head = Head(tmp_path, one=long_tensor(0), two=long_tensor(1))
+    flip(head.stream.slots.find(manifest_of(1)).path / "model.safetensors", 2 * BLOCK_BYTES - 5)
+    found, slot = head.publish(checks=head.checks(), job_bytes=64 * BLOCK_BYTES)
+    assert found.distrusted_blocks == 1
+    assert BLOCK_BYTES < sum(made.size for made in found.chunks) < 1.01 * BLOCK_BYTES
+    assert head.stream.holds(slot, 2)
+    assert rebuilt(tmp_path, head)
+
+
+@pytest.mark.parametrize("fault", ["truncated", "unreadable"])
+def test_a_read_that_fails_in_the_kernel_is_an_error_and_not_zeros(head, monkeypatch, fault):
+    held = head.stream.slots.find(manifest_of(1))
+    building = head.stream.slots.begin(head.stream.source(2).layout, held)
+    with head.stream.slots.hold(held) as files:
+        diff = head.diff(Parent(files, head.digests), building, job_bytes=64 * BLOCK_BYTES)
+        source, path = diff._source, head.stream.root / "trainer" / "2" / "model-00001.safetensors"
+        with source.opened([file.path for file in source.layout.files].index(path.name)) as descriptor:
+            if fault == "truncated":
+                os.truncate(path, 3000)
+            else:
+                with path.open("ab") as write_only:
+                    os.dup2(write_only.fileno(), descriptor)
+        monkeypatch.setattr(source, "check_unchanged", lambda: None)
+        with pytest.raises(SourceChangedError if fault == "truncated" else OSError):
+            diff.run()
+    building.abort()
+    assert head.made == []

@@ -71,8 +71,8 @@ def write_headers(directory: Path, model_bytes: int, tensors: int) -> None:
 class _Planner(PatchEncoder):
     """Plans and dispatches the encoder's jobs, and reports their sizes instead of running them."""
 
-    def _job(self, blocks: Any) -> None:
-        self._advanced(sum(block.size for block in blocks))
+    def _job(self, blocks: range) -> None:
+        self._advanced(self._pass.size_of(blocks))
 
 
 class Head:
