@@ -264,6 +264,7 @@ class Node:
         slots = StreamSlots(
             storage.slot_dir / stream, stream, self._catalog, count=count, threads=self._threads, space=self._slot_space
         )
+        slots.hash_on_read = storage.verify == "on_read"
         slots.open()
         options = self.config.stream.get(stream, Stream())
         pause_s = 0.0 if self._slot_dir.in_memory else None

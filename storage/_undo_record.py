@@ -7,6 +7,7 @@ MessagePack arrays.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from typing import Final
 
 import msgspec
 import numpy as np
@@ -17,6 +18,8 @@ from ..protocol.codec.record import Segment
 from ..protocol.dtypes import Kind, width_bytes
 from ..protocol.wire.layout import BLOCK_BYTES
 from .checkpoint.mapped_files import Bytes
+
+_NIL: Final = b"\xc0"
 
 Range = tuple[int, ...]
 """(file number, offset, size) in a slot, or (offset, size) in a share's batch, which is a single file."""
@@ -38,9 +41,24 @@ class Undo(msgspec.Struct, frozen=True, array_like=True):
         values = np.frombuffer(self.values, f"u{width_bytes(self.kind)}").copy()  # the copies are aligned
         return RecordChanges(self.kind, segments, np.frombuffer(self.positions, np.uint32).copy(), None, values)
 
+    def encoded(self) -> tuple[bytes | memoryview, ...]:
+        """Return the MessagePack encoding in parts, of which the large ones are the fields themselves."""
+        head = msgspec.msgpack.encode((self.kind, self.ranges, None, None))[:-2]
+        if self.positions is None:
+            return head + _NIL + bin_header(self.values.nbytes), self.values
+        return head + bin_header(self.positions.nbytes), self.positions, bin_header(self.values.nbytes), self.values
+
     def restore(self, batch: Bytes) -> None:
         """Write the values back, given the one file that all ranges lie in."""
         self.changes().apply(lambda _, offset, size: batch[offset : offset + size])
+
+
+def bin_header(size: int) -> bytes:
+    """Return what precedes `size` bytes in MessagePack."""
+    for marker, width in ((b"\xc4", 1), (b"\xc5", 2)):
+        if size < 1 << 8 * width:
+            return marker + size.to_bytes(width, "big")
+    return b"\xc6" + size.to_bytes(4, "big")
 
 
 def undo_of_record(record: RecordChanges, place: Callable[[Segment], Range], resolve: Resolve) -> Iterator[Undo]:

@@ -43,6 +43,10 @@ class SlotDamagedError(SlotGoneError):
     """A file of the slot is missing or has another size: none of it can be used."""
 
 
+class SlotUnhashedError(SlotGoneError):
+    """The version is here, but its files have to be hashed before they may be read."""
+
+
 class VerifyStoppedError(StorageError):
     """A verification was told to stop before its end: it proved nothing."""
 

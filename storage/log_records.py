@@ -25,6 +25,14 @@ def framed(body: bytes) -> bytes:
     return _HEADER.pack(len(body), _check(body)) + body
 
 
+def frame_of(*parts: bytes | memoryview) -> bytes:
+    """Return the header of an entry whose body is the joined `parts`, which are hashed without the GIL."""
+    hasher = xxhash.xxh3_64()
+    for part in parts:
+        hasher.update(part)
+    return _HEADER.pack(sum(memoryview(part).nbytes for part in parts), hasher.intdigest() & 0xFFFFFFFF)
+
+
 def whole_entries(read: Callable[[int, int], bytes | bytearray]) -> Iterator[bytes]:
     """The bodies of all entries up to the first that is torn, damaged or over LIMIT.
 

@@ -14,6 +14,7 @@ from ...storage.pins import Checkout
 from ..client.schemas import (
     ClusterStreams,
     LeaseInfo,
+    NextDelta,
     PeerStatus,
     PublishProgress,
     PublishRequest,
@@ -158,6 +159,13 @@ class LocalService(AdminBackend, EventBackend, Protocol):
 
     def open_version(self, stream: str, version: int | None) -> AbstractAsyncContextManager[OpenVersion]:
         """Hold a version open, the current one for None, as long as the context lasts. Raises UnknownVersionError."""
+        ...
+
+    async def next_delta(self, stream: str, start: int, end: int | None, timeout_s: float) -> NextDelta | None:
+        """Make the delta to `end`, or to the newest version after `start`, as soon as that is possible.
+
+        Returns None after `timeout_s`. Raises as `open_delta` does.
+        """
         ...
 
     def open_delta(self, stream: str, start: int, end: int | None) -> AbstractAsyncContextManager[OpenDelta]:

@@ -28,6 +28,7 @@ from .fleet import BarrierCall, BarrierResult, FleetStatus, Registration, Until,
 from .lease import RENEWALS_PER_TTL, Hold
 from .schemas import (
     ClusterStreams,
+    NextDelta,
     NodeStatus,
     PeerStatus,
     PublishProgress,
@@ -298,10 +299,19 @@ class AsyncClient:
         async with self._connection.exchange(calls.unpin(stream, version)):
             pass
 
-    async def delta(self, stream: str, start: int, end: int | None = None) -> Delta:
+    async def next_delta(self, stream: str, start: int, wait_s: float = 60.0) -> NextDelta | None:
+        """Wait until the delta from `start` to a later version is ready, as `Client.next_delta`."""
+        try:
+            return await self._connection.ask(calls.next_delta(stream, start, None, wait_s))
+        except VersionNotReadyError:
+            return None
+
+    async def delta(self, stream: str, start: int, end: int | None = None, *, wait_s: float = 0.0) -> Delta:
         """What changes from one version to another, as `Client.delta`."""
         from .delta import buffer_for, whole  # brings numpy
 
+        if wait_s:
+            end = (await self._connection.ask(calls.next_delta(stream, start, end, wait_s))).version
         async with self._connection.exchange(calls.delta(stream, start, end)) as response:
             buffer = buffer_for(response.content_length)
             rest = buffer.data

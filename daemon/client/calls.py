@@ -19,6 +19,7 @@ from .schemas import (
     LeaseInfo,
     LeaseRequest,
     LifeList,
+    NextDelta,
     NodeStatus,
     PeerList,
     PublishLine,
@@ -98,6 +99,12 @@ def tensors(stream: str, number: int | None) -> ApiCall[TensorList]:
 def delta(stream: str, start: int, end: int | None) -> ApiCall[bytes]:
     """What changes from one version to another, the current one for None; making it takes a while."""
     return ApiCall("GET", stream_path(stream, "delta"), bytes, {"from": start, "to": end}, wait_s=None)
+
+
+def next_delta(stream: str, start: int, end: int | None, wait_s: float) -> ApiCall[NextDelta]:
+    """Wait for a delta. Making it may take longer than `wait_s`."""
+    query = {"from": start, "to": end, "wait": wait_s}
+    return ApiCall("GET", stream_path(stream, "next-delta"), NextDelta, query, wait_s=None)
 
 
 def lease(stream: str, number: int | None, ttl_s: float, group: Sequence[str]) -> ApiCall[LeaseInfo]:

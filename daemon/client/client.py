@@ -27,6 +27,7 @@ from .fleet import BarrierCall, BarrierResult, FleetStatus, Registration, Until,
 from .lease import Lease
 from .schemas import (
     ClusterStreams,
+    NextDelta,
     NodeStatus,
     PeerStatus,
     PublishProgress,
@@ -131,15 +132,28 @@ class Client:
         ):
             yield tensors
 
-    def delta(self, stream: str, start: int, end: int | None = None) -> Delta:
+    def next_delta(self, stream: str, start: int, wait_s: float = 60.0) -> NextDelta | None:
+        """Wait until the delta from `start` to a later version is ready, and describe it. Returns None after `wait_s`.
+
+        A step that somebody waits for in this way is ready before the daemon has written or hashed its files. Raises
+        as `delta` does.
+        """
+        try:
+            return self._ask(calls.next_delta(stream, start, None, wait_s))
+        except VersionNotReadyError:
+            return None
+
+    def delta(self, stream: str, start: int, end: int | None = None, *, wait_s: float = 0.0) -> Delta:
         """What changes from version `start`, which must be held here, to `end`, the current one for None; see `Delta`.
 
-        Lease `start` for as long as deltas from it are wanted. Making it takes as long as reading the version does;
-        processes on the daemon's host share its memory. Raises UnknownVersionError, or LoadInFullError when no delta
-        leads there.
+        A recent `start` needs no lease, because the daemon logs its last steps. With `wait_s`, this first waits as
+        `next_delta` does, and an `end` of None means any later version. Processes on the daemon's host share the
+        delta's memory. Raises UnknownVersionError, VersionNotReadyError, or LoadInFullError when no delta leads there.
         """
         from ._delta_source import fetch_delta  # brings numpy
 
+        if wait_s:
+            end = self._ask(calls.next_delta(stream, start, end, wait_s)).version
         ask = calls.delta(stream, start, end)
         return fetch_delta(self._address, ask, ask.timeout_s(self._timeout_s))
 

@@ -42,6 +42,24 @@ class VersionInfo(msgspec.Struct, frozen=True, kw_only=True):
     """In the list of versions: the digest of its digest table, which is equal for versions with the same bytes."""
 
 
+class NextDelta(msgspec.Struct, frozen=True, kw_only=True):
+    """A delta that is ready. The version that it leads to is signed, but need not be committed on this node yet."""
+
+    stream: str
+    start: int
+    start_manifest: str
+    epoch: int
+    version: int
+    manifest: str
+    label: str
+    size_bytes: int
+    """The size of the delta."""
+    full_bytes: int
+    """The size of the whole checkpoint."""
+    changed_files: list[str] | None
+    """The files without tensors that changed too, such as `config.json`. Null if that is not known."""
+
+
 class RollbackRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """Body of POST …/rollback."""
 

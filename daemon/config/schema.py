@@ -115,8 +115,11 @@ class Storage(Section, frozen=True):
         Seconds, _doc("Age limit of those chunks in seconds, from when this daemon got them; 0 for no limit.")
     ] = 0.0
     verify: Annotated[
-        Literal["background", "full"],
-        _doc("Check before a commit: 'background' uses signed checksums and hashes later; 'full' waits for BLAKE3."),
+        Literal["background", "full", "on_read"],
+        _doc(
+            "When a version's files are hashed: 'background' before the commit, with the signed checksums; "
+            "'full' before the commit, with BLAKE3; 'on_read' only when something reads them."
+        ),
     ] = "background"
     verify_every_s: Annotated[Seconds, _doc("Each slot is checked in full again at least this often, in seconds.")] = (
         3600.0

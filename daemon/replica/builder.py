@@ -6,7 +6,8 @@ version, and then updates the standby slot. An abandoned build is rolled back.
 
 from __future__ import annotations
 
-from bisect import bisect_right
+import math
+import time
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -18,7 +19,6 @@ import structlog
 from ...protocol.bitmap import bits_of
 from ...protocol.errors import BaseMismatchError
 from ...protocol.ids import digest, short
-from ...protocol.wire.encryption import ChunkSealer
 from ...protocol.wire.manifest import Manifest, Opening, Route, Transition
 from ...storage.checkpoint.base import BaseSource
 from ...storage.chunk_store import ChunkStore
@@ -32,11 +32,11 @@ from ...storage.errors import (
     StorageError,
 )
 from ...storage.parallel import for_each
-from ...storage.slots.change_log import ChangeLog
+from ...storage.slots.change_log import ChangeLog, Changes
 from ...storage.slots.manager import Slot, StreamSlots
 from ...storage.slots.writer import SlotWriter
-from ...storage.verify import BlockHash, ByteSource, block_checksum, block_digest
-from .patch_reader import chunk_readers, read_digests, read_layout
+from ...storage.verify import BlockHash, ByteSource, block_checksum, block_digest, block_digests
+from .patch_reader import chunk_openers, chunk_readers, read_digests, read_layout
 
 AT_A_TIME: Final = 4
 """Up to this many chunks are applied in one thread, since starting more threads would cost more than the work."""
@@ -55,9 +55,7 @@ _log: Final = structlog.get_logger(__name__)
 class _Started:
     attempt: bytes
     writer: SlotWriter
-    firsts: list[int]
-    """The first ordinal of each part, in ascending order."""
-    sealers: list[ChunkSealer]
+    hashing: bool
     applied: int = 0
     """Bitmap of ordinals."""
 
@@ -73,6 +71,8 @@ class EarlyBuild:
         self._refused: bytes = b""
         self.hash_for: Callable[[Opening | Transition], BlockHash] = lambda _of: block_digest
         """Chooses the hash that will verify a patch's result."""
+        self.hashes: Callable[[Slot | None], bool] = lambda _source: True
+        """Says whether a version that is built from a slot, or from nothing, is hashed while it is written."""
 
     @property
     def attempt(self) -> bytes:
@@ -97,7 +97,7 @@ class EarlyBuild:
             self.roll_back()
         try:
             self._started = self._started or self._begin(of, source)
-            self._apply(self._started, list(new))
+            self._apply(self._started, of, list(new))
         except SlotsBusyError:
             raise
         except BaseException:
@@ -124,16 +124,15 @@ class EarlyBuild:
     def _begin(self, of: Opening | Transition, source: Slot | None) -> _Started:
         writer = self._slots.begin(read_layout(self._store, of), source)
         writer.hash_with(self.hash_for(of))
-        firsts = [part.first for part in of.parts]
-        return _Started(of.attempt, writer, firsts, [ChunkSealer(of, part) for part in range(len(of.parts))])
+        return _Started(of.attempt, writer, self.hashes(source))
 
-    def _apply(self, started: _Started, new: list[tuple[int, bytes]]) -> None:
-        def one(place: tuple[int, bytes]) -> None:
-            ordinal, name = place
-            part = bisect_right(started.firsts, ordinal) - 1
-            started.writer.apply(started.sealers[part].open(ordinal, self._store.get(name)), hashing=True)
-
-        for_each(one, new, 1 if len(new) <= AT_A_TIME else self._threads)
+    def _apply(self, started: _Started, of: Opening | Transition, new: list[tuple[int, bytes]]) -> None:
+        chunks, threads = chunk_openers(self._store, of, new), 1 if len(new) <= AT_A_TIME else self._threads
+        for_each(
+            lambda read: started.writer.apply(read(), hashing=started.hashing or started.writer.scanned),
+            chunks,
+            threads,
+        )
         started.applied |= bits_of(ordinal for ordinal, _ in new)
 
 
@@ -141,7 +140,8 @@ class VersionBuilder:
     """Builds one stream's versions from the chunk store. One call at a time.
 
     Every byte is checked before a commit: against the signed checksums, or with BLAKE3 if the patch has none or
-    `verify_first` is set.
+    `verify_first` is set. If the slots hash on read, a step that read only the elements it changes is committed
+    unproven instead, except once in `hash_every_s`.
     """
 
     def __init__(self, slots: StreamSlots, store: ChunkStore, *, threads: int, verify_first: bool) -> None:
@@ -151,6 +151,10 @@ class VersionBuilder:
         self._verify_first = verify_first
         self.early = EarlyBuild(slots, store, threads)
         self.early.hash_for = self._hash_for
+        self.early.hashes = self._hashes
+        self.hash_every_s = math.inf
+        self._hashed_s = time.monotonic()
+        self._hashes_owed = 0
         self._signs_checksums = True  # as in the last patch, since an announcement does not say
         self.applying: Transition | None = None
         """The patch that was applied last. After a BaseMismatchError, it is the one that failed."""
@@ -161,24 +165,52 @@ class VersionBuilder:
         manifest: Manifest,
         base: BaseSource | None,
         rebuilt: Callable[[], object] = lambda: None,
+        staged: Changes | None = None,
     ) -> Slot:
         """Build and commit the version that `route` leads to, from a slot, the local `base` or nothing.
 
-        `rebuilt` is called when all its bytes are in the slot, before they are verified and committed. Raises
-        BaseMismatchError or ProofFailedError if the bytes differ from the trainer's, and SlotsBusyError,
+        `staged` has the first patch already decoded. `rebuilt` is called when all its bytes are in the slot,
+        before they are verified and committed.
+
+        Raises BaseMismatchError or ProofFailedError if the bytes differ from the trainer's, and SlotsBusyError,
         ChunkMissingError, ChunkCorruptError or StorageError. Nothing is committed then.
         """
+        hashing = self._hashes(self._slots.find(route[0].source)) or not all(patch.source for patch in route)
         started = self.early.take(route[0])
         if started is None:
             started = self._slots.begin(read_layout(self._store, route[0]), self._source(route[0].source, base)), 0
-        writer = self._apply(route, *started)
+        writer, applied = started
+        if staged is not None and not applied and (staged.source.manifest, staged.target) == _ends(route[0]):
+            self.applying = route[0]
+            self._replay(staged.logs, writer, self._hash_for(route[0]) if hashing and len(route) == 1 else None)
+            self._apply(route[1:], writer, 0, hashing=hashing)
+        else:
+            self._apply(route, writer, applied, hashing=hashing)
         try:
             rebuilt()
-            self._verify(writer, route[-1])
-            return writer.commit(manifest.epoch, manifest.version, route[-1].target, manifest.label, proven=True)
+            if proven := hashing or writer.scanned:
+                self._verify(writer, route[-1])
+            slot = writer.commit(manifest.epoch, manifest.version, route[-1].target, manifest.label, proven=proven)
         except BaseException:
             writer.abort()
             raise
+        self._hashes_owed = max(self._hashes_owed - proven, 0)
+        return slot
+
+    def _hashes(self, source: Slot | None) -> bool:
+        """Whether a version that is built from `source` is hashed before its commit, whatever its patches hold."""
+        if time.monotonic() - self._hashed_s >= self.hash_every_s:
+            # A scrub cannot finish between two fast steps. Versions take the slots in turn, so this covers each.
+            self._hashed_s, self._hashes_owed = time.monotonic(), self._slots.count
+        return not self._slots.hash_on_read or source is None or self._hashes_owed > 0
+
+    def prove(self, slot: Slot, patch: Transition) -> bool:
+        """Hash a version that was committed unproven, and return whether it is right. `patch` leads to it."""
+
+        def matches(files: ByteSource) -> bool:
+            return self._matches(patch, lambda hash_block: block_digests(files, self._threads, hash_block=hash_block))
+
+        return self._slots.prove(slot, matches)
 
     def copy(self, base: BaseSource, manifest: Manifest) -> Slot:
         """Commit a copy of the local base, which is the version of `manifest`."""
@@ -222,6 +254,7 @@ class VersionBuilder:
                     writer.advance(read_layout(self._store, patch))
                 writer.hash_with(self._hash_for(patch))
                 self._apply_patch(patch, writer, applied, hashing=hashing and patch is route[-1])
+                writer.recorder.end_patch(patch)
                 applied = 0
         except BaseException:
             writer.abort()
@@ -241,12 +274,17 @@ class VersionBuilder:
         """Check every byte against the signed checksums, or else against the signed BLAKE3 table."""
         if patch.kind is Route.STEP:
             self._signs_checksums = bool(patch.checksums)
-        if self._hash_for(patch) is block_checksum and digest(writer.checksums(self._threads)) == patch.checksums:
-            return
-        if writer.digests(self._threads) != read_digests(self._store, patch):
+        if not self._matches(
+            patch, lambda hash_block: writer.checksums() if hash_block is block_checksum else writer.digests()
+        ):
             raise ProofFailedError(
                 f"{patch.stream} version {patch.version} does not match its signed hashes after patching: not committed"
             )
+
+    def _matches(self, patch: Transition, hashes: Callable[[BlockHash], bytes]) -> bool:
+        if self._hash_for(patch) is block_checksum and digest(hashes(block_checksum)) == patch.checksums:
+            return True
+        return hashes(block_digest) == read_digests(self._store, patch)
 
     def _advanced(self, route: Sequence[Transition]) -> SlotWriter | None:
         """Apply a chain to the previous version's slot.
@@ -270,15 +308,21 @@ class VersionBuilder:
             _log.info("copying the standby slot", stream=behind.stream, reason=str(error))
         return None
 
-    def _replay(self, logs: Sequence[ChangeLog], writer: SlotWriter) -> SlotWriter:
+    def _replay(self, logs: Sequence[ChangeLog], writer: SlotWriter, hash_block: BlockHash | None = None) -> SlotWriter:
         def replay(log: ChangeLog, number: int) -> None:
-            writer.replay(log.record(number))
+            writer.replay(log.batch(number), hashing=hash_block is not None, logged=True)
 
         try:
             for log in logs:
                 writer.advance(log.layout)
+                writer.hash_with(hash_block or block_digest)
+                writer.recorder.adopt(log)
                 for_each(partial(replay, log), range(len(log)), self._threads)
         except BaseException:
             writer.abort()
             raise
         return writer
+
+
+def _ends(patch: Transition) -> tuple[bytes, bytes]:
+    return patch.source, patch.target

@@ -3,20 +3,27 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator
+from bisect import bisect_right
+from collections.abc import Callable, Iterable, Iterator
+from functools import cache, partial
 from typing import TypeVar
 
 from ...protocol.bitmap import iterate
 from ...protocol.errors import SealError
 from ...protocol.ids import short
 from ...protocol.wire.encryption import ChunkSealer, index_entries, open_blob
-from ...protocol.wire.layout import Layout, decode_layout, known_layout
+from ...protocol.wire.layout import Layout, Role, decode_layout, known_layout
 from ...protocol.wire.manifest import BlobRef, Opening, Transition
 from ...storage.chunk_store import ChunkStore
 from ...storage.errors import ChunkCorruptError, ChunkMissingError
+from ...storage.slots.partial_copy import first_blocks
+from ...storage.verify import DIGEST_BYTES
 from ..net.view import View
 
 T = TypeVar("T")
+
+Chunk = Callable[[], memoryview]
+"""Reads and decrypts one chunk."""
 
 
 def read_blob(store: ChunkStore, ref: BlobRef) -> bytes:
@@ -46,7 +53,7 @@ def chunk_names(store: ChunkStore, transition: Transition) -> list[bytes]:
     return names
 
 
-def chunk_readers(store: ChunkStore, transition: Transition, applied: int = 0) -> Iterator[Callable[[], memoryview]]:
+def chunk_readers(store: ChunkStore, transition: Transition, applied: int = 0) -> Iterator[Chunk]:
     """Yield a function per chunk that reads and decrypts it, skipping the ordinals in the bitmap `applied`.
 
     The function raises SealError for a chunk that belongs elsewhere.
@@ -59,7 +66,14 @@ def chunk_readers(store: ChunkStore, transition: Transition, applied: int = 0) -
                 yield _reader(store, sealer, ordinal, name)
 
 
-def _reader(store: ChunkStore, sealer: ChunkSealer, ordinal: int, name: bytes) -> Callable[[], memoryview]:
+def chunk_openers(store: ChunkStore, of: Opening | Transition, chunks: Iterable[tuple[int, bytes]]) -> Iterator[Chunk]:
+    """The same as `chunk_readers`, for some (ordinal, name) chunks of a patch whose index may be incomplete."""
+    firsts, sealer = [part.first for part in of.parts], cache(partial(ChunkSealer, of))
+    for ordinal, name in chunks:
+        yield _reader(store, sealer(bisect_right(firsts, ordinal) - 1), ordinal, name)
+
+
+def _reader(store: ChunkStore, sealer: ChunkSealer, ordinal: int, name: bytes) -> Chunk:
     def read() -> memoryview:
         try:
             return sealer.open(ordinal, store.get(name))
@@ -71,6 +85,16 @@ def _reader(store: ChunkStore, sealer: ChunkSealer, ordinal: int, name: bytes) -
             ) from None
 
     return read
+
+
+def _side_files(layout: Layout) -> list[tuple[str, slice]]:
+    """Return each file that is not a safetensors file, with its part of the digest table."""
+    starts = [DIGEST_BYTES * number for number in first_blocks(layout)]
+    return [
+        (file.path, slice(*starts[number : number + 2]))
+        for number, file in enumerate(layout.files)
+        if not any(region.role is Role.HEADER for region in file.regions)
+    ]
 
 
 class MetadataReader:
@@ -88,6 +112,18 @@ class MetadataReader:
     async def layout_of(self, manifest: bytes) -> Layout | None:
         """Return a version's layout, or None if it is not stored."""
         return await self._read(manifest, read_layout)
+
+    async def changed_side_files(self, layout: Layout, before: bytes, after: bytes) -> list[str] | None:
+        """Return the files without tensors that differ between two versions, going by their signed digests.
+
+        `layout` is that of the first. Returns None if the second has another, or if a digest table is not stored.
+        """
+        first, second = (self._view.manifest(each) for each in (before, after))
+        if first is None or second is None or [p.layout for p in first.parts] != [p.layout for p in second.parts]:
+            return None
+        files = layout.derived(_side_files)
+        old, new = (await self.digests_of(before), await self.digests_of(after)) if files else (b"", b"")
+        return None if old is None or new is None else [path for path, own in files if old[own] != new[own]]
 
     async def _read(self, manifest: bytes, read: Callable[[ChunkStore, Transition], T]) -> T | None:
         transition = self._view.transition_to(self._stream, manifest)

@@ -20,6 +20,7 @@ import structlog
 from ...protocol.bitmap import iterate
 from ...protocol.errors import BaseMismatchError, ProtocolError
 from ...protocol.ids import short
+from ...protocol.swarm.patch_state import PatchState
 from ...protocol.wire.manifest import Head, Transition
 from ...storage.chunk_store import ChunkStore
 from ...storage.errors import (
@@ -29,11 +30,14 @@ from ...storage.errors import (
     SlotDamagedError,
     SlotGoneError,
     SlotsBusyError,
+    SlotUnhashedError,
     StorageError,
 )
+from ...storage.slots.change_log import Changes
 from ...storage.slots.manager import Lease, Slot, StreamSlots
 from ..net.driver import SwarmDriver
 from ..runtime.threads import finish, hand_over
+from ._staging import Staging
 from .builder import AT_A_TIME, VersionBuilder
 from .fault_check import FaultCheck
 from .local_base import LocalBase
@@ -59,6 +63,9 @@ READ_WINDOW_S: Final = 0.1
 
 VERIFY_BYTES_PER_S: Final = 200e6
 """A publish waits for its parent's verification as long as that takes at this rate, and then sends a snapshot."""
+
+_FOLLOW_S: Final = 60.0
+"""Steps are staged for this long after a reader stopped waiting for a delta, since it waits again after its update."""
 
 AUDIT_S: Final = 15.0
 """How often idle slots are checked for foreign changes. Every lease and every update checks them too."""
@@ -106,6 +113,9 @@ class Replica:
         self._driver = driver
         self._store = store
         self._builder = VersionBuilder(slots, store, threads=threads, verify_first=verify_first)
+        self._staging = Staging(slots, store, Path(store.root).parent, threads)
+        self._stage_until_s = 0.0
+        self._prepare_delta: Callable[[], Awaitable[object]] | None = None
         self._min_interval_s = min_interval_s
         self._next_build_s = 0.0  # monotonic: when the next version may be built
         self._threads = threads
@@ -145,8 +155,29 @@ class Replica:
         """Return the committed version that may be served."""
         return self.slots.current()
 
+    @property
+    def staged(self) -> Changes | None:
+        """The changes to a signed version that is not committed yet."""
+        return self._staging.staged
+
+    def logged(self, start: int, target: bytes) -> Changes | None:
+        """Return the changes from a version to the manifest `target`, which may be staged, if all are logged."""
+        staged = self.staged
+        if staged is None or staged.target != target:
+            return self.slots.history.since(start, target)
+        if staged.source.version == start:
+            return staged
+        before = self.slots.history.since(start, staged.source.manifest)
+        return before and Changes(before.source, target, before.logs + staged.logs)
+
+    def expect_delta(self, wait_s: float, prepare: Callable[[], Awaitable[object]]) -> None:
+        """Note that a reader waits for a delta. Steps are then staged, and `prepare` runs before one is applied."""
+        self._stage_until_s = max(self._stage_until_s, time.monotonic() + wait_s + _FOLLOW_S)
+        self._prepare_delta = prepare
+        self.in_use()
+
     def changes(self) -> asyncio.Event:
-        """Return an event that is set at the next commit, verification or withdrawal.
+        """Return an event that is set when a version is next staged, committed, verified or withdrawn.
 
         Get it before checking the state, so that no change is missed.
         """
@@ -155,6 +186,10 @@ class Replica:
     def committed_at(self, slot: Slot) -> float | None:
         """Return when this daemon committed a version, in Unix seconds."""
         return self._committed_at.get(slot.manifest)
+
+    def hash_every(self, interval_s: float) -> None:
+        """If the slots hash on read, also hash each of them before a commit once in this time."""
+        self._builder.hash_every_s = interval_s
 
     def slot_freed(self) -> None:
         """Resume the work that was waiting for a reader to release a slot."""
@@ -186,11 +221,14 @@ class Replica:
         self.report(detail)
         self.lost()
 
-    async def lease_when_served(self, take: Callable[[], Awaitable[Lease]], *, latest: bool = False) -> Lease:
+    async def lease_when_served(
+        self, take: Callable[[], Awaitable[Lease]], *, latest: bool = False, version: int | None = None
+    ) -> Lease:
         """Return `take()`, retrying while the newest version is being updated in place, verified or repaired.
 
         A request for the `latest` version lets a waiting update of a single slot go first, or a busy reader could hold
         it off for ever. Raises SlotGoneError if the version is not here, or is unavailable after LEASE_WAIT_S.
+        If the slots hash on read, `version` (None for the current one) is hashed first.
         """
         self.in_use()
         if latest and self.slots.count == 1 and (self._route or self.rebuilding) and self._pause_left_s() <= 0:
@@ -199,7 +237,7 @@ class Replica:
         while True:
             changed, was_unavailable = self._changed, self._is_unavailable()
             try:
-                lease = await take()
+                lease = await self._take_hashed(take, version)
             except SlotGoneError:
                 if not (was_unavailable or self._is_unavailable()) or time.monotonic() >= deadline_s:
                     raise
@@ -207,6 +245,44 @@ class Replica:
             else:
                 self._report_lease_problem()
                 return lease
+
+    async def _take_hashed(self, take: Callable[[], Awaitable[Lease]], version: int | None) -> Lease:
+        with suppress(SlotUnhashedError):
+            return await take()
+        async with self.building_lock:  # or fast steps would replace each version before it is hashed
+            for slot in reversed(self.slots.slots()):
+                if not slot.twin and version in (None, slot.version):
+                    await self._prove(slot)
+                    break
+            return await take()
+
+    async def proven(self, slots: Sequence[Slot]) -> None:
+        """Hash those of these slots that wait for a reader to be hashed. Raises SlotGoneError for a damaged one."""
+        for slot in slots:
+            if self.slots.hash_on_read and not slot.proven:
+                async with self.building_lock:
+                    await self._prove(slot)
+
+    async def _prove(self, slot: Slot) -> None:
+        now = self.slots.find(slot.manifest)
+        if now is None or now.proven:
+            return
+        patch = self._driver.view.transition_to(self.stream, slot.manifest)
+        if patch is None:
+            raise SlotGoneError(
+                f"version {slot.version} of {self.stream} cannot be hashed: its patch record is missing"
+            )
+        try:
+            good = await finish(asyncio.to_thread(self._builder.prove, now, patch))
+        except SlotDamagedError:
+            good = False
+        if not good:
+            self.report(f"version {slot.version} does not match its signed hashes in {slot.path}: withdrawn for repair")
+            await asyncio.to_thread(self.withdraw, now)
+            raise SlotGoneError(
+                f"version {slot.version} of {self.stream} is damaged on this host and is being repaired"
+            )
+        self._notify()
 
     async def verified(self) -> None:
         """Wait, for a limited time, until the next version can be built from the newest one. Hold no lock meanwhile.
@@ -360,6 +436,8 @@ class Replica:
         async with self.building_lock:
             current = self.current()
             patch = self._driver.view.coming(self.stream, current.manifest if current else b"")
+            if patch is not None and current is not None and await self._stage_early(patch, current):
+                return
             of = (patch.transition or patch.opening) if patch is not None and self._may_begin(current) else None
             if patch is None or of is None:
                 try:
@@ -382,6 +460,30 @@ class Replica:
             finally:
                 if early.attempt != before:
                     self._hold()  # the slot's previous version can no longer start a chain
+
+    async def _stage_early(self, patch: PatchState, current: Slot) -> bool:
+        """Decode the chunks that have arrived, if the patch is to be staged. Returns whether it still is."""
+        of = patch.transition or patch.opening
+        if of is None or not self._stages(patch.attempt):
+            return False
+        if lacking := self._staging.lacks(patch.attempt, patch.have.data):
+            new = [(ordinal, patch.chunks[ordinal][0]) for ordinal in iterate(lacking)]
+            await finish(asyncio.to_thread(self._staging.decode, of, current, new))
+        return self._staging.accepts(patch.attempt)
+
+    def _stages(self, attempt: bytes) -> bool:
+        """Whether a patch is decoded for a reader's delta before it is applied."""
+        is_awaited = time.monotonic() < self._stage_until_s and self.staged is None
+        return is_awaited and self._staging.accepts(attempt) and self._builder.early.attempt != attempt
+
+    async def _stage(self, patch: Transition, current: Slot | None) -> None:
+        """Complete the staging of a step, and make its delta before the slot's update competes for the cores."""
+        if current is None or current.manifest != patch.source or not self._stages(patch.attempt):
+            return
+        if await finish(asyncio.to_thread(self._staging.complete, patch, current)):
+            if self._prepare_delta is not None:
+                await self._prepare_delta()
+            self._notify()
 
     def _may_begin(self, current: Slot | None) -> bool:
         """Whether an incomplete patch may be applied. Not with one slot, whose readers would have to wait for it."""
@@ -472,8 +574,15 @@ class Replica:
             return
         self.rebuilding = manifest.version
         rebuilt = partial(self._loop.call_soon_threadsafe, self.rebuilt, route[-1].target)
+        is_postponed = False
         try:
-            slot = await finish(asyncio.to_thread(self._builder.rebuild, route, manifest, self._base.source, rebuilt))
+            if len(route) == 1:
+                await self._stage(route[0], current)
+            rebuild = partial(self._builder.rebuild, route, manifest, self._base.source, rebuilt, self.staged)
+            slot = await finish(asyncio.to_thread(rebuild))
+        except SlotsBusyError:
+            is_postponed = True
+            raise
         except (BaseMismatchError, ProofFailedError):
             await self._fault_check.judge(route[0].source, self._builder.applying)
             raise
@@ -482,6 +591,8 @@ class Replica:
             raise
         finally:
             self.rebuilding = None
+            if not is_postponed:
+                self._staging.clear()
             self._hold()  # the slot that was used no longer holds its previous version
         self.failure = None
         _log.info("committed", stream=self.stream, version=slot.version, manifest=short(slot.manifest))

@@ -90,6 +90,7 @@ class Scrubber:
         """Check each slot every `every_s` seconds, using at most `share` of one thread's time."""
         self._every_s = every_s
         self._share = share
+        self._replica.hash_every(every_s)
 
     async def run(self) -> None:
         """Check what is due until cancelled."""
@@ -127,7 +128,7 @@ class Scrubber:
         """Return the next slot to check and its due time on the monotonic clock."""
         slots = self._replica.slots.slots()
         keys = {_key(slot) for slot in slots}
-        # Every commit checks every byte, so only slots that stay unchanged become due.
+        # Commits check the slots of a busy stream, so only slots that stay unchanged become due.
         self._checked_s = {key: self._checked_s.get(key, time.monotonic()) for key in keys}
         self._retry_s = {key: due_s for key, due_s in self._retry_s.items() if key in keys}
         self._without_digests_s = {
@@ -137,9 +138,12 @@ class Scrubber:
         return (order[0], self._due(order[0])) if order else (None, 0.0)
 
     def _due(self, slot: Slot) -> float:
-        if _key(slot) in self._retry_s or slot.suspect or slot.withdrawn or not (slot.proven or slot.twin):
+        if _key(slot) in self._retry_s or slot.suspect or slot.withdrawn or self._is_served_unproven(slot):
             return self._retry_s.get(_key(slot), 0.0)
         return self._checked_s[_key(slot)] + self._every_s
+
+    def _is_served_unproven(self, slot: Slot) -> bool:
+        return not (slot.proven or slot.twin or self._replica.slots.hash_on_read)
 
     def _later(self, slot: Slot, wait_s: float) -> None:
         self._retry_s[_key(slot)] = time.monotonic() + wait_s
@@ -216,7 +220,7 @@ class Scrubber:
     async def _verify(self, slot: Slot, digests: bytes, *, urgent: bool) -> list[int]:
         """Return the numbers of the wrong blocks. A routine check runs slowly, in one thread."""
         slots = self._replica.slots
-        share = 1.0 if urgent or not (slot.proven or slot.twin) else self._share
+        share = 1.0 if urgent or self._is_served_unproven(slot) else self._share
         threads = self._replica.threads if share == 1.0 else 1
         done = self.checking.add if self.checking is not None else None
         return await in_thread(partial(slots.verify_slot, slot, digests, threads), share, done)

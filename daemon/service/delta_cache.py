@@ -10,9 +10,11 @@ import asyncio
 import contextlib
 import os
 import threading
+import time
 from collections.abc import AsyncIterator, Iterable, Iterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import IO, Final
 
@@ -24,11 +26,13 @@ from ...protocol.wire.manifest import Manifest, Transition
 from ...storage.checkpoint.mapped_files import MappedFiles
 from ...storage.errors import ChunkCorruptError, ChunkMissingError, NoSpaceError, SlotGoneError, StorageError
 from ...storage.patch.delta_chain import Leg, compose_legs
-from ...storage.patch.logged_delta import from_logs
+from ...storage.patch.logged_delta import LoggedDelta, needs_slot
 from ...storage.patch.tensor_delta import Work, common_tensors, compare, write_delta
+from ...storage.slots.change_log import Changes
 from ...storage.slots.manager import Slot
 from ..api.backend import OpenDelta
-from ..client.errors import LoadInFullError, UnavailableError, UnknownVersionError
+from ..client.errors import LoadInFullError, LocalError, UnavailableError, UnknownVersionError
+from ..client.schemas import NextDelta
 from ..net.driver import SwarmDriver
 from ..replica.patch_reader import chunk_readers, read_layout
 from ..replica.replica import Replica
@@ -37,7 +41,10 @@ from ..runtime.threads import Reserved
 _log: Final = structlog.get_logger(__name__)
 
 THREADS: Final = 4
-"""At most, for one delta: what an engine waits for, but not all that the daemon has."""
+"""Unused; kept for programs that import it."""
+
+_HASHINGS: Final = 3
+"""How often a request looks at the slots again after it had them hashed."""
 
 
 class _StoppedError(StorageError):
@@ -46,7 +53,7 @@ class _StoppedError(StorageError):
 
 @dataclass(frozen=True)
 class _End:
-    """Where a delta leads: a slot, or the end of a route from the slot where it starts."""
+    """Where a delta leads: a slot, the end of logged steps, or the end of a route from the slot where it starts."""
 
     manifest: bytes
     epoch: int
@@ -91,22 +98,81 @@ class DeltaCache:
         self._kept: dict[str, _Kept] = {}
         self._turns: dict[str, asyncio.Lock] = {}
 
+    async def wait(self, replica: Replica, start: int, end: int | None, timeout_s: float) -> NextDelta | None:
+        """Make the delta from `start` to `end`, or to the newest later version, as soon as that is possible.
+
+        That is before the commit if the step can be staged. Returns None after `timeout_s`. Raises as `open` does.
+        """
+        deadline_s = time.monotonic() + timeout_s
+        replica.expect_delta(timeout_s, partial(self._prepare, replica))
+        while True:
+            changed, newest = replica.changes(), self._newest(replica)
+            if newest is not None and newest >= (start + 1 if end is None else end):
+                break
+            try:
+                async with asyncio.timeout(max(deadline_s - time.monotonic(), 0)):
+                    await changed.wait()
+            except TimeoutError:
+                return None
+        begin, finish, descriptor = await self._file(replica, start, newest if end is None else end)
+        size_bytes = os.fstat(descriptor).st_size
+        os.close(descriptor)
+        return NextDelta(
+            stream=replica.stream,
+            start=start,
+            start_manifest=begin.manifest.hex(),
+            epoch=finish.epoch,
+            version=finish.version,
+            manifest=finish.manifest.hex(),
+            label=finish.label,
+            size_bytes=size_bytes,
+            full_bytes=begin.layout.size,
+            changed_files=await replica.metadata.changed_side_files(begin.layout, begin.manifest, finish.manifest),
+        )
+
+    def _newest(self, replica: Replica) -> int | None:
+        """Return the newest version that is staged or served."""
+        found = (replica.staged and self._driver.view.manifest(replica.staged.target)) or replica.current()
+        return found and found.version
+
+    async def _prepare(self, replica: Replica) -> None:
+        """Make the delta of the staged step. A reader that asks for it learns why it cannot be made."""
+        staged, version = replica.staged, self._newest(replica)
+        if staged is not None and version is not None:
+            with contextlib.suppress(StorageError, LocalError, OSError):
+                os.close((await self._file(replica, staged.source.version, version, may_hash=False))[2])
+
+    async def _file(
+        self, replica: Replica, start: int, end: int | None, *, may_hash: bool = True
+    ) -> tuple[Slot, _End, int]:
+        """Return the two versions and a descriptor of their delta, which the caller closes."""
+        for left in reversed(range(_HASHINGS if may_hash else 1)):
+            async with self._turns.setdefault(replica.stream, asyncio.Lock()):
+                replica.in_use()
+                await self._threads.do(replica.slots.audit)
+                begin = self._start(replica, start, end)
+                finish = self._end(replica, begin, end)
+                kept = self._kept.get(replica.stream)
+                if kept is not None and kept.manifests == (begin.manifest, finish.manifest) and kept.good:
+                    return begin, finish, os.dup(kept.file.fileno())
+                changes = replica.logged(begin.version, finish.manifest)
+                changes = changes if changes and changes.source.manifest == begin.manifest else None
+                read = _slots_read(begin, finish, changes)
+                if not replica.slots.hash_on_read or all(slot.proven for slot in read):
+                    self.forget(replica.stream)
+                    kept = self._kept[replica.stream] = await self._make(replica, begin, finish, changes)
+                    return begin, finish, os.dup(kept.file.fileno())
+            if left:
+                await replica.proven(read)  # outside the turn, which a staged step takes while it holds the build lock
+        raise UnavailableError(f"{replica.stream} moved on while it was hashed for a delta", remedy="try again")
+
     @asynccontextmanager
     async def open(self, replica: Replica, start: int, end: int | None) -> AsyncIterator[OpenDelta]:
         """The delta between two versions, the current one for an `end` of None, as long as the context lasts.
 
         Raises UnknownVersionError when the first is not held here or the second not to be had; LoadInFullError.
         """
-        async with self._turns.setdefault(replica.stream, asyncio.Lock()):
-            replica.in_use()
-            await self._threads.do(replica.slots.audit)
-            begin = self._start(replica, start, end)
-            finish = self._end(replica, begin, end)
-            kept = self._kept.get(replica.stream)
-            if kept is None or kept.manifests != (begin.manifest, finish.manifest) or not kept.good:
-                self.forget(replica.stream)
-                kept = self._kept[replica.stream] = await self._make(replica, begin, finish)
-            descriptor = os.dup(kept.file.fileno())
+        begin, finish, descriptor = await self._file(replica, start, end)
         voided = replica.readers.watch(finish.manifest)
         try:
             size = os.fstat(descriptor).st_size
@@ -136,11 +202,12 @@ class DeltaCache:
         if kept is not None:
             kept.close()
 
-    @staticmethod
-    def _start(replica: Replica, version: int, end: int | None) -> Slot:
+    def _start(self, replica: Replica, version: int, end: int | None) -> Slot:
         """Return the first version as its slot holds it, or held it before the logged steps up to `end`."""
-        last = replica.current() if end is None else _slot(replica, end)
-        changes = last and replica.slots.history.since(version, last.manifest)
+        current = replica.current()
+        targets = [name for name, _ in self._manifests(replica, end)] if end is not None else []
+        targets += [current.manifest] if current and end in (None, current.version) else []
+        changes = next(filter(None, (replica.logged(version, target) for target in targets)), None)
         found = _slot(replica, version) or (changes.source if changes else None)
         if found is None:
             raise UnknownVersionError(
@@ -155,12 +222,9 @@ class DeltaCache:
             raise UnknownVersionError(f"{replica.stream} has no version that is served now", remedy="name one, or wait")
         if slot is not None:
             return _End(slot.manifest, slot.epoch, slot.version, slot.label, slot)
-        manifests = [
-            (name, each)
-            for name, each in self._driver.swarm.gossip.manifests.items()
-            if each.stream == replica.stream and each.version == version
-        ]
-        for name, manifest in sorted(manifests, key=_epoch, reverse=True):
+        for name, manifest in self._manifests(replica, version):
+            if replica.logged(begin.version, name) and not needs_slot(begin.layout):
+                return _End(name, manifest.epoch, manifest.version, manifest.label, None)
             steps = [leg for leg in self._driver.view.complete(replica.stream) if leg.source]
             route = plan_route({begin.manifest}, name, steps, lambda _: 0)
             if route is not None:
@@ -170,10 +234,16 @@ class DeltaCache:
             remedy="wait until it is committed",
         )
 
-    async def _make(self, replica: Replica, begin: Slot, end: _End) -> _Kept:
+    def _manifests(self, replica: Replica, version: int | None) -> list[tuple[bytes, Manifest]]:
+        """Return the known manifests of a version number, the newest epoch first."""
+        known = self._driver.swarm.gossip.manifests.items()
+        found = [(name, each) for name, each in known if each.version == version and each.stream == replica.stream]
+        return sorted(found, key=_epoch, reverse=True)
+
+    async def _make(self, replica: Replica, begin: Slot, end: _End, changes: Changes | None) -> _Kept:
         stop = threading.Event()
         voided = [(name, replica.readers.watch(name)) for name in (begin.manifest, end.manifest)]
-        making = self._threads.do(_write, replica, begin, end, stop)
+        making = self._threads.do(_write, replica, begin, end, changes, stop)
         try:
             file = await asyncio.shield(making)
             if any(event.is_set() for _, event in voided):
@@ -197,15 +267,27 @@ class DeltaCache:
                 replica.readers.unwatch(name, event)
 
 
-def _write(replica: Replica, begin: Slot, end: _End, stop: threading.Event) -> IO[bytes]:
+def _is_logged(begin: Slot, end: _End, changes: Changes | None) -> bool:
+    return changes is not None and (end.slot is not None or not needs_slot(begin.layout))
+
+
+def _slots_read(begin: Slot, end: _End, changes: Changes | None) -> list[Slot]:
+    """Return the slots whose bytes a delta is made from."""
+    ends = [end.slot] if end.slot else []
+    return (ends if needs_slot(begin.layout) else []) if _is_logged(begin, end, changes) else [begin, *ends]
+
+
+def _write(replica: Replica, begin: Slot, end: _End, changes: Changes | None, stop: threading.Event) -> IO[bytes]:
     """Write the delta in the home, or beside the slots if the home is full. Blocking."""
     try:
-        return _write_in(replica.store.root.parent, replica, begin, end, stop)
+        return _write_in(replica.store.root.parent, replica, begin, end, changes, stop)
     except NoSpaceError:
-        return _write_in(replica.slots.directory, replica, begin, end, stop)
+        return _write_in(replica.slots.directory, replica, begin, end, changes, stop)
 
 
-def _write_in(folder: Path, replica: Replica, begin: Slot, end: _End, stop: threading.Event) -> IO[bytes]:
+def _write_in(
+    folder: Path, replica: Replica, begin: Slot, end: _End, changes: Changes | None, stop: threading.Event
+) -> IO[bytes]:
     words = {
         "format": "patchswarm delta 1",
         "stream": replica.stream,
@@ -215,17 +297,18 @@ def _write_in(folder: Path, replica: Replica, begin: Slot, end: _End, stop: thre
         "to_manifest": end.manifest.hex(),
         "label": end.label,
     }
-    threads = min(replica.threads, THREADS)
-    changes = replica.slots.history.since(begin.version, end.manifest)
+    threads = replica.threads
     with contextlib.ExitStack() as stack:
-        if changes is not None and changes.source.manifest == begin.manifest and end.slot is not None:
-            new, first = stack.enter_context(replica.slots.hold(end.slot)), None
+        if changes is not None and _is_logged(begin, end, changes):
+            last = next(
+                (stack.enter_context(replica.slots.hold(each)) for each in _slots_read(begin, end, changes)), None
+            )
+            first = None
             if _slot(replica, begin.version) == begin and replica.slots.is_leased(begin):
                 with contextlib.suppress(SlotGoneError):
                     first = stack.enter_context(replica.slots.hold(begin))
-            tensors = common_tensors(begin.layout, new.layout)
-            made = write_delta(tensors, _until(from_logs(tensors, changes, first, new), stop), folder, words, threads)
-            return _unless_cut_short(made, new, first or new)
+            made = LoggedDelta(changes, first, last, threads).write(folder, words, partial(_check, stop))
+            return _unless_cut_short(made, *filter(None, (first, last)))
         old = stack.enter_context(replica.slots.hold(begin))
         if end.slot is not None:
             new = stack.enter_context(replica.slots.hold(end.slot))
@@ -258,9 +341,13 @@ def _unless_cut_short(made: IO[bytes], *read: MappedFiles) -> IO[bytes]:
 
 def _until(works: Iterable[Work], stop: threading.Event) -> Iterator[Work]:
     for work in works:
-        if stop.is_set():
-            raise _StoppedError("the delta request was cancelled")
+        _check(stop)
         yield work
+
+
+def _check(stop: threading.Event) -> None:
+    if stop.is_set():
+        raise _StoppedError("the delta request was cancelled")
 
 
 def _slot(replica: Replica, version: int) -> Slot | None:

@@ -38,6 +38,7 @@ from ..client.schemas import (
     HeadInfo,
     LastError,
     LeaseInfo,
+    NextDelta,
     NodeStatus,
     PeerStatus,
     Progress,
@@ -336,6 +337,10 @@ class NodeService:
         async with self._deltas.open(self._replica(stream), start, end) as opened:
             yield opened
 
+    async def next_delta(self, stream: str, start: int, end: int | None, timeout_s: float) -> NextDelta | None:
+        """Make a delta as soon as that is possible, or return None after `timeout_s`."""
+        return await self._deltas.wait(self._replica(stream), start, end, timeout_s)
+
     async def _let_go(self, replica: Replica, lease: Lease) -> None:
         """End a reader's lease; it may be over already, by its time or with a withdrawn version."""
         with contextlib.suppress(UnknownLeaseError, LeaseGoneError):
@@ -345,7 +350,9 @@ class NodeService:
     async def _take_lease(self, replica: Replica, version: int | None, ttl_s: float, *, durable: bool) -> Lease:
         try:
             return await replica.lease_when_served(
-                lambda: self._try_lease(replica, version, ttl_s, durable=durable), latest=version is None
+                lambda: self._try_lease(replica, version, ttl_s, durable=durable),
+                latest=version is None,
+                version=version,
             )
         except SlotGoneError as error:
             if replica.stream in self._driver.swarm.downloader.planner.seeding:

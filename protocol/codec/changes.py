@@ -90,10 +90,13 @@ class RecordChanges:
             write_dense(pieces, values, order)
             return
         positions, values, start = frozen(self.positions), frozen(values), 0
+        rising = len(pieces) > 1 and bool(np.all(positions[1:] > positions[:-1]))
         for piece in pieces:
-            if scatter(piece.target, start, positions, values) and piece.gathered:
+            end = start + piece.target.size
+            own = slice(*positions.searchsorted(np.array([start, end], np.uint32))) if rising else slice(None)
+            if scatter(piece.target, start, positions[own], values[own]) and piece.gathered:
                 put_elements(piece, piece.target, order)
-            start += piece.target.size
+            start = end
 
 
 def decode_records(data: bytes | bytearray | memoryview, resolve: Resolve, *, write: bool) -> Iterator[RecordChanges]:

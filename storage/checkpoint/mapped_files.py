@@ -16,6 +16,8 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
+from ...protocol.codec._batches import place_segments
+from ...protocol.codec._memory import address_of
 from ...protocol.errors import CodecError
 from ...protocol.wire.layout import Layout
 from ..errors import SlotDamagedError
@@ -52,6 +54,14 @@ class RegionTable:
                 f"bytes {offset} to {offset + size} are outside region {region} of {self.size[region]} bytes"
             )
         return int(self.file[region]), int(self.offset[region]) + offset
+
+    def places(self, segments: npt.NDArray[np.int64]) -> npt.NDArray[np.int64]:
+        """Turn rows of (region, offset, size) into rows of (file, offset, size). Raises as `place` does."""
+        out = np.empty((len(segments), 3), np.int64)
+        wrong = place_segments(np.require(segments, np.int64, "CW"), self.file, self.offset, self.size, out)
+        if wrong >= 0:
+            self.place(*segments[wrong].tolist())
+        return out
 
 
 class MappedFiles:
@@ -95,6 +105,17 @@ class MappedFiles:
         """The same, to be written when the files are ours to write; `check` afterwards whether they still are whole."""
         file, at = self.table.place(number, offset, size)
         return self.writable(file)[at : at + size]
+
+    def addresses(self, segments: npt.NDArray[np.int64]) -> tuple[npt.NDArray[np.int64], object]:
+        """Return the address of each (region, offset, size) row, and the mappings, which the caller must keep."""
+        return self.file_addresses(self.table.places(segments))
+
+    def file_addresses(self, ranges: npt.NDArray[np.int64]) -> tuple[npt.NDArray[np.int64], object]:
+        """The same for rows of (file, offset, size), which must lie inside their files."""
+        files = ranges[:, 0].tolist()
+        maps = {file: self.writable(file) for file in set(files)}
+        starts = {file: address_of(data) for file, data in maps.items()}
+        return ranges[:, 1] + np.fromiter(map(starts.__getitem__, files), np.int64, len(files)), maps
 
     def write(self, file: int, offset: int, size: int, data: bytes) -> None:
         """Write `size` bytes into a file that is ours to write."""

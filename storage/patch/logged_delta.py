@@ -1,126 +1,168 @@
-"""Find an engine's delta in the change logs of recent steps, without comparing two copies of the model."""
+"""Cut an engine's delta from the change logs of recent steps, in time proportional to what changed."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from dataclasses import replace
+import os
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import pairwise
-from typing import Any, Final, NamedTuple
+from pathlib import Path
+from typing import IO, Final
 
 import numpy as np
 from numpy.typing import NDArray
 
-from ...protocol.codec.changes import RecordChanges
+from ...protocol.codec import _merge
+from ...protocol.codec._batches import Batch
+from ...protocol.codec._memory import address_of
 from ...protocol.dtypes import BITS
 from ...protocol.wire.layout import Layout
 from ..checkpoint.mapped_files import MappedFiles
+from ..files import Files, write_at
+from ..parallel import for_each
 from ..slots.change_log import ChangeLog, Changes
+from ._delta_file import TensorTable, delta_file
 from .tensor_delta import Change, Tensor, Work, common_tensors
 
-WORK_BYTES: Final = 32 << 20
-"""Bytes of tensors that one unit of work covers. This bounds its memory."""
+WORK_BYTES: Final = 256 << 20
+"""The most bytes of tensors that one call of the kernel covers."""
+
+_BUFFER_BYTES: Final = 4 << 20
+"""About the most that one call writes. This bounds a thread's memory."""
+
+_Ints = NDArray[np.int64]
 
 
-class _Tile(NamedTuple):
-    """Bytes `first` to `end` of the tensor with this `number`."""
-
-    number: int
-    tensor: Tensor
-    first: int
-    end: int
+def needs_slot(layout: Layout) -> bool:
+    """Whether a delta needs bytes that no log has: a packed nibble's neighbour, or a complex number's other half."""
+    return bool(layout.derived(_Tiles).partial.any())
 
 
-class _Written(NamedTuple):
-    """Rising element numbers in a tensor. `values` is None unless the log has whole elements that all changed."""
+class _Tiles:
+    """A layout's tensors, cut into rows of (tensor, first byte, end byte)."""
 
-    positions: NDArray[Any]
-    values: NDArray[Any] | None
-
-
-_Records = dict[tuple[ChangeLog, int], RecordChanges]
-
-
-class _LogIndex:
-    """Finds the segments of one log by tensor, numbered as in the `start` layout."""
-
-    def __init__(self, log: ChangeLog, start: Layout) -> None:
-        self._log = log
-        rows = log.segments()
-        self._rows = rows[np.lexsort((rows[:, 1], rows[:, 0]))]
-        regions = [tensor.new for tensor in common_tensors(start, log.layout)]
-        self._firsts = np.searchsorted(self._rows[:, 0], regions, "left").tolist()
-        self._ends = np.searchsorted(self._rows[:, 0], regions, "right").tolist()
-
-    def written(self, tile: _Tile, records: _Records) -> Iterator[_Written]:
-        """Yield what each segment wrote within a tile. `records` caches sorted records."""
-        rows = self._rows[self._firsts[tile.number] : self._ends[tile.number]]
-        for _, offset, size, number, before in rows.tolist():
-            first, end = max(offset, tile.first), min(offset + size, tile.end)
-            if first >= end:
-                continue
-            if (self._log, number) not in records:
-                record = self._log.record(number)
-                records[self._log, number] = replace(record, old=record.new).sorted()
-            found = _within(records[self._log, number], tile.tensor, first, end, offset - before)
-            if found.positions.size:
-                yield found
+    def __init__(self, layout: Layout) -> None:
+        tensors = common_tensors(layout, layout)
+        self.table = TensorTable(tensors)
+        self.regions = np.array([tensor.old for tensor in tensors], np.int64)
+        bits = np.array([BITS[region.kind] for file in layout.files for region in file.regions], np.int64)
+        self.partial = bits[self.regions] != 8 * self.table.widths[1]
+        counts = -(-self.table.sizes // _merge.TILE_BYTES)
+        self.firsts = np.concatenate(([0], np.cumsum(counts)))
+        owners = np.repeat(np.arange(len(counts)), counts)
+        starts = (np.arange(len(owners)) - self.firsts[owners]) * _merge.TILE_BYTES
+        self.rows = np.column_stack((owners, starts, np.minimum(starts + _merge.TILE_BYTES, self.table.sizes[owners])))
 
 
-def _within(record: RecordChanges, tensor: Tensor, first: int, end: int, origin: int) -> _Written:
-    """Return a record's writes to bytes `first` to `end` of a tensor, in which its position 0 is byte `origin`."""
-    width, bits = tensor.width, BITS[record.kind]
-    if record.positions is None:
-        return _Written(np.arange(first // width, -(-end // width)), None)
-    bounds = np.array([(first - origin) * 8 // bits, (end - origin) * 8 // bits], np.uint32)
-    low, high = record.positions.searchsorted(bounds).tolist()
-    positions = record.positions[low:high].view(np.int32)
-    if bits == 8 * width:
-        return _Written(np.add(positions, origin // width, dtype=f"i{tensor.index_width}"), record.new[low:high])
-    return _Written((positions.astype(np.int64) * bits + 8 * origin) // (8 * width), None)  # nibbles, complex numbers
+class LoggedDelta:
+    """The elements that `changes` write. `old` and `new` are the two versions' slots, which the caller holds.
+
+    `new` is read only if `needs_slot` says so. Without `old`, the delta also lists elements that were written but ended
+    up unchanged. Raises LoadInFullError if a step changed the tensors' names, dtypes or shapes, or a log is damaged.
+    """
+
+    def __init__(self, changes: Changes, old: MappedFiles | None, new: MappedFiles | None, threads: int = 1) -> None:
+        self._start = changes.source.layout
+        self._tiles = self._start.derived(_Tiles)
+        self._threads = threads
+        self._owners: list[object] = []
+        runs = np.concatenate([self._runs_of(log) for log in changes.logs])
+        runs = runs[runs[:, 0].argsort(kind="stable")]
+        bounds = np.searchsorted(runs[:, 0], np.arange(len(self._tiles.regions) + 1))
+        self._runs = np.ascontiguousarray(runs[:, 1:])
+        if new is None and self._tiles.partial.any():
+            raise ValueError("a delta of packed or complex tensors needs the later version's slot")
+        index_widths, widths = self._tiles.table.widths
+        slots = self._addresses(old), self._addresses(new if self._tiles.partial.any() else None) * self._tiles.partial
+        self._tensors = np.column_stack((widths, index_widths, bounds[:-1], bounds[1:], *slots))
+
+    def _regions(self, layout: Layout) -> _Ints:
+        """Return the number of each tensor's region in `layout`."""
+        if layout == self._start:
+            return self._tiles.regions
+        return np.array([tensor.new for tensor in common_tensors(self._start, layout)], np.int64)
+
+    def _addresses(self, files: MappedFiles | None) -> _Ints:
+        sizes = self._tiles.table.sizes
+        if files is None:
+            return np.zeros_like(sizes)
+        addresses, owner = files.addresses(np.column_stack((self._regions(files.layout), 0 * sizes, sizes)))
+        self._owners.append(owner)
+        return addresses
+
+    def _runs_of(self, log: ChangeLog) -> _Ints:
+        """Return a log's runs in tensors, in order of offset. Each row begins with the tensor's number."""
+        described = np.empty((len(log), 4), np.int64)
+
+        def describe(number: int) -> None:
+            batch: Batch = log.batch(number)
+            positions = 0 if batch.positions is None else address_of(batch.positions)
+            described[number] = BITS[batch.kind], positions, address_of(batch.new), batch.new.size
+
+        self._owners.append(log)
+        for_each(describe, range(len(log)), self._threads)
+        regions, rows = self._regions(log.layout), log.segments()
+        numbers = np.full(max(regions.max(initial=0), rows[:, 0].max(initial=0)) + 1, -1)
+        numbers[regions] = np.arange(len(regions))
+        batches = described[rows[:, 3]]
+        runs = np.column_stack((numbers[rows[:, 0]], rows[:, 1:3], rows[:, 4] * 8 // batches[:, 0], batches))
+        runs = runs[(runs[:, 0] >= 0) & (batches[:, 3] > 0)]
+        return runs[runs[:, 1].argsort(kind="stable")]
+
+    def _list(self, tiles: slice, targets: _Ints, counts: _Ints) -> None:
+        _merge.list_changes(self._tiles.rows[tiles], self._tensors, self._runs, targets, counts)
+
+    def _spread(self, work: Callable[[slice], None], weights: _Ints, check: Callable[[], None]) -> None:
+        """Call `work` for runs of tiles that weigh about WORK_BYTES, in threads."""
+        groups = np.cumsum(weights) // WORK_BYTES
+        bounds = [0, *(np.flatnonzero(groups[1:] != groups[:-1]) + 1).tolist(), len(weights)]
+
+        def run(bound: tuple[int, int]) -> None:
+            check()
+            work(slice(*bound))
+
+        for_each(run, pairwise(bounds), self._threads)
+
+    def write(self, folder: Path, words: Mapping[str, str], check: Callable[[], None] = lambda: None) -> IO[bytes]:
+        """Return the delta as `write_delta` does. `check` is called between steps, and may raise to end the work."""
+        rows, firsts, table = self._tiles.rows, self._tiles.firsts, self._tiles.table
+        counts, nowhere = np.empty(len(rows), np.int64), np.empty((0, 2), np.int64)
+        self._spread(lambda tiles: self._list(tiles, nowhere, counts[tiles]), rows[:, 2] - rows[:, 1], check)
+        before = np.concatenate(([0], np.cumsum(counts)))
+        with delta_file(table, np.diff(before[firsts]), folder, words) as (out, starts):
+            widths = table.widths[:, rows[:, 0]]
+            offsets = starts[:, rows[:, 0]] + (before[:-1] - before[firsts[rows[:, 0]]]) * widths
+            sizes = counts * widths
+            weights = np.maximum(rows[:, 2] - rows[:, 1], sizes.sum(axis=0) * (WORK_BYTES // _BUFFER_BYTES))
+            self._spread(partial(self._write_tiles, out.fileno(), offsets, sizes), weights, check)
+            out.seek(0, os.SEEK_END)
+            return out
+
+    def _write_tiles(self, descriptor: int, offsets: _Ints, sizes: _Ints, tiles: slice) -> None:
+        """Gather the indices and values of some tiles in the file's order, and write each contiguous part."""
+        order = offsets[:, tiles].ravel().argsort(kind="stable")
+        places, lengths = offsets[:, tiles].ravel()[order], sizes[:, tiles].ravel()[order]
+        ends = np.cumsum(lengths)
+        if not lengths.any():
+            return
+        buffer, targets = np.empty(ends[-1], np.uint8), np.empty_like(ends)
+        targets[order] = address_of(buffer) + ends - lengths
+        self._list(tiles, np.ascontiguousarray(targets.reshape(2, -1).T), np.empty(len(ends) // 2, np.int64))
+        for first, end in pairwise([0, *(np.flatnonzero(np.diff(places - ends + lengths)) + 1).tolist(), len(ends)]):
+            write_at(Files(), descriptor, buffer[ends[first] - lengths[first] : ends[end - 1]].data, int(places[first]))
+
+    def changes(self, tile: int) -> list[Change]:
+        """Return the changes of one tile."""
+        number, first, end = self._tiles.rows[tile].tolist()
+        index_width, width = self._tiles.table.widths[:, number].tolist()
+        indices, values = np.empty(end - first, f"i{index_width}"), np.empty(end - first, f"u{width}")
+        count = np.empty(1, np.int64)
+        self._list(slice(tile, tile + 1), np.array([(address_of(indices), address_of(values))]), count)
+        return [Change(number, indices[: count[0]], values[: count[0]])]
 
 
 def from_logs(tensors: Sequence[Tensor], changes: Changes, old: MappedFiles | None, new: MappedFiles) -> Iterator[Work]:
-    """Yield the work that lists `changes`, which lead to the version in `new`.
-
-    Without the first version's bytes in `old`, the result also lists elements that were written but ended up
-    unchanged. Raises LoadInFullError if a step changed the tensors' names, dtypes or shapes.
-    """
-    indexes = [_LogIndex(log, changes.source.layout) for log in changes.logs]
-    tiles: list[_Tile] = []
-    size = 0
-    for number, tensor in enumerate(tensors):
-        for first in range(0, tensor.size_bytes, WORK_BYTES):
-            tiles.append(_Tile(number, tensor, first, min(first + WORK_BYTES, tensor.size_bytes)))
-            size += tiles[-1].end - first
-            if size >= WORK_BYTES:
-                yield partial(_changes, tiles, indexes, old, new)
-                tiles, size = [], 0
-    yield partial(_changes, tiles, indexes, old, new)
-
-
-def _changes(
-    tiles: Sequence[_Tile], indexes: Sequence[_LogIndex], old: MappedFiles | None, new: MappedFiles
-) -> list[Change]:
-    records: _Records = {}
-    found = []
-    for tile in tiles:
-        parts = [part for index in indexes for part in index.written(tile, records)]
-        ready = [Change(tile.number, part.positions, part.values) for part in parts if part.values is not None]
-        if len(ready) == len(parts) and all(a.positions[-1] < b.positions[0] for a, b in pairwise(parts)):
-            found += ready
-        else:
-            found.append(_merged(tile, parts, old, new))
-    return found
-
-
-def _merged(tile: _Tile, parts: Sequence[_Written], old: MappedFiles | None, new: MappedFiles) -> Change:
-    """Unite the positions of several writes, and read their final values from the slot."""
-    tensor = tile.tensor
-    positions = np.sort(np.concatenate([part.positions for part in parts]), kind="stable")  # merges sorted runs
-    positions = positions[np.diff(positions, prepend=-1) > 0]
-    values = new.region(tensor.new, 0, tensor.size_bytes).view(f"u{tensor.width}")[positions]
-    if old is None:
-        return Change(tile.number, positions, values)
-    differs = old.region(tensor.old, 0, tensor.size_bytes).view(values.dtype)[positions] != values
-    return Change(tile.number, positions[differs], values[differs])
+    """Yield a `LoggedDelta` as work for `write_delta`. `tensors` are those that both versions have."""
+    delta = LoggedDelta(changes, old, new)
+    for tile in range(sum(-(-tensor.size_bytes // _merge.TILE_BYTES) for tensor in tensors)):
+        yield partial(delta.changes, tile)

@@ -8,15 +8,13 @@ The file's `__metadata__` has the caller's metadata and, as JSON under "tensors"
 
 from __future__ import annotations
 
-import errno
 import itertools
-import json
 import os
 import tempfile
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import IO, Any, Final
@@ -26,10 +24,11 @@ from numpy.typing import NDArray
 
 from ...protocol.wire.layout import Layout, Role
 from ..checkpoint.mapped_files import MappedFiles
-from ..errors import LoadInFullError, NoSpaceError, StorageError
+from ..errors import LoadInFullError
+from . import _delta_file
+from ._delta_file import TensorTable, delta_file, storing
 
-MAX_HEADER_BYTES: Final = 100_000_000
-"""What the safetensors library reads."""
+MAX_HEADER_BYTES: Final = _delta_file.MAX_HEADER_BYTES
 _TILE_BYTES: Final = 8 * 1024 * 1024
 _COPY_BYTES: Final = 1 << 30
 _INT32_ELEMENTS: Final = 2**31 - 1
@@ -156,7 +155,7 @@ class _Spools:
     """Unlinked files that collect what the delta is put together from, each of entries of one width."""
 
     folder: Path
-    limit_bytes: int
+    table: TensorTable
     open: dict[tuple[str, int], IO[bytes]] = field(default_factory=dict)
     written: int = 0
 
@@ -165,8 +164,7 @@ class _Spools:
         if key not in self.open:
             self.open[key] = tempfile.TemporaryFile(dir=self.folder)  # noqa: SIM115 -- closed by `close`
         self.written += data.nbytes
-        if self.written > self.limit_bytes:
-            raise LoadInFullError("so much has changed that a delta is larger than the version: load it in full")
+        self.table.check_size(self.written)
         self.open[key].write(np.ascontiguousarray(data).data.cast("B") if data.size else b"")
 
     def close(self) -> None:
@@ -183,22 +181,18 @@ def write_delta(
     Memory stays bounded; `folder` takes twice the delta for a moment. The widest entries come first, so that all are
     aligned. Raises LoadInFullError, NoSpaceError, and what the works raise.
     """
-    spools = _Spools(folder, max(sum(tensor.size_bytes for tensor in tensors), 1 << 16))
-    counts = [0] * len(tensors)
-    try:
+    spools, counts = _Spools(folder, TensorTable(tensors)), np.zeros(len(tensors), np.int64)
+    with storing(folder), closing(spools):
         for changes in _in_order(works, threads):
             for change in changes:
-                tensor = tensors[change.tensor]
                 counts[change.tensor] += change.positions.size
-                spools.add("indices", change.positions.astype(f"<i{tensor.index_width}", copy=False))
+                spools.add("indices", change.positions.astype(f"<i{tensors[change.tensor].index_width}", copy=False))
                 spools.add("values", change.values)
-        return _assemble(tensors, counts, spools, folder, words)
-    except OSError as error:
-        if error.errno in (errno.ENOSPC, errno.EDQUOT):
-            raise NoSpaceError(f"no space left in {folder} for a delta: free some, or load in full") from error
-        raise StorageError(f"{folder}: a delta cannot be written: {error.strerror}") from error
-    finally:
-        spools.close()
+        with delta_file(spools.table, counts, folder, words) as (out, _):
+            for key in sorted(spools.open, key=lambda key: (-key[1], key[0])):
+                spools.open[key].flush()
+                _append(out.fileno(), spools.open[key].fileno())
+            return out
 
 
 def _in_order(works: Iterable[Work], threads: int) -> Iterator[Sequence[Change]]:
@@ -215,52 +209,6 @@ def _in_order(works: Iterable[Work], threads: int) -> Iterator[Sequence[Change]]
         finally:
             for future in running:
                 future.cancel()
-
-
-def _assemble(
-    tensors: Sequence[Tensor], counts: Sequence[int], spools: _Spools, folder: Path, words: Mapping[str, str]
-) -> IO[bytes]:
-    """Header, then the spools one after the other."""
-    header: dict[str, Any] = {}
-    order = sorted(spools.open, key=lambda key: (-key[1], key[0]))
-    at = {}
-    end = 0
-    for key in order:
-        at[key] = end
-        end += spools.open[key].tell()
-    changed: dict[str, tuple[str, tuple[int, ...]]] = {}
-    for tensor, count in zip(tensors, counts, strict=True):
-        if not count:
-            continue
-        changed[tensor.name] = (tensor.dtype, tensor.shape)
-        index_dtype = "I32" if tensor.index_width == 4 else "I64"
-        for what, dtype, width in (
-            ("indices", index_dtype, tensor.index_width),
-            ("values", tensor.values_dtype, tensor.width),
-        ):
-            begin = at[what, width]
-            at[what, width] = begin + count * width
-            header[f"{tensor.name}.{what}"] = {
-                "dtype": dtype,
-                "shape": [count],
-                "data_offsets": [begin, at[what, width]],
-            }
-    metadata = {**words, "tensors": json.dumps(changed, ensure_ascii=False, separators=(",", ":"))}
-    text = json.dumps({"__metadata__": metadata, **header}, ensure_ascii=False, separators=(",", ":")).encode()
-    text += b" " * (-len(text) % 8)
-    if len(text) > MAX_HEADER_BYTES:
-        raise LoadInFullError(f"{len(changed)} tensors have changed, more than a delta's header can list: load in full")
-    out = tempfile.TemporaryFile(dir=folder)  # noqa: SIM115 -- the caller's
-    try:
-        out.write(len(text).to_bytes(8, "little") + text)
-        out.flush()
-        for key in order:
-            spools.open[key].flush()
-            _append(out.fileno(), spools.open[key].fileno())
-    except BaseException:
-        out.close()
-        raise
-    return out
 
 
 def _append(out: int, source: int) -> None:

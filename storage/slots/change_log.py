@@ -11,8 +11,7 @@ import shutil
 import tempfile
 import threading
 import weakref
-from array import array
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import chain
 from pathlib import Path
 from typing import IO, Final, NamedTuple
@@ -21,10 +20,11 @@ import numpy as np
 import xxhash
 from numpy.typing import NDArray
 
+from ...protocol.codec._batches import Batch
 from ...protocol.codec.changes import RecordChanges
-from ...protocol.codec.record import Segment
 from ...protocol.dtypes import Kind, width_bytes
 from ...protocol.wire.layout import Layout
+from ...protocol.wire.manifest import Transition
 from ..errors import LoadInFullError
 from ..memory_map import map_array
 from .table import Slot
@@ -34,7 +34,6 @@ MIN_BUDGET_BYTES: Final = 16 << 20
 _MODEL_SHARE: Final = 8
 _FREE_SPACE_SHARE: Final = 4
 _ALIGN: Final = 8
-_COLUMNS: Final = 5
 
 
 def budget_bytes(layout: Layout) -> int:
@@ -44,16 +43,16 @@ def budget_bytes(layout: Layout) -> int:
 
 class _Entry(NamedTuple):
     kind: Kind
-    dense: bool
+    segments: NDArray[np.int64]
     changed: int
+    arrays: int
+    """How many of the new values, the positions and the old values follow each other from `offset` on."""
     offset: int
     checksum: int
-    first_row: int
-    rows: int
 
 
 class ChangeLog:
-    """The decoded records of one patch that leads to `layout`. Append from any thread, `finish`, then read.
+    """The decoded changes of one patch that leads to `layout`. Append from any thread, `finish`, then read.
 
     Creating it raises OSError if `folder` is not writable.
     """
@@ -61,33 +60,30 @@ class ChangeLog:
     def __init__(self, layout: Layout, folder: Path, limit_bytes: int) -> None:
         self.layout = layout
         self.size_bytes = 0
+        self.target: Transition | None = None
+        """The patch, if whoever applied it has said so."""
         self._limit_bytes = min(limit_bytes, shutil.disk_usage(folder).free // _FREE_SPACE_SHARE)
         self._file: IO[bytes] = tempfile.TemporaryFile(dir=folder, buffering=0)  # noqa: SIM115 - closed by `close`
         weakref.finalize(self, self._file.close)
         self._entries: list[_Entry] = []
-        self._rows = array("q")
         self._data: NDArray[np.uint8] = np.empty(0, np.uint8)
         self._lock = threading.Lock()
 
     def __len__(self) -> int:
         return len(self._entries)
 
-    def append(self, record: RecordChanges) -> bool:
-        """Add a record. Returns False if there is no room for it; the log is useless then."""
-        parts = [record.new.data] if record.positions is None else [record.positions.data, record.new.data]
-        size, hasher = sum(part.nbytes for part in parts), xxhash.xxh3_64()
+    def append(self, record: RecordChanges | Batch) -> bool:
+        """Add changes. Returns False if there is no room for them; the log is useless then."""
+        batch = record if isinstance(record, Batch) else Batch.of(record)
+        arrays = [each for each in (batch.new, batch.positions, batch.old) if each is not None]
+        parts = [part for each in arrays for part in (each.data, bytes(-each.nbytes % _ALIGN))]
+        size, hasher = sum(map(_aligned, (each.nbytes for each in arrays))), xxhash.xxh3_64()
         for part in parts:
             hasher.update(part)
         with self._lock:
-            # The values come last and are aligned, which aligns the positions before them too.
-            offset = self.size_bytes + -(self.size_bytes + size - record.new.nbytes) % _ALIGN
-            self.size_bytes = offset + size
-            place = len(self._rows) // _COLUMNS, len(record.segments)
-            before = 0
-            for segment in record.segments:
-                self._rows.extend((*segment, len(self._entries), before))
-                before += segment.size
-            self._entries.append(_Entry(record.kind, record.dense, record.changed, offset, hasher.intdigest(), *place))
+            offset, self.size_bytes = self.size_bytes, self.size_bytes + size
+            entry = _Entry(batch.kind, batch.segments.copy(), batch.new.size, len(arrays), offset, hasher.intdigest())
+            self._entries.append(entry)
         try:
             return offset + size <= self._limit_bytes and os.pwritev(self._file.fileno(), parts, offset) == size
         except OSError:
@@ -103,21 +99,39 @@ class ChangeLog:
         """Discard a log that was not finished."""
         self._file.close()
 
+    @property
+    def is_finished(self) -> bool:
+        """Whether nothing can be added any more."""
+        return self._file.closed
+
     def segments(self) -> NDArray[np.int64]:
-        """Return a row for each segment: region, offset, size, record number, and the record's bytes before it."""
-        return np.frombuffer(self._rows, np.int64).reshape(-1, _COLUMNS)
+        """Return a row for each segment: region, offset, size, batch number, and the batch's bytes before it."""
+        rows = np.concatenate([np.empty((0, 3), np.int64), *(entry.segments for entry in self._entries)])
+        counts = np.array([len(entry.segments) for entry in self._entries], np.int64)
+        numbers, before = np.repeat(np.arange(len(counts)), counts), np.cumsum(rows[:, 2]) - rows[:, 2]
+        return np.column_stack((rows, numbers, before - before[(np.cumsum(counts) - counts)[numbers]]))
+
+    def batch(self, number: int) -> Batch:
+        """Return one entry, as views of the file. Raises LoadInFullError if that is damaged."""
+        entry = self._entries[number]
+        width, end, arrays = width_bytes(entry.kind), entry.offset, []
+        for size in (width, 4, width)[: entry.arrays]:
+            arrays.append(self._data[end : end + size * entry.changed].view(f"u{size}"))
+            end += _aligned(size * entry.changed)
+        hasher = xxhash.xxh3_64()
+        hasher.update(self._data[entry.offset : end].data)
+        if hasher.intdigest() != entry.checksum:
+            raise LoadInFullError("the cached changes of a recent step are damaged: load the version in full")
+        positions, old = (*arrays, None, None)[1:3]
+        return Batch(entry.kind, entry.segments, positions, old, arrays[0])
 
     def record(self, number: int) -> RecordChanges:
-        """Return a record without its old values. Raises LoadInFullError if the file is damaged."""
-        entry = self._entries[number]
-        width, split = width_bytes(entry.kind), 0 if entry.dense else 4 * entry.changed
-        data = self._data[entry.offset : entry.offset + split + width * entry.changed]
-        if xxhash.xxh3_64_intdigest(data.data) != entry.checksum:
-            raise LoadInFullError("the cached changes of a recent step are damaged: load the version in full")
-        starts = range(entry.first_row * _COLUMNS, (entry.first_row + entry.rows) * _COLUMNS, _COLUMNS)
-        segments = tuple(Segment(*self._rows[at : at + 3]) for at in starts)
-        positions = None if entry.dense else data[:split].view(np.uint32)
-        return RecordChanges(entry.kind, segments, positions, None, data[split:].view(f"u{width}"))
+        """Return one entry as `batch` does, with its segments as tuples."""
+        return self.batch(number).as_record()
+
+
+def _aligned(size_bytes: int) -> int:
+    return size_bytes + -size_bytes % _ALIGN
 
 
 class ChangeRecorder:
@@ -135,17 +149,28 @@ class ChangeRecorder:
         if self._folder is None or (self._logs and not self._logs[-1] and self._logs[-1].layout == layout):
             return
         try:
-            if self._logs:
+            if self._logs and not self._logs[-1].is_finished:
                 self._logs[-1].finish()
             left_bytes = budget_bytes(layout) - sum(log.size_bytes for log in self._logs)
             self._logs.append(ChangeLog(layout, self._folder, left_bytes))
         except OSError:
             self.discard()
 
-    def append(self, record: RecordChanges) -> None:
-        """Add a record to the current log."""
+    def append(self, record: RecordChanges | Batch) -> None:
+        """Add changes to the current log."""
         if self._folder is not None and not self._logs[-1].append(record):
             self.discard()
+
+    def adopt(self, log: ChangeLog) -> None:
+        """Take a finished log in place of the current one, which must be empty."""
+        if self._folder is not None:
+            self._logs.pop().close()
+            self._logs.append(log)
+
+    def end_patch(self, patch: Transition) -> None:
+        """Note which patch the current log holds, so that a delta can start from its version."""
+        if self._folder is not None:
+            self._logs[-1].target = patch
 
     def discard(self) -> None:
         """Stop recording: the logs would be incomplete, or nobody needs them."""
@@ -155,7 +180,7 @@ class ChangeRecorder:
         """Return the logs in order, or none if they are incomplete."""
         logs, self._logs, complete = self._logs, [], self._folder is not None
         try:
-            if logs and complete:
+            if logs and complete and not logs[-1].is_finished:
                 logs[-1].finish()
         except OSError:
             complete = False
@@ -171,6 +196,18 @@ class Changes:
     source: Slot
     target: bytes
     logs: tuple[ChangeLog, ...]
+
+    def since(self, version: int) -> Changes | None:
+        """Return these changes from a version that they start at or pass through, or None."""
+        if self.source.version == version:
+            return self
+        for number, log in enumerate(self.logs[:-1], 1):
+            if (patch := log.target) is not None and patch.version == version:
+                source = replace(
+                    self.source, epoch=patch.epoch, version=version, manifest=patch.target, label="", layout=log.layout
+                )
+                return Changes(source, self.target, self.logs[number:])
+        return None
 
 
 class ChangeHistory:
@@ -195,7 +232,8 @@ class ChangeHistory:
         found: list[Changes] = []
         for step in reversed(self._steps):
             if step.target == (found[0].source.manifest if found else target):
-                found.insert(0, step)
-                if step.source.version == version:
-                    return Changes(step.source, target, tuple(chain.from_iterable(each.logs for each in found)))
+                part = step.since(version)
+                found.insert(0, part or step)
+                if part is not None:
+                    return Changes(part.source, target, tuple(chain.from_iterable(each.logs for each in found)))
         return None

@@ -20,10 +20,11 @@ import zstandard
 from ...protocol.errors import MessageError
 from ...protocol.ids import Counter
 from ...protocol.wire.serialization import pack, unpack
+from .._undo_record import bin_header
 from ..checkpoint.mapped_files import Bytes
 from ..errors import SlotStateError
 from ..files import Files, named, read_at, remove_file, write_at
-from ..log_records import LIMIT, framed, whole_entries
+from ..log_records import LIMIT, frame_of, framed, whole_entries
 
 WHOLE: Final = -1
 """As a size: the file was made, replaced or removed."""
@@ -36,6 +37,10 @@ class Touched(msgspec.Struct, frozen=True, array_like=True):
     offset: Counter
     size: Annotated[int, msgspec.Meta(ge=-1, le=2**63 - 1)]
     undo: bytes = b""
+
+
+_ONE_UNDO: Final = pack([("", 0, 0, None)])[:-1]
+"""An entry with one item, up to its `undo`."""
 
 
 def encode_entry(touched: Sequence[Touched]) -> bytes:
@@ -60,12 +65,21 @@ class Journal:
 
     def append(self, touched: Sequence[Touched]) -> None:
         """Write one entry; when this returns it survives the process. Raises NoSpaceError."""
-        if not touched:
-            return
-        entry = encode_entry(touched)
+        if touched:
+            self._write(encode_entry(touched))
+
+    def append_undo(self, *parts: bytes | memoryview) -> None:
+        """Like `append` for one item whose `undo` is the joined `parts`. No large part is copied under the GIL."""
+        head = _ONE_UNDO + bin_header(sum(memoryview(part).nbytes for part in parts))
+        self._write(frame_of(head, *parts) + head, *parts)
+
+    def _write(self, *parts: bytes | memoryview) -> None:
         with self._lock, named(self.path):
-            write_at(self._files, self._fd, memoryview(entry), self._end)
-            self._end += len(entry)
+            end = self._end
+            for part in filter(None, map(memoryview, parts)):
+                write_at(self._files, self._fd, part.cast("B"), end)
+                end += part.nbytes
+            self._end = end
 
     def sync(self) -> None:
         """Make what was appended survive the machine."""

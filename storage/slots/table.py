@@ -18,7 +18,15 @@ from ...protocol.ids import check_stream_name
 from ...protocol.wire.layout import Layout
 from ..catalog.database import Catalog, Mark
 from ..checkpoint.mapped_files import MappedFiles
-from ..errors import NoSpaceError, SlotDamagedError, SlotGoneError, SlotsBusyError, StorageError, VerifyStoppedError
+from ..errors import (
+    NoSpaceError,
+    SlotDamagedError,
+    SlotGoneError,
+    SlotsBusyError,
+    SlotUnhashedError,
+    StorageError,
+    VerifyStoppedError,
+)
 from ..files import Files, make_folders, mode_of
 from ..verify import RUN_BLOCKS, checked_blocks, compare_blocks, hashers
 from .directories import Directories, Directory
@@ -101,6 +109,8 @@ class SlotTable:
         self._mark: Mark | None = None
         self._deleted_epoch = -1
         self._flagged: set[Directory] = set()  # see `_flag_unsaved_leases`
+        self.hash_on_read = False
+        """Whether only proven slots can be leased. `prove` makes a slot so."""
         self.on_modified: Callable[[str], object] = lambda _detail: None
         """Called from any thread, with the lock held, when a change by another process is found."""
 
@@ -282,6 +292,18 @@ class SlotTable:
             self._audit(found)  # it may have changed while it was hashed
             return shown(found)
 
+    def prove(self, slot: Slot, matches: Callable[[MappedFiles], bool]) -> bool:
+        """Mark a served slot as proven if `matches` accepts its bytes, and return that. Raises SlotGoneError."""
+        with self.hold(slot) as mapped:
+            good = matches(mapped)
+            mapped.check()
+            with self._lock:
+                found = self._get(slot)
+                self._audit(found)  # it may have changed while it was hashed
+                if good and found.is_whole:
+                    self._restate(slot, proven=True)
+        return good
+
     def withdraw(self, slot: Slot) -> Slot:
         """Stop serving a slot in which a wrong block was found, and void the leases on it."""
         with self._lock:
@@ -376,7 +398,7 @@ class SlotTable:
         """Hold a version (None: the current one) for `ttl_s` seconds from `now`, Unix seconds.
 
         With `durable` the lease outlives a restart of the daemon; without, it is the daemon's own and costs no write.
-        Raises SlotGoneError when the version is not here or may not be served.
+        Raises SlotGoneError when the version is not here or may not be served, which includes SlotUnhashedError.
         """
         with self._lock:
             if version is None:
@@ -387,6 +409,8 @@ class SlotTable:
             for each in sorted(found, key=lambda each: each.order, reverse=True):
                 if self._servable(each) and (durable or len(each.layout.files) <= QUICK_AUDIT_FILES):
                     self._inspect(each)
+                if self._servable(each) and self.hash_on_read and not each.state.proven:
+                    raise SlotUnhashedError(f"version {each.state.version} of {self.stream} has not been hashed yet")
                 if self._servable(each):
                     held = self._book.grant(*each.order, each.state.manifest, now + ttl_s, durable=durable)
                     self._flag_unsaved_leases()

@@ -17,10 +17,12 @@ from typing import Final
 import msgspec
 import numpy as np
 
+from ...protocol.codec._batches import Batch
 from ...protocol.codec.changes import RecordChanges
 from ...protocol.codec.record import Segment
+from ...protocol.dtypes import BITS
 from ...protocol.wire.layout import BLOCK_BYTES, Layout
-from .._undo_record import Undo, undo_of_record, undo_of_segment
+from .._undo_record import Range, Undo, undo_of_record, undo_of_segment
 from ..checkpoint.mapped_files import Bytes, MappedFiles
 from ..errors import SlotStateError
 from ..files import Files, exists, make_folders, remove_file
@@ -54,6 +56,18 @@ class UndoLog:
         for old in undo_of_record(record, partial(self._range, mapped), mapped.resolve):
             self._append(old)
 
+    def save_batch(self, batch: Batch, mapped: MappedFiles) -> None:
+        """Save the values that `batch` is about to overwrite. Raises NoSpaceError."""
+        if batch.positions is None or batch.old is None or batch.old.size > BLOCK_BYTES:
+            self.save(batch.as_record(), mapped)
+        elif batch.old.size:
+            files = mapped.layout.files
+            ranges: list[Range] = [
+                (self._originals.get(files[file].path, _REPLACED), offset, size)
+                for file, offset, size in mapped.table.places(batch.segments).tolist()
+            ]
+            self._append(Undo(batch.kind, ranges, batch.positions.data, batch.old.data))
+
     def save_range(self, segment: Segment, mapped: MappedFiles) -> None:
         """Save every byte of a range. Raises NoSpaceError."""
         for old in undo_of_segment(segment, partial(self._range, mapped), mapped.resolve):
@@ -81,9 +95,10 @@ class UndoLog:
     def _append(self, old: Undo) -> None:
         if all(file == _REPLACED for file, _, _ in old.ranges):
             return
-        data = _OLD_VALUES + msgspec.msgpack.encode(old)
+        head, *rest = old.encoded()
+        size = sum(memoryview(part).nbytes for part in (head, *rest))
         with self._lock:
-            if self.overflow_path and not self._overflow and self._journal.size_bytes + len(data) > self._limit_bytes:
+            if self.overflow_path and not self._overflow and self._journal.size_bytes + size > self._limit_bytes:
                 remove_file(self._files, self.overflow_path)
                 overflow = Journal(self.overflow_path, self._files)
                 try:
@@ -92,7 +107,7 @@ class UndoLog:
                     overflow.remove()
                     raise
                 self._overflow = overflow
-            (self._overflow or self._journal).append([Touched("", 0, 0, data)])
+            (self._overflow or self._journal).append_undo(_OLD_VALUES + head, *rest)
 
 
 class UndoReader:
@@ -138,6 +153,7 @@ class UndoReader:
 
 def _undo_in_block(record: RecordChanges, file: int, offset: int, block: Bytes) -> None:
     """Apply the part of an undo record that lies in `block`, which starts at `offset` of `file`."""
+    record = _near(record, file, offset, len(block))
     buffers = {segment: np.empty(segment.size, np.uint8) for segment in record.segments}
     overlaps = []
     for (number, start, size), buffer in buffers.items():
@@ -149,6 +165,23 @@ def _undo_in_block(record: RecordChanges, file: int, offset: int, block: Bytes) 
     record.apply(lambda *segment: buffers[Segment(*segment)])
     for in_buffer, in_block in overlaps:
         in_block[:] = in_buffer
+
+
+def _near(record: RecordChanges, file: int, offset: int, size: int) -> RecordChanges:
+    """Leave out the segments before and after those that overlap a range. A record can cover a hundred blocks."""
+    found = [
+        number
+        for number, each in enumerate(record.segments)
+        if each.region == file and each.offset < offset + size and offset < each.offset + each.size
+    ]
+    if record.positions is None or not found:
+        return record
+    start, end = (
+        sum(each.size for each in record.segments[:n]) * 8 // BITS[record.kind] for n in (found[0], found[-1] + 1)
+    )
+    inside = (record.positions >= start) & (record.positions < end)
+    positions = record.positions[inside] - np.uint32(start)
+    return RecordChanges(record.kind, record.segments[found[0] : found[-1] + 1], positions, None, record.new[inside])
 
 
 def _decode(undo_data: bytes) -> RecordChanges:

@@ -1,28 +1,32 @@
 """Apply chunks to a slot in parallel, then commit or abort.
 
-Each record is decoded once. While its block is in cache, the changes go to the slot, the undo journal and the
-change log, and the block is hashed.
+Each chunk is decoded once, in batches. Their changes go to the undo journal, the slot and the change log, and a block
+is hashed as soon as it is complete. Python works once for each batch, not for each record or block.
 """
 
 from __future__ import annotations
 
 import threading
-from bisect import bisect_right
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from itertools import compress
 from pathlib import Path
 from typing import Final, Protocol
 
-from ...protocol.codec.changes import RecordChanges, decode_records
+import numpy as np
+from numpy.typing import NDArray
+
+from ...protocol.codec._batches import Batch, decode_chunk
+from ...protocol.codec.changes import RecordChanges
 from ...protocol.codec.chunk import AppliedChunk
 from ...protocol.codec.record import Segment
-from ...protocol.dtypes import Kind
+from ...protocol.dtypes import BITS, Kind
 from ...protocol.errors import BaseMismatchError
 from ...protocol.wire.layout import BLOCK_BYTES, Layout
 from ..checkpoint.mapped_files import Bytes, MappedFiles
 from ..errors import StorageError
 from ..files import Files, make_folders
-from ..verify import BlockHash, block_checksum, block_digest, block_digests
+from ..verify import BlockHash, block_checksum, block_digest, block_digests, hash_ranges
 from .change_log import ChangeRecorder
 from .integrity import SlotTree
 from .journal import Journal, Touched
@@ -63,47 +67,47 @@ class SettledBlocks:
     """
 
     def __init__(self, layout: Layout) -> None:
-        self._sizes = [file.size for file in layout.files]
-        self._written: dict[int, int] = {}
-        self._firsts: list[int] = []  # number of each file's first block
-        first = 0
-        for file in layout.files:
-            self._firsts.append(first)
-            first += -(-file.size // BLOCK_BYTES)
+        self.blocks, self._firsts = layout.derived(_blocks_of)
+        """Rows of (file, offset, size)."""
+        self._written = np.zeros(len(self.blocks), np.int64)
         self._digests: dict[int, bytes] = {}
         self._lock = threading.Lock()
 
     def written(self, file: int, offset: int, size: int) -> list[int]:
         """Note that a range of a file has been written. Returns the blocks that nothing is left to be written to."""
-        settled = []
-        with self._lock:
-            for number, part in self._parts(file, offset, size):
-                self._written[number] = self._written.get(number, 0) + part
-                self._digests.pop(number, None)
-                if self._written.get(number) == self.block(number)[2]:
-                    settled.append(number)
-        return settled
+        return self.add(np.array([(file, offset, size)], np.int64))
 
-    def _parts(self, file: int, offset: int, size: int) -> Iterator[tuple[int, int]]:
-        """(block, bytes of the range in it)."""
-        end = offset + size
-        while offset < end:
-            index = offset // BLOCK_BYTES
-            part = min(end, (index + 1) * BLOCK_BYTES) - offset
-            yield self._firsts[file] + index, part
-            offset += part
+    def add(self, ranges: NDArray[np.int64]) -> list[int]:
+        """The same as `written`, for rows of (file, offset, size)."""
+        ranges = ranges[ranges[:, 2] > 0]
+        starts, ends = ranges[:, 1], ranges[:, 1] + ranges[:, 2]
+        counts = (ends - 1) // BLOCK_BYTES - starts // BLOCK_BYTES + 1
+        rows = np.repeat(np.arange(len(ranges)), counts)
+        within = np.arange(len(rows)) + (starts // BLOCK_BYTES - np.cumsum(counts) + counts)[rows]
+        parts = np.minimum(ends[rows], (within + 1) * BLOCK_BYTES) - np.maximum(starts[rows], within * BLOCK_BYTES)
+        numbers = self._firsts[ranges[rows, 0]] + within
+        with self._lock:
+            np.add.at(self._written, numbers, parts)
+            excess = self._written[numbers] - self.blocks[numbers, 2]
+            for number in numbers[excess > 0].tolist():
+                self._digests.pop(number, None)
+        return list(dict.fromkeys(numbers[excess == 0].tolist()))
 
     def hashed(self, number: int, digest: bytes) -> None:
         """Keep what a settled block hashes to, unless it was written to meanwhile."""
+        self.keep([number], np.frombuffer(digest, np.uint8)[None])
+
+    def keep(self, numbers: list[int], digests: NDArray[np.uint8]) -> None:
+        """The same as `hashed`, for blocks and the rows of their digests."""
         with self._lock:
-            if self._written.get(number) == self.block(number)[2]:
-                self._digests[number] = digest
+            settled = (self._written[numbers] == self.blocks[numbers, 2]).tolist()
+            rows = digests.view(f"V{digests.shape[1]}").ravel().tolist()
+            self._digests.update(compress(zip(numbers, rows, strict=True), settled))
 
     def block(self, number: int) -> tuple[int, int, int]:
         """(file, offset, size) of a block."""
-        file = bisect_right(self._firsts, number) - 1
-        offset = (number - self._firsts[file]) * BLOCK_BYTES
-        return file, offset, min(BLOCK_BYTES, self._sizes[file] - offset)
+        file, offset, size = self.blocks[number].tolist()
+        return file, offset, size
 
     def digests(self) -> dict[int, bytes]:
         """BLAKE3 of the settled blocks that were hashed, by number."""
@@ -112,7 +116,13 @@ class SettledBlocks:
 
     def unhashed_bytes(self) -> int:
         """Bytes of all other blocks."""
-        return sum(self._sizes) - sum(self.block(number)[2] for number in self.digests())
+        return int(self.blocks[:, 2].sum() - self.blocks[list(self.digests()), 2].sum())
+
+
+def _blocks_of(layout: Layout) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
+    """Return the (file, offset, size) of every block, and the number of each file's first block."""
+    blocks = np.array(list(layout.blocks()), np.int64).reshape(-1, 3)
+    return blocks, np.searchsorted(blocks[:, 0], np.arange(len(layout.files)))
 
 
 class SlotWriter:
@@ -124,6 +134,8 @@ class SlotWriter:
     def __init__(self, slots: SlotOwner, mapped: MappedFiles, files: Files, threads: int, *, keep_old: bool) -> None:
         self.mapped = mapped
         self.keep_old = keep_old
+        self.scanned = False
+        """Whether some positions depended on all old values, so that only a hash shows that they were right."""
         self.journal = Journal(mapped.directory / JOURNAL_NAME, files)
         self.undo = UndoLog(self.journal, mapped.layout, files)
         self.recorder = ChangeRecorder()
@@ -169,11 +181,14 @@ class SlotWriter:
                 return False
             return True
 
-    def replay(self, record: RecordChanges) -> None:
-        """Apply a record that is already decoded, without checking the old values."""
+    def replay(self, record: RecordChanges | Batch, *, hashing: bool = False, logged: bool = False) -> None:
+        """Apply changes that are already decoded, without checking the old values.
+
+        With `logged`, they come from a log that the recorder has adopted.
+        """
         with self._working() as mapped:
-            self._write(mapped, record)
-            self._note(mapped, record, hashing=False)
+            batch = record if isinstance(record, Batch) else Batch.of(record)
+            self._write(mapped, batch, hashing=hashing, logged=logged)
 
     def fill(self, region: int, offset: int, data: Bytes) -> None:
         """Overwrite a range of a region with `data`."""
@@ -187,42 +202,43 @@ class SlotWriter:
 
     def _apply(self, mapped: MappedFiles, contents: bytes | memoryview, *, hashing: bool = False) -> AppliedChunk:
         done = AppliedChunk()
-        for record in decode_records(contents, self._resolve, write=not self.keep_old):
-            if self.keep_old:
-                self._write(mapped, record)
-            self._note(mapped, record, hashing=hashing)
-            done.elements += record.elements
-            done.changed += record.changed
-            done.raw_bytes += sum(segment.size for segment in record.segments)
-            done.records += 1
+        for batch in decode_chunk(contents, mapped):
+            self._write(mapped, batch, hashing=hashing, logged=False)
+            done.elements += batch.size_bytes * 8 // BITS[batch.kind]
+            done.changed += batch.new.size
+            done.raw_bytes += batch.size_bytes
+            done.records += batch.records
         return done
 
-    def _write(self, mapped: MappedFiles, record: RecordChanges) -> None:
+    def _write(self, mapped: MappedFiles, batch: Batch, *, hashing: bool, logged: bool) -> None:
+        """Journal, write and log a batch, and hash the blocks that it completes."""
+        ranges = mapped.table.places(batch.segments)
         if self.keep_old:
-            self.undo.save(record, mapped)
-        record.apply(self._resolve)
+            self.undo.save_batch(batch, mapped)
+        else:
+            self._journal_extents(ranges)
+        batch.write(mapped)
+        if not logged:
+            self.recorder.append(batch)
+        if batch.scanned:
+            self.scanned = True
+        if hashing:
+            self._hashing = True
+        if self._hashing and (numbers := self._settled.add(ranges)) and hashing:
+            blocks = self._settled.blocks[numbers]
+            addresses, _owner = mapped.file_addresses(blocks)
+            self._settled.keep(numbers, hash_ranges(addresses, blocks[:, 2], self._hash_block))
 
-    def _note(self, mapped: MappedFiles, record: RecordChanges, *, hashing: bool) -> None:
-        """Log a record that has been written, and hash the blocks that it completes."""
-        self.recorder.append(record)
-        self._hashing |= hashing
-        for segment in record.segments if self._hashing else ():
-            for block in self._settled.written(*mapped.table.place(*segment), segment.size):
-                if hashing:
-                    file, offset, size = self._settled.block(block)
-                    self._settled.hashed(block, self._hash_block(mapped.writable(file)[offset : offset + size]))
-
-    def _resolve(self, region: int, offset: int, size: int) -> Bytes:
-        """Return a range for writing, once the journal lists the extents that it lies in."""
-        file, at = self.mapped.table.place(region, offset, size)
-        data = self.mapped.writable(file)
-        for start in () if self.keep_old else range(at - at % EXTENT_BYTES, at + size, EXTENT_BYTES):
-            if (file, start) not in self._journaled:
-                self.journal.append(
-                    [Touched(self.layout.files[file].path, start, min(EXTENT_BYTES, len(data) - start))]
-                )
-                self._journaled.add((file, start))
-        return data[at : at + size]
+    def _journal_extents(self, ranges: NDArray[np.int64]) -> None:
+        """List the extents of (file, offset, size) rows in the journal, unless it has them."""
+        extents = {
+            (file, start)
+            for file, offset, size in ranges.tolist()
+            for start in range(offset - offset % EXTENT_BYTES, offset + size, EXTENT_BYTES)
+        }
+        new, files = sorted(extents - self._journaled), self.layout.files
+        self.journal.append([Touched(files[n].path, at, min(EXTENT_BYTES, files[n].size - at)) for n, at in new])
+        self._journaled.update(new)
 
     def view(self, file: int, offset: int, size: int) -> Bytes:
         """Bytes of a file as they are now: uint8, read-only, without a copy."""

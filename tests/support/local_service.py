@@ -324,6 +324,10 @@ class MemoryService:
     def ready(self, _query=None) -> Readiness:
         return Readiness(ready=not self.reasons, reasons=self.reasons)
 
+    async def next_delta(self, stream: str, start: int, end: int | None, timeout_s: float):
+        """This service stages nothing."""
+        self.status(stream)
+
     @asynccontextmanager
     async def open_delta(self, stream: str, start: int, end: int | None):
         """A delta whose bytes a test put into `deltas`, by the two versions."""

@@ -17,7 +17,9 @@ from ...client.errors import (
     UnknownStreamError,
     UnknownVersionError,
     UnsatisfiableRangeError,
+    VersionNotReadyError,
 )
+from ...client.schemas import MAX_WAIT_S, NextDelta
 from ..backend import LocalService
 from ..ranges import serve_span, strong_etag
 from ..router import MAX_VERSION, Call, Endpoint, Nothing
@@ -34,15 +36,21 @@ class DeltaQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     to: _Number | None = None
 
 
+class NextDeltaQuery(DeltaQuery, frozen=True, forbid_unknown_fields=True):
+    """Query of GET …/next-delta: wait up to `wait` seconds. Without `to`, any version after `from` will do."""
+
+    wait: Annotated[float, msgspec.Meta(ge=0, le=MAX_WAIT_S)] = 0.0
+
+
 class DeltaEndpoint:
-    """GET …/delta."""
+    """GET …/delta and …/next-delta."""
 
     def __init__(self, service: LocalService, sender: FileSender) -> None:
         self._service = service
         self._sender = sender
 
     def table(self) -> tuple[Endpoint[Any, Any], ...]:
-        """The endpoint."""
+        """The endpoints."""
         return (
             Endpoint(
                 "GET",
@@ -63,10 +71,39 @@ class DeltaEndpoint:
                     PreconditionFailedError,
                 ),
             ),
+            Endpoint(
+                "GET",
+                STREAM + "/next-delta",
+                "Wait until a delta is ready, which can be before its version is committed",
+                self.next_delta,
+                NextDeltaQuery,
+                Nothing,
+                NextDelta,
+                problems=(
+                    UnknownStreamError,
+                    UnknownVersionError,
+                    VersionNotReadyError,
+                    InvalidRequestError,
+                    LoadInFullError,
+                    UnavailableError,
+                    StorageFailedError,
+                ),
+            ),
         )
 
+    async def next_delta(self, call: Call[NextDeltaQuery, Nothing]) -> NextDelta:
+        """GET …/next-delta."""
+        query = call.query
+        found = await self._service.next_delta(call.stream, query.start, query.to, query.wait)
+        if found is None:
+            wanted = f"no version after {query.start}" if query.to is None else f"no delta to version {query.to}"
+            raise VersionNotReadyError(
+                f"stream {call.stream!r} has {wanted} here after {query.wait:g} s", remedy="ask with a longer wait"
+            )
+        return found
+
     async def delta(self, call: Call[DeltaQuery, Nothing]) -> web.StreamResponse:
-        """GET …/delta. The answer begins when the delta is made, which takes as long as reading the version does."""
+        """GET …/delta. The answer begins when the delta is made."""
         async with self._service.open_delta(call.stream, call.query.start, call.query.to) as opened:
             headers = {
                 "Patchswarm-From": str(opened.start),

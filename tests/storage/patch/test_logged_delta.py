@@ -1,5 +1,7 @@
 """Deltas cut from change logs equal those found by comparing two versions."""
 
+import os
+
 import numpy as np
 import pytest
 from support.streams import Stream, manifest_of, safetensors_bytes
@@ -7,7 +9,7 @@ from support.streams import Stream, manifest_of, safetensors_bytes
 from patchswarm.storage.checkpoint.mapped_files import MappedFiles
 from patchswarm.storage.files import Files
 from patchswarm.storage.patch import logged_delta
-from patchswarm.storage.patch.tensor_delta import common_tensors, compare
+from patchswarm.storage.patch.tensor_delta import common_tensors, compare, write_delta
 from patchswarm.storage.slots import change_log
 
 BITS = {"BF16": 16, "F32": 32, "F4": 4, "C64": 64, "F8_E4M3": 8, "I64": 64}
@@ -18,6 +20,7 @@ def stream_of(root, versions):
     random, stream = np.random.default_rng(1), Stream(root, count=1)
     stream.slots.use_scratch(root)
     data = {(dtype, size): random.integers(0, 256, size, np.uint8) for dtype in BITS for size in (0, 64, 808, 40_000)}
+    data["BF16", 5 << 20] = random.integers(0, 256, 5 << 20, np.uint8)  # several tiles
     for version in range(1, versions + 1):
         tensors = {}
         for (dtype, size), values in sorted(data.items(), reverse=version >= 3):
@@ -46,6 +49,11 @@ def test_logs_give_every_changed_element_in_order(tmp_path, monkeypatch, work_by
         changes = stream.slots.history.since(pair[0], manifest_of(pair[1]))
         expected = elements(compare(tensors, old, new))
         assert expected == elements(logged_delta.from_logs(tensors, changes, old, new))
+        with (
+            logged_delta.LoggedDelta(changes, old, new, 2).write(tmp_path, {"from": 'a "b"'}) as logged,
+            write_delta(tensors, compare(tensors, old, new), tmp_path, {"from": 'a "b"'}, 1) as compared,
+        ):
+            assert os.pread(logged.fileno(), 1 << 22, 0) == os.pread(compared.fileno(), 1 << 22, 0)
         superset = elements(logged_delta.from_logs(tensors, changes, None, new))
         assert superset == sorted({*superset, *expected})
         final = [new.region(each.new, 0, each.size_bytes).view(f"u{each.width}") for each in tensors]

@@ -19,6 +19,7 @@ from support.streams import Stream, manifest_of, model, read_tree, resharded
 from trainer import Trainer
 
 from patchswarm.protocol.codec import chunk as codec
+from patchswarm.protocol.codec._batches import decode_chunk
 from patchswarm.protocol.ids import digest
 from patchswarm.protocol.wire.messages import ObjectKind
 from patchswarm.storage.catalog.database import Mark
@@ -420,12 +421,12 @@ def test_killed_in_the_middle_of_a_chunk(root, beginnings, monkeypatch, name, se
     world = World(copy_of(beginnings[name][0], root / "world"), FaultyFiles(), count)
     left = rng.randint(0, 3)
 
-    def torn(contents, resolve, *, write):
+    def torn(contents, memory):
         nonlocal left
         left -= 1
-        ranges = codec.covered_ranges(contents)
+        ranges, resolve = codec.covered_ranges(contents), memory.resolve
         old = {each: np.array(resolve(*each)) for each in ranges}
-        yield from codec.decode_records(contents, resolve, write=write)
+        yield from decode_chunk(contents, memory)
         if left < 0:
             for each, before in old.items():
                 view = resolve(*each)
@@ -434,7 +435,7 @@ def test_killed_in_the_middle_of_a_chunk(root, beginnings, monkeypatch, name, se
             world.stream.files.stopped = True
             raise Stopped
 
-    monkeypatch.setattr(building_module, "decode_records", torn)
+    monkeypatch.setattr(building_module, "decode_chunk", torn)
     with suppress(Stopped):
         play(world)
     monkeypatch.undo()

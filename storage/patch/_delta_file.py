@@ -1,0 +1,96 @@
+"""Lay out a delta's safetensors file, given how many elements of each tensor changed. See `tensor_delta`."""
+
+from __future__ import annotations
+
+import errno
+import tempfile
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import IO, TYPE_CHECKING, Final
+
+import msgspec
+import numpy as np
+from numpy.typing import NDArray
+
+from ..errors import LoadInFullError, NoSpaceError, StorageError
+
+if TYPE_CHECKING:
+    from .tensor_delta import Tensor
+
+MAX_HEADER_BYTES: Final = 100_000_000
+"""What the safetensors library reads."""
+
+
+class TensorTable:
+    """What a delta's layout needs to know of its tensors, prepared once for all deltas between such versions."""
+
+    def __init__(self, tensors: Sequence[Tensor]) -> None:
+        self.sizes = np.array([each.size_bytes for each in tensors], np.int64)
+        self.widths = np.array([[each.index_width for each in tensors], [each.width for each in tensors]], np.int64)
+        """(2, n): the bytes of each tensor's indices, and of its values."""
+        self._limit_bytes = max(int(self.sizes.sum()), 1 << 16)
+        self.entries = [_entries(each) for each in tensors]
+        self.listed = [_json(_json({each.name: (each.dtype, each.shape)})[1:-1])[1:-1] for each in tensors]
+
+    def check_size(self, size_bytes: int) -> None:
+        """Raise LoadInFullError if a delta with so many bytes of indices and values is not worth making."""
+        if size_bytes > self._limit_bytes:
+            raise LoadInFullError("so much has changed that a delta is larger than the version: load it in full")
+
+
+def _json(value: object) -> str:
+    return msgspec.json.encode(value).decode()
+
+
+def _entries(tensor: Tensor) -> str:
+    """Return a tensor's two header entries as a template for the count, start and end of each."""
+    dtypes = {f"{tensor.name}.indices": f"I{8 * tensor.index_width}", f"{tensor.name}.values": tensor.values_dtype}
+    return "".join(
+        f',{_json(key).replace("%", "%%")}:{{"dtype":"{dtype}","shape":[%d],"data_offsets":[%d,%d]}}'
+        for key, dtype in dtypes.items()
+    )
+
+
+@contextmanager
+def storing(folder: Path) -> Iterator[None]:
+    """Turn an OSError while a delta is written to `folder` into NoSpaceError or StorageError."""
+    try:
+        yield
+    except OSError as error:
+        if error.errno in (errno.ENOSPC, errno.EDQUOT):
+            raise NoSpaceError(f"no space left in {folder} for a delta: free some, or load in full") from error
+        raise StorageError(f"{folder}: a delta cannot be written: {error.strerror}") from error
+
+
+@contextmanager
+def delta_file(
+    table: TensorTable, counts: NDArray[np.int64], folder: Path, words: Mapping[str, str]
+) -> Iterator[tuple[IO[bytes], NDArray[np.int64]]]:
+    """Yield an unlinked file with the header, and (2, n) offsets in it for each tensor's indices and values.
+
+    The widest entries come first, so that all are aligned; within a width, indices precede values. The file is closed
+    only if the context fails. Raises LoadInFullError, NoSpaceError and StorageError.
+    """
+    sizes = counts * table.widths
+    table.check_size(int(sizes.sum()))
+    order, ends = (-table.widths).ravel().argsort(kind="stable"), np.empty(sizes.size, np.int64)
+    ends[order] = np.cumsum(sizes.ravel()[order])
+    starts, changed = ends.reshape(sizes.shape) - sizes, np.flatnonzero(counts).tolist()
+    numbers = np.stack((np.broadcast_to(counts, sizes.shape), starts, starts + sizes))[:, :, changed].T.ravel()
+    metadata = _json({**words, "tensors": "{"})[:-2] + ",".join(map(table.listed.__getitem__, changed)) + '}"}'
+    entries = "".join(map(table.entries.__getitem__, changed)) % tuple(numbers.tolist())
+    text = f'{{"__metadata__":{metadata}{entries}}}'.encode()
+    text += b" " * (-len(text) % 8)
+    if len(text) > MAX_HEADER_BYTES:
+        raise LoadInFullError(f"{len(changed)} tensors have changed, more than a delta's header can list: load in full")
+    with storing(folder):
+        out = tempfile.TemporaryFile(dir=folder)  # noqa: SIM115 -- the caller's
+        try:
+            out.write(len(text).to_bytes(8, "little") + text)
+            out.flush()
+            yield out, starts + 8 + len(text)
+        except BaseException:
+            with suppress(OSError):  # closing flushes, which fails again on a full disk
+                out.close()
+            raise

@@ -1,0 +1,88 @@
+"""Decoding a whole chunk at once gives what decoding it record by record gives, whatever its bytes."""
+
+import numpy as np
+import pytest
+from support.codec import changed_copy, random_bytes, spans_of
+
+from patchswarm.protocol.codec import _batches
+from patchswarm.protocol.codec._memory import address_of
+from patchswarm.protocol.codec.chunk import CodecOptions, apply_chunk, covered_ranges, decode_records, encode_spans
+from patchswarm.protocol.dtypes import BITS, Kind, width_bytes
+from patchswarm.protocol.errors import BaseMismatchError, CodecError
+
+from .test_hostile import GuardedSlot, attack, valid_chunks
+
+
+class Memory(GuardedSlot):
+    def addresses(self, segments):
+        views = [self.resolve(*row) for row in segments.tolist()]
+        if [len(view) for view in views] != segments[:, 2].tolist():
+            raise CodecError("outside a region")
+        return np.array(list(map(address_of, views)), np.int64), views
+
+    def contents(self):
+        return {region: data.tobytes() for region, data in self.backing.items()}
+
+
+def stepped(kind, old, seed):
+    """Change only elements of some magnitudes, as training does. Only then does the encoder use bands."""
+    width = width_bytes(kind)
+    chosen = np.repeat(old[width - 1 :: width] & (0x66 if BITS[kind] == 4 else 0x60) == 0, width)
+    return np.where(chosen, changed_copy(kind, old, 0.1, seed=seed), old)
+
+
+def by_batches(before, data):
+    memory = Memory(before)
+    batches = list(_batches.decode_chunk(data, memory))
+    assert memory.contents() == Memory(before).contents()
+    for batch in batches:
+        assert batch.positions is None or np.all(np.diff(batch.positions.astype(np.int64)) > 0)
+        batch.write(memory)
+    memory.check()
+    return memory.contents()
+
+
+@pytest.mark.parametrize("bands", [1, 4])
+@pytest.mark.parametrize("kind", list(Kind))
+def test_every_kind_decodes_exactly(kind, bands, monkeypatch):
+    monkeypatch.setattr(_batches, "MAX_EVENTS", 300)
+    sizes = [0, 8, 40_000, 72, 100_008, *[16] * 1100]
+    before = {i: random_bytes(kind, 2 * size, seed=i)[:size] for i, size in enumerate(sizes)}
+    after = {i: stepped(kind, data, i) if i != 2 else data for i, data in before.items()}
+    (chunk,) = encode_spans(spans_of(kind, before, after), CodecOptions(bands), 1 << 20)
+    assert by_batches(before, chunk.data) == Memory(after).contents()
+    assert any(batch.scanned for batch in _batches.decode_chunk(chunk.data, Memory(before))) == (bands > 1)
+
+
+def test_with_one_band_only_damage_to_a_changed_element_matters():
+    old = random_bytes(Kind.BF16, 50_000, seed=1)
+    new = stepped(Kind.BF16, old, 2)
+    changed = np.repeat(old.view(np.uint16) != new.view(np.uint16), 2)
+    one, four = (encode_spans(spans_of(Kind.BF16, {0: old}, {0: new}), CodecOptions(n), 1 << 20)[0] for n in (1, 4))
+    (batch,) = _batches.decode_chunk(one.data, Memory({0: np.where(changed, old, ~old)}))
+    assert not batch.scanned
+    assert np.array_equal(batch.new, new[changed].view(np.uint16))
+    old[changed.argmax()] ^= 1
+    with pytest.raises(BaseMismatchError):
+        list(_batches.decode_chunk(one.data, Memory({0: old})))
+    old[changed.argmax()] ^= 1
+    assert all(batch.scanned for batch in _batches.decode_chunk(four.data, Memory({0: old})))
+
+
+def test_mutated_chunks_are_accepted_and_refused_alike():
+    random, chunks, accepted = np.random.default_rng(2), valid_chunks(), 0
+    for _ in range(1_500):
+        before, data = chunks[random.integers(len(chunks))]
+        data = attack(random, data)
+        memory = Memory(before)
+        try:
+            covered_ranges(data)
+            list(decode_records(data, memory.resolve, write=False))
+        except CodecError:
+            with pytest.raises(CodecError):
+                by_batches(before, data)
+        else:
+            apply_chunk(data, memory.resolve)
+            assert by_batches(before, data) == memory.contents()
+            accepted += 1
+    assert accepted
