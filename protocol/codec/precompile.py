@@ -9,7 +9,7 @@ import numba
 import numpy as np
 from numba import types
 
-from . import bands, bitstream, dense, huffman, locate, planes, scan, ulp
+from . import _batches, _chunk_index, _merge, bands, bitstream, dense, huffman, locate, planes, scan, ulp
 from ._events import Events
 from ._hashing import hash_each
 from ._job import Pass, Window, encode_blocks
@@ -82,6 +82,10 @@ def _signatures() -> list[tuple[Any, tuple[Any, ...]]]:
         (bands.best_cuts, (scratch(types.float64), scratch(types.float64), _I64, i64)),
         (bands.symbol_costs, (pairs, pairs, scratch(types.float64))),
         (bands.cheapest_table, (pairs, pairs, scratch(types.float64, 2), _I64)),
+        (_chunk_index.read_framing, (given(types.uint8), pairs, pairs, u8, rows)),
+        (_batches.take_segments, (pairs, pairs, pairs)),
+        (_batches.place_segments, (pairs, i64, i64, i64, pairs)),
+        (_merge.list_changes, (pairs, pairs, pairs, pairs, i64)),
         (locate.shift_places, (u32, i64, i64, _I64)),
     ]
     typeof, named = _numba.typeof, _numba.types.NamedTuple
@@ -106,6 +110,11 @@ def _signatures() -> list[tuple[Any, tuple[Any, ...]]]:
                 locate.locate_bands,
                 (old, own, w, w, w, u8, w, _I64, i64, i64, i64, u32, own, own),
             ),
+            (
+                _batches.decode_events,
+                (given(types.uint8), pairs, pairs, i64, u8, rows, _I64, w, w, w, w, u8, u32, own, own),
+            ),
+            (_batches.write_events, (pairs, i64, _I64, given(types.uint32), old)),
             (locate.put_values, (own, u32, own, _I64, _I64)),
             (locate.scatter, (own, _I64, given(types.uint32), old)),
             (locate.sort_events, (given(types.uint32), old, old, _I64, u32, own, own)),
