@@ -133,7 +133,7 @@ class DeltaCache:
     def _newest(self, replica: Replica) -> int | None:
         """Return the newest version that is staged or served."""
         found = (replica.staged and self._driver.view.manifest(replica.staged.target)) or replica.current()
-        return found and found.version
+        return found.version if found else None
 
     async def _prepare(self, replica: Replica) -> None:
         """Make the delta of the staged step. A reader that asks for it learns why it cannot be made."""

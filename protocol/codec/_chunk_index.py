@@ -199,7 +199,7 @@ def read_framing(data: Any, records: Any, segments: Any, cuts: Any, entries: Any
             at = _weights(data, _weights(data, at, gaps), steps)
             if at > data.size or (band and data[levels + band] <= cut):
                 return -1, 0, 0
-            cut = np.int64(data[levels + band]) if band else 0
+            cut = int(data[levels + band]) if band else 0
             if bands < cuts.size:
                 cuts[bands] = cut
                 build_decoder(gaps, steps, entries[bands])

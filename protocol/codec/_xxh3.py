@@ -93,13 +93,14 @@ def _add_group(typing_context: Any, state: Any, address: Any) -> Any:
 @intrinsic
 def _product(typing_context: Any, left: Any, right: Any) -> Any:
     """The low and the high half of a 128-bit product."""
+    pair = types.UniTuple(types.uint64, 2)  # type: ignore[no-untyped-call]
 
     def generate(context: Any, builder: Any, signature: Any, args: Any) -> Any:
         whole = builder.mul(builder.zext(args[0], _I128), builder.zext(args[1], _I128))
         halves = [builder.trunc(whole, _I64), builder.trunc(builder.lshr(whole, _I128(64)), _I64)]
         return context.make_tuple(builder, signature.return_type, halves)
 
-    return types.UniTuple(types.uint64, 2)(types.uint64, types.uint64), generate
+    return pair(types.uint64, types.uint64), generate
 
 
 @intrinsic

@@ -58,7 +58,7 @@ class RegionTable:
     def places(self, segments: npt.NDArray[np.int64]) -> npt.NDArray[np.int64]:
         """Turn rows of (region, offset, size) into rows of (file, offset, size). Raises as `place` does."""
         out = np.empty((len(segments), 3), np.int64)
-        wrong = place_segments(np.require(segments, np.int64, "CW"), self.file, self.offset, self.size, out)
+        wrong = place_segments(np.require(segments, np.int64, ("C", "W")), self.file, self.offset, self.size, out)
         if wrong >= 0:
             self.place(*segments[wrong].tolist())
         return out

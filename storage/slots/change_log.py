@@ -146,7 +146,8 @@ class ChangeRecorder:
 
     def begin_patch(self, layout: Layout) -> None:
         """Start the log of a patch that leads to `layout`."""
-        if self._folder is None or (self._logs and not self._logs[-1] and self._logs[-1].layout == layout):
+        last = self._logs[-1] if self._logs else None
+        if self._folder is None or (last is not None and not len(last) and not last.target and last.layout == layout):
             return
         try:
             if self._logs and not self._logs[-1].is_finished:

@@ -76,9 +76,10 @@ class Journal:
     def _write(self, *parts: bytes | memoryview) -> None:
         with self._lock, named(self.path):
             end = self._end
-            for part in filter(None, map(memoryview, parts)):
-                write_at(self._files, self._fd, part.cast("B"), end)
-                end += part.nbytes
+            for part in filter(None, parts):
+                data = memoryview(part).cast("B")
+                write_at(self._files, self._fd, data, end)
+                end += len(data)
             self._end = end
 
     def sync(self) -> None:

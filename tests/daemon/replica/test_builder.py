@@ -56,7 +56,7 @@ async def test_a_patch_is_applied_during_encoding_and_committed_with_its_manifes
     assert replica.current().version == 1
     assert read_tree(replica.current().path) == model(1, 0)
     finished, begun = replica._builder._apply, []
-    replica._builder._apply = lambda route, building, done: begun.append(done) or finished(route, building, done)
+    replica._builder._apply = lambda *given, **options: begun.append(given[2]) or finished(*given, **options)
     almost.set()
     await publishing
     slot = await member.committed(STREAM, 2)

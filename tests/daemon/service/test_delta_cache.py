@@ -105,7 +105,7 @@ async def test_a_delta_of_a_version_that_is_cut_short_while_it_is_made_goes_to_n
 
     monkeypatch.setattr(delta_cache, "write_delta", cutting)
     with pytest.raises(SlotDamagedError, match="100 bytes instead of"):
-        await read(member, 1, None)
+        await read(member, 2, 1)  # no log leads backwards, so the slots are read
 
 
 async def test_a_version_that_has_no_slot_is_reached_along_its_transitions(fleet):
@@ -146,8 +146,8 @@ async def test_it_is_made_once_for_all_who_ask_and_again_after_a_withdrawal(flee
     made = []
     from patchswarm.daemon.service import delta_cache
 
-    write_delta = delta_cache.write_delta
-    monkeypatch.setattr(delta_cache, "write_delta", lambda *given: made.append(given) or write_delta(*given))
+    write = delta_cache._write
+    monkeypatch.setattr(delta_cache, "_write", lambda *given: made.append(given) or write(*given))
     found = await asyncio.gather(*(read(member, 1, 2) for _ in range(4)))
     assert len(made) == 1
     assert all(leads(delta, *publishing.versions) for delta in found)
@@ -165,15 +165,15 @@ async def test_who_goes_away_ends_the_work(fleet, monkeypatch):
     publishing, member = await two_held(fleet)
     from patchswarm.daemon.service import delta_cache
 
-    begun, compare = asyncio.Event(), delta_cache.from_logs
+    begun = asyncio.Event()
     loop = asyncio.get_running_loop()
 
-    def endless(*given):
+    def endless(_self, _folder, _words, check):
         loop.call_soon_threadsafe(begun.set)
         while True:
-            yield next(iter(compare(*given)))
+            check()
 
-    monkeypatch.setattr(delta_cache, "from_logs", endless)
+    monkeypatch.setattr(delta_cache.LoggedDelta, "write", endless)
     reading = asyncio.create_task(read(member, 1, 2))
     await begun.wait()
     reading.cancel()

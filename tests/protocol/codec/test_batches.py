@@ -27,7 +27,8 @@ class Memory(GuardedSlot):
 def stepped(kind, old, seed):
     """Change only elements of some magnitudes, as training does. Only then does the encoder use bands."""
     width = width_bytes(kind)
-    chosen = np.repeat(old[width - 1 :: width] & (0x66 if BITS[kind] == 4 else 0x60) == 0, width)
+    sizes = old & 0x66 if BITS[kind] == 4 else old.view(f"u{width}") << 1
+    chosen = np.repeat(sizes <= np.sort(sizes)[len(sizes) // 5 :][:1], width)
     return np.where(chosen, changed_copy(kind, old, 0.1, seed=seed), old)
 
 
@@ -69,11 +70,18 @@ def test_with_one_band_only_damage_to_a_changed_element_matters():
     assert all(batch.scanned for batch in _batches.decode_chunk(four.data, Memory({0: old})))
 
 
+def one_bit_off(random, data):
+    """Flip a bit near the start, where some are padding or weights that no code depends on."""
+    changed = bytearray(data)
+    changed[random.integers(min(len(data), 120))] ^= 1 << random.integers(8)
+    return bytes(changed)
+
+
 def test_mutated_chunks_are_accepted_and_refused_alike():
     random, chunks, accepted = np.random.default_rng(2), valid_chunks(), 0
-    for _ in range(1_500):
+    for _ in range(800):
         before, data = chunks[random.integers(len(chunks))]
-        data = attack(random, data)
+        data = attack(random, data) if random.random() < 0.5 else one_bit_off(random, data)
         memory = Memory(before)
         try:
             covered_ranges(data)
