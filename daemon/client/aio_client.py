@@ -299,10 +299,12 @@ class AsyncClient:
         async with self._connection.exchange(calls.unpin(stream, version)):
             pass
 
-    async def next_delta(self, stream: str, start: int, wait_s: float = 60.0) -> NextDelta | None:
+    async def next_delta(
+        self, stream: str, start: int, wait_s: float = 60.0, *, end: int | None = None
+    ) -> NextDelta | None:
         """Wait until the delta from `start` to a later version is ready, as `Client.next_delta`."""
         try:
-            return await self._connection.ask(calls.next_delta(stream, start, None, wait_s))
+            return await self._connection.ask(calls.next_delta(stream, start, end, wait_s))
         except VersionNotReadyError:
             return None
 

@@ -132,14 +132,14 @@ class Client:
         ):
             yield tensors
 
-    def next_delta(self, stream: str, start: int, wait_s: float = 60.0) -> NextDelta | None:
-        """Wait until the delta from `start` to a later version is ready, and describe it. Returns None after `wait_s`.
+    def next_delta(self, stream: str, start: int, wait_s: float = 60.0, *, end: int | None = None) -> NextDelta | None:
+        """Wait until the delta from `start` to `end`, or to any later version, is ready, and describe it.
 
-        A step that somebody waits for in this way is ready before the daemon has written or hashed its files. Raises
-        as `delta` does.
+        A step that somebody waits for in this way is ready before the daemon has written or hashed its files. Returns
+        None after `wait_s`, and raises as `delta` does.
         """
         try:
-            return self._ask(calls.next_delta(stream, start, None, wait_s))
+            return self._ask(calls.next_delta(stream, start, end, wait_s))
         except VersionNotReadyError:
             return None
 

@@ -162,8 +162,10 @@ class DeltaCache:
                     self.forget(replica.stream)
                     kept = self._kept[replica.stream] = await self._make(replica, begin, finish, changes)
                     return begin, finish, os.dup(kept.file.fileno())
-            if left:
-                await replica.proven(read)  # outside the turn, which a staged step takes while it holds the build lock
+            try:  # outside the turn, which a staged step takes while it holds the build lock
+                await replica.proven(read if left else ())
+            except SlotGoneError as error:
+                raise UnavailableError(str(error), remedy="try again") from None
         raise UnavailableError(f"{replica.stream} moved on while it was hashed for a delta", remedy="try again")
 
     @asynccontextmanager

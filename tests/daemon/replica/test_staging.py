@@ -1,0 +1,179 @@
+"""A reader gets its delta before the slot is written or hashed, and no reader of files gets an unverified byte."""
+
+import asyncio
+import contextlib
+import tempfile
+import threading
+from pathlib import Path
+
+import numpy as np
+import pytest
+from daemon.service.test_delta_cache import STREAM, Publishing, leads, read
+from daemon.single import head_of, member_of, until
+from support.checkpoints import files_of, model, stepped, write
+
+from patchswarm.daemon.client.aio_client import AsyncClient
+from patchswarm.daemon.client.client import Client
+from patchswarm.daemon.client.errors import UnavailableError, UnknownVersionError
+from patchswarm.daemon.client.schemas import NextDelta
+from patchswarm.daemon.config.schema import Stream
+from patchswarm.daemon.publish.version_encoder import VersionEncoder
+from patchswarm.daemon.replica.builder import VersionBuilder
+from patchswarm.storage.slots.writer import SlotWriter
+
+
+class Steps(Publishing):
+    """Publishes versions of one layout."""
+
+    async def step(self, tensors=None, config=b"{}"):
+        self.versions.append(tensors or (stepped(self.versions[-1], self.random) if self.versions else model(1)))
+        self.folder = write(self.root / f"c{len(self.versions)}", self.versions[-1], side={"config.json": config})
+        await self.head.publish(STREAM, self.folder)
+        return len(self.versions)
+
+
+@contextlib.asynccontextmanager
+async def fleet_of(*, bands=1, **storage):
+    """A head, and a member that holds version 1. On tmpfs, a write through a mapping changes no timestamp."""
+    with tempfile.TemporaryDirectory(dir="/dev/shm") as folder:  # noqa: S108
+        root = Path(folder)
+        async with head_of(root, min_interval_s=0.0, **storage) as head, member_of(head, root) as member:
+            head.config.stream[STREAM] = Stream(bands=bands)
+            steps = Steps(head, root)
+            await member.committed(STREAM, await steps.step())
+            async with AsyncClient(member.config.local.socket) as client:
+                yield steps, member, client
+
+
+async def awaited(member, client, start):
+    """Return the task of a reader, once it waits for the delta from `start`."""
+    replica = member.node.replicas[STREAM]
+    before, task = replica._stage_until_s, asyncio.create_task(client.next_delta(STREAM, start, 30))
+    await until(lambda: replica._stage_until_s > before)
+    return task
+
+
+def damage(member, steps, *, changed):
+    """Flip a bit of the current slot through the daemon's own shared mapping, which changes no timestamp.
+
+    Returns the next version, in which that element is `changed` or not.
+    """
+    after = stepped(steps.versions[-1], steps.random)
+    slots = member.node.replicas[STREAM].slots
+    slot = slots.current()
+    region = next(each for each in slot.layout.placed() if each.region.name == "embed.weight")
+    differs = after["embed.weight"].data.view(np.uint16) != steps.versions[-1]["embed.weight"].data.view(np.uint16)
+    with slots.hold(slot) as files:
+        files.resolve(region.number, 2 * int(np.flatnonzero(differs == changed)[7]), 2)[1] ^= 0x20
+    return after
+
+
+@pytest.mark.parametrize("slots", [1, 2])
+async def test_the_delta_comes_before_the_commit_and_the_commit_is_still_proven(slots, monkeypatch):
+    async with fleet_of(slots=slots) as (steps, member, client):
+        go, rebuild = threading.Event(), VersionBuilder.rebuild
+        monkeypatch.setattr(VersionBuilder, "rebuild", lambda *given: go.wait(30) and rebuild(*given))
+        monkeypatch.setattr(SlotWriter, "apply", None)  # the staged log is replayed
+        waiting = await awaited(member, client, 1)
+        try:
+            await steps.step(config=b"[]")
+            ready = await waiting
+            assert (ready.start, ready.version, ready.changed_files) == (1, 2, ["config.json"])
+            assert leads(await read(member, 1, 2), *steps.versions)
+            assert (await client.status(STREAM)).current.version == 1
+        finally:
+            go.set()
+        slot = await member.committed(STREAM, 2)
+        assert slot.proven
+        assert files_of(slot.path) == files_of(steps.folder)
+        assert (await client.delta(STREAM, 1, wait_s=5)).version == 2
+        assert await client.next_delta(STREAM, 2, 0.01) is None
+
+
+async def test_chunks_are_decoded_as_they_arrive_but_no_delta_is_given_without_the_manifest(monkeypatch):
+    async with fleet_of(slots=1) as (steps, member, client):
+        go, finish = asyncio.Event(), VersionEncoder._finish
+
+        async def held(*given, **options):
+            await go.wait()
+            return await finish(*given, **options)
+
+        monkeypatch.setattr(VersionEncoder, "_finish", held)
+        waiting, staging = await awaited(member, client, 1), member.node.replicas[STREAM]._staging
+        publishing = asyncio.create_task(steps.step())
+        await until(lambda: staging._begun is not None and staging._begun.decoded)
+        assert await client.next_delta(STREAM, 1, 0.01) is None
+        async with client.lease(STREAM) as lease:  # the only slot is not being written, and stays so under a lease
+            go.set()
+            await publishing
+            assert (await waiting).changed_files == []
+            assert leads(await read(member, 1, 2), *steps.versions)
+            assert files_of(lease.path) == files_of(steps.root / "c1")
+            await steps.step()
+        await member.committed(STREAM, 3)
+        assert leads(await read(member, 2, 3), *steps.versions[1:])  # from a version that was never committed here
+
+
+@pytest.mark.parametrize("verify", ["background", "on_read"])
+@pytest.mark.parametrize("bands", [1, 4])
+@pytest.mark.parametrize("changed", [False, True])
+async def test_damage_to_the_slot_reaches_neither_a_delta_nor_a_lease(verify, bands, changed):
+    async with fleet_of(slots=1, verify=verify, bands=bands) as (steps, member, client):
+        waiting = await awaited(member, client, 1)
+        await steps.step(damage(member, steps, changed=changed))
+        if bands == 1 and not changed:
+            await waiting
+            assert leads(await read(member, 1, 2), *steps.versions)
+        elif isinstance((await asyncio.gather(waiting, return_exceptions=True))[0], NextDelta):
+            with contextlib.suppress(UnknownVersionError):  # the damaged version may be gone
+                assert leads(await read(member, 1, 2), *steps.versions)
+        slot = await member.committed(STREAM, 2)
+        assert not slot.proven or files_of(slot.path) == files_of(steps.folder)
+        async with client.lease(STREAM, 2) as lease:
+            assert lease.proven
+            assert files_of(lease.path) == files_of(steps.folder)
+        assert (await client.status(STREAM)).proven
+
+
+@pytest.mark.parametrize("slots", [1, 2])
+async def test_on_read_hashes_nothing_until_the_files_are_read(slots, monkeypatch, tmp_path):
+    async with fleet_of(slots=slots, verify="on_read") as (steps, member, client):
+        hashed, matches = [], VersionBuilder._matches
+        monkeypatch.setattr(
+            VersionBuilder, "_matches", lambda *given: hashed.append(given[1].version) or matches(*given)
+        )
+        for version in (2, 3, 4):
+            waiting = await awaited(member, client, version - 1)
+            await steps.step()
+            await waiting
+            assert not (await member.committed(STREAM, version)).proven
+        assert leads(await read(member, 1, 4), steps.versions[0], steps.versions[3])
+        assert not hashed
+        assert not (await client.status(STREAM)).proven
+        for out in (tmp_path / "first", tmp_path / "pulled"):
+            await asyncio.to_thread(Client(member.config.local.socket).pull, STREAM, out)
+        assert hashed == [4]
+        assert files_of(tmp_path / "pulled") == files_of(steps.folder)
+        assert (await client.status(STREAM)).proven
+
+
+async def test_on_read_hashes_a_slot_before_a_delta_is_made_from_its_bytes():
+    async with fleet_of(slots=2, verify="on_read") as (steps, member, client), client.lease(STREAM, 1):
+        await member.committed(STREAM, await steps.step())
+        damage(member, steps, changed=False)
+        member.node.replicas[STREAM].slots.history.clear()  # as a restart does
+        with pytest.raises(UnavailableError, match="damaged"):
+            await read(member, 1, 2)
+        await member.committed(STREAM, 2)
+        assert leads(await read(member, 1, 2), *steps.versions)
+
+
+async def test_on_read_still_hashes_every_slot_of_a_busy_stream_from_time_to_time():
+    async with fleet_of(slots=2, verify="on_read") as (steps, member, _):
+        builder = member.node.replicas[STREAM]._builder
+        proven = []
+        for step in range(4):
+            if step == 1:
+                builder._hashed_s -= member.config.storage.verify_every_s
+            proven.append((await member.committed(STREAM, await steps.step())).proven)
+        assert proven == [False, True, True, False]
