@@ -35,7 +35,7 @@ class Steps(Publishing):
 @contextlib.asynccontextmanager
 async def fleet_of(*, bands=1, **storage):
     """A head, and a member that holds version 1. On tmpfs, a write through a mapping changes no timestamp."""
-    with tempfile.TemporaryDirectory(dir="/dev/shm") as folder:  # noqa: S108
+    with tempfile.TemporaryDirectory(dir="/dev/shm") as folder:
         root = Path(folder)
         async with head_of(root, min_interval_s=0.0, **storage) as head, member_of(head, root) as member:
             head.config.stream[STREAM] = Stream(bands=bands)
