@@ -183,6 +183,8 @@ def _write_entry_points(folder: Path) -> Path:
     for name in ("mtp_draft", "fp8_kernel", "cpu_collectives") if device() == "cpu" else ("mtp_draft",):
         shutil.copy(Path(__file__).with_name(f"{name}.py"), folder)
         project["entry-points"]["vllm.general_plugins"][name] = f"{name}:register"
+    if device() == "cpu":
+        project["entry-points"]["sglang.srt.plugins"]["mtp_draft"] = "mtp_draft:register_sglang"
     lines = []
     for group, points in project["entry-points"].items():
         lines += [f"[{group}]", *(f"{name} = {target}" for name, target in points.items())]

@@ -1,7 +1,6 @@
-"""A vLLM plugin for tests: give the CPU model runner an MTP draft, which it cannot run and so does not load.
+"""Plugins for tests: with $MTP_TEST_DRAFT set, let the engines hold an MTP draft on a CPU, where they cannot run it.
 
-With $MTP_TEST_DRAFT set, vLLM's own `load_eagle_model` builds the draft and shares the target's embedding and head with
-it, as on a GPU. The draft never runs a forward pass. The RPC `draft_checksums` shows what it holds.
+The engines' own code builds the draft and shares the target's embedding and head with it, as on a GPU.
 """
 
 from __future__ import annotations
@@ -11,9 +10,15 @@ import importlib
 import os
 from typing import Any
 
+_SGLANG_KERNEL_SETUP = (
+    "mem_cache.memory_pool.MHATokenToKVPool._init_kv_copy_and_warmup",
+    "speculative.draft_utils.DraftBackendFactory.create_decode_backend",
+    "speculative.draft_utils.DraftBackendFactory.create_draft_extend_backend",
+)
+
 
 def register() -> None:
-    """Wrap the worker's `load_model`."""
+    """Make vLLM load the draft, and add the RPC `draft_checksums`, which shows what it holds."""
     if not os.environ.get("MTP_TEST_DRAFT"):
         return
     workers = importlib.import_module("vllm.v1.worker.gpu_worker")  # the CPU worker is a subclass
@@ -40,3 +45,10 @@ def register() -> None:
         return workers.compute_tensor_digests(worker.get_draft_model())
 
     workers.Worker.load_model, workers.Worker.draft_checksums = load_model, draft_checksums
+
+
+def register_sglang() -> None:
+    """Make SGLang start without the kernels for speculative decoding. It then cannot generate."""
+    hooks = importlib.import_module("sglang.srt.plugins.hook_registry")
+    for name in _SGLANG_KERNEL_SETUP if os.environ.get("MTP_TEST_DRAFT") else ():
+        hooks.HookRegistry.register(f"sglang.srt.{name}", lambda *_, **__: None, hooks.HookType.REPLACE)
