@@ -34,6 +34,13 @@ _ENGINES = ("sglang", "vllm", "openai", "none")
     help="Compare an engine's first delta with its own full reload. Default: on.",
 )
 @click.option(
+    "--verify-period",
+    "verify_period_s",
+    type=float,
+    metavar="SECONDS",
+    help="Compare every element in the engine with its version this often; 0 for never. Default: 3600.",
+)
+@click.option(
     "--engine-key-file",
     metavar="FILE",
     help="File with the engine's admin or API key. Default: $PATCHSWARM_ENGINE_KEY.",

@@ -287,6 +287,9 @@ class Gateway(Section, frozen=True):
     delta_check: Annotated[
         bool, _doc("Compare an engine's first delta with its own full reload, and reload the modules that differ.")
     ] = True
+    verify_period_s: Annotated[
+        Seconds, _doc("Seconds within which every element in the engine is compared with its version; 0 for never.")
+    ] = 3600.0
 
     def __post_init__(self) -> None:
         if self.listen and not self.listen.endswith(":0"):

@@ -49,6 +49,7 @@ def configured(section: Gateway, socket: Path | str) -> GatewayConfig:
         token=token,
         update=section.update,
         delta_check=section.delta_check,
+        verify_period_s=section.verify_period_s,
         access=Access.of(section),
         wait_on_update_calls=section.update_calls == "wait",
         engine_keys=_engine_keys(section.engine_key_file),

@@ -214,3 +214,15 @@ def test_a_group_without_its_secret_is_refused(tmp_path):
     text = '[gateway]\nlisten = "127.0.0.1:9000"\nengine = "none"'
     with pytest.raises(ConfigError, match="group-token"):
         configured(Config.parse(text, Home.at(tmp_path)).gateway, "/socket")
+
+
+@pytest.mark.parametrize(("given", "period_s"), [(None, 3600), ("0", 0), ("2.5", 2.5), ("-1", None), ("nan", None)])
+def test_the_verify_period_reaches_the_gateway_or_is_refused(tmp_path, monkeypatch, given, period_s):
+    started = []
+    monkeypatch.setattr("patchswarm.daemon.gateway.main.run", lambda section, *_: started.append(section))
+    arguments = ["gateway", "--listen", "127.0.0.1:0", "--home", str(tmp_path), "--socket", str(tmp_path / "s")]
+    result = CliRunner().invoke(main, [*arguments, *(["--verify-period", given] if given else [])])
+    if period_s is None:
+        assert (result.exit_code, "verify_period_s" in result.output) == (Exit.BAD_INPUT, True)
+    else:
+        assert configured(started[0], "s").verify_period_s == period_s
