@@ -180,7 +180,7 @@ def _write_entry_points(folder: Path) -> Path:
     info = folder / f"patchswarm-{project['version']}.dist-info"
     info.mkdir(parents=True, exist_ok=True)
     (info / "METADATA").write_text(f"Metadata-Version: 2.1\nName: patchswarm\nVersion: {project['version']}\n")
-    for name in ("mtp_draft", "fp8_kernel", "cpu_collectives") if device() == "cpu" else ("mtp_draft",):
+    for name in ("mtp_draft", "fp8_kernel", "cpu_parallel") if device() == "cpu" else ("mtp_draft",):
         shutil.copy(Path(__file__).with_name(f"{name}.py"), folder)
         project["entry-points"]["vllm.general_plugins"][name] = f"{name}:register"
     if device() == "cpu":

@@ -11,9 +11,10 @@ import os
 from typing import Any
 
 _SGLANG_KERNEL_SETUP = (
-    "mem_cache.memory_pool.MHATokenToKVPool._init_kv_copy_and_warmup",
-    "speculative.draft_utils.DraftBackendFactory.create_decode_backend",
-    "speculative.draft_utils.DraftBackendFactory.create_draft_extend_backend",
+    "torch.cuda.synchronize",
+    "sglang.srt.mem_cache.memory_pool.MHATokenToKVPool._init_kv_copy_and_warmup",
+    "sglang.srt.speculative.draft_utils.DraftBackendFactory.create_decode_backend",
+    "sglang.srt.speculative.draft_utils.DraftBackendFactory.create_draft_extend_backend",
 )
 
 
@@ -51,4 +52,4 @@ def register_sglang() -> None:
     """Make SGLang start without the kernels for speculative decoding. It then cannot generate."""
     hooks = importlib.import_module("sglang.srt.plugins.hook_registry")
     for name in _SGLANG_KERNEL_SETUP if os.environ.get("MTP_TEST_DRAFT") else ():
-        hooks.HookRegistry.register(f"sglang.srt.{name}", lambda *_, **__: None, hooks.HookType.REPLACE)
+        hooks.HookRegistry.register(name, lambda *_, **__: None, hooks.HookType.REPLACE)

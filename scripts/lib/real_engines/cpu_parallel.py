@@ -1,4 +1,4 @@
-"""A vLLM plugin for tests: add the two collectives that a data-parallel MoE needs and vLLM's CPU backend lacks."""
+"""A vLLM plugin for tests: add what vLLM's CPU backend lacks for the forward pass of a MoE on several ranks."""
 
 from __future__ import annotations
 
@@ -10,9 +10,19 @@ import torch.distributed as dist
 
 
 def register() -> None:
-    """Implement them with gloo."""
+    """Implement two collectives with gloo, and make the experts' kernel skip the experts of other ranks."""
     communicator = importlib.import_module("vllm.distributed.device_communicators.cpu_communicator").CpuCommunicator
     communicator.all_gatherv, communicator.reduce_scatterv = _all_gatherv, _reduce_scatterv
+    experts = importlib.import_module("vllm.model_executor.layers.fused_moe.experts.cpu_moe").CPUUnquantizedExperts
+    apply = experts.apply
+
+    def apply_local(kernel: Any, **arguments: Any) -> None:
+        chosen, expert_map = arguments["topk_ids"], arguments["expert_map"]
+        local = chosen if expert_map is None else expert_map[chosen].to(chosen.dtype)
+        arguments["topk_weights"] = arguments["topk_weights"].where(local >= 0, 0)
+        apply(kernel, **arguments | {"topk_ids": local.clamp(0), "expert_map": None})
+
+    experts.apply = apply_local
 
 
 def _all_gatherv(group: Any, inputs: Any, dim: int = 0, sizes: list[int] | None = None) -> Any:
