@@ -56,6 +56,7 @@ class Stage(msgspec.Struct, frozen=True, tag=True, kw_only=True):
     end: int
     manifest: str
     path: str
+    """The version's folder, or "" while the daemon has only its delta."""
     max_bytes: int | None = None
 
 
@@ -105,7 +106,7 @@ class Reply(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
     """Number of tensors that the engine transforms after loading. They are reloaded, and cannot be compared."""
     mismatched: tuple[str, ...] = ()
     compares: bool = False
-    """The worker knows `Compare`."""
+    """The worker knows `Compare`, and `Stage` without a path."""
     compared: int = 0
     """How many of its `elements` this pass has compared."""
     elements: int = 0

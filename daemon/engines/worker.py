@@ -30,6 +30,7 @@ from .plugin_protocol import Command, Commit, Compare, Continue, Describe, Inspe
 
 _log = logging.getLogger(__name__)
 _DAEMON_TIMEOUT_S = 600.0
+_DELTA_WAIT_S = 20.0
 _MAX_NAMED = 200
 
 
@@ -274,9 +275,10 @@ class Worker(ABC):
                 f"the scales {scales[0]!r} are no longer powers of two, so the engine may requantize"
             )
         reloaded = weights.to_reload(delta)
-        sample, changed = weights.sample(self.open(command.path)), frozenset(delta)
+        writes, changed = weights.translate(delta), frozenset(delta)
+        sample = weights.sample(self.open(command.path)) if command.path else [each.thinned() for each in writes]
         uncompared = check.uncompared(changed, reload=bool(reloaded))
-        return _Staged(weights.translate(delta), sample, reloaded, changed, uncompared, self.plan_refresh())
+        return _Staged(writes, sample, reloaded, changed, uncompared, self.plan_refresh())
 
     def _stage(self, command: Stage) -> Reply:
         if self.unsupported:
@@ -348,6 +350,10 @@ def _first_mismatch(sample: list[Elements]) -> str | None:
 
 def _fetch(command: Stage) -> Delta:
     daemon = DaemonAddress(find_daemon(hint=command.socket), "")
+    if not command.path:  # on the other hosts of a large engine, nothing else has waited for it
+        ready = calls.next_delta(command.stream, command.start, command.end, _DELTA_WAIT_S)
+        with daemon.exchange(ready.method, ready.path, query=ready.query, timeout_s=_DAEMON_TIMEOUT_S) as answer:
+            answer.read()
     call = calls.delta(command.stream, command.start, command.end)
     try:
         return fetch_delta(daemon, call, _DAEMON_TIMEOUT_S, command.max_bytes)

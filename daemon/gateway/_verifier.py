@@ -19,7 +19,7 @@ from .admission import AdmissionGate
 from .drivers.base import NO_PLUGIN, EngineError
 from .errors import EngineUnavailableError, GroupNotReadyError
 from .follower import Follower
-from .group_lease import Group
+from .group_lease import HOLD_WAIT_S, Group
 from .loader import Loader
 
 LEASE_S: Final = 2.0
@@ -96,6 +96,8 @@ class Verifier:
         """
         async with self._busy:
             try:
+                if applied := self._gate.applied(follower.target.stream):
+                    await follower.await_commit(applied, HOLD_WAIT_S)
                 version = self._served(follower)
                 async with self._group.holding(version) as lease:
                     replies = await self._whole_pass(str(lease.path))

@@ -18,6 +18,8 @@ from .version_policy import Applied, Order
 LOOK_S: Final = 1.0
 """How often head and lag are looked at. A commit is told at once, by the daemon's long poll."""
 
+_DELTA_WAIT_S: Final = 30.0
+
 
 @dataclass(frozen=True, slots=True)
 class Target:
@@ -35,6 +37,8 @@ class Follower:
         self.target = target
         self.status: StreamStatus | None = None
         self.held: list[VersionInfo] = []
+        self.ahead: VersionInfo | None = None
+        """A version whose delta is ready, although it may not be committed yet."""
         self.failure = "the daemon has not been contacted yet"
         """Why the daemon's word is missing or old, or ""."""
         self._client = client
@@ -81,6 +85,41 @@ class Follower:
             self._since_s = time.monotonic()
         if news:
             self._changed()
+
+    async def await_delta(self, applied: Applied) -> bool:
+        """Wait for the delta from `applied` to a later version, and set `ahead`. Returns False if it takes long."""
+        try:
+            ready = await self._client.next_delta(self.target.stream, applied.version, _DELTA_WAIT_S)
+        except LocalError:
+            return True  # there is no such delta, or the daemon is older: the commit tells of the version
+        if ready is not None:
+            self.ahead = VersionInfo(
+                stream=ready.stream,
+                epoch=ready.epoch,
+                version=ready.version,
+                label=ready.label,
+                manifest=ready.manifest,
+                size_bytes=ready.full_bytes,
+                proven=False,
+            )
+            self._changed()
+        return ready is not None
+
+    async def delta_suffices(self, applied: Applied, version: VersionInfo) -> bool:
+        """Return whether a delta leads to `version`, and the engine's config stays as it is."""
+        try:
+            ready = await self._client.next_delta(self.target.stream, applied.version, 0.0, end=version.version)
+        except LocalError:
+            return False
+        if ready is None or (ready.start_manifest, ready.manifest) != (applied.manifest, version.manifest):
+            return False
+        return ready.changed_files is not None and "config.json" not in ready.changed_files
+
+    async def await_commit(self, applied: Applied, timeout_s: float) -> None:
+        """Give the daemon time to commit a version that the engine took ahead of it. Raises LocalError."""
+        if self.current is not None and self.current < applied.order:
+            await self._client.wait(self.target.stream, applied.version, timeout_s, epoch=applied.epoch)
+            await self.look()
 
     def waiting_s(self, applied: Applied | None) -> float:
         """Seconds for which this host has had something newer than is applied."""

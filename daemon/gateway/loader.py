@@ -67,6 +67,8 @@ class Loader:
         self._timeout_s = timeout_s
         self.calibrating = False
         """Whether the last load has left work for `calibrate`."""
+        self.may_skip_files = False
+        """Whether the last update was a delta that reloaded nothing, so that the next may need no files at all."""
         self._sliced = True
         """False after a calibration has failed late. The next one then ends before the engine serves again."""
         self._no_plugin = "the engine has not been checked yet"
@@ -99,6 +101,14 @@ class Loader:
         self._settings = self._settings or settings
         return plan
 
+    async def plan_without_files(self, load: Load, size_bytes: int) -> Plan | None:
+        """Stage a delta for a `load` that has no path. Returns None if the update needs the version's files."""
+        try:
+            plan = await self._stage(load, size_bytes)
+        except (EngineAnswerError, EngineRefusedError):
+            return None  # `plan` meets the same failure, and gives its reason
+        return None if plan.reload or plan.check else plan
+
     async def _choose(self, load: Load, size_bytes: int) -> Plan:
         if self._no_plugin and self.mode == "delta":
             remedy = "install patchswarm in the engine's environment, or use --update auto"
@@ -121,12 +131,15 @@ class Loader:
         """Apply the staged delta, and label the engine once every worker has checked a sample."""
         replies = await self._engine.call_plugin(Commit(load.applied.manifest, plan.reload, plan.check, self._sliced))
         self.calibrating = any(reply.pending for reply in replies)
+        self.may_skip_files = not plan.reload and all(reply.compares or reply.pending for reply in replies)
         await self._engine.set_version(load.applied.version)
         if (label := (await self._engine.running()).label) != str(load.applied.version):
             raise EngineAnswerError(f"the engine reports version {label!r} after the delta to {load.applied.version}")
 
     async def reload(self, load: Load, *, reset: bool) -> None:
         """Load a whole version or adapter. `reset` also aborts running requests and clears caches."""
+        if not load.adapter:
+            self.may_skip_files = False
         await self._engine.load(load, full=reset)
         await self._engine.confirm(load)
         if not (load.adapter or self._no_plugin):

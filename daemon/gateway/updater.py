@@ -3,6 +3,8 @@
 An update leases the version on every host, stages the delta, drains conflicting requests, pauses the engine, loads,
 checks and resumes. The served version changes only after the check. A failed delta or load is followed by a full
 reload, then by one that also aborts requests. If that fails too, requests are refused until a later retry succeeds.
+
+A delta that needs no files takes no lease, so it does not wait until the daemon has written and hashed the version.
 """
 
 from __future__ import annotations
@@ -103,6 +105,7 @@ class Updater:
         self._watch_s = watch_s
         self._news = asyncio.Event()
         self._suspicion = asyncio.Event()
+        self._moved = asyncio.Event()
         self._busy = asyncio.Lock()
         """Held while the engine is moved, or asked what it holds: the two must not see each other half done."""
         self.verifier = Verifier(self.loader, gate, group, self._busy, self._mismatch, verify_period_s)
@@ -142,6 +145,15 @@ class Updater:
             for follower in self.followers:
                 if not follower.target.adapter:
                     tasks.create_task(self.verifier.run(follower))
+                    tasks.create_task(self._await_deltas(follower))
+
+    async def _await_deltas(self, follower: Follower) -> None:
+        """Keep a request for the next delta pending, which makes the daemon prepare it before anything else."""
+        while True:
+            self._moved.clear()
+            applied = self._gate.applied(follower.target.stream)
+            if applied is None or not self.loader.may_skip_files or await follower.await_delta(applied):
+                await self._moved.wait()
 
     async def _watch(self) -> None:
         while True:
@@ -188,9 +200,10 @@ class Updater:
             return None
         stream = follower.target.stream
         applied = self._gate.applied(stream)
-        held: list[Order] = [(each.epoch, each.version) for each in follower.held if each.manifest not in self._refused]
-        order = next_version(None if applied is None else applied.order, held, self._gate.waiting(stream))
-        return None if order is None else follower.find(order)
+        known = [*follower.held, *filter(None, [applied and follower.ahead])]
+        usable: list[Order] = [(each.epoch, each.version) for each in known if each.manifest not in self._refused]
+        order = next_version(None if applied is None else applied.order, usable, self._gate.waiting(stream))
+        return None if order is None else follower.find(order) or follower.ahead
 
     def _is_behind(self, follower: Follower) -> bool:
         applied = self._gate.applied(follower.target.stream)
@@ -321,6 +334,7 @@ class Updater:
         self._paths[version.stream] = path
         (self._unproven.discard if proven else self._unproven.add)(version.stream)
         self._gate.apply(version.stream, _identity(version))
+        self._moved.set()
 
     def _forget(self, target: Target, why: str) -> None:
         """What the engine holds of one stream is not known. Without the model's own weights it serves nothing."""
@@ -355,8 +369,12 @@ class Updater:
             if self._doubts_slot and not follower.target.adapter:
                 await self._group.repair(version)
                 self._doubts_slot = False
-            async with self.verifier.after_update(follower, version):
-                await self._move(follower.target, version)
+            if not await self._move_without_files(follower, version):
+                if version.path is None:
+                    follower.ahead = None  # its commit brings it up again
+                    return
+                async with self.verifier.after_update(follower, version):
+                    await self._move(follower.target, version)
         except EngineAsleepError as error:
             self.engine_failure = str(error)
             self._settle()
@@ -377,20 +395,39 @@ class Updater:
             self.failure, self._retry_s = "", RETRY_S
             self.target = None
 
-    async def _move(self, target: Target, version: VersionInfo) -> None:
+    async def _move_without_files(self, follower: Follower, version: VersionInfo) -> bool:
+        """Update by the delta alone if the files are not ready to be read. Returns False if they are needed."""
+        applied = self._gate.applied(version.stream)
+        if applied is None or version.proven or follower.target.adapter:
+            return False
+        if not self.loader.may_skip_files or self.verifier.starved:
+            return False
+        return await follower.delta_suffices(applied, version) and await self._move(
+            follower.target, version, leased=False
+        )
+
+    async def _move(self, target: Target, version: VersionInfo, *, leased: bool = True) -> bool:
         began_s = time.monotonic()
         async with contextlib.AsyncExitStack() as holds:
-            lease = await holds.enter_async_context(self._group.holding(version))
+            lease = await holds.enter_async_context(self._group.holding(version)) if leased else None
             async with self._busy:
                 held_s = time.monotonic()
                 before = self._gate.applied(version.stream)
-                load = Load(version.stream, str(lease.path), _identity(version), before, target.adapter)
+                load = Load(
+                    version.stream, str(lease.path) if lease else "", _identity(version), before, target.adapter
+                )
+                if lease is None and before is None:
+                    return False
                 try:
-                    plan = await self.loader.plan(load, version.size_bytes)
+                    plan = await (self.loader.plan if lease else self.loader.plan_without_files)(
+                        load, version.size_bytes
+                    )
                 except VersionRefusedError:
                     await self._check_condition()  # a sleeping engine refuses every version
                     raise
                 await self._check_condition()  # after staging, which can take minutes
+                if plan is None:
+                    return False
                 prepared_s = time.monotonic()
                 self.machine.take(Event.HELD)
                 cut = WeightVersionMovedError(f"the engine is updating to version {version.version}; retry")
@@ -400,10 +437,10 @@ class Updater:
                     load = replace(load, idle=self._gate.active == 0)
                     long_drain = drained_s - prepared_s > WATCH_S
                     await self._pause(idle=drain is Drain.ALL, keep_cache=plan.keep_cache, look=long_drain)
-                    plan, loads = await self._load(target, load, plan, lease, holds)
+                    plan, loads, lease = await self._load(target, version, load, plan, lease, holds)
                     self._lost = self._lost if target.adapter else ""
-                    path = self._paths[version.stream] if plan.method == "delta" else load.path
-                    self._applied(version, path, proven=lease.proven)
+                    path = str(lease.path) if lease and plan.method != "delta" else self._paths[version.stream]
+                    self._applied(version, path, proven=lease is None or lease.proven)
                     await self._resume(version)
                     self._settle()
                 report = UpdateReport(
@@ -421,6 +458,7 @@ class Updater:
                 self._record(report)
                 if self.loader.calibrating:
                     await self._calibrate(version)
+        return True
 
     async def _calibrate(self, version: VersionInfo) -> None:
         """Finish a large model's calibration while it serves. The weights count as unknown if that fails."""
@@ -472,9 +510,15 @@ class Updater:
         self.machine.take(Event.PAUSED)
 
     async def _load(
-        self, target: Target, load: Load, plan: Plan, lease: AsyncLease, holds: contextlib.AsyncExitStack
-    ) -> tuple[Plan, int]:
-        """Load until the engine confirms, then release the leases. Return the final plan and the attempts made.
+        self,
+        target: Target,
+        version: VersionInfo,
+        load: Load,
+        plan: Plan,
+        lease: AsyncLease | None,
+        holds: contextlib.AsyncExitStack,
+    ) -> tuple[Plan, int, AsyncLease | None]:
+        """Load until the engine confirms, then release the leases. Return the final plan, attempts and lease.
 
         Only a successful release proves that the files did not change during the load.
         """
@@ -486,7 +530,11 @@ class Updater:
             if full:  # it ends what is in the engine, and no half an answer goes out as a whole one
                 self._gate.cut_all(WeightVersionMovedError(f"loading version {load.applied.version} failed; retry"))
             try:
-                lease.check()
+                if lease is None and attempt > 1:
+                    lease = await holds.enter_async_context(self._group.holding(version))
+                    load = replace(load, path=str(lease.path))
+                if lease is not None:
+                    lease.check()
                 if plan.method != "delta":
                     await self.loader.reload(load, reset=full)
                 elif attempt == 1:
@@ -498,7 +546,7 @@ class Updater:
             except EngineGoneError as error:
                 failure = error
                 break  # there is nobody to load anything into
-            except (EngineError, LocalError) as error:
+            except (EngineError, GroupNotReadyError, LocalError) as error:
                 failure = error
             else:
                 try:
@@ -507,7 +555,7 @@ class Updater:
                     failure = error
                     break  # the bytes may have changed while they were read
                 self.machine.take(Event.CONFIRMED)
-                return plan, attempt
+                return plan, attempt, lease
         await self._give_up(target, load, failure)
         raise failure
 

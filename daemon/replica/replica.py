@@ -224,7 +224,7 @@ class Replica:
     async def lease_when_served(
         self, take: Callable[[], Awaitable[Lease]], *, latest: bool = False, version: int | None = None
     ) -> Lease:
-        """Return `take()`, retrying while the newest version is being updated in place, verified or repaired.
+        """Return `take()`, retrying while the newest version is staged, or being updated, verified or repaired.
 
         A request for the `latest` version lets a waiting update of a single slot go first, or a busy reader could hold
         it off for ever. Raises SlotGoneError if the version is not here, or is unavailable after LEASE_WAIT_S.
@@ -235,7 +235,7 @@ class Replica:
             await _wait_briefly(self._changed)
         deadline_s = time.monotonic() + LEASE_WAIT_S
         while True:
-            changed, was_unavailable = self._changed, self._is_unavailable()
+            changed, was_unavailable = self._changed, self._is_unavailable() or self._is_staged(version)
             try:
                 lease = await self._take_hashed(take, version)
             except SlotGoneError:
@@ -304,6 +304,10 @@ class Replica:
         if self._disk_pause_until_s:
             self._disk_pause_until_s = 0.0
             self._wake.set()
+
+    def _is_staged(self, version: int | None) -> bool:
+        patch = self.staged and self.staged.logs[-1].target
+        return patch is not None and patch.version == version
 
     def _is_unavailable(self) -> bool:
         if self.current() is not None:
