@@ -200,7 +200,7 @@ class Updater:
             return None
         stream = follower.target.stream
         applied = self._gate.applied(stream)
-        known = [*follower.held, *filter(None, [applied and follower.ahead])]
+        known = [*follower.held, follower.ahead] if applied and follower.ahead else follower.held
         usable: list[Order] = [(each.epoch, each.version) for each in known if each.manifest not in self._refused]
         order = next_version(None if applied is None else applied.order, usable, self._gate.waiting(stream))
         return None if order is None else follower.find(order) or follower.ahead

@@ -306,7 +306,7 @@ class Replica:
             self._wake.set()
 
     def _is_staged(self, version: int | None) -> bool:
-        patch = self.staged and self.staged.logs[-1].target
+        patch = self.staged.logs[-1].target if self.staged else None
         return patch is not None and patch.version == version
 
     def _is_unavailable(self) -> bool:

@@ -76,8 +76,7 @@ class Journal:
     def _write(self, *parts: bytes | memoryview) -> None:
         with self._lock, named(self.path):
             end = self._end
-            for part in filter(None, parts):
-                data = memoryview(part).cast("B")
+            for data in (memoryview(part).cast("B") for part in parts if len(part)):
                 write_at(self._files, self._fd, data, end)
                 end += len(data)
             self._end = end
