@@ -6,6 +6,8 @@ import ctypes
 import mmap
 import os
 import weakref
+from functools import lru_cache
+from pathlib import Path
 from typing import Final
 
 import numpy as np
@@ -16,7 +18,11 @@ _LIBC.mmap.argtypes = (ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int, ctypes.c_
 _LIBC.mmap.restype = ctypes.c_ssize_t
 _LIBC.munmap.argtypes = (ctypes.c_void_p, ctypes.c_size_t)
 _LIBC.madvise.argtypes = (ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int)
+_NO_FILE: Final = [b"00:00", b"0"]  # proc_pid_maps(5): device and inode
 _POPULATE_WRITE: Final = 23  # madvise(2), since Linux 5.14
+
+FAULTS: Final = (ctypes.c_int64 * 2)()
+"""How often the SIGBUS handler has begun, and how often it has finished putting a zero page into a mapping."""
 
 
 class _Mapping:
@@ -24,6 +30,8 @@ class _Mapping:
 
     def __init__(self, address: int, size: int, *, writable: bool) -> None:
         self.__array_interface__ = {"version": 3, "shape": (size,), "typestr": "|u1", "data": (address, not writable)}
+        self.start, self.end = address, address + size
+        self.intact_at = FAULTS[1]  # the number of faults that are known not to have affected it
         weakref.finalize(self, _LIBC.munmap, address, size).atexit = False  # threads may still read at exit
 
 
@@ -33,6 +41,28 @@ def map_array(fd: int, size: int, *, writable: bool) -> NDArray[np.uint8]:
     if address == -1:
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
     return np.asarray(_Mapping(address, size, writable=writable))
+
+
+def shows_zeros(view: NDArray[np.uint8]) -> bool:
+    """Return whether the mapping behind a view has zeros in place of a page that could not be read or written."""
+    mapping: object = view
+    while isinstance(mapping, np.ndarray):
+        mapping = mapping.base
+    finished, begun = FAULTS[1], FAULTS[0]
+    if not isinstance(mapping, _Mapping) or mapping.intact_at == begun:
+        return False
+    ranges = _anonymous_ranges(begun if begun == finished else object())
+    if ((ranges[:, 0] < mapping.end) & (ranges[:, 1] > mapping.start)).any():
+        return True
+    mapping.intact_at = finished
+    return False
+
+
+@lru_cache(maxsize=1)
+def _anonymous_ranges(_faults: object) -> NDArray[np.uint64]:
+    """Return the start and end of each range of this process's memory that no file backs."""
+    rows = (line.split() for line in Path("/proc/self/maps").read_bytes().splitlines())
+    return np.array([[int(each, 16) for each in row[0].split(b"-")] for row in rows if row[3:5] == _NO_FILE], np.uint64)
 
 
 def prefault(address: int, size: int) -> None:

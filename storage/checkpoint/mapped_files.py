@@ -1,7 +1,8 @@
 """Map a slot's files and address them by file or region number.
 
 Files are fully allocated before they are mapped, so a store cannot fail for lack of space. Every read first checks
-that the path still names the mapped file at its full size; `sigbus` covers truncation during an access.
+that the path still names the mapped file at its full size; `sigbus` covers truncation and I/O errors
+during an access, which the next check reports.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from ...protocol.errors import CodecError
 from ...protocol.wire.layout import Layout
 from ..errors import SlotDamagedError
 from ..files import Files, is_regular
-from ..memory_map import map_array
+from ..memory_map import map_array, shows_zeros
 
 MAPPED_FILES: Final = 4096
 """Mappings cached per slot, of the 65,530 that Linux allows a process. Further files are mapped on demand."""
@@ -164,6 +165,8 @@ class MappedFiles:
         except (FileNotFoundError, NotADirectoryError):
             raise self._missing(file) from None
         self._check_identity(file, found)
+        if (data := self._maps.get(file)) is not None and shows_zeros(data):
+            raise SlotDamagedError(f"{self._path(file)} had an I/O error or was truncated: the slot is damaged")
 
     def _check_identity(self, file: int, found: os.stat_result) -> None:
         if is_regular(found) and found.st_size != self.layout.files[file].size:

@@ -1,10 +1,17 @@
 """A file is cut short while it is read and written through a mapping: each time in a process that may die of it."""
 
+import os
 import signal
 import subprocess
 import sys
 
 import pytest
+
+from patchswarm.storage.checkpoint.mapped_files import MappedFiles
+from patchswarm.storage.checkpoint.reader import scan
+from patchswarm.storage.checkpoint.sigbus import outlive_cut_files
+from patchswarm.storage.errors import SlotDamagedError
+from patchswarm.storage.files import Files
 
 PROGRAM = """
 import mmap, os, sys
@@ -45,3 +52,22 @@ def test_what_is_gone_reads_as_zeros_and_the_process_goes_on(tmp_path):
 @pytest.mark.parametrize("case", ["unprepared", "killed"])
 def test_any_other_bus_error_ends_the_process_as_ever(tmp_path, case):
     assert run(tmp_path / "file", case).returncode == -signal.SIGBUS
+
+
+def test_a_mapping_that_had_a_fault_is_reported_although_its_file_looks_whole(tmp_path):
+    outlive_cut_files()
+    for name in "ab":
+        (tmp_path / name).write_bytes(b"x" * (1 << 20))
+    with scan(tmp_path) as source:
+        files = MappedFiles(tmp_path, source.layout, Files(), writable=False)
+    faulty, other = (files.view(number, 0, 1 << 20) for number in range(2))
+    os.truncate(tmp_path / "a", 0)  # the same signal as for an I/O error
+    assert faulty[-1] == 0
+    (tmp_path / "a").write_bytes(b"x" * (1 << 20))
+
+    for read in (files.check, lambda: files.view(0, 0, 1)):
+        with pytest.raises(SlotDamagedError, match="/a had an I/O error"):
+            read()
+    assert files.view(1, 0, 1 << 20).tobytes() == other.tobytes() == b"x" * (1 << 20)
+    files.close()
+    assert files.view(0, 0, 1 << 20)[-1] == ord("x")
