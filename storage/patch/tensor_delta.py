@@ -16,12 +16,15 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import closing, suppress
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import IO, Any, Final
 
 import numpy as np
-from numpy.typing import NDArray
+from numpy.typing import ArrayLike, NDArray
 
+from ...protocol.codec._differences import COLUMNS, COUNT, NEW, OLD, SIZE, list_differences
+from ...protocol.codec._memory import address_of
 from ...protocol.wire.layout import Layout, Role
 from ..checkpoint.mapped_files import MappedFiles
 from ..errors import LoadInFullError
@@ -29,7 +32,8 @@ from . import _delta_file
 from ._delta_file import TensorTable, delta_file, storing
 
 MAX_HEADER_BYTES: Final = _delta_file.MAX_HEADER_BYTES
-_TILE_BYTES: Final = 8 * 1024 * 1024
+_TILE_BYTES: Final = 16 << 20
+"""So much is compared in one call. It bounds the memory that the differences take."""
 _COPY_BYTES: Final = 1 << 30
 _INT32_ELEMENTS: Final = 2**31 - 1
 
@@ -78,6 +82,9 @@ class Change:
     values: NDArray[Any]
 
 
+_Piece = tuple[int, Tensor, int, int]
+"""A range of a tensor: its number, the tensor, and the first byte and size."""
+
 Work = Callable[[], Sequence[Change]]
 """Finds the changes of one stretch of the old version. Stretches follow each other in the order of its tensors."""
 
@@ -124,30 +131,64 @@ def _by_name(layout: Layout) -> dict[str, tuple[int, str, tuple[int, ...], int]]
 
 
 def compare(tensors: Sequence[Tensor], old: MappedFiles, new: MappedFiles) -> Iterator[Work]:
-    """Work that holds the bytes of two slots against each other, both held as long as it is done."""
+    """Yield work that compares two slots. Hold both until it is done, and `check` them afterwards."""
+    pieces: list[_Piece] = []
+    room = _TILE_BYTES
     for number, tensor in enumerate(tensors):
-        for first in range(0, tensor.size_bytes, _TILE_BYTES):
-            yield _tile_work(number, tensor, first, min(_TILE_BYTES, tensor.size_bytes - first), old, new)
+        first = 0
+        while first < tensor.size_bytes:
+            size = min(room, tensor.size_bytes - first)
+            pieces.append((number, tensor, first, size))
+            first, room = first + size, (room - size) // 8 * 8
+            if not room:
+                yield partial(_compare_slots, pieces, old, new)
+                pieces, room = [], _TILE_BYTES
+    if pieces:
+        yield partial(_compare_slots, pieces, old, new)
 
 
-def _tile_work(number: int, tensor: Tensor, first: int, size: int, old: MappedFiles, new: MappedFiles) -> Work:
-    def work() -> Sequence[Change]:
-        before, after = old.region(tensor.old, first, size), new.region(tensor.new, first, size)
-        return changes_of(number, tensor, first, before, after)
+def _compare_slots(pieces: Sequence[_Piece], old: MappedFiles, new: MappedFiles) -> list[Change]:
+    before, _old_mappings = _addresses(old, [(tensor.old, first, size) for _, tensor, first, size in pieces])
+    after, _new_mappings = _addresses(new, [(tensor.new, first, size) for _, tensor, first, size in pieces])
+    return _changes(pieces, before, after)
 
-    return work
+
+def _addresses(files: MappedFiles, segments: Sequence[tuple[int, int, int]]) -> tuple[NDArray[np.int64], object]:
+    ranges = files.table.places(np.array(segments, np.int64))
+    for file in set(ranges[:, 0].tolist()):
+        files.view(file, 0, 0)  # raises if the file is not whole
+    return files.file_addresses(ranges)
 
 
 def changes_of(
     number: int, tensor: Tensor, first: int, before: NDArray[np.uint8], after: NDArray[np.uint8]
 ) -> list[Change]:
     """The elements that differ in a range of a tensor that begins at byte `first`, compared as integers."""
-    kind = np.dtype(f"u{tensor.width}")
-    elements = after.view(kind)
-    places = np.flatnonzero(before.view(kind) != elements)
-    if not places.size:
-        return []
-    return [Change(number, places.astype(np.int64, copy=False) + first // tensor.width, elements[places])]
+    before, after = np.ascontiguousarray(before), np.ascontiguousarray(after)
+    if before.nbytes != after.nbytes or after.nbytes % tensor.width:
+        raise ValueError(f"{before.nbytes} and {after.nbytes} bytes are not the same elements of {tensor.name!r}")
+    return _changes([(number, tensor, first, after.nbytes)], address_of(before), address_of(after))
+
+
+def _changes(pieces: Sequence[_Piece], before: ArrayLike, after: ArrayLike) -> list[Change]:
+    """Compare pieces at their old and new addresses, in one call without the GIL."""
+    rows = np.empty((len(pieces), COLUMNS), np.int64)
+    rows[:, OLD], rows[:, NEW] = before, after
+    rows[:, SIZE:COUNT] = [(size, each.width, first // each.width, each.index_width) for _, each, first, size in pieces]
+    room, needed = -1, sum(piece[3] for piece in pieces) // 8  # enough unless 6% of 16-bit elements differ
+    while needed > room:
+        room = needed
+        indices, values = np.empty(room, np.uint8), np.empty(room, np.uint8)
+        needed = list_differences(rows, address_of(indices), address_of(values), room)
+    return [
+        Change(
+            number,
+            np.frombuffer(indices, f"i{tensor.index_width}", count, indices_at),
+            np.frombuffer(values, f"u{tensor.width}", count, values_at),
+        )
+        for (number, tensor, _, _), (count, indices_at, values_at) in zip(pieces, rows[:, COUNT:].tolist(), strict=True)
+        if count
+    ]
 
 
 @dataclass(slots=True)

@@ -275,3 +275,17 @@ def test_indices_of_a_tensor_over_two_to_the_31_elements_are_wide():
     small = tensor_delta.Tensor("w", "BF16", (2**31 - 1,), 2 * (2**31 - 1), 0, 0)
     large = tensor_delta.Tensor("w", "BF16", (2**31,), 2 * 2**31, 0, 0)
     assert (small.index_width, large.index_width) == (4, 8)
+
+
+@pytest.mark.parametrize("dtype", ["U8", "BF16", "F32", "I64"])
+@pytest.mark.parametrize("share", [0, 0.01, 1])
+@pytest.mark.parametrize("first", [0, 1 << 36])
+def test_changes_are_those_that_numpy_finds(dtype, share, first):
+    rng, width = np.random.default_rng(0), BITS[dtype] // 8
+    before = rng.integers(0, 256, 1 + 1003 * width, np.uint8)[1:]
+    after = before ^ (rng.random(before.size) < share).astype(np.uint8)
+    tensor = tensor_delta.Tensor("w", dtype, (), first + before.size, 0, 0)
+    places = np.flatnonzero(before.view(f"u{width}") != after.view(f"u{width}"))
+    expected = [(3, (places + first // width).tolist(), after.view(f"u{width}")[places].tolist())] if share else []
+    found = tensor_delta.changes_of(3, tensor, first, before, after)
+    assert [(each.tensor, each.positions.tolist(), each.values.tolist()) for each in found] == expected
