@@ -10,6 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ._events import FEW_EVENTS, LEFT, SIZE, TILE_BYTES, Events
+from ._joining import joined
 from ._memory import address_of
 from ._sparse import (
     CHANGED,
@@ -154,7 +155,7 @@ class ChunkBuilder:
             return []
         start = MAGIC + bytes((VERSION, counts[TABLES])) + self.open.tables[: counts[TABLES_END]].tobytes()
         records = self.open.records[since[RECORDS_END] : counts[RECORDS_END]]
-        data = b"".join((start, records.data if records.size else b"", *self._others[others:]))
+        data = joined((start, records.data if records.size else b"", *self._others[others:]))
         return [EncodedChunk(data, *new[ELEMENTS:])]
 
 

@@ -9,6 +9,7 @@ A damaged block of the parent is sent in full. A damaged block of the standby sl
 
 from __future__ import annotations
 
+import ctypes
 import itertools
 import os
 import threading
@@ -20,9 +21,8 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Final
 
-import numpy as np
-
 from ...protocol.codec._job import STRADDLE as STRADDLE  # noqa: PLC0414 -- released under this path
+from ...protocol.codec._memory import address_of
 from ...protocol.codec.chunk import ChunkBuilder, CodecOptions, EncodedChunk, Span, encode_spans
 from ...protocol.codec.record import MAX_RECORD_BYTES
 from ...protocol.swarm.patch_state import MAX_CHUNKS
@@ -34,7 +34,7 @@ from ..slots.writer import SlotWriter
 from ._blocks import BlockPass, BlockReader, Run
 from ._scratch import Scratch as Scratch  # noqa: PLC0414 -- released under this path
 from .sources import NewBytes as NewBytes  # noqa: PLC0414 -- released under this path
-from .sources import Parent
+from .sources import Parent, c_function
 
 MAX_CONTENTS: Final = 4 * 1024 * 1024
 """Most bytes of contents in one chunk."""
@@ -44,6 +44,7 @@ _SPARE: Final = 8
 """One part in so many of a chunk is left for what goes along with a piece."""
 
 _MIN_BATCHES: Final = 64
+_MEMCMP: Final = ctypes.CFUNCTYPE(ctypes.c_int, ctypes.c_void_p, ctypes.c_void_p, ctypes.c_size_t)(c_function("memcmp"))
 _LOWEST: Final = 19
 
 
@@ -297,11 +298,8 @@ def _groups(spans: Sequence[Span], most: int) -> Iterator[tuple[list[Span], int]
 
 
 def _equal(one: Bytes, other: Bytes) -> bool:
-    """Whether two arrays of the same length hold the same bytes; eight at a time, which leaves less to write down."""
-    whole = len(one) // 8 * 8
-    return np.array_equal(one[:whole].view(np.uint64), other[:whole].view(np.uint64)) and np.array_equal(
-        one[whole:], other[whole:]
-    )
+    """Whether two contiguous arrays hold the same bytes."""
+    return len(one) == len(other) and not _MEMCMP(address_of(one), address_of(other), len(one))
 
 
 def _be_nice() -> None:

@@ -17,6 +17,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ...protocol.codec._batches import Batch, decode_chunk
+from ...protocol.codec._memory import address_of
 from ...protocol.codec.changes import RecordChanges
 from ...protocol.codec.chunk import AppliedChunk
 from ...protocol.codec.record import Segment
@@ -26,6 +27,7 @@ from ...protocol.wire.layout import BLOCK_BYTES, Layout
 from ..checkpoint.mapped_files import Bytes, MappedFiles
 from ..errors import StorageError
 from ..files import Files, make_folders
+from ..memory_map import prefault
 from ..verify import BlockHash, block_checksum, block_digest, block_digests, hash_ranges
 from .change_log import ChangeRecorder
 from .integrity import SlotTree
@@ -35,6 +37,8 @@ from .state import JOURNAL_NAME
 from .table import Slot
 from .undo import UndoLog
 from .write_watch import WriteWatch
+
+_PREFAULT_BYTES: Final = 256 << 10
 
 EXTENT_BYTES: Final = 16 * BLOCK_BYTES
 """The journal lists writes in units of this size, which an abort copies back from another slot."""
@@ -217,6 +221,8 @@ class SlotWriter:
             self.undo.save_batch(batch, mapped)
         else:
             self._journal_extents(ranges)
+        if batch.positions is None:
+            _prefault(mapped, ranges)
         batch.write(mapped)
         if not logged:
             self.recorder.append(batch)
@@ -375,3 +381,11 @@ class SlotWriter:
             raise StorageError(f"{self.directory} is not being built any more")
         if self._broken:
             raise StorageError(f"{self.directory} can only be aborted: {self._broken}")
+
+
+def _prefault(mapped: MappedFiles, ranges: NDArray[np.int64]) -> None:
+    """Map the pages of the large (file, offset, size) rows, which a snapshot is the first to write."""
+    for file, offset, size in ranges.tolist():
+        if size >= _PREFAULT_BYTES:
+            data = mapped.writable(file)
+            prefault(address_of(data) + offset, size)
