@@ -1,4 +1,7 @@
-"""Download, verify and upload 4 MiB blocks of a version's files."""
+"""Download, verify and upload 4 MiB blocks of a version's files.
+
+Within a site, blocks travel encrypted on data connections. Otherwise, and with older peers, they go over TLS in pieces.
+"""
 
 from __future__ import annotations
 
@@ -9,14 +12,21 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final, Protocol
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
+import msgspec
+
 from ...protocol.errors import ProtocolError
 from ...protocol.ids import digest
+from ...protocol.swarm.block_transfer import SILENCE_S
 from ...protocol.swarm.core import Swarm
-from ...protocol.wire.messages import PIECE_BYTES, BlockPiece, BlockReject, Reason
+from ...protocol.wire.layout import BLOCK_BYTES
+from ...protocol.wire.messages import PIECE_BYTES, BlockPiece, BlockReject, BlockRequest, Reason
 from ...storage.verify import DIGEST_BYTES
+from ._sealed_blocks import KEY_BYTES, Awaited, BlockKeys, frame_name, open_block, seal_block
+from .priority import BLOCK_RATE
 
 if TYPE_CHECKING:
     from .chunk_io import ChunkIo
+    from .data_connection import DataConnection
     from .peer import Peer
     from .priority import TrafficPriority
 
@@ -32,6 +42,11 @@ SENT_EACH: Final = 2
 DRAIN_S: Final = 10.0
 """A peer that does not accept a piece of a block within this time is disconnected."""
 
+_WHOLE_BLOCK_RATE: Final = 16 << 20
+"""Under a lower rate limit, in bytes per second, blocks go in pieces, because these can be paced."""
+
+Body = bytes | bytearray | memoryview
+
 
 class ReadBlock(Protocol):
     """The source of the blocks that are uploaded."""
@@ -45,8 +60,18 @@ class _Job:
     """One download. A request stays open until its block leaves the queue, which bounds it."""
 
     digests: bytes
-    verified: asyncio.Queue[tuple[int, int, int, bytes] | None] = field(default_factory=asyncio.Queue)
+    verified: asyncio.Queue[tuple[int, int, int, Body] | None] = field(default_factory=asyncio.Queue)
     """(connection, request, block, data), or None to have the download check whether any peer is left."""
+
+
+@dataclass(slots=True)
+class _Supplier:
+    """The state of the blocks that one peer sends on data connections."""
+
+    keys: BlockKeys = field(default_factory=BlockKeys)
+    arriving: set[tuple[bytes, int]] = field(default_factory=set)
+    """The frames that were arriving at the last look, with their bytes so far."""
+    tls_until_s: float = 0.0
 
 
 class BlockTransferDriver:
@@ -69,6 +94,7 @@ class BlockTransferDriver:
         self._now = now
         self._jobs: dict[bytes, _Job] = {}
         self._pieces: dict[tuple[int, int], bytearray] = {}
+        self._suppliers: dict[int, _Supplier] = {}
         self._sending = asyncio.Semaphore(SENT_AT_ONCE)
         self._sending_each: WeakKeyDictionary[Peer, asyncio.Semaphore] = WeakKeyDictionary()
         self._download_locks: WeakValueDictionary[bytes, asyncio.Lock] = WeakValueDictionary()
@@ -77,8 +103,8 @@ class BlockTransferDriver:
         """Return verified blocks of a version, leaving out those that no peer serves."""
         got: dict[int, bytes] = {}
 
-        async def keep(block: int, data: bytes) -> None:
-            got[block] = data
+        async def keep(block: int, data: Body) -> None:
+            got[block] = bytes(data)
 
         await self.download(manifest, numbers, digests, keep, pin=False)
         return got
@@ -88,7 +114,7 @@ class BlockTransferDriver:
         manifest: bytes,
         numbers: Iterable[int],
         digests: bytes,
-        consume: Callable[[int, bytes], Awaitable[None]],
+        consume: Callable[[int, Body], Awaitable[None]],
         *,
         pin: bool,
     ) -> int:
@@ -129,6 +155,52 @@ class BlockTransferDriver:
         self._swarm.blocks.arrived(number, request, self._now(), good=good)
         self._run_effects()
 
+    def with_key(self, peer: Peer, request: BlockRequest) -> BlockRequest:
+        """Return a request for a peer at this site, with a key if its block may come on a data connection."""
+        supplier = self._suppliers.setdefault(peer.number, _Supplier())
+        if not peer.lanes or self._now() < supplier.tls_until_s or _is_slow(self._chunk_io.limits.download):
+            return request
+        return msgspec.structs.replace(request, key=supplier.keys.issue(request.request))
+
+    def expects(self, number: int, name: bytes, size: int) -> bool:
+        """Whether a frame on a data connection of peer `number` answers a block request."""
+        return number in self._suppliers and self._suppliers[number].keys.expects(name, size)
+
+    def answered_by(self, number: int, name: bytes) -> Awaited | None:
+        """Return the request that a complete frame answers, for `check_sealed`, or None if it is not a block."""
+        return self._suppliers[number].keys.take(name) if number in self._suppliers else None
+
+    def note_progress(self, peer: Peer) -> None:
+        """Extend the deadlines of a peer's requests if more of a block has arrived since the last call."""
+        if supplier := self._suppliers.get(peer.number):
+            before = supplier.arriving
+            frames = filter(None, (connection.incoming for connection in peer.lanes))
+            supplier.arriving = {frame for frame in frames if supplier.keys.expects(frame[0], BLOCK_BYTES)}
+            if supplier.arriving - before:
+                self._swarm.blocks.note_progress(peer.number, self._now())
+
+    def connection_lost(self, number: int) -> None:
+        """Ask a peer again, over TLS, for the blocks that may have been lost with one of its data connections."""
+        if supplier := self._suppliers.get(number):
+            supplier.tls_until_s = self._now() + SILENCE_S
+            for request in supplier.keys.requests():
+                self._swarm.blocks.request_again(number, request, self._now())
+            self._run_effects()
+
+    async def check_sealed(self, number: int, connection: DataConnection, asked: Awaited, sealed: memoryview) -> None:
+        """Decrypt a block that came on a data connection, and go on as `check` does."""
+        if self._swarm.blocks.pending_block(number, asked.request) is None:
+            return
+        self._swarm.blocks.note_progress(number, self._now())
+        body = await asyncio.to_thread(open_block, asked.key, sealed)
+        if body is not None:
+            await self.check(number, asked.request, body)
+            return
+        connection.close()  # anyone on the path could have done this, so the peer is not blamed
+        self.connection_lost(number)
+        self._swarm.blocks.request_again(number, asked.request, self._now())
+        self._run_effects()
+
     def take(self, number: int, piece: BlockPiece) -> bytearray | None:
         """Add a piece of a block received on connection `number`. Returns the block once complete, for `check`.
 
@@ -139,6 +211,8 @@ class BlockTransferDriver:
             self._pieces.pop((number, piece.request), None)
             return None  # the request was closed meanwhile
         self._swarm.blocks.note_progress(number, self._now())
+        if not piece.offset and number in self._suppliers:
+            self._suppliers[number].keys.forget(piece.request)
         key = (number, piece.request)
         body = self._pieces.setdefault(key, bytearray())
         if piece.offset != len(body) or len(body) + len(piece.data) > piece.size:
@@ -146,7 +220,7 @@ class BlockTransferDriver:
         body += piece.data
         return self._pieces.pop(key) if len(body) == piece.size else None
 
-    async def check(self, number: int, request: int, body: bytearray) -> None:
+    async def check(self, number: int, request: int, body: bytearray | memoryview) -> None:
         """Verify a received block and pass it to its download."""
         asked = self._swarm.blocks.pending_block(number, request)
         job = self._jobs.get(asked[0]) if asked is not None else None
@@ -160,18 +234,22 @@ class BlockTransferDriver:
         good = name == job.digests[DIGEST_BYTES * block : DIGEST_BYTES * (block + 1)]
         self._swarm.blocks.hold_off(self._now() + self._chunk_io.book_download(len(body)))
         if good and self._jobs.get(asked[0]) is job:
-            job.verified.put_nowait((number, request, block, bytes(body)))
+            job.verified.put_nowait((number, request, block, body))
         else:
             self._close(number, request, good=good)
 
-    async def send(self, peer: Peer, request: int, manifest: bytes, block: int, *, pin: bool = True) -> None:
-        """Send a requested block in pieces, or a reject if no slot holds it."""
+    async def send(
+        self, peer: Peer, request: int, manifest: bytes, block: int, *, pin: bool = True, key: bytes = b""
+    ) -> None:
+        """Send a requested block, or a reject if no slot holds it. `key` is that of the request."""
         each = self._sending_each.setdefault(peer, asyncio.Semaphore(SENT_EACH))
         try:
             async with each, self._sending:
                 data = await self.read(manifest, block, pin=pin)
                 if data is None:
                     peer.send(BlockReject(request, Reason.MISSING))
+                    return
+                if len(key) == KEY_BYTES and await self._send_sealed(peer, key, data):
                     return
                 for offset in range(0, len(data), PIECE_BYTES):
                     piece = data[offset : offset + PIECE_BYTES]
@@ -187,10 +265,31 @@ class BlockTransferDriver:
         finally:
             self._swarm.blocks.served(peer.number)
 
+    async def _send_sealed(self, peer: Peer, key: bytes, data: bytes) -> bool:
+        """Send a block on a data connection. Returns False if there is none to use. Raises TimeoutError."""
+        if not peer.lanes or _is_slow(self._chunk_io.limits.upload):
+            return False
+        sealed = await asyncio.to_thread(seal_block, key, data)
+        await self._chunk_io.throttle_upload(len(data))
+        connection = min(peer.lanes, key=lambda each: each.has_more, default=None)
+        if connection is None:
+            return False
+        clock = asyncio.get_running_loop().time
+        async with asyncio.timeout(SILENCE_S) as limit:  # it may have to wait for a chunk first
+            slow_rate = BLOCK_RATE // min(len(peer.lanes), SENT_EACH)
+            return await connection.send_bytes(
+                frame_name(key), sealed, slow_rate, lambda: limit.reschedule(clock() + DRAIN_S)
+            )
+
     def peer_lost(self, number: int) -> None:
         """Drop the partial blocks of a closed connection."""
+        self._suppliers.pop(number, None)
         for key in [key for key in self._pieces if key[0] == number]:
             del self._pieces[key]
+
+
+def _is_slow(rate_limit: float) -> bool:
+    return 0 < rate_limit < _WHOLE_BLOCK_RATE
 
 
 async def _no_block(_manifest: bytes, _block: int, **_: bool) -> bytes | None:

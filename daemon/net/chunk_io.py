@@ -50,6 +50,7 @@ class ChunkIo:
         self._threads = Workers(_THREADS, "chunks")
         self._upload = RateLimiter(limits.upload)
         self._download = RateLimiter(limits.download)
+        self.limits = limits
         self._pending_bytes = 0
         self._paused_until_s = 0.0
         self._resume_scheduled = False
@@ -59,6 +60,7 @@ class ChunkIo:
 
     def set_limits(self, limits: Limits) -> None:
         """Change the upload and download rate limits."""
+        self.limits = limits
         self._upload.set_rate(limits.upload)
         self._download.set_rate(limits.download)
 

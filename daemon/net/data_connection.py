@@ -60,6 +60,7 @@ class DataConnection(asyncio.BufferedProtocol, RetiredConnectionMembers):
 
     `expected(name)` returns the size of a requested chunk, or None. `received(connection, name, body)` gets each
     unverified body. `closed(connection)` is called once, and `lossy()` when a WAN path turns out to lose packets.
+    `expected_block(name, size)` tells whether a frame is a requested block, which goes to `received` too.
     """
 
     def __init__(
@@ -70,10 +71,12 @@ class DataConnection(asyncio.BufferedProtocol, RetiredConnectionMembers):
         received: Callable[[DataConnection, bytes, memoryview], None],
         closed: Callable[[DataConnection], None],
         lossy: Callable[[], None] = lambda: None,
+        expected_block: Callable[[bytes, int], bool] = lambda _name, _size: False,
     ) -> None:
         self._codec = codec
         self._congestion = congestion
         self._expected = expected
+        self._expected_block = expected_block
         self._received = received
         self._closed = closed
         self._lossy = lossy
@@ -159,7 +162,7 @@ class DataConnection(asyncio.BufferedProtocol, RetiredConnectionMembers):
             return
         if name == PADDING and 0 < size <= self._padding_left:
             self._padding_left -= size
-        elif self._expected(name) != size:
+        elif self._expected(name) != size and not self._expected_block(name, size):
             _log.warning("data connection closed", reason=f"received an unrequested chunk of {size} bytes")
             self.close()
             return
@@ -181,6 +184,11 @@ class DataConnection(asyncio.BufferedProtocol, RetiredConnectionMembers):
             self._gathered = size
             with contextlib.suppress(OSError):  # already closed; `connection_lost` follows
                 self._out.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, size)
+
+    @property
+    def incoming(self) -> tuple[bytes, int] | None:
+        """The name of the frame whose body is arriving, and the bytes of it so far."""
+        return None if self._target is self._header else (self._name, self._filled)
 
     @property
     def is_full(self) -> bool:
@@ -249,21 +257,36 @@ class DataConnection(asyncio.BufferedProtocol, RetiredConnectionMembers):
 
     async def send(self, name: bytes, chunk: ChunkFile) -> bool:
         """Write a whole chunk to the kernel. Returns False if the connection has closed."""
+
+        def send_body(offset: int) -> int:
+            return os.sendfile(self._out.fileno(), chunk.descriptor, offset, chunk.size - offset)
+
+        return await self._send_frame(name, chunk.size, send_body, self.slow_rate)
+
+    async def send_bytes(self, name: bytes, body: memoryview, slow_rate: int, progress: Callable[[], None]) -> bool:
+        """The same as `send`, for a body in memory. Calls `progress` whenever the kernel has taken some of it."""
+
+        def send_body(offset: int) -> int:
+            sent = self._out.send(body[offset:])
+            progress()
+            return sent
+
+        return await self._send_frame(name, len(body), send_body, slow_rate)
+
+    async def _send_frame(self, name: bytes, size: int, send_body: Callable[[int], int], slow_rate: int) -> bool:
         self.is_fresh = False
         async with self._send_lock:
+            self.slow_rate = slow_rate
             self._probes_left = MAX_PROBES
             self.began_at_s = time.monotonic()
             if self._uses_bbr and time.monotonic() - self._sent_at_s > PAUSE_S:
                 self._congestion.restart_bbr(self._out)
-            header = self._codec.header(name, chunk.size)
+            header = self._codec.header(name, size)
 
             def send_header(offset: int) -> int:
                 return self._out.send(header[offset:], socket.MSG_MORE)
 
-            def send_body(offset: int) -> int:
-                return os.sendfile(self._out.fileno(), chunk.descriptor, offset, chunk.size - offset)
-
-            return await self._write_all(HEADER_BYTES, send_header) and await self._write_all(chunk.size, send_body)
+            return await self._write_all(HEADER_BYTES, send_header) and await self._write_all(size, send_body)
 
     def read(self) -> Reading | None:
         """Return the connection's TCP statistics, or None if it has closed."""

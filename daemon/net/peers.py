@@ -14,7 +14,7 @@ from ...protocol.errors import ProtocolError
 from ...protocol.swarm.core import Swarm
 from ...protocol.swarm.effects import Hangup, Send, Serve, ServeBlock, Withdraw
 from ...protocol.wire.data_frames import DataFrameCodec
-from ...protocol.wire.messages import BlockPiece, BlockReject, Bye, Lossy, Message, Renew, Renewed, Stray
+from ...protocol.wire.messages import BlockPiece, BlockReject, BlockRequest, Bye, Lossy, Message, Renew, Renewed, Stray
 from ...protocol.wire.messages import Lane as LaneOffer
 from ...storage.chunk_store import ChunkFile, ChunkStore
 from ..config.schema import Config
@@ -133,14 +133,16 @@ class Peers:
         if peer is None:
             return
         match effect:
+            case Send(_, BlockRequest() as asked) if self._scope(peer) == "site":
+                peer.send(self.blocks.with_key(peer, asked))
             case Send(_, message):
                 peer.send(message)
             case Serve(_, request, name, secure):
                 peer.uploader.serve(request, name, secure=secure)
             case Withdraw(_, request):
                 peer.uploader.withdraw(request)
-            case ServeBlock(_, request, manifest, block, pin):
-                self._spawn(self.blocks.send(peer, request, manifest, block, pin=pin))
+            case ServeBlock(_, request, manifest, block, pin, key):
+                self._spawn(self.blocks.send(peer, request, manifest, block, pin=pin, key=key))
             case Hangup(_, reason):
                 _log.debug("closing connection", peer=peer.number, reason=reason)
                 self._spawn(_close_soon(peer))
@@ -153,6 +155,7 @@ class Peers:
         """Report each peer's received bytes to the core, which uses them to detect stalls."""
         for peer in self.by_number.values():
             self._swarm.report_progress(peer.number, peer.received_bytes, now_s, connections=len(peer.lanes))
+            self.blocks.note_progress(peer)
         if self.chunk_io.is_paused:
             self._swarm.not_reading(now_s)
 
@@ -229,13 +232,24 @@ class Peers:
             self._spawn(self.pool.dial(peer, offer))
 
     def _new_connection(self, peer: Peer, codec: DataFrameCodec) -> DataConnection:
+        def received(connection: DataConnection, name: bytes, body: memoryview) -> None:
+            if asked := self.blocks.answered_by(peer.number, name):
+                self._spawn(self.blocks.check_sealed(peer.number, connection, asked, body))
+            else:
+                self.chunk_came(peer, connection, name, body)
+
+        def closed(connection: DataConnection) -> None:
+            peer.remove_connection(connection)
+            self.blocks.connection_lost(peer.number)
+
         return DataConnection(
             codec,
             peer.congestion,
             expected=lambda name: self._swarm.expected(peer.number, name),
-            received=lambda connection, name, body: self.chunk_came(peer, connection, name, body),
-            closed=peer.remove_connection,
+            received=received,
+            closed=closed,
             lossy=peer.add_second_connection,
+            expected_block=lambda name, size: self.blocks.expects(peer.number, name, size),
         )
 
     def data_connections(self) -> list[DataConnection]:

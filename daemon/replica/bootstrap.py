@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
+from collections import deque
 from typing import Final
 
 import structlog
@@ -19,6 +20,7 @@ from ...protocol.wire.manifest import Manifest, Transition
 from ...storage.errors import ChunkCorruptError, ChunkMissingError, SlotGoneError, SlotsBusyError, StorageError
 from ...storage.slots.manager import Slot
 from ...storage.slots.partial_copy import DIRECTORY_NAME, PartialCopy
+from ..net.block_transfer import Body
 from ..net.driver import SwarmDriver
 from ..runtime.threads import finish
 from .patch_reader import chunk_readers, read_digests, read_layout
@@ -41,6 +43,9 @@ REFUSED_S: Final = 0.1
 
 BATCH_BLOCKS: Final = 256
 """Blocks per round of requests. Each round asks again the peers that refused during the last."""
+
+_WRITERS: Final = 8
+"""The most blocks that are written at a time, which bounds their memory."""
 
 MAX_SETBACKS: Final = 3
 """After this many patches in a row that cost every block gained, peers are asked to pin their version."""
@@ -163,9 +168,7 @@ class Bootstrap:
             if not missing:
                 if await finish(asyncio.to_thread(copy.verify)):
                     return
-            elif (pin or not self._next_patch()) and await driver.peers.blocks.download(
-                copy.manifest, missing, copy.digests, self._write, pin=pin
-            ):
+            elif (pin or not self._next_patch()) and await self._fetch(missing, pin=pin):
                 progress_s = time.monotonic()
             elif patch := self._next_patch():
                 has_gained = copy.present > before
@@ -182,9 +185,24 @@ class Bootstrap:
             else:
                 raise StorageError(f"no connected peer serves blocks of version {self._manifest().version}")
 
-    async def _write(self, block: int, data: bytes) -> None:
-        await finish(asyncio.to_thread(self._copy.write, block, data))
-        self._show_progress()
+    async def _fetch(self, missing: list[int], *, pin: bool) -> int:
+        """Download one round of blocks, writing several at a time. Returns how many came."""
+        copy = self._copy
+        writes: deque[asyncio.Future[None]] = deque()
+
+        async def write(block: int, data: Body) -> None:
+            writes.append(asyncio.ensure_future(asyncio.to_thread(copy.write, block, data)))
+            while writes and (writes[0].done() or len(writes) > min(self._replica.threads, _WRITERS)):
+                await finish(writes.popleft())
+                self._show_progress()
+
+        try:
+            count = await self._driver.peers.blocks.download(copy.manifest, missing, copy.digests, write, pin=pin)
+            while writes:
+                await finish(writes.popleft())
+        finally:
+            await finish(asyncio.gather(*writes, return_exceptions=True))  # the copy must be left alone afterwards
+        return count
 
     def _show_progress(self) -> None:
         self._driver.view.joins[self._stream] = (

@@ -134,12 +134,12 @@ class BlockTransfer:
     def handle_message(self, peer: PeerState, message: Message, now_s: float) -> None:
         """Handle a message about blocks."""
         match message:
-            case BlockRequest(number, manifest, block, pin):
+            case BlockRequest(number, manifest, block, pin, key):
                 if self._serving.get(peer.number, 0) >= SERVED_PER_PEER:
                     self._emit(Send(peer.number, BlockReject(number, Reason.BUSY)))
                     return
                 self._serving[peer.number] = self._serving.get(peer.number, 0) + 1
-                self._emit(ServeBlock(peer.number, number, manifest, block, pin))
+                self._emit(ServeBlock(peer.number, number, manifest, block, pin, key))
             case BlockReject(number, _):
                 self._refused(peer, number, now_s)
             case _:
@@ -178,6 +178,13 @@ class BlockTransfer:
         if pending is not None and wanted is not None:
             wanted.asked.discard(pending.block)
             wanted.blocks.discard(pending.block)
+        self.request(now_s)
+
+    def request_again(self, number: int, request: int, now_s: float) -> None:
+        """Request a block again whose data connection failed. That is no fault of the peer."""
+        pending = self._requests.pop((number, request), None)
+        if pending is not None and pending.manifest in self._wanted:
+            self._wanted[pending.manifest].asked.discard(pending.block)
         self.request(now_s)
 
     def peer_lost(self, peer: PeerState, now_s: float) -> None:

@@ -35,13 +35,14 @@ class Withdraw(msgspec.Struct, frozen=True):
 
 
 class ServeBlock(msgspec.Struct, frozen=True):
-    """Answer a request for a block of a slot, in pieces on the control connection, or with a reject."""
+    """Answer a request for a block of a slot, with the block or a reject. `key` is that of the request."""
 
     link: int
     request: int
     manifest: bytes
     block: int
     pin: bool = True
+    key: bytes = b""
 
 
 class Hangup(msgspec.Struct, frozen=True):

@@ -237,6 +237,8 @@ class BlockRequest(msgspec.Struct, frozen=True, array_like=True, omit_defaults=T
     block: Ordinal
     pin: bool = True
     """Asks the receiver to keep this version in its slot while requests keep coming."""
+    key: Annotated[bytes, msgspec.Meta(max_length=32)] = b""
+    """With 32 bytes here, the block may come on a data connection, encrypted under this one-time key."""
 
 
 class BlockReject(msgspec.Struct, frozen=True, array_like=True, tag=23):
@@ -247,7 +249,7 @@ class BlockReject(msgspec.Struct, frozen=True, array_like=True, tag=23):
 
 
 class BlockPiece(msgspec.Struct, frozen=True, array_like=True, tag=24):
-    """Part of a block, which only ever travels over TLS: bytes from `offset` of `size`."""
+    """Part of a block that travels over TLS: bytes from `offset` of `size`."""
 
     request: Ordinal
     offset: Ordinal

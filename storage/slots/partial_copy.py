@@ -84,11 +84,11 @@ class PartialCopy:
         self._set_version(manifest, digests)
         self._check(block for file in reused for block in range(*self._first_blocks[file : file + 2]))
 
-    def write(self, block: int, data: bytes) -> None:
+    def write(self, block: int, data: bytes | bytearray | memoryview) -> None:
         """Store a block that the caller has verified."""
-        target = self._mapped.view(*self._blocks[block])
-        prefault(address_of(target), target.size)
-        self._mapped.write(*self._blocks[block], data)
+        file, offset, size = self._blocks[block]
+        prefault(address_of(self._mapped.view(file, offset, size)), size)  # `view` also checks the file
+        self._mapped.writable(file)[offset : offset + size] = np.frombuffer(data, np.uint8)
         self._present[block] = True
 
     def advance(
