@@ -19,13 +19,14 @@ from typing import Any
 
 import numpy as np
 import torch
-from local_fleet import LocalFleet, Node
+from local_fleet import LocalFleet, Node, termination_as_exit
 from rich.console import Console
 from rich.table import Table
 from safetensors.torch import load_file
 from targets import Target, close
 from trainer import Tensor, write_safetensors
 
+from benchmarks import engine_cost
 from patchswarm.daemon.client.applying import apply_delta
 from patchswarm.daemon.client.connection import DaemonAddress, stream_path
 from patchswarm.daemon.client.delta import Delta
@@ -246,12 +247,34 @@ def words(tensor: Tensor) -> np.ndarray[Any, Any]:
     return tensor.data.view(np.uint16)
 
 
+def inside(options: argparse.Namespace) -> int:
+    """Measure the plugin's cost inside an engine."""
+    print(f"CPU time of one of 8 ranks, one thread, torch {torch.__version__}; baseline: {options.baseline or 'none'}")
+    document, targets = {}, []
+    with termination_as_exit(), tempfile.TemporaryDirectory(prefix="ps-be-") as root, LocalFleet(Path(root)) as fleet:
+        head = fleet.add_head()
+        for name, moe in engine_cost.models(options.scale).items():
+            figures = document[name] = engine_cost.measure(head, Path(root), moe, options.baseline)
+            columns = list(figures["full reload, ms"])
+            table = Table(name, *columns, box=None)
+            for figure, row in figures.items():
+                table.add_row(figure, *(f"{row[who]:.4g}" if who in row else "" for who in columns))
+            Console(width=110).print(table)
+            targets += engine_cost.targets_of(name, figures)
+    return close({"baseline": options.baseline, "models": document}, targets, options.json)
+
+
 def main() -> int:
     parser = argparse.ArgumentParser(prog="scripts/bench_engine", description=__doc__)
     parser.add_argument("--json", type=Path, metavar="FILE", help="also write the figures to FILE")
     parser.add_argument("--mib", type=int, default=512, help="size of the model (default: 512)")
     parser.add_argument("--rounds", type=int, default=9, help="runs of each (default: 9)")
+    parser.add_argument("--inside", action="store_true", help="measure the plugin's cost inside an engine instead")
+    parser.add_argument("--scale", type=float, default=1, help="with --inside, the share of the models' layers")
+    parser.add_argument("--baseline", default="907d539", help="with --inside, the commit to compare with, or ''")
     options = parser.parse_args()
+    if options.inside:
+        return inside(options)
     if options.mib < 16 or options.rounds < 1:
         parser.error("--mib takes 16 and more, --rounds 1 and more")
     print(

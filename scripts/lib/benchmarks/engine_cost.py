@@ -1,0 +1,149 @@
+"""Measure what the plugin costs one of eight ranks in CPU time, beside a released commit on the same versions."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import shutil
+import subprocess
+import sys
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import numpy as np
+from local_fleet import Node
+from releases import python_of
+from targets import Target
+from trainer import Tensor, write_safetensors
+
+SHARES = (0.003, 0.003, 0.003, 0.01, 0.01)
+"""The share of the elements that each step changes. A figure is the lowest of the steps with one share."""
+RANKS = 8
+CURRENT, STORED, SWAPPED = "current", "baseline, as stored", "baseline"
+
+
+class Moe(NamedTuple):
+    """A model's sizes."""
+
+    layers: int
+    experts: int
+    hidden: int
+    inner: int
+
+    @property
+    def elements(self) -> int:
+        """The elements of all experts."""
+        return 3 * self.layers * self.experts * self.hidden * self.inner
+
+
+def models(scale: float) -> dict[str, Moe]:
+    many, large = Moe(max(1, round(50 * scale)), 1000, 64, 32), Moe(max(1, round(16 * scale)), 16, 1024, 1376)
+    return {f"{3 * many.layers * many.experts:,} tensors": many, f"{large.elements / 2**29:.2g} GiB": large}
+
+
+class Rank:
+    """A process of `engine_rank`."""
+
+    def __init__(self, process: subprocess.Popen[str]) -> None:
+        self._process = process
+
+    def send(self, kind: str, **fields: object) -> dict[str, Any]:
+        """Run a command to its end."""
+        assert self._process.stdin is not None
+        assert self._process.stdout is not None
+        print(json.dumps({"type": kind, **fields}), file=self._process.stdin, flush=True)
+        result: dict[str, Any] = json.loads(self._process.stdout.readline() or '{"reply": {"error": "it has ended"}}')
+        if problem := result["reply"].get("error") or result["reply"].get("mismatched"):
+            raise SystemExit(f"error: a rank failed at {kind}: {problem}")
+        return result
+
+
+@contextlib.contextmanager
+def rank(python: Sequence[str], layout: str, moe: Moe) -> Iterator[Rank]:
+    command = [*python, str(Path(__file__).with_name("engine_rank.py")), layout, *map(str, moe)]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
+        try:
+            yield Rank(process)
+        finally:
+            process.kill()
+
+
+def write(folder: Path, moe: Moe) -> np.ndarray[Any, Any]:
+    """Write a checkpoint of random BF16 values, and return its elements as a writable mapping."""
+    size, random = moe.hidden * moe.inner, np.random.default_rng(1)
+    pool = (random.standard_normal(2 * size, np.float32).view(np.uint32) >> 16).astype(np.uint16)
+    tensors = {"norm.weight": Tensor("BF16", (moe.hidden,), pool[: moe.hidden].view(np.uint8))}
+    for layer, expert, part in np.ndindex(moe.layers, moe.experts, 3):
+        shape, first = (moe.hidden, moe.inner) if part == 2 else (moe.inner, moe.hidden), random.integers(size)
+        name = f"layers.{layer}.experts.{expert}.{('gate', 'up', 'down')[part]}_proj.weight"
+        tensors[name] = Tensor("BF16", shape, pool[first : first + size].view(np.uint8))
+    folder.mkdir()
+    write_safetensors(file := folder / "model.safetensors", tensors, {})
+    return np.memmap(file, np.uint16, "r+", file.stat().st_size - 2 * moe.elements)
+
+
+def change(elements: np.ndarray[Any, Any], share: float, seed: int) -> int:
+    """Flip the lowest bit of evenly drawn elements, which is the worst case for caches. Return their number."""
+    places = np.random.default_rng(seed).geometric(share, int(elements.size * share)).cumsum()
+    places = places[places < elements.size]
+    elements[places] ^= 1
+    return int(places.size)
+
+
+def measure(head: Node, root: Path, moe: Moe, baseline: str) -> dict[str, dict[str, float]]:
+    """Return each figure by what ran: this commit, and the baseline with the experts as stored and swapped."""
+    stream, path = f"moe{moe.experts}", root / f"moe{moe.experts}"
+    elements, version = write(path, moe), head.client.publish(path, stream=stream)
+    figures: dict[str, dict[str, float]] = {}
+
+    def note(figure: str, who: str, value: float) -> None:
+        row = figures.setdefault(figure, {})
+        row[who] = min(value, row.get(who, value))
+
+    with contextlib.ExitStack() as stack:
+        ranks = {CURRENT: stack.enter_context(rank((sys.executable, "-P"), "swapped", moe))}
+        for who, layout in {STORED: "stored", SWAPPED: "swapped"}.items() if baseline else ():
+            ranks[who] = stack.enter_context(rank(python_of(baseline), layout, moe))
+        for who, each in ranks.items():
+            calls = [each.send("Inspect", path=str(path), sliced=True)]
+            each.send("reload", path=str(path))
+            calls.append(each.send("Loaded", path=str(path), manifest=version.manifest, sliced=True))
+            note("tracing and calibration, longest stop, s", who, max(call["longest_s"] for call in calls))
+            note("tracing and calibration, in all, s", who, sum(call["cpu_s"] for call in calls))
+        for number, share in enumerate(SHARES):
+            count, start = change(elements, share, number), version
+            with head.client.lease(stream, start.version, ttl_s=600):
+                version = head.client.publish(path, stream=stream)
+                ends = {"start": start.version, "start_manifest": start.manifest, "end": version.version}
+                where = {"socket": str(head.client.socket), "stream": stream, "path": str(path)}
+                for who, each in ranks.items():
+                    staged = each.send("Stage", attempt="", manifest=version.manifest, **ends, **where)
+                    reloads = bool(staged["reply"].get("repacked"))
+                    pause_s = each.send("Commit", manifest=version.manifest, reload=reloads)["cpu_s"]
+                    if number == len(SHARES) - 1 and not reloads:  # before a reload could hide a wrong write
+                        note(
+                            "verification, ns per element",
+                            who,
+                            each.send("Verify", path=str(path))["cpu_s"] * 1e9 / (moe.elements / RANKS),
+                        )
+                    note(f"pause at {share:.1%}, ms", who, pause_s * 1e3)
+                    note("full reload, ms", who, each.send("reload", path=str(path))["cpu_s"] * 1e3)
+                    if not reloads:
+                        note(f"staging at {share:.1%}, ns per change", who, staged["cpu_s"] * 1e9 / count)
+        sliced = ranks[CURRENT].send("Compare", path=str(path), name="benchmark")
+        note("verification, longest slice, s", CURRENT, sliced["longest_s"])
+    shutil.rmtree(path)
+    return figures
+
+
+def targets_of(model: str, figures: dict[str, dict[str, float]]) -> Iterator[Target]:
+    current = {name: row[CURRENT] for name, row in figures.items()}
+    for share in dict.fromkeys(SHARES):
+        ratio = current[f"pause at {share:.1%}, ms"] / current["full reload, ms"]
+        yield Target(f"{model}: pause at {share:.1%} over a full reload", ratio, 0.1, unit="x")
+        if STORED in (staging := figures[f"staging at {share:.1%}, ns per change"]):
+            ratio = staging[CURRENT] / staging[STORED]
+            yield Target(f"{model}: staging at {share:.1%} over the baseline's", ratio, 0.25, unit="x")
+    yield Target(f"{model}: longest stop", current["tracing and calibration, longest stop, s"], 1, unit=" s")
+    yield Target(f"{model}: verification per element", current["verification, ns per element"], 0.5, unit=" ns")

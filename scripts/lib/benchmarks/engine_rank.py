@@ -1,0 +1,130 @@
+"""One of eight tensor-parallel ranks of a MoE, with the plugin's real worker and a loader like vLLM's.
+
+It runs under this commit or a released one. Each line of input is a command of the plugin, or `"reload"` with a path.
+Each line of output has the last reply, and the CPU seconds of each call.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import importlib
+import json
+import sys
+import time
+import warnings
+from collections.abc import Iterable
+from types import SimpleNamespace
+from typing import Any
+
+import msgspec
+import torch
+
+RANK, RANKS = 3, 8
+
+
+def plugin(name: str) -> Any:
+    try:
+        return importlib.import_module(f"patchswarm.daemon.engines.{name}")
+    except ModuleNotFoundError:
+        return importlib.import_module(f"patchswarm.daemon.local.engines.{name}")
+
+
+class Experts(torch.nn.Module):
+    """One layer's fused experts."""
+
+    def __init__(self, count: int, hidden: int, inner: int) -> None:
+        super().__init__()
+        self.w13 = torch.nn.Parameter(torch.zeros(count, 2 * inner, hidden, dtype=torch.bfloat16), requires_grad=False)
+        self.w2 = torch.nn.Parameter(torch.zeros(count, hidden, inner, dtype=torch.bfloat16), requires_grad=False)
+
+    def load(self, expert: int, projection: str, tensor: torch.Tensor) -> None:
+        """Copy this rank's shard of one checkpoint tensor."""
+        inner = self.w2.shape[2]
+        if projection == "down_proj":
+            self.w2.data[expert].copy_(tensor.narrow(1, RANK * inner, inner))
+        else:
+            half = self.w13.data[expert].narrow(0, inner * (projection == "up_proj"), inner)
+            half.copy_(tensor.narrow(0, RANK * inner, inner))
+
+
+class Model(torch.nn.Module):
+    """Layers of experts, and one norm, without which an older plugin would have nothing to patch."""
+
+    def __init__(self, layers: Iterable[Experts], hidden: int) -> None:
+        super().__init__()
+        self.layers, self.norm = torch.nn.ModuleList(layers), torch.nn.RMSNorm(hidden, dtype=torch.bfloat16)
+
+    def load_weights(self, weights: Iterable[tuple[str, torch.Tensor]]) -> None:
+        """Load checkpoint tensors by name."""
+        layers: list[Any] = list(self.layers)
+        for name, tensor in weights:
+            if name == "norm.weight":
+                self.norm.weight.data.copy_(tensor)
+            else:
+                _, layer, _, expert, projection, _ = name.split(".")
+                layers[int(layer)].load(int(expert), projection, tensor)
+
+
+def make_worker(layers: int, experts: int, hidden: int, inner: int, *, swapped: bool) -> Any:
+    """`swapped`: the halves of w13 change places after loading, as for FlashInfer's kernels on an H100."""
+    module = plugin("worker")
+
+    def process(layer: Any) -> None:
+        if swapped:
+            layer.w13.data.copy_(layer.w13.data.roll(inner // RANKS, 1))
+
+    class Worker(module.Worker):  # type: ignore[name-defined,misc]
+        def reload(self, path: str, _names: set[str] | None) -> None:
+            """A step changes every layer, so a reload of the repacked tensors is one of all."""
+            self.model.load_weights(module.MappedCheckpoint(path).items())
+            for layer in self.model.layers:
+                process(layer)
+
+        def refresh(self) -> None:
+            pass
+
+    worker = Worker(Model((Experts(experts, hidden, inner // RANKS) for _ in range(layers)), hidden))
+    with contextlib.suppress(ModuleNotFoundError):
+
+        class Repacker(plugin("_repacker").Repacker):  # type: ignore[misc]
+            def as_loaded(self, layer: torch.nn.Module) -> dict[str, torch.Tensor]:
+                own = layer.named_parameters(recurse=False)
+                return {name: torch.nn.Parameter(each.to("meta"), requires_grad=False) for name, each in own}
+
+            def process(self, layer: torch.nn.Module) -> None:
+                process(layer)
+
+        worker.repacker = Repacker()
+        plugin("_slices").time = SimpleNamespace(monotonic=time.process_time)  # other load must not shorten a slice
+    return worker
+
+
+def run(worker: Any, command: dict[str, Any]) -> dict[str, Any]:
+    calls_s, began_s = [], time.process_time()
+    while True:
+        called_s = time.process_time()
+        if command["type"] == "reload":
+            worker.reload(command["path"], None)
+            reply = {}
+        else:
+            reply = msgspec.to_builtins(worker.handle(json.dumps(command)))
+        calls_s.append(time.process_time() - called_s)
+        if not reply.get("pending"):
+            return {"reply": reply, "longest_s": max(calls_s), "cpu_s": time.process_time() - began_s}
+        if command["type"] == "Stage":
+            worker._staging[1].exception()  # noqa: SLF001 -- polling would add to the CPU time
+        elif command["type"] != "Compare":
+            command = {"type": "Continue"}
+
+
+def main() -> None:
+    warnings.simplefilter("ignore", DeprecationWarning)
+    torch.set_num_threads(1)
+    results, sys.stdout = sys.stdout, sys.stderr
+    worker = make_worker(*map(int, sys.argv[2:]), swapped=sys.argv[1] == "swapped")
+    for line in sys.stdin:
+        print(json.dumps(run(worker, json.loads(line))), file=results, flush=True)
+
+
+if __name__ == "__main__":
+    main()
