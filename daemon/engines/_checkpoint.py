@@ -42,20 +42,17 @@ class MappedCheckpoint(Mapping[str, torch.Tensor]):
         folder = Path(path)
         files = weight_files(folder) if not (folder / _INDEX).exists() else _indexed_files(folder)
         self._maps = [_map(file) for file in files]
-        self._addresses = [np.frombuffer(each, np.uint8).ctypes.data for each in self._maps]
-        self._places, formats = _read_headers(_Headers.of(files, self._maps))
+        self.addresses = np.array([np.frombuffer(each, np.uint8).ctypes.data for each in self._maps], np.int64)
+        """Where each file is mapped, as long as this object lives."""
+        self.places, formats = _read_headers(_Headers.of(files, self._maps))
+        """Every tensor's file number and offset. It is shared like `formats`."""
         if only is not None:
             formats = {name: formats[name] for name in sorted(only) if name in formats}
         self.formats: Mapping[str, Format] = formats
         """Every tensor's dtype and shape. Checkpoints with equal headers usually share this object."""
 
-    def address(self, name: str) -> int:
-        """Return the address of a tensor's bytes, which is valid as long as this object lives."""
-        file, offset = self._places[name]
-        return int(self._addresses[file] + offset)
-
     def __getitem__(self, name: str) -> torch.Tensor:
-        (file, offset), (dtype, shape) = self._places[name], self.formats[name]
+        (file, offset), (dtype, shape) = self.places[name], self.formats[name]
         if not (count := prod(shape)):
             return torch.empty(shape, dtype=dtype, device="cpu")
         tensor = torch.frombuffer(self._maps[file], dtype=dtype, count=count, offset=offset)

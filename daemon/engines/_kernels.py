@@ -86,6 +86,13 @@ def locate(work: Any, shapes: Any, axes: Any, copies: Any, cursor: Any, position
 
 
 @leaf_kernel
+def gather(addresses: Any, width: Any, out: Any) -> None:
+    """Read the integer of `width` bytes at each address."""
+    for k in range(addresses.size):
+        out[k] = _load(addresses[k], width)
+
+
+@leaf_kernel
 def _tile_offsets(axes: Any, first: Any, end: Any, tile: Any) -> Any:
     source = target = 0
     for axis in range(end - 1, first - 1, -1):
@@ -168,5 +175,6 @@ def warm_up() -> None:
     """Compile or load the kernels now. Compiling takes seconds, which must not fall into a pause."""
     table, vector = np.zeros((0, 8), np.int64), np.zeros(2, np.int64)
     locate(table, table, table, vector, vector, vector, vector, vector)
+    gather(vector[:0], 1, vector)
     reach(table, table, table, table)
     compare(table, table, table, vector, vector, np.zeros(0, bool))

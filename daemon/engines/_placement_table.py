@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+import itertools
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
 import numpy as np
 import torch
 
 from ..client.delta import Delta
-from ._checkpoint import Format
+from ._checkpoint import Format, MappedCheckpoint, formats_of
 from .placement import Axis, Field, Indices, Placement
 
 _BATCH: Final = 1 << 22
@@ -78,6 +79,41 @@ class PlacementTable:
         self._tensors = {name: number for number, name in enumerate(direct)}
         self._tensor = np.repeat(np.arange(len(direct)), [len(group) for group in direct.values()])
         self._geometry = _geometry(self.shapes)
+        self._places: tuple[object, Indices] = None, np.empty((0, 2), np.int64)
+
+    def addresses(self, checkpoint: Mapping[str, torch.Tensor], rows: Indices) -> tuple[Indices, object]:
+        """Return the address of each row's checkpoint tensor, and what keeps these valid.
+
+        Raises ValueError if a tensor is missing or has another dtype or shape.
+        """
+        if isinstance(checkpoint, MappedCheckpoint):
+            known, places = self._places
+            if known is not checkpoint.places:
+                self._check(checkpoint.formats, self._tensors)
+                pairs = itertools.chain.from_iterable(map(checkpoint.places.__getitem__, self._tensors))
+                places = np.fromiter(pairs, np.int64).reshape(-1, 2)
+                self._places = checkpoint.places, places
+            files, starts = places[self._tensor[rows]].T
+            return checkpoint.addresses[files] + starts, checkpoint
+        names = [self.placements[row].tensor for row in rows.tolist()]
+        tensors = {name: checkpoint[name].cpu().contiguous() for name in names if name in checkpoint}
+        self._check(formats_of(tensors), names)
+        return np.array([tensors[name].data_ptr() for name in names], np.int64), tensors
+
+    def _check(self, formats: Mapping[str, Format], names: Iterable[str]) -> None:
+        for name in names:
+            if formats.get(name) != self.sources[name]:
+                raise ValueError(f"the checkpoint has no tensor {name!r} of the dtype and shape that the model holds")
+
+    def elements(self, rows: Indices, ordinals: Indices) -> tuple[Indices, Indices]:
+        """Do `Placement.elements` for many rows, with one line of ordinals each."""
+        sources, targets = np.empty_like(ordinals), np.empty_like(ordinals)
+        for number in np.unique(self.shape[rows]).tolist():
+            alike, shape = self.shape[rows] == number, self.shapes[number]
+            sources[alike], targets[alike] = Placement("", "", 0, 0, shape.axes + shape.copies).elements(
+                ordinals[alike]
+            )
+        return sources + self.source_offset[rows, None], targets + self.target_offset[rows, None]
 
     def changed_rows(self, delta: Delta) -> tuple[Indices, Indices]:
         """Return the rows whose tensors are in a delta, and the number of each row's tensor in the delta."""

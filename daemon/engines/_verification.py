@@ -15,7 +15,6 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from ._checkpoint import MappedCheckpoint
 from ._device_memory import Memory, on_host
 from ._placement_table import Kind, PlacementTable, Shape, offsets
 from .placement import Axis, Indices
@@ -23,8 +22,8 @@ from .placement import Axis, Indices
 _RUN_ELEMENTS: Final = 1 << 14
 _TILE_ELEMENTS: Final = 1 << 15
 _TILE_RUNS: Final = 1 << 12
-_ROW_COST: Final = 1 << 12
-"""A slice has at most one placement for this many of its elements, because each costs some Python."""
+_ROW_COST: Final = 1 << 10
+"""A slice has at most one placement for this many of its elements, because each has a fixed cost."""
 _CAST_ELEMENTS: Final = 1 << 20
 
 
@@ -142,33 +141,15 @@ class Verifier:
         self, checkpoint: Mapping[str, torch.Tensor], rows: Indices, first: Indices, end: Indices
     ) -> NDArray[np.bool_]:
         table, shapes = self._table, self._table.shape[rows]
-        names = [table.placements[row].tensor for row in rows.tolist()]
-        sources, _tensors = self._addresses(checkpoint, names)
+        sources, _tensors = table.addresses(checkpoint, rows)
         work = np.stack([sources + table.source_offset[rows] * self._widths[shapes], rows, shapes, first, end], axis=1)
         work[:, 1], _copies = self._download(rows, self._reach(work))
         differs, casts = np.zeros(rows.size, bool), self._casts[shapes]
         differs[~casts] = self._run(work[~casts])
         for at in np.flatnonzero(casts).tolist():
-            differs[at] = self._differs_after_cast(checkpoint[names[at]], int(rows[at]), work[at : at + 1])
+            tensor = checkpoint[table.placements[rows[at]].tensor]
+            differs[at] = self._differs_after_cast(tensor, int(rows[at]), work[at : at + 1])
         return differs
-
-    def _addresses(self, checkpoint: Mapping[str, torch.Tensor], names: list[str]) -> tuple[Indices, object]:
-        """Return the addresses of checkpoint tensors, and what keeps these valid."""
-        owner: object
-        address: Callable[[str], int]
-        if isinstance(checkpoint, MappedCheckpoint):
-            formats, address, owner = checkpoint.formats, checkpoint.address, checkpoint
-        else:
-            owner = tensors = {name: checkpoint[name].cpu().contiguous() for name in set(names) & checkpoint.keys()}
-            formats = {name: (each.dtype, tuple(each.shape)) for name, each in tensors.items()}
-            address = {name: each.data_ptr() for name, each in tensors.items()}.__getitem__
-        if formats is not self._table.sources:
-            for name in names:
-                if formats.get(name) != self._table.sources[name]:
-                    raise ValueError(
-                        f"the checkpoint has no tensor {name!r} of the dtype and shape that the model holds"
-                    )
-        return _column(map(address, names)), owner
 
     def _download(self, rows: Indices, reach: Indices) -> tuple[Indices, object]:
         """Return the host address, in nibbles, that each row's target offsets count from, and what keeps it valid."""

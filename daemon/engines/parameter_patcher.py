@@ -28,6 +28,7 @@ from .placement import Indices, Placement, as_integers, encode, model_tensors, t
 
 SAMPLE_REGIONS: Final = 128
 SAMPLE_ELEMENTS: Final = 256
+_SAMPLE_RUN: Final = 64
 SLICE_ELEMENTS: Final = 1 << 27
 _BATCH: Final = 1 << 20
 _INTEGERS: Final = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
@@ -180,12 +181,12 @@ class WeightMap(Layout):
         """Draw a new random sample of what the model must hold. Its size does not depend on the model's."""
         table = self._current().table
         rows = self._sampler.choice(len(table.placements), min(SAMPLE_REGIONS, len(table.placements)), replace=False)
-        sizes = [table.placements[row].size for row in rows]
-        ordinals = [
-            np.arange(size) if size <= SAMPLE_ELEMENTS else self._sampler.integers(size, size=SAMPLE_ELEMENTS)
-            for size in sizes
-        ]
-        return self._expect(table, checkpoint, rows, ordinals)
+        sizes = np.array([table.placements[row].size for row in rows], np.int64).reshape(-1, 1, 1)
+        # Runs, because each page of the checkpoint that the sample touches has to be mapped.
+        firsts = self._sampler.integers(sizes, size=(rows.size, SAMPLE_ELEMENTS // _SAMPLE_RUN, 1))
+        firsts = np.where(sizes <= SAMPLE_ELEMENTS, np.arange(0, SAMPLE_ELEMENTS, _SAMPLE_RUN)[:, None], firsts)
+        ordinals = (firsts + np.arange(_SAMPLE_RUN)) % sizes
+        return self._expect(table, checkpoint, rows, ordinals.reshape(rows.size, SAMPLE_ELEMENTS))
 
     def verify(self, checkpoint: Checkpoint, cursor: int = 0, max_elements: int = SLICE_ELEMENTS) -> Verified:
         """Compare the next slice of the direct tensors with a checkpoint. A pass starts and ends at cursor 0.
@@ -200,7 +201,7 @@ class WeightMap(Layout):
         for row, each in enumerate(table.placements):
             for first in range(0, each.size, _BATCH):
                 ordinals = np.arange(first, min(first + _BATCH, each.size))
-                yield from self._expect(table, checkpoint, np.array([row]), [ordinals])
+                yield from self._expect(table, checkpoint, np.array([row]), ordinals[None])
 
     def parameters(self, names: list[str]) -> list[torch.Tensor]:
         """Return many parameters as `parameter` does, with one look-up for each module."""
@@ -244,19 +245,21 @@ class WeightMap(Layout):
             yield _Group(table, memory, memory.spans[key // len(table.kinds)], kind, members, starts)
 
     def _expect(
-        self, table: PlacementTable, checkpoint: Checkpoint, rows: Indices, ordinals: Sequence[Indices]
+        self, table: PlacementTable, checkpoint: Checkpoint, rows: Indices, ordinals: Indices
     ) -> list[Elements]:
+        """Return what the model must hold for one line of ordinals per row."""
+        from . import _kernels  # brings numba
+
+        addresses, _tensors = table.addresses(checkpoint, rows)
         expected = []
         for group in self._groups(table, rows):
-            targets, values = [], []
-            for member, start in zip(group.members.tolist(), group.starts.tolist(), strict=True):
-                placement = table.placements[rows[member]]
-                sources, units = placement.elements(ordinals[member])
-                targets.append(units + start)
-                values.append(_take(checkpoint[placement.tensor], sources))
-            ends = np.cumsum([each.size for each in targets])
-            joined = torch.cat(values).view(group.kind.source)
-            expected += group.elements(rows[group.members], ends, np.concatenate(targets), joined)
+            members, width = group.members, group.kind.source.itemsize
+            sources, targets = table.elements(rows[members], ordinals[members])
+            values = np.empty(sources.size, np.int64)
+            _kernels.gather((addresses[members, None] + sources * width).ravel(), width, values)
+            taken = torch.from_numpy(values.astype(f"u{width}").view(np.uint8)).view(group.kind.source)
+            ends = ordinals.shape[1] * np.arange(1, members.size + 1)
+            expected += group.elements(rows[members], ends, (targets + group.starts[:, None]).ravel(), taken)
         return expected
 
 

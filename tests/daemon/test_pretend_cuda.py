@@ -81,6 +81,7 @@ def test_a_reader_packs_tensors_that_their_owner_reuses_at_once(cuda, can_pin):
 
 
 WAYS = {
+    "shared memory": lambda publisher, state, **options: publisher.publish(state, **options),
     "staged": lambda publisher, state, **options: publisher.publish_async(state, **options).result(),
     "streamed": lambda publisher, state, **options: publisher.publish(iter(state.items()), **options),
 }
@@ -103,6 +104,23 @@ async def test_a_publish_makes_as_many_transfers_for_many_tensors_as_for_few(cli
         return traffic.transfers
 
     assert 0 < await asyncio.to_thread(transfers, 64) <= await asyncio.to_thread(transfers, 2)
+
+
+async def test_so_does_a_model_that_is_converted_and_quantized(client, cuda, root):
+    hf_models = pytest.importorskip("support.hf_models")
+
+    def transfers(layers):
+        model = hf_models.load(hf_models.save_base(root / f"base{layers}", num_hidden_layers=layers))
+        Publisher(f"host{layers}", client=client).publish_model(model, fp8_block=8)
+        publisher = Publisher(f"device{layers}", client=client)
+        publisher.publish_model(model.cuda(), fp8_block=8)
+        assert published(client, f"device{layers}") == published(client, f"host{layers}")
+        hf_models.step(model)
+        with cuda.counting() as traffic:
+            publisher.publish_model(model, fp8_block=8)
+        return traffic.transfers
+
+    assert 0 < await asyncio.to_thread(transfers, 3) <= await asyncio.to_thread(transfers, 1)
 
 
 def test_a_rank_of_a_sharded_publish_makes_one_transfer_for_each_batch(cuda):

@@ -8,9 +8,12 @@ from bisect import bisect_right
 from collections.abc import Callable
 from typing import Any, Final
 
+import numpy as np
+
+from ....protocol.sharding.records import BATCH_BYTES
 from ....protocol.wire.layout import Role
 from ...client.schemas import PublishProgress, PublishResult
-from ..arrays import Reader
+from ..arrays import Raw, Reader
 from ..export import Export
 from .channel import Channel
 from .checkpoint import plan_checkpoint
@@ -28,11 +31,13 @@ def _whole(tensor: Any) -> Any:
 class _Outputs:
     """Gives the checkpoint's tensors in any order.
 
-    A group that needs converting is kept in host memory while one of its outputs is partly read, which bounds such
-    groups by the daemon's threads. Others are kept up to _IDLE_BYTES.
+    A group that needs converting is kept while one of its outputs is partly read, which bounds such groups by the
+    daemon's threads. Others are kept up to _IDLE_BYTES. A large group moves to host memory. A small one stays on its
+    device, so that it shares a transfer with its neighbours.
     """
 
-    def __init__(self, export: Export) -> None:
+    def __init__(self, export: Export, reader: Reader) -> None:
+        self._reader = reader
         self._export = export
         self._group_of = {name: number for number, group in enumerate(export.groups) for name in group.outputs}
         self._converted: dict[int, dict[str, Any]] = {}
@@ -47,17 +52,35 @@ class _Outputs:
         if number not in self._converted:
             self._evict()
             outputs = group.convert({key: _whole(tensor) for key, tensor in group.inputs.items()})
-            self._converted[number] = {key: tensor.cpu() for key, tensor in outputs}
+            if sum(self._export.specs[key].size_bytes for key in group.outputs) <= BATCH_BYTES:
+                self._converted[number] = dict(outputs)
+            else:
+                self._converted[number] = {key: self._on_host(key, tensor) for key, tensor in outputs}
+                self._reader.flush()
         if (left := self._unread.pop(name, self._export.specs[name].size_bytes) - size) > 0:
             self._unread[name] = left
         return self._converted[number][name]
 
+    def _on_host(self, name: str, tensor: Any) -> Any:
+        """Return a tensor or its bytes in host memory, which are complete when the reader has been flushed."""
+        if tensor.is_cpu:
+            return tensor
+        spec = self._export.specs[name]
+        data = np.empty(spec.size_bytes, np.uint8)
+        copy_range(self._reader, name, tensor, spec, 0, data.data)
+        return Raw(spec.dtype, spec.shape, data)
+
     def _evict(self) -> None:
         busy, kept = {self._group_of[name] for name in self._unread}, 0
         for number in [each for each in reversed(self._converted) if each not in busy]:
-            kept += sum(tensor.nbytes for tensor in self._converted[number].values())
+            kept += sum(map(_cost, self._converted[number].values()))
             if kept > _IDLE_BYTES:
                 del self._converted[number]
+
+
+def _cost(tensor: Any) -> int:
+    """Return the bytes that a kept tensor counts as. A device's memory is scarcer than the host's."""
+    return int(tensor.data.nbytes if isinstance(tensor, Raw) else tensor.nbytes * (1 if tensor.is_cpu else 8))
 
 
 class DirectCheckpoint:
@@ -68,12 +91,16 @@ class DirectCheckpoint:
         self.layout = planned.layout
         self._specs = export.specs
         self._reader = reader
-        self._outputs = _Outputs(export)
+        self._outputs = _Outputs(export, reader)
         self._contents = {**export.side_files, **planned.generated}
         self._ends = [list(itertools.accumulate(each.size for each in file.regions)) for file in self.layout.files]
 
     def read_into(self, number: int, offset: int, out: memoryview) -> None:
         """Fill `out` with bytes of the layout's file `number`."""
+        with self._reader.batch():
+            self._queue(number, offset, out)
+
+    def _queue(self, number: int, offset: int, out: memoryview) -> None:
         file, ends = self.layout.files[number], self._ends[number]
         while len(out):
             index = bisect_right(ends, offset)

@@ -73,7 +73,7 @@ def write(folder: Path, moe: Moe) -> np.ndarray[Any, Any]:
     """Write a checkpoint of random BF16 values, and return its elements as a writable mapping."""
     size, random = moe.hidden * moe.inner, np.random.default_rng(1)
     pool = (random.standard_normal(2 * size, np.float32).view(np.uint32) >> 16).astype(np.uint16)
-    tensors = {"norm.weight": Tensor("BF16", (moe.hidden,), pool[: moe.hidden].view(np.uint8))}
+    tensors = {"final_norm.weight": Tensor("BF16", (moe.hidden,), pool[: moe.hidden].view(np.uint8))}
     for layer, expert, part in np.ndindex(moe.layers, moe.experts, 3):
         shape, first = (moe.hidden, moe.inner) if part == 2 else (moe.inner, moe.hidden), random.integers(size)
         name = f"layers.{layer}.experts.{expert}.{('gate', 'up', 'down')[part]}_proj.weight"

@@ -18,6 +18,7 @@ from typing import Any
 
 import msgspec
 import torch
+import torch._dynamo  # an engine has it already, and tracing would otherwise import it
 
 RANK, RANKS = 3, 8
 
@@ -58,7 +59,7 @@ class Model(torch.nn.Module):
         """Load checkpoint tensors by name."""
         layers: list[Any] = list(self.layers)
         for name, tensor in weights:
-            if name == "norm.weight":
+            if name == "final_norm.weight":
                 self.norm.weight.data.copy_(tensor)
             else:
                 _, layer, _, expert, projection, _ = name.split(".")

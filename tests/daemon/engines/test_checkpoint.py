@@ -26,7 +26,7 @@ def test_it_equals_the_safetensors_library(tmp_path):
     mapped = [MappedCheckpoint(str(folder)) for folder in folders]
     for each, folder in zip(mapped, folders, strict=True):
         assert described(each) == described(load_file(folder / "model.safetensors"))
-        assert each.address("q") == each["q"].data_ptr()
+        assert each.addresses[0] + each.places["q"][1] == each["q"].data_ptr()
     assert mapped[0].formats is mapped[1].formats
     assert list(MappedCheckpoint(str(folders[0]), {"q", "absent"})) == ["q"]
 
