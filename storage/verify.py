@@ -16,6 +16,7 @@ import xxhash
 
 from ..protocol.codec._blake3 import values_bytes
 from ..protocol.codec._hashing import CHECKSUM_BYTES, hash_each
+from ..protocol.codec._leaf_sum import block_sums
 from ..protocol.codec._memory import address_of
 from ..protocol.ids import digest
 from ..protocol.wire.layout import BLOCK_BYTES, Layout
@@ -42,7 +43,7 @@ _Blocks = npt.NDArray[np.int64]
 """One row of file, offset and size for each block."""
 
 BlockHash = Callable[[_Bytes], bytes]
-"""`block_digest` or `block_checksum`."""
+"""`block_digest`, `block_checksum` or `block_sum`."""
 
 
 class ByteSource(Protocol):
@@ -77,16 +78,24 @@ def block_checksum(data: _Bytes) -> bytes:
     return hasher.digest()
 
 
+def block_sum(data: _Bytes) -> bytes:
+    """Return the leaf sum of a block of uint8: 16 bytes. It detects damage, but not forgery."""
+    data = np.ascontiguousarray(data)
+    return hash_ranges([address_of(data)], [data.nbytes], block_sum).tobytes()
+
+
 def hash_ranges(addresses: npt.ArrayLike, sizes: npt.ArrayLike, hash_block: BlockHash = block_digest) -> _Bytes:
     """Hash n ranges of memory in one call without the GIL. The caller keeps the memory alive.
 
-    Returns uint8 of shape (n, 32) for `block_digest`, and (n, 16) for `block_checksum`.
+    Returns uint8 of shape (n, 32) for `block_digest`, and (n, 16) for `block_checksum` and `block_sum`.
     """
     starts, lengths = (np.require(each, np.int64, ("C", "W")) for each in (addresses, sizes))
     if starts.ndim != 1 or starts.shape != lengths.shape or lengths.min(initial=0) < 0:
         raise ValueError("expected one size of at least 0 for each address")
+    if hash_block is block_sum:
+        return block_sums(starts, lengths)
     if hash_block not in (block_digest, block_checksum):
-        raise ValueError("the hash must be block_digest or block_checksum")
+        raise ValueError("the hash must be block_digest, block_checksum or block_sum")
     secure = hash_block is block_digest
     scratch = np.empty(values_bytes.py_func(int(lengths.max(initial=0))) if secure else 0, np.uint8)
     out = np.empty((len(starts), DIGEST_BYTES if secure else CHECKSUM_BYTES), np.uint8)
@@ -197,7 +206,7 @@ def _differing(found: _Bytes, digests: bytes, first: int) -> list[int]:
 def _hash_in_threads(source: ByteSource, blocks: _Blocks, threads: int, hash_block: BlockHash) -> _Bytes:
     """Cut the blocks into runs that are contiguous in one file, and hash each run in one call."""
     if not len(blocks):
-        return np.empty((0, CHECKSUM_BYTES if hash_block is block_checksum else DIGEST_BYTES), np.uint8)
+        return np.empty((0, CHECKSUM_BYTES if hash_block in (block_checksum, block_sum) else DIGEST_BYTES), np.uint8)
     files, offsets, sizes = blocks.T
     starts = np.arange(len(blocks)) % min(RUN_BLOCKS, -(-len(blocks) // threads)) == 0
     starts[1:] |= (files[1:] != files[:-1]) | (offsets[1:] != offsets[:-1] + sizes[:-1])
@@ -215,7 +224,7 @@ def _run_hasher(source: ByteSource, hash_block: BlockHash) -> Callable[[_Blocks]
     if isinstance(source, FileSource):
         if hash_block is block_digest:
             return partial(_hash_file, source)
-    elif hash_block in (block_digest, block_checksum):
+    elif hash_block in (block_digest, block_checksum, block_sum):
         return partial(_hash_memory, source, hash_block)
     return partial(_hash_singly, source, hash_block)
 

@@ -414,4 +414,5 @@ class Snapshots:
             opening.attempt,
             (part,),
             into.checksums,
+            into.leaf_sum,
         )

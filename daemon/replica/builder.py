@@ -18,7 +18,7 @@ import structlog
 
 from ...protocol.bitmap import bits_of
 from ...protocol.errors import BaseMismatchError
-from ...protocol.ids import digest, short
+from ...protocol.ids import short
 from ...protocol.wire.manifest import Manifest, Opening, Route, Transition
 from ...storage.checkpoint.base import BaseSource
 from ...storage.chunk_store import ChunkStore
@@ -36,6 +36,7 @@ from ...storage.slots.change_log import ChangeLog, Changes
 from ...storage.slots.manager import Slot, StreamSlots
 from ...storage.slots.writer import SlotWriter
 from ...storage.verify import BlockHash, ByteSource, block_checksum, block_digest, block_digests
+from ._signed_checksums import cheapest_hash, confirms
 from .patch_reader import chunk_openers, chunk_readers, read_digests, read_layout
 
 AT_A_TIME: Final = 4
@@ -155,7 +156,7 @@ class VersionBuilder:
         self.hash_every_s = math.inf
         self._hashed_s = time.monotonic()
         self._hashes_owed = 0
-        self._signs_checksums = True  # as in the last patch, since an announcement does not say
+        self._step_hash: BlockHash = block_checksum
         self.applying: Transition | None = None
         """The patch that was applied last. After a BaseMismatchError, it is the one that failed."""
 
@@ -267,22 +268,19 @@ class VersionBuilder:
         for_each(lambda read: writer.apply(read(), hashing=hashing), chunks, self._threads)
 
     def _hash_for(self, of: Opening | Transition) -> BlockHash:
-        signed = bool(of.checksums) if isinstance(of, Transition) else self._signs_checksums
-        return block_checksum if signed and not self._verify_first else block_digest
+        return block_digest if self._verify_first else cheapest_hash(of, self._step_hash)
 
     def _verify(self, writer: SlotWriter, patch: Transition) -> None:
         """Check every byte against the signed checksums, or else against the signed BLAKE3 table."""
         if patch.kind is Route.STEP:
-            self._signs_checksums = bool(patch.checksums)
-        if not self._matches(
-            patch, lambda hash_block: writer.checksums() if hash_block is block_checksum else writer.digests()
-        ):
+            self._step_hash = cheapest_hash(patch, self._step_hash)
+        if not self._matches(patch, writer.hashes):
             raise ProofFailedError(
                 f"{patch.stream} version {patch.version} does not match its signed hashes after patching: not committed"
             )
 
     def _matches(self, patch: Transition, hashes: Callable[[BlockHash], bytes]) -> bool:
-        if self._hash_for(patch) is block_checksum and digest(hashes(block_checksum)) == patch.checksums:
+        if (cheapest := self._hash_for(patch)) is not block_digest and confirms(patch, hashes(cheapest)):
             return True
         return hashes(block_digest) == read_digests(self._store, patch)
 

@@ -1,7 +1,12 @@
 """On the head, authorise the trainer nodes for one publish and sign the version that their parts make.
 
 Part 0 of a patch carries the whole layout and digest table, and the others only chunks. Receivers concatenate the
-parts' metadata, so they see an ordinary checkpoint. Nothing is announced before the commit.
+parts' metadata, so they see an ordinary checkpoint.
+
+A *streamed* patch is announced before it is encoded. Each node has a reserved range of chunk indexes, and tells the
+head of its new chunks, which the head lists in index pages. If a node runs out of indexes, the nodes number and encrypt
+all chunks again under another publish ID. That patch, like one with a node of an earlier release, is announced at the
+commit.
 """
 
 from __future__ import annotations
@@ -13,18 +18,19 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
 
-from ...protocol.chain.snapshot_policy import due_anchors
+from ...protocol.chain.snapshot_policy import due_anchors, size_of
 from ...protocol.errors import MessageError
 from ...protocol.ids import digest, short
 from ...protocol.scheduler.relay_assignment import assign_relays, chunks_for, newcomers
 from ...protocol.sharding.block_hashes import PartialHashes
 from ...protocol.sharding.bootstrap_chain import bootstrap_chain
-from ...protocol.sharding.records import MAX_NODES, Grant, PartReceipt, PartReport, SignedPart
+from ...protocol.sharding.records import MAX_NODES, Grant, Mode, Numbering, PartReceipt, PartReport, SignedPart
 from ...protocol.swarm.patch_state import MAX_CHUNKS
-from ...protocol.wire.encryption import index_entries
+from ...protocol.wire.encryption import INDEX_ENTRY, index_entries
 from ...protocol.wire.layout import Layout
 from ...protocol.wire.manifest import (
     BlobRef,
+    IndexPage,
     Manifest,
     ManifestPart,
     Opening,
@@ -34,6 +40,7 @@ from ...protocol.wire.manifest import (
     Transition,
     TransitionPart,
 )
+from ...protocol.wire.messages import NewChunks
 from ...protocol.wire.serialization import unpack_as
 from ...protocol.wire.signatures import peek, sign, verify
 from ...storage.catalog.database import Mark
@@ -41,8 +48,10 @@ from ...storage.errors import StorageError
 from ...storage.shares.batches import BatchLayout
 from ..errors import RefusedError
 from ..publish._announcement import Announcer
+from ..publish.chunk_sizing import MIN_CHUNK_BYTES
 from ..publish.context import PublishContext, Signed
 from ..publish.publisher import Reservation
+from ..publish.version_encoder import FIRST_PATCH_SHARE
 from ..runtime.threads import finish
 
 
@@ -57,7 +66,7 @@ class Assembled:
 
 
 class Assembly:
-    """One sharded publish on the head. Raises RefusedError unless all `nodes` are members that are online."""
+    """One sharded publish on the head, until `close`. Raises RefusedError unless all `nodes` are online members."""
 
     def __init__(
         self, context: PublishContext, reserved: Reservation, label: str, layout: BatchLayout, nodes: Sequence[bytes]
@@ -75,13 +84,31 @@ class Assembly:
         epoch, latest = reserved.open_stream(), self._gossip.head(stream)
         self._latest = self._gossip.head_digest(stream) or b""
         parent = (self._latest, latest.attempt) if latest and latest.epoch == epoch else (b"", b"")
-        chunks = chunks_for(len(site.borders) for site in self._roster(None, incremental=False))
-        attempts = secrets.token_bytes(16), secrets.token_bytes(16)
-        self.grant = Grant(stream, epoch, reserved.version, *attempts, *parent, layout.root, self._nodes, chunks)
-        self.signed_grant = sign(self.grant, reserved.key)
         known = self._driver.view.transition_to(stream, parent[0])
+        is_step = known is not None and known.kind is Route.STEP and layout.size > 0
+        self._patch_share = max(size_of(known) / layout.size, 1e-5) if known and is_step else FIRST_PATCH_SHARE
+        relays = [len(site.borders) for site in self._roster(None, incremental=False)]
+        self.grant = Grant(
+            stream,
+            epoch,
+            reserved.version,
+            secrets.token_bytes(16),
+            secrets.token_bytes(16),
+            *parent,
+            layout.root,
+            self._nodes,
+            chunks_for(relays),
+            context.codec_for(stream, layout.size, self._patch_share).bands,
+            context.sizes_for(stream, layout.size, self._patch_share, relays)[0],
+        )
+        self.signed_grant = sign(self.grant, reserved.key)
         self._blobs = {ref.root: ref for part in known.parts for ref in part.blobs} if known else {}
         self._stored: list[bytes] = []
+        self._streamed: Opening | None = None
+        self._numberings: Sequence[Numbering] = ()
+        self._listed: list[tuple[int, NewChunks]] = []  # with the number of the part
+        self._unlisted: list[int] = []  # each part's first index that no page has
+        self._committed = False
 
     def snapshot_due(self, full_every: int) -> bool:
         """Return whether a new host's patch chain is missing, too long, or depends on a node that has left."""
@@ -91,11 +118,36 @@ class Assembly:
             return True
         return bool(due_anchors(grant.parent, grant.version, chain, frozen=None, anchor_every=0, full_every=full_every))
 
+    async def announce(self, mode: Mode, numberings: Sequence[Numbering]) -> None:
+        """Announce a streamed patch, and list its chunks from now on. Raises MessageError for ranges that overlap."""
+        ends = [each.first + each.count for each in numberings]
+        following = [*(each.first for each in numberings[1:]), MAX_CHUNKS]
+        if len(numberings) != len(self._nodes) or any(map(int.__gt__, ends, following)):
+            raise MessageError(f"each node needs its own range of chunk indexes, up to {MAX_CHUNKS}")
+        layouts = await finish(asyncio.to_thread(self._layout_blobs))
+        attempt, source = self.grant.patches(mode, streamed=True)[0]
+        parts = [
+            OpeningPart(node, each.key, each.first, layout)
+            for node, each, layout in zip(self._nodes, numberings, layouts, strict=True)
+        ]
+        chunks = int((self._patch_share if source else 1) * self._layout.size / MIN_CHUNK_BYTES)
+        self._streamed = self._opening(source, attempt, parts, chunks)
+        self._numberings, self._unlisted = numberings, [each.first for each in numberings]
+        self._driver.swarm.assembling[attempt] = self._list
+        self._announcer.announce(self._streamed)
+
+    async def close(self) -> None:
+        """Leave nothing of a publish that was not committed. Peers drop what they have of it with the next one."""
+        self._driver.swarm.assembling.pop(self.grant.streamed_attempt, None)
+        if not self._committed:
+            await self._give_up()
+
     async def commit(self, parts: Sequence[SignedPart]) -> Assembled:
         """Verify the parts, which are in the order of the grant's nodes, then commit and announce the version.
 
         Raises RefusedError for a part that was not authorised, and ProtocolError for parts that do not fit together.
         """
+        self._driver.swarm.assembling.pop(self.grant.streamed_attempt, None)
         self._check_nodes()
         if len(parts) != len(self._nodes):
             raise RefusedError(
@@ -119,6 +171,19 @@ class Assembly:
                 "see 'patchswarm peers' on the head"
             )
 
+    def _list(self, node: bytes, new: NewChunks) -> None:
+        """Sign an index page for a node's new chunks. Raises ProtocolError unless they are its to name."""
+        if node not in self._nodes:
+            raise MessageError(f"node {short(node)} has no part in publish {short(new.attempt)}")
+        part = self._nodes.index(node)
+        own, end = self._numberings[part], new.first + len(index_entries(new.entries))
+        if new.first < self._unlisted[part] or end > own.first + own.count:
+            raise MessageError(f"node {short(node)} named chunks twice or outside its range")
+        self._unlisted[part] = end
+        self._listed.append((part, new))
+        page = IndexPage(self.grant.stream, new.attempt, part, new.first, new.entries)
+        self._driver.add_page(sign(page, self._reserved.key))
+
     def _report(self, node: bytes, part: SignedPart) -> PartReport:
         signed_receipt, report = part
         key = peek(signed_receipt, PartReceipt).node_key
@@ -140,34 +205,54 @@ class Assembly:
         return assign_relays(nodes, head, chunks, newcomers(nodes, stream, head) if incremental else frozenset())
 
     async def _commit(self, reports: Sequence[PartReport]) -> Assembled:
+        streamed = reports[0].streamed
+        if self._streamed is not None and not streamed:
+            await self._give_up()
         try:
             manifest, patches = await asyncio.to_thread(self._describe, reports)
-            persist = partial(self._persist, patches[0].target)
-            await self._announcer.commit(manifest, patches, persist, opening=self._opening(patches[0]))
+            persist, patch = partial(self._persist, patches[0].target), patches[0]
+            parts = [OpeningPart(part.node, part.key, part.first, part.layout) for part in patch.parts]
+            opening = self._opening(patch.source, patch.attempt, parts, sum(part.count for part in patch.parts))
+            if streamed:
+                self._check_streamed(opening, reports)
+            await self._announcer.commit(manifest, patches, persist, opening=None if streamed else opening)
         except Exception:
-            await asyncio.to_thread(self._discard)
+            await self._give_up()
             raise
+        self._committed = True
         elements, changed = sum(each.elements for each in reports), sum(each.changed for each in reports)
         return Assembled(manifest, patches[0], elements, changed)
 
+    def _check_streamed(self, final: Opening, reports: Sequence[PartReport]) -> None:
+        """Require the patch to be the one that hosts have been downloading."""
+        if self._streamed is None or (self._streamed.source, self._streamed.parts) != (final.source, final.parts):
+            raise MessageError("the parts are not those that were announced")
+        for number, new in self._listed:
+            part = reports[number].patches[0]
+            if not part.index.startswith(new.entries, (new.first - part.first) * INDEX_ENTRY.size):
+                raise MessageError(f"node {short(self._nodes[number])} reported other chunks than it had named")
+
     def _describe(self, reports: Sequence[PartReport]) -> tuple[Manifest, list[Transition]]:
         """Store the version's metadata blobs, and return its manifest and patch records."""
-        grant, mode = self.grant, reports[0].mode
-        if any(each.mode is not mode or len(each.patches) != len(grant.patches(mode)) for each in reports):
+        grant, mode, streamed = self.grant, reports[0].mode, reports[0].streamed
+        kinds = grant.patches(mode, streamed=streamed)
+        if any((each.mode, each.streamed, len(each.patches)) != (mode, streamed, len(kinds)) for each in reports):
             raise MessageError("the trainer nodes encoded different kinds of patch")
-        table = self._layout.hasher.digests([PartialHashes(each.subtrees, each.edges) for each in reports])
-        metadata = [(self._blob(self._layout.encoded), self._blob(table))]
-        metadata += [(self._blob(Layout(()).encode()), self._blob(b"")) for _ in reports[1:]]
+        hasher = self._layout.hasher
+        hashes = hasher.merge([PartialHashes(each.subtrees, each.edges, each.leaf_sum) for each in reports])
+        tables = [self._blob(hasher.digests([hashes])), *(self._blob(b"") for _ in reports[1:])]
+        metadata, leaf_sum = list(zip(self._layout_blobs(), tables, strict=True)), hasher.leaf_sum(hashes)
         roots = tuple(ManifestPart(layout.root, digests.root) for layout, digests in metadata)
         version = grant.stream, grant.epoch, grant.version
-        manifest = Manifest(*version, self._latest, grant.attempt, self._label, self._layout.size, roots)
+        manifest = Manifest(*version, self._latest, kinds[0][0], self._label, self._layout.size, roots)
         target = self._announcer.digest(manifest)
         patches = []
-        for number, (attempt, source) in enumerate(grant.patches(mode)):
+        for number, (attempt, source) in enumerate(kinds):
             parts, first = [], 0
             for node, report, blobs in zip(self._nodes, reports, metadata, strict=True):
                 part = report.patches[number]
                 sizes = [size for _, size in index_entries(part.index)]
+                first = max(first, part.first) if streamed and not number else first
                 if part.first != first or first + len(sizes) > MAX_CHUNKS:
                     raise MessageError(f"chunks must be numbered without gaps, up to {MAX_CHUNKS}")
                 parts.append(
@@ -175,8 +260,11 @@ class Assembly:
                 )
                 first += len(sizes)
             kind = Route.STEP if source else Route.FULL
-            patches.append(Transition(*version, kind, source, target, attempt, tuple(parts)))
+            patches.append(Transition(*version, kind, source, target, attempt, tuple(parts), leaf_sum=leaf_sum))
         return manifest, patches
+
+    def _layout_blobs(self) -> list[BlobRef]:
+        return [self._blob(self._layout.encoded), *(self._blob(Layout(()).encode()) for _ in self._nodes[1:])]
 
     def _blob(self, data: bytes) -> BlobRef:
         """Store a blob, or reuse the parent's if it is equal, so that hosts need not fetch it again."""
@@ -187,18 +275,26 @@ class Assembly:
             self._stored += [name for name, _ in known.chunks]
         return known
 
-    def _opening(self, patch: Transition) -> Opening:
-        parts = tuple(OpeningPart(part.node, part.key, part.first, part.layout) for part in patch.parts)
-        roster = self._roster(sum(part.count for part in patch.parts), incremental=bool(patch.source))
-        version = patch.stream, patch.epoch, patch.version
-        return Opening(*version, patch.source, patch.attempt, self._layout.size, parts, roster)
+    def _opening(self, source: bytes, attempt: bytes, parts: Sequence[OpeningPart], chunks: int) -> Opening:
+        grant, roster = self.grant, self._roster(chunks, incremental=bool(source))
+        return Opening(
+            grant.stream, grant.epoch, grant.version, source, attempt, self._layout.size, tuple(parts), roster
+        )
 
     def _persist(self, manifest: bytes, objects: list[Signed]) -> None:
         self._context.store.sync(self._stored)
         grant = self.grant
         self._context.commit_without_slot(grant.stream, Mark(grant.epoch, grant.version, manifest), objects)
 
-    def _discard(self) -> None:
+    async def _give_up(self) -> None:
+        """Drop the streamed patch and the metadata made for it. Peers delete theirs too, so none is used again."""
+        self._driver.give_up(self.grant.streamed_attempt)
+        names, self._stored, self._streamed = set(self._stored), [], None
+        self._blobs = {root: ref for root, ref in self._blobs.items() if names.isdisjoint(dict(ref.chunks))}
+        if names:
+            await finish(asyncio.to_thread(self._discard, names))
+
+    def _discard(self, names: set[bytes]) -> None:
         with contextlib.suppress(StorageError, OSError):  # the caller reports the first error
-            for name in self._stored:
+            for name in names:
                 self._context.store.remove(name)

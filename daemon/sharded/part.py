@@ -6,40 +6,52 @@ import asyncio
 import contextlib
 import secrets
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from typing import TypeVar
+from dataclasses import replace
+from itertools import chain
+from typing import Final, TypeVar
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from ...protocol.errors import MessageError
 from ...protocol.ids import digest
-from ...protocol.sharding.records import Batch, Grant, Mode, PartReceipt, PartReport, PatchPart, SignedPart
-from ...protocol.wire.encryption import INDEX_ENTRY, ChunkSealer
-from ...protocol.wire.manifest import BlobRef, Opening, OpeningPart
+from ...protocol.sharding.records import Batch, Grant, Mode, Numbering, PartReceipt, PartReport, PatchPart, SignedPart
+from ...protocol.wire.encryption import INDEX_ENTRY
 from ...protocol.wire.serialization import pack
 from ...protocol.wire.signatures import sign
 from ...storage.checkpoint.mapped_files import Bytes
 from ...storage.errors import StorageError
 from ...storage.shares.baseline import Baseline, State
 from ...storage.shares.batches import BatchLayout, PlacedBatch
-from ...storage.shares.encoder import PatchSpool, ShareEncoder, SlotParent
+from ...storage.shares.encoder import ShareEncoder, SlotParent, chunk_bytes_for
 from ..errors import ConflictError
 from ..publish.context import PublishContext
 from ..runtime.threads import finish
+from ._streaming import ChunkStream, sealer_of
 
 T = TypeVar("T")
+
+_SPARE_INDEXES: Final = 256
+"""Spare indexes come in multiples of this, so that chunks are spread over the relays as if there were no gaps."""
+
+_ROUNDS: Final = 3
+"""Each thread should finish this many chunks, so that most of them leave before the last batch is encoded."""
+
+_LEAST_JOB_BYTES: Final = 64 * 1024 * 1024
 
 
 class Part:
     """One publish on one node, shared by the node's ranks. Call its methods on the event loop.
 
-    Every rank calls `expect`. When all have, each calls `start`, `encode` for its batches, and `chunk_counts`. Then
+    Every rank calls `expect`. When all have, each calls `start`, `encode_run` for its batches, and `chunk_counts`. Then
     one calls `seal`.
     """
 
     def __init__(self, context: PublishContext, grant: Grant, layout: BatchLayout, baseline: Baseline) -> None:
         self.grant = grant
+        self.key = secrets.token_bytes(32)
+        """Encrypts the streamed chunks."""
         self.ranks = 0
         self.slot: SlotParent | None = None
         self.resources = contextlib.ExitStack()
@@ -48,59 +60,117 @@ class Part:
         self._layout = layout
         self._baseline = baseline
         self._keys: set[str] = set()
+        self._size_bytes = self._known_bytes = 0
+        self._stream: ChunkStream | None = None
+        self._stream_stands = False
         self._encoder: ShareEncoder | None = None
         self._stored: list[bytes] = []
         self._closed = threading.Event()
-        self._starting = asyncio.Lock()
+        self._changing = asyncio.Lock()
         self._pool = ThreadPoolExecutor(context.threads, "share")
 
     async def expect(self, batches: Sequence[Batch]) -> tuple[list[PlacedBatch], int]:
         """Register a rank's batches. Return them, and how many of their bytes this node has in the parent version."""
-        placed = await self._run(lambda: [self._layout.place(batch) for batch in batches])
+        placed = await self._run(lambda: self._layout.place_all(batches))
         expected = len(self._keys) + len(placed)
         self._keys.update(batch.key for batch in placed)
         if len(self._keys) != expected:
             raise MessageError("a batch was announced twice")
         known = (each for each in placed if self._baseline.has(each.key) or (self.slot and self.slot.has(each)))
-        return placed, sum(batch.size for batch in known)
+        known_bytes = sum(batch.size for batch in known)
+        self._size_bytes += sum(batch.size for batch in placed)
+        self._known_bytes += known_bytes
+        return placed, known_bytes
 
-    async def start(self, mode: Mode) -> None:
-        """Prepare to encode."""
+    def indexes_wanted(self) -> tuple[int, int]:
+        """Return how many chunk indexes to reserve for the batches so far: in an incremental patch, and in a snapshot.
+
+        That is about three times the expected chunks. More would lengthen the bitmaps of every host.
+        """
+
+        def with_spare(expected: int) -> int:
+            return expected + -(-2 * (expected + self._context.threads) // _SPARE_INDEXES) * _SPARE_INDEXES
+
+        chunk_bytes = chunk_bytes_for(self._layout.size // self.grant.chunks)
+        step = self._known_bytes // self._job_bytes() + (self._size_bytes - self._known_bytes) // chunk_bytes
+        return with_spare(step + 1), with_spare(self._size_bytes // chunk_bytes + 1)
+
+    async def start(self, mode: Mode, numberings: Sequence[Numbering] = ()) -> None:
+        """Prepare to encode. With a numbering for each node of the grant, stream the first patch."""
+        grant, context = self.grant, self._context
 
         def prepare() -> ShareEncoder:
             self._baseline.keep_only(self._keys)
-            codec, chunks = self._context.codec, self.grant.chunks
-            return ShareEncoder(self._layout, self._baseline, self.slot, mode, codec=codec, chunks=chunks)
+            return ShareEncoder(
+                self._layout,
+                self._baseline,
+                self.slot,
+                mode,
+                codec=replace(context.codec, bands=grant.bands or context.codec.bands),
+                chunks=grant.chunks,
+                job_bytes=self._job_bytes(),
+                outlet=self._stream.take if self._stream else None,
+            )
 
-        async with self._starting:
-            self._encoder = self._encoder or await self._run(prepare)
+        async with self._changing:
+            if self._encoder is None:
+                if numberings:
+                    own = dict(zip(grant.nodes, numberings, strict=False)).get(context.driver.node)
+                    if own is None or own.key != self.key:
+                        raise MessageError("the chunk numbering belongs to another part")
+                    self._stream = ChunkStream(context, grant, mode, own)
+                self._encoder = await self._run(prepare)
 
     def encode(self, batch: PlacedBatch, buffer: Bytes) -> asyncio.Future[None]:
         """Encode a batch from the start of `buffer`."""
+        return self.encode_run([batch], [buffer])
+
+    def encode_run(self, batches: Sequence[PlacedBatch], buffers: Sequence[Bytes]) -> asyncio.Future[None]:
+        """Encode batches in one thread, each from the start of its buffer."""
         encoder = self._encoder
         assert encoder is not None
-        return self._run(lambda: encoder.add(batch, buffer[: batch.size]))
+        return self._run(lambda: encoder.add_run(batches, buffers))
 
     async def chunk_counts(self) -> list[int] | None:
         """Return the number of chunks in each patch, or None while batches of other ranks are missing."""
         encoder = self._encoder
         if encoder is None or len(encoder.checksums) < len(self._keys):
             return None
-        return await self._run(lambda: [patch.flush() for patch in encoder.patches])
+        async with self._changing:
+            return await self._run(lambda: encoder.flush(self._context.threads))
 
-    async def seal(self, firsts: Sequence[int], key: Ed25519PrivateKey) -> SignedPart:
-        """Number each patch's chunks from `firsts`, encrypt and store them durably, and sign the report with `key`."""
-        counts, encoder = await self.chunk_counts(), self._encoder
+    async def seal(self, firsts: Sequence[int], key: Ed25519PrivateKey, *, streamed: bool = False) -> SignedPart:
+        """Number each patch's chunks from `firsts`, encrypt and store them durably, and sign the report with `key`.
+
+        With `streamed`, the first patch's chunks stay as they were streamed.
+        """
+        counts, encoder, stream = await self.chunk_counts(), self._encoder, self._stream
         if encoder is None or counts is None or len(counts) != len(firsts):
             raise MessageError("a part cannot be sealed before all its batches have arrived")
-        report = await self._run(lambda: self._report(encoder, firsts))
+        if streamed and (stream is None or (len(stream.names), stream.first) != (counts[0], firsts[0])):
+            raise MessageError("the part's chunks were not all streamed under these indexes")
+        report = await self._run(lambda: self._report(encoder, firsts, stream if streamed else None))
         return sign(PartReceipt(self.grant.attempt, key.public_key().public_bytes_raw(), digest(report)), key), report
 
     async def close(self) -> None:
         """Stop encoding and delete what is unfinished. A sealed part stays, because the head may commit it."""
         if not self._closed.is_set():
             self._closed.set()
-            await finish(asyncio.to_thread(self._clean_up))
+            await finish(self._close())
+
+    async def _close(self) -> None:
+        await asyncio.to_thread(self._pool.shutdown)
+        if self._stream is not None:
+            self._stream.close()
+            if not self._stream_stands:
+                self._context.driver.give_up(self.grant.streamed_attempt)
+                self._stored += self._stream.names
+        await asyncio.to_thread(self._clean_up)
+
+    def _job_bytes(self) -> int:
+        """Return the bytes of the model that a chunk of an incremental patch covers: at most what the head chose."""
+        chosen = self.grant.job_bytes or self._layout.size // self.grant.chunks
+        return max(1, min(chosen, max(self._size_bytes // (_ROUNDS * self._context.threads), _LEAST_JOB_BYTES)))
 
     def _run(self, work: Callable[[], T]) -> asyncio.Future[T]:
         self._check_open()
@@ -113,36 +183,39 @@ class Part:
                 remedy="run one trainer per stream",
             )
 
-    def _report(self, encoder: ShareEncoder, firsts: Sequence[int]) -> bytes:
-        patches = [
-            self._store(patch, attempt, source, first)
-            for patch, (attempt, source), first in zip(
-                encoder.patches, self.grant.patches(encoder.mode), firsts, strict=True
+    def _report(self, encoder: ShareEncoder, firsts: Sequence[int], stream: ChunkStream | None) -> bytes:
+        kinds, patches = self.grant.patches(encoder.mode, streamed=stream is not None), []
+        for number, (patch, kind, first) in enumerate(zip(encoder.patches, kinds, firsts, strict=True)):
+            if not number and stream is not None:
+                patches.append(PatchPart(self.key, first, stream.index()))
+                continue
+            earlier = self._stream.contents() if self._stream and not number else ()
+            patches.append(self._store(chain(earlier, patch.chunks), *kind, first))
+            if len(patches[-1].index) != patch.count * INDEX_ENTRY.size:
+                raise StorageError(f"encoded chunks were removed from {self._baseline.folder} during the publish")
+        names = self._stored + (stream.names if stream else [])
+        self._context.store.sync(names)
+        self._baseline.prepare(State(kinds[0][0], self.grant.parent, encoder.checksums, names))
+        self._stored, self._stream_stands = [], stream is not None
+        hashes, counts = self._layout.hasher.merge(encoder.hashes), (encoder.elements, encoder.patches[0].changed)
+        return pack(
+            PartReport(
+                encoder.mode, patches, hashes.subtrees, hashes.edges, *counts, hashes.leaf_sum, stream is not None
             )
-        ]
-        self._context.store.sync(self._stored)
-        self._baseline.prepare(State(self.grant.attempt, self.grant.parent, encoder.checksums, self._stored))
-        self._stored = []
-        hashes, changed = self._layout.hasher.merge(encoder.hashes), encoder.patches[0].changed
-        return pack(PartReport(encoder.mode, patches, hashes.subtrees, hashes.edges, encoder.elements, changed))
+        )
 
-    def _store(self, patch: PatchSpool, attempt: bytes, source: bytes, first: int) -> PatchPart:
-        grant, key = self.grant, secrets.token_bytes(32)
-        part = OpeningPart(self._context.driver.node, key, first, BlobRef(grant.layout, 0, key, ()))
-        sealer = ChunkSealer(Opening(grant.stream, grant.epoch, grant.version, source, attempt, 0, (part,), ()), 0)
-        entries = []
-        for ordinal, contents in enumerate(patch.chunks, first):
+    def _store(self, chunks: Iterable[bytes], attempt: bytes, source: bytes, first: int) -> PatchPart:
+        key, entries = secrets.token_bytes(32), []
+        sealer = sealer_of(self.grant, attempt, source, key)
+        for ordinal, contents in enumerate(chunks, first):
             self._check_open()
             sealed = sealer.seal(ordinal, contents)
             self._stored.append(self._context.store.add(sealed))
             entries.append(INDEX_ENTRY.pack(self._stored[-1], len(sealed)))
-        if len(entries) != patch.count:
-            raise StorageError(f"encoded chunks were removed from {self._baseline.folder} during the publish")
         return PatchPart(key, first, b"".join(entries))
 
     def _clean_up(self) -> None:
-        with self.resources:
-            self._pool.shutdown()
+        self.resources.close()
         for patch in self._encoder.patches if self._encoder else ():
             patch.chunks.clear()
         for name in self._stored:

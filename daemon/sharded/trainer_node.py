@@ -164,6 +164,8 @@ class TrainerNode:
             else:
                 (baseline.folder / _SEEDING).unlink(missing_ok=True)
 
+        if failed:
+            self._driver.give_up(pending.attempt)
         await finish(asyncio.to_thread(prepare))
         self._driver.set_seeding(stream, seeding=len(grant.nodes) > 1 and not self._keeps_replica(stream))
         replica, part = self._replica(stream), Part(self._context, grant, layout, baseline)

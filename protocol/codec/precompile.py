@@ -14,6 +14,7 @@ from ._events import Events
 from ._hashing import hash_each
 from ._job import Pass, Window, encode_blocks
 from ._joining import copy_parts
+from ._leaf_sum import sum_each
 from ._plane_coder import code_planes, decode_planes
 from ._sparse import OpenChunk, encode_ranges, write_records
 from .kernel_cache import KernelCache
@@ -65,6 +66,7 @@ def _signatures() -> list[tuple[Any, tuple[Any, ...]]]:
     pairs = scratch(_I64, 2)
     out: list[tuple[Any, tuple[Any, ...]]] = [
         (hash_each, (i64, i64, _I64, _I64)),
+        (sum_each, (i64, i64, scratch(types.uint64), scratch(types.uint64, 2))),
         (ulp.spread_nibbles, (given(types.uint8), u8)),
         (ulp.join_nibbles, (given(types.uint8), u8)),
         (huffman.quantise, (i64, u8)),

@@ -77,6 +77,8 @@ def wanted_links(nodes: Mapping[bytes, NodeRecord], me: bytes, publishers: Abstr
     wanted.update(_ring(nodes, me, FAR_LINKS))
     assigned = sorted(sites)[: 2 * MAX_SITES]  # twice the limit: sites without a usable host are skipped
     takes_part = nodes[me].site in assigned
+    if me in publishers:  # trainer nodes tell the head of their chunks
+        wanted.update(publishers & mine.keys())
     if me in inside and takes_part:
         wanted.update(publishers & others)
     if me in relays:

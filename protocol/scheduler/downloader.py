@@ -16,6 +16,7 @@ from ..swarm.effects import Dropped, Effect, HeadMoved, StreamKnown
 from ..swarm.have_fanout import HaveFanout
 from ..swarm.inventory import ChunkInventory
 from ..swarm.mirror_fallback import MirrorFallback
+from ..swarm.patch_state import PatchState
 from ..swarm.peer import PeerState, PendingRequest
 from ..swarm.uploader import Uploader
 from ..wire.manifest import Manifest, Opening, StreamRecord, Transition
@@ -108,14 +109,20 @@ class Downloader:
         """Handle a signed record that gossip has just accepted."""
         match value:
             case Opening():
-                self.inventory.drop_abandoned(value.stream, (value.epoch, value.version), value.attempt)
+                self.inventory.drop_abandoned(value.stream, (value.epoch, value.version), value.attempt, self._supplies)
                 self.inventory.describe(value, now_s)
                 self.plans.forget(value.attempt)  # any existing plan was made without the chunk assignment
             case Transition():
                 self.inventory.describe(value, now_s)
                 self.planner.plan_soon(value.stream, now_s)
             case Manifest():
-                self.inventory.drop_abandoned(value.stream, (value.epoch, value.version), value.attempt)
+                version = value.epoch, value.version
+                self.inventory.drop_abandoned(
+                    value.stream,
+                    version,
+                    value.attempt,
+                    lambda patch: patch.version < version and self._supplies(patch),
+                )
                 if self._gossip.head(value.stream) == value:
                     self._emit(HeadMoved(value.stream))
                 self.planner.plan_soon(value.stream, now_s)
@@ -127,6 +134,14 @@ class Downloader:
             case _:
                 return
         self.request(now_s)
+
+    def _supplies(self, patch: PatchState) -> bool:
+        """Whether this node makes a part of another node's publish.
+
+        It then has the only copy of those chunks, and gossip arrives in any order. Only another manifest with the same
+        version number proves that the publish failed.
+        """
+        return patch.opening is not None and any(part.node == self._node for part in patch.opening.parts[1:])
 
     def give_up(self, attempt: bytes) -> None:
         """Drop a local publish attempt that was abandoned."""

@@ -14,6 +14,7 @@ from numpy.typing import NDArray
 
 from ..codec._blake3 import LEAF_BYTES, VALUE_BYTES, blake3_leaves, blake3_parents
 from ..codec.bits import leaf_kernel
+from ._leaf_runs import hash_each_run
 
 __all__ = ["LEAF_BYTES", "Values", "hash_leaves", "hash_parents", "join_siblings", "signatures"]
 
@@ -95,5 +96,6 @@ def signatures() -> list[tuple[Any, tuple[Any, ...]]]:
     return [
         (blake3_parents, (number,) * 4),
         (_hash_runs, (number, numbers, numbers, number, number)),
+        (hash_each_run, (types.int64[:, ::1], values, types.uint64[::1], number)),
         (_join, (numbers, numbers, values, number, numbers, values, number)),
     ]

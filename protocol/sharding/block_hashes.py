@@ -1,26 +1,29 @@
 """Compute a version's block digests when no node holds a whole block.
 
 BLAKE3 is a binary tree over 1 KiB leaves. Each node hashes the subtrees that lie within its own bytes and passes on
-the bytes of leaves that it shares. Joining these gives exactly the digests of the assembled files.
+the bytes of leaves that it shares. Joining these gives exactly the digests of the assembled files. Leaf sums
+are computed over the same leaves, and simply add up.
 """
 
 from __future__ import annotations
 
 import itertools
 from collections.abc import Iterable, Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
+from ..codec._leaf_sum import SUM_BYTES
+from ..codec._memory import address_of
 from ..errors import MessageError
 from ..ids import digest
 from ..wire.layout import BLOCK_BYTES
-from .blake3_tree import LEAF_BYTES, Values, hash_leaves, hash_parents, join_siblings
+from ._leaf_runs import SUBTREE, hash_runs
+from .blake3_tree import LEAF_BYTES, Values, hash_parents, join_siblings
 
 _LEAVES: Final = BLOCK_BYTES // LEAF_BYTES
-_SUBTREE: Final = np.dtype([("first", "<i8"), ("count", "<u2"), ("value", "<u4", 8)])
 _NOT_COVERED: Final = "the parts do not cover every byte of the checkpoint exactly once"
 
 
@@ -31,6 +34,18 @@ class PartialHashes(msgspec.Struct, frozen=True, array_like=True):
     """Records of first leaf (i64), leaf count (u16) and chaining value (32 bytes)."""
     edges: list[tuple[int, bytes]]
     """Position and content of bytes that are not hashed yet. Each entry lies within one leaf."""
+    leaf_sum: bytes = b""
+    """What the subtrees add to the version's leaf sum. Empty if a node of an earlier release hashed some of them."""
+
+
+class HashPlan(NamedTuple):
+    """How some ranges of a buffer are hashed. It can be kept for as long as the layout."""
+
+    runs: NDArray[np.int64]
+    """Rows of first leaf, offset in the buffer and size."""
+    edges: list[tuple[int, int, int]]
+    """Position, and start and end in the buffer."""
+    end: int
 
 
 class BlockHasher:
@@ -50,25 +65,39 @@ class BlockHasher:
             if size
         }
 
-    def hash(self, data: NDArray[np.uint8], ranges: Iterable[tuple[int, int, int, int]]) -> PartialHashes:
-        """Hash ranges given as (file, offset in the file, offset in `data`, size). `data` must be writable."""
-        leaves, starts = [np.empty(0, np.int64)], [np.empty(0, np.int64)]
-        edges: list[tuple[int, bytes]] = []
-        for file, offset, at, size in sorted(ranges):
+    def plan(self, ranges: Iterable[tuple[int, int, int, int]]) -> HashPlan:
+        """Plan to hash ranges given as (file, offset in the file, offset in a buffer, size)."""
+        runs, edges, last = [], [], 0
+        for file, offset, at, size in ranges:
+            if min(at, size) < 0:
+                raise ValueError("a range lies outside the data")
             begin = self._starts[file] + offset
-            end, shift = begin + size, at - begin
+            end, shift, last = begin + size, at - begin, max(last, at + size)
             low = min(-(-begin // LEAF_BYTES) * LEAF_BYTES, end)
             high = max(min(end, self._ends[file] - 1) // LEAF_BYTES * LEAF_BYTES, low)
-            edges += [(a, data[a + shift : b + shift].tobytes()) for a, b in ((begin, low), (high, end)) if a < b]
-            leaves.append(np.arange(low // LEAF_BYTES, high // LEAF_BYTES))
-            starts.append(np.arange(low + shift, high + shift, LEAF_BYTES))
-        firsts = np.concatenate(leaves)
-        values = hash_leaves(data, np.concatenate(starts), firsts & (_LEAVES - 1), LEAF_BYTES)
-        return PartialHashes(_joined(firsts, np.ones_like(firsts), values), edges)
+            edges += [(a, a + shift, b + shift) for a, b in ((begin, low), (high, end)) if a < b]
+            runs.append((low // LEAF_BYTES, low + shift, high - low))
+        return HashPlan(np.array(runs, np.int64).reshape(-1, 3), edges, last)
+
+    def hash(self, data: NDArray[np.uint8], ranges: Iterable[tuple[int, int, int, int]]) -> PartialHashes:
+        """Hash ranges given as (file, offset in the file, offset in `data`, size)."""
+        return self.hash_planned([(self.plan(ranges), np.ascontiguousarray(data))])
+
+    def hash_planned(self, buffers: Sequence[tuple[HashPlan, NDArray[np.uint8]]]) -> PartialHashes:
+        """Hash one or more contiguous buffers in one call without the GIL."""
+        if any(plan.end > len(data) for plan, data in buffers):
+            raise ValueError("a range lies outside the data")
+        runs = np.concatenate([plan.runs for plan, _ in buffers])
+        runs[:, 1] += np.array([address_of(data) for _, data in buffers]).repeat(
+            [len(plan.runs) for plan, _ in buffers]
+        )
+        subtrees, leaf_sum = hash_runs(runs, _LEAVES)
+        edges = [(at, data[start:end].tobytes()) for plan, data in buffers for at, start, end in plan.edges]
+        return PartialHashes(subtrees, edges, leaf_sum)
 
     def merge(self, parts: Sequence[PartialHashes]) -> PartialHashes:
         """Combine the hashes of disjoint ranges as far as possible. Raises MessageError for malformed ones."""
-        if any(len(part.subtrees) % _SUBTREE.itemsize for part in parts):
+        if any(len(part.subtrees) % SUBTREE.itemsize or len(part.leaf_sum) not in (0, SUM_BYTES) for part in parts):
             raise MessageError("a part's hashes are truncated")
         whole, edges = [], []
         for position, data in _coalesced(edge for part in parts for edge in part.edges):
@@ -76,16 +105,22 @@ class BlockHasher:
                 whole.append((position, data))
             else:
                 edges.append((position, data))
-        subtrees = _sorted([*(part.subtrees for part in parts), _leaves(whole, LEAF_BYTES)])
+        parts = [*parts, _leaves(whole)]
+        subtrees = _sorted(part.subtrees for part in parts)
         counts = subtrees["count"].astype(np.int64)
-        return PartialHashes(_joined(subtrees["first"].copy(), counts, subtrees["value"].copy()), edges)
+        joined = _joined(subtrees["first"].copy(), counts, subtrees["value"].copy())
+        return PartialHashes(joined, edges, _total([part.leaf_sum for part in parts]))
+
+    def leaf_sum(self, merged: PartialHashes) -> bytes:
+        """Return the version's leaf sum, or b"" if it is unknown. `merged` is all parts, which `digests` accepts."""
+        return _total([merged.leaf_sum, _leaves(merged.edges).leaf_sum])
 
     def digests(self, parts: Sequence[PartialHashes]) -> bytes:
         """Return the digest table. Raises MessageError unless the parts cover every byte exactly once."""
         merged = self.merge(parts)
         if [(position, len(data)) for position, data in merged.edges] != list(self._tails.items()):
             raise MessageError(_NOT_COVERED)
-        subtrees = _sorted([merged.subtrees, *(_leaves([edge], len(edge[1])) for edge in merged.edges)])
+        subtrees = _sorted([merged.subtrees, _leaves(merged.edges).subtrees])
         self._check_coverage(subtrees)
         bounds = np.searchsorted(subtrees["first"], np.arange(0, self._starts[-1] // LEAF_BYTES + 1, _LEAVES))
         first, at = bounds[:-1], bounds[1:] - 1
@@ -120,11 +155,19 @@ def _coalesced(edges: Iterable[tuple[int, bytes]]) -> list[tuple[int, bytes]]:
     return found
 
 
-def _leaves(edges: Sequence[tuple[int, bytes]], size: int) -> bytes:
-    data = np.frombuffer(bytearray().join(each.ljust(LEAF_BYTES, b"\0") for _, each in edges), np.uint8)
-    firsts = np.array([position // LEAF_BYTES for position, _ in edges], np.int64)
-    values = hash_leaves(data, np.arange(0, len(data), LEAF_BYTES), firsts % _LEAVES, size)
-    return _records(firsts, np.ones_like(firsts), values)
+def _leaves(edges: Sequence[tuple[int, bytes]]) -> PartialHashes:
+    """Hash edges that are each a complete leaf."""
+    data = np.frombuffer(b"".join(each for _, each in edges), np.uint8)
+    runs = np.array([(position // LEAF_BYTES, 0, len(each)) for position, each in edges], np.int64).reshape(-1, 3)
+    runs[:, 1] = address_of(data) + runs[:, 2].cumsum() - runs[:, 2]
+    subtrees, leaf_sum = hash_runs(runs, _LEAVES)
+    return PartialHashes(subtrees, [], leaf_sum)
+
+
+def _total(sums: Sequence[bytes]) -> bytes:
+    if not all(sums):
+        return b""
+    return bytes(np.frombuffer(b"".join(sums), "<u8").reshape(-1, 2).sum(axis=0, dtype="<u8"))
 
 
 def _joined(firsts: NDArray[np.int64], counts: NDArray[np.int64], values: Values) -> bytes:
@@ -132,11 +175,11 @@ def _joined(firsts: NDArray[np.int64], counts: NDArray[np.int64], values: Values
 
 
 def _records(firsts: NDArray[np.int64], counts: NDArray[np.int64], values: Values) -> bytes:
-    records = np.empty(len(firsts), _SUBTREE)
+    records = np.empty(len(firsts), SUBTREE)
     records["first"], records["count"], records["value"] = firsts, counts, values
     return records.tobytes()
 
 
 def _sorted(records: Iterable[bytes]) -> NDArray[np.void]:
-    subtrees = np.frombuffer(b"".join(records), _SUBTREE)
+    subtrees = np.frombuffer(b"".join(records), SUBTREE)
     return subtrees[np.argsort(subtrees["first"], kind="stable")]

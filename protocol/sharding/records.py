@@ -7,7 +7,7 @@ from typing import Annotated, ClassVar, Final
 
 import msgspec
 
-from ..ids import Attempt, Counter, Digest, Key, MaybeDigest, Ordinal, StreamName
+from ..ids import Attempt, Counter, Digest, Key, MaybeDigest, Ordinal, StreamName, digest
 
 MAX_NODES: Final = 64
 """A patch record has at most this many parts."""
@@ -51,11 +51,27 @@ class Grant(msgspec.Struct, frozen=True, array_like=True):
     nodes: Annotated[tuple[Digest, ...], msgspec.Meta(min_length=1, max_length=MAX_NODES)]
     chunks: Annotated[int, msgspec.Meta(ge=1)]
     """How many chunks the swarm wants a patch to have."""
+    bands: Annotated[int, msgspec.Meta(ge=0, le=16)] = 0
+    job_bytes: Counter = 0
+    """The most bytes of the model that a chunk of an incremental patch covers. An earlier release sets neither."""
 
-    def patches(self, mode: Mode) -> list[tuple[bytes, bytes]]:
+    @property
+    def streamed_attempt(self) -> bytes:
+        """The publish id that replaces `attempt` if the first patch is announced while it is being encoded."""
+        return digest(b"patchswarm streamed 1\0" + self.attempt)[: len(self.attempt)]
+
+    def patches(self, mode: Mode, *, streamed: bool = False) -> list[tuple[bytes, bytes]]:
         """Return each patch's publish id and source manifest, which is empty for a snapshot."""
-        first = self.attempt, b"" if mode is Mode.SNAPSHOT else self.parent
+        first = self.streamed_attempt if streamed else self.attempt, b"" if mode is Mode.SNAPSHOT else self.parent
         return [first, (self.snapshot_attempt, b"")] if mode is Mode.BOTH else [first]
+
+
+class Numbering(msgspec.Struct, frozen=True, array_like=True):
+    """A node's key, and the `count` chunk indexes from `first` that are reserved for it in a streamed patch."""
+
+    key: Key
+    first: Ordinal
+    count: Ordinal
 
 
 class PatchPart(msgspec.Struct, frozen=True, array_like=True):
@@ -76,6 +92,8 @@ class PartReport(msgspec.Struct, frozen=True, array_like=True):
     """With `subtrees`, the node's `PartialHashes`."""
     elements: Counter
     changed: Counter
+    leaf_sum: bytes = b""
+    streamed: bool = False
 
 
 class PartReceipt(msgspec.Struct, frozen=True, array_like=True):

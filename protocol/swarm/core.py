@@ -33,6 +33,7 @@ from ..wire.messages import (
     Hello,
     Inventory,
     Message,
+    NewChunks,
     Object,
     ObjectKind,
     Ping,
@@ -113,6 +114,8 @@ class Swarm:
             self.gossip, self.peers, self._effects.append, self._learned, self.downloader.outdated, self.follows, rng
         )
         self.reports = ReportTree(self.gossip, self.peers, self._effects.append, self.node)
+        self.assembling: dict[bytes, Callable[[bytes, NewChunks], None]] = {}
+        """By publish ID, what takes a node's ID and its new chunks during a sharded publish on this head."""
         self._dialer = Dialer(settings.seeds, rng)
         self._topology = Topology(self.gossip, self.node)
         self.scores = PeerScores()
@@ -221,6 +224,9 @@ class Swarm:
                 self.blocks.handle_message(peer, message, now_s)
             case Subscribe() | Report():
                 self.reports.handle_message(peer, message, now_s)
+            case NewChunks():
+                if message.attempt in self.assembling:
+                    self.assembling[message.attempt](peer.node, message)
             case Hello():
                 raise MessageError("second hello")
             case _:

@@ -222,15 +222,25 @@ class ChunkInventory:
             peer.offers.forget(attempt)
         return patch
 
-    def drop_abandoned(self, stream: str, version: tuple[int, int], attempt: bytes) -> None:
-        """Drop the unfinished patches for versions up to `version`, except `attempt`.
+    def drop_abandoned(
+        self,
+        stream: str,
+        version: tuple[int, int],
+        attempt: bytes,
+        keep: Callable[[PatchState], bool] = lambda _: False,
+    ) -> None:
+        """Drop the unfinished patches for versions up to `version`, except `attempt` and those to `keep`.
 
         A patch whose manifest is announced is kept, since its record is on the way.
         """
         for patch in list(self.patches.values()):
             unfinished = patch.stream == stream and patch.transition is None
             older = patch.attempt != attempt and patch.version <= version
-            if unfinished and older and not self._gossip.finished(stream, patch.version, patch.attempt):
+            if (
+                unfinished
+                and older
+                and not (keep(patch) or self._gossip.finished(stream, patch.version, patch.attempt))
+            ):
                 self.drop(patch.attempt)
 
     def drop(self, attempt: bytes) -> None:

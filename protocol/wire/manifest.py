@@ -255,6 +255,8 @@ class Transition(msgspec.Struct, frozen=True, array_like=True, omit_defaults=Tru
     parts: Annotated[tuple[TransitionPart, ...], msgspec.Meta(min_length=1, max_length=64)]
     checksums: MaybeDigest = b""
     """BLAKE3 of the XXH3-128 checksums of the target's blocks, in order, or empty. Faster to verify than digests."""
+    leaf_sum: Annotated[bytes, msgspec.Meta(max_length=16)] = b""
+    """The target's leaf sum, or empty. It stands in for `checksums` when no node holds whole blocks."""
 
 
 class MirrorRecord(msgspec.Struct, frozen=True, array_like=True):

@@ -19,6 +19,7 @@ from ..errors import MessageError
 from ..ids import Attempt, ChunkSize, Digest, Key, Ordinal
 from .framing import MAX_FRAME_BYTES
 from .layout import BLOCK_BYTES
+from .manifest import PAGE_ENTRIES
 from .serialization import decode, decoder_of, pack
 from .signatures import MAX_SIGNED_BYTES, SIGNATURE_BYTES
 
@@ -269,6 +270,14 @@ class Report(msgspec.Struct, frozen=True, array_like=True, tag=66):
     data: SignedBytes
 
 
+class NewChunks(msgspec.Struct, frozen=True, array_like=True, tag=67):
+    """A trainer node's chunks from `first` on, for an index page. Sent only to a head that announced the patch."""
+
+    attempt: Attempt
+    first: Ordinal
+    entries: Annotated[bytes, msgspec.Meta(min_length=36, max_length=36 * PAGE_ENTRIES)]
+
+
 Message = (
     Hello
     | Ping
@@ -290,6 +299,7 @@ Message = (
     | Nudge
     | Subscribe
     | Report
+    | NewChunks
     | Have
     | Request
     | Reject

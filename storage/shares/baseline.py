@@ -7,12 +7,14 @@ the publish fails. Nothing is synced: a batch is used only if it matches its che
 from __future__ import annotations
 
 import contextlib
+import os
 import shutil
-from collections.abc import Container, Sequence
+from collections.abc import Container, Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
 import msgspec
+import numpy as np
 import xxhash
 
 from .._undo_record import Undo
@@ -23,6 +25,7 @@ from .spool import Spool
 
 _KEPT_MAPPINGS: Final = 16384  # a quarter of Linux's default vm.max_map_count
 _CHECKSUM_BYTES: Final = 16
+_ARRAY_OF_THREE: Final = b"\x93"  # in MessagePack
 
 
 class State(msgspec.Struct, frozen=True):
@@ -40,6 +43,14 @@ def checksum(data: Bytes | bytes) -> bytes:
     return bytes(xxhash.xxh3_128_digest(data if isinstance(data, bytes) else data.data))
 
 
+def _intact(log: Spool) -> Iterator[bytes]:
+    """Yield the bodies of an undo log's entries, up to the first damaged one."""
+    for entry in log:
+        if checksum(body := entry[_CHECKSUM_BYTES:]) != entry[:_CHECKSUM_BYTES]:
+            return
+        yield body
+
+
 class Baseline:
     """One stream's share: the batches in `data`, and the bookkeeping in `folder`.
 
@@ -50,6 +61,7 @@ class Baseline:
         self.folder = folder
         self._data = data
         self._undo = Spool(folder / "undo")
+        self._undo_across = Spool(folder / "undo-across")
         self._mapped: dict[str, Bytes] = {}
         self._checksums: dict[str, bytes] = {}
         self.pending = self._read("pending")
@@ -61,18 +73,16 @@ class Baseline:
             with named(folder):
                 folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         self.confirm(attempt)
-        for entry in self._undo:
-            body = entry[_CHECKSUM_BYTES:]
-            if checksum(body) != entry[:_CHECKSUM_BYTES]:
-                break
+        for body in _intact(self._undo):
             key, size, undos = msgspec.msgpack.decode(body, type=tuple[str, int, list[Undo]])
-            if (batch := self._map(key, size)) is not None:
-                for undo in undos:
-                    undo.restore(batch)
-        self._undo.clear()
+            for undo in undos:
+                self._restore([key], [size], undo)
+        for body in _intact(self._undo_across):
+            self._restore(*msgspec.msgpack.decode(body, type=tuple[list[str], list[int], Undo]))
+        self._clear_undo()
         (self.folder / "pending").unlink(missing_ok=True)
         self.pending, state = State(), self._read("committed")
-        stored = {path.name for path in self._data.iterdir()} if state.attempt == attempt else set()
+        stored = set(self._stored_keys()) if state.attempt == attempt else set()
         self._checksums = {key: each for key, each in state.checksums.items() if key in stored}
 
     def prepare(self, state: State) -> None:
@@ -83,7 +93,7 @@ class Baseline:
     def confirm(self, attempt: bytes) -> None:
         """Make the pending part final if it belongs to the committed version with this publish id."""
         if attempt and self.pending.attempt == attempt:
-            self._undo.clear()
+            self._clear_undo()
             with contextlib.suppress(FileNotFoundError):
                 (self.folder / "pending").replace(self.folder / "committed")
             self.pending = State()
@@ -99,13 +109,25 @@ class Baseline:
 
     def open(self, key: str, size: int) -> Bytes | None:
         """Return the parent's bytes of a batch, writable, or None if they are missing or damaged."""
-        batch = self._map(key, size) if self.has(key) else None
-        return batch if batch is not None and checksum(batch) == self._checksums[key] else None
+        batch, expected = self.open_unchecked(key, size)
+        return batch if batch is not None and checksum(batch) == expected else None
+
+    def open_unchecked(self, key: str, size: int) -> tuple[Bytes | None, bytes]:
+        """Return a batch's stored bytes, or None, and the checksum that they have if they are the parent's."""
+        return (self._map(key, size), self._checksums[key]) if self.has(key) else (None, b"")
 
     def log(self, key: str, size: int, undos: Sequence[Undo]) -> None:
         """Record old values before they are overwritten. Raises NoSpaceError."""
         body = msgspec.msgpack.encode((key, size, undos))
         self._undo.append(checksum(body) + body)
+
+    def log_across(self, keys: list[str], sizes: list[int], undo: Undo) -> None:
+        """Do what `log` does, for ranges that begin with a batch's number in `keys`."""
+        parts = _ARRAY_OF_THREE, msgspec.msgpack.encode(keys), msgspec.msgpack.encode(sizes), *undo.encoded()
+        hasher = xxhash.xxh3_128()
+        for part in parts:
+            hasher.update(part)
+        self._undo_across.append(hasher.digest(), *parts)
 
     def store(self, key: str, batch: Bytes) -> None:
         """Keep a batch, replacing what was there. Raises NoSpaceError."""
@@ -116,15 +138,27 @@ class Baseline:
     def keep_only(self, keys: Container[str]) -> None:
         """Delete the batches that this node no longer owns."""
         self._mapped = {key: batch for key, batch in self._mapped.items() if key in keys}
-        for path in list(self._data.iterdir()):
-            if path.name not in keys:
-                path.unlink()
+        for key in self._stored_keys():
+            if key not in keys:
+                (self._data / key).unlink()
 
     def destroy(self) -> None:
         """Delete everything."""
         self._mapped, self.pending = {}, State()
         for folder in (self._data, self.folder):
             shutil.rmtree(folder, ignore_errors=True)
+
+    def _stored_keys(self) -> list[str]:
+        return os.listdir(self._data)  # noqa: PTH208 - a Path for each of 15,000 files takes ten times as long
+
+    def _restore(self, keys: list[str], sizes: list[int], undo: Undo) -> None:
+        found = zip(map(self._map, keys, sizes), sizes, strict=True)
+        batches = [np.empty(size, np.uint8) if batch is None else batch for batch, size in found]
+        undo.changes().apply(lambda number, offset, size: batches[number][offset : offset + size])
+
+    def _clear_undo(self) -> None:
+        self._undo.clear()
+        self._undo_across.clear()
 
     def _map(self, key: str, size: int) -> Bytes | None:
         if key in self._mapped:

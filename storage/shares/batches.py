@@ -2,18 +2,25 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import NamedTuple
+from functools import cached_property
+from typing import Final, NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
 
 from ...protocol.codec.chunk import Span
-from ...protocol.dtypes import Kind, width_bytes
+from ...protocol.dtypes import BITS, Kind, width_bytes
 from ...protocol.errors import CodecError, MessageError
 from ...protocol.ids import digest
-from ...protocol.sharding.block_hashes import BlockHasher
+from ...protocol.sharding.block_hashes import BlockHasher, HashPlan
 from ...protocol.sharding.records import BATCH_BYTES, Batch, padded
 from ...protocol.wire.layout import Role, decode_layout
 from ...protocol.wire.serialization import pack
 from ..checkpoint.mapped_files import Bytes
+
+_KEPT_RANKS: Final = 64
 
 
 class PlacedExtent(NamedTuple):
@@ -27,7 +34,7 @@ class PlacedExtent(NamedTuple):
     file_offset: int
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class PlacedBatch:
     """A batch's extents, by region number."""
 
@@ -35,6 +42,22 @@ class PlacedBatch:
     """Equal in two versions only if receivers match all its regions between them."""
     size: int
     extents: dict[int, PlacedExtent]
+
+    @cached_property
+    def ranges(self) -> NDArray[np.int64]:
+        """The extents as rows for `ChunkBuilder.add_ranges`, with offsets in the batch in place of both addresses."""
+        rows = [(region, kind, offset, size, at, at) for region, (kind, offset, size, at, _, _) in self.extents.items()]
+        return np.array(rows, np.int64)
+
+    @cached_property
+    def elements(self) -> int:
+        """The number of elements."""
+        return sum(each.size * 8 // BITS[each.kind] for each in self.extents.values())
+
+    @cached_property
+    def padding(self) -> list[slice]:
+        """The bytes between extents, which must be zero."""
+        return [slice(at + size, at + padded(size)) for _, _, size, at, _, _ in self.extents.values() if size % 8]
 
     def locate(self, region: int, offset: int, size: int) -> int:
         """Return where a range of a region lies in the batch. Raises CodecError if it does not."""
@@ -62,6 +85,27 @@ class BatchLayout:
         self.size = sum(sizes)
         self.hasher = BlockHasher(sizes)
         self._regions = list(self.layout.placed())
+        self.region_starts = np.cumsum([0, *(each.region.size for each in self._regions)], dtype=np.int64)
+        self._placed: dict[tuple[int, int, int], tuple[Sequence[Batch], list[PlacedBatch]]] = {}
+        self._hash_plans: dict[str, HashPlan] = {}
+
+    def place_all(self, batches: Sequence[Batch]) -> list[PlacedBatch]:
+        """Locate a rank's batches, as `place` does. The result is reused while the rank announces the same ones."""
+        first = batches[0][0] if batches and batches[0] else (0, 0, 0)
+        known = self._placed.get(first)
+        if known is None or known[0] != batches:
+            if known is not None or len(self._placed) >= _KEPT_RANKS:
+                self._placed, self._hash_plans = {}, {}
+            known = self._placed[first] = batches, [self.place(batch) for batch in batches]
+        return known[1]
+
+    def hash_plan(self, batch: PlacedBatch) -> HashPlan:
+        """Return how `hasher` hashes a batch."""
+        plan = self._hash_plans.get(batch.key)
+        if plan is None:
+            ranges = ((each.file, each.file_offset, each.at, each.size) for each in batch.extents.values())
+            plan = self._hash_plans[batch.key] = self.hasher.plan(ranges)
+        return plan
 
     def place(self, batch: Batch) -> PlacedBatch:
         """Locate a batch. Raises MessageError unless it has whole elements of distinct regions and fits a buffer."""

@@ -1,35 +1,42 @@
 """Encode a node's share of a version, visiting each batch once: hash, compare, encode, and verify by decoding.
 
-Chunks wait in a spool, unencrypted. A chunk's index is its nonce, and indexes are known only when all nodes have
-counted their chunks.
+Verified chunks go to an outlet. Those that it does not take wait in a spool, unencrypted, because a chunk's index is
+its nonce, and their indexes are known only when all nodes have counted their chunks.
 """
 
 from __future__ import annotations
 
 import threading
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
 import numpy as np
 
-from ...protocol.codec.chunk import ChunkBuilder, CodecOptions, EncodedChunk, Span, decode_records
-from ...protocol.codec.record import Segment
-from ...protocol.dtypes import BITS
+from ...protocol.codec.chunk import ChunkBuilder, CodecOptions, EncodedChunk, Span, apply_chunk
 from ...protocol.sharding.block_hashes import PartialHashes
 from ...protocol.sharding.records import Mode
 from ...protocol.wire.layout import Layout, match_regions
-from .._undo_record import undo_of_record
 from ..checkpoint.mapped_files import Bytes
 from ..errors import StorageError
+from ..parallel import for_each
 from ..patch.sources import Parent, ParentVerifier
-from .baseline import Baseline, checksum
+from ._in_place import NOT_REPRODUCED, Compared, InPlaceChunk, checksums_of
+from .baseline import Baseline
 from .batches import BatchLayout, PlacedBatch
 from .spool import Spool
 
 _MIN_CHUNK_BYTES: Final = 32 * 1024
 _MAX_CHUNK_BYTES: Final = 4 * 1024 * 1024
 _MAX_COVERED_BYTES: Final = 256 * 1024 * 1024
+
+Outlet = Callable[[bytes], bool]
+"""Takes a verified chunk and returns True, or declines it. Called from several threads."""
+
+
+def chunk_bytes_for(covered_bytes: int) -> int:
+    """Return the largest size of a chunk that covers so many bytes of the model."""
+    return min(max(covered_bytes, _MIN_CHUNK_BYTES), _MAX_CHUNK_BYTES)
 
 
 class SlotParent:
@@ -67,49 +74,65 @@ class _OpenChunk:
 class PatchSpool:
     """Collects one patch's records into chunks that each cover about `covered_bytes` of the model. Thread-safe."""
 
-    def __init__(self, spool: Spool, codec: CodecOptions, covered_bytes: int) -> None:
+    def __init__(self, spool: Spool, codec: CodecOptions, covered_bytes: int, outlet: Outlet | None = None) -> None:
         self.chunks = spool
         self.count = 0
         self.changed = 0
         self._codec = codec
         self._covered_bytes = covered_bytes
-        self._max_bytes = min(max(covered_bytes, _MIN_CHUNK_BYTES), _MAX_CHUNK_BYTES)
+        self._outlet = outlet
         self._idle: list[_OpenChunk] = []
         self._lock = threading.Lock()
         spool.clear()
 
-    def add(self, spans: Sequence[Span], size: int) -> list[EncodedChunk]:
-        """Encode `size` bytes of spans, and return their records for verification."""
+    def new_builder(self) -> ChunkBuilder:
+        """Return a builder for this patch's chunks."""
+        return ChunkBuilder(self._codec, chunk_bytes_for(self._covered_bytes))
+
+    def is_enough(self, covered_bytes: int, size_bytes: int) -> bool:
+        """Return whether an open chunk that covers so much and has this size should be closed."""
+        return covered_bytes >= self._covered_bytes and (
+            size_bytes >= _MIN_CHUNK_BYTES or covered_bytes >= _MAX_COVERED_BYTES
+        )
+
+    def add(
+        self, spans: Sequence[Span], size: int, verify: Callable[[list[EncodedChunk]], None] = lambda _: None
+    ) -> list[EncodedChunk]:
+        """Encode `size` bytes of spans and return their records, which `verify` gets before any of them is kept."""
         with self._lock:
-            chunk = self._idle.pop() if self._idle else _OpenChunk(ChunkBuilder(self._codec, self._max_bytes))
-        records = chunk.builder.add(spans)
+            chunk = self._idle.pop() if self._idle else _OpenChunk(self.new_builder())
+        verify(records := chunk.builder.add(spans))
         chunk.covered_bytes += size
         chunk.size_bytes += sum(len(each.data) for each in records)
-        enough = chunk.covered_bytes >= self._covered_bytes and chunk.size_bytes >= _MIN_CHUNK_BYTES
-        full = enough or chunk.covered_bytes >= _MAX_COVERED_BYTES
+        full = self.is_enough(chunk.covered_bytes, chunk.size_bytes)
+        self.keep(chunk.builder.take(flush=full))
         with self._lock:
-            self._keep(chunk.builder.take(flush=full))
             self._idle.append(_OpenChunk(chunk.builder) if full else chunk)
         return records
 
     def flush(self) -> int:
         """Close the partly filled chunks and return the number of chunks."""
         with self._lock:
-            while self._idle:
-                self._keep(self._idle.pop().builder.take(flush=True))
-            return self.count
+            idle, self._idle = self._idle, []
+        for chunk in idle:
+            self.keep(chunk.builder.take(flush=True))
+        return self.count
 
-    def _keep(self, chunks: Sequence[EncodedChunk]) -> None:
+    def keep(self, chunks: Sequence[EncodedChunk]) -> None:
+        """Add verified chunks."""
         for chunk in chunks:
-            self.chunks.append(chunk.data)
-            self.count += 1
-            self.changed += chunk.changed
+            if self._outlet is None or not self._outlet(chunk.data):
+                self.chunks.append(chunk.data)
+            with self._lock:
+                self.count += 1
+                self.changed += chunk.changed
 
 
 class ShareEncoder:
     """Encodes batches in any order and from several threads, and moves the baseline to the new version.
 
-    `chunks` is the number of chunks that all nodes together should make.
+    `chunks` is the number of chunks that all nodes together should make of a snapshot, and `job_bytes` is what
+    a chunk of an incremental patch covers, by default as much. `outlet` is offered the chunks of the first patch.
     """
 
     def __init__(
@@ -121,60 +144,94 @@ class ShareEncoder:
         *,
         codec: CodecOptions,
         chunks: int,
+        job_bytes: int = 0,
+        outlet: Outlet | None = None,
     ) -> None:
         self.mode = mode
-        self.patches = [
-            PatchSpool(Spool(baseline.folder / f"spool-{number}"), codec, layout.size // chunks)
-            for number in range(2 if mode is Mode.BOTH else 1)
-        ]
+        whole_bytes = layout.size // chunks
+        first_bytes = whole_bytes if mode is Mode.SNAPSHOT else job_bytes or whole_bytes
+        self.patches = [PatchSpool(Spool(baseline.folder / "spool-0"), codec, first_bytes, outlet)]
+        if mode is Mode.BOTH:
+            self.patches.append(PatchSpool(Spool(baseline.folder / "spool-1"), codec, whole_bytes))
         self.checksums: dict[str, bytes] = {}
         self.hashes: list[PartialHashes] = []
         self.elements = 0
-        self._hasher = layout.hasher
+        self._layout = layout
         self._baseline = baseline
         self._slot = slot
+        self._idle: list[InPlaceChunk] = []
         self._lock = threading.Lock()
 
     def add(self, batch: PlacedBatch, new: Bytes) -> None:
-        """Encode a batch, whose bytes are not needed afterwards. Raises StorageError."""
-        extents = batch.extents.values()
-        for extent in extents:
-            end = extent.at + extent.size
-            new[end : end + -end % 8] = 0
-        hashes = self._hasher.hash(new, [(each.file, each.file_offset, each.at, each.size) for each in extents])
-        incremental = self.mode is not Mode.SNAPSHOT
-        if incremental and (old := self._baseline.open(batch.key, batch.size)) is not None:
-            self._encode(self.patches[0], batch, old, new, undoable=True)
-        else:
-            self._encode(self.patches[0], batch, self._slot.read(batch) if incremental and self._slot else None, new)
-            self._baseline.store(batch.key, new)
-        if self.mode is Mode.BOTH:
-            self._encode(self.patches[1], batch, None, new)
-        check = checksum(new)
+        """Encode a batch, which is not needed afterwards, and update the baseline at once. Raises StorageError."""
+        self.add_run([batch], [new], close=True)
+
+    def add_run(self, batches: Sequence[PlacedBatch], buffers: Sequence[Bytes], *, close: bool = False) -> None:
+        """Encode batches from the starts of contiguous buffers, which are not needed afterwards. Raises StorageError.
+
+        Unless `close` is set, their chunk may stay open for more batches, until `flush`.
+        """
+        news = [buffer[: batch.size] for batch, buffer in zip(batches, buffers, strict=True)]
+        for batch, new in zip(batches, news, strict=True):
+            for padding in batch.padding:
+                new[padding] = 0
+        hashes = self._layout.hasher.hash_planned([*zip(map(self._layout.hash_plan, batches), news, strict=True)])
+        checksums, olds = checksums_of(news), self._intact(batches)
+        if olds:
+            self._encode_in_place(
+                [Compared(batches[n], old, news[n], checksums[n]) for n, old in olds.items()], close=close
+            )
+        for number, (batch, new) in enumerate(zip(batches, news, strict=True)):
+            if number not in olds:
+                old = self._slot.read(batch) if self._slot and self.mode is not Mode.SNAPSHOT else None
+                _encode_apart(self.patches[0], batch, old, new)
+                self._baseline.store(batch.key, new)
+            if self.mode is Mode.BOTH:
+                _encode_apart(self.patches[1], batch, None, new)
         with self._lock:
             self.hashes.append(hashes)
-            self.elements += sum(each.size * 8 // BITS[each.kind] for each in extents)
-            self.checksums[batch.key] = check
+            self.elements += sum(batch.elements for batch in batches)
+            self.checksums.update(zip((batch.key for batch in batches), checksums, strict=True))
 
-    def _encode(
-        self, patch: PatchSpool, batch: PlacedBatch, old: Bytes | None, new: Bytes, *, undoable: bool = False
-    ) -> None:
-        """Encode a batch, apply the records to `old`, and require the result to equal `new`."""
-        chunks = patch.add(batch.spans(old, new), batch.size)
-        target = np.zeros_like(new) if old is None else old
+    def flush(self, threads: int = 1) -> list[int]:
+        """Close all chunks after the last batch, and return the number of chunks in each patch. Raises StorageError."""
+        idle, self._idle = self._idle, []
+        for_each(lambda chunk: self.patches[0].keep(chunk.close()), idle, threads)
+        return [patch.flush() for patch in self.patches]
 
-        def resolve(region: int, offset: int, size: int) -> Bytes:
-            at = batch.locate(region, offset, size)
-            return target[at : at + size]
+    def _intact(self, batches: Sequence[PlacedBatch]) -> dict[int, Bytes]:
+        """Return the parent's bytes of the batches that the baseline has undamaged, by their number."""
+        if self.mode is Mode.SNAPSHOT:
+            return {}
+        opened = (self._baseline.open_unchecked(batch.key, batch.size) for batch in batches)
+        stored = [(number, old, expected) for number, (old, expected) in enumerate(opened) if old is not None]
+        found = checksums_of([old for _, old, _ in stored])
+        return {number: old for (number, old, expected), each in zip(stored, found, strict=True) if each == expected}
 
-        def place(segment: Segment) -> tuple[int, int]:
-            return batch.locate(*segment), segment.size
+    def _encode_in_place(self, run: list[Compared], *, close: bool) -> None:
+        patch = self.patches[0]
+        with self._lock:
+            chunk = self._idle.pop() if self._idle else None
+        chunk = chunk or InPlaceChunk(patch.new_builder(), self._baseline, self._layout.region_starts)
+        chunk.add(run)
+        if close or chunk.builder.has_full_chunk or patch.is_enough(chunk.covered_bytes, chunk.size_bytes):
+            patch.keep(chunk.close())
+        with self._lock:
+            self._idle.append(chunk)
 
-        records = [record for chunk in chunks for record in decode_records(chunk.data, resolve, write=not undoable)]
-        if undoable and records:
-            undos = [undo for record in records for undo in undo_of_record(record, place, resolve)]
-            self._baseline.log(batch.key, batch.size, undos)
-            for record in records:
-                record.apply(resolve)
+
+def _encode_apart(patch: PatchSpool, batch: PlacedBatch, old: Bytes | None, new: Bytes) -> None:
+    """Encode a batch against a copy of its old bytes or against nothing, and require the records to reproduce it."""
+    target = np.zeros_like(new) if old is None else old
+
+    def resolve(region: int, offset: int, size: int) -> Bytes:
+        at = batch.locate(region, offset, size)
+        return target[at : at + size]
+
+    def verify(chunks: list[EncodedChunk]) -> None:
+        for chunk in chunks:
+            apply_chunk(chunk.data, resolve)
         if not np.array_equal(target.view(np.uint64), new.view(np.uint64)):
-            raise StorageError("a chunk does not decode to the tensors that it was made from")
+            raise StorageError(NOT_REPRODUCED)
+
+    patch.add(batch.spans(old, new), batch.size, verify)

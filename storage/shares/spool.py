@@ -19,11 +19,11 @@ class Spool:
         self._path = path
         self._lock = threading.Lock()
 
-    def append(self, entry: bytes) -> None:
-        """Add an entry. Raises NoSpaceError."""
+    def append(self, entry: bytes, *more: bytes | memoryview) -> None:
+        """Add an entry, which `more` continues. Raises NoSpaceError."""
         with self._lock, named(self._path), self._path.open("ab") as file:
-            file.write(len(entry).to_bytes(_LENGTH_BYTES, "little"))
-            file.write(entry)
+            size = len(entry) + sum(memoryview(part).nbytes for part in more)
+            file.writelines((size.to_bytes(_LENGTH_BYTES, "little"), entry, *more))
 
     def __iter__(self) -> Iterator[bytes]:
         """Yield the entries up to the first truncated one."""

@@ -299,13 +299,14 @@ class SlotWriter:
 
     def digests(self, threads: int | None = None) -> bytes:
         """BLAKE3 of each 4 MiB block, 32 bytes each, in the order of `Layout.blocks`."""
-        return self._hashes(block_digest, threads)
+        return self.hashes(block_digest, threads)
 
     def checksums(self, threads: int | None = None) -> bytes:
         """XXH3-128 of each block, 16 bytes each, in the same order."""
-        return self._hashes(block_checksum, threads)
+        return self.hashes(block_checksum, threads)
 
-    def _hashes(self, hash_block: BlockHash, threads: int | None) -> bytes:
+    def hashes(self, hash_block: BlockHash, threads: int | None = None) -> bytes:
+        """Any hash of each block, in the same order."""
         known = self._settled.digests() if hash_block is self._hash_block else {}
         return block_digests(self, threads or self._threads, known, hash_block)
 

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+from msgspec.structs import replace
 
 from patchswarm.protocol.dtypes import Kind
 from patchswarm.protocol.ids import digest
@@ -56,6 +57,7 @@ from patchswarm.protocol.wire.messages import (
     Lane,
     Lossy,
     Message,
+    NewChunks,
     Nudge,
     Object,
     ObjectKind,
@@ -257,6 +259,7 @@ EXAMPLES: dict[str, Example] = {
     "signed-page": signed(PAGE, PUBLISHER),
     "signed-manifest": signed(MANIFEST, PUBLISHER),
     "signed-transition": signed(TRANSITION, PUBLISHER),
+    "signed-transition-leaf-sum": signed(replace(TRANSITION, leaf_sum=named("sum")[:16]), PUBLISHER),
     "signed-header": signed(HEADER, PUBLISHER),
     "signed-mirror": signed(MIRROR, PUBLISHER),
     "signed-possession": signed(POSSESSION, NODE),
@@ -292,6 +295,7 @@ EXAMPLES: dict[str, Example] = {
     "message-pull": message(Pull((named("a"), named("b")))),
     "message-object": message(Object(ObjectKind.MANIFEST, sign(MANIFEST, PUBLISHER))),
     "message-page": message(Page(sign(PAGE, PUBLISHER))),
+    "message-new-chunks": message(NewChunks(ATTEMPT, 257, INDEX)),
     "message-have": message(Have(ATTEMPT, ((0, 0), (2, 300), (2**31, 2**31 + 2)))),
     "message-request": message(Request(9, named("chunk 0"))),
     "message-reject": message(Reject(9, Reason.BUSY, (named("node b"),))),

@@ -33,7 +33,7 @@ from ...trainer.transport import messages
 from ..views import publish_result
 from .connection import Connection
 from .memory_source import MemorySource
-from .sharded_session import ShardedSessions
+from .sharded_session import BATCHES_AT_ONCE, ShardedSessions
 
 _log: Final = structlog.get_logger(__name__)
 
@@ -51,7 +51,9 @@ class TensorServer:
         self._publisher = sessions.publisher
         self._driver = sessions.context.driver
         context = sessions.context
-        self._buffers = max(2, min(context.threads, MAX_BUFFERS, context.memory_limit // (4 * BATCH_BYTES)))
+        self._buffers = max(
+            2, min(BATCHES_AT_ONCE * max(context.threads, 2), MAX_BUFFERS, context.memory_limit // (4 * BATCH_BYTES))
+        )
         self._clients: set[asyncio.Task[None]] = set()
 
     @contextlib.asynccontextmanager

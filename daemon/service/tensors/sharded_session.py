@@ -34,6 +34,9 @@ _SETTLE_S: Final = 10.0
 
 _POLL_S: Final = 0.02
 
+BATCHES_AT_ONCE: Final = 4
+"""A rank hands over this many buffers with one message, because each message costs time under the GIL."""
+
 
 @dataclass(frozen=True)
 class ShardedSessions:
@@ -51,14 +54,15 @@ class ShardedSessions:
     async def lead(self, connection: Connection, stream: str, begin: messages.Begin) -> None:
         """Serve the rank that authorises and commits the publish, and supplies batches like any other."""
         began, swarm = time.perf_counter(), self.context.driver.swarm
-        async with self.publisher.reserve(stream) as reserved:
+        async with self.publisher.reserve(stream) as reserved, contextlib.AsyncExitStack() as stack:
             layout = await self.trainer.layout(stream, begin.layout)
             await _until(lambda: all(map(swarm.presence.is_online, begin.nodes)), _SETTLE_S)
             assembly = Assembly(self.context, reserved, begin.label, layout, begin.nodes)
+            stack.push_async_callback(assembly.close)
             records = [data for kind, data in swarm.gossip.words_for(stream, set()) if kind is ObjectKind.STREAM]
             due = assembly.snapshot_due(self.config.stream.get(stream, Stream()).full_every)
             connection.send(messages.Granted(assembly.signed_grant, records, due))
-            await self.supply(connection, await connection.receive(messages.Join))
+            await self.supply(connection, await connection.receive(messages.Join), assembly)
             commit = await connection.receive(messages.Commit)
             committing = time.perf_counter()
             made = await assembly.commit(commit.parts)
@@ -69,23 +73,29 @@ class ShardedSessions:
         self.published(stream, (made.manifest.epoch, made.manifest.version), ended - began)
         connection.send(messages.Done(_result(made, {"commit": ended - committing, "total": ended - began})))
 
-    async def supply(self, connection: Connection, join: messages.Join) -> None:
-        """Encode a rank's batches, and seal the node's part if this rank asks for it."""
+    async def supply(self, connection: Connection, join: messages.Join, assembly: Assembly | None = None) -> None:
+        """Encode a rank's batches, and seal the node's part if this rank asks for it. The leader has the `assembly`."""
         async with self.trainer.join(join.granted.grant, join.granted.records, join.layout) as part:
             batches, known_bytes = await part.expect(join.batches)
-            connection.send(messages.Joined(known_bytes, self.trainer.lost_chunks(part.grant.stream)))
-            await part.start((await connection.receive(messages.Start)).mode)
+            lost_chunks = self.trainer.lost_chunks(part.grant.stream)
+            at_once = min(BATCHES_AT_ONCE, len(connection.buffers) // 2)
+            connection.send(messages.Joined(known_bytes, lost_chunks, at_once, part.key, part.indexes_wanted()))
+            start = await connection.receive(messages.Start)
+            await part.start(start.mode, start.numberings)
+            if assembly is not None and start.numberings:
+                await assembly.announce(start.mode, start.numberings)
             await _encode(connection, part, batches)
             connection.send(messages.Encoded(await part.chunk_counts()))
             seal = await connection.receive(messages.Seal)
-            connection.send(messages.Sealed(await part.seal(seal.firsts, self.node_key)))
+            connection.send(messages.Sealed(await part.seal(seal.firsts, self.node_key, streamed=seal.streamed)))
 
     async def outcome(self, request: messages.Await) -> PublishResult:
         """Return the result of a publish whose answer was lost. Raises UnknownVersionError if it made no version."""
         grant, gossip = peek(request.grant, Grant), self.context.driver.swarm.gossip
 
         def find() -> Assembled | None:
-            patch = next((each for each in gossip.routes(grant.stream) if each.attempt == grant.attempt), None)
+            attempts = grant.attempt, grant.streamed_attempt
+            patch = next((each for each in gossip.routes(grant.stream) if each.attempt in attempts), None)
             manifest = gossip.manifests.get(patch.target) if patch else None
             return Assembled(manifest, patch, 0, 0) if patch and manifest else None
 
@@ -101,18 +111,23 @@ class ShardedSessions:
 async def _encode(connection: Connection, part: Part, batches: Sequence[PlacedBatch]) -> None:
     free = set(range(len(connection.buffers)))
 
-    async def encode(batch: PlacedBatch, buffer: int) -> None:
-        await part.encode(batch, connection.buffers[buffer])
-        free.add(buffer)
-        connection.send(messages.Freed(buffer))
+    async def encode(run: Sequence[PlacedBatch], buffers: range) -> None:
+        await part.encode_run(run, connection.buffers[buffers.start : buffers.stop])
+        free.update(buffers)
+        connection.send(messages.Freed(buffers.start))
 
     async with asyncio.TaskGroup() as tasks:
-        for batch in batches:
-            buffer = (await connection.receive(messages.Filled)).buffer
-            if buffer not in free:
-                raise MessageError(f"buffer {buffer} is not free")
-            free.remove(buffer)
-            tasks.create_task(encode(batch, buffer))
+        done = 0
+        while done < len(batches):
+            filled = await connection.receive(messages.Filled)
+            buffers, run = range(filled.buffer, filled.buffer + filled.count), batches[done : done + filled.count]
+            if len(run) < filled.count:
+                raise MessageError("the rank sent more batches than it announced")
+            if not free.issuperset(buffers):
+                raise MessageError(f"buffer {min(set(buffers) - free)} is not free")
+            free.difference_update(buffers)
+            tasks.create_task(encode(run, buffers))
+            done += len(run)
 
 
 async def _until(condition: Callable[[], object], timeout_s: float) -> None:

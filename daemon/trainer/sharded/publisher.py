@@ -13,7 +13,8 @@ from typing import Any, Final
 
 import msgspec
 
-from ....protocol.sharding.records import Mode, SignedPart
+from ....protocol.sharding.records import Mode, Numbering, SignedPart
+from ....protocol.swarm.patch_state import MAX_CHUNKS
 from ....protocol.wire.layout import decode_layout
 from ...client.errors import ConnectionLostError, LocalError, UnknownVersionError
 from ...client.schemas import PublishProgress, PublishResult
@@ -281,23 +282,36 @@ class _Attempt:
             return channel.call(messages.Begin(plan.layout, self._job.label, nodes), messages.Granted)
 
         granted = group.phase("authorising the nodes", lambda: None, authorise)
-        mode = group.phase(
-            "joining",
-            lambda: channel.call(messages.Join(granted, plan.layout, sending.batches), messages.Joined),
-            lambda joined: _choose_mode(joined, plan.size_bytes, snapshot_due=granted.snapshot_due),
-        )
+        joined = messages.Joined(0, lost_chunks=False)
+
+        def join() -> messages.Joined:
+            nonlocal joined
+            joined = channel.call(messages.Join(granted, plan.layout, sending.batches), messages.Joined)
+            return joined
+
+        def choose(answers: list[messages.Joined]) -> messages.Start:
+            mode = _choose_mode(answers, plan.size_bytes, snapshot_due=granted.snapshot_due)
+            by_node = [[each for own, each in zip(node_of, answers, strict=True) if own == node] for node in nodes]
+            return messages.Start(mode, _reserve_indexes(by_node, mode))
+
+        start = group.phase("joining", join, choose)
         sender = Sender(channel, sending, self._publisher.reader, self._job.progress)
-        firsts = group.phase(
+        files = {**export.side_files, **plan.generated}
+
+        def number(counts: list[list[int] | None]) -> dict[bytes, messages.Seal]:
+            final = {node: each for node, each in zip(node_of, counts, strict=True) if each}
+            return dict(zip(nodes, _number_chunks([final[node] for node in nodes], start.numberings), strict=True))
+
+        seals = group.phase(
             "encoding",
-            lambda: sender.send(mode, self._holdings, export.specs, {**export.side_files, **plan.generated}),
-            lambda counts: _first_chunks(
-                nodes, {node: each for node, each in zip(node_of, counts, strict=True) if each}
+            lambda: sender.send(
+                start.mode, self._holdings, export.specs, files, start.numberings, joined.batches_at_once
             ),
+            number,
         )
 
         def seal() -> list[SignedPart]:
-            request = messages.Seal(firsts[channel.welcome.node])
-            return [channel.call(request, messages.Sealed).part] if group.rank in sealers else []
+            return [channel.call(seals[channel.welcome.node], messages.Sealed).part] if group.rank in sealers else []
 
         try:
             return group.phase(
@@ -337,10 +351,23 @@ def _choose_mode(joined: Sequence[messages.Joined], size_bytes: int, *, snapshot
     return Mode.BOTH if snapshot_due or any(each.lost_chunks for each in joined) else Mode.INCREMENTAL
 
 
-def _first_chunks(nodes: Sequence[bytes], counts: Mapping[bytes, list[int]]) -> dict[bytes, list[int]]:
-    """Number each patch's chunks through all nodes, and return each node's first indexes."""
-    firsts, following = {}, [0] * len(counts[nodes[0]])
-    for node in nodes:
-        firsts[node] = following
-        following = [first + count for first, count in zip(following, counts[node], strict=True)]
-    return firsts
+def _reserve_indexes(nodes: Sequence[Sequence[messages.Joined]], mode: Mode) -> list[Numbering]:
+    """Give each node a range of chunk indexes, from its ranks' answers. Returns [] if the patch cannot be streamed."""
+    numberings, first = [], 0
+    for answers in nodes:
+        count = max(each.indexes[mode is Mode.SNAPSHOT] for each in answers)
+        if not answers[0].key or first + count > MAX_CHUNKS:
+            return []
+        numberings.append(Numbering(answers[0].key, first, count))
+        first += count
+    return numberings
+
+
+def _number_chunks(counts: Sequence[list[int]], numberings: Sequence[Numbering]) -> list[messages.Seal]:
+    """Number each patch's chunks through all nodes. Streamed chunks keep their indexes if every node had enough."""
+    streamed = bool(numberings) and all(own[0] <= each.count for own, each in zip(counts, numberings, strict=True))
+    seals, following = [], [0] * len(counts[0])
+    for node, own in enumerate(counts):
+        seals.append(messages.Seal([numberings[node].first, *following[1:]] if streamed else following, streamed))
+        following = [first + count for first, count in zip(following, own, strict=True)]
+    return seals

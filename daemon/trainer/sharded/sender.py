@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
-from ....protocol.sharding.records import BATCH_BYTES, Batch, Extent, Mode, padded
+from ....protocol.sharding.records import BATCH_BYTES, Batch, Extent, Mode, Numbering, padded
 from ....protocol.wire.layout import Layout, Role
 from ...client.schemas import PublishProgress
 from ..arrays import Raw, Reader, Spec
@@ -18,6 +18,16 @@ ALIGNMENT: Final = 1024
 """The size of a BLAKE3 leaf. Nodes exchange the bytes of leaves that they share, so cuts avoid making such leaves."""
 
 _BYTES: Final = Spec("U8", (), 1, 1)
+
+
+class _Run(NamedTuple):
+    """Batches that go into consecutive buffers, and the stretches of that memory that one copy each fills."""
+
+    batches: int
+    copies: list[tuple[int, int]]
+    """Start and end."""
+    done_bytes: int
+    """The rank's bytes up to the end of this run."""
 
 
 class SendPlan:
@@ -35,6 +45,27 @@ class SendPlan:
                 # Batches of its own: a file that changes its size must not move any tensor to another batch.
                 self.batches += _pack([(each.number, 0, each.region.size)])
                 self.paths.append(layout.files[each.file].path)
+        self._runs: dict[int, list[_Run]] = {}
+
+    def runs(self, at_once: int) -> list[_Run]:
+        """Return the batches in runs of at most `at_once`."""
+        if at_once not in self._runs:
+            self._runs[at_once] = list(_runs(self.batches, at_once))
+        return self._runs[at_once]
+
+
+def _runs(batches: Sequence[Batch], at_once: int) -> Iterator[_Run]:
+    done = 0
+    for first in range(0, len(batches), at_once):
+        run, previous = batches[first : first + at_once], -1
+        copies: list[tuple[int, int]] = []
+        for buffer, batch in enumerate(run):
+            at = buffer * BATCH_BYTES
+            for region, _, size in batch:
+                continues = region == previous and copies[-1][1] == at
+                copies.append((copies.pop()[0] if continues else at, at + size))
+                at, done, previous = at + padded(size), done + size, region
+        yield _Run(len(run), copies, done)
 
 
 def _pack(extents: Iterable[Extent]) -> Iterator[Batch]:
@@ -54,7 +85,7 @@ def _pack(extents: Iterable[Extent]) -> Iterator[Batch]:
 
 
 class Sender:
-    """Sends one publish's batches. `progress` is called after each, with this rank's own bytes."""
+    """Sends one publish's batches. `progress` is called as they leave, with this rank's own bytes."""
 
     def __init__(
         self, channel: Channel, plan: SendPlan, reader: Reader, progress: Callable[[PublishProgress], None] | None
@@ -65,7 +96,13 @@ class Sender:
         self._progress = progress
 
     def send(
-        self, mode: Mode, holdings: Sequence[Holding], specs: Mapping[str, Spec], files: Mapping[str, bytes]
+        self,
+        mode: Mode,
+        holdings: Sequence[Holding],
+        specs: Mapping[str, Spec],
+        files: Mapping[str, bytes],
+        numberings: Sequence[Numbering] = (),
+        batches_at_once: int = 1,
     ) -> list[int] | None:
         """Send everything, wait until it is encoded, and return the node's chunk counts if they are final."""
         gathers = (holding.sources() for holding in holdings)
@@ -78,8 +115,9 @@ class Sender:
                 yield Piece(path, 0, len(files[path])), Raw("U8", (), files[path]), 0, _BYTES
 
         try:
-            self._channel.send(Start(mode))
-            slots = self._slots()
+            self._channel.send(Start(mode, list(numberings)))
+            # A snapshot takes so long per batch that more of the daemon's threads matter more than fewer messages.
+            slots = self._slots(batches_at_once if mode is Mode.INCREMENTAL else 1)
             with self._reader.batch():
                 for piece, tensor, start, spec in sources():
                     done = 0
@@ -94,18 +132,21 @@ class Sender:
             raise
         return self._channel.receive(Encoded).counts
 
-    def _slots(self) -> Iterator[memoryview]:
-        """Yield the shared memory for each extent in turn, and hand over each buffer when it is full."""
-        channel, free = self._channel, list(range(len(self._channel.buffers)))
-        done, total = 0, sum(size for batch in self._plan.batches for _, _, size in batch)
-        for batch in self._plan.batches:
-            buffer, at = free.pop() if free else channel.receive(Freed).buffer, 0
-            for _, _, size in batch:
-                yield channel.buffers[buffer][at : at + size]
-                at, done = at + padded(size), done + size
+    def _slots(self, at_once: int) -> Iterator[memoryview]:
+        """Yield the shared memory for each copy in turn, and hand over each run of buffers when it is full."""
+        channel, runs = self._channel, self._plan.runs(at_once)
+        firsts = range(0, len(channel.buffers) - at_once + 1, at_once)
+        free = list(firsts)
+        for run in runs:
+            first = free.pop() if free else channel.receive(Freed).buffer
+            memory = memoryview(channel.buffers[first].obj)[first * BATCH_BYTES :]
+            for start, end in run.copies:
+                yield memory[start:end]
             self._reader.flush()
-            channel.send(Filled(buffer))
+            channel.send(Filled(first, run.batches))
             if self._progress is not None:
-                self._progress(PublishProgress(stage="encode", done_bytes=done, total_bytes=total))
-        for _ in range(len(channel.buffers) - len(free)):
+                self._progress(
+                    PublishProgress(stage="encode", done_bytes=run.done_bytes, total_bytes=runs[-1].done_bytes)
+                )
+        for _ in range(len(firsts) - len(free)):
             channel.receive(Freed)

@@ -18,7 +18,7 @@ from typing import Annotated, Final
 import msgspec
 
 from ....protocol.ids import Counter, Digest, Ordinal
-from ....protocol.sharding.records import Batch, Mode, SignedPart
+from ....protocol.sharding.records import Batch, Mode, Numbering, SignedPart
 from ....protocol.wire.manifest import Label
 from ...client.schemas import Problem, PublishProgress, PublishResult
 
@@ -108,13 +108,14 @@ class Progress(Message, frozen=True):
 
 
 class Filled(Message, frozen=True):
-    """A buffer holds the range that was asked for, or the rank's next batch."""
+    """A buffer holds the range that was asked for, or `count` consecutive buffers hold the rank's next batches."""
 
     buffer: Ordinal
+    count: Annotated[int, msgspec.Meta(ge=1)] = 1
 
 
 class Freed(Message, frozen=True):
-    """A buffer can take another batch."""
+    """The buffers of one `Filled` can take other batches."""
 
     buffer: int
 
@@ -148,12 +149,19 @@ class Joined(Message, frozen=True):
 
     known_bytes: int
     lost_chunks: bool
+    batches_at_once: int = 1
+    """The best `count` for `Filled` in an incremental patch."""
+    key: bytes = b""
+    """The key of the node's streamed chunks. Empty if it cannot stream."""
+    indexes: tuple[int, int] = (0, 0)
+    """The chunk indexes that the node's batches so far should get in an incremental patch, and in a snapshot."""
 
 
 class Start(Message, frozen=True):
-    """Says which patches to make."""
+    """Says which patches to make. With a numbering for each node of the grant, the first patch is streamed."""
 
     mode: Mode
+    numberings: list[Numbering] = []
 
 
 class Encoded(Message, frozen=True):
@@ -163,9 +171,10 @@ class Encoded(Message, frozen=True):
 
 
 class Seal(Message, frozen=True):
-    """Gives the index of the node's first chunk in each patch."""
+    """Gives the index of the node's first chunk in each patch, and says whether the streamed chunks stand."""
 
     firsts: list[Ordinal]
+    streamed: bool = False
 
 
 class Sealed(Message, frozen=True):

@@ -4,14 +4,28 @@ import itertools
 
 import numpy as np
 import pytest
+import xxhash
 from blake3 import blake3
 
+from patchswarm.protocol.codec._leaf_sum import version_sum
 from patchswarm.protocol.errors import MessageError
-from patchswarm.protocol.sharding.block_hashes import BlockHasher
+from patchswarm.protocol.sharding.block_hashes import BlockHasher, PartialHashes
 from patchswarm.protocol.wire.layout import BLOCK_BYTES
+from patchswarm.storage.verify import block_sum
 
 SIZES = [0, 1, 63, 64, 65, 1023, 1024, 1025, 2048, 3072, 65536, 100_001]
 SIZES += [BLOCK_BYTES // 2, BLOCK_BYTES - 1, BLOCK_BYTES, BLOCK_BYTES + 1, BLOCK_BYTES + 1024, 2 * BLOCK_BYTES + 5000]
+
+
+def specified_sum(blocks):
+    """The leaf sum as docs/formats.md defines it."""
+    words = [0, 0]
+    for number, block in enumerate(blocks):
+        for leaf, at in enumerate(range(0, len(block), 1024)):
+            term = xxhash.xxh3_128_digest(xxhash.xxh3_128_digest(block[at : at + 1024]) + leaf.to_bytes(8, "little"))
+            for word in (0, 1):
+                words[word] += (2 * number + 1) * int.from_bytes(term[8 * word :][:8], "little")
+    return b"".join((word % 2**64).to_bytes(8, "little") for word in words)
 
 
 @pytest.mark.parametrize(("cuts", "unit"), [(0, 1), (1, 1), (7, 1), (300, 1), (9, 512), (40, 1024)])
@@ -31,6 +45,15 @@ def test_any_split_between_nodes_gives_the_ordinary_digests(cuts, unit):
     files = [data[file : file + size].tobytes() for file, size in enumerate(SIZES)]
     blocks = [file[at : at + BLOCK_BYTES] for file in files for at in range(0, len(file), BLOCK_BYTES)]
     assert table == b"".join(blake3(block).digest() for block in blocks)
+    on_a_host = version_sum(b"".join(block_sum(np.frombuffer(block, np.uint8)) for block in blocks))
+    assert hasher.leaf_sum(hasher.merge(ranks)) == on_a_host == specified_sum(blocks)
+
+
+def test_a_part_without_a_leaf_sum_leaves_the_version_without_one():
+    hasher, data = BlockHasher([9000]), np.zeros(9000, np.uint8)
+    first, second = hasher.hash(data, [(0, 0, 0, 5000)]), hasher.hash(data, [(0, 5000, 5000, 4000)])
+    merged = hasher.merge([first, PartialHashes(second.subtrees, second.edges)])
+    assert (hasher.digests([merged]), hasher.leaf_sum(merged)) == (blake3(data).digest(), b"")
 
 
 @pytest.mark.parametrize(

@@ -3,10 +3,12 @@
 import numpy as np
 import pytest
 
-from patchswarm.protocol.codec.chunk import CodecOptions, apply_chunk
+from patchswarm.protocol.codec.chunk import ChunkBuilder, CodecOptions, apply_chunk
 from patchswarm.protocol.dtypes import Kind
 from patchswarm.protocol.sharding.records import Mode
 from patchswarm.protocol.wire.layout import File, Layout, Region, Role
+from patchswarm.storage._undo_record import Undo
+from patchswarm.storage.errors import StorageError
 from patchswarm.storage.shares.baseline import Baseline, State
 from patchswarm.storage.shares.batches import BatchLayout
 from patchswarm.storage.shares.encoder import ShareEncoder
@@ -60,7 +62,7 @@ def test_the_share_is_always_that_of_the_parent(tmp_path, kind, fraction):
     assert np.array_equal(share.applied(share.encode(second, b"made elsewhere"), first), second)
 
 
-@pytest.mark.parametrize("name", ["state/undo", "state/committed", "data/*"])
+@pytest.mark.parametrize("name", ["state/undo-across", "state/committed", "data/*"])
 @pytest.mark.parametrize("damage", [lambda data: data[:-9], lambda data: data[:30] + bytes(len(data) - 30)])
 def test_files_torn_by_a_power_loss_cost_bytes_but_never_exactness(tmp_path, name, damage):
     share, (first, second) = Share(tmp_path, Kind.BF16), versions(0.01)
@@ -70,3 +72,76 @@ def test_files_torn_by_a_power_loss_cost_bytes_but_never_exactness(tmp_path, nam
     path.write_bytes(damage(path.read_bytes()))
 
     assert np.array_equal(share.applied(share.encode(second, b"one"), first), second)
+
+
+class Rows:
+    """One tensor in eight batches, which arrive in two runs and end up in one chunk."""
+
+    SIZE = 8192
+
+    def __init__(self, folder, bands=1):
+        self.layout = BatchLayout(Layout((File("f", (Region(Role.TENSOR, Kind.BF16, 8 * self.SIZE, "t"),)),)).encode())
+        self.batches = self.layout.place_all([[(0, number * self.SIZE, self.SIZE)] for number in range(8)])
+        self.baseline, self.bands, self.left = Baseline(folder / "state", folder / "data"), bands, []
+        self.first = np.random.default_rng(0).integers(0, 256, 8 * self.SIZE, np.uint8)
+        self.second = self.first.copy()
+        self.second[::301] += 1
+        self.second[-self.SIZE :] += 3
+        self.baseline.prepare(State(b"one", b"", self.encode(self.first, b"").checksums))
+
+    def encode(self, data, parent):
+        self.baseline.rewind(parent)
+        self.left.clear()
+        options = {"codec": CodecOptions(bands=self.bands), "chunks": 1, "job_bytes": 1 << 30}
+        encoder = ShareEncoder(self.layout, self.baseline, None, Mode.INCREMENTAL, outlet=self.take, **options)
+        for run in (slice(5, 8), slice(5)):
+            buffers = list(data.reshape(8, -1)[run].copy())
+            encoder.add_run(self.batches[run], buffers)
+            for buffer in buffers:
+                buffer[:] = 0
+        assert encoder.flush(2) == [len(self.left)]
+        return encoder
+
+    def take(self, chunk):
+        self.left.append(chunk)
+        return True
+
+    def patched(self):
+        data = self.first.copy()
+        for chunk in self.left:
+            apply_chunk(chunk, lambda _, offset, size: data[offset : offset + size])
+        return data
+
+
+@pytest.mark.parametrize("bands", [1, 4])
+@pytest.mark.parametrize("touching", [False, True])
+def test_a_chunk_spans_batches_and_is_undone_in_all_of_them(tmp_path, bands, touching):
+    rows = Rows(tmp_path, bands)
+    if touching:
+        keys = [batch.key for batch in rows.batches]
+        rows.baseline._mapped = dict(zip(keys, rows.first.copy().reshape(8, -1), strict=True))
+    rows.encode(rows.second, b"one")
+    assert len(rows.left) == 1
+    assert np.array_equal(rows.patched(), rows.second)
+
+    rows.encode(rows.first, b"one")
+    assert rows.left == []
+
+
+def test_a_chunk_that_misses_a_change_never_leaves(tmp_path, monkeypatch):
+    rows, add_ranges = Rows(tmp_path), ChunkBuilder.add_ranges
+    monkeypatch.setattr(ChunkBuilder, "add_ranges", lambda self, ranges: add_ranges(self, ranges[:-1]))
+    with pytest.raises(StorageError, match="does not decode"):
+        rows.encode(rows.second, b"one")
+    assert rows.left == []
+
+
+def test_the_undo_log_of_the_previous_release_is_replayed(tmp_path):
+    rows = Rows(tmp_path)
+    rows.baseline.rewind(b"one")
+    batch = rows.baseline.open(key := rows.batches[2].key, rows.SIZE)
+    rows.baseline.log(key, rows.SIZE, [Undo(Kind.BYTES, [(10, 20)], None, batch[10:30].data)])
+    batch[10:30] += 1
+
+    rows.encode(rows.first, b"one")
+    assert rows.left == []

@@ -10,6 +10,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from patchswarm.daemon.config.schema import Limits
+from patchswarm.daemon.service.tensors.server import MAX_BUFFERS
+from patchswarm.daemon.service.tensors.sharded_session import BATCHES_AT_ONCE
 
 CORES = 64
 RANKS_PER_NODE = 8
@@ -19,6 +21,8 @@ MODELS_GB = (16, 500, 1000)
 NODES = (16, 1)
 
 _CHUNK_COVERS_BYTES = 256 << 20
+_ENCODING_THREADS = min(CORES, RANKS_PER_NODE * MAX_BUFFERS // BATCHES_AT_ONCE)
+"""Each run of a rank's buffers keeps one thread busy."""
 _COPY_PASSES = 3
 """The rank reads its tensors, and a write to a buffer also reads its cache line."""
 _ENCODE_PASSES = 2
@@ -43,7 +47,7 @@ class Projection:
         rank_s = self._scaled("rank", like_node / RANKS_PER_NODE)
         copy = max(rank_s, _COPY_PASSES * node_bytes / MEMORY_BYTES_PER_S)
         encode = max(
-            self._amdahl("trainer1", like_node, CORES),
+            self._amdahl("trainer1", like_node, _ENCODING_THREADS),
             (_ENCODE_PASSES * node_bytes + self._lines_bytes(node_bytes)) / MEMORY_BYTES_PER_S,
         )
         commit = self._scaled("commit", size_bytes)

@@ -1,0 +1,36 @@
+"""Hosts of both releases download a sharded patch while it is being encoded, and commit it."""
+
+import pytest
+from compat.test_rolling_upgrade import CURRENT, add
+from daemon.conftest import WAIT_S, Fleet
+from daemon.sharded.conftest import Cluster
+from support.released import RELEASES, released_command
+from support.socket_ranks import Ranks, steps
+
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(900)]
+
+
+def chunks(node):
+    return {path.name for path in (node.home / "chunks").glob("??/*") if "." not in path.name}
+
+
+def test_released_hosts_follow_a_streamed_sharded_publish(root):
+    programs = {"head": CURRENT, "trainer": CURRENT} | {f"r{each}": released_command(each) for each in RELEASES}
+    with Fleet(root) as fleet:
+        for name, program in programs.items():
+            add(fleet, name, program).start()
+        head, trainer, *hosts = fleet.nodes.values()
+        for indexes, data in zip((None, None, 0, None), steps(), strict=False):
+            with Ranks([node.home / "patchswarm.sock" for node in (head, trainer)], data, indexes) as ranks:
+                before, count = chunks(trainer), ranks.encode(1)
+                if indexes is None:
+                    new = chunks(trainer) - before
+                    assert len(new) >= count > 0
+                    Cluster.until(lambda new=new: all(new <= chunks(host) for host in hosts))
+                version = ranks.commit().version
+            for host in hosts:
+                assert host.client.wait("s", version, WAIT_S)
+                with host.client.lease("s", version) as lease:
+                    assert (lease.path / "weights").read_bytes() == data
+        for host in hosts:
+            host.command("verify", "--stream", "s")
