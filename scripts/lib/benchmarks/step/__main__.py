@@ -28,7 +28,6 @@ from dataclasses import replace
 from importlib.util import find_spec
 from pathlib import Path
 
-import msgspec
 import releases
 from local_fleet import termination_as_exit
 from targets import Target, close
@@ -133,11 +132,6 @@ class Report:
         return figures
 
     def _on_read(self, title: str, fleet: Fleet, *, judged: bool = False) -> None:
-        try:
-            msgspec.convert({"verify": "on_read"}, Storage)
-        except msgspec.ValidationError:
-            print(f"{title}: this checkout has no such setting")
-            return
         fleet.restart(["host"], storage={"verify": "on_read"})
         figures = self._heading(title, fleet.steps(self._side_steps))
         prefix = "sharded: " if "rank" in figures else ""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import inspect
 import json
 import os
 import re
@@ -27,7 +26,6 @@ from local_fleet import LocalFleet, Node
 from rank_pool import RankPool
 from trainer import read_safetensors
 
-from patchswarm.daemon.client.client import Client
 from patchswarm.daemon.client.delta import Delta
 from patchswarm.daemon.client.schemas import PublishResult
 
@@ -59,7 +57,7 @@ class Build:
     def waits_for_deltas(self) -> bool:
         """Whether a request for a delta can wait for its version."""
         found = subprocess.run([*self.python, "-c", _PROBE], capture_output=True, check=True).stdout
-        return bool(json.loads(found)) and "wait_s" in inspect.signature(Client.delta).parameters
+        return bool(json.loads(found))
 
 
 @dataclass(frozen=True)
@@ -211,8 +209,7 @@ class Fleet:
         client, began = self.host.client, time.thread_time()
         if not waits:
             client.wait(STREAM, start + 1, TIMEOUT_S)
-        waiting: dict[str, Any] = {"wait_s": TIMEOUT_S} if waits else {}
-        delta = client.delta(STREAM, start, start + 1, **waiting)
+        delta = client.delta(STREAM, start, start + 1, wait_s=TIMEOUT_S if waits else 0.0)
         return delta, Meter.of(self.host).read(), time.thread_time() - began
 
     def _wait(self) -> None:
