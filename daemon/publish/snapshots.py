@@ -24,7 +24,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from ...protocol.chain.shortest_path import plan_route
 from ...protocol.chain.snapshot_policy import Anchor, due_anchors, due_renewals, registered_bases, size_of
 from ...protocol.errors import ProtocolError
-from ...protocol.ids import short
+from ...protocol.ids import digest, short
 from ...protocol.wire.encryption import INDEX_ENTRY, ChunkSealer
 from ...protocol.wire.manifest import Opening, OpeningPart, Route, Transition, TransitionPart
 from ...storage.checkpoint.base import BaseSource
@@ -108,6 +108,8 @@ class Snapshots:
         self._working: _Work | None = None
         self._was_cancelled = False
         self._chain_lost_s: float | None = None
+        self._checks: dict[bytes, bytes] = {}
+        """The block checksums of the bases and of the frozen version, by manifest. They verify faster than digests."""
 
     async def run(self) -> None:
         """Make what is due after each commit, until cancelled."""
@@ -300,7 +302,7 @@ class Snapshots:
                         self._advance_frozen(anchor, target)
                         return
                 room = stack.enter_context(self._reserve(work.most_bytes))
-                files = HeldSlot(stack.enter_context(slots.hold(target)))
+                files = HeldSlot(stack.enter_context(slots.hold(target)), needs_digests=not into.checksums)
                 found = await self._encode(files, parent, opening, room, work)
             if anchor.kind is Route.SKIP:
                 self._was_cancelled = False
@@ -310,9 +312,10 @@ class Snapshots:
             work.ended.set()
             slots.unpin(target)
             self._replica.slot_freed()
-        if bytes(found.digests) != digests:
+        if digest(found.checks) != into.checksums if into.checksums else bytes(found.digests) != digests:
             await asyncio.to_thread(self._discard, [made.name for made in found.chunks])
             raise StorageError(f"{target.path} has a corrupt block and must be repaired first")
+        self._remember_checks(anchor, target, parent, found)
         self._announcer.announce(await asyncio.to_thread(self._describe, anchor, target, into, opening, found))
         _log.info(
             "snapshot created",
@@ -322,6 +325,14 @@ class Snapshots:
             version=target.version,
             size_bytes=sum(made.size for made in found.chunks),
         )
+
+    def _remember_checks(self, anchor: Anchor, target: Slot, parent: Parent | None, found: DiffResult) -> None:
+        known = self._checks | {target.manifest: bytes(found.checks)}
+        if parent is not None and parent.new_checks and not found.distrusted_blocks:
+            known[anchor.source] = bytes(parent.new_checks)
+        bases = registered_bases(self._context.driver.swarm.gossip.routes(self._replica.stream))
+        sources = {*bases, self._frozen.manifest if self._frozen else b""}
+        self._checks = {manifest: checks for manifest, checks in known.items() if manifest in sources}
 
     def _most_bytes(self, anchor: Anchor, target: Slot) -> int:
         """What an anchor may come to: a skip no more than the steps that it takes the place of, if they are known."""
@@ -333,9 +344,11 @@ class Snapshots:
     def _parent(self, stack: contextlib.ExitStack, anchor: Anchor, source: Transition) -> Parent | None:
         """The bytes that the anchor starts from, held as long as the stack; None when they are not here."""
         digests = read_digests(self._context.store, source)
+        checks = self._checks.get(anchor.source, b"")
+        new_checks = None if checks else bytearray()
         slot = self._replica.slots.find(anchor.source)
         if slot is not None:
-            return Parent(stack.enter_context(self._replica.slots.hold(slot)), digests)
+            return Parent(stack.enter_context(self._replica.slots.hold(slot)), digests, checks, new_checks=new_checks)
         directory = self._bases.directory(anchor.source)
         if directory is None:
             self._miss(anchor, "its directory is not recorded")
@@ -346,7 +359,7 @@ class Snapshots:
         except BaseDiffersError as error:
             self._miss(anchor, str(error))
             return None
-        return Parent(stack.enter_context(base), digests)
+        return Parent(stack.enter_context(base), digests, checks, new_checks=new_checks)
 
     def _miss(self, anchor: Anchor, reason: str) -> None:
         """A base is not to be had; said once, because it is due at each version from now on."""

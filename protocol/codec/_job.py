@@ -75,6 +75,7 @@ class Pass(NamedTuple):
     expected: NDArray[np.uint8]
     """The XXH3-128 or BLAKE3 of each block of the parent, as rows of 16 or 32 bytes."""
     digests: NDArray[np.uint8]
+    """It has no rows if BLAKE3 is not wanted."""
     checks: NDArray[np.uint8]
     edges: NDArray[np.uint8]
     """The SKIP bytes at a block's start, and from column STRADDLE on the EXTRA bytes behind it."""
@@ -210,7 +211,8 @@ def _encode_block(shared: Any, window: Any, events: Any, read: Any, ask: Any, nu
             return UNREADABLE
         values, ahead = buffer + _VALUES_AT + at // LEAF_BYTES * VALUE_BYTES, tile + _AHEAD_BYTES
         ahead = twin_address + at if twin >= 0 else ahead
-        blake3_leaves_fetching(tile, length, at // LEAF_BYTES, np.int64(length == size), values, ahead)
+        if len(shared.digests):
+            blake3_leaves_fetching(tile, length, at // LEAF_BYTES, np.int64(length == size), values, ahead)
         _add_to_checksum(states[:STATE_WORDS], tile, at, length, size, check)
         if twin >= 0:
             _add_to_checksum(states[STATE_WORDS:], twin_address + at, at, length, size, buffer + _TWIN_CHECK_AT)
@@ -226,7 +228,8 @@ def _encode_block(shared: Any, window: Any, events: Any, read: Any, ask: Any, nu
                 break
             index += 1
         at += length
-    blake3_join(buffer + _VALUES_AT, values_bytes(size) // VALUE_BYTES, _ONE, start_of(shared.digests[number]))
+    if len(shared.digests):
+        blake3_join(buffer + _VALUES_AT, values_bytes(size) // VALUE_BYTES, _ONE, start_of(shared.digests[number]))
     if twin >= 0:
         _judge(shared, twin, buffer + _TWIN_CHECK_AT)
     return _MISLED if twin >= 0 and shared.states[twin] == DAMAGED else STOPPED

@@ -51,6 +51,10 @@ class BaseSource:
         """`size` bytes of a file in a fresh array. Raises SourceChangedError."""
         return self._source.read(file, offset, size)
 
+    def read_into(self, file: int, offset: int, out: Bytes) -> None:
+        """Fill `out` with bytes of a file. Raises SourceChangedError."""
+        self._source.read_into(file, offset, out)
+
     def opened(self, file: int) -> AbstractContextManager[int]:
         """Lend a descriptor of a file. Raises SourceChangedError."""
         return self._source.opened(file)

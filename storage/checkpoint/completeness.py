@@ -18,6 +18,7 @@ from typing import Any, Final
 import msgspec
 
 from ...protocol.dtypes import width_bytes
+from ...protocol.ids import digest
 from ...protocol.wire.layout import File, Layout, Region, Role
 from ..errors import NotACheckpointError
 from . import gguf, torch_zip
@@ -169,18 +170,30 @@ def _problems(source: Source) -> Iterator[str]:
         if is_weights(file.path):
             yield from _file_problems(source, number)
         elif is_index(file.path):
+            data = source.read(number, 0, min(file.size, _MAX_INDEX_BYTES)).data
+            sound, name = source.layout.derived(_sound_indexes), digest(data)
+            if file.path in sound and sound[file.path][0] == name:
+                unindexed -= sound[file.path][1]
+                continue
             try:
-                index = msgspec.json.decode(source.read(number, 0, min(file.size, _MAX_INDEX_BYTES)).data, type=_Index)
+                index = msgspec.json.decode(data, type=_Index)
             except (ValueError, msgspec.DecodeError, RecursionError) as error:
                 yield f"{file.path} is not a valid shard index ({error})"
                 continue
             folder = posixpath.dirname(file.path)
             shards = {posixpath.normpath(posixpath.join(folder, name)) for name in set(index.weight_map.values())}
-            yield from _index_problems(source.layout, file.path, index, shards)
+            if not (problems := list(_index_problems(source.layout, file.path, index, shards))):
+                sound[file.path] = name, shards
+            yield from problems
             unindexed -= shards
         elif _is_loaded(file.path):
             yield from _side_file_problems(source, number, side_file_problem)
     yield from _series_problems(unindexed, {file.path for file in source.layout.files})
+
+
+def _sound_indexes(_layout: Layout) -> dict[str, tuple[bytes, set[str]]]:
+    """Return where a layout keeps the digest and the shards of each index that was last found to match it."""
+    return {}
 
 
 def _index_problems(layout: Layout, path: str, index: _Index, shards: set[str]) -> Iterator[str]:

@@ -55,6 +55,9 @@ _MAX_DEPTH: Final = 64
 _parsed: Final[WeakValueDictionary[tuple[str, int, bytes], File]] = WeakValueDictionary()
 """The safetensors files of layouts still in use, by path, size and header digest. Headers rarely change."""
 
+_layouts: Final[WeakValueDictionary[tuple[object, ...], Layout]] = WeakValueDictionary()
+"""The same for whole layouts, which spares a step any work per tensor."""
+
 
 @dataclass(frozen=True, slots=True)
 class Stamp:
@@ -222,8 +225,11 @@ def scan(directory: Path, files: Files | None = None) -> Source:
             scanned.append(parsed)
         else:
             scanned.append(File(path, file_regions(headers[path], stamp.size_bytes, str(directory / path))))
+    key = tuple(cache_keys.get(file.path, file) for file in scanned)
     try:
-        layout = with_match_keys(intern_layout(Layout(tuple(scanned))), renames=False)
+        layout = _layouts[key] = _layouts.get(key) or with_match_keys(
+            intern_layout(Layout(tuple(scanned))), renames=False
+        )
     except (LayoutError, UnicodeEncodeError) as error:
         raise NotACheckpointError(f"{directory} cannot be published: {error}") from None
     _parsed.update({cache_keys[file.path]: file for file in layout.files if file.path in headers})

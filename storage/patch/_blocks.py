@@ -38,6 +38,7 @@ from ...protocol.codec.builder import MOST_EVENTS
 from ...protocol.codec.chunk import ChunkBuilder, Span
 from ...protocol.dtypes import Kind
 from ...protocol.wire.layout import BLOCK_BYTES, Layout, match_regions
+from ..checkpoint.base import BaseSource
 from ..checkpoint.mapped_files import Bytes, MappedFiles, RegionTable
 from ..checkpoint.reader import Source, aligned_buffer
 from ..errors import SlotDamagedError, StorageError
@@ -47,6 +48,7 @@ from ._scratch import Scratch
 from .sources import (
     CHECK_BYTES,
     Checker,
+    HeldSlot,
     NewBytes,
     OverwrittenParent,
     Parent,
@@ -56,8 +58,8 @@ from .sources import (
     c_function,
 )
 
-_RUN_BLOCKS: Final = 128
-"""The most blocks in one call of the kernel, which cannot be cancelled. It takes about a third of a second."""
+_RUN_BLOCKS: Final = 256
+"""The most blocks in one call of the kernel, which cannot be cancelled. It takes under a second."""
 
 _RUN_FILES: Final = 16
 _PREAD: Final = c_function("pread")
@@ -109,7 +111,8 @@ class BlockPass:
         self.elements = tables.elements
         self.trust = trust = ParentVerifier(parent) if parent else None
         regions = tables.regions
-        if parent is None or parent.files.layout != source.layout:
+        self.has_same_layout = parent is not None and parent.files.layout == source.layout
+        if not self.has_same_layout:
             regions = regions.copy()
             regions[:, OLD_FILE] = -1
             if parent is not None:
@@ -119,8 +122,16 @@ class BlockPass:
         states, expected = (
             (trust.states, trust.expected) if trust else (np.empty(0, np.int8), np.empty((0, 0), np.uint8))
         )
-        results = (np.zeros((len(tables.blocks), size), np.uint8) for size in (DIGEST_BYTES, CHECK_BYTES, 2 * STRADDLE))
-        self.shared = _job.Pass(tables.blocks, regions, states, expected, *results)
+        count = len(tables.blocks)
+        digests = np.zeros(
+            (0 if isinstance(source, HeldSlot) and not source.needs_digests else count, DIGEST_BYTES), np.uint8
+        )
+        checks, edges = np.zeros((count, CHECK_BYTES), np.uint8), np.zeros((count, 2 * STRADDLE), np.uint8)
+        self.shared = _job.Pass(tables.blocks, regions, states, expected, digests, checks, edges)
+        self.old_checks = None
+        if parent and parent.new_checks is not None and self.has_same_layout and tables.is_aligned and not building:
+            parent.new_checks[:] = bytes(count * CHECK_BYTES)
+            self.old_checks = np.frombuffer(parent.new_checks, np.uint8).reshape(count, CHECK_BYTES)
 
     @property
     def broken_blocks(self) -> int:
@@ -201,6 +212,8 @@ class BlockReader:
         calls = self._batch_blocks * (shared.tables.most_regions + BLOCK_BYTES // TILE_BYTES)
         self._events = Events.allocate(calls, MOST_EVENTS)
         self._batch = aligned_buffer(shared.batch_bytes + STRADDLE)
+        self._new = self._batch  # the bytes of the batch that was read last
+        self._copy = aligned_buffer(shared.batch_bytes + STRADDLE)
         self._old = shared.trust.parent.files if shared.trust else None
         self._is_mapped = shared.building is not None and isinstance(self._old, MappedFiles | OverwrittenParent)
         sizes = self._old.layout.derived(_Tables).file_sizes if self._old else np.empty(0, np.int64)
@@ -262,22 +275,18 @@ class BlockReader:
     def _read(self, batch: range) -> Tap:
         file, start = self._blocks[batch.start, : START + 1].tolist()
         size = self._pass.size_of(batch) + int(self._blocks[batch.stop - 1, EXTRA])
-        self._pass.source.read_into(file, start, self._batch[:size])
-        self._window.files[file, BASE] = address_of(self._batch) - start
+        if isinstance(source := self._pass.source, HeldSlot):
+            self._new = source.files.view(file, start, size)
+        else:
+            source.read_into(file, start, self._batch[:size])
+        self._window.files[file, BASE] = address_of(self._new) - start
         return Tap(0, -1)
 
     def _find_parent(self, run: range) -> tuple[Scratch, list[Bytes]]:
         """Tell the kernel where the parent's bytes are. Returns a copy of them, and mappings to keep meanwhile."""
         building, files = self._pass.building, self._window.files
         if not self._is_mapped:
-            if building is not None and self._old is None:
-                return Scratch((), self._table), []
-            file, start = self._blocks[run.start, : START + 1].tolist()
-            scratch = Scratch([(file, start, self._pass.size_of(run))], self._table)
-            for region, offset, old in self._pass.old_pieces(run):
-                scratch.fill(region, offset, old)
-            files[file, OLD_BASE] = address_of(scratch.view(file, start, 1)) - start
-            return scratch, []
+            return (Scratch((), self._table) if building and self._old is None else self._copy_parent(run)), []
         assert building is not None
         assert self._old is not None
         mappings = []
@@ -293,6 +302,31 @@ class BlockReader:
                     mappings.append(self._old.view(file, 0, self._old.layout.files[file].size))
                     self._window.old_files[file, ADDRESS] = address_of(mappings[-1])
         return Scratch((), self._table), mappings
+
+    def _copy_parent(self, batch: range) -> Scratch:
+        """Copy the parent's bytes of a batch, in the new arrangement."""
+        file, start = self._blocks[batch.start, : START + 1].tolist()
+        size, base = self._pass.size_of(batch), address_of(self._copy) - start
+        scratch = Scratch([(file, start, size)], self._table, self._copy)
+        self._window.files[file, OLD_BASE] = base
+        if self._old is None or not (self._pass.has_same_layout and self._pass.tables.is_aligned):
+            for region, offset, old in self._pass.old_pieces(batch):
+                scratch.fill(region, offset, old)
+            return scratch
+        self._window.old_files[file, ADDRESS] = 0
+        with contextlib.suppress(SlotDamagedError):
+            if isinstance(self._old, BaseSource):
+                self._old.read_into(file, start, self._copy[:size])
+            else:
+                self._copy[:size] = self._old.view(file, start, size)
+            self._window.old_files[file, ADDRESS] = base  # the kernel verifies the copy
+        if self._window.old_files[file, ADDRESS] == 0:
+            self._pass.shared.states[batch.start : batch.stop] = _job.DAMAGED
+        elif self._pass.old_checks is not None:
+            rows = self._blocks[batch.start : batch.stop]
+            found = hash_ranges(base + rows[:, START], rows[:, SIZE], block_checksum)
+            self._pass.old_checks[batch.start : batch.stop] = found
+        return scratch
 
     def _is_verified(self, file: int) -> bool:
         trust = self._pass.trust
@@ -310,7 +344,7 @@ class BlockReader:
             else:
                 at = start - int(self._blocks[buffered, START])
             old = self._old_bytes(region, offset, size, scratch) if has_old else None
-            spans.append(Span(region, Kind(kind), offset, old, self._batch[at : at + size]))
+            spans.append(Span(region, Kind(kind), offset, old, self._new[at : at + size]))
             at += size
         return spans
 

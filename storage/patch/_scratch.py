@@ -15,9 +15,12 @@ from ..verify import Block
 
 
 class Scratch:
-    """The bytes of some consecutive blocks of a new version. Put the parent's in with `fill` where it has any."""
+    """The bytes of some consecutive blocks of a new version. Put the parent's in with `fill` where it has any.
 
-    def __init__(self, blocks: Sequence[Block], table: RegionTable) -> None:
+    They start as zeros, or as `memory` if that is given, for blocks of one file.
+    """
+
+    def __init__(self, blocks: Sequence[Block], table: RegionTable, memory: Bytes | None = None) -> None:
         self._table = table
         self._starts: list[tuple[int, int]] = []  # (file, first byte) of each run of blocks in one file
         self._runs: list[Bytes] = []
@@ -26,7 +29,8 @@ class Scratch:
             ends[file] = offset + size
             if not self._starts or self._starts[-1][0] != file:
                 self._starts.append((file, offset))
-        self._runs = [np.zeros(ends[file] - offset + STRADDLE, np.uint8) for file, offset in self._starts]
+        sizes = (ends[file] - offset + STRADDLE for file, offset in self._starts)
+        self._runs = [np.zeros(size, np.uint8) if memory is None else memory[:size] for size in sizes]
 
     def begin(self, file: int, offset: int, data: Bytes) -> None:
         """Say what a block holds before its first whole element, which the block before brings."""

@@ -87,12 +87,16 @@ class Parent:
 
     Its blocks are verified against `checks` if given, otherwise against `digests`; with neither they are trusted.
     `verified` has the results, by block number, for blocks that were verified earlier.
+
+    A pass without a slot to build in fills `new_checks`, if given, with the checks of a parent of the same layout. They
+    are right if it found no block damaged, and make the next pass over this parent faster.
     """
 
     files: OldBytes
     digests: bytes
     checks: bytes = b""
     verified: Mapping[int, bool] = field(default_factory=dict)
+    new_checks: bytearray | None = None
 
 
 class ParentVerifier:
@@ -174,19 +178,23 @@ class OverwrittenParent:
 
 
 class HeldSlot:
-    """A held slot as the new version of a snapshot or cumulative patch."""
+    """A held slot as the new version of a snapshot or cumulative patch.
 
-    def __init__(self, files: MappedFiles) -> None:
-        self._files = files
+    Unless it `needs_digests`, the pass computes no BLAKE3, and the caller verifies the slot by the checks.
+    """
+
+    def __init__(self, files: MappedFiles, *, needs_digests: bool = True) -> None:
+        self.files = files
+        self.needs_digests = needs_digests
 
     @property
     def layout(self) -> Layout:
         """Its layout."""
-        return self._files.layout
+        return self.files.layout
 
     def read_into(self, file: int, offset: int, out: Bytes) -> None:
         """Fill `out` with bytes of a file."""
-        np.copyto(out, self._files.view(file, offset, len(out)))
+        np.copyto(out, self.files.view(file, offset, len(out)))
 
     def check_unchanged(self) -> None:
         """Nothing can have changed."""

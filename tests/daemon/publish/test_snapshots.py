@@ -1,6 +1,7 @@
 """The ways in that a publisher keeps, in whole daemons: however old a base is, who has it gets in by a skip."""
 
 import asyncio
+import os
 import re
 import shutil
 import threading
@@ -157,3 +158,30 @@ async def test_a_snapshot_in_progress_survives_any_number_of_publishes(root, mon
 def fulls(head):
     """Versions that a full transition leads to."""
     return sorted(each.version for each in head.driver.swarm.gossip.routes(STREAM) if each.kind is Route.FULL)
+
+
+async def test_later_cumulative_patches_use_checksums_and_still_notice_a_damaged_base(root, monkeypatch):
+    passes = []
+
+    class Noted(snapshots.PatchEncoder):
+        def run(self):
+            found = super().run()
+            passes.append((bool(self._parent.checks), len(found.digests), found.distrusted_blocks))
+            return found
+
+    monkeypatch.setattr(snapshots, "PatchEncoder", Noted)
+    made = make_head(root / "head")
+    config = msgspec.structs.replace(made.config, stream={STREAM: Stream(anchor_every=1)})
+    async with Single(made.home, config).running() as head:
+        directory = write_tree(root / "trainer" / "0", model(1, 0))
+        await head.publish(STREAM, directory, register_only=True)
+        for steps in range(1, 4):
+            if steps == 3:
+                path = directory / "model-00001.safetensors"
+                before, data = path.stat(), bytearray(path.read_bytes())
+                data[-1] ^= 1
+                path.write_bytes(data)
+                os.utime(path, ns=(before.st_atime_ns, before.st_mtime_ns))
+            await published(head, root, steps)
+            await until(lambda count=steps: len(passes) == count and not head.node._anchors[STREAM]._working)
+    assert passes == [(False, 0, 0), (True, 0, 0), (True, 0, 1)]
