@@ -9,11 +9,13 @@ from typing import Any, Final
 
 import numpy as np
 
-from ...protocol.codec._memory import load_at
-from ...protocol.codec.bits import kernel, leaf_kernel
+from ...protocol.codec._memory import array_at, frozen_at, load_at
+from ...protocol.codec.bits import kernel, leaf_kernel, prefetch
 
 BLOCK: Final = 512
 """Changes that `locate` maps together."""
+_AHEAD: Final = 48
+"""Writes whose cache lines are requested before their turn."""
 _OUTSIDE: Final = -(2.0**60)
 
 
@@ -46,6 +48,7 @@ def locate(work: Any, shapes: Any, axes: Any, copies: Any, cursor: Any, position
     Coordinates are computed in doubles, which are exact below 2**50 and, unlike integer division, are vectorised.
     """
     rests, offsets, size = np.empty(BLOCK), np.empty(BLOCK), 0
+    inside, chosen = np.empty(BLOCK, np.uint8), np.empty(BLOCK, np.uint32)
     for row in range(cursor[0], work.shape[0]):
         indices, width, count, values = work[row, 0], work[row, 1], work[row, 2], work[row, 3]
         source, target, shape = work[row, 4], work[row, 5], work[row, 6]
@@ -72,17 +75,42 @@ def locate(work: Any, shapes: Any, axes: Any, copies: Any, cursor: Any, position
                     coordinate = np.floor((rests[k] + 0.5) * inverse)
                     rests[k] -= coordinate * stride
                     offsets[k] += coordinate * step if coordinate < length else _OUTSIDE
+            for k in range(block):
+                inside[k] = (offsets[k] >= 0) & (rests[k] == 0)
+            own = np.uint64(0)
+            for k in range(block):  # without a branch: which changes are inside is unpredictable
+                chosen[own] = k
+                own += np.uint64(inside[k])
             for copy in range(first_copy, end_copy):
                 base = target + copies[copy]
-                for k in range(block):  # without a branch: which changes are inside is unpredictable
-                    positions[np.uint64(size)], targets[np.uint64(size)] = (
-                        values + first + k,
-                        base + np.int64(offsets[k]),
-                    )
-                    size += (offsets[k] >= 0) & (rests[k] == 0)
+                for k in range(np.int64(own)):
+                    at = np.uint64(size + k)
+                    positions[at], targets[at] = values + first + chosen[k], base + np.int64(offsets[chosen[k]])
+                size += np.int64(own)
         cursor[1], ends[row] = 0, size
     cursor[0] = work.shape[0]
     return size
+
+
+@leaf_kernel
+def _scatter(span: Any, indices: Any, address: Any) -> None:
+    values, last = frozen_at(address, indices.size, span), indices.size - 1
+    for k in range(indices.size):
+        prefetch(span, indices[np.uint64(min(k + _AHEAD, last))])
+        span[np.uint64(indices[k])] = values[k]
+
+
+@leaf_kernel
+def scatter(span: Any, width: Any, indices: Any, values: Any) -> None:
+    """Do `span[indices] = values` for integers of `width` bytes at these two addresses."""
+    if width == 1:
+        _scatter(array_at(span, 0, np.uint8), indices, values)
+    elif width == 2:
+        _scatter(array_at(span, 0, np.uint16), indices, values)
+    elif width == 4:
+        _scatter(array_at(span, 0, np.uint32), indices, values)
+    else:
+        _scatter(array_at(span, 0, np.uint64), indices, values)
 
 
 @leaf_kernel
@@ -175,6 +203,7 @@ def warm_up() -> None:
     """Compile or load the kernels now. Compiling takes seconds, which must not fall into a pause."""
     table, vector = np.zeros((0, 8), np.int64), np.zeros(2, np.int64)
     locate(table, table, table, vector, vector, vector, vector, vector)
+    scatter(0, 1, vector[:0], 0)
     gather(vector[:0], 1, vector)
     reach(table, table, table, table)
     compare(table, table, table, vector, vector, np.zeros(0, bool))

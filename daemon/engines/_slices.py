@@ -19,7 +19,7 @@ import torch
 
 T = TypeVar("T")
 
-SLICE_S: Final = 0.4
+SLICE_S: Final = 0.25
 """A job parks at its first `breathe` after this time."""
 
 _job: contextvars.ContextVar[Job[Any] | None] = contextvars.ContextVar("job", default=None)

@@ -71,7 +71,12 @@ class Elements:
         indices, values = self.indices.to(device), self.values.to(device)
         if self.mask:
             values = self.target.index_select(0, indices) & (255 - self.mask) | values
-        self.target.index_copy_(0, indices, values)
+        if device.type == "cpu" and self.origins:  # several times faster than torch, and these indices are checked
+            from . import _kernels  # brings numba
+
+            _kernels.scatter(self.target.data_ptr(), values.element_size(), indices.numpy(), values.data_ptr())
+        else:
+            self.target.index_copy_(0, indices, values)
 
     def match(self) -> bool:
         """Return whether the parameters hold the values."""

@@ -253,7 +253,7 @@ def inside(options: argparse.Namespace) -> int:
     document, targets = {}, []
     with termination_as_exit(), tempfile.TemporaryDirectory(prefix="ps-be-") as root, LocalFleet(Path(root)) as fleet:
         head = fleet.add_head()
-        for name, moe in engine_cost.models(options.scale).items():
+        for name, moe in engine_cost.models(options.scale, options.only).items():
             figures = document[name] = engine_cost.measure(head, Path(root), moe, options.baseline)
             columns = list(figures["full reload, ms"])
             table = Table(name, *columns, box=None)
@@ -270,6 +270,7 @@ def main() -> int:
     parser.add_argument("--mib", type=int, default=512, help="size of the model (default: 512)")
     parser.add_argument("--rounds", type=int, default=9, help="runs of each (default: 9)")
     parser.add_argument("--inside", action="store_true", help="measure the plugin's cost inside an engine instead")
+    parser.add_argument("--only", choices=("many", "large"), help="with --inside, one of its two models")
     parser.add_argument("--scale", type=float, default=1, help="with --inside, the share of the models' layers")
     parser.add_argument("--baseline", default="907d539", help="with --inside, the commit to compare with, or ''")
     options = parser.parse_args()

@@ -37,9 +37,10 @@ class Moe(NamedTuple):
         return 3 * self.layers * self.experts * self.hidden * self.inner
 
 
-def models(scale: float) -> dict[str, Moe]:
+def models(scale: float, only: str | None = None) -> dict[str, Moe]:
     many, large = Moe(max(1, round(50 * scale)), 1000, 64, 32), Moe(max(1, round(16 * scale)), 16, 1024, 1376)
-    return {f"{3 * many.layers * many.experts:,} tensors": many, f"{large.elements / 2**29:.2g} GiB": large}
+    named = {"many": (f"{3000 * many.layers:,} tensors", many), "large": (f"{large.elements / 2**29:.2g} GiB", large)}
+    return dict(model for kind, model in named.items() if only in {None, kind})
 
 
 class Rank:
@@ -103,11 +104,13 @@ def measure(head: Node, root: Path, moe: Moe, baseline: str) -> dict[str, dict[s
 
     with contextlib.ExitStack() as stack:
         ranks = {CURRENT: stack.enter_context(rank((sys.executable, "-P"), "swapped", moe))}
-        for who, layout in {STORED: "stored", SWAPPED: "swapped"}.items() if baseline else ():
-            ranks[who] = stack.enter_context(rank(python_of(baseline), layout, moe))
+        if baseline:
+            ranks[STORED] = stack.enter_context(rank(python_of(baseline), "stored", moe))
+        if baseline and moe.experts < 1000:  # it reloads at each step, which takes minutes with many tensors
+            ranks[SWAPPED] = stack.enter_context(rank(python_of(baseline), "swapped", moe))
         for who, each in ranks.items():
             calls = [each.send("Inspect", path=str(path), sliced=True)]
-            each.send("reload", path=str(path))
+            note("full reload, ms", who, each.send("reload", path=str(path))["cpu_s"] * 1e3)
             calls.append(each.send("Loaded", path=str(path), manifest=version.manifest, sliced=True))
             note("tracing and calibration, longest stop, s", who, max(call["longest_s"] for call in calls))
             note("tracing and calibration, in all, s", who, sum(call["cpu_s"] for call in calls))
@@ -128,7 +131,8 @@ def measure(head: Node, root: Path, moe: Moe, baseline: str) -> dict[str, dict[s
                             each.send("Verify", path=str(path))["cpu_s"] * 1e9 / (moe.elements / RANKS),
                         )
                     note(f"pause at {share:.1%}, ms", who, pause_s * 1e3)
-                    note("full reload, ms", who, each.send("reload", path=str(path))["cpu_s"] * 1e3)
+                    if who == CURRENT:
+                        note("full reload, ms", who, each.send("reload", path=str(path))["cpu_s"] * 1e3)
                     if not reloads:
                         note(f"staging at {share:.1%}, ns per change", who, staged["cpu_s"] * 1e9 / count)
         sliced = ranks[CURRENT].send("Compare", path=str(path), name="benchmark")

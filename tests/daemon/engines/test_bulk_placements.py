@@ -89,7 +89,7 @@ def verified(weights, tensors, max_elements):
 @pytest.fixture(autouse=True)
 def small_batches(monkeypatch):
     monkeypatch.setattr(_placement_table, "_BATCH", 1)
-    for name, value in {"_RUN_ELEMENTS": 20, "_TILE_ELEMENTS": 64, "_TILE_RUNS": 8, "_CAST_ELEMENTS": 200}.items():
+    for name, value in {"_RUN_ELEMENTS": 100, "_TILE_ELEMENTS": 200, "_TILE_RUNS": 8, "_CAST_ELEMENTS": 200}.items():
         monkeypatch.setattr(_verification, name, value)
 
 
@@ -131,3 +131,13 @@ def test_another_layout_is_refused_before_memory_is_read():
         weights.verify(other[0])
     with pytest.raises(ValueError, match=r"BF16 \[5\] where the model has"):
         weights.translate(delta(*other))
+
+
+def test_every_byte_of_a_long_run_is_compared():
+    model, tensors = Holder(), {"t": torch.zeros(2, 99, dtype=torch.uint8)}
+    model.register_buffer("t", torch.zeros(2, 91, dtype=torch.uint8))
+    weights = WeightMap(model, tensors)
+    weights.direct, weights.revision = {"t": [Placement("t", "t", 8, 0, (Axis(99, 2, 91), Axis(1, 91, 1)))]}, 99
+    for place in range(2 * 99):
+        wrong = {"t": tensors["t"].flatten().index_fill(0, torch.tensor(place), 1).view(2, 99)}
+        assert weights.verify(wrong).mismatched == (("t",) if place % 99 >= 8 else ())
