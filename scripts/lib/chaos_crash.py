@@ -1,7 +1,8 @@
 """Kill a real daemon at random moments and check that its reader never sees a wrong byte.
 
 A head publishes continuously. A reader leases whatever the victim serves and compares every file with what the
-trainer wrote, also while the victim is dead. Versions must never go backwards.
+trainer wrote, also while the victim is dead. Versions must never go backwards. Alternatively, the reader follows
+by deltas as an engine does, and compares its tensors after each.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ from __future__ import annotations
 import argparse
 import contextlib
 import hashlib
+import itertools
 import json
 import os
 import random
@@ -18,19 +20,27 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
+from functools import partial
 from pathlib import Path
-from typing import Self
+from typing import Any, Self
 
 import numpy as np
 import tmpfs
 from local_fleet import LocalFleet, Node, termination_as_exit
+from numpy.typing import NDArray
 from rich.console import Console
 from trainer import Tensor, write_safetensors
 
 from patchswarm.daemon.client.connection import DaemonAddress, stream_path
-from patchswarm.daemon.client.errors import LeaseGoneError, LocalError, UnknownLeaseError
+from patchswarm.daemon.client.errors import (
+    LeaseGoneError,
+    LoadInFullError,
+    LocalError,
+    UnknownLeaseError,
+    UnknownVersionError,
+)
 
 STREAM = "chaos"
 TMPFS_MB = 64
@@ -41,8 +51,32 @@ CATCH_UP_S = 120.0
 AIM_S = 5.0
 """Every other kill waits up to this long for a slot to be half written."""
 
+LONGEST_LEAD = 12
+"""The trainer publishes at most so many versions during one restart, so that a busy machine can keep up."""
+
+FIRST_DELTA_S = 30.0
+"""If the reader follows by deltas, a kill waits up to this long for it to have applied one since the last."""
+
+CHOICES: dict[str, tuple[int | str, ...]] = {
+    "slots": (1, 2),
+    "verify": ("background", "full", "on_read"),
+    "bands": (1, 4),
+    "reader": ("leases", "deltas"),
+}
+"""The settings that `--every-mode` combines."""
+
 Sums = dict[str, str]
-"""SHA-256 of each file, by its path."""
+"""SHA-256 of each file, by its path, or of each tensor, by its name."""
+
+
+@dataclass(frozen=True)
+class Mode:
+    """The victim's `storage.slots` and `storage.verify`, the stream's `bands`, and how the reader follows."""
+
+    slots: int = 2
+    verify: str = "background"
+    bands: int | str = "auto"
+    reader: str = "leases"
 
 
 @dataclass
@@ -60,11 +94,13 @@ class Report:
     times_full: int = 0
     caught_up: bool = False
     kills_during_update: int = 0
+    mode: Mode = field(default_factory=Mode)
+    deltas: int = 0
 
     @property
     def passed(self) -> bool:
-        """Whether no byte was wrong and the victim came to the newest version in the end."""
-        return not self.mismatches and self.caught_up
+        """Whether no byte was wrong, the victim came to the newest version, and a reader of deltas got some."""
+        return not self.mismatches and self.caught_up and (self.mode.reader != "deltas" or self.deltas > 0)
 
 
 class Trainer:
@@ -72,7 +108,9 @@ class Trainer:
 
     def __init__(self, head: Node, folder: Path, seed: int) -> None:
         self.truth: dict[int, Sums] = {}
+        self.tensor_truth: dict[int, Sums] = {}
         self.newest = 0
+        self._pause_at: int | None = None
         self.error: BaseException | None = None
         self._head = head
         self._folder = folder
@@ -96,11 +134,19 @@ class Trainer:
         self._stop.set()
         self._thread.join()
 
+    @contextlib.contextmanager
+    def leading(self) -> Iterator[None]:
+        """Publish at most LONGEST_LEAD versions while the context lasts."""
+        self._pause_at = self.newest + LONGEST_LEAD
+        yield
+        self._pause_at = None
+
     def _run(self) -> None:
         try:
             while not self._stop.is_set():
                 began_s = time.monotonic()
-                self._publish()
+                if self.newest != self._pause_at:
+                    self._publish()
                 self._stop.wait(max(0.0, 1 / STEPS_PER_S - (time.monotonic() - began_s)))
         except BaseException as error:
             self.error = error
@@ -116,6 +162,7 @@ class Trainer:
         write_safetensors(directory / "model.safetensors", self._tensors, {"format": "pt"})
         (directory / "config.json").write_text(json.dumps({"step": version, "resized": "x" * (version // 3)}))
         self.truth[version] = sums_of(directory)  # before anyone can be given it
+        self.tensor_truth[version] = tensor_sums({name: tensor.data for name, tensor in self._tensors.items()})
         self._head.client.publish(directory, stream=STREAM, version=version)
         self.newest = version
         shutil.rmtree(directory)
@@ -148,6 +195,9 @@ class Reader:
                 self._read()
             except (LocalError, OSError):
                 self._stop.wait(0.02)  # it is dead, or has nothing yet
+            except BaseException as error:
+                self._report.mismatches.append(f"the reader failed: {error!r}")
+                raise
 
     def _read(self) -> None:
         if self._unreleased:  # the victim died under this lease, which would keep a single slot from changing
@@ -163,20 +213,64 @@ class Reader:
             if version < self._newest:
                 self._report.mismatches.append(f"version {version} was served after {self._newest}")
             self._newest = max(version, self._newest)
-            self._compare(version, sums_of(lease.path))
+            self._check_files(version, lease.path)
         self._unreleased = ""
 
-    def _compare(self, version: int, found: Sums) -> None:
+    def _check_files(self, version: int, directory: Path) -> None:
         self._report.reads += 1
+        self._compare(version, sums_of(directory), self._trainer.truth[version], f"version {version}")
+
+    def _compare(self, version: int, found: Sums, truth: Sums, what: str) -> None:
         self._seen.add(version)
         self._report.versions_read = len(self._seen)
-        if found != self._trainer.truth[version]:
-            wrong = sorted(
-                path
-                for path in found.keys() | self._trainer.truth[version].keys()
-                if found.get(path) != self._trainer.truth[version].get(path)
-            )
-            self._report.mismatches.append(f"version {version} differs in {', '.join(wrong)}")
+        self._report.mismatches += differences(found, truth, what)
+
+
+class DeltaReader(Reader):
+    """Keeps the tensors in memory and applies each delta to them. It takes a lease only when no delta leads on."""
+
+    _version = 0
+    _tensors: dict[str, NDArray[np.uint8]]
+
+    def _read(self) -> None:
+        if not self._version or self._unreleased:
+            super()._read()
+        try:
+            delta = self._victim.client.delta(STREAM, self._version, wait_s=1.0)
+        except (UnknownVersionError, LoadInFullError):
+            self._version = 0
+            return
+        what = f"the delta from {self._version} to {delta.version}"
+        if not delta.start == self._version < delta.version:
+            self._report.mismatches.append(f"{what} starts at {delta.start}")
+        for name, changed in delta.items():
+            self._tensors[name].view(changed.values.dtype)[changed.indices] = changed.values
+        self._version = delta.version
+        self._report.deltas += 1
+        self._compare(delta.version, tensor_sums(self._tensors), self._trainer.tensor_truth[delta.version], what)
+
+    def _check_files(self, version: int, directory: Path) -> None:
+        super()._check_files(version, directory)
+        self._tensors, self._version = tensors_of(directory / "model.safetensors"), version
+
+
+def differences(found: Sums, truth: Sums, what: str) -> list[str]:
+    """Return a sentence that names what differs, or none."""
+    wrong = sorted(name for name in found.keys() | truth.keys() if found.get(name) != truth.get(name))
+    return [f"{what} differs in {', '.join(wrong)}"] if wrong else []
+
+
+def tensors_of(file: Path) -> dict[str, NDArray[np.uint8]]:
+    """Read the bytes of each tensor in a safetensors file."""
+    raw = np.fromfile(file, np.uint8)
+    start = 8 + int.from_bytes(raw[:8].tobytes(), "little")
+    header = json.loads(raw[8:start].tobytes())
+    return {name: raw[start:][slice(*header[name]["data_offsets"])] for name in header.keys() - {"__metadata__"}}
+
+
+def tensor_sums(tensors: Mapping[str, NDArray[np.uint8]]) -> Sums:
+    """Hash each tensor."""
+    return {name: hashlib.sha256(data.data).hexdigest() for name, data in tensors.items()}
 
 
 def sums_of(directory: Path) -> Sums:
@@ -188,14 +282,18 @@ def sums_of(directory: Path) -> Sums:
     }
 
 
-def run(kills: int, seed: int, root: Path, *, small_tmpfs: bool, say: Console, slot_count: int = 2) -> Report:
+def run(kills: int, seed: int, root: Path, *, small_tmpfs: bool, say: Console, mode: Mode) -> Report:
     """Kill a victim so often."""
-    report, chance = Report(seed, small_tmpfs), random.Random(seed)  # noqa: S311 - a seed that can be given again
+    report, chance = Report(seed, small_tmpfs, mode=mode), random.Random(seed)  # noqa: S311 - a seed that can be given again
     with contextlib.ExitStack() as stack:
         fleet = stack.enter_context(LocalFleet(root))
-        head = fleet.add_head()
+        head = fleet.nodes["head"] = Node(root, "head", "us-east/a")
+        head.init()
+        with (head.home / "config.toml").open("a") as file:
+            file.write(f"\n[stream.{STREAM}]\nbands = {json.dumps(mode.bands)}\n")
+        head.start()
         victim = fleet.add("victim", "eu-west/b", start=False)
-        settings = ["verify_every_s = 5", f"slots = {slot_count}"]
+        settings = ["verify_every_s = 5", f"slots = {mode.slots}", f'verify = "{mode.verify}"']
         if small_tmpfs:
             slots = stack.enter_context(small_tmpfs_at(root / "tmpfs"))
             settings.append(f'slot_dir = "{slots}"')
@@ -203,22 +301,24 @@ def run(kills: int, seed: int, root: Path, *, small_tmpfs: bool, say: Console, s
         config.write_text(config.read_text().replace("[storage]", "\n".join(["[storage]", *settings])))
         (root / "trainer").mkdir()
         trainer = stack.enter_context(Trainer(head, root / "trainer", seed))
-        victim.start()
-        stack.enter_context(Reader(victim, trainer, report))
+        with trainer.leading():
+            victim.start()
+        stack.enter_context((DeltaReader if mode.reader == "deltas" else Reader)(victim, trainer, report))
         if small_tmpfs:
             stack.enter_context(filling(slots, chance, report))
         journal = (slots if small_tmpfs else victim.home / "slots") / STREAM / ".building" / ".patchswarm-journal"
         while report.kills < kills:
+            if mode.reader == "deltas":
+                wait_for(partial(lambda before: report.deltas > before, report.deltas), FIRST_DELTA_S)
             time.sleep(chance.uniform(0.0, LONGEST_LIFE_S))
-            aim_until_s = time.monotonic() + AIM_S * (report.kills % 2)
-            while time.monotonic() < aim_until_s and not has_entries(journal):
-                time.sleep(0.001)
+            wait_for(lambda: has_entries(journal), AIM_S * (report.kills % 2))
             victim.kill()
             report.kills_during_update += has_entries(journal)
             report.kills += 1
             began_s = time.monotonic()
-            victim.start()
-            report.recoveries_s.append(serving_after(victim, began_s))
+            with trainer.leading():
+                victim.start()
+                report.recoveries_s.append(serving_after(victim, began_s))
             if trainer.error is not None:
                 raise trainer.error
             if say.is_terminal:
@@ -226,7 +326,17 @@ def run(kills: int, seed: int, root: Path, *, small_tmpfs: bool, say: Console, s
         trainer.finish()
         report.published = trainer.newest
         report.caught_up = victim.client.wait(STREAM, trainer.newest, CATCH_UP_S) is not None
+        if report.caught_up:
+            with victim.client.lease(STREAM, trainer.newest) as lease:
+                report.mismatches += differences(sums_of(lease.path), trainer.truth[trainer.newest], "the last version")
     return report
+
+
+def wait_for(condition: Callable[[], bool], longest_s: float) -> None:
+    """Return as soon as a condition holds, or after `longest_s`."""
+    deadline_s = time.monotonic() + longest_s
+    while time.monotonic() < deadline_s and not condition():
+        time.sleep(0.001)
 
 
 def has_entries(journal: Path) -> bool:
@@ -288,14 +398,38 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("--seed", type=int, default=int.from_bytes(os.urandom(4), "big"))
     parser.add_argument("--json", type=Path, metavar="FILE")
     parser.add_argument("--small-tmpfs", action="store_true")
-    parser.add_argument("--slots", type=int, choices=range(1, 5), default=2, help="slots on the host that is killed")
+    parser.add_argument("--slots", type=int, choices=range(1, 5), help="slots on the host that is killed (default: 2)")
+    parser.add_argument("--verify", choices=CHOICES["verify"], help="its storage.verify (default: background)")
+    parser.add_argument("--bands", type=int, choices=CHOICES["bands"], help="the stream's bands (default: automatic)")
+    parser.add_argument("--reader", choices=CHOICES["reader"], help="how the reader follows (default: leases)")
+    parser.add_argument("--every-mode", action="store_true", help="run each combination of the settings not given")
     asked = parser.parse_args(arguments)
-    say = Console(stderr=True)
-    say.print(f"chaos_crash: {asked.kills} kills, seed {asked.seed}")
+    chosen = modes({name: getattr(asked, name) for name in CHOICES}, every=asked.every_mode)
+    reports = [run_and_show(asked.kills, asked.seed, mode, small_tmpfs=asked.small_tmpfs) for mode in chosen]
+    if asked.every_mode:
+        print(f"{sum(report.passed for report in reports)} of {len(reports)} modes passed")
+    if asked.json:
+        documents = [asdict(report) | {"passed": report.passed} for report in reports]
+        asked.json.write_text(json.dumps(documents if asked.every_mode else documents[0], indent=2) + "\n")
+    return 0 if all(report.passed for report in reports) else 1
+
+
+def modes(given: Mapping[str, Any], *, every: bool) -> list[Mode]:
+    """Return the modes with the `given` settings. Where one is None, they have its default, or `every` choice."""
+    fixed = {name: (value,) for name, value in given.items() if value is not None}
+    choices: dict[str, tuple[Any, ...]] = (CHOICES if every else {}) | fixed
+    return [Mode(**dict(zip(choices, values, strict=True))) for values in itertools.product(*choices.values())]
+
+
+def run_and_show(kills: int, seed: int, mode: Mode, *, small_tmpfs: bool) -> Report:
+    """Run one mode in a temporary folder, and print its report."""
+    say = Console(stderr=True, soft_wrap=True)
+    settings = ", ".join(f"{name} {value}" for name, value in asdict(mode).items())
+    say.print(f"chaos_crash: {kills} kills, seed {seed}, {settings}")
     root = Path(tempfile.mkdtemp(prefix="ps-"))
     try:
         with termination_as_exit():
-            report = run(asked.kills, asked.seed, root, small_tmpfs=asked.small_tmpfs, say=say, slot_count=asked.slots)
+            report = run(kills, seed, root, small_tmpfs=small_tmpfs, say=say, mode=mode)
         if not report.passed:
             say.print((root / "victim.log").read_text()[-4000:])
     finally:
@@ -304,6 +438,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     out = Console()
     out.print(f"kills       {report.kills}, {report.kills_during_update} of them during an update")
     out.print(f"published   {report.published} versions, {report.versions_read} of them read in {report.reads} reads")
+    if mode.reader == "deltas":
+        out.print(f"deltas      {report.deltas} applied and checked")
     out.print(f"mismatches  {len(report.mismatches)}")
     out.print(
         f"recoveries  {len(report.recoveries_s)}: median {statistics.median(times):.2f} s, worst {times[-1]:.2f} s"
@@ -313,9 +449,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     out.print(f"caught up   {'yes' if report.caught_up else 'no'}")
     for each in report.mismatches[:20]:
         out.print(f"  {each}")
-    if asked.json:
-        asked.json.write_text(json.dumps(asdict(report) | {"passed": report.passed}, indent=2) + "\n")
-    return 0 if report.passed else 1
+    return report
 
 
 if __name__ == "__main__":

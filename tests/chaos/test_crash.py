@@ -2,22 +2,38 @@
 
 import json
 import os
+from typing import get_args, get_type_hints
 
 import chaos_crash
 import pytest
+
+from patchswarm.daemon.config.schema import Storage
 
 pytestmark = pytest.mark.extended
 
 
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("slots", ["1", "2"])
+@pytest.mark.parametrize("mode", ["--slots=1 --verify=on_read --bands=1 --reader=deltas", "--slots=2 --bands=4"])
 @pytest.mark.parametrize("kills", ["4", pytest.param("10", marks=pytest.mark.slow)])
-def test_a_daemon_that_is_killed_repeatedly_serves_only_the_trainers_bytes(tmp_path, slots, kills):
-    assert chaos_crash.main(["--kills", kills, "--slots", slots, "--seed", "20", "--json", str(tmp_path / "out")]) == 0
+def test_a_daemon_that_is_killed_repeatedly_serves_only_the_trainers_bytes(tmp_path, mode, kills):
+    assert chaos_crash.main(["--kills", kills, *mode.split(), "--seed", "20", "--json", str(tmp_path / "out")]) == 0
     report = json.loads((tmp_path / "out").read_text())
     assert report["kills"] == len(report["recoveries_s"]) == int(kills)
     assert report["versions_read"] >= 2
     assert not report["mismatches"]
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(3600)
+def test_every_mode_survives_kills():
+    assert chaos_crash.main(["--kills", "2", "--seed", "20", "--every-mode"]) == 0
+
+
+def test_every_mode_means_every_verify_value_and_each_combination():
+    modes = chaos_crash.modes({}, every=True)
+    assert len(set(modes)) == 24
+    assert {mode.verify for mode in modes} == set(get_args(get_type_hints(Storage)["verify"]))
+    assert chaos_crash.modes({"slots": 1, "bands": None}, every=False) == [chaos_crash.Mode(slots=1)]
 
 
 @pytest.mark.timeout(300)
@@ -32,3 +48,10 @@ def test_a_wrong_byte_fails_the_run():
     assert report.passed
     report.mismatches.append("version 3 differs in model.safetensors")
     assert not report.passed
+
+
+def test_a_reader_of_deltas_that_got_none_fails_the_run():
+    report = chaos_crash.Report(1, small_tmpfs=False, caught_up=True, mode=chaos_crash.Mode(reader="deltas"))
+    assert not report.passed
+    report.deltas = 1
+    assert report.passed

@@ -1,5 +1,6 @@
 """A fleet whose homes and mirror a released commit wrote keeps working while its nodes are upgraded one by one."""
 
+import contextlib
 import shutil
 
 import numpy as np
@@ -11,6 +12,15 @@ from daemon.single import until
 from local_fleet import COMMAND, Node
 from support.checkpoints import files_of, model, stepped, write
 from support.released import FIRST, RELEASES, SECOND, released_command
+
+from patchswarm.daemon.home import Home
+from patchswarm.daemon.replica.patch_reader import chunk_readers
+from patchswarm.protocol.codec.record import Reader
+from patchswarm.protocol.wire.manifest import Transition
+from patchswarm.protocol.wire.messages import ObjectKind
+from patchswarm.protocol.wire.signatures import peek
+from patchswarm.storage.catalog.database import Catalog
+from patchswarm.storage.chunk_store import ChunkStore
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(600)]
 CURRENT = (str(COMMAND),)
@@ -47,6 +57,16 @@ def weight_inodes(node):
         return {path.name: path.stat().st_ino for path in lease.path.glob("*.safetensors")}
 
 
+def bands_in_store(node):
+    """Return the band counts of all code tables in the patches of a stopped node."""
+    home = Home.at(node.home)
+    with contextlib.closing(Catalog(home.catalog)) as catalog:
+        patches = [peek(data, Transition) for kind, _, data in catalog.objects() if kind is ObjectKind.TRANSITION]
+    store = ChunkStore(home.chunks)
+    chunks = (read() for patch in patches for read in chunk_readers(store, patch))
+    return {len(table.bands) for chunk in chunks for table in Reader(chunk).tables()}
+
+
 @pytest.mark.parametrize("release", RELEASES)
 @pytest.mark.parametrize("order", [("a", "head", "b"), pytest.param(("head", "b", "a"), marks=pytest.mark.slow)])
 def test_every_node_serves_every_version_throughout_a_rolling_upgrade(root, tmp_path, order, release):
@@ -75,6 +95,35 @@ def test_every_node_serves_every_version_throughout_a_rolling_upgrade(root, tmp_
             fleet.check(node, "qwen", result["version"], files_of(latest))
         assert fleet.publish(next(steps), "qwen")["version"] == 10
         assert not any(peer.strikes for node in fleet.running() for peer in node.client.peers())
+
+
+def test_hosts_of_every_release_follow_a_one_band_stream(root, tmp_path):
+    steps = checkpoints(tmp_path)
+    with Fleet(root) as fleet:
+        head = add(fleet, "head", CURRENT, storage={"slots": 1}, **{"stream.qwen": {"bands": 1}})
+        head.start()
+        hosts = [add(fleet, release, released_command(release)) for release in RELEASES]
+        for host in hosts:
+            host.start()
+        fleet.publish(next(steps), "qwen")
+        for _ in range(4):
+            result = fleet.publish(next(steps), "qwen")
+            assert result["patch_bytes"] < result["full_bytes"] / 10
+        for host in hosts:
+            assert [each["version"] for each in said(host, "committed") if "how" not in each] == [1, 2, 3, 4, 5]
+            host.command("verify", "--stream", "qwen")
+        assert not any(peer.strikes for node in fleet.running() for peer in node.client.peers())
+    assert bands_in_store(head) == {1}
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_a_new_host_joins_by_blocks_from_a_release_at_its_site(root, tmp_path, release):
+    base = next(checkpoints(tmp_path))
+    with Fleet(root) as fleet:
+        for name, program in (("head", released_command(release)), ("host", CURRENT)):
+            add(fleet, name, program, node={"site": "region/one"}).start()
+        fleet.publish(base, "qwen", "--base")
+        assert [each.get("how") for each in said(fleet.nodes["host"], "committed")] == ["blocks"]
 
 
 def test_a_head_with_one_slot_rolls_back_to_a_pin_of_the_other_release(root, tmp_path):
