@@ -19,7 +19,8 @@ from ..protocol.codec._hashing import CHECKSUM_BYTES, hash_each
 from ..protocol.codec._leaf_sum import block_sums
 from ..protocol.codec._memory import address_of
 from ..protocol.ids import digest
-from ..protocol.wire.layout import BLOCK_BYTES, Layout
+from ..protocol.wire.layout import Layout
+from ._block_table import block_table
 from ._file_hashing import file_digests
 from .errors import StorageError
 from .parallel import for_each
@@ -123,7 +124,7 @@ def block_digests(
 
     Blocks whose digest is `known`, by number, are not read.
     """
-    count = len(source.layout.derived(_block_table))
+    count = len(block_table(source.layout))
     numbers = np.setdiff1d(np.arange(count), np.fromiter(known, np.int64, len(known)), assume_unique=True)
     found = hash_blocks(source, numbers, threads, hash_block)
     if not known:
@@ -138,9 +139,7 @@ def hash_blocks(
     source: ByteSource, numbers: npt.ArrayLike, threads: int, hash_block: BlockHash = block_digest
 ) -> _Bytes:
     """Return the hashes of the blocks with these numbers, one row of uint8 for each. Raises what `source` raises."""
-    return _hash_in_threads(
-        source, source.layout.derived(_block_table)[np.asarray(numbers, np.int64)], threads, hash_block
-    )
+    return _hash_in_threads(source, block_table(source.layout)[np.asarray(numbers, np.int64)], threads, hash_block)
 
 
 def bad_blocks(source: ByteSource, layout: Layout, digests: bytes, threads: int) -> list[int]:
@@ -148,7 +147,7 @@ def bad_blocks(source: ByteSource, layout: Layout, digests: bytes, threads: int)
 
     `source` has the same layout, or one with the same file numbers. Raises StorageError for a table of wrong length.
     """
-    blocks = layout.derived(_block_table)
+    blocks = block_table(layout)
     _check_length(digests, len(blocks))
     return _differing(_hash_in_threads(source, blocks, threads, block_digest), digests, 0)
 
@@ -181,14 +180,6 @@ def good_block(name: bytes, number: int, sources: Iterable[Callable[[int], bytes
         if data is not None and digest(data) == name:
             return data
     return None
-
-
-def _block_table(layout: Layout) -> _Blocks:
-    sizes = np.array([file.size for file in layout.files], np.int64)
-    counts = -(-sizes // BLOCK_BYTES)
-    files = np.repeat(np.arange(len(sizes)), counts)
-    offsets = (np.arange(len(files)) - (counts.cumsum() - counts)[files]) * BLOCK_BYTES
-    return np.column_stack((files, offsets, np.minimum(sizes[files] - offsets, BLOCK_BYTES)))
 
 
 def _check_length(digests: bytes, blocks: int) -> None:

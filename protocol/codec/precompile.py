@@ -10,6 +10,7 @@ import numpy as np
 from numba import types
 
 from . import _batches, _chunk_index, _merge, bands, bitstream, dense, huffman, locate, planes, scan, ulp
+from ._differences import list_differences
 from ._events import Events
 from ._hashing import hash_each
 from ._job import Pass, Window, encode_blocks
@@ -81,6 +82,7 @@ def _signatures() -> list[tuple[Any, tuple[Any, ...]]]:
         (code_planes, (_I64, _I64, _I64, _I64, u8, scratch(types.uint8, 2), i64)),
         (decode_planes, (i64, i64, _I64, _I64, scratch(types.uint8, 2), u8)),
         (copy_parts, (pairs, _I64)),
+        (list_differences, (pairs, _I64, _I64, _I64)),
         (bands.best_cuts, (scratch(types.float64), scratch(types.float64), _I64, i64)),
         (bands.symbol_costs, (pairs, pairs, scratch(types.float64))),
         (bands.cheapest_table, (pairs, pairs, scratch(types.float64, 2), _I64)),

@@ -24,6 +24,7 @@ from ...protocol.codec.record import Segment
 from ...protocol.dtypes import BITS, Kind
 from ...protocol.errors import BaseMismatchError
 from ...protocol.wire.layout import BLOCK_BYTES, Layout
+from .._block_table import block_table
 from ..checkpoint.mapped_files import Bytes, MappedFiles
 from ..errors import StorageError
 from ..files import Files, make_folders
@@ -125,7 +126,7 @@ class SettledBlocks:
 
 def _blocks_of(layout: Layout) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
     """Return the (file, offset, size) of every block, and the number of each file's first block."""
-    blocks = np.array(list(layout.blocks()), np.int64).reshape(-1, 3)
+    blocks = block_table(layout)
     return blocks, np.searchsorted(blocks[:, 0], np.arange(len(layout.files)))
 
 

@@ -30,3 +30,10 @@ def test_metadata_of_deleted_versions_does_not_pile_up(tmp_path):
 @pytest.mark.parametrize(("part", "cases"), [("bytes", ["16 MiB", "64 MiB"]), ("join", ["snapshot", "blocks"])])
 def test_the_parts_with_real_daemons_deliver_the_trainers_bytes(tmp_path, part, cases):
     assert list(figures(part, tmp_path)) == cases
+
+
+@pytest.mark.slow
+def test_every_job_of_a_cold_start_is_measured(tmp_path):
+    found = figures("cold", tmp_path)
+    assert len(found) == 7
+    assert all(0 <= each["gil_s"] < 1.05 * each["cpu_s"] for each in found.values())

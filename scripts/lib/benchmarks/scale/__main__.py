@@ -1,8 +1,9 @@
-"""Measure the bookkeeping of a 1 TB model, the cost per GiB of real steps, and joins under constant publishing."""
+"""Measure the bookkeeping of a 1 TB model, the cost per GiB of steps and cold starts, and joins under publishing."""
 
 from __future__ import annotations
 
 import argparse
+import shutil
 import sys
 import tempfile
 from collections.abc import Iterator
@@ -13,14 +14,14 @@ from typing import Any
 from local_fleet import termination_as_exit
 from targets import Target, close
 
-from . import daemons, metadata
+from . import cold, daemons, metadata
 
 MIB = 2**20
 Result = tuple[dict[str, Any], list[Target]]
 
 
 def main() -> int:
-    parts = {"metadata": _metadata, "bytes": _bytes, "join": _join}
+    parts = {"metadata": _metadata, "bytes": _bytes, "join": _join, "cold": _cold}
     parser = argparse.ArgumentParser(prog="scripts/bench_scale", description=__doc__)
     parser.add_argument("--only", choices=parts, action="append", help="run only this part; may be repeated")
     parser.add_argument("--quick", action="store_true", help="tiny sizes, to check that the benchmark works")
@@ -78,6 +79,18 @@ def _join(options: argparse.Namespace) -> Result:
         Target(f"join by {way}, busy over idle", each["busy_s"] / each["idle_s"], 1.5, unit="x")
         for way, each in found.items()
     ]
+
+
+def _cold(options: argparse.Namespace) -> Result:
+    size, count_gil = 16 if options.quick else 1024, shutil.which("cc") is not None
+    with _scratch(options) as root:
+        found = cold.costs(root, size * MIB, count_gil=count_gil)
+    _show(f"cold start, {size} MiB, one slot: CPU s per GiB", {job: each["cpu_s"] for job, each in found.items()})
+    if count_gil:
+        _show("of these, under the GIL", {job: each["gil_s"] for job, each in found.items()})
+    else:
+        print("the time under the GIL was not measured: that needs a C compiler")
+    return found, []
 
 
 @contextmanager

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-import shutil
+import os
+import signal
+import tempfile
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 from local_fleet import LocalFleet, Node
@@ -12,44 +14,51 @@ from local_fleet import LocalFleet, Node
 from ..step import meter
 from .daemons import STREAM, WAIT_S, Trainer, enrol
 
+_QUIET_S = 0.5
+
 Costs = dict[str, dict[str, float]]
 
 
 def costs(root: Path, size_bytes: int, *, count_gil: bool) -> Costs:
     """Return the CPU seconds per GiB of each job, in all and under the GIL. Every daemon has one slot."""
-    trainer = Trainer(root / "trainer", size_bytes)
+    trainer, gib = Trainer(root / "trainer", size_bytes), size_bytes / 2**30
     found: Costs = {}
 
     @contextmanager
-    def measured(nodes: dict[str, Node]) -> Iterator[None]:
-        meters = [meter.Meter.of(node) for node in nodes.values()]
-        before = [each.read() for each in meters]
+    def measured(job: str, node: Node) -> Iterator[None]:
+        clocks = meter.Meter.of(node)
+        meter.wait_until_idle([clocks], _QUIET_S)
+        before = clocks.read()
         yield
-        meter.wait_until_idle(meters, 0.5)
-        for job, each, early in zip(nodes, meters, before, strict=True):
-            late, gib = each.read(), size_bytes / 2**30
-            found[job] = {"cpu_s": (late.cpu_s - early.cpu_s) / gib, "gil_s": (late.gil_s - early.gil_s) / gib}
+        meter.wait_until_idle([clocks], _QUIET_S)
+        after = clocks.read()
+        found[job] = {"cpu_s": (after.cpu_s - before.cpu_s) / gib, "gil_s": (after.gil_s - before.gil_s) / gib}
 
-    def started(fleet: LocalFleet, name: str) -> Node:
-        node = enrol(fleet, name, 1)
-        meter.start(node, count_gil=count_gil)
-        return node
-
-    for way, first, serve in (("a snapshot", "encode", "send"), ("blocks", "register", "send")):
-        (root / "fleet").mkdir()
-        with LocalFleet(root / "fleet") as fleet:
-            head = started(fleet, "head")
-            with measured({f"{first} {'a base' if way == 'blocks' else way}": head}):
+    for way in ("a snapshot", "blocks"):
+        with tempfile.TemporaryDirectory(dir=root) as homes, LocalFleet(Path(homes)) as fleet:
+            head = enrol(fleet, "head", 1)
+            meter.start(head, count_gil=count_gil)
+            with measured("register a base" if way == "blocks" else "encode a snapshot", head):
                 version = head.client.publish(trainer.directory, stream=STREAM, base=way == "blocks").version
-            if way == "blocks":
-                version = trainer.step(head)
-                meter.wait_until_idle([meter.Meter.of(head)], 0.5)
-            with measured({f"{serve} {way}": head}):
-                host = started(fleet, "host")
-                with measured({f"join by {way}": host}):
-                    host.client.wait(STREAM, version, WAIT_S)
+            host = enrol(fleet, "host", 1)
+            # The host starts before it can reach the head, so that its start-up is not counted.
+            with _stopped(head):
+                meter.start(host, count_gil=count_gil)
+                joining = ExitStack()
+                joining.enter_context(measured(f"send {way}", head))
+                joining.enter_context(measured(f"join by {way}", host))
+            with joining:
+                host.client.wait(STREAM, version, WAIT_S)
             trainer.check(host, version)
-            with measured({"verify a slot": host}):
+            with measured("verify a slot", host):
                 host.client.verify(STREAM)
-        shutil.rmtree(root / "fleet")
     return found
+
+
+@contextmanager
+def _stopped(node: Node) -> Iterator[None]:
+    os.kill(node.pid, signal.SIGSTOP)
+    try:
+        yield
+    finally:
+        os.kill(node.pid, signal.SIGCONT)
