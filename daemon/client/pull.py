@@ -7,7 +7,9 @@ import os
 import secrets
 import shutil
 import tarfile
-from collections.abc import Callable, Iterator
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import FIRST_EXCEPTION, CancelledError, ThreadPoolExecutor, wait
 from contextlib import contextmanager
 from http.client import HTTPResponse
 from pathlib import Path
@@ -19,12 +21,17 @@ from ...protocol.wire.layout import check_path
 from ..errors import BadInputError, reason
 from .connection import DaemonAddress, read_json, stream_path
 from .errors import ConnectionLostError, LocalError, StorageFailedError
-from .schemas import FileList, LeaseInfo, VersionInfo
+from .schemas import FileInfo, FileList, LeaseInfo, VersionInfo
 
 Progress = Callable[[int, int], None]
 """Called with the bytes done and the bytes in total."""
 
 _BUFFER_BYTES: Final = 1024 * 1024
+_LARGE_BYTES: Final = 64 << 20
+"""Files of at least this size are copied and hashed side by side."""
+
+_MOST_THREADS: Final = 16
+_PROGRESS_S: Final = 0.1
 _STAGING: Final = ".patchswarm-pulling"
 _IGNORED: Final = frozenset((_STAGING, "lost+found"))
 
@@ -42,10 +49,33 @@ def pull_files(
             listing = read_json(response, FileList)
         _check_unchanged(listing.version, lease.manifest)
         writer = _Writer(folder, sum(file.size_bytes for file in listing.files), progress)
-        for file in listing.files:
+
+        def copy(file: FileInfo) -> None:
             with address.exchange("GET", stream_path(*root, _checked(file.path)), timeout_s=timeout_s) as response:
                 writer.copy(file.path, file.size_bytes, response, file.digest)
+
+        large = [file for file in listing.files if file.size_bytes >= _LARGE_BYTES]
+        for file in listing.files:
+            if file.size_bytes < _LARGE_BYTES or len(large) == 1:
+                copy(file)
+        if len(large) > 1:
+            _in_threads(copy, large, writer)
     return listing.version
+
+
+def _in_threads(copy: Callable[[FileInfo], None], files: Sequence[FileInfo], writer: _Writer) -> None:
+    """Copy files in several threads, while the caller's reports the progress. The first error stops them all."""
+    with ThreadPoolExecutor(min(os.cpu_count() or 1, _MOST_THREADS), "pull") as pool:
+        try:
+            running = {pool.submit(copy, file) for file in files}
+            while running:
+                done, running = wait(running, _PROGRESS_S, FIRST_EXCEPTION)
+                for each in done:
+                    each.result()
+                writer.report()
+        finally:
+            writer.stopped = True
+            pool.shutdown(cancel_futures=True)
 
 
 def pull_archive(address: DaemonAddress, version: VersionInfo, out: Path, progress: Progress | None) -> None:
@@ -125,26 +155,36 @@ def _inside(out: Path) -> Iterator[Path]:
 
 
 class _Writer:
-    """Writes files below one directory and reports the overall progress."""
+    """Writes files below one directory and reports the overall progress, in the thread that made it."""
 
     def __init__(self, folder: Path, total_bytes: int, progress: Progress | None) -> None:
         self._folder = folder
         self._total_bytes = total_bytes
         self._progress = progress
+        self._thread = threading.current_thread()
+        self._lock = threading.Lock()
         self.done_bytes = 0
+        self.stopped = False
+
+    def report(self) -> None:
+        if self._progress is not None and threading.current_thread() is self._thread:
+            self._progress(self.done_bytes, self._total_bytes)
 
     def copy(self, path: str, size_bytes: int, source: IO[bytes] | HTTPResponse, digest: str = "") -> None:
-        target, before = self._folder / path, self.done_bytes
+        target, written = self._folder / path, 0
         target.parent.mkdir(parents=True, exist_ok=True)
         hasher = FileHasher()
         with target.open("xb") as output:
             while piece := source.read(_BUFFER_BYTES):
-                self.done_bytes += output.write(piece)
+                if self.stopped:
+                    raise CancelledError
+                written += output.write(piece)
+                with self._lock:
+                    self.done_bytes += len(piece)
                 if digest:
                     hasher.update(piece)
-                if self._progress is not None:
-                    self._progress(self.done_bytes, self._total_bytes)
-        _check_size(path, self.done_bytes - before, size_bytes)
+                self.report()
+        _check_size(path, written, size_bytes)
         if digest and hasher.hexdigest() != digest:
             raise StorageFailedError(
                 f"{path}: the daemon's copy differs from the published file",

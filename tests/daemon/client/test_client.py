@@ -265,6 +265,25 @@ def test_pull_gives_the_versions_files_and_nothing_else(api, client, tmp_path):
     assert api.service.leases["lease-1"].gone
 
 
+def test_large_files_are_pulled_side_by_side_and_reported_in_the_callers_thread(api, client, tmp_path, monkeypatch):
+    monkeypatch.setattr("patchswarm.daemon.client.pull._LARGE_BYTES", 1 << 20)
+    api.commit(1, more={f"big{number}.bin": os.urandom(3 << 19) for number in range(3)})
+    told = []
+    info = client.pull(STREAM, tmp_path / "out", progress=lambda done, _: told.append((done, threading.get_ident())))
+    assert files_below(tmp_path / "out") == files_below(api.service.known[1].path)
+    assert told == sorted(told)
+    assert told[-1][0] == info.size_bytes
+    assert {thread for _, thread in told} == {threading.get_ident()}
+
+    def give_up(done, _total):
+        if done > 1 << 20:
+            raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt):
+        client.pull(STREAM, tmp_path / "given up", progress=give_up)
+    assert [path.name for path in tmp_path.iterdir() if "given up" in path.name] == []
+
+
 def test_pull_waits_for_the_version(api, client, tmp_path):
     with ThreadPoolExecutor() as pool:
         pulling = pool.submit(client.pull, STREAM, tmp_path / "out", 1, 60)

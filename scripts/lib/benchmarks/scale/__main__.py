@@ -82,7 +82,7 @@ def _join(options: argparse.Namespace) -> Result:
 
 
 def _cold(options: argparse.Namespace) -> Result:
-    size, count_gil = 16 if options.quick else 1024, shutil.which("cc") is not None
+    size, count_gil = 16 if options.quick else 512, shutil.which("cc") is not None
     with _scratch(options) as root:
         found = cold.costs(root, size * MIB, count_gil=count_gil)
     _show(f"cold start, {size} MiB, one slot: CPU s per GiB", {job: each["cpu_s"] for job, each in found.items()})
