@@ -19,8 +19,15 @@ TILE_BYTES: Final = 128 << 10
 """The most that is compared at once. The old and the new bytes of a tile fit a core's L2 cache together."""
 
 FEW_EVENTS: Final = 4096
-"""So many changes are always tried as a sparse record, however few elements they are among."""
+"""So many changes in a tile are always tried as a sparse record, however few elements they are among."""
 
+MANY_EVENTS: Final = 1 << 17
+"""A batch ends early once it has so many events, which bounds the memory that a dense step takes."""
+
+MOST_EVENTS: Final = MANY_EVENTS + (1 << 20)
+"""Room for them, and for a quarter of the bytes of one more block."""
+
+_PROBE_BYTES: Final = 4096
 _NEVER_SPARSE: Final = 4  # a tile is left to a dense record if more than one element in so many changed
 _LINES: Final = 64
 
@@ -153,9 +160,15 @@ def scan_range(events: Any, region: int, kind: int, offset: int, size: int, old:
     last = events.pieces[max(count - 1, 0)]
     continues = count > 0 and _continues(last, region, offset, old)
     elements = size * 8 // bits
-    most = min(found + max(elements // _NEVER_SPARSE, FEW_EVENTS), events.places.size - 2 * LANES - 1)
-    first = last[SIZE] * 8 // bits if continues else 0
-    end = _compare(old, new, size, kind, first, events.places, events.values, found, most) if old else -1
+    first, room = last[SIZE] * 8 // bits if continues else 0, events.places.size - 2 * LANES - 1
+    end = found if old else -1
+    if old and size > _PROBE_BYTES and counts[LEFT] and _continues(events.left[counts[LEFT] - 1], region, offset, old):
+        probe = np.int64(_PROBE_BYTES)  # the tile before was dense, so a sample may spare the work of giving up
+        most = min(found + probe * 8 // bits // _NEVER_SPARSE, room)
+        end = _compare(old, new, probe, kind, first, events.places, events.values, found, most)
+    if end >= 0:
+        most = min(found + max(elements // _NEVER_SPARSE, FEW_EVENTS), room)
+        end = _compare(old, new, size, kind, first, events.places, events.values, found, most)
     if end < 0:
         leave(events, region, kind, offset, size, old)
         return

@@ -20,7 +20,7 @@ from numpy.typing import NDArray
 
 from ..wire.layout import BLOCK_BYTES
 from ._blake3 import LEAF_BYTES, VALUE_BYTES, blake3_at, blake3_join, blake3_leaves_fetching, values_bytes
-from ._events import KINDS, LEFT, SCANNED, TILE_BYTES, WIDTH, scan_range
+from ._events import FOUND, KINDS, LEFT, MANY_EVENTS, SCANNED, TILE_BYTES, WIDTH, scan_range
 from ._memory import array_at, copy_bytes, load_at, start_of
 from ._sparse import RECORDS_END, ROOM, write_records
 from ._xxh3 import STATE_WORDS, absorb, begin, finish_128, xxh3_128
@@ -258,7 +258,7 @@ def encode_blocks(
         number += 1
         if number < stop and blocks[number, FILE] == file and scanned + STRADDLE < batch_bytes:
             following = blocks[number, SIZE] - blocks[number, SKIP] + blocks[number, EXTRA]
-            if scanned + following <= MAX_RECORD_BYTES:
+            if scanned + following <= MAX_RECORD_BYTES and events.counts[FOUND] < MANY_EVENTS:
                 continue
         before, first, last_first = chunk.counts[RECORDS_END], number, first
         has_room = write_records(chunk, events)

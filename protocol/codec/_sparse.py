@@ -15,7 +15,6 @@ from ._events import (
     CLASS_BITS,
     ELEMENT_BITS,
     END,
-    FEW_EVENTS,
     FIRST,
     FLIP,
     FOUND,
@@ -24,6 +23,7 @@ from ._events import (
     KIND,
     KINDS,
     LEVEL_SHIFT,
+    MANY_EVENTS,
     OFFSET,
     OLD,
     PIECES,
@@ -47,9 +47,6 @@ from .record import MAX_RECORD_BYTES, MAX_TABLES, SPARSE
 from .scan import gap_bucket, step_between, step_class
 from .tiles import NOWHERE, ROW, TILE, WORDS, band_tile
 from .ulp import LEVELS, spread_nibbles
-
-SPARSE_SHARE: Final = 25
-"""A record is sparse without further thought if at most one element in so many changed."""
 
 HEADER_BYTES: Final = 8
 """The most that a chunk has before its tables."""
@@ -387,9 +384,7 @@ def write_records(chunk: Any, events: Any) -> bool:
             if piece[KIND] == kind and piece[END] > piece[FIRST]:
                 copy_bytes(start_of(pieces[count]), start_of(piece), 8 * piece.size)
                 count, found, covered = count + 1, found + piece[END] - piece[FIRST], covered + piece[SIZE]
-        written = -1
-        if 0 < found <= events.elements[kind] // SPARSE_SHARE + FEW_EVENTS:
-            written = _write_record(chunk, events, pieces[:count], kind, found, covered)
+        written = _write_record(chunk, events, pieces[:count], kind, found, covered) if found else 1
         if written == 0:
             return False
         for piece in pieces[: count if written < 0 else 0]:
@@ -405,7 +400,8 @@ def encode_ranges(chunk: Any, events: Any, ranges: Any, row: int, at: int) -> An
     while row < len(ranges):
         each = ranges[row]
         size = min(TILE_BYTES, each[SIZE] - at)
-        if events.counts[SCANNED] + size > MAX_RECORD_BYTES and not write_records(chunk, events):
+        is_complete = events.counts[SCANNED] + size > MAX_RECORD_BYTES or events.counts[FOUND] >= MANY_EVENTS
+        if is_complete and not write_records(chunk, events):
             return row, at, False
         old = each[OLD] + at if each[OLD] else 0
         scan_range(events, each[REGION], each[KIND], each[OFFSET] + at, size, old, each[NEW] + at)

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Sequence
-from typing import Final
 
 import numpy as np
 from numpy.typing import NDArray
 
-from ._events import FEW_EVENTS, LEFT, SIZE, TILE_BYTES, Events
+from ._events import LEFT, MOST_EVENTS, SIZE, TILE_BYTES, Events
 from ._joining import joined
 from ._memory import address_of
 from ._sparse import (
@@ -22,7 +21,6 @@ from ._sparse import (
     RECORDS,
     RECORDS_END,
     ROOM,
-    SPARSE_SHARE,
     TABLES,
     TABLES_END,
     OpenChunk,
@@ -30,11 +28,8 @@ from ._sparse import (
     write_records,
 )
 from .encode import EncodedRecord, KindEncoder, group_spans
-from .record import MAGIC, MAX_RECORD_BYTES, MAX_TABLES, SPARSE, VERSION
+from .record import MAGIC, MAX_TABLES, SPARSE, VERSION
 from .spans import CodecOptions, EncodedChunk, Span
-
-MOST_EVENTS: Final = 2 * MAX_RECORD_BYTES // SPARSE_SHARE + 2 * FEW_EVENTS
-"""The events of a batch that is certain to be sparse, if its elements are nibbles."""
 
 
 class ChunkBuilder:

@@ -16,7 +16,7 @@ from typing import Final
 import numpy as np
 
 from ...protocol.codec import _job
-from ...protocol.codec._events import ELEMENT_BITS, KINDS, LEFT, TILE_BYTES, WIDTH, Events
+from ...protocol.codec._events import ELEMENT_BITS, KINDS, LEFT, MOST_EVENTS, TILE_BYTES, WIDTH, Events
 from ...protocol.codec._job import (
     ADDRESS,
     BASE,
@@ -34,7 +34,6 @@ from ...protocol.codec._job import (
     STRADDLE,
 )
 from ...protocol.codec._memory import address_of
-from ...protocol.codec.builder import MOST_EVENTS
 from ...protocol.codec.chunk import ChunkBuilder, Span
 from ...protocol.dtypes import Kind
 from ...protocol.wire.layout import BLOCK_BYTES, Layout, match_regions
@@ -244,7 +243,7 @@ class BlockReader:
         files = range(file, self._pass.file_of(stop - 1) + 1)
         sizes = Counter({number: int(self._window.files[number, PATCH_BYTES]) for number in files})
         self._window.files[files.start : files.stop, PATCH_BYTES] = 0
-        left = self._take_left(scratch, None if tap.read and not tap.ask else first)
+        left = self._take_left(scratch, first if tap.ask else None if tap.read else run.start)
         return Run(range(run.start, stop), left, builder.has_full_chunk or reason == _job.NEARLY_FULL, sizes, scratch)
 
     def _file_end(self, file: int) -> int:

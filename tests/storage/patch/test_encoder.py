@@ -332,3 +332,20 @@ def test_a_read_that_fails_in_the_kernel_is_an_error_and_not_zeros(head, monkeyp
             diff.run()
     building.abort()
     assert head.made == []
+
+
+@pytest.mark.parametrize("in_memory", [False, True])
+def test_a_batch_may_end_early_and_leave_a_dense_range_behind(tmp_path, monkeypatch, in_memory):
+    monkeypatch.setattr("patchswarm.storage.patch.encoder._MIN_BATCHES", 1)
+    data = np.frombuffer(long_tensor(0)["model.safetensors"], np.uint8).copy()
+    data[1000:BLOCK_BYTES:20] ^= 1
+    data[3 * BLOCK_BYTES // 2 :][:500_000] ^= 1
+    head = Head(tmp_path, one=long_tensor(0), two={"model.safetensors": data.tobytes()})
+    if in_memory:
+        with head.stream.slots.hold(head.stream.slots.find(manifest_of(1))) as files:
+            found = head.diff(Parent(files, head.digests), None, job_bytes=64 * BLOCK_BYTES).run()
+    else:
+        found, _ = head.publish(job_bytes=64 * BLOCK_BYTES)
+    assert len(found.chunks) == 1
+    assert found.chunks[0].size < 300_000
+    assert rebuilt(tmp_path, head)
