@@ -13,7 +13,6 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ...protocol.codec._batches import Batch, decode_chunk
-from ...protocol.codec._memory import address_of
 from ...protocol.codec._sparse import PAYLOAD_BYTES
 from ...protocol.codec.chunk import ChunkBuilder, EncodedChunk, Span
 from ...protocol.dtypes import Kind
@@ -30,9 +29,9 @@ NOT_REPRODUCED: Final = "a chunk does not decode to the tensors that it was made
 _REGION, _KIND, _OFFSET, _SIZE, _OLD, _NEW = range(6)
 
 
-def checksums_of(batches: Sequence[Bytes]) -> list[bytes]:
-    """Return `baseline.checksum` of each contiguous batch, computed in one call without the GIL."""
-    found = hash_ranges([*map(address_of, batches)], [*map(len, batches)], block_checksum).tobytes()
+def checksums_at(addresses: Sequence[int], batches: Sequence[PlacedBatch]) -> list[bytes]:
+    """Return `baseline.checksum` of the batches at these addresses, computed in one call without the GIL."""
+    found = hash_ranges(addresses, [batch.size for batch in batches], block_checksum).tobytes()
     return [found[at : at + 16] for at in range(0, len(found), 16)]
 
 
@@ -42,6 +41,8 @@ class Compared(NamedTuple):
     batch: PlacedBatch
     old: Bytes
     new: Bytes
+    old_address: int
+    new_address: int
     checksum: bytes
 
 
@@ -55,6 +56,7 @@ class InPlaceChunk:
         self._region_starts = region_starts
         self._batches: list[PlacedBatch] = []
         self._olds: list[Bytes] = []
+        self._addresses: list[int] = []
         self._checksums: list[bytes] = []
 
     @property
@@ -64,15 +66,16 @@ class InPlaceChunk:
 
     def add(self, run: Sequence[Compared]) -> None:
         """Encode batches, whose new bytes are not needed afterwards."""
-        batches, olds, news, checksums = zip(*run, strict=True)
-        addresses, first = [(address_of(each.old), address_of(each.new)) for each in run], 0
+        batches, olds, news, addresses, _, checksums = zip(*run, strict=True)
+        first = 0
         for end in range(1, len(run) + 1):
             # The encoder joins ranges that touch in memory, but a record's segment has to lie within one batch.
-            if end == len(run) or addresses[end][0] == addresses[end - 1][0] + batches[end - 1].size:
-                self._encode(run[first:end], addresses[first:end])
+            if end == len(run) or addresses[end] == addresses[end - 1] + batches[end - 1].size:
+                self._encode(run[first:end])
                 first = end
         self._batches += batches
         self._olds += olds
+        self._addresses += addresses
         self._checksums += checksums
         self.covered_bytes += sum(map(len, news))
 
@@ -80,20 +83,20 @@ class InPlaceChunk:
         """Update the share and return the verified chunks. Raises StorageError."""
         chunks = self.builder.take(flush=True)
         if chunks:
-            share = _Share(self._batches, self._olds, self._region_starts)
+            share = _Share(self._batches, self._olds, self._addresses, self._region_starts)
             for chunk in chunks:
                 for changes in decode_chunk(chunk.data, share):
                     self._baseline.log_across(*share.undo(changes))
                     changes.write(share)
-        if checksums_of(self._olds) != self._checksums:
+        if checksums_at(self._addresses, self._batches) != self._checksums:
             raise StorageError(NOT_REPRODUCED)
-        self._batches, self._olds, self._checksums, self.covered_bytes = [], [], [], 0
+        self._batches, self._olds, self._addresses, self._checksums, self.covered_bytes = [], [], [], [], 0
         return chunks
 
-    def _encode(self, run: Sequence[Compared], addresses: list[tuple[int, int]]) -> None:
+    def _encode(self, run: Sequence[Compared]) -> None:
         rows, owners = _rows([each.batch for each in run])
         ranges = rows.copy()
-        ranges[:, _OLD:] += np.array(addresses)[owners]
+        ranges[:, _OLD:] += np.array([(each.old_address, each.new_address) for each in run])[owners]
         spans = []
         for row, start, size in self.builder.add_ranges(ranges):
             (region, kind, offset, _, at, _), owner = rows[row].tolist(), run[owners[row]]
@@ -106,10 +109,12 @@ class InPlaceChunk:
 class _Share:
     """Some batches of a share, as the decoder's `Memory`."""
 
-    def __init__(self, batches: Sequence[PlacedBatch], data: Sequence[Bytes], starts: NDArray[np.int64]) -> None:
+    def __init__(
+        self, batches: Sequence[PlacedBatch], data: Sequence[Bytes], addresses: Sequence[int], starts: NDArray[np.int64]
+    ) -> None:
         self._batches = batches
         self._data = data
-        self._addresses = np.array([*map(address_of, data)], np.int64)
+        self._addresses = np.array(addresses, np.int64)
         self._region_starts = starts
         rows, owners = _rows(batches)
         positions = starts[rows[:, _REGION]] + rows[:, _OFFSET]

@@ -13,6 +13,7 @@ from typing import Final
 
 import numpy as np
 
+from ...protocol.codec._memory import address_of
 from ...protocol.codec.chunk import ChunkBuilder, CodecOptions, EncodedChunk, Span, apply_chunk
 from ...protocol.sharding.block_hashes import PartialHashes
 from ...protocol.sharding.records import Mode
@@ -21,7 +22,7 @@ from ..checkpoint.mapped_files import Bytes
 from ..errors import StorageError
 from ..parallel import for_each
 from ..patch.sources import Parent, ParentVerifier
-from ._in_place import NOT_REPRODUCED, Compared, InPlaceChunk, checksums_of
+from ._in_place import NOT_REPRODUCED, Compared, InPlaceChunk, checksums_at
 from .baseline import Baseline
 from .batches import BatchLayout, PlacedBatch
 from .spool import Spool
@@ -176,11 +177,11 @@ class ShareEncoder:
             for padding in batch.padding:
                 new[padding] = 0
         hashes = self._layout.hasher.hash_planned([*zip(map(self._layout.hash_plan, batches), news, strict=True)])
-        checksums, olds = checksums_of(news), self._intact(batches)
+        addresses = [*map(address_of, news)]
+        checksums, olds = checksums_at(addresses, batches), self._intact(batches)
         if olds:
-            self._encode_in_place(
-                [Compared(batches[n], old, news[n], checksums[n]) for n, old in olds.items()], close=close
-            )
+            run = [Compared(batches[n], old, news[n], at, addresses[n], checksums[n]) for n, (old, at) in olds.items()]
+            self._encode_in_place(run, close=close)
         for number, (batch, new) in enumerate(zip(batches, news, strict=True)):
             if number not in olds:
                 old = self._slot.read(batch) if self._slot and self.mode is not Mode.SNAPSHOT else None
@@ -199,14 +200,18 @@ class ShareEncoder:
         for_each(lambda chunk: self.patches[0].keep(chunk.close()), idle, threads)
         return [patch.flush() for patch in self.patches]
 
-    def _intact(self, batches: Sequence[PlacedBatch]) -> dict[int, Bytes]:
-        """Return the parent's bytes of the batches that the baseline has undamaged, by their number."""
-        if self.mode is Mode.SNAPSHOT:
-            return {}
-        opened = (self._baseline.open_unchecked(batch.key, batch.size) for batch in batches)
-        stored = [(number, old, expected) for number, (old, expected) in enumerate(opened) if old is not None]
-        found = checksums_of([old for _, old, _ in stored])
-        return {number: old for (number, old, expected), each in zip(stored, found, strict=True) if each == expected}
+    def _intact(self, batches: Sequence[PlacedBatch]) -> dict[int, tuple[Bytes, int]]:
+        """Return the parent's bytes and their address for each batch that the baseline has undamaged, by its number."""
+        stored, expected = {}, []
+        for number, batch in enumerate(() if self.mode is Mode.SNAPSHOT else batches):
+            old, checksum = self._baseline.open_unchecked(batch.key, batch.size)
+            if old is not None:
+                stored[number] = old, address_of(old)
+                expected.append(checksum)
+        found = checksums_at([address for _, address in stored.values()], [batches[number] for number in stored])
+        return {
+            number: stored[number] for number, one, other in zip(stored, found, expected, strict=True) if one == other
+        }
 
     def _encode_in_place(self, run: list[Compared], *, close: bool) -> None:
         patch = self.patches[0]
