@@ -7,6 +7,7 @@ change that rounding absorbs.
 
 from __future__ import annotations
 
+import functools
 import secrets
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass
@@ -70,7 +71,9 @@ class Marks:
     def __init__(self, model: torch.nn.Module, expected: Collection[Destination]) -> None:
         self._model = model
         self._expected = expected
-        self._mask = 1 + secrets.randbelow(7)  # a retry does not repeat a chance match with the new values
+        # A retry does not repeat a chance match with the new values. Neighbours differ, because kernels repeat scales.
+        first = secrets.randbelow(7)
+        self._masks = [1 + (first + step) % 7 for step in range(_MARKED_ELEMENTS)]
         heads = self._heads({name for each in expected for name in each.parameters})
         self._flip(heads.values())
         self._marked = {name: head.clone() for name, head in heads.items()}
@@ -95,9 +98,10 @@ class Marks:
         return heads
 
     def _flip(self, heads: Collection[torch.Tensor]) -> None:
+        on_device = functools.cache(lambda device: torch.tensor(self._masks, dtype=torch.uint8).to(device))
         with torch.inference_mode():
             for head in {head.data_ptr(): head for head in heads}.values():  # aliases are flipped once
-                head.bitwise_xor_(self._mask)
+                head.bitwise_xor_(on_device(head.device)[: len(head)])
 
 
 class Origin:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import functools
 from collections.abc import Callable, Iterable, Iterator
-from typing import Any
+from typing import Any, Final
 
 import torch
 from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_modes
@@ -16,8 +16,11 @@ from vllm.model_executor.model_loader.reload.meta import SKIP_TENSORS, materiali
 from vllm.model_executor.model_loader.reload.sanitize import restore_layer_refs
 from vllm.model_executor.model_loader.reload.utils import get_layer_tensors
 
+from ._module_state import held_tensors
 from ._repacker import Repacker, like
-from .placement import storage_id
+from .placement import extent, storage_id, tensor_format
+
+_KERNEL_DEPTH: Final = 6
 
 
 class VllmRepacker(Repacker):
@@ -57,6 +60,7 @@ def corrected_reload(model: torch.nn.Module) -> Iterator[None]:
             undo.enter_context(_wrapped(method, "process_weights_after_loading", _process_as_first_load))
         if not reloads_directly(model):
             undo.enter_context(_wrapped(model, "load_weights", _load_with_plain_copies))
+            undo.enter_context(_wrapped(layerwise, "_copy_and_restore_kernel_tensors", _restore_for_kernels))
         yield
 
 
@@ -75,6 +79,28 @@ def _wrapped(owner: Any, name: str, wrapper: Callable[..., Any]) -> Iterator[Non
         delattr(owner, name)
         if own is not None:
             setattr(owner, name, own)
+
+
+def _restore_for_kernels(_: Any, restore: Callable[..., None], layer: torch.nn.Module, info: Any) -> None:
+    """Point a rebuilt kernel at the layer's lasting tensors.
+
+    A layerwise reload builds the kernel around temporary parameters, and copies these into the old ones. The kernel
+    would keep its own scales and biases, which no delta reaches.
+    """
+    temporary = {name: tensor.data for name, tensor in get_layer_tensors(layer).items()}
+    restore(layer, info)
+    moves = {
+        storage_id(temporary[name]): (temporary[name], lasting.data)
+        for name, lasting in get_layer_tensors(layer).items()
+        if name in temporary and tensor_format(lasting) == tensor_format(temporary[name])
+    }
+    for tensor in held_tensors(layer, _KERNEL_DEPTH).values():
+        old, new = moves.get(storage_id(tensor), (tensor, tensor))
+        start = tensor.data_ptr() - old.data_ptr()
+        inside = 0 <= start <= extent(old) * old.element_size() - extent(tensor) * tensor.element_size()
+        if inside and old.data_ptr() != new.data_ptr():
+            offset = (new.storage_offset() * new.element_size() + start) // tensor.element_size()
+            tensor.data = tensor.data.new_empty(0).set_(new.untyped_storage(), offset, tensor.shape, tensor.stride())
 
 
 def _process_as_first_load(method: Any, process: Callable[[torch.nn.Module], None], layer: torch.nn.Module) -> None:

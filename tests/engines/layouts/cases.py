@@ -1,0 +1,46 @@
+"""The GPU weight layouts whose conversion runs on a CPU."""
+
+from typing import NamedTuple
+
+
+class Case(NamedTuple):
+    engine: str
+    format: str
+    """One of `checkpoints.FORMATS`."""
+    experts: str
+    """The MoE backend, as the engine's source names it."""
+    gpu: str = "h100"
+    """DeepGEMM's scale layout depends on it."""
+    family: str = "qwen3_moe"
+
+    @property
+    def name(self):
+        return "-".join(self).lower()
+
+    @property
+    def requantizes(self):
+        """Whether the engine rounds the checkpoint's scales to powers of two. SGLang does so only on Blackwell."""
+        return self.format == "fp8" and self.gpu in ({"h100", "b200"} if self.engine == "vllm" else {"b200"})
+
+
+CASES = [
+    *(Case("vllm", "bf16", each) for each in ("TRITON", "FLASHINFER_CUTLASS", "FLASHINFER_CUTEDSL")),
+    Case("vllm", "bf16", "FLASHINFER_TRTLLM", "b200"),
+    Case("vllm", "bf16_odd", "FLASHINFER_TRTLLM", "b200"),
+    Case("vllm", "bf16", "FLASHINFER_CUTEDSL", family="gpt_oss"),
+    *(Case("vllm", "fp8_rounded", each) for each in ("TRITON", "FLASHINFER_CUTLASS", "DEEPGEMM")),
+    *(Case("vllm", "fp8_rounded", each, "b200") for each in ("FLASHINFER_TRTLLM", "DEEPGEMM")),
+    Case("vllm", "fp8_rounded", "DEEPGEMM", family="deepseek_v3"),
+    Case("vllm", "fp8", "FLASHINFER_TRTLLM", "no_deepgemm"),
+    Case("vllm", "fp8", "DEEPGEMM"),
+    *(Case("vllm", "nvfp4", each, "b200") for each in ("VLLM_CUTLASS", "FLASHINFER_CUTLASS", "FLASHINFER_TRTLLM")),
+    Case("vllm", "mxfp4", "CUTLASS_MXFP4_MXFP4", "b200"),
+    Case("vllm", "int4", "TRITON"),
+    *(Case("sglang", "bf16", each) for each in ("triton", "triton_interleaved", "flashinfer_cutlass", "deep_gemm")),
+    Case("sglang", "bf16", "flashinfer_trtllm", "b200"),
+    Case("sglang", "bf16_odd", "flashinfer_trtllm", "b200"),
+    *(Case("sglang", "fp8", each) for each in ("triton", "deep_gemm", "cutlass", "hpc_ops")),
+    *(Case("sglang", "fp8_rounded", each, "b200") for each in ("deep_gemm", "flashinfer_trtllm")),
+    Case("sglang", "fp8", "deep_gemm", "b200"),
+    Case("sglang", "fp8_rounded", "deep_gemm", "b200", "deepseek_v3"),
+]

@@ -1,0 +1,54 @@
+"""Supply the functions of FlashInfer and DeepGEMM that weight conversions call. Neither library imports without a GPU.
+
+FlashInfer's row shuffles are plain torch, and run from its own source. Two CUDA kernels are replaced by torch code.
+"""
+
+import ast
+import contextlib
+import importlib.machinery
+import sys
+import types
+from pathlib import Path
+
+import torch
+
+
+def install(sources):
+    """Register the modules. `sources` are FlashInfer's files. Call this after the engine's own imports."""
+    flashinfer = {"torch": torch, "block_scale_interleave": _tile_scales, "nvfp4_block_scale_interleave": _tile_scales}
+    for source in sources:
+        for node in ast.parse(Path(source).read_text()).body:
+            table = isinstance(node, ast.Assign) and "RowMap" in ast.unparse(node.targets[0])
+            if table or (isinstance(node, ast.FunctionDef) and not node.decorator_list):
+                with contextlib.suppress(NameError):  # other functions' defaults need more of the library
+                    exec(f"from __future__ import annotations\n{ast.unparse(node)}", flashinfer)
+    _register(flashinfer, "flashinfer", "flashinfer.utils", "flashinfer.fused_moe", "flashinfer.fused_moe.core")
+    deep_gemm = {
+        "align": lambda size, step: -(-size // step) * step,
+        "get_tma_aligned_size": lambda size, _: -(-size // 4) * 4,
+        "get_mn_major_tma_aligned_packed_ue8m0_tensor": pack_exponents,
+    }
+    _register(deep_gemm, "deep_gemm", "deep_gemm.utils", "deep_gemm.utils.layout")
+
+
+def _register(functions, *names):
+    for name in names:
+        sys.modules[name] = module = types.ModuleType(name)
+        vars(module).update(functions, __path__=[], __spec__=importlib.machinery.ModuleSpec(name, None))
+        parent, _, child = name.rpartition(".")
+        if parent:
+            setattr(sys.modules[parent], child, module)
+
+
+def pack_exponents(scales):
+    """DeepGEMM's scales on Blackwell: four exponents in each int32, stored by columns."""
+    exponents = (scales.view(torch.int32) >> 23).to(torch.uint8)
+    words = torch.nn.functional.pad(exponents, (0, -scales.shape[-1] % 4)).contiguous().view(torch.int32)
+    return torch.empty(words.mT.shape, dtype=torch.int32).mT.copy_(words)
+
+
+def _tile_scales(scales):
+    """The layout of block scales for Blackwell's tensor cores: tiles of 128 rows and 4 columns."""
+    rows, columns = scales.shape[-2:]
+    padded = torch.nn.functional.pad(scales, (0, -columns % 4, 0, -rows % 128))
+    return padded.view(-1, 4, 32, padded.shape[-1] // 4, 4).permute(0, 3, 2, 1, 4).flatten()

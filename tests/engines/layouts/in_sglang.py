@@ -1,0 +1,89 @@
+"""Build SGLang models with a GPU's weight layout. Only the choice of kernels is replaced, and no forward pass runs."""
+
+import contextlib
+import os
+from types import SimpleNamespace
+from unittest import mock
+
+from sglang.srt.configs.device_config import DeviceConfig
+from sglang.srt.configs.load_config import LoadConfig
+from sglang.srt.configs.model_config import ModelConfig
+from sglang.srt.distributed import bootstrap
+from sglang.srt.layers.moe.utils import MoeRunnerBackend
+from sglang.srt.layers.quantization import fp8_utils
+from sglang.srt.model_executor.model_runner_components.weight_updater import WeightUpdater
+from sglang.srt.model_loader import get_model
+from sglang.srt.plugins.hook_registry import HookRegistry
+from sglang.srt.runtime_context import SpawnRanks, get_flags, publish
+from sglang.srt.server_args import PortArgs, ServerArgs
+
+from patchswarm.daemon.engines import sglang_plugin
+from patchswarm.daemon.engines.sglang_worker import SglangWorker
+
+LAYERS = "sglang.srt.layers"
+
+
+def prepare(folder):
+    """Set up the process as a scheduler does, with any BF16 checkpoint."""
+    sglang_plugin.register()
+    HookRegistry.apply_hooks()
+    arguments = ServerArgs(model_path=str(folder), device="cpu", attention_backend="torch_native")
+    arguments.resolve_once()
+    publish(arguments, role="scheduler", ranks=SpawnRanks(world_rank=0, gpu_id=0))
+    bootstrap.init_parallel_runtime(
+        server_args=arguments, device="cpu", dist_port=PortArgs.init_new(arguments).nccl_port
+    )
+    bootstrap.init_layer_runtime(model_config=ModelConfig.from_server_args(arguments))
+
+
+@contextlib.contextmanager
+def layout(case):
+    """Choose a case's kernels inside the block."""
+    patches = {
+        f"{LAYERS}.quantization.fp8.cutlass_fp8_supported": lambda: True,
+        f"{LAYERS}.quantization.fp8.get_platform": lambda: mock.Mock(is_sm90=case.gpu == "h100"),
+        f"{LAYERS}.quantization.fp8._is_cpu": False,
+        f"{LAYERS}.moe.fused_moe_triton.layer._is_cpu": False,
+        f"{LAYERS}.deep_gemm_wrapper.ENABLE_JIT_DEEPGEMM": True,
+        f"{LAYERS}.deep_gemm_wrapper.DEEPGEMM_SCALE_UE8M0": case.gpu == "b200",
+        f"{LAYERS}.quantization.fp8_utils._dispatch_auto_backend": (
+            lambda **_: fp8_utils.deepgemm_w8a8_block_fp8_linear_with_fallback
+        ),
+    }
+    for method in ("unquant", "fp8"):
+        patches[f"{LAYERS}.quantization.{method}.MoeRunner"] = _runner
+    backend, interleaved, _ = case.experts.partition("_interleaved")
+    if interleaved:
+        patches[f"{LAYERS}.quantization.unquant._is_cuda"] = True
+    with contextlib.ExitStack() as stack:
+        for target, replacement in patches.items():
+            stack.enter_context(mock.patch(target, replacement))
+        stack.enter_context(mock.patch.dict(os.environ, SGLANG_OPT_FUSE_SWIGLU_INTERLEAVED=str(bool(interleaved))))
+        get_flags().moe.runner_backend = MoeRunnerBackend(backend)
+        yield
+
+
+def _runner(backend, config):
+    return SimpleNamespace(runner_backend=backend, config=config)
+
+
+def start(folder):
+    """Load a checkpoint, and return the plugin's worker for it."""
+    config = ModelConfig(str(folder))
+    model = get_model(model_config=config, load_config=LoadConfig(), device_config=DeviceConfig("cpu"))
+    arguments = SimpleNamespace(load_format="auto", model_path=str(folder))
+    runner = SimpleNamespace(model=model, model_config=config, server_args=arguments, load_config=LoadConfig())
+    runner.weight_updater = WeightUpdater(
+        tp_rank=0, device="cpu", gpu_id=0, model_config=config, custom_weight_loaders={}, get_model=lambda: model,
+        update_model_fields=_nothing, recapture_cuda_graph=_nothing, get_model_runner=lambda: runner,
+    )  # fmt: skip
+    scheduler = SimpleNamespace(wait_for_launched_forward=_nothing)
+    return SglangWorker(
+        SimpleNamespace(
+            tp_worker=SimpleNamespace(model_runner=runner), scheduler=scheduler, draft_worker=None, offload_tags=set()
+        )
+    )
+
+
+def _nothing(*_, **__):
+    pass

@@ -1,0 +1,109 @@
+"""Build vLLM models with a GPU's weight layout. Only the choice of kernels is replaced, and no forward pass runs."""
+
+import contextlib
+import importlib
+from types import SimpleNamespace
+from unittest import mock
+
+import torch
+import vllm.v1.worker.cpu.shm  # noqa: F401 -- replaces calls to an accelerator
+from vllm.config import set_current_vllm_config
+from vllm.distributed import init_distributed_environment, initialize_model_parallel
+from vllm.engine.arg_utils import EngineArgs
+from vllm.model_executor.kernels import linear
+from vllm.model_executor.model_loader import get_model
+from vllm.model_executor.model_loader.reload.inplace import reload_weights
+
+from patchswarm.daemon.engines.vllm_worker import VllmWorker
+
+from .gpu_libraries import pack_exponents
+
+LAYERS = "vllm.model_executor.layers"
+COMPRESSED = "quantization.compressed_tensors.compressed_tensors_moe.compressed_tensors_moe"
+CHOICES = {
+    "bf16": ("unquantized", "UnquantizedMoeBackend", "fused_moe.unquantized_fused_moe_method", "unquantized"),
+    "fp8": ("fp8", "Fp8MoeBackend", "quantization.fp8", "fp8"),
+    "nvfp4": ("nvfp4", "NvFp4MoeBackend", "quantization.modelopt", "nvfp4"),
+    "int4": ("int_wna16", "WNA16MoEBackend", f"{COMPRESSED}_wna16", "wna16"),
+}
+"""For each format: its oracle module, the backends' enum, the module that chooses, and the choosing function."""
+
+
+def prepare(folder):
+    """Set up the process as a worker does, with any BF16 checkpoint."""
+    with set_current_vllm_config(_config(folder)):
+        init_distributed_environment(1, 0, (folder.parent / "rendezvous").as_uri(), 0, "gloo")
+        initialize_model_parallel()
+
+
+@contextlib.contextmanager
+def layout(case):
+    """Choose a case's kernels inside the block."""
+    patches = {
+        f"{LAYERS}.linear.UnquantizedLinearMethod.process_weights_after_loading": lambda *_: None,  # as on CUDA
+        "torch.Tensor.cuda": lambda tensor: tensor,
+        "torch.accelerator.current_device_index": lambda: "cpu",
+    }
+    if case.format == "mxfp4":
+        patches[f"{LAYERS}.fused_moe.experts.cutlass_moe.CutlassExpertsMxfp4._supports_current_device"] = lambda: True
+    else:
+        oracle, backends, chooser, function = CHOICES[case.format.split("_")[0]]
+        oracle = importlib.import_module(f"{LAYERS}.fused_moe.oracle.{oracle}")
+        backend = getattr(oracle, backends)[case.experts]
+        choice = backend, oracle.backend_to_kernel_cls(backend)[-1]
+        patches[f"{LAYERS}.{chooser}.select_{function}_moe_backend"] = lambda *_, **__: choice
+    if "fp8" in case.format:
+        patches |= _deepgemm(case.gpu)
+    with contextlib.ExitStack() as stack:
+        for target, replacement in patches.items():
+            stack.enter_context(mock.patch(target, replacement))
+        yield
+
+
+def _deepgemm(gpu):
+    def transform(sf, mn, **_):
+        return pack_exponents(sf.repeat_interleave(128, -2)[..., :mn, :]) if gpu == "b200" else sf
+
+    kernel = linear.CutlassFp8BlockScaledMMKernel if gpu == "no_deepgemm" else linear.DeepGemmFp8BlockScaledMMKernel
+    return {
+        f"{LAYERS}.fused_moe.experts.deep_gemm_moe.get_mk_alignment_for_contiguous_layout": lambda: [128, 128],
+        f"{linear.__name__}.choose_scaled_mm_linear_kernel": lambda **_: kernel,
+        f"{linear.__name__}.scaled_mm.deep_gemm.is_deep_gemm_supported": lambda: True,
+        f"{linear.__name__}.scaled_mm.deep_gemm.is_deep_gemm_e8m0_used": lambda: True,
+        f"{LAYERS}.quantization.utils.fp8_utils.is_deep_gemm_e8m0_used": lambda: True,
+        f"{LAYERS}.quantization.utils.fp8_utils.transform_sf_into_required_layout": transform,
+    }
+
+
+def start(folder):
+    """Load a checkpoint, and return the plugin's worker for it."""
+    config = _config(folder)
+    with set_current_vllm_config(config):
+        model = get_model(vllm_config=config)
+
+    def reload(weights_iterator=None, weights_path=None):
+        reload_weights(config, model, weights_iterator, weights_path, is_checkpoint_format=True)
+
+    return VllmWorker(
+        SimpleNamespace(
+            vllm_config=config,
+            model_config=config.model_config,
+            parallel_config=config.parallel_config,
+            device=torch.device("cpu"),
+            get_model=lambda: model,
+            reload_weights=reload,
+            model_runner=SimpleNamespace(on_target_weights_replaced=lambda: None),
+        )
+    )
+
+
+def _config(folder):
+    arguments = EngineArgs(model=str(folder), enforce_eager=True, max_model_len=256, skip_tokenizer_init=True)
+    with mock.patch("vllm.config.model.ModelConfig._verify_quantization", _keep_quantization):
+        return arguments.create_engine_config()
+
+
+def _keep_quantization(config):
+    """vLLM refuses GPU formats on a CPU."""
+    method = getattr(config.hf_config, "quantization_config", {}).get("quant_method")
+    config.quantization = "modelopt_fp4" if method == "modelopt" else method

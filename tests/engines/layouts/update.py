@@ -1,0 +1,91 @@
+"""Update a model in each layout through the plugin's commands. This runs in the engine's environment.
+
+Usage: `python -m layouts.update PLAN`, where test_layouts.py writes PLAN. The results go to a file beside it.
+"""
+
+import importlib
+import json
+import logging
+import sys
+import time
+import traceback
+from pathlib import Path
+from unittest import mock
+
+import msgspec
+import torch
+
+from patchswarm.daemon.client.client import Client
+from patchswarm.daemon.engines import plugin_protocol as commands
+from patchswarm.daemon.engines._checkpoint import MappedCheckpoint
+from patchswarm.daemon.engines._module_state import addresses, held_tensors
+
+from . import gpu_libraries
+from .cases import Case
+
+
+def run(engine, folder, stream, socket):
+    """Start on version 3, reload 1, and take two deltas. Then reload 1 again, and take a delta with the delta check."""
+    paths = {version: folder / str(version) for version in (1, 2, 3)}
+    worker = engine.start(paths[3])
+    fresh = {2: _contents(engine.start(paths[2]).model), 3: _contents(worker.model)}
+    before, size = addresses(worker.model), _size(paths[1], None)
+    result = {"reloaded": [], "differing": [], "mismatched": []}
+
+    def call(command):
+        while (reply := worker.handle(msgspec.json.encode(command).decode())).pending:
+            time.sleep(0.01)
+        assert not reply.error, reply.error
+        return reply
+
+    for end, check in [(2, False), (3, False), (2, True)]:
+        delta = Client(socket).delta(stream, end - 1, end)
+        if end == 2:
+            call(commands.Reload(str(paths[1])))
+            call(commands.Loaded(str(paths[1]), delta.start_manifest))
+        ends = {"start": end - 1, "start_manifest": delta.start_manifest, "end": end, "manifest": delta.manifest}
+        staged = call(commands.Stage(attempt="", socket=socket, stream=stream, path=str(paths[end]), **ends))
+        with mock.patch.object(worker, "reload", wraps=worker.reload) as reload:
+            result["stale"] = call(commands.Commit(delta.manifest, staged.repacked > 0, check)).stale
+        if not check:
+            result["reloaded"].append(sum(_size(*each.args) for each in reload.call_args_list) / size)
+        held, verified = _contents(worker.model), call(commands.Verify(str(paths[end])))
+        result["differing"] += [".".join(key) for key in fresh[end] if held.get(key) != fresh[end][key]]
+        result["mismatched"] += verified.mismatched
+        result |= {"unchecked": verified.repacked, "scales_changed": any("scale" in name for name in delta)}
+    result["moved"] = [".".join(key) for key, address in addresses(worker.model).items() if before[key] != address]
+    return result
+
+
+def _size(path, names):
+    checkpoint = MappedCheckpoint(str(path))
+    return sum(checkpoint[name].nbytes for name in (checkpoint if names is None else names))
+
+
+def _contents(model):
+    """Every tensor that a module or its kernels hold."""
+    return {
+        key: (tensor.dtype, tensor.shape, tensor.data.contiguous().view(-1).view(torch.uint8).numpy().tobytes())
+        for key, tensor in held_tensors(model, 5).items()
+    }
+
+
+def main(file):
+    plan, results = json.loads(file.read_text()), {}
+    engine = importlib.import_module(f"{__package__}.in_{plan['engine']}")
+    engine.prepare(Path(plan["plain"]))
+    gpu_libraries.install(plan["flashinfer"])
+    for fields, stream in plan["cases"]:
+        case = Case(*fields)
+        log = logging.getLogger("patchswarm.daemon.engines._layout")
+        try:
+            with engine.layout(case), mock.patch.object(log, "warning") as warning:
+                results[case.name] = run(engine, file.parent / stream, stream, plan["socket"])
+            results[case.name]["warnings"] = [each.args[0] % each.args[1:] for each in warning.call_args_list]
+        except Exception:
+            results[case.name] = {"error": traceback.format_exc()}
+    file.with_name("results.json").write_text(json.dumps(results))
+
+
+if __name__ == "__main__":
+    main(Path(sys.argv[1]))

@@ -1,0 +1,66 @@
+"""Deltas reach weights in the layouts of GPU kernels. Run these with scripts/test_engines, on a CPU.
+
+The engines' own model classes, loaders and conversions run in one process, without a forward pass. The oracle is a
+fresh load of the same version: every tensor that a module or its kernels hold. $LAYOUTS selects cases by a regex.
+"""
+
+import asyncio
+import json
+import os
+import re
+from pathlib import Path
+
+import pytest
+from engines.layouts.cases import CASES
+from engines.layouts.checkpoints import write_versions
+from real_engines.install import device, flashinfer_sources, install
+from real_engines.launch import ROOT, engine_environment
+
+SETUPS = ("layouts",)
+
+
+def expectations(case):
+    """Return what the worker must report for a case, and a part of its warning."""
+    expected = {"differing": [], "moved": [], "stale": [], "mismatched": []}
+    if case.format == "nvfp4":  # the second step changes a global scale in one of the two layers
+        return expected | {"reloaded": [0, pytest.approx(0.26, abs=0.01)]}, "keep them the same"
+    if case.requantizes:
+        return expected | {"reloaded": [pytest.approx(0.93, abs=0.02)] * 2}, "Publish power-of-two FP8 scales"
+    return expected | {"reloaded": [0, 0], "unchecked": 0, "scales_changed": "bf16" not in case.format}, None
+
+
+@pytest.mark.skipif(device() != "cpu", reason="on a GPU, the other tests run its layouts with a forward pass")
+async def test_deltas_equal_fresh_loads(setup, head, tmp_path):
+    engine = setup.split("-")[0]
+    cases = [case for case in CASES if case.engine == engine and re.search(os.environ.get("LAYOUTS", ""), case.name)]
+    streams = {(case.family, case.format): f"{case.family}-{case.format}" for case in (CASES[0], *cases)}
+    for (family, number_format), stream in streams.items():
+        folder = await asyncio.to_thread(write_versions, tmp_path / stream, family, number_format)
+        for version, name in enumerate("123", 1):
+            await head.publish(stream, folder / name)
+            await head.node.service.lease(stream, version, 1200)
+    plan = {
+        "engine": engine,
+        "socket": str(head.config.local.socket),
+        "plain": str(tmp_path / next(iter(streams.values())) / "1"),
+        "flashinfer": list(map(str, flashinfer_sources())),
+        "cases": [(case, streams[case.family, case.format]) for case in cases],
+    }
+    (tmp_path / "plan.json").write_text(json.dumps(plan))
+    paths = {"PYTHONPATH": f"{ROOT / '.tooling'}:{Path(__file__).parent}", "XDG_CACHE_HOME": str(tmp_path / "cache")}
+    command = [install(engine) / "bin/python", "-m", "layouts.update", tmp_path / "plan.json"]
+    process = await asyncio.create_subprocess_exec(*command, cwd=tmp_path, env=engine_environment() | paths)
+    try:
+        assert await process.wait() == 0
+    finally:
+        if process.returncode is None:
+            process.kill()
+    results, failures = json.loads((tmp_path / "results.json").read_text()), []
+    for case in cases:
+        result, (expected, remedy) = results[case.name], expectations(case)
+        warned = (
+            [remedy in text for text in result.get("warnings", ())] == [True] if remedy else not result.get("warnings")
+        )
+        if {key: result.get(key) for key in expected} != expected or not warned:
+            failures.append(f"{case.name}: {result.get('error') or result}")
+    assert not failures, "\n".join(failures)
