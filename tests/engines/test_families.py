@@ -6,6 +6,9 @@ that of an engine which started on the new version.
 
 from real_engines import models
 
+COMPUTED = {"vllm-qwen3_next-family": 0}
+"""The number of tensors that a family's loader computes with. All others must be patched."""
+
 
 class TestFamilies:
     SETUPS = ("family",)
@@ -19,7 +22,9 @@ class TestFamilies:
             assert (report.method, report.loads, report.checked) == ("delta", 1, version == 2), report
             assert await rig.output(version) == expected
         assert rig.gateway.status.stale_modules == []
-        assert (await rig.ask("/patchswarm/verify", {})).json()["match"]
+        verified = (await rig.ask("/patchswarm/verify", {})).json()
+        assert verified["match"]
+        assert verified["ranks"][0]["unchecked"] == COMPUTED.get(rig.setup, 0)
 
 
 class TestAbsorbedProjections:

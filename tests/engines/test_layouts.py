@@ -25,7 +25,7 @@ def expectations(case):
     if case.format == "nvfp4":  # the second step changes a global scale in one of the two layers
         return expected | {"reloaded": [0, pytest.approx(0.26, abs=0.01)]}, "keep them the same"
     if case.requantizes:
-        return expected | {"reloaded": [pytest.approx(0.93, abs=0.02)] * 2}, "Publish power-of-two FP8 scales"
+        return expected | {"reloaded": [pytest.approx(0.87, abs=0.01)] * 2}, "Publish power-of-two FP8 scales"
     return expected | {"reloaded": [0, 0], "unchecked": 0, "scales_changed": "bf16" not in case.format}, None
 
 

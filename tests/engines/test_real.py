@@ -52,7 +52,7 @@ class TestLayouts:
         # On a CPU, SGLang pads KV heads instead of replicating them, so its second rank has no attention weights.
         for rank in result["ranks"][: 1 if setup == "sglang-tp2" else None]:
             assert rank["checked"] + rank["unchecked"] == len(models.read_tensors(rig.checkpoints.final))
-            assert rank["unchecked"] == 0 or setup.endswith(("-moe", "-fp8"))
+            assert rank["unchecked"] == 0 or setup.endswith("-fp8")
         await rig.update(rig.checkpoints.first)
         assert await rig.output(4) == first  # so the full reload of version 1 was right too
 
@@ -68,8 +68,10 @@ class TestRequantizingKernel:
         assert "weight_scale_inv" in report.reason
         assert await rig.output(3) == rig.fresh
         assert (await verify(rig))["ranks"][0]["unchecked"] > 0
-        for checkpoint in (rig.checkpoints.middle, rig.checkpoints.final):
-            assert (await rig.update(checkpoint)).method == "delta"
+        assert "Publish power-of-two FP8 scales" in rig.engine.log.read_text()
+        assert (await rig.update(rig.checkpoints.middle)).checked  # its full reload shows that they are kept again
+        assert (await verify(rig))["ranks"][0]["unchecked"] == 0
+        assert (await rig.update(rig.checkpoints.final)).method == "full"
         assert await rig.output(5) == rig.fresh
 
 
@@ -82,6 +84,7 @@ class TestCachingKernel:
             assert (report.method, report.loads) == ("delta", 1), report
             return report.checked
 
+        await rig.output(1)
         assert await step("final")
         assert await rig.output(2) == rig.fresh
         await rig.until(lambda status: "model.layers.0.mlp.down_proj" in status.stale_modules)

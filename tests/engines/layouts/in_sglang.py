@@ -5,12 +5,14 @@ import os
 from types import SimpleNamespace
 from unittest import mock
 
+import torch
 from sglang.srt.configs.device_config import DeviceConfig
 from sglang.srt.configs.load_config import LoadConfig
 from sglang.srt.configs.model_config import ModelConfig
 from sglang.srt.distributed import bootstrap
 from sglang.srt.layers.moe.utils import MoeRunnerBackend
 from sglang.srt.layers.quantization import fp8_utils
+from sglang.srt.layers.rotary_embedding.factory import get_rope
 from sglang.srt.model_executor.model_runner_components.weight_updater import WeightUpdater
 from sglang.srt.model_loader import get_model
 from sglang.srt.plugins.hook_registry import HookRegistry
@@ -40,6 +42,8 @@ def prepare(folder):
 def layout(case):
     """Choose a case's kernels inside the block."""
     patches = {
+        "torch.empty": torch.zeros,  # workspaces must not differ between two loads
+        f"{LAYERS}.rotary_embedding.factory.get_rope_cpu": lambda *args: get_rope(*args[:8]),
         f"{LAYERS}.quantization.fp8.cutlass_fp8_supported": lambda: True,
         f"{LAYERS}.quantization.fp8.get_platform": lambda: mock.Mock(is_sm90=case.gpu == "h100"),
         f"{LAYERS}.quantization.fp8._is_cpu": False,
