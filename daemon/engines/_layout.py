@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import logging
+import re
 from collections import defaultdict
 from collections.abc import Collection, Hashable, Iterable, Mapping
 from math import prod
@@ -344,19 +345,24 @@ class Layout:
             return {}
         sources = self.trace.sources
         modules = {name: set().union(*map(sources.__getitem__, fed)) for name, fed in self._parameters.items()}
-        untraced = self.repacked.difference(*modules.values())
-        if untraced:  # they may belong to any module with a parameter that the trace did not fill
-            own = {name: self._as_loaded.get(name) or _own(self._modules[name]) for name in modules}
-            for name, tensors in modules.items():
-                parameters = {f"{name}.{attribute}".lstrip(".") for attribute in own[name]}
-                if not parameters <= sources.keys() or not parameters.isdisjoint(self.trace.unfilled):
-                    untraced |= tensors
+        untraced: dict[str, set[str]] = {}
+        for name in self.repacked.difference(*modules.values()):
+            untraced.setdefault(_layer(name), set()).add(name)
+        if untraced:  # they belong to a module that the trace left incomplete, in their own layer if it has one
+            incomplete = [(modules[name], set(map(_layer, modules[name]))) for name in filter(self._has_gaps, modules)]
+            for layer, tensors in untraced.items():
+                near = [fed for fed, layers in incomplete if layer in layers]
+                tensors.update(*near or (fed for fed, _ in incomplete))
         groups: dict[str, set[str]] = {}
-        for tensors in (untraced, *modules.values()):
+        for tensors in (*untraced.values(), *modules.values()):
             breathe()
             joined = tensors.union(*{id(groups[name]): groups[name] for name in tensors if name in groups}.values())
             groups |= dict.fromkeys(joined, joined)
         return {name: groups[name] for name in self.repacked}
+
+    def _has_gaps(self, module: str) -> bool:
+        own = {f"{module}.{name}".lstrip(".") for name in self._as_loaded.get(module) or _own(self._modules[module])}
+        return not (own <= self.trace.sources.keys() and own.isdisjoint(self.trace.unfilled))
 
     def _warn(self) -> None:
         if self._warned or self._repacker is None or not self.repacked:
@@ -420,6 +426,11 @@ def _powers_of_two(values: torch.Tensor) -> torch.Tensor:
 
 def _layout(checkpoint: Checkpoint) -> dict[str, tuple[Any, ...]]:
     return {name: tensor_format(tensor) for name, tensor in checkpoint.items()}
+
+
+def _layer(tensor: str) -> str:
+    """Return a tensor's name up to its first number."""
+    return re.split(r"(?<=\d)\.", tensor, maxsplit=1)[0]
 
 
 def _module(parameter: str) -> str:

@@ -52,6 +52,7 @@ class _Values(NamedTuple):
     """The elements of a parameter that differ from the constant."""
 
     indices: Indices
+    """Empty if all elements take the one value."""
     values: torch.Tensor
 
 
@@ -125,7 +126,11 @@ class _Probe:
             for name, parameter in self._loaded.items()
             if name not in moves and parameter.numel() and parameter.dtype.is_floating_point
         }
-        before = self._snapshot(others) if others else constant
+        try:
+            before = self._snapshot(others) if others else constant
+        except IrregularError:  # the engine insists on equal scales
+            others = {name: _uniform(self._loaded[name], 0.75) for name in others}
+            before = self._snapshot(others)
         if self._confirm(moves, rounded, others, before):
             return []
         failing = [name for name in moves if not self._confirm({name: moves[name]}, rounded, others, before)]
@@ -151,7 +156,10 @@ class _Probe:
         before: _Snapshot,
     ) -> bool:
         """Return whether random values change exactly the nibbles that the moves predict."""
-        inputs = {name: self._draw(name, rounded=name in rounded) for name in moves}
+        inputs = {
+            name: self._draw(name, rounded=name in rounded, repeats=sum(move.first.size for move in moves[name]))
+            for name in moves
+        }
         expected: dict[Key, list[Indices]] = {}
         try:
             for name, (indices, values) in inputs.items():
@@ -166,11 +174,12 @@ class _Probe:
             np.array_equal(found.get(key, []), np.sort(np.concatenate(parts))) for key, parts in expected.items()
         )
 
-    def _draw(self, name: str, *, rounded: bool) -> _Values:
+    def _draw(self, name: str, *, rounded: bool, repeats: int = 1) -> _Values:
         """Return random values for random elements. Scales are positive."""
         parameter, signed = self._loaded[name], "scale" not in name
         dtype, size = parameter.dtype, parameter.numel()
-        indices = np.unique(np.append(self._random.integers(size, size=min(size, _CONFIRMED)), size - 1))
+        count = min(size, _CONFIRMED, 8 * _CONFIRMED // repeats)
+        indices = np.unique(np.append(self._random.integers(size, size=count), size - 1))
         if not _is_wide(dtype):
             noise = self._random.integers(256 if signed else 127, size=indices.size * dtype.itemsize, dtype=np.uint8)
             values = torch.from_numpy(noise).view(dtype)
@@ -195,6 +204,8 @@ class _Probe:
             if len(chunks) != len(before.get(key, ())):
                 raise IrregularError
             for index, (new, saved) in enumerate(zip(chunks, before[key], strict=True)):
+                if self._device.type == "cpu":  # a GPU is fast, and needs the scratch memory back to generate
+                    breathe()
                 old = saved.to(new.device).expand_as(new)
                 at = (old != new).nonzero().flatten()
                 if (count := count + at.numel()) > _MAX_CHANGED_WORDS:
@@ -208,7 +219,10 @@ class _Probe:
         """Post-process a scratch module, and yield the tensors that it holds, without aliases."""
         breathe()  # no scratch memory is held here
         loaded = self._parameters(inputs)
-        scratch = process_copy(self._repacker, self._module, loaded, self._live)
+        try:
+            scratch = process_copy(self._repacker, self._module, loaded, self._live)
+        except (AssertionError, ValueError) as error:  # engines check some scales, and so compute with them
+            raise IrregularError(error) from error
         try:
             held = {key: each for key, each in held_tensors(scratch).items() if not key.module}
             self._targets = {
@@ -240,7 +254,8 @@ class _Probe:
             flat.fill_(as_integers(_constant(meta.dtype)).item())
             if name in inputs:
                 indices, values = inputs[name]
-                flat[torch.from_numpy(indices).to(self._device)] = as_integers(values).to(self._device)
+                places = torch.from_numpy(indices).to(self._device) if indices.size else slice(None)
+                flat[places] = as_integers(values).to(self._device)
             elif not _is_probed(meta.dtype) and name in self._held and self._held[name].shape == meta.shape:
                 data.copy_(self._held[name])  # shapes and indices must stay valid
             parameters[name] = like(meta, data)
@@ -318,6 +333,10 @@ class _Markers:
             Rearrangement(attribute, field._replace(shift=field.shift + 4 * lane), first, tuple(offsets), repeats)
             for lane, first in enumerate(firsts)
         ]
+
+
+def _uniform(parameter: torch.Tensor, value: float) -> _Values:
+    return _Values(np.empty(0, np.int64), torch.tensor([value], device="cpu").to(parameter.dtype))
 
 
 def _numbers(module: torch.nn.Module) -> list[float]:

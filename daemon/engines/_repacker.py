@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import enum
+import logging
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Collection, Hashable, Mapping
+from collections.abc import Callable, Collection, Hashable, Iterator, Mapping
 from types import FunctionType, MethodType, ModuleType
 from typing import Any, Final
 
@@ -73,9 +74,20 @@ def process_copy(
     """
     scratch = _copy(module, parameters)
     # Compiling for the scratch tensors would stop generation for seconds.
-    with torch.no_grad(), torch.compiler.set_stance("force_eager"), _Guard(live):
+    with torch.no_grad(), torch.compiler.set_stance("force_eager"), _Guard(live), _quiet():
         repacker.process(scratch)
     return scratch
+
+
+@contextlib.contextmanager
+def _quiet() -> Iterator[None]:
+    """Drop the engine's warnings, which would be about the made-up values."""
+    level = logging.root.manager.disable
+    logging.disable(max(level, logging.WARNING))
+    try:
+        yield
+    finally:
+        logging.disable(level)
 
 
 def _copy(module: torch.nn.Module, parameters: Mapping[str, torch.Tensor]) -> torch.nn.Module:

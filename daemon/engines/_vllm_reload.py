@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import Any, Final
 
 import torch
@@ -21,6 +21,8 @@ from ._repacker import Repacker, like
 from .placement import extent, storage_id, tensor_format
 
 _KERNEL_DEPTH: Final = 6
+_COMMUNICATING: Final = ("FlashInferMoeEpExperts", "MoonEPExperts")
+"""Kernels whose set-up talks to the other ranks, possibly outside torch. One rank alone must not probe them."""
 
 
 class VllmRepacker(Repacker):
@@ -34,6 +36,8 @@ class VllmRepacker(Repacker):
         method, info = getattr(module, "quant_method", None), layerwise.LAYERWISE_INFO.get(module)
         # The loaders of online quantization run the post-processing themselves.
         if info is None or not isinstance(method, QuantizeMethodBase) or getattr(method, "uses_meta_device", False):
+            return {}
+        if _has_experts(method, _COMMUNICATING):
             return {}
         recorded = info.restore_metadata[0]
         kept = {name: each for name, each in module.named_parameters(recurse=False) if name in SKIP_TENSORS}
@@ -65,8 +69,12 @@ def corrected_reload(model: torch.nn.Module) -> Iterator[None]:
 
 
 def _packs_once(method: Any) -> bool:
+    return _has_experts(method, {"CPUUnquantizedExperts"})
+
+
+def _has_experts(method: Any, kinds: Collection[str]) -> bool:
     experts = getattr(getattr(method, "moe_kernel", None), "fused_experts", None)
-    return any(kind.__name__ == "CPUUnquantizedExperts" for kind in type(experts).__mro__)
+    return any(kind.__name__ in kinds for kind in type(experts).__mro__)
 
 
 @contextlib.contextmanager

@@ -219,6 +219,8 @@ class _Recorder(TorchDispatchMode):
         self._sources: dict[int, str] = {}
         self._computed: dict[int, tuple[torch.Tensor, list[str]]] = {}
         """Results computed from checkpoint tensors, with their names. Holding a result keeps its ID unique."""
+        self._joined: dict[int, tuple[list[torch.Tensor], int]] = {}
+        """The parts and the dimension of those results that are concatenations."""
         self._targets: dict[int, dict[str, torch.Tensor]] = {}
         for name, tensor in model_tensors(model).items():
             with contextlib.suppress(RuntimeError):  # quantized tensor subclasses may have no storage
@@ -247,13 +249,18 @@ class _Recorder(TorchDispatchMode):
         if func.is_view:
             return func(*args, **kwargs)
         if operation == "copy_" and storage_id(args[1]) in self._computed and not self._is_input(args[0]):
-            self._record_computed(args[0], computed)
+            self._record_computed(args[0], args[1], computed)
             return args[0]
         if sources and operation == "copy_":
             self._record(args[0], args[1])
             return args[0]
         if sources and operation in {"clone", "_to_copy"} and kwargs.get("dtype") in {None, args[0].dtype}:
             return args[0].detach()
+        if operation == "cat" and len(sources) == len(tensors) and len({tensor.dtype for tensor in tensors}) == 1:
+            joined = func(*args, **kwargs)
+            self._computed[storage_id(joined)] = joined, sources
+            self._joined[storage_id(joined)] = tensors, args[1] if len(args) > 1 else kwargs.get("dim", 0)
+            return joined
         if (sources or computed) and all(map(self._is_input, tensors)):
             return self._compute(func, args, kwargs, sources + computed)
         if sources or computed:
@@ -282,7 +289,16 @@ class _Recorder(TorchDispatchMode):
             self._computed[storage_id(tensor)] = tensor, list(set(names))
         return result
 
-    def _record_computed(self, target: torch.Tensor, names: list[str]) -> None:
+    def _record_computed(self, target: torch.Tensor, source: torch.Tensor, names: list[str]) -> None:
+        key = storage_id(source)
+        if key in self._joined and self.transformed.isdisjoint(names):
+            (parts, dimension), whole = self._joined[key], self._computed[key][0]
+            if tensor_format(source) == tensor_format(whole) and target.shape == whole.shape:
+                sizes = [part.shape[dimension] for part in parts]
+                for place, part in zip(torch.split(target, sizes, dimension), parts, strict=True):
+                    self._record(place, part)
+                return
+        self.transformed.update(names)
         name, _ = self._parameter(target)
         self.derived.add(name)
         self.sources.setdefault(name, set()).update(names)

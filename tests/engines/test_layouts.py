@@ -24,6 +24,9 @@ def expectations(case):
     expected = {"differing": [], "moved": [], "stale": [], "mismatched": []}
     if case.format == "nvfp4":  # the second step changes a global scale in one of the two layers
         return expected | {"reloaded": [0, pytest.approx(0.26, abs=0.01)]}, "keep them the same"
+    if (case.engine, case.family) == ("sglang", "deepseek_v3"):  # on a CPU, its loader replaces MLA's `w_scale`
+        moved = [f"model.layers.{layer}.self_attn.w_scale" for layer in (0, 1)]
+        return expected | {"reloaded": [pytest.approx(0.12, abs=0.01)] * 2, "unchecked": 4, "moved": moved}, "kv_b_proj"
     if case.requantizes:
         return expected | {"reloaded": [pytest.approx(0.87, abs=0.01)] * 2}, "Publish power-of-two FP8 scales"
     return expected | {"reloaded": [0, 0], "unchecked": 0, "scales_changed": "bf16" not in case.format}, None

@@ -50,5 +50,22 @@ def test_a_parameter_that_the_loader_derives_state_from_is_reloaded():
     assert model.bits() == bits
 
 
+@pytest.mark.parametrize("scale", [None, 2])
+def test_tensors_that_the_loader_concatenates_are_patched_unless_it_changes_them(scale):
+    class Concatenating(Model):
+        def load_weights(self, weights):
+            tensors = dict(weights)
+            joined = torch.cat([tensors["q"][:4], tensors["embed"][:12].clone()])
+            self.qkv.weight.copy_(joined if scale is None else joined.mul_(scale))
+
+    old, new = ({name: checkpoint(seed)[name] for name in ("q", "embed")} for seed in (0, 1))
+    model = Concatenating(0, old)
+    weights = calibrated(model, old)
+    assert weights.repacked == (set() if scale is None else old.keys())
+    for elements in weights.everything(new):
+        elements.write()
+    assert model.bits() == Concatenating(0, new if scale is None else old).bits()
+
+
 def test_a_load_that_changed_nothing_is_noticed():
     assert "q" in calibrated(Model(0, checkpoint(0)), checkpoint(0)).calibrate(checkpoint(1))

@@ -181,12 +181,32 @@ def test_a_computed_scale_reloads_only_its_module_and_warns_once(caplog):
     assert "--plain-kernels" in warning
 
 
-def test_scales_that_are_multiplied_with_each_other_do_not_affect_the_weights():
-    def merge(layer):
-        layer.scale.data = layer.scale.data / layer.scale.data.max()
+def divide_by_largest(layer):
+    layer.scale.data = layer.scale.data / layer.scale.data.max()
+
+
+def require_equal_scales(layer):
+    if layer.scale.unique().numel() > 1:
+        raise ValueError("the scales differ")
+
+
+@pytest.mark.parametrize("convert", [divide_by_largest, require_equal_scales])
+def test_weights_are_patched_beside_scales_that_the_engine_computes_with(convert):
+    tensors = {name: each.fill_(0.5) if "scale" in name else each for name, each in checkpoint(0).items()}
+    assert calibrated(convert, tensors)[1].repacked == {name for name in tensors if "scale" in name}
+
+
+def test_a_tensor_that_cannot_be_traced_is_reloaded_with_its_own_layer():
+    class Checking(Engine):
+        def load_weights(self, weights):
+            super().load_weights((name, each) for name, each in weights if "scale" not in name or each.min() > 0)
 
     tensors = checkpoint(0)
-    assert calibrated(merge, tensors)[1].repacked == {name for name in tensors if "scale" in name}
+    engine = Checking(MOVES["halves swapped"][1], tensors)
+    weights = WeightMap(engine, tensors, engine)
+    weights.calibrate(tensors)
+    assert weights.repacked == {name for name in tensors if "scale" in name}
+    assert weights.to_reload(["1.2.0.scale"]) == {name for name in tensors if name.startswith("1.")}
 
 
 def test_scales_that_are_no_powers_of_two_are_reloaded_until_they_are(caplog):

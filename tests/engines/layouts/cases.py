@@ -33,6 +33,7 @@ CASES = [
     Case("vllm", "fp8_rounded", "DEEPGEMM", family="deepseek_v3"),
     Case("vllm", "fp8", "FLASHINFER_TRTLLM", "no_deepgemm"),
     Case("vllm", "fp8", "DEEPGEMM"),
+    Case("vllm", "fp8", "HPC", "no_deepgemm"),
     *(Case("vllm", "nvfp4", each, "b200") for each in ("VLLM_CUTLASS", "FLASHINFER_CUTLASS", "FLASHINFER_TRTLLM")),
     Case("vllm", "mxfp4", "CUTLASS_MXFP4_MXFP4", "b200"),
     Case("vllm", "int4", "TRITON"),
@@ -43,4 +44,5 @@ CASES = [
     *(Case("sglang", "fp8_rounded", each, "b200") for each in ("deep_gemm", "flashinfer_trtllm")),
     Case("sglang", "fp8", "deep_gemm", "b200"),
     Case("sglang", "fp8_rounded", "deep_gemm", "b200", "deepseek_v3"),
+    *(Case("sglang", "nvfp4", each, "b200") for each in ("flashinfer_cutlass", "flashinfer_trtllm")),
 ]

@@ -31,7 +31,7 @@ FORMATS = {
 def write_versions(folder, family, number_format):
     """Write the folders 1, 2 and 3. Each step changes every matrix. The last also changes one global scale of NVFP4."""
     sizes = {"hidden_size": WIDTH, "moe_intermediate_size": 192 if number_format == "bf16_odd" else WIDTH}
-    base = families.write_family(folder / "base", family, **sizes)
+    base = families.write_family(folder / "base", family, moe_layer_freq=1, **sizes)
     tensors, random = models.read_tensors(base), torch.Generator().manual_seed(0)
     packed = number_format.endswith("4")
     if packed:

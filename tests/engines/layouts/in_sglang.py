@@ -42,7 +42,6 @@ def prepare(folder):
 def layout(case):
     """Choose a case's kernels inside the block."""
     patches = {
-        "torch.empty": torch.zeros,  # workspaces must not differ between two loads
         f"{LAYERS}.rotary_embedding.factory.get_rope_cpu": lambda *args: get_rope(*args[:8]),
         f"{LAYERS}.quantization.fp8.cutlass_fp8_supported": lambda: True,
         f"{LAYERS}.quantization.fp8.get_platform": lambda: mock.Mock(is_sm90=case.gpu == "h100"),
@@ -54,7 +53,10 @@ def layout(case):
             lambda **_: fp8_utils.deepgemm_w8a8_block_fp8_linear_with_fallback
         ),
     }
-    for method in ("unquant", "fp8"):
+    if case.format == "nvfp4":
+        patches[f"{LAYERS}.quantization.modelopt_quant.get_platform"] = lambda: mock.Mock(is_blackwell=True)
+        patches["torch.Tensor.cuda"] = lambda tensor: tensor
+    for method in ("unquant", "fp8", "modelopt_quant"):
         patches[f"{LAYERS}.quantization.{method}.MoeRunner"] = _runner
     backend, interleaved, _ = case.experts.partition("_interleaved")
     if interleaved:
@@ -74,7 +76,8 @@ def _runner(backend, config):
 def start(folder):
     """Load a checkpoint, and return the plugin's worker for it."""
     config = ModelConfig(str(folder))
-    model = get_model(model_config=config, load_config=LoadConfig(), device_config=DeviceConfig("cpu"))
+    with mock.patch("torch.empty", torch.zeros):  # workspaces must not differ between two loads
+        model = get_model(model_config=config, load_config=LoadConfig(), device_config=DeviceConfig("cpu"))
     arguments = SimpleNamespace(load_format="auto", model_path=str(folder))
     runner = SimpleNamespace(model=model, model_config=config, server_args=arguments, load_config=LoadConfig())
     runner.weight_updater = WeightUpdater(
