@@ -244,7 +244,11 @@ class Layout:
             if stored != loaded.dtype and any(s != loaded.dtype and s.itemsize >= loaded.itemsize for s in sources):
                 raise IrregularError  # a placement casts once, and this would round twice
             self.formats[move.target(copied[0].parameter)] = tensor_format(held[move.attribute])
-        return [moved for each in copied for move in moves for moved in move.after(each)]
+        moved = []
+        for each in copied:
+            breathe()
+            moved += [piece for move in moves for piece in move.after(each)]
+        return moved
 
     def _compare(self, checkpoint: Checkpoint) -> _Findings:
         """Compare a sample of each placement, and all scales, which show whether the engine requantized."""

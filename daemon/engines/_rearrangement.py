@@ -53,12 +53,20 @@ class Rearrangement:
 
     def after(self, placement: Placement) -> list[Placement]:
         """Return the placements of a copy into the parameter, once it is rearranged. Raises IrregularError."""
-        key = placement.target_offset, placement.axes
+        # Experts differ only in the first coordinate, so they share their pieces.
+        block = prod(table.size for table in self.offsets[1:])
+        index, start = divmod(placement.target_offset, block)
+        reach = sum((axis.size - 1) * axis.target_stride for axis in placement.axes)
+        if start + reach >= block or self.counts[0][index] != self.counts[0][0]:
+            index, start = 0, placement.target_offset
+        key, shift = (start, placement.axes), int(self.offsets[0][index])
         if key not in self._known:
             self._known[key] = self._pieces(*key)
         parameter = self.target(placement.parameter)
         return [
-            Placement(placement.tensor, parameter, placement.source_offset + source, target, axes, self.field, copies)
+            Placement(
+                placement.tensor, parameter, placement.source_offset + source, shift + target, axes, self.field, copies
+            )
             for source, target, axes, copies in self._known[key]
         ]
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from typing import Any
 
 import msgspec
@@ -57,20 +58,29 @@ def move_in_place(model: torch.nn.Module, move: Move, *, rank: int, world: int, 
 
 def _apply_traced(model: torch.nn.Module, base: Checkpoint, delta: Delta) -> int:
     """Apply a delta where the model's own loaders put each tensor."""
-    weights = WeightMap(model, base)
-    weights.calibrate(base)
-    if unusable := weights.repacked.intersection(delta):
+    known = _traced(model)
+    weights = known.pop() if known else None  # a refusal drops it, with whatever it concluded from a wrong version
+    if weights is None or not weights.fits(base):
+        weights = WeightMap(model, base)
+    if unusable := set(weights.calibrate(base)) or weights.repacked.intersection(delta):
         raise BadInputError(
             f"tensor {min(unusable)!r} is repacked or does not hold version {delta.start}: load in full"
         )
     for elements in weights.translate(delta, base):
-        if not elements.match():
-            raise BadInputError(f"tensor {elements.tensor!r} does not hold version {delta.start}: load in full")
+        if wrong := elements.mismatch():
+            raise BadInputError(f"tensor {wrong!r} does not hold version {delta.start}: load in full")
     writes = weights.translate(delta)
     with torch.inference_mode():
         for elements in writes:
             elements.write()
+    known.append(weights)
     return sum(elements.indices.numel() for elements in writes)
+
+
+@functools.lru_cache(1)
+def _traced(_model: torch.nn.Module) -> list[WeightMap]:
+    """Return the place where the last model's map waits for the next call. Tracing costs time per tensor."""
+    return []
 
 
 def _is_here(name: str, parameters: dict[str, Any]) -> bool:

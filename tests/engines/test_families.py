@@ -6,9 +6,6 @@ that of an engine which started on the new version.
 
 from real_engines import models
 
-COMPUTED = {"vllm-qwen3_next-family": 0}
-"""The number of tensors that a family's loader computes with. All others must be patched."""
-
 
 class TestFamilies:
     SETUPS = ("family",)
@@ -24,7 +21,7 @@ class TestFamilies:
         assert rig.gateway.status.stale_modules == []
         verified = (await rig.ask("/patchswarm/verify", {})).json()
         assert verified["match"]
-        assert verified["ranks"][0]["unchecked"] == COMPUTED.get(rig.setup, 0)
+        assert verified["ranks"][0]["unchecked"] == 0
 
 
 class TestAbsorbedProjections:
