@@ -99,7 +99,7 @@ class Publisher:
         side_files: The base checkpoint. Its configuration and tokenizer go into every version made from tensors, and
             its weights define `dtype="auto"`.
         shard_bytes: The most tensor bytes in one safetensors file.
-        piece_bytes: How much of a tensor is copied at once. A CUDA device pins twice this much memory.
+        piece_bytes: How much of a tensor is copied at once. A CUDA device needs this much, and twice that pinned.
         retry_s: How long to retry while the daemon is down or busy. A retry never publishes a version twice.
 
     Attributes:

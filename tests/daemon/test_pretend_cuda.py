@@ -17,8 +17,10 @@ from safetensors.torch import load_file
 from support.deltas import as_numpy, as_torch, delta_between, every_dtype
 from support.pretend_cuda import pretend_cuda
 
+from daemon.engines import test_repacking as repacking
 from patchswarm import Client, Publisher, apply_delta
 from patchswarm.daemon.engines import _device_memory
+from patchswarm.daemon.engines.parameter_patcher import WeightMap
 from patchswarm.daemon.engines.plugin_protocol import Commit, Inspect, Loaded, Reload, Stage, Verify
 from patchswarm.daemon.errors import BadInputError
 from patchswarm.daemon.trainer.arrays import Cast, Reader
@@ -110,7 +112,7 @@ async def test_so_does_a_model_that_is_converted_and_quantized(client, cuda, roo
     hf_models = pytest.importorskip("support.hf_models")
 
     def transfers(layers):
-        model = hf_models.load(hf_models.save_base(root / f"base{layers}", num_hidden_layers=layers))
+        model = hf_models.load(hf_models.save_base(root / f"base{layers}", "mixtral", num_hidden_layers=layers))
         Publisher(f"host{layers}", client=client).publish_model(model, fp8_block=8)
         publisher = Publisher(f"device{layers}", client=client)
         publisher.publish_model(model.cuda(), fp8_block=8)
@@ -217,6 +219,20 @@ async def test_every_layout_is_patched_reloaded_and_verified_on_the_device(clien
         assert rank.send(Verify(rank.path)).mismatched == ("experts",)
 
     await asyncio.to_thread(update)
+
+
+@pytest.mark.parametrize("layout", ["halves swapped", "nibbles of words", "exponents"])
+def test_a_repacked_layout_is_learned_written_and_verified_on_the_device(cuda, layout):
+    dtype, convert = repacking.MOVES[layout]
+    old, new = repacking.checkpoint(0, dtype), repacking.checkpoint(1, dtype)
+    engine = repacking.Engine(convert, old).cuda()
+    weights = WeightMap(engine, old, engine)
+    assert (weights.calibrate(old), weights.repacked) == ([], set())
+    assert weights.verify(new).mismatched
+    for elements in weights.everything(new):
+        elements.write()
+    assert engine.bits() == repacking.Engine(convert, new).bits()
+    assert weights.verify(new).mismatched == ()
 
 
 @pytest.mark.parametrize("device", ["cpu", "cuda"])
