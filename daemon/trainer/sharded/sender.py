@@ -139,7 +139,7 @@ class Sender:
         free = list(firsts)
         for run in runs:
             first = free.pop() if free else channel.receive(Freed).buffer
-            memory = memoryview(channel.buffers[first].obj)[first * BATCH_BYTES :]
+            memory = channel.buffers[first] if run.batches == 1 else channel.memory[first * BATCH_BYTES :]
             for start, end in run.copies:
                 yield memory[start:end]
             self._reader.flush()

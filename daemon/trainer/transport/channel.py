@@ -46,7 +46,8 @@ class Channel:
             self._socket = stack.enter_context(socket.socket(socket.AF_UNIX))
             self._socket.settimeout(timeout_s)
             self._side: socket.socket | None = None
-            memory = self._connect(stack)
+            self.memory = memory = self._connect(stack)
+            """All buffers, one after another."""
             self.buffers = [memory[at : at + BATCH_BYTES] for at in range(0, len(memory), BATCH_BYTES)]
             self.welcome = self.call(Hello(stream, timeout_s and 3 * timeout_s), Welcome)
             self._resources = stack.pop_all()
@@ -121,7 +122,7 @@ class Channel:
     def close(self) -> None:
         """Disconnect, and wait until the daemon has released the stream, so that a retry does not find it busy."""
         with self._resources, contextlib.suppress(OSError):
-            self.buffers = []
+            self.memory, self.buffers = memoryview(b""), []
             self._socket.shutdown(socket.SHUT_WR)
             self._socket.settimeout(_CLOSE_S)
             while not self._broken and self._socket.recv(65536):

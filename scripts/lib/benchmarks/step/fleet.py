@@ -42,7 +42,7 @@ Figures = dict[str, float]
 
 _PROBE = """
 import inspect, json
-from patchswarm.daemon.client.client import Client
+from patchswarm import Client
 print(json.dumps("wait_s" in inspect.signature(Client.delta).parameters))
 """
 
