@@ -19,7 +19,7 @@ MAX_SNAPSHOT_BYTES: Final = MAX_CHUNKS * BLOCK_BYTES // 2
 """A snapshot of a large model has two chunks per block."""
 
 
-_FEWEST_CHUNKS: Final = 16
+_FEWEST_CHUNKS: Final = 8
 _CHUNKS_PER_THREAD: Final = 4
 _EXPECTED_CHUNK_BYTES: Final = MAX_CHUNK_BYTES * 5 // 8
 """Leaves room for a step that changes more than the last, without a second chunk per job."""

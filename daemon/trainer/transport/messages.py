@@ -8,6 +8,9 @@ that, each message is a 4-byte little-endian length and a MessagePack array. `Fa
     sharded        [Begin -> Granted]  Join -> Joined  Start  (Filled -> Freed)* -> Encoded
                    [Seal -> Sealed]  [Commit -> Done]
     other          Describe -> Described, or Await -> Done
+
+The first byte also brings a side socket. A process that writes to it before `Publish` gets one more socket per buffer,
+on which the encoder's kernel requests blocks without Python. `Channel.serve` describes those requests.
 """
 
 from __future__ import annotations

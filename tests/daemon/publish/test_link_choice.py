@@ -42,7 +42,7 @@ def test_a_measured_rate_counts_and_only_a_near_peer_is_assumed_to_be_fast():
 
 
 @pytest.mark.parametrize(
-    ("size", "relays", "threads", "jobs"), [(4, [1], 2, 16), (4, [4, 4], 2, 64), (1024, [], 64, 448)]
+    ("size", "relays", "threads", "jobs"), [(4, [1], 2, 8), (4, [4, 4], 2, 64), (1024, [], 64, 448)]
 )
 def test_fast_links_get_just_enough_chunks_for_threads_and_relays(size, relays, threads, jobs):
     size = size * GIB + 1000
