@@ -40,6 +40,14 @@ _ROUNDS: Final = 3
 
 _LEAST_JOB_BYTES: Final = 64 * 1024 * 1024
 
+THREADS_PER_RANK: Final = 4
+"""The runs of buffers that a rank has in an incremental patch, each of which keeps one thread busy."""
+
+
+def job_bytes_for(chosen_bytes: int, node_bytes: int, threads: int) -> int:
+    """Return the bytes of the model that a node's incremental chunk covers: at most what the head has chosen."""
+    return max(1, min(chosen_bytes, max(node_bytes // (_ROUNDS * threads), _LEAST_JOB_BYTES)))
+
 
 class Part:
     """One publish on one node, shared by the node's ranks. Call its methods on the event loop.
@@ -168,9 +176,10 @@ class Part:
         await asyncio.to_thread(self._clean_up)
 
     def _job_bytes(self) -> int:
-        """Return the bytes of the model that a chunk of an incremental patch covers: at most what the head chose."""
         chosen = self.grant.job_bytes or self._layout.size // self.grant.chunks
-        return max(1, min(chosen, max(self._size_bytes // (_ROUNDS * self._context.threads), _LEAST_JOB_BYTES)))
+        return job_bytes_for(
+            chosen, self._size_bytes, min(self._context.threads, THREADS_PER_RANK * max(self.ranks, 1))
+        )
 
     def _run(self, work: Callable[[], T]) -> asyncio.Future[T]:
         self._check_open()

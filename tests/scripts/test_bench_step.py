@@ -46,5 +46,11 @@ def test_the_projection_scales_slopes_and_overlaps_only_what_was_measured():
     assert stages(1)["encode"] == pytest.approx(0.01 + 16 * 2.56)
     assert stages(**{"downloaded early": 0.75}) == pytest.approx(plain | {"transfer": 0.256})
     assert stages(**{"host while copying": 0.27})["decode"] == pytest.approx(5.13 - 1.61 - 2.57)
-    assert stages(chunks=10)["decode"] == pytest.approx(plain["decode"] + 1.024)
     assert stages(rank=0.0)["copy"] == pytest.approx(3 * 64 * GIB / 200e9)
+
+
+def test_time_under_the_gil_that_may_be_per_chunk_grows_with_the_chunks():
+    projection = Projection(figures(1, chunks=16), figures(4, chunks=16), 2)
+    chunks = projection.chunks(1024 * GIB, 16)
+    assert chunks == pytest.approx(16 * 32 * 3)
+    assert projection.stages(1024 * GIB, 16)["decode"] == pytest.approx(0.01 / 16 * chunks + 1.024 + 4.096)

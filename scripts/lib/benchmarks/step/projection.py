@@ -1,17 +1,19 @@
 """Project the time from the optimizer step until an engine has its delta, from a sharded stream at two sizes.
 
-Each measured time is split into a fixed part and a part that grows with the model. A stage takes its time under the GIL
-plus its other CPU time spread over its threads, or as long as its memory traffic takes, whichever is longer.
+Each measured time is split into a fixed part and a part that grows with the model. Time under the GIL may also grow
+with the number of chunks. A stage takes its time under the GIL plus its other CPU time spread over its threads, or as
+long as its memory traffic takes, whichever is longer.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
+from itertools import combinations
 
 from patchswarm.daemon.config.schema import Limits
-from patchswarm.daemon.service.tensors.server import MAX_BUFFERS
-from patchswarm.daemon.service.tensors.sharded_session import BATCHES_AT_ONCE
+from patchswarm.daemon.publish.chunk_sizing import few_chunks, plan_sizes
+from patchswarm.daemon.sharded.part import THREADS_PER_RANK, job_bytes_for
 
 CORES = 64
 RANKS_PER_NODE = 8
@@ -20,9 +22,7 @@ MEMORY_BYTES_PER_S = 200e9
 MODELS_GB = (16, 500, 1000)
 NODES = (16, 1)
 
-_CHUNK_COVERS_BYTES = 256 << 20
-_ENCODING_THREADS = min(CORES, RANKS_PER_NODE * MAX_BUFFERS // BATCHES_AT_ONCE)
-"""Each run of a rank's buffers keeps one thread busy."""
+_ENCODING_THREADS = min(CORES, RANKS_PER_NODE * THREADS_PER_RANK)
 _COPY_PASSES = 3
 """The rank reads its tensors, and a write to a buffer also reads its cache line."""
 _ENCODE_PASSES = 2
@@ -44,10 +44,11 @@ class Projection:
         """Return the seconds that each stage adds."""
         node_bytes, scale = size_bytes / nodes, size_bytes / self.large["bytes"]
         like_node = node_bytes * self.trainers  # the measured fleet's nodes would hold as much of this model
+        chunks = self.chunks(size_bytes, nodes)
         rank_s = self._scaled("rank", like_node / RANKS_PER_NODE)
         copy = max(rank_s, _COPY_PASSES * node_bytes / MEMORY_BYTES_PER_S)
         encode = max(
-            self._amdahl("trainer1", like_node, _ENCODING_THREADS),
+            self._amdahl("trainer1", like_node, chunks / nodes * self.trainers, _ENCODING_THREADS),
             (_ENCODE_PASSES * node_bytes + self._lines_bytes(node_bytes)) / MEMORY_BYTES_PER_S,
         )
         commit = self._scaled("commit", size_bytes)
@@ -57,7 +58,7 @@ class Projection:
 
         traffic_bytes = 2 * self._lines_bytes(size_bytes) + 3 * scale * self.large["delta bytes"]
         threads = Limits().threads_of(CORES, is_head=False)
-        host_s = max(self._amdahl("host until delta", size_bytes, threads), traffic_bytes / MEMORY_BYTES_PER_S)
+        host_s = max(self._amdahl("host until delta", size_bytes, chunks, threads), traffic_bytes / MEMORY_BYTES_PER_S)
         early = self.large["host while copying"] / self.large["host until delta"]
         decode = host_s - min(early * host_s, copy + encode)
         return {
@@ -68,6 +69,13 @@ class Projection:
             "decode": decode,
             "read delta": self._scaled("reader", size_bytes),
         }
+
+    def chunks(self, size_bytes: float, nodes: int) -> float:
+        """Return the number of chunks that the daemons would make on fast links."""
+        share = self.large["patch bytes"] / self.large["bytes"]
+        wanted = few_chunks(int(size_bytes * share), [1], CORES)
+        chosen, _ = plan_sizes(int(size_bytes), share, wanted, incremental=True, fast_links=True)
+        return size_bytes / job_bytes_for(chosen, int(size_bytes / nodes), _ENCODING_THREADS)
 
     def table(self) -> str:
         """Return the assumptions and a Markdown table."""
@@ -100,16 +108,32 @@ class Projection:
         fixed_s, slope = self._split(name)
         return fixed_s + slope * size_bytes
 
-    def _amdahl(self, name: str, size_bytes: float, threads: int) -> float:
-        """Return a daemon's wall time.
-
-        Much of the time under the GIL is spent per chunk. If the larger model had fewer additional chunks than its
-        additional bytes would make in a huge model, the slope is raised to match.
-        """
-        more_bytes, more_chunks = (self.large[each] - self.small[each] for each in ("bytes", "chunks"))
-        denser = max(1.0, more_bytes / _CHUNK_COVERS_BYTES / max(more_chunks, 1.0))
+    def _amdahl(self, name: str, size_bytes: float, chunks: float, threads: int) -> float:
         parallel_s = self._scaled(name, size_bytes) - self._scaled(f"{name} GIL", size_bytes)
-        return self._scaled(f"{name} GIL", denser * size_bytes) + max(parallel_s, 0.0) / threads
+        return self._worst_case(f"{name} GIL", size_bytes, chunks) + max(parallel_s, 0.0) / threads
+
+    def _worst_case(self, name: str, size_bytes: float, chunks: float) -> float:
+        """Return the longest time that agrees with both measurements, given costs per step, per byte and per chunk.
+
+        Two measurements leave one of the three costs open. The extremes are where one of them is zero.
+        """
+        small, large = self.small[name], self.large[name]
+        counts = [
+            (1.0, 1.0, 1.0),
+            (self.small["bytes"], self.large["bytes"], size_bytes),
+            (self.small["chunks"], self.large["chunks"], chunks),
+        ]
+        times = []
+        for (a_small, a_large, a_wanted), (b_small, b_large, b_wanted) in combinations(counts, 2):
+            if determinant := a_small * b_large - a_large * b_small:
+                a, b = (
+                    (small * b_large - large * b_small) / determinant,
+                    (large * a_small - small * a_large) / determinant,
+                )
+                times += [a * a_wanted + b * b_wanted] if min(a, b) >= 0 else []
+        # Noise can leave no solution. All of the larger model's time then counts as growing.
+        growing = counts[::2] if large < small else counts
+        return max(times or [large * wanted / measured for _, measured, wanted in growing])
 
     def _lines_bytes(self, size_bytes: float) -> float:
         """Return the size of the cache lines that a step changes."""
