@@ -1,33 +1,42 @@
-"""Join large buffers into a bytes object without the GIL, which `bytes.join` holds for anything but large bytes."""
+"""Join large buffers without the GIL, which `bytes.join` holds for anything but large bytes."""
 
 from __future__ import annotations
 
-import ctypes
 from collections.abc import Sequence
 from typing import Any, Final
 
 import numpy as np
+from numpy.typing import NDArray
 
 from ._memory import address_of, copy_bytes
 from .bits import leaf_kernel
 
 _LARGE_BYTES: Final = 32 << 10
 
-# With a null pointer, this returns a bytes object that its creator may fill before anyone else sees it.
-_unfilled: Final = ctypes.PYFUNCTYPE(ctypes.py_object, ctypes.c_void_p, ctypes.c_ssize_t)(
-    ("PyBytes_FromStringAndSize", ctypes.pythonapi)
-)
-
 
 def joined(parts: Sequence[bytes | memoryview]) -> bytes:
     """Return the same as `b"".join(parts)`, for contiguous parts of bytes."""
-    sizes = [len(part) for part in parts]
-    if sum(sizes) <= _LARGE_BYTES * len(parts):
+    size = sum(map(len, parts))
+    if size <= _LARGE_BYTES * len(parts):
         return b"".join(parts)
-    out: bytes = _unfilled(None, sum(sizes))
-    target, *starts = (address_of(np.frombuffer(each, np.uint8)) for each in (out, *parts))
-    copy_parts(np.array((starts, sizes), np.int64), target)
+    out = bytes(size)  # nobody else has seen it yet, so it may still be written to
+    _fill(np.frombuffer(out, np.uint8), parts)
     return out
+
+
+def gathered(parts: Sequence[bytes | memoryview]) -> bytes | memoryview:
+    """Like `joined`, but return a view for large parts. That spares zeroing the memory under the GIL."""
+    size = sum(map(len, parts))
+    if size <= _LARGE_BYTES * len(parts):
+        return b"".join(parts)
+    out = np.empty(size, np.uint8)
+    _fill(out, parts)
+    return out.data
+
+
+def _fill(out: NDArray[np.uint8], parts: Sequence[bytes | memoryview]) -> None:
+    starts = [address_of(np.frombuffer(part, np.uint8)) for part in parts]
+    copy_parts(np.array((starts, [len(part) for part in parts]), np.int64), address_of(out))
 
 
 @leaf_kernel

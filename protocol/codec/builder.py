@@ -45,7 +45,7 @@ class ChunkBuilder:
         self._options = options
         self._max_size = max_size
         self._events: Events | None = None
-        self._others: list[bytes] = []  # the open chunk's records that no kernel wrote
+        self._others: list[bytes | memoryview] = []  # the open chunk's records that no kernel wrote
         self._full: list[EncodedChunk] = []
         self._trials: list[EncodedChunk] = []
         self._tried = np.zeros_like(self.open.counts)  # the open chunk's counts when trials were last taken

@@ -13,7 +13,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ..dtypes import BITS, Kind, width_bytes
-from ._joining import joined
+from ._joining import gathered, joined
 from .bands import SAMPLE_WINDOW, alike, plan_cuts, sample_levels
 from .bitstream import write_events
 from .dense import choose_dense, encode_dense, total_size
@@ -158,7 +158,7 @@ class EncodedRecord:
     """A finished record; that of a sparse one lacks its type and table number until it is put into a chunk."""
 
     table: bytes | None
-    body: bytes
+    body: bytes | memoryview
     elements: int
     changed: int
     raw_bytes: int
@@ -211,7 +211,7 @@ def split_into_chunks(records: Iterable[EncodedRecord], max_size: int) -> list[l
 def pack_chunk(records: Sequence[EncodedRecord]) -> EncodedChunk:
     """Join records and the tables that they use into a chunk."""
     tables: dict[bytes, int] = {}
-    parts: list[bytes] = []
+    parts: list[bytes | memoryview] = []
     elements = changed = raw_bytes = payload_bytes = 0
     for record in records:
         if record.table is not None:
@@ -441,4 +441,4 @@ class KindEncoder:
             parts = halves(draft, self.kind)
             if len(parts) > 1:
                 return [record for half in parts for record in self._dense(half)]
-        return [EncodedRecord(None, joined(body), covered * 8 // BITS[self.kind], changed, covered, payload)]
+        return [EncodedRecord(None, gathered(body), covered * 8 // BITS[self.kind], changed, covered, payload)]

@@ -10,7 +10,7 @@ from support.codec_reference import apply as reference_apply
 from support.codec_reference import huffman as reference_huffman
 
 from patchswarm.protocol.codec import dense
-from patchswarm.protocol.codec._joining import joined
+from patchswarm.protocol.codec._joining import gathered, joined
 from patchswarm.protocol.codec.chunk import CodecOptions, Span, apply_chunk, encode_spans
 from patchswarm.protocol.codec.pieces import elements_of
 from patchswarm.protocol.codec.planes import LONGEST, assign_lengths, expand_huffman, huffman_parts, plan_lengths
@@ -152,4 +152,4 @@ def test_planes_join_to_the_elements_that_were_split(dtype, rotated):
 def test_large_parts_join_like_small_ones():
     large = skewed(200_000, 40.0)
     for parts in ([], [b"a", b""], [b"head", large.data, b"", large.data[7:], large.tobytes()]):
-        assert joined(parts) == b"".join(parts)
+        assert joined(parts) == gathered(parts) == b"".join(parts)
