@@ -250,7 +250,8 @@ def words(tensor: Tensor) -> np.ndarray[Any, Any]:
 def inside(options: argparse.Namespace) -> int:
     """Measure the plugin's cost inside an engine."""
     print(f"CPU time of one of 8 ranks, one thread, torch {torch.__version__}; baseline: {options.baseline or 'none'}")
-    document, targets = {}, []
+    document = {}
+    targets: list[Target] = []
     with termination_as_exit(), tempfile.TemporaryDirectory(prefix="ps-be-") as root, LocalFleet(Path(root)) as fleet:
         head = fleet.add_head()
         for name, moe in engine_cost.models(options.scale, options.only).items():

@@ -124,7 +124,7 @@ def measure(head: Node, root: Path, moe: Moe, baseline: str) -> dict[str, dict[s
                     staged = each.send("Stage", attempt="", manifest=version.manifest, **ends, **where)
                     reloads = bool(staged["reply"].get("repacked"))
                     pause_s = each.send("Commit", manifest=version.manifest, reload=reloads)["cpu_s"]
-                    if number == len(SHARES) - 1 and not reloads:  # before a reload could hide a wrong write
+                    if (who == CURRENT or number == len(SHARES) - 1) and not reloads:  # a reload would hide errors
                         note(
                             "verification, ns per element",
                             who,
