@@ -47,7 +47,8 @@ def locate(work: Any, shapes: Any, axes: Any, copies: Any, cursor: Any, position
     `cursor` is the row of `work` and the change in it to continue at. `ends` gets the length after each row.
     Coordinates are computed in doubles, which are exact below 2**50 and, unlike integer division, are vectorised.
     """
-    rests, offsets, size = np.empty(BLOCK), np.empty(BLOCK), 0
+    size: Any = 0
+    rests, offsets = np.empty(BLOCK), np.empty(BLOCK)
     inside, chosen = np.empty(BLOCK, np.uint8), np.empty(BLOCK, np.uint32)
     for row in range(cursor[0], work.shape[0]):
         indices, width, count, values = work[row, 0], work[row, 1], work[row, 2], work[row, 3]
