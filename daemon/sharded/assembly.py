@@ -14,9 +14,11 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import secrets
-from collections.abc import Sequence
+import time
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
+from typing import TypeVar
 
 from ...protocol.chain.snapshot_policy import due_anchors, size_of
 from ...protocol.errors import MessageError
@@ -53,6 +55,8 @@ from ..publish.context import PublishContext, Signed
 from ..publish.publisher import Reservation
 from ..publish.version_encoder import FIRST_PATCH_SHARE
 from ..runtime.threads import finish
+
+_T = TypeVar("_T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,6 +113,8 @@ class Assembly:
         self._listed: list[tuple[int, NewChunks]] = []  # with the number of the part
         self._unlisted: list[int] = []  # each part's first index that no page has
         self._committed = False
+        self.join_s = 0.0
+        """The CPU seconds that verifying the reports and joining their hashes took."""
 
     def snapshot_due(self, full_every: int) -> bool:
         """Return whether a new host's patch chain is missing, too long, or depends on a node that has left."""
@@ -153,8 +159,17 @@ class Assembly:
             raise RefusedError(
                 f"{len(self._nodes)} nodes were authorised, but {len(parts)} supplied a part", remedy="publish again"
             )
-        reports = await asyncio.to_thread(lambda: list(map(self._report, self._nodes, parts)))
+        reports = await self._joining(lambda: list(map(self._report, self._nodes, parts)))
         return await finish(self._commit(reports))
+
+    async def _joining(self, work: Callable[[], _T]) -> _T:
+        def timed() -> _T:
+            began = time.thread_time()
+            result = work()
+            self.join_s += time.thread_time() - began
+            return result
+
+        return await asyncio.to_thread(timed)
 
     def _check_nodes(self) -> None:
         if len(self._nodes) > MAX_NODES:
@@ -209,7 +224,7 @@ class Assembly:
         if self._streamed is not None and not streamed:
             await self._give_up()
         try:
-            manifest, patches = await asyncio.to_thread(self._describe, reports)
+            manifest, patches = await self._joining(partial(self._describe, reports))
             persist, patch = partial(self._persist, patches[0].target), patches[0]
             parts = [OpeningPart(part.node, part.key, part.first, part.layout) for part in patch.parts]
             opening = self._opening(patch.source, patch.attempt, parts, sum(part.count for part in patch.parts))

@@ -29,10 +29,10 @@ def test_a_delta_must_hold_exactly_what_the_step_changed(tmp_path, monkeypatch):
 
 def figures(gib, **changes):
     """Every time is 10 ms plus a rate per GiB."""
-    rates = {"rank": 0.1, "trainer1": 0.33, "trainer1 GIL": 0.01, "commit": 0.001, "reader": 0.002}
+    rates = {"rank": 0.1, "trainer1": 0.33, "trainer1 GIL": 0.01, "join": 0.001, "reader": 0.002}
     rates |= {"host until delta": 0.065, "host until delta GIL": 0.001}
     sizes = {"bytes": gib * GIB, "patch bytes": gib * 1.25e6, "delta bytes": gib * 5e6, "chunks": 4 * gib}
-    rest = {"changed": 0.0015, "downloaded early": 0.0, "host while copying": 0.0}
+    rest = {"commit wall": 0.114, "changed": 0.0015, "downloaded early": 0.0, "host while copying": 0.0}
     return {name: 0.01 + rate * gib for name, rate in rates.items()} | sizes | rest | changes
 
 
@@ -41,7 +41,7 @@ def test_the_projection_scales_slopes_and_overlaps_only_what_was_measured():
         return Projection(figures(1), figures(4, **changes), 2).stages(1024 * GIB, nodes)
 
     plain = stages()
-    expected = {"copy": 1.61, "encode": 1.29 + 1.28, "commit": 1.034, "transfer": 1.024, "decode": 1.034 + 4.096}
+    expected = {"copy": 1.61, "encode": 1.29 + 1.28, "commit": 1.134, "transfer": 1.024, "decode": 1.034 + 4.096}
     assert plain == pytest.approx(expected | {"read delta": 2.058})
     assert stages(1)["encode"] == pytest.approx(0.01 + 16 * 2.56)
     assert stages(**{"downloaded early": 0.75}) == pytest.approx(plain | {"transfer": 0.256})

@@ -71,7 +71,8 @@ class ShardedSessions:
             await _until(lambda: replica.slots.find(made.patch.target) is not None, _SETTLE_S)
         ended = time.perf_counter()
         self.published(stream, (made.manifest.epoch, made.manifest.version), ended - began)
-        connection.send(messages.Done(_result(made, {"commit": ended - committing, "total": ended - began})))
+        seconds = {"join": assembly.join_s, "commit": ended - committing, "total": ended - began}
+        connection.send(messages.Done(_result(made, seconds)))
 
     async def supply(self, connection: Connection, join: messages.Join, assembly: Assembly | None = None) -> None:
         """Encode a rank's batches, and seal the node's part if this rank asks for it. The leader has the `assembly`."""

@@ -51,7 +51,7 @@ class Projection:
             self._amdahl("trainer1", like_node, chunks / nodes * self.trainers, _ENCODING_THREADS),
             (_ENCODE_PASSES * node_bytes + self._lines_bytes(node_bytes)) / MEMORY_BYTES_PER_S,
         )
-        commit = self._scaled("commit", size_bytes)
+        commit = self.large["commit wall"] - self.large["join"] + self._scaled("join", size_bytes)
 
         link_s = scale * self.large["patch bytes"] / LINK_BYTES_PER_S
         transfer = link_s - min(self.large["downloaded early"] * link_s, copy + encode)
