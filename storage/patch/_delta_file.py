@@ -6,8 +6,9 @@ import errno
 import tempfile
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from dataclasses import dataclass
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, Final
+from typing import IO, Final
 
 import msgspec
 import numpy as np
@@ -15,11 +16,44 @@ from numpy.typing import NDArray
 
 from ..errors import LoadInFullError, NoSpaceError, StorageError
 
-if TYPE_CHECKING:
-    from .tensor_delta import Tensor
-
 MAX_HEADER_BYTES: Final = 100_000_000
 """What the safetensors library reads."""
+_INT32_ELEMENTS: Final = 2**31 - 1
+
+# Bytes of an element by safetensors dtype; what is not here is addressed by the byte.
+_WIDTHS: Final = {"F16": 2, "BF16": 2, "U16": 2, "I16": 2, "F32": 4, "U32": 4, "I32": 4} | dict.fromkeys(
+    ("F64", "U64", "I64", "C64"), 8
+)
+_OWN_BYTE: Final = frozenset({"BOOL", "U8", "I8", "F8_E4M3", "F8_E5M2", "F8_E8M0"})
+
+
+@dataclass(frozen=True, slots=True)
+class Tensor:
+    """One tensor of both versions."""
+
+    name: str
+    dtype: str
+    shape: tuple[int, ...]
+    size_bytes: int
+    old: int
+    """Its region in the old layout."""
+    new: int
+    """Its region in the new one."""
+
+    @property
+    def width(self) -> int:
+        """Bytes of what an index counts."""
+        return _WIDTHS.get(self.dtype, 1)
+
+    @property
+    def values_dtype(self) -> str:
+        """The dtype of its values in a delta."""
+        return self.dtype if self.dtype in _WIDTHS or self.dtype in _OWN_BYTE else "U8"
+
+    @property
+    def index_width(self) -> int:
+        """Bytes of one of its indices."""
+        return 4 if self.size_bytes // self.width <= _INT32_ELEMENTS else 8
 
 
 class TensorTable:

@@ -28,49 +28,13 @@ from ...protocol.codec._memory import address_of
 from ...protocol.wire.layout import Layout, Role
 from ..checkpoint.mapped_files import MappedFiles
 from ..errors import LoadInFullError
-from . import _delta_file
-from ._delta_file import TensorTable, delta_file, storing
+from ._delta_file import MAX_HEADER_BYTES, Tensor, TensorTable, delta_file, storing
 
-MAX_HEADER_BYTES: Final = _delta_file.MAX_HEADER_BYTES
+__all__ = ["MAX_HEADER_BYTES", "Change", "Tensor", "Work", "changes_of", "common_tensors", "compare", "write_delta"]
+
 _TILE_BYTES: Final = 16 << 20
 """So much is compared in one call. It bounds the memory that the differences take."""
 _COPY_BYTES: Final = 1 << 30
-_INT32_ELEMENTS: Final = 2**31 - 1
-
-# Bytes of an element by safetensors dtype; what is not here is addressed by the byte.
-_WIDTHS: Final = {"F16": 2, "BF16": 2, "U16": 2, "I16": 2, "F32": 4, "U32": 4, "I32": 4} | dict.fromkeys(
-    ("F64", "U64", "I64", "C64"), 8
-)
-_OWN_BYTE: Final = frozenset({"BOOL", "U8", "I8", "F8_E4M3", "F8_E5M2", "F8_E8M0"})
-
-
-@dataclass(frozen=True, slots=True)
-class Tensor:
-    """One tensor of both versions."""
-
-    name: str
-    dtype: str
-    shape: tuple[int, ...]
-    size_bytes: int
-    old: int
-    """Its region in the old layout."""
-    new: int
-    """Its region in the new one."""
-
-    @property
-    def width(self) -> int:
-        """Bytes of what an index counts."""
-        return _WIDTHS.get(self.dtype, 1)
-
-    @property
-    def values_dtype(self) -> str:
-        """The dtype of its values in a delta."""
-        return self.dtype if self.dtype in _WIDTHS or self.dtype in _OWN_BYTE else "U8"
-
-    @property
-    def index_width(self) -> int:
-        """Bytes of one of its indices."""
-        return 4 if self.size_bytes // self.width <= _INT32_ELEMENTS else 8
 
 
 @dataclass(frozen=True, slots=True)
