@@ -1,4 +1,4 @@
-"""A vLLM plugin for tests: add what vLLM's CPU backend lacks for the forward pass of a MoE on several ranks."""
+"""Plugins for tests: add what the engines' CPU backends lack for the forward pass of a MoE on several ranks."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import torch.distributed as dist
 
 
 def register() -> None:
-    """Implement two collectives with gloo, and make the experts' kernel skip the experts of other ranks."""
+    """Implement two of vLLM's collectives with gloo, and make its kernel skip the experts of other ranks."""
     communicator = importlib.import_module("vllm.distributed.device_communicators.cpu_communicator").CpuCommunicator
     communicator.all_gatherv, communicator.reduce_scatterv = _all_gatherv, _reduce_scatterv
     experts = importlib.import_module("vllm.model_executor.layers.fused_moe.experts.cpu_moe").CPUUnquantizedExperts
@@ -23,6 +23,12 @@ def register() -> None:
         apply(kernel, **arguments | {"topk_ids": local.clamp(0), "expert_map": None})
 
     experts.apply = apply_local
+
+
+def register_sglang() -> None:
+    """Tell SGLang's plain attention how to pad a batch, which data-parallel attention needs."""
+    backend = importlib.import_module("sglang.srt.layers.attention.torch_native_backend").TorchNativeAttnBackend
+    backend.get_cpu_graph_seq_len_fill_value = lambda _: 1
 
 
 def _all_gatherv(group: Any, inputs: Any, dim: int = 0, sizes: list[int] | None = None) -> Any:
@@ -38,4 +44,4 @@ def _reduce_scatterv(group: Any, tensor: torch.Tensor, dim: int = -1, sizes: lis
     total = tensor.to(torch.float32, copy=True)
     dist.all_reduce(total, group=group.cpu_group)
     parts = total.split_with_sizes(sizes, dim) if sizes else total.chunk(group.world_size, dim)
-    return parts[group.rank_in_group].to(tensor.dtype)
+    return parts[int(group.rank_in_group)].to(tensor.dtype)

@@ -184,7 +184,9 @@ def _write_entry_points(folder: Path) -> Path:
         shutil.copy(Path(__file__).with_name(f"{name}.py"), folder)
         project["entry-points"]["vllm.general_plugins"][name] = f"{name}:register"
     if device() == "cpu":
-        project["entry-points"]["sglang.srt.plugins"]["mtp_draft"] = "mtp_draft:register_sglang"
+        project["entry-points"]["sglang.srt.plugins"] |= {
+            name: f"{name}:register_sglang" for name in ("mtp_draft", "cpu_parallel")
+        }
     lines = []
     for group, points in project["entry-points"].items():
         lines += [f"[{group}]", *(f"{name} = {target}" for name, target in points.items())]
