@@ -58,7 +58,7 @@ class Staging:
         self._refused = b""
 
     def accepts(self, attempt: bytes) -> bool:
-        """Whether a patch has not been found unsuitable."""
+        """Whether a patch has been neither found unsuitable nor staged before."""
         return attempt != self._refused
 
     def lacks(self, attempt: bytes, here: int) -> int:
@@ -74,7 +74,7 @@ class Staging:
         """Decode the remaining chunks of a signed patch, and set `staged`. Returns False if that is not possible."""
         if not self._add(patch, source, lambda done: chunk_readers(self._store, patch, done)) or not self._begun:
             return False
-        log, self._begun = self._begun.log, None
+        log, self._begun, self._refused = self._begun.log, None, patch.attempt  # a retry decodes it afresh
         try:
             log.finish()
         except OSError:

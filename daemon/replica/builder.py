@@ -183,7 +183,7 @@ class VersionBuilder:
         writer, applied = started
         if staged is not None and not applied and (staged.source.manifest, staged.target) == _ends(route[0]):
             self.applying = route[0]
-            self._replay(staged.logs, writer, self._hash_for(route[0]) if hashing and len(route) == 1 else None)
+            self._replay(staged.logs, writer)
             self._apply(route[1:], writer, 0, hashing=hashing)
         else:
             self._apply(route, writer, applied, hashing=hashing)
@@ -306,16 +306,16 @@ class VersionBuilder:
             _log.info("copying the standby slot", stream=behind.stream, reason=str(error))
         return None
 
-    def _replay(self, logs: Sequence[ChangeLog], writer: SlotWriter, hash_block: BlockHash | None = None) -> SlotWriter:
+    def _replay(self, logs: Sequence[ChangeLog], writer: SlotWriter) -> SlotWriter:
         def replay(log: ChangeLog, number: int) -> None:
-            writer.replay(log.batch(number), hashing=hash_block is not None, logged=True)
+            writer.replay(log.batch(number), logged=True)
 
         try:
             for log in logs:
                 writer.advance(log.layout)
-                writer.hash_with(hash_block or block_digest)
                 writer.recorder.adopt(log)
                 for_each(partial(replay, log), range(len(log)), self._threads)
+                log.check()
         except BaseException:
             writer.abort()
             raise

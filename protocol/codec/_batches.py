@@ -36,8 +36,8 @@ from .changes import RecordChanges
 from .decode import dense_values
 from .locate import locate_bands, locate_plain, scatter, shift_places, sort_events
 from .pieces import slot_pieces
-from .record import SPARSE, Reader, Segment
-from .ulp import frozen, order_of, spread_nibbles
+from .record import SPARSE, STEPS, Reader, Segment
+from .ulp import frozen, order_of, pack_nibbles, spread_nibbles
 
 MAX_EVENTS: Final = 1 << 20
 """A batch has at most this many changes, unless it is a single record. This bounds the decoder's memory."""
@@ -100,7 +100,10 @@ class Batch:
     def write(self, memory: Memory) -> None:
         """Write the new values, without checking the old ones."""
         if self.positions is None:
-            self.as_record().apply(memory.resolve)
+            data, at = pack_nibbles(self.new) if BITS[self.kind] == 4 else self.new.view(np.uint8), 0
+            for region, offset, size in self.segments.tolist():
+                memory.resolve(region, offset, size)[:] = data[at : at + size]
+                at += size
         elif self.positions.size:
             addresses, _owner = memory.addresses(self.segments)
             write_events(self.segments, addresses, BITS[self.kind], frozen(self.positions), frozen(self.new))
@@ -116,7 +119,8 @@ def decode_chunk(contents: bytes | bytearray | memoryview, memory: Memory) -> It
     for number, (type_, kind, events, elements, bands) in enumerate(index.records[:, : BANDS + 1].tolist()):
         if type_ != SPARSE:
             record = Reader(index.data[index.records[number, START] :].data).record(())
-            values = dense_values(record, slot_pieces(record.segments, memory.resolve, order_of(record.kind)))
+            olds = slot_pieces(record.segments, memory.resolve, order_of(record.kind)) if type_ == STEPS else []
+            values = dense_values(record, olds)
             yield Batch(record.kind, index.segments[slice(*index.records[number, FIRST : END + 1])], None, None, values)
             continue
         group = groups.get(kind)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import pairwise
@@ -65,6 +64,7 @@ class LoggedDelta:
         self._start = changes.source.layout
         self._tiles = self._start.derived(_Tiles)
         self._threads = threads
+        self._logs = changes.logs
         self._owners: list[object] = []
         runs = np.concatenate([self._runs_of(log) for log in changes.logs])
         runs = runs[runs[:, 0].argsort(kind="stable")]
@@ -99,7 +99,6 @@ class LoggedDelta:
             positions = 0 if batch.positions is None else address_of(batch.positions)
             described[number] = BITS[batch.kind], positions, address_of(batch.new), batch.new.size
 
-        self._owners.append(log)
         for_each(describe, range(len(log)), self._threads)
         regions, rows = self._regions(log.layout), log.segments()
         numbers = np.full(max(regions.max(initial=0), rows[:, 0].max(initial=0)) + 1, -1)
@@ -135,7 +134,8 @@ class LoggedDelta:
             sizes = counts * widths
             weights = np.maximum(rows[:, 2] - rows[:, 1], sizes.sum(axis=0) * (WORK_BYTES // _BUFFER_BYTES))
             self._spread(partial(self._write_tiles, out.fileno(), offsets, sizes), weights, check)
-            out.seek(0, os.SEEK_END)
+            for log in self._logs:
+                log.check()
             return out
 
     def _write_tiles(self, descriptor: int, offsets: _Ints, sizes: _Ints, tiles: slice) -> None:

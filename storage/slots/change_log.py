@@ -26,7 +26,7 @@ from ...protocol.dtypes import Kind, width_bytes
 from ...protocol.wire.layout import Layout
 from ...protocol.wire.manifest import Transition
 from ..errors import LoadInFullError
-from ..memory_map import map_array
+from ..memory_map import map_array, shows_zeros
 from .table import Slot
 
 MAX_STEPS: Final = 8
@@ -34,6 +34,7 @@ MIN_BUDGET_BYTES: Final = 16 << 20
 _MODEL_SHARE: Final = 8
 _FREE_SPACE_SHARE: Final = 4
 _ALIGN: Final = 8
+_DAMAGED: Final = "the cached changes of a recent step are damaged: load the version in full"
 
 
 def budget_bytes(layout: Layout) -> int:
@@ -121,9 +122,14 @@ class ChangeLog:
         hasher = xxhash.xxh3_64()
         hasher.update(self._data[entry.offset : end].data)
         if hasher.intdigest() != entry.checksum:
-            raise LoadInFullError("the cached changes of a recent step are damaged: load the version in full")
+            raise LoadInFullError(_DAMAGED)
         positions, old = (*arrays, None, None)[1:3]
         return Batch(entry.kind, entry.segments, positions, old, arrays[0])
+
+    def check(self) -> None:
+        """Raise LoadInFullError if an I/O error may have made entries read as zeros after they were returned."""
+        if shows_zeros(self._data):
+            raise LoadInFullError(_DAMAGED)
 
     def record(self, number: int) -> RecordChanges:
         """Return one entry as `batch` does, with its segments as tuples."""

@@ -9,7 +9,6 @@ from __future__ import annotations
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from itertools import compress
 from pathlib import Path
 from typing import Final, Protocol
 
@@ -72,42 +71,32 @@ class SettledBlocks:
     """
 
     def __init__(self, layout: Layout) -> None:
-        self.blocks, self._firsts = layout.derived(_blocks_of)
+        self.blocks, self._sizes, self._firsts = layout.derived(_blocks_of)
         """Rows of (file, offset, size)."""
-        self._written = np.zeros(len(self.blocks), np.int64)
+        self._left = self._sizes.copy()
         self._digests: dict[int, bytes] = {}
         self._lock = threading.Lock()
 
     def written(self, file: int, offset: int, size: int) -> list[int]:
         """Note that a range of a file has been written. Returns the blocks that nothing is left to be written to."""
-        return self.add(np.array([(file, offset, size)], np.int64))
-
-    def add(self, ranges: NDArray[np.int64]) -> list[int]:
-        """The same as `written`, for rows of (file, offset, size)."""
-        ranges = ranges[ranges[:, 2] > 0]
-        starts, ends = ranges[:, 1], ranges[:, 1] + ranges[:, 2]
-        counts = (ends - 1) // BLOCK_BYTES - starts // BLOCK_BYTES + 1
-        rows = np.repeat(np.arange(len(ranges)), counts)
-        within = np.arange(len(rows)) + (starts // BLOCK_BYTES - np.cumsum(counts) + counts)[rows]
-        parts = np.minimum(ends[rows], (within + 1) * BLOCK_BYTES) - np.maximum(starts[rows], within * BLOCK_BYTES)
-        numbers = self._firsts[ranges[rows, 0]] + within
+        settled, left, end = [], self._left, offset + size
+        number, edge = self._firsts[file] + offset // BLOCK_BYTES, offset - offset % BLOCK_BYTES
         with self._lock:
-            np.add.at(self._written, numbers, parts)
-            excess = self._written[numbers] - self.blocks[numbers, 2]
-            for number in numbers[excess > 0].tolist():
-                self._digests.pop(number, None)
-        return list(dict.fromkeys(numbers[excess == 0].tolist()))
+            while offset < end:
+                edge += BLOCK_BYTES
+                left[number] -= min(end, edge) - offset
+                if left[number] == 0:
+                    settled.append(number)
+                elif left[number] < 0:
+                    self._digests.pop(number, None)
+                number, offset = number + 1, edge
+        return settled
 
     def hashed(self, number: int, digest: bytes) -> None:
         """Keep what a settled block hashes to, unless it was written to meanwhile."""
-        self.keep([number], np.frombuffer(digest, np.uint8)[None])
-
-    def keep(self, numbers: list[int], digests: NDArray[np.uint8]) -> None:
-        """The same as `hashed`, for blocks and the rows of their digests."""
         with self._lock:
-            settled = (self._written[numbers] == self.blocks[numbers, 2]).tolist()
-            rows = digests.view(f"V{digests.shape[1]}").ravel().tolist()
-            self._digests.update(compress(zip(numbers, rows, strict=True), settled))
+            if self._left[number] == 0:
+                self._digests[number] = digest
 
     def block(self, number: int) -> tuple[int, int, int]:
         """(file, offset, size) of a block."""
@@ -124,10 +113,10 @@ class SettledBlocks:
         return int(self.blocks[:, 2].sum() - self.blocks[list(self.digests()), 2].sum())
 
 
-def _blocks_of(layout: Layout) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
-    """Return the (file, offset, size) of every block, and the number of each file's first block."""
+def _blocks_of(layout: Layout) -> tuple[NDArray[np.int64], list[int], list[int]]:
+    """Return the (file, offset, size) of every block, the sizes alone, and the number of each file's first block."""
     blocks = block_table(layout)
-    return blocks, np.searchsorted(blocks[:, 0], np.arange(len(layout.files)))
+    return blocks, blocks[:, 2].tolist(), np.searchsorted(blocks[:, 0], np.arange(len(layout.files))).tolist()
 
 
 class SlotWriter:
@@ -186,14 +175,14 @@ class SlotWriter:
                 return False
             return True
 
-    def replay(self, record: RecordChanges | Batch, *, hashing: bool = False, logged: bool = False) -> None:
+    def replay(self, record: RecordChanges | Batch, *, logged: bool = False) -> None:
         """Apply changes that are already decoded, without checking the old values.
 
         With `logged`, they come from a log that the recorder has adopted.
         """
         with self._working() as mapped:
             batch = record if isinstance(record, Batch) else Batch.of(record)
-            self._write(mapped, batch, hashing=hashing, logged=logged)
+            self._write(mapped, batch, hashing=False, logged=logged)
 
     def fill(self, region: int, offset: int, data: Bytes) -> None:
         """Overwrite a range of a region with `data`."""
@@ -209,9 +198,10 @@ class SlotWriter:
         done = AppliedChunk()
         for batch in decode_chunk(contents, mapped):
             self._write(mapped, batch, hashing=hashing, logged=False)
-            done.elements += batch.size_bytes * 8 // BITS[batch.kind]
+            size_bytes = batch.size_bytes
+            done.elements += size_bytes * 8 // BITS[batch.kind]
             done.changed += batch.new.size
-            done.raw_bytes += batch.size_bytes
+            done.raw_bytes += size_bytes
             done.records += batch.records
         return done
 
@@ -231,10 +221,12 @@ class SlotWriter:
             self.scanned = True
         if hashing:
             self._hashing = True
-        if self._hashing and (numbers := self._settled.add(ranges)) and hashing:
-            blocks = self._settled.blocks[numbers]
+        settled = [n for each in ranges.tolist() for n in self._settled.written(*each)] if self._hashing else []
+        if settled and hashing:
+            blocks = self._settled.blocks[settled]
             addresses, _owner = mapped.file_addresses(blocks)
-            self._settled.keep(numbers, hash_ranges(addresses, blocks[:, 2], self._hash_block))
+            for number, digest in zip(settled, hash_ranges(addresses, blocks[:, 2], self._hash_block), strict=True):
+                self._settled.hashed(number, digest.tobytes())
 
     def _journal_extents(self, ranges: NDArray[np.int64]) -> None:
         """List the extents of (file, offset, size) rows in the journal, unless it has them."""
