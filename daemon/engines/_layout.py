@@ -383,6 +383,8 @@ class Layout:
             remedy = "The model's own loader computes with them, so no engine flag avoids that."
         elif prod(self._layout[largest][1]) == 1:
             remedy = "The engine merges or multiplies such scales. To avoid that, keep them the same in each version."
+        elif module in self._repackings and any(prod(self._layout[name][1]) == 1 for name in self._reloads[largest]):
+            remedy += " If it requantizes a fused layer to one scale, publish block scales (fp8_block=128) instead."
         _log.warning(
             "patchswarm: %.2g%% of the weights' bytes cannot be patched, such as %s. "
             "When they change, their modules are reloaded, which hold %.0f%% of the bytes. %s",
