@@ -107,7 +107,7 @@ async def serve(root: Path, config: Config, identity: Identity, manager: Service
 
 def _tell_of_compiling() -> None:
     """Nothing answers before all kernels are there, which takes a while where they are not on disk."""
-    _log.info("compiling kernels, once on this host: half a minute or so")
+    _log.info("compiling kernels, once on this host: about two minutes")
 
 
 def _tell(slot_dir: SlotDirectory) -> None:

@@ -30,7 +30,7 @@ _NATIVE: Final = "native"
 def compile_kernels(*, targets: tuple[str, ...], as_json: bool) -> None:
     """Compile the codec's kernels, so that daemons start in seconds.
 
-    Run it after installing or in an image build. It takes about a CPU minute per target. A daemon loads the fastest
+    Run it after installing or in an image build. It takes two CPU minutes per target. A daemon loads the fastest
     variant that its CPU supports. The code goes to NUMBA_CACHE_DIR if that is set, otherwise into the installed
     package, or to the user's cache directory if the package is read-only.
     """
