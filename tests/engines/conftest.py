@@ -36,7 +36,6 @@ ARGUMENTS = {
     "vllm-tp2": "--tensor-parallel-size 2",
     "vllm-dp2-parallel": "--data-parallel-size 2",
     "vllm-moe-dp2-ep2-parallel": "--data-parallel-size 2 --api-server-count 1 --enable-expert-parallel",
-    "vllm-moe-tp2-ep2-parallel": "--tensor-parallel-size 2 --enable-expert-parallel",
     "vllm-pp2-parallel": "--pipeline-parallel-size 2",
     "sglang-dp2-parallel": "--dp-size 2",
     "sglang-moe-attention-dp2-parallel": "--tp-size 2 --attn-dp-size 2",
