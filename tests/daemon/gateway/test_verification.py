@@ -85,9 +85,9 @@ async def test_damage_in_the_slot_does_not_reach_the_engine(serve, step, head, v
         (held,) = await head.node.service.versions(host.STREAM)
         with open(f"{held.path}/model.safetensors", "r+b") as file, mmap.mmap(file.fileno(), 0) as data:  # noqa: ASYNC230, PTH123
             data[-1] ^= 1
-        await gateway.until(lambda status: status.verification.mismatches)
-        status = await gateway.until(lambda status: len(status.moves) == 2)
-    assert status.verification.mismatches == 1
+        # The daemon may notice the write first. Either way, a later pass must find the slot and the engine equal.
+        passes = gateway.status.verification.passes
+        await gateway.until(lambda status: status.ready and status.verification.passes > passes + 1)
     assert [worker.model.bits() for worker in vllm.workers] == [Model(rank, weights(1)).bits() for rank in (0, 1)]
 
 
