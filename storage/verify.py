@@ -26,6 +26,9 @@ from .errors import StorageError
 from .parallel import for_each
 
 DIGEST_BYTES: Final = 32
+_RUNS_PER_THREAD: Final = 8
+"""Runs get longer with the model, because each costs time under the GIL. Several let the threads end together."""
+
 RUN_BLOCKS: Final = 16
 """The most blocks that one thread hashes in one call."""
 
@@ -199,7 +202,8 @@ def _hash_in_threads(source: ByteSource, blocks: _Blocks, threads: int, hash_blo
     if not len(blocks):
         return np.empty((0, CHECKSUM_BYTES if hash_block in (block_checksum, block_sum) else DIGEST_BYTES), np.uint8)
     files, offsets, sizes = blocks.T
-    starts = np.arange(len(blocks)) % min(RUN_BLOCKS, -(-len(blocks) // threads)) == 0
+    each = -(-len(blocks) // threads)
+    starts = np.arange(len(blocks)) % max(min(RUN_BLOCKS, each), each // _RUNS_PER_THREAD) == 0
     starts[1:] |= (files[1:] != files[:-1]) | (offsets[1:] != offsets[:-1] + sizes[:-1])
     runs = [blocks[first:last] for first, last in pairwise([*np.flatnonzero(starts).tolist(), len(blocks)])]
     hash_run, found = _run_hasher(source, hash_block), {}

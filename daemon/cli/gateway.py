@@ -108,7 +108,11 @@ def gateway(
     try:
         settings = msgspec.convert(section, Gateway, dec_hook=_as_given)
     except msgspec.ValidationError as error:
-        raise BadInputError(f"gateway: {error}", remedy="see 'patchswarm gateway --help'") from None
+        problem, _, key = str(error).removesuffix("`").partition(" - at `$.")
+        flags = {each.name: each.opts[0] for each in click.get_current_context().command.params}
+        raise BadInputError(
+            f"{flags.get(key, key) or 'gateway'}: {problem}", remedy="see 'patchswarm gateway --help'"
+        ) from None
     run(settings, connect.socket_of(place, socket), config.log, "json" if as_json else None)
 
 

@@ -73,9 +73,11 @@ def quantized(export: Export, model: Any, block: int, *, power_of_two: bool = Fa
 
     Raises BadInputError if the model is quantized already, or no layer can be quantized with this block size.
     """
+    if isinstance(block, bool) or block < 1:
+        raise BadInputError(f"fp8_block={block!r} is not a block size", remedy="pass a number such as 128, or None")
     if getattr(model.config, "quantization_config", None):
         raise BadInputError("fp8_block needs a model that is not quantized", remedy="publish it without fp8_block")
-    chosen, reasons = _choose(export, model, block) if block > 0 else (set(), {})
+    chosen, reasons = _choose(export, model, block)
     if not chosen:
         details = "".join(f"; {counted(names)}: {why}" for why, names in reasons.items())
         raise BadInputError(

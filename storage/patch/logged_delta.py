@@ -23,10 +23,10 @@ from ..slots.change_log import ChangeLog, Changes
 from ._delta_file import TensorTable, delta_file
 from .tensor_delta import Change, Tensor, Work, common_tensors
 
-WORK_BYTES: Final = 256 << 20
+WORK_BYTES: Final = 1 << 30
 """The most bytes of tensors that one call of the kernel covers."""
 
-_BUFFER_BYTES: Final = 4 << 20
+_BUFFER_BYTES: Final = 6 << 20
 """About the most that one call writes. This bounds a thread's memory."""
 
 _Ints = NDArray[np.int64]
@@ -112,8 +112,9 @@ class LoggedDelta:
         _merge.list_changes(self._tiles.rows[tiles], self._tensors, self._runs, targets, counts)
 
     def _spread(self, work: Callable[[slice], None], weights: _Ints, check: Callable[[], None]) -> None:
-        """Call `work` for runs of tiles that weigh about WORK_BYTES, in threads."""
-        groups = np.cumsum(weights) // WORK_BYTES
+        """Call `work` in threads, for runs of tiles that weigh up to about WORK_BYTES."""
+        each = max(int(weights.sum()) // self._threads, WORK_BYTES // 16)
+        groups = (np.cumsum(weights) - weights) // min(each, WORK_BYTES)
         bounds = [0, *(np.flatnonzero(groups[1:] != groups[:-1]) + 1).tolist(), len(weights)]
 
         def run(bound: tuple[int, int]) -> None:

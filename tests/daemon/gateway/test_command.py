@@ -223,6 +223,6 @@ def test_the_verify_period_reaches_the_gateway_or_is_refused(tmp_path, monkeypat
     arguments = ["gateway", "--listen", "127.0.0.1:0", "--home", str(tmp_path), "--socket", str(tmp_path / "s")]
     result = CliRunner().invoke(main, [*arguments, *(["--verify-period", given] if given else [])])
     if period_s is None:
-        assert (result.exit_code, "verify_period_s" in result.output) == (Exit.BAD_INPUT, True)
+        assert (result.exit_code, "--verify-period: " in result.output) == (Exit.BAD_INPUT, True)
     else:
         assert configured(started[0], "s").verify_period_s == period_s

@@ -67,6 +67,9 @@ def test_projections_that_engines_fuse_stay_unquantized_together(publisher, head
     assert {"lm_head", "model.layers.0.self_attn.q_proj", "model.layers.1.mlp.gate_proj"} <= set(skipped)
     with pytest.raises(BadInputError, match=r"fp8_block=128: .*no linear layer"):
         publisher.publish_model(model, fp8_block=128)
+    for block in (True, 0, -1):
+        with pytest.raises(BadInputError, match="not a block size"):
+            publisher.publish_model(model, fp8_block=block)
 
 
 TEXT = SIZES | {"head_dim": 16}

@@ -125,6 +125,7 @@ class Fleet:
         for _ in range(count):
             for name, value in self._step().items():
                 steps[name].append(value)
+            steps["read"].append(self.model.read_s())  # the memory's speed drifts on a shared machine
         self._settle(1.0)
         figures = {
             name: (statistics.median if "wall" in name else statistics.fmean)(values) for name, values in steps.items()
@@ -134,7 +135,7 @@ class Fleet:
             status = Path(f"/proc/{each.pid}/status").read_text()
             figures[f"{name} heap MiB"] = int(re.findall(r"RssAnon:\s+(\d+)", status)[0]) / 1024
             figures[f"{name} copies"] = _allocated_bytes(self._memory / name) / self.model.size_bytes
-        return figures | {"bytes": self.model.size_bytes, "read": self.model.read_s()}
+        return figures | {"bytes": self.model.size_bytes}
 
     def catch_up(self, missed: int) -> Figures:
         """Measure a host that was suspended for some steps, until it grants a lease of the latest version."""
@@ -150,7 +151,7 @@ class Fleet:
         self._wait()
         with self.host.client.lease(STREAM, self._version):
             spent = _spent("host", began, host.read())
-        return spent | {"bytes": self.model.size_bytes, "read": self.model.read_s()}
+        return spent | {"bytes": self.model.size_bytes, "read": statistics.fmean(self.model.read_s() for _ in range(5))}
 
     def _add(self, name: str) -> Node:
         node = self._fleet.nodes[name] = Node(self._fleet.root, name, "local")

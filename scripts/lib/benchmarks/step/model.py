@@ -5,7 +5,7 @@ from __future__ import annotations
 import statistics
 import time
 from collections.abc import Callable
-from functools import cache, partial
+from functools import cache, cached_property, partial
 from pathlib import Path
 
 import codec_data
@@ -70,17 +70,22 @@ class Model:
                 raise SystemExit(f"the delta of {changed.name} differs from the trainer's changes")
 
     def read_s(self) -> float:
-        """Return the CPU seconds that one thread takes to read the model's memory once, in the faster of two ways."""
+        """Return the CPU seconds that one thread takes to read the model's memory once."""
+        return _timed(self._read)
 
-        def timed(read: Callable[[], object]) -> float:
-            began = time.thread_time()
-            read()
-            return time.thread_time() - began
-
+    @cached_property
+    def _read(self) -> Callable[[], object]:
+        """The faster of two ways to read the model."""
         data = self.tensors.reshape(-1)
-        ways = data.max, partial(np.bitwise_xor.reduce, data.view(np.uint64))
-        return min(statistics.median(timed(read) for _ in range(3)) for read in ways)
+        ways: list[Callable[[], object]] = [data.max, partial(np.bitwise_xor.reduce, data.view(np.uint64))]
+        return min(ways, key=lambda read: statistics.median(_timed(read) for _ in range(3)))
 
     @staticmethod
     def _shift(number: int) -> int:
         return number * _ROTATION % ELEMENTS
+
+
+def _timed(work: Callable[[], object]) -> float:
+    began = time.thread_time()
+    work()
+    return time.thread_time() - began
