@@ -35,8 +35,8 @@ T = TypeVar("T")
 _SPARE_INDEXES: Final = 256
 """Spare indexes come in multiples of this, so that chunks are spread over the relays as if there were no gaps."""
 
-_ROUNDS: Final = 3
-"""Each thread should finish this many chunks, so that most of them leave before the last batch is encoded."""
+_ROUNDS: Final = 2
+"""Each thread should finish this many chunks, so that some of them leave before the last batch is encoded."""
 
 _LEAST_JOB_BYTES: Final = 64 * 1024 * 1024
 

@@ -37,7 +37,7 @@ from .sharded_session import BATCHES_AT_ONCE, ShardedSessions
 
 _log: Final = structlog.get_logger(__name__)
 
-MAX_BUFFERS: Final = 16
+MAX_BUFFERS: Final = 64
 _HELLO_BYTES: Final = 1024
 _CREDENTIALS: Final = struct.Struct("3i")
 
@@ -52,7 +52,7 @@ class TensorServer:
         self._driver = sessions.context.driver
         context = sessions.context
         self._buffers = max(
-            2, min(BATCHES_AT_ONCE * max(context.threads, 2), MAX_BUFFERS, context.memory_limit // (4 * BATCH_BYTES))
+            2, min(BATCHES_AT_ONCE * max(context.threads, 2), MAX_BUFFERS, context.memory_limit // (2 * BATCH_BYTES))
         )
         self._clients: set[asyncio.Task[None]] = set()
 

@@ -24,7 +24,7 @@ from ...publish.context import PublishContext
 from ...publish.publisher import Publisher
 from ...replica.replica import Replica
 from ...sharded.assembly import Assembled, Assembly
-from ...sharded.part import Part
+from ...sharded.part import THREADS_PER_RANK, Part
 from ...sharded.trainer_node import TrainerNode
 from ...trainer.transport import messages
 from .connection import Connection
@@ -34,8 +34,8 @@ _SETTLE_S: Final = 10.0
 
 _POLL_S: Final = 0.02
 
-BATCHES_AT_ONCE: Final = 4
-"""A rank hands over this many buffers with one message, because each message costs time under the GIL."""
+BATCHES_AT_ONCE: Final = 16
+"""A rank hands over up to this many buffers with one message, because each message costs time under the GIL."""
 
 
 @dataclass(frozen=True)
@@ -79,7 +79,7 @@ class ShardedSessions:
         async with self.trainer.join(join.granted.grant, join.granted.records, join.layout) as part:
             batches, known_bytes = await part.expect(join.batches)
             lost_chunks = self.trainer.lost_chunks(part.grant.stream)
-            at_once = min(BATCHES_AT_ONCE, len(connection.buffers) // 2)
+            at_once = max(min(BATCHES_AT_ONCE, len(connection.buffers) // 2, len(batches) // (2 * THREADS_PER_RANK)), 1)
             connection.send(messages.Joined(known_bytes, lost_chunks, at_once, part.key, part.indexes_wanted()))
             start = await connection.receive(messages.Start)
             await part.start(start.mode, start.numberings)
