@@ -103,7 +103,6 @@ class Staging:
                             raise _NotStagedError("it has several bands" if batch.scanned else "its log is too large")
 
                 for_each(decode, chunks(self._begun.decoded), self._threads)
-                files.check()
         except (StorageError, ProtocolError, OSError) as error:
             _log.debug("patch not staged", stream=of.stream, version=of.version, reason=str(error))
             self._refused = of.attempt
