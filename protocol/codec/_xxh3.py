@@ -40,7 +40,7 @@ _HALF: Final = _U(32)
 _FIRST: Final = np.array([_P32_3, _P64_1, _P64_2, _P64_3, _P64_4, _P32_2, _P64_5, _P32_1], np.uint64)
 
 _STRIPE: Final = 64
-_AHEAD_BYTES: Final = 4096  # a processor's own read-ahead stops at every page
+_AHEAD_BYTES: Final = 1024  # a processor's own read-ahead stops at every page
 _I32, _I64, _I128 = ir.IntType(32), ir.IntType(64), ir.IntType(128)
 _LANES: Final = ir.VectorType(_I64, STATE_WORDS)
 
