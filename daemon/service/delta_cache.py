@@ -132,8 +132,8 @@ class DeltaCache:
 
     def _newest(self, replica: Replica) -> int | None:
         """Return the newest version that is staged or served."""
-        found = (replica.staged and self._driver.view.manifest(replica.staged.target)) or replica.current()
-        return found.version if found else None
+        found = [replica.current(), replica.staged.logs[-1].target if replica.staged else None]
+        return max(((each.epoch, each.version) for each in found if each), default=(0, None))[1]
 
     async def _prepare(self, replica: Replica) -> None:
         """Make the delta of the staged step. A reader that asks for it learns why it cannot be made."""

@@ -7,7 +7,8 @@ from typing import Any, Final
 import numpy as np
 
 from ._batches import first_at_least
-from ._memory import array_at, copy_bytes, frozen_at, load_at, start_of
+from ._events import element_at
+from ._memory import array_at, copy_bytes, frozen_at, start_of
 from .bits import LANES, kernel, leaf_kernel, lowest_bit
 
 TILE_BYTES: Final = 2 << 20
@@ -20,15 +21,6 @@ OFFSET, SIZE, ORIGIN, ELEMENT_BITS, POSITIONS, VALUES, EVENTS = range(7)
 # The columns of a tensor. Its runs are in order of patch and offset. OLD and NEW are its addresses in two slots, or 0:
 # elements that equal OLD are left out where patches meet, and values are read from NEW instead of the batches.
 WIDTH, INDEX_WIDTH, FIRST_RUN, END_RUN, OLD, NEW = range(6)
-
-
-@leaf_kernel
-def _load(address: Any, width: Any) -> Any:
-    if width == 2:
-        return load_at(address, np.uint16)
-    if width == 1:
-        return load_at(address, np.uint8)
-    return load_at(address, np.uint32) if width == 4 else load_at(address, np.uint64)
 
 
 @leaf_kernel
@@ -102,15 +94,15 @@ def _merge(tensor: Any, runs: Any, first: Any, end: Any, indices: Any, values: A
             if 0 <= place * width < end - first:
                 marks[place >> 6] |= one << np.uint64(place & 63)
                 if not tensor[NEW]:
-                    _store(start_of(scratch) + place * width, width, _load(run[VALUES] + j * width, width))
+                    _store(start_of(scratch) + place * width, width, element_at(run[VALUES] + j * width, width))
     source, count = tensor[NEW] + first if tensor[NEW] else start_of(scratch), 0
     for q in range(((end - first) // width + LANES - 1) // LANES):
         word, marks[q] = marks[q], 0
         while word:
             place = q * LANES + lowest_bit(word)
             word &= word - one
-            value = _load(source + place * width, width)
-            if not tensor[OLD] or value != _load(tensor[OLD] + first + place * width, width):
+            value = element_at(source + place * width, width)
+            if not tensor[OLD] or value != element_at(tensor[OLD] + first + place * width, width):
                 if indices:
                     _store(
                         indices + count * tensor[INDEX_WIDTH], tensor[INDEX_WIDTH], np.uint64(first // width + place)

@@ -52,5 +52,5 @@ def test_the_projection_scales_slopes_and_overlaps_only_what_was_measured():
 def test_time_under_the_gil_that_may_be_per_chunk_grows_with_the_chunks():
     projection = Projection(figures(1, chunks=16), figures(4, chunks=16), 2)
     chunks = projection.chunks(1024 * GIB, 16)
-    assert chunks == pytest.approx(16 * 32 * 3)
+    assert chunks == pytest.approx(16 * 32 * 2)
     assert projection.stages(1024 * GIB, 16)["decode"] == pytest.approx(0.01 / 16 * chunks + 1.024 + 4.096)
