@@ -39,7 +39,7 @@ class TestTwoRanks:
         assert (report.method, report.loads, report.checked) == ("delta", 1, False), report
         assert await outputs(3) == [rig.fresh] * len(first)
         assert result["match"]
-        assert [rank["checked"] > 0 for rank in result["ranks"]] == [True, True]
+        assert [(rank["checked"] > 0, rank["unchecked"]) for rank in result["ranks"]] == [(True, 0)] * 2
         assert (await rig.update(rig.checkpoints.first)).method == "delta"
         assert await outputs(4) == first  # so the full reload of version 1 reached every rank too
 
