@@ -1,7 +1,7 @@
 """Carry verl's weight updates from the actor to its rollout replicas through their hosts' daemons.
 
 Importing this module registers the checkpoint engine "patchswarm" if verl is installed. verl uses it only with
-`trainer.v1.trainer_mode=separate_async`; docs/integrations.md has the command.
+`trainer.v1.trainer_mode=separate_async`; docs/frameworks/verl.md has the command.
 """
 
 from __future__ import annotations

@@ -29,8 +29,10 @@ TALES = ("docs/gateway.md", "docs/operations.md")
 """Pages whose blocks are run by a test that knows what happens between them."""
 
 EXAMPLES = {
+    "docs/frameworks/openrlhf.md",
+    "docs/frameworks/prime-rl.md",
+    "docs/frameworks/trl.md",
     "docs/http-api.md",
-    "docs/integrations.md",
     "docs/python-api.md",
     "docs/sharded-publishing.md",
     "docs/sparsity.md",
@@ -73,19 +75,25 @@ SHELL = {
     },
     "docs/deploy.md": {"podman build": _PODMAN, "run()": _PODMAN, "kubectl apply": _CLUSTER, "kubectl exec": _CLUSTER},
     "docs/engines.md": dict.fromkeys(("VLLM_", "SGLANG_"), Read("needs the engine", ("tests/engines/test_real.py",))),
+    "docs/frameworks/openrlhf.md": {
+        "patchswarm watch /checkpoints/openrlhf": _WATCHED,
+    },
+    "docs/frameworks/prime-rl.md": {
+        "patchswarm watch /checkpoints/run17/broadcasts": _WATCHED,
+    },
+    "docs/frameworks/slime.md": {
+        "export PATCHSWARM_STREAM": Read("needs slime", ("tests/daemon/integrations/test_slime.py",)),
+        "patchswarm write-deltas": Read("needs SGLang", ("tests/daemon/trainer/slime/test_exporter.py",)),
+    },
+    "docs/frameworks/verl.md": {
+        "python3 -m verl": Read("needs verl", ("tests/daemon/integrations/test_on_ray.py",)),
+    },
     "docs/gateway.md": {
         "patchswarm gateway --engine sglang": Run(),
         "curl": Run(),
         "# on the first host": Read("needs two hosts", ("tests/daemon/gateway/test_group.py",)),
     },
     "docs/http-api.md": {"export SOCKET": Run()},
-    "docs/integrations.md": {
-        "export PATCHSWARM_STREAM": Read("needs slime", ("tests/daemon/integrations/test_slime.py",)),
-        "patchswarm write-deltas": Read("needs SGLang", ("tests/daemon/trainer/slime/test_exporter.py",)),
-        "python3 -m verl": Read("needs verl", ("tests/daemon/integrations/test_on_ray.py",)),
-        "patchswarm watch /checkpoints/openrlhf": _WATCHED,
-        "patchswarm watch /checkpoints/run17/broadcasts": _WATCHED,
-    },
     "docs/mirror.md": {"pip": Read("the tests run in such an environment", _PACKAGING)},
     "docs/operations.md": {
         "sudo scripts/install  ": Read("needs systemd", _INSTALL),

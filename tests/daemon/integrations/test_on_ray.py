@@ -51,7 +51,7 @@ def cluster(fleet):
 
 def documented(*more):
     """Parse the command in the docs with verl's own configuration."""
-    page = (Path(__file__).parents[3] / "docs" / "integrations.md").read_text()
+    page = (Path(__file__).parents[3] / "docs" / "frameworks" / "verl.md").read_text()
     words = shlex.split(re.search(r"verl\.trainer\.main_ppo(.*?)```", page, re.DOTALL)[1].replace("\\\n", " "))
     with hydra.initialize_config_module("verl.trainer.config", version_base=None):
         return hydra.compose("ppo_trainer", [*words, *more])

@@ -87,7 +87,7 @@ def test_saved_masters_are_warned_of(head, grpo):
 
 
 def test_the_documented_recipe_builds_a_trainer(grpo, base):
-    page = (Path(__file__).parents[3] / "docs" / "integrations.md").read_text()
+    page = (Path(__file__).parents[3] / "docs" / "frameworks" / "trl.md").read_text()
     names, plain = {}, grpo(PatchswarmCallback("qwen"), 1)
     exec(re.search(r"```python\n(from trl.*?)```", page, re.DOTALL)[1], names)
     trainer = names["make_trainer"](str(base), reward, plain.train_dataset, plain.args)
