@@ -520,7 +520,9 @@ ALIASES: Final = {
     "storage.catalog.recovery": _to("storage.recovery"),
     # Modules that kept their paths, with names that changed after commit 907d539.
     "daemon.net.congestion": _to("daemon.net.congestion", hold_little="limit_unsent"),
-    "daemon.net.handshake": _to("daemon.net.control_connection", MAX_LINKS="MAX_CONNECTIONS_PER_NODE"),
+    "daemon.net.handshake": _to(
+        "daemon.net.control_connection", "daemon.net.dial_policy", MAX_LINKS="MAX_CONNECTIONS_PER_NODE"
+    ),
     "daemon.net.node_record": _to("daemon.net.node_record", OUTDO_S="SUPERSEDE_S"),
     "daemon.net.peer": _to("daemon.net.peer", LANE_RETRY_S="REOFFER_S", SECOND_LANE_S="SECOND_CONNECTION_S"),
     "daemon.net.uploader": _to("daemon.net.uploader", LANE_WAIT_S="TLS_FALLBACK_S", UNSURE_BYTES="UNCONFIRMED_BYTES"),

@@ -106,6 +106,19 @@ def init(
     help="Address that peers dial; repeatable.  "
     "[default: the listen address, or for every interface the one that reaches the head]",
 )
+@click.option(
+    "--proxy",
+    default="",
+    metavar="URL",
+    help="HTTP proxy for all connections to other nodes, as http://[USER:PASSWORD@]HOST:PORT. "
+    "The host then only dials out, unless --listen, --advertise or --no-proxy is given.",
+)
+@click.option(
+    "--no-proxy",
+    multiple=True,
+    metavar="NETWORK",
+    help="Network or domain that is dialed without the proxy; repeatable, or separated by commas.",
+)
 @_socket
 @options.slot_dir
 @options.model_size
@@ -118,6 +131,8 @@ def join(
     site: str,
     listen: str | None,
     advertise: tuple[str, ...],
+    proxy: str,
+    no_proxy: tuple[str, ...],
     socket: Path | None,
     slot_dir: Path | None,
     model_bytes: int,
@@ -148,6 +163,8 @@ def join(
             local=_local(socket),
             addresses=address,
             told=told,
+            proxy=proxy,
+            no_proxy=tuple(entry for each in no_proxy for entry in each.replace(",", " ").split()),
         )
         joined = uvloop.run(joining)  # in the loop of Python 3.11, Ctrl-C during a connect can print a traceback
         asyncio.run(announce_enrolled(home, joined))

@@ -17,6 +17,7 @@ from ...protocol.errors import MessageError
 from ...protocol.ids import check_stream_name, check_stream_pattern, matches_stream
 from ..errors import BadInputError, ConfigError
 from ..home import WATCH, Home, write_private
+from ._proxy import Proxy, check_exception, is_excepted
 from .mirror_url import check_url
 from .toml import convert, keys_of, load_tables, read_text, refuse_unknown, to_toml
 from .units import Rate, Size, is_wildcard, parse_address, with_port
@@ -77,8 +78,20 @@ class Node(Section, frozen=True):
     name: Annotated[
         str, msgspec.Meta(max_length=200), _doc("This node's name in fleet listings; '' uses the hostname.")
     ] = ""
+    proxy: Annotated[
+        str, _doc("HTTP proxy for all connections to other nodes, as 'http://[USER:PASSWORD@]HOST:PORT'; '' for none.")
+    ] = ""
+    no_proxy: Annotated[
+        tuple[str, ...],
+        msgspec.Meta(max_length=64),
+        _doc("Networks and domains that are dialed without the proxy, such as '10.0.0.0/8' or 'cluster.local'."),
+    ] = ()
 
     def __post_init__(self) -> None:
+        if self.proxy:
+            Proxy.parse(self.proxy)
+        for entry in self.no_proxy:
+            check_exception(entry)
         for network in self.dial_networks:
             ipaddress.ip_network(network)
         for address in (*((self.listen,) if self.listen else ()), *self.addresses, *self.seeds):
@@ -94,6 +107,12 @@ class Node(Section, frozen=True):
             port = parse_address(self.listen)[1] if self.listen else 0  # which is none
             return tuple(with_port(address, port) for address in self.advertise)
         return () if not self.listen or is_wildcard(parse_address(self.listen)[0]) else (self.listen,)
+
+    def proxy_for(self, address: str) -> Proxy | None:
+        """Return the proxy through which HOST:PORT is dialed, or None. Raises ValueError."""
+        if not self.proxy or is_excepted(parse_address(address)[0], self.no_proxy):
+            return None
+        return Proxy.parse(self.proxy)
 
 
 class Storage(Section, frozen=True):

@@ -26,7 +26,9 @@ async def announce_enrolled(home: Home, joined: Joined) -> None:
         return
     own, node = Identity.load(home), joined.config.node
     serial = int(time.time() - 60) << SERIAL_BITS  # backdated, so that the daemon's first record replaces it
-    await deliver_record(own, joined.issuer, _record(own, serial, node.site, node.addresses))
+    await deliver_record(
+        own, joined.issuer, _record(own, serial, node.site, node.addresses), node.proxy_for(joined.issuer)
+    )
 
 
 async def announce_left(home: Home, own: Identity, config: Config) -> bool:
@@ -39,7 +41,8 @@ async def announce_left(home: Home, own: Identity, config: Config) -> bool:
 
     async def send(address: str) -> bool:
         try:
-            return await deliver_record(own, format_address(*await policy.resolve(address)), record)
+            place = format_address(*await policy.resolve(address))
+            return await deliver_record(own, place, record, config.node.proxy_for(address))
         except (OSError, ValueError):
             return False
 

@@ -16,6 +16,9 @@ import structlog
 from ...protocol.errors import FrameError
 from ...protocol.wire.data_frames import DataFrameCodec, check_preamble, encode_preamble, preamble_lane
 from ...protocol.wire.messages import Lane as LaneOffer
+from ..config._proxy import Proxy
+from ..config.units import parse_address
+from ..pki import _http_connect
 from .data_connection import DataConnection
 from .peer import Peer
 from .priority import TrafficPriority
@@ -44,6 +47,7 @@ class ConnectionPool:
     """The data connections of all peers, at most `limit` each.
 
     `make(peer, codec)` creates a connection's protocol object, and `opened(connection)` is called once it is up.
+    `proxy_for(address)` returns the proxy through which a peer's address is dialed, if any.
     """
 
     def __init__(
@@ -51,10 +55,12 @@ class ConnectionPool:
         limit: int,
         make: Callable[[Peer, DataFrameCodec], DataConnection],
         opened: Callable[[DataConnection], None] = lambda _: None,
+        proxy_for: Callable[[str], Proxy | None] = lambda _: None,
     ) -> None:
         self._limit = limit
         self._create = make
         self._opened = opened
+        self._proxy_for = proxy_for
         self._dialling: Counter[Peer] = Counter()
         self._offers: dict[bytes, tuple[Peer, bytes, float]] = {}
 
@@ -76,12 +82,18 @@ class ConnectionPool:
         if len(peer.lanes) + self._dialling[peer] >= self._limit:
             return
         self._dialling[peer] += 1
+        loop = asyncio.get_running_loop()
+
+        def create() -> DataConnection:
+            return self._create(peer, DataFrameCodec(offer.key, dialler=True))
+
         try:
-            host, port = peer.remote
             async with asyncio.timeout(DIAL_TIMEOUT_S):
-                transport, data_connection = await asyncio.get_running_loop().create_connection(
-                    lambda: self._create(peer, DataFrameCodec(offer.key, dialler=True)), host, port
-                )
+                if (proxy := self._proxy_for(peer.address)) is None:
+                    transport, data_connection = await loop.create_connection(create, *peer.remote)
+                else:
+                    opened = await _http_connect.connect(proxy, *parse_address(peer.address))
+                    transport, data_connection = await loop.create_connection(create, sock=opened)
         except (OSError, TimeoutError) as error:
             _log.info(
                 "could not open a data connection", address=peer.address, reason=str(error) or type(error).__name__

@@ -13,18 +13,15 @@ from typing import Final
 import structlog
 
 from ...protocol.swarm.core import Swarm
+from ..config._proxy import environment_variable
 from ..pki import _tls as tls
 from ..pki._tls import Streams
 from ..pki.enrollment import Issuer, serve_join
 from .bans import BanList
-from .dial_policy import DialPolicy
+from .dial_policy import DIAL_TIMEOUT_S, DialPolicy
 from .listener import PendingHandshakes
 
 _log: Final = structlog.get_logger(__name__)
-
-DIAL_TIMEOUT_S: Final = 4.0
-STAGGER_S: Final = 0.25
-"""Delay before the next address of a name is tried."""
 
 _OUTSIDE_VALIDITY: Final = (9, 10)  # X509_V_ERR_CERT_NOT_YET_VALID, X509_V_ERR_CERT_HAS_EXPIRED
 
@@ -74,14 +71,15 @@ class Handshaker:
             return [problem]
         if not self._unreached:
             return []
-        return ["no other node can be reached: " + "; ".join(f"{at}: {why}" for at, why in self._unreached.items())]
+        reasons = [f"{at}: {why}" for at, why in self._unreached.items()]
+        if not self.dial_policy.has_proxy and (variable := environment_variable()):
+            reasons.append(f"{variable} is set but not used: set node.proxy if the way out is a proxy")
+        return ["no other node can be reached: " + "; ".join(reasons)]
 
     async def dial(self, address: str) -> None:
         """Connect to `address` and run the connection until it closes."""
         try:
-            places = await self.dial_policy.resolve_all(address)  # the resolver has its own, longer timeouts
-            async with asyncio.timeout(DIAL_TIMEOUT_S + STAGGER_S * (len(places) - 1)):
-                streams = await tls.dial_first(places, self._client_tls, STAGGER_S)
+            streams = await self.dial_policy.dial(address, self._client_tls)
         except (OSError, TimeoutError, ValueError) as error:  # a gossiped address may be anything (UnicodeError too)
             self._note_failure(address, _why(error))
             self._failed(address)

@@ -2,7 +2,7 @@
 
 Members advertise their own addresses, so one member could point the fleet at loopback services, a cloud metadata
 server or a third party. An address that is not in the local configuration is resolved once, checked, dialed by the
-checked IP address, and rate limited.
+checked IP address, and rate limited. A proxy gets the name instead, because this host may be unable to resolve it.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import ipaddress
 import socket
+import ssl
 import time
 from collections import OrderedDict
 from collections.abc import Callable
@@ -17,6 +18,7 @@ from typing import Final
 
 from ..config.schema import Node
 from ..config.units import parse_address
+from ..pki import _tls as tls
 
 BURST: Final = 32
 """Dials allowed to one host in a burst, followed by one every EVERY_S. Several nodes may share an address."""
@@ -33,6 +35,13 @@ METADATA: Final = frozenset(
 )
 """The addresses of cloud metadata services, which hand out credentials."""
 
+DIAL_TIMEOUT_S: Final = 4.0
+STAGGER_S: Final = 0.25
+"""Delay before the next address of a name is tried."""
+
+_LOOKUP_S: Final = 1.0
+"""How long a name that goes to a proxy is looked up here, to check its addresses."""
+
 Address = ipaddress.IPv4Address | ipaddress.IPv6Address
 
 
@@ -46,11 +55,22 @@ class DialPolicy:
     def __init__(self, node: Node, clock: Callable[[], float] = time.monotonic) -> None:
         own = [parse_address(address)[0] for address in (*node.addresses, *((node.listen,) if node.listen else ()))]
         seeds = [parse_address(address)[0] for address in node.seeds]
+        self.has_proxy = bool(node.proxy)
+        self._node = node
         self._seeds = frozenset(node.seeds)
         self._networks = tuple(ipaddress.ip_network(each) for each in node.dial_networks)
         self._on_loopback = any(_is_loopback(host) for host in (*own, *seeds))
         self._clock = clock
         self._dialled: OrderedDict[str, tuple[float, float]] = OrderedDict()  # host -> (tokens left, when)
+
+    async def dial(self, address: str, context: ssl.SSLContext) -> tls.Streams:
+        """Open a TLS connection to a member's HOST:PORT, through the proxy if there is one.
+
+        Raises OSError, which includes ReachError and TimeoutError, or ValueError.
+        """
+        places = await self.resolve_all(address)  # the resolver has its own, longer timeouts
+        async with asyncio.timeout(DIAL_TIMEOUT_S + STAGGER_S * (len(places) - 1)):
+            return await tls.dial_first(places, context, STAGGER_S, self._node.proxy_for(address))
 
     async def resolve(self, address: str) -> tuple[str, int]:
         """Return the first result of `resolve_all`."""
@@ -59,8 +79,21 @@ class DialPolicy:
     async def resolve_all(self, address: str) -> list[tuple[str, int]]:
         """Return every (IP address, port) that may be dialed for HOST:PORT, in the resolver's order.
 
-        Raises ReachError if there is none, another OSError if the name does not resolve, or ValueError.
+        An address that is dialed through a proxy is returned as it is. Raises ReachError if there is none, another
+        OSError if the name does not resolve, or ValueError.
         """
+        if self._node.proxy_for(address) is None:
+            return await self._look_up(address)
+        host, port = parse_address(address)
+        if address not in self._seeds:
+            try:
+                async with asyncio.timeout(_LOOKUP_S):
+                    await self._look_up(address)
+            except (socket.gaierror, TimeoutError):
+                self._count(host.lower())
+        return [(host, port)]
+
+    async def _look_up(self, address: str) -> list[tuple[str, int]]:
         host, port = parse_address(address)
         found = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
         places = list(dict.fromkeys(str(each[4][0]) for each in found))
@@ -72,7 +105,8 @@ class DialPolicy:
             ip = _plain(ipaddress.ip_address(place.partition("%")[0]))
             if self.allows(ip):
                 try:
-                    self._count(ip)
+                    if not ip.is_loopback:  # which was explicitly allowed, and may host many nodes
+                        self._count(str(ip))
                     allowed.append((place, port))
                 except ReachError as error:
                     refusal = error
@@ -88,11 +122,9 @@ class DialPolicy:
             return self._on_loopback
         return not (ip in METADATA or ip.is_link_local or ip.is_multicast or ip.is_unspecified or ip.is_reserved)
 
-    def _count(self, ip: Address) -> None:
+    def _count(self, host: str) -> None:
         """Count one dial against a host's limit. Raises ReachError if that is used up."""
-        if ip.is_loopback:
-            return  # loopback was explicitly allowed, and may host many nodes
-        host, now_s = str(ip), self._clock()
+        now_s = self._clock()
         left, at_s = self._dialled.pop(host, (float(BURST), now_s))
         left = min(float(BURST), left + (now_s - at_s) / EVERY_S)
         if left < 1:

@@ -84,7 +84,9 @@ class Peers:
         self.blocks = BlockTransferDriver(swarm, self.chunk_io, priority, run_effects, time.monotonic)
         self.uplink = Uplink(self._tell_lossy, strayed=self._tell_stray, setting=config.limits.congestion)
         self.monitor = ConnectionMonitor(self.data_connections, priority)
-        self.pool = ConnectionPool(config.limits.lanes, self._new_connection, lambda _: self.monitor.sent())
+        self.pool = ConnectionPool(
+            config.limits.lanes, self._new_connection, lambda _: self.monitor.sent(), config.node.proxy_for
+        )
         self._swarm = swarm
         self._run_effects = run_effects
         self._spawn = spawn

@@ -19,6 +19,8 @@ from typing import Final
 
 from cryptography import x509
 
+from ..config._proxy import Proxy
+from . import _http_connect
 from .ca import public_key_of
 
 ALPN: Final = "patchswarm/1"
@@ -110,13 +112,20 @@ def _context(purpose: int, authority_der: bytes | None) -> ssl.SSLContext:
     return context
 
 
-async def dial(host: str, port: int, context: ssl.SSLContext) -> Streams:
+async def dial(host: str, port: int, context: ssl.SSLContext, proxy: Proxy | None = None) -> Streams:
     """Connect and run the TLS handshake. Raises OSError."""
     loop = asyncio.get_running_loop()
-    return await _streams(lambda factory: loop.create_connection(factory, host, port, ssl=context))
+    if proxy is None:
+        return await _streams(lambda factory: loop.create_connection(factory, host, port, ssl=context))
+    opened = await _http_connect.connect(proxy, host, port)
+    return await _streams(
+        lambda factory: loop.create_connection(factory, sock=opened, ssl=context, server_hostname=host)
+    )
 
 
-async def dial_first(places: Sequence[tuple[str, int]], context: ssl.SSLContext, stagger_s: float) -> Streams:
+async def dial_first(
+    places: Sequence[tuple[str, int]], context: ssl.SSLContext, stagger_s: float, proxy: Proxy | None = None
+) -> Streams:
     """Return a connection to whichever (host, port) completes the handshake first, as in RFC 8305.
 
     The next address is tried after `stagger_s`, or at once after a failure. The race includes TLS, because a stale
@@ -127,7 +136,7 @@ async def dial_first(places: Sequence[tuple[str, int]], context: ssl.SSLContext,
     try:
         while waiting or running:
             if waiting:
-                running.add(asyncio.create_task(dial(*waiting.pop(0), context)))
+                running.add(asyncio.create_task(dial(*waiting.pop(0), context, proxy)))
             done, _ = await asyncio.wait(
                 running, timeout=stagger_s if waiting else None, return_when=asyncio.FIRST_COMPLETED
             )

@@ -50,7 +50,8 @@ from ...protocol.wire.signatures import Signable, object_digest, peek, sign, ver
 from ...storage.catalog.database import Catalog
 from ...storage.errors import StorageError
 from ..config import schema as configuration
-from ..config.schema import Config
+from ..config._proxy import Proxy, environment_variable
+from ..config.schema import Config, Node
 from ..config.units import format_host, parse_address
 from ..errors import BadInputError, DaemonError, RefusedError, UnreachableError
 from ..home import Home
@@ -207,11 +208,11 @@ async def _answer(issuer: Issuer, request: JoinMessage, challenge: bytes) -> Wel
     return answer
 
 
-async def deliver_record(own: Identity, address: str, record: bytes) -> bool:
+async def deliver_record(own: Identity, address: str, record: bytes, proxy: Proxy | None = None) -> bool:
     """Send this node's unlisted record to the member at `address`; return whether it was accepted."""
     message = Introduction(ObjectKind.NODE, record)
     try:
-        async with _exchange(address, tls.joiner_context(own.ca_der)) as (reader, writer, _):
+        async with _exchange(address, tls.joiner_context(own.ca_der), proxy) as (reader, writer, _):
             await _send(writer, message)
             return await _receive(reader) == message
     except DaemonError:
@@ -241,20 +242,25 @@ async def join(
     local: Mapping[str, object] | None = None,
     addresses: tuple[str, ...] = (),
     told: Callable[[str], object] = lambda _step: None,
+    proxy: str = "",
+    no_proxy: tuple[str, ...] = (),
 ) -> Joined:
     """Enroll with a token and write the new home. Raises DaemonError, and then leaves no files.
 
     `addresses` are issuers to try before those in the token. `listen` None means every interface on the default port.
     Without `advertise`, a wildcard is advertised as the local address that reached the issuer. `storage` and `local`
-    are config sections. `told` receives progress messages.
+    are config sections. `told` receives progress messages. `proxy` and `no_proxy` are the keys of `[node]`; a host with
+    a proxy only dials out unless `listen`, `advertise` or `no_proxy` is given.
     """
     try:
         token = decode_token(text)
     except TokenError as error:
         raise BadInputError(str(error)) from None
     node: dict[str, object] = {"site": site}
-    if listen is not None:
-        node["listen"] = listen
+    if proxy or no_proxy:
+        node |= {"proxy": proxy, "no_proxy": no_proxy}
+    if listen is not None or (proxy and not advertise and not no_proxy):
+        node["listen"] = listen or ""
     if advertise:
         node["advertise"] = advertise
     settings = {"node": node, "storage": storage or {}, "local": local or {}}
@@ -262,7 +268,7 @@ async def join(
     public_key = node_key.public_key().public_bytes_raw()
     with home.making():
         config = configuration.write(home, settings)  # first, so that an invalid setting does not use up the invite
-        done = await _enroll_anywhere(token, (*addresses, *token.addresses), node_key, told)
+        done = await _enroll_anywhere(token, (*addresses, *token.addresses), node_key, told, config.node)
         welcome = done.welcome
         certificates = check_issued(welcome.certificate, welcome.membership, public_key, done.ca_certificate)
         identity.write_member(home, node_key, certificates, welcome.membership, done.ca_certificate)
@@ -294,29 +300,33 @@ def _remember(home: Home, done: _Enrolled) -> None:
 
 
 async def _enroll_anywhere(
-    token: Token, addresses: tuple[str, ...], node_key: Ed25519PrivateKey, told: Callable[[str], object]
+    token: Token, addresses: tuple[str, ...], node_key: Ed25519PrivateKey, told: Callable[[str], object], node: Node
 ) -> _Enrolled:
     """Enroll at the first address where one of the cluster's issuers answers."""
     failures: list[DaemonError] = []
     for address in dict.fromkeys(addresses):
         try:
             told(f"looking for an issuer at {address}")
-            ca_certificate = await _fetch_ca(token, address)
+            proxy = node.proxy_for(address)
+            ca_certificate = await _fetch_ca(token, address, proxy)
             told(f"enrolling at {address}")
-            return _Enrolled(address, ca_certificate, *await _enrol(token, address, ca_certificate, node_key))
+            return _Enrolled(address, ca_certificate, *await _enrol(token, address, ca_certificate, node_key, proxy))
         except _TokenRefusedError:
             raise
         except (UnreachableError, RefusedError) as error:
             failures.append(error)
     if all(isinstance(each, UnreachableError) for each in failures):
-        raise UnreachableError("; ".join(each.args[0] for each in failures), remedy=_SEE)
+        remedy = _SEE
+        if not node.proxy and (variable := environment_variable()):
+            remedy = f'if the way out is a proxy, pass --proxy "${variable}"; otherwise {_SEE}'
+        raise UnreachableError("; ".join(each.args[0] for each in failures), remedy=remedy)
     remedy = next(each.remedy for each in failures if isinstance(each, RefusedError))
     raise RefusedError("; ".join(each.args[0] for each in failures), remedy=remedy)
 
 
-async def _fetch_ca(token: Token, address: str) -> x509.Certificate:
+async def _fetch_ca(token: Token, address: str, proxy: Proxy | None) -> x509.Certificate:
     """Fetch the CA's certificate and check it against the token."""
-    async with _exchange(address, tls.joiner_context(None)) as (_, _, greeting):
+    async with _exchange(address, tls.joiner_context(None), proxy) as (_, _, greeting):
         if digest(greeting.certificate) != token.authority:
             raise RefusedError(
                 f"{address}: belongs to another cluster than the token", remedy="pass --address, or get a new invite"
@@ -325,7 +335,7 @@ async def _fetch_ca(token: Token, address: str) -> x509.Certificate:
 
 
 async def _enrol(
-    token: Token, address: str, ca_certificate: x509.Certificate, node_key: Ed25519PrivateKey
+    token: Token, address: str, ca_certificate: x509.Certificate, node_key: Ed25519PrivateKey, proxy: Proxy | None
 ) -> tuple[Welcome, list[Introduction], str]:
     """The issuer's Welcome, what it tells of besides, and this host's own address on that connection.
 
@@ -336,7 +346,7 @@ async def _enrol(
     members.unix_s = int(_utc_now().timestamp())
     for left in reversed(range(_ATTEMPTS)):
         try:
-            async with _exchange(address, context) as (reader, writer, greeting):
+            async with _exchange(address, context, proxy) as (reader, writer, greeting):
                 node = ca.node_id(tls.peer_node_key(writer.get_extra_info("ssl_object")))
                 if node != token.issuer and not (
                     token.grant and issuers.is_issuer(greeting.issuer_proof, node, members)
@@ -389,14 +399,14 @@ def check_issued(
 
 @contextlib.asynccontextmanager
 async def _exchange(
-    address: str, context: ssl.SSLContext
+    address: str, context: ssl.SSLContext, proxy: Proxy | None
 ) -> AsyncIterator[tuple[asyncio.StreamReader, asyncio.StreamWriter, Authority]]:
     """A connection to the issuer that has sent its Authority. Whatever breaks in it is an UnreachableError."""
     host, port = parse_address(address)
     writer = None
     try:
         async with asyncio.timeout(EXCHANGE_TIMEOUT_S):
-            reader, writer = await tls.dial(host, port, context)
+            reader, writer = await tls.dial(host, port, context, proxy)
             greeting = await _receive(reader)
             if not isinstance(greeting, Authority):
                 raise MessageError("the first message is no greeting")
