@@ -21,6 +21,7 @@ if not os.environ.get("PATCHSWARM_TEST_VERL"):
 
 import hydra
 import ray
+from ray_isolation import ray_environment
 from support.hf_models import load, save_base, step, torch
 from verl.checkpoint_engine.base import CheckpointEngineManager, CheckpointEngineRegistry, CheckpointEngineWorker
 from verl.single_controller.base import Worker
@@ -38,9 +39,11 @@ KWARGS = "actor_rollout_ref.rollout.checkpoint_engine.engine_kwargs.patchswarm"
 
 
 @pytest.fixture(scope="module")
-def cluster(fleet):
+def cluster(fleet, tmp_path_factory):
     """Ray workers find the daemon of a rollout host."""
     with pytest.MonkeyPatch.context() as patch:
+        for name, value in ray_environment(tmp_path_factory.mktemp("home")).items():
+            patch.setenv(name, value)
         patch.setenv("PATCHSWARM_HOME", str(fleet.nodes["west"].home))
         ray.init(
             "local", num_cpus=3, include_dashboard=False, object_store_memory=100 << 20, _node_ip_address="127.0.0.1"
