@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass, field
 from enum import Enum, auto
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from .constraint import Constraint
 from .errors import EngineUnavailableError, GatewayError
@@ -20,6 +20,9 @@ from .version_policy import Applied, Order
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
+
+_LABELS: Final = 4096
+"""More versions than any request runs through."""
 
 
 class Drain(Enum):
@@ -54,7 +57,9 @@ class AdmissionGate:
         self._applied: dict[str, Applied] = {}
         self._inside: set[Admission] = set()
         self._waiting: list[tuple[str, Constraint]] = []
+        self._labels: dict[tuple[str, int], str] = {}
         self._closed = False
+        self._holds = 0
         self._blocked = ""
         self._changed = asyncio.Event()
         self.unsalted = False
@@ -69,6 +74,15 @@ class AdmissionGate:
     def all_applied(self) -> list[Applied]:
         """Every stream's weights in the engine, in a fixed order."""
         return [self._applied[stream] for stream in sorted(self._applied)]
+
+    def label(self, stream: str, version: int) -> str:
+        """Return the label of a version that the engine has served recently, or ""."""
+        return self._labels.get((stream, version), "")
+
+    @property
+    def running(self) -> tuple[Admission, ...]:
+        """The requests inside."""
+        return tuple(self._inside)
 
     @property
     def active(self) -> int:
@@ -107,6 +121,10 @@ class AdmissionGate:
                     raise EngineUnavailableError(self._blocked)
                 applied = self._applied.get(stream)
                 satisfied = constraint.is_empty or (applied is not None and constraint.satisfied_by(applied.version))
+                if self._holds:
+                    await self._wait(None)
+                    arrived_s = time.monotonic()  # a hold does not use up the request's patience
+                    continue
                 if satisfied and not self._closed:
                     return self._admit(stream, constraint, applied)
                 left_s = None  # whoever takes any weights waits for the move to end, which has its own limits
@@ -121,7 +139,17 @@ class AdmissionGate:
     def leave(self, admission: Admission) -> None:
         """The request has ended, here and in the engine."""
         self._inside.discard(admission)
-        if self._closed:
+        if self._closed or (self._holds and not self._inside):
+            self.changed()
+
+    @contextmanager
+    def held(self) -> Iterator[None]:
+        """Make new requests wait, without a timeout. Updates go on. `changes` tells when the last request has left."""
+        self._holds += 1
+        try:
+            yield
+        finally:
+            self._holds -= 1
             self.changed()
 
     def _admit(self, stream: str, constraint: Constraint, applied: Applied | None) -> Admission:
@@ -177,6 +205,10 @@ class AdmissionGate:
             self._closed = False
             self.changed()
 
+    def must_drain(self, stream: str, order: Order, drain: Drain) -> bool:
+        """Return whether such an update would wait for a running request."""
+        return any(_waits_for(each, drain, stream, order) for each in self._inside)
+
     async def _drained(self, stays: Callable[[Admission], bool], drain_s: float, cut: GatewayError) -> None:
         deadline_s = time.monotonic() + drain_s
         while inside := [each for each in self._inside if stays(each)]:
@@ -199,6 +231,10 @@ class AdmissionGate:
     def apply(self, stream: str, applied: Applied) -> None:
         """The engine has confirmed these weights."""
         self._applied[stream] = applied
+        self._labels.pop((stream, applied.version), None)
+        self._labels[stream, applied.version] = applied.label
+        if len(self._labels) > _LABELS:
+            del self._labels[next(iter(self._labels))]
         self.changed()
 
     def forget(self, *streams: str) -> None:

@@ -17,6 +17,7 @@ from aiohttp import web
 from multidict import CIMultiDict
 
 from ..client.errors import LocalError
+from ._trainer_numbers import REPORTING_ROUTES, TrainerNumbers
 from .access import attempts
 from .admission import Admission, AdmissionGate
 from .constraint import Constraint
@@ -66,7 +67,9 @@ class Proxy:
         *,
         patience_s: float,
         read_timeout_s: float,
+        numbers: TrainerNumbers | None = None,
     ) -> None:
+        self._numbers = numbers
         self._url = url.rstrip("/")
         self._engine = engine
         self._gate = gate
@@ -163,6 +166,20 @@ class Proxy:
                 if response.status == 200:
                     return members(await response.read()) or {}
         return {}
+
+    async def accepts(self, request: web.Request) -> bool:
+        """Return whether the engine takes the client's own credentials. Raises EngineUnavailableError."""
+        assert self._session is not None
+        headers = {"Authorization": key} if (key := request.headers.get("Authorization")) else {}
+        try:
+            async with asyncio.timeout(_INFO_S), self._session.get(f"{self._url}/v1/models", headers=headers) as reply:
+                if reply.status >= 500:
+                    raise EngineUnavailableError(
+                        f"the engine answered {reply.status} when asked about the client's key"
+                    )
+                return reply.status not in {401, 403}
+        except (aiohttp.ClientError, TimeoutError) as error:
+            raise EngineUnavailableError(f"the engine is not responding ({str(error) or 'timed out'})") from None
 
     def _rewrite(self, exchange: ProxiedRequest, body: Members | None, changes: Members, kind: Kind | None) -> None:
         """Remove the constraint from an admitted request, apply `changes`, and key its caches by the weights."""
@@ -280,10 +297,13 @@ class Proxy:
             and exchange.start is not None
             and "Content-Encoding" not in upstream.headers
         )
-        if (stamped or exchange.renamed) and upstream.status == 200 and kind == "application/json":
+        renumbered = stamped or (self._numbers is not None and exchange.request.path in REPORTING_ROUTES)
+        if (renumbered or exchange.renamed) and upstream.status == 200 and kind == "application/json":
             body = exchange.restore_name(await upstream.read())
             if stamped:
                 body = stamp(body, lambda label: self._judge(exchange, label))
+            if renumbered:
+                body = self._renumber(exchange, body)
             return web.Response(status=200, body=body, headers=self._response_headers(exchange, upstream, ended=True))
         response = web.StreamResponse(
             status=upstream.status, reason=upstream.reason, headers=self._response_headers(exchange, upstream)
@@ -311,13 +331,16 @@ class Proxy:
                 exchange.heard_s = time.monotonic()
                 events = stamper.feed(chunk)
                 if events:
-                    await response.write(exchange.restore_name(events))
+                    await response.write(self._renumber(exchange, exchange.restore_name(events)))
             if rest := stamper.rest():
-                await response.write(rest)
+                await response.write(self._renumber(exchange, rest))
         except GatewayError as error:
             return await exchange.refuse(error)
         await response.write_eof()
         return response
+
+    def _renumber(self, exchange: ProxiedRequest, data: bytes) -> bytes:
+        return self._numbers.rewrite(data, exchange.request.path, exchange.start) if self._numbers else data
 
     def _judge(self, exchange: ProxiedRequest, label: str | None) -> Mark:
         """The mark for an answer that ends now. Raises WeightVersionMismatchError when the engine says otherwise."""

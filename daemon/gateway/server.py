@@ -19,6 +19,7 @@ from ..client.errors import LocalError
 from ..config.units import parse_address
 from ..errors import BadInputError, ConfigError, InUseError, reason
 from ._metrics import render_metrics
+from ._trainer_numbers import TrainerNumbers
 from .access import Access
 from .admission import AdmissionGate
 from .drivers.base import Engine
@@ -174,6 +175,7 @@ async def _leader(
             tasks.create_task,
             patience_s=config.patience_s,
             read_timeout_s=config.read_timeout_s,
+            numbers=TrainerNumbers(gate, config.stream) if config.wait_on_update_calls else None,
         )
     )
     for follower in followers.values():

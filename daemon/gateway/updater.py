@@ -12,8 +12,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Final
 
 import structlog
@@ -114,6 +115,8 @@ class Updater:
         self._lost = ""
         self._suspended = False
         """Somebody else has paused the engine or put it to sleep, and only they may end that."""
+        self._frozen: Callable[[], Awaitable[None]] | None = None
+        """Pauses the engine as the trainer asked, until the trainer resumes it."""
         self._owes_resume = False
         """The last pause failed, and may have taken effect all the same."""
         self._paths: dict[str, str | None] = {}
@@ -134,6 +137,22 @@ class Updater:
         """Return why the newest version of a stream on this host was refused, or ""."""
         newest = max(follower.held, key=lambda each: (each.epoch, each.version), default=None)
         return "" if newest is None else self._refused.get(newest.manifest, "")
+
+    async def freeze(self, *, retract: bool) -> None:
+        """Stop the running requests until `thaw`. With `retract`, they lose their KV cache. Raises EngineError.
+
+        Updates go on, and leave the engine paused. Requests that an update has to drain run to their end first.
+        """
+        async with self._busy:
+            self._frozen = self._engine.retract if retract else partial(self._engine.pause, idle=False, keep_cache=True)
+            await self._frozen()
+
+    async def thaw(self) -> None:
+        """End a freeze. Raises EngineError."""
+        if self._frozen is not None:
+            async with self._busy:
+                await self._engine.resume()
+                self._frozen = None
 
     # -- the loop -------------------------------------------------------------------------------------------
 
@@ -250,6 +269,8 @@ class Updater:
         """
         ask = getattr(self._engine, "condition", None)  # a driver that was written for 0.1.0 has none
         condition: Condition = (ask and await ask()) or Condition()
+        if self._frozen is not None:
+            condition = replace(condition, paused=False)
         if condition.paused and self._owes_resume and not condition.asleep:
             await self._engine.resume()
             condition, self._owes_resume = replace(condition, paused=False), False
@@ -429,9 +450,11 @@ class Updater:
                 if plan is None:
                     return False
                 prepared_s = time.monotonic()
+                drain = self._drain(target)
+                if self._frozen is not None and self._gate.must_drain(version.stream, load.applied.order, drain):
+                    await self._engine.resume()  # frozen requests would never end
                 self.machine.take(Event.HELD)
                 cut = WeightVersionMovedError(f"the engine is updating to version {version.version}; retry")
-                drain = self._drain(target)
                 async with self._gate.closed(version.stream, load.applied.order, drain, drain_s=self._drain_s, cut=cut):
                     drained_s = time.monotonic()
                     load = replace(load, idle=self._gate.active == 0)
@@ -568,7 +591,7 @@ class Updater:
     async def _resume(self, version: VersionInfo) -> None:
         for left in reversed(range(RESUMES)):
             try:
-                await self._engine.resume()
+                await (self._frozen or self._engine.resume)()
             except EngineError:
                 if not left:
                     self.machine.take(Event.FAILED)

@@ -130,6 +130,12 @@ class Engine(Protocol):
     async def pause(self, *, idle: bool, keep_cache: bool = False) -> None:
         """Stop generating. `idle`: requests were drained. `keep_cache`: running requests need no new prefill."""
 
+    async def retract(self) -> None:
+        """Stop generating, and discard all KV caches. Running requests are prefilled again after `resume`."""
+
+    async def abort_all(self) -> None:
+        """End every running request. Each gets the tokens that it has so far."""
+
     async def flush(self) -> None:
         """Empty the prefix cache of an idle engine."""
 
@@ -171,6 +177,9 @@ class Engine(Protocol):
 
     async def abort(self, request: Members) -> None:
         """Abort the request with this body, whose connection is already closed."""
+
+    async def call(self, method: str, path: str, body: object = None, *, timeout_s: float = CONTROL_S) -> Any:
+        """Send one request with the gateway's key, and return its JSON or text."""
 
     def prepare(self, request: Members, weights: list[Applied], path: str = "") -> Members:
         """Return the request with an ID to abort it by, and a prefix cache key for these weights."""

@@ -32,6 +32,12 @@ class OpenAiEngine(HttpEngine):
     async def pause(self, *, idle: bool, keep_cache: bool = False) -> None:
         """It cannot be paused: the gateway lets requests end first."""
 
+    async def retract(self) -> None:
+        """It cannot be paused."""
+
+    async def abort_all(self) -> None:
+        """It has no route for this: the gateway closes the connections."""
+
     async def resume(self) -> None:
         """It was never paused."""
 

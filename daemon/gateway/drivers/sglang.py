@@ -56,6 +56,16 @@ class SglangEngine(PluginEngine):
         del idle, keep_cache
         await self.table("POST", "/pause_generation", {"mode": "in_place"})
 
+    async def retract(self) -> None:
+        """Flush too: a retracted request would find its own prefix in the radix cache."""
+        await self.table("POST", "/pause_generation", {"mode": "retract"})
+        with contextlib.suppress(EngineRefusedError):  # the requests are retracted all the same
+            await self.call("POST", "/flush_cache")
+
+    async def abort_all(self) -> None:
+        """POST /abort_request."""
+        await self.call("POST", "/abort_request", {"abort_all": True})
+
     async def resume(self) -> None:
         """POST /continue_generation."""
         await self.table("POST", "/continue_generation", {})

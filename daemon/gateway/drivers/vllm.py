@@ -52,6 +52,14 @@ class VllmEngine(PluginEngine):
         if (await self.table("GET", "/is_paused")).get("is_paused") is not True:
             raise EngineAnswerError("vllm did not pause")
 
+    async def retract(self) -> None:
+        """Pause and clear the caches, which preempts the running requests."""
+        await self.pause(idle=False)
+
+    async def abort_all(self) -> None:
+        """POST /abort_requests."""
+        await self.call("POST", "/abort_requests", {})
+
     async def resume(self) -> None:
         """POST /resume."""
         await self.table("POST", "/resume")
