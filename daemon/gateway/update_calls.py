@@ -1,14 +1,13 @@
 """Answer slime's and prime-rl's weight update calls by waiting until the engine serves that version.
 
 Both tell each engine to pause, load a folder and resume. Behind a gateway the weights arrive through the stream,
-labelled with the folder's name, so none of these calls reaches the engine.
+labelled with the folder's name, so no load call reaches the engine. `_generation_control` serves the pause.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import re
 from collections.abc import Mapping
 from pathlib import PurePosixPath
 from typing import Final
@@ -17,15 +16,18 @@ import msgspec
 from aiohttp import web
 
 from ..client.errors import LocalError
+from ._generation_control import GenerationControl
+from ._trainer_numbers import PRIME, SLIME, step_of, trainer_number
 from .admission import AdmissionGate
 from .errors import EngineUnavailableError, GatewayError, InvalidRequestError
 from .follower import Follower
-from .version_policy import Applied
+from .version_policy import Applied, Order
 
-_ACKNOWLEDGED: Final = ("/pause_generation", "/continue_generation", "/flush_cache", "/pause", "/resume")
+PREVIOUS_HEADER: Final = "X-Patchswarm-Previous-Update"
+"""The label of the trainer's previous call. A router sends it, for the gateways that have started since."""
+
+_PAUSES: Final = ("/pause_generation", "/continue_generation", "/pause", "/resume")
 _UPDATES: Final = ("/pull_weights", "/update_weights_from_disk", "/update_weights", "/load_lora_adapter")
-_SLIME: Final = "weight_v"
-_PRIME: Final = "step_"
 
 
 class UpdateTimeoutError(GatewayError):
@@ -50,14 +52,24 @@ class _Call(msgspec.Struct):
     def label(self) -> str:
         version = self.weight_version if self.target_version is None else self.target_version
         if version is not None:
-            return _SLIME + str(version).zfill(6) if str(version).isdecimal() else str(version)
+            return SLIME + str(version).zfill(6) if str(version).isdecimal() else str(version)
         return PurePosixPath(self.model_path or self.weight_dir or self.lora_path or "").name
 
 
 class UpdateCalls:
-    """The routes of `--update-calls wait`. `followers` maps adapter names to followers, with "" for the model."""
+    """The routes of `--update-calls wait`. `followers` maps adapter names to followers, with "" for the model.
 
-    def __init__(self, gate: AdmissionGate, followers: Mapping[str, Follower], timeout_s: float) -> None:
+    Without `control`, a pause is only acknowledged.
+    """
+
+    def __init__(
+        self,
+        gate: AdmissionGate,
+        followers: Mapping[str, Follower],
+        timeout_s: float,
+        control: GenerationControl | None = None,
+    ) -> None:
+        self._control = control
         self._gate = gate
         self._followers = followers
         self._timeout_s = timeout_s
@@ -65,7 +77,7 @@ class UpdateCalls:
 
     def add_routes(self, router: web.UrlDispatcher) -> None:
         """Add the routes. Call this before adding the proxy's catch-all route."""
-        for path in _ACKNOWLEDGED:
+        for path in ("/flush_cache", *(() if self._control else _PAUSES)):
             router.add_post(path, self._acknowledge)
         for path in _UPDATES:
             router.add_post(path, self._update)
@@ -80,8 +92,7 @@ class UpdateCalls:
         applied = self._gate.applied(self._follower("").target.stream)
         if applied is None:
             raise EngineUnavailableError("the engine has no confirmed weights")
-        number = _step(applied.label, _SLIME)
-        return web.json_response({"weight_version": str(applied.version if number is None else number)})
+        return web.json_response({"weight_version": str(trainer_number(applied.label, applied.version))})
 
     async def _update(self, request: web.Request) -> web.Response:
         try:
@@ -92,9 +103,16 @@ class UpdateCalls:
             raise InvalidRequestError(
                 f"{request.path} names no version or folder", remedy="use the trainer's disk or filesystem transport"
             )
-        applied = await self._wait(self._follower(call.lora_name), call.label)
-        message = f"serving {applied.label}"
-        return web.json_response({"success": True, "status": "ok", "message": message, "version": applied.version})
+        follower = self._follower(call.lora_name)
+        with self._control.trainer_waits() if self._control else contextlib.nullcontext():
+            applied = await self._wait(follower, call.label, request.headers.get(PREVIOUS_HEADER, ""))
+        served = {
+            "asked": call.label,
+            "stream": follower.target.stream,
+            "epoch": applied.epoch,
+            "version": applied.version,
+        }
+        return web.json_response({"success": True, "status": "ok", "message": f"serving {applied.label}", **served})
 
     def _follower(self, adapter: str) -> Follower:
         if adapter not in self._followers:
@@ -104,7 +122,7 @@ class UpdateCalls:
             )
         return self._followers[adapter]
 
-    async def _wait(self, follower: Follower, label: str) -> Applied:
+    async def _wait(self, follower: Follower, label: str, previous: str) -> Applied:
         stream = follower.target.stream
         with contextlib.suppress(LocalError):  # the stream may not exist yet
             await follower.look()
@@ -116,25 +134,20 @@ class UpdateCalls:
                 while True:
                     changed, applied = self._gate.changes(), self._gate.applied(stream)
                     is_current = applied is not None and applied.order >= latest and not self._gate.blocked
-                    if applied and is_current and self._answers(stream, label, applied, is_new=applied.order > latest):
+                    if applied and is_current and self._answers(stream, label, previous, applied, latest):
                         self._answered[stream] = label, applied
                         return applied
                     await changed.wait()
         has = f"version {applied.version}, labelled {applied.label!r}" if applied else "no confirmed weights"
         raise UpdateTimeoutError(f"{label[:80]!r} is not served after {self._timeout_s:g} s: the engine has {has}")
 
-    def _answers(self, stream: str, label: str, applied: Applied, *, is_new: bool) -> bool:
+    def _answers(self, stream: str, label: str, previous: str, applied: Applied, latest: Order) -> bool:
         """prime-rl's trainer runs ahead of its calls, so a later step counts, unless it may be an earlier run's."""
         last = self._answered.get(stream)
         if applied.label == label or last == (label, applied):
             return True
-        wanted, served = _step(label, _PRIME), _step(applied.label, _PRIME)
+        wanted, served = step_of(label, PRIME), step_of(applied.label, PRIME)
         if wanted is None or served is None or served < wanted:
             return False
-        previous = _step(last[0], _PRIME) if last else None
-        return is_new or (previous is not None and previous < wanted)
-
-
-def _step(label: str, prefix: str) -> int | None:
-    match = re.fullmatch(prefix + "([0-9]{1,18})", label)
-    return int(match[1]) if match else None
+        before = step_of(previous or (last[0] if last else ""), PRIME)
+        return applied.order > latest or (before is not None and before < wanted)

@@ -1,0 +1,231 @@
+"""Repeat one HTTP call on many gateways, without letting a dead or slow host hold up the caller."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import ssl
+import time
+from collections.abc import AsyncIterator, Callable, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Final, TypeVar
+
+import aiohttp
+import msgspec
+import structlog
+import yarl
+from aiohttp import web
+
+from ..config.units import format_address
+from ..gateway.errors import GatewayError
+from ..gateway.version_policy import Order
+from .workers import Worker
+
+_log: Final = structlog.get_logger(__name__)
+
+STRAGGLER_S: Final = 30.0
+"""How long the other listed gateways get for a command or an update, once half of them have accepted it."""
+UNLISTED_S: Final = 2.0
+"""How long a call waits for gateways that get no new requests. They may still run earlier ones."""
+_REPORT_S: Final = 3.0
+"""Less than the 5 s after which prime-rl and miles give up a scrape."""
+_CONNECT_S: Final = 3.0
+_POLL_S: Final = 0.25
+_MAX_REPLY_BYTES: Final = 4 * 1024 * 1024
+_CREDENTIALS: Final = ("Authorization", "X-Api-Key")
+
+T = TypeVar("T")
+
+
+class NoGatewayError(GatewayError):
+    """No gateway is known, or none has answered."""
+
+    remedy = "see patchswarm fleet"
+    status = 503
+    retry_after_s = 1
+
+
+@dataclass(frozen=True, slots=True)
+class Target:
+    """A reachable gateway. `listed`: the router sends it requests. `serving`: its version in the fleet's report."""
+
+    worker: Worker
+    listed: bool
+    serving: Order | None
+
+
+@dataclass(frozen=True, slots=True)
+class Reply:
+    """One gateway's response."""
+
+    status: int
+    content_type: str
+    body: bytes
+
+    @property
+    def ok(self) -> bool:
+        """Whether the gateway accepted the call."""
+        return 200 <= self.status < 300
+
+    def decode(self, kind: type[T]) -> T | None:
+        """Return the JSON body, or None if it is something else."""
+        try:
+            return msgspec.json.decode(self.body, type=kind)
+        except (msgspec.DecodeError, UnicodeDecodeError):
+            return None
+
+    def response(self) -> web.Response:
+        """Pass it on."""
+        return web.Response(status=self.status, body=self.body, content_type=self.content_type)
+
+
+@dataclass(slots=True)
+class Replies:
+    """The outcome of one call, by gateway ID."""
+
+    path: str
+    accepted: dict[str, Reply] = field(default_factory=dict)
+    refused: dict[str, Reply] = field(default_factory=dict)
+    silent: set[str] = field(default_factory=set)
+    """The gateways that have not answered. The call may have reached them."""
+
+    def response(self) -> web.Response:
+        """Pass on an acceptance if there is one, or else a refusal. Raises NoGatewayError."""
+        reply = next(iter((self.accepted or self.refused).values()), None)
+        if reply is None:
+            raise NoGatewayError(f"none of {len(self.silent)} gateways answered {self.path}")
+        response = reply.response()
+        asked = len(self.accepted) + len(self.refused) + len(self.silent)
+        response.headers["X-Patchswarm-Gateways"] = f"{len(self.accepted)}/{asked}"
+        return response
+
+
+class FanOut:
+    """Sends a caller's request, with the caller's own credentials, to every reachable gateway."""
+
+    def __init__(self, gateways: Callable[[], Mapping[str, Target]], ca_file: Path | None) -> None:
+        self._gateways = gateways
+        self._session: aiohttp.ClientSession | None = None
+        self._by_name = ssl.create_default_context(cafile=ca_file)
+        self._by_address = self._by_name
+        if ca_file is not None:  # as in HAProxy, a private CA alone vouches for a gateway that has no name
+            self._by_address = ssl.create_default_context(cafile=ca_file)
+            self._by_address.check_hostname = False
+
+    async def lifetime(self, _app: web.Application) -> AsyncIterator[None]:
+        """Keep the HTTP client open while the application runs."""
+        async with aiohttp.ClientSession(
+            connector=aiohttp.TCPConnector(limit=0, force_close=True),
+            timeout=aiohttp.ClientTimeout(total=None, sock_connect=_CONNECT_S),
+            cookie_jar=aiohttp.DummyCookieJar(),
+        ) as self._session:
+            yield
+
+    async def first(self, request: web.Request) -> Reply:
+        """Ask one gateway after another, the listed ones first, until one answers. Raises NoGatewayError."""
+        targets = sorted(self._gateways().values(), key=lambda each: not each.listed)
+        for target in targets:
+            try:
+                reply = await asyncio.wait_for(self._send(target.worker, request, request.raw_path, {}), STRAGGLER_S)
+            except TimeoutError:
+                continue
+            if reply is not None and reply.status < 500:
+                return reply
+        raise NoGatewayError(f"none of {len(targets)} gateways answered {request.path}")
+
+    async def report(self, request: web.Request, path: str = "") -> Replies:
+        """Collect the reports that arrive promptly."""
+        return await self._gather(request, path or request.raw_path, {}, lambda _: None, limit_s=_REPORT_S)
+
+    async def command(self, request: web.Request, headers: Mapping[str, str] | None = None) -> Replies:
+        """Wait for the listed gateways, and briefly for the others."""
+        return await self._gather(request, request.raw_path, headers or {}, lambda _: None, unlisted_s=UNLISTED_S)
+
+    async def update(
+        self, request: web.Request, headers: Mapping[str, str], confirmed: Callable[[Replies], Order | None]
+    ) -> Replies:
+        """Wait for the listed gateways that are not known to serve the version that `confirmed` returns."""
+        return await self._gather(request, request.raw_path, headers, confirmed, unlisted_s=0)
+
+    async def _gather(
+        self,
+        request: web.Request,
+        path: str,
+        headers: Mapping[str, str],
+        confirmed: Callable[[Replies], Order | None],
+        *,
+        unlisted_s: float = math.inf,
+        limit_s: float = math.inf,
+    ) -> Replies:
+        await request.read()
+        targets, began_s = dict(self._gateways()), time.monotonic()
+        deadline_s = began_s + limit_s
+        replies = Replies(request.path, silent=set(targets))
+        arrived = asyncio.Event()
+        pending = set(targets)
+
+        async def ask(name: str) -> None:
+            if (reply := await self._send(targets[name].worker, request, path, headers)) is not None:
+                (replies.accepted if reply.ok else replies.refused)[name] = reply
+                replies.silent.discard(name)
+            pending.discard(name)
+            arrived.set()
+
+        async with asyncio.TaskGroup() as group:
+            tasks = [group.create_task(ask(name)) for name in targets]
+            while pending and (now_s := time.monotonic()) < deadline_s:
+                known, floor = self._gateways(), confirmed(replies)
+                awaited = {name: known[name] for name in pending if name in known}
+                if replies.accepted or replies.refused:
+                    if now_s >= began_s + unlisted_s:
+                        awaited = {name: each for name, each in awaited.items() if each.listed or not replies.accepted}
+                    awaited = {name: each for name, each in awaited.items() if not _serves(each, floor)}
+                if not awaited:
+                    break
+                if len(replies.accepted) >= sum(each.listed for each in awaited.values()) and replies.accepted:
+                    deadline_s = min(deadline_s, now_s + STRAGGLER_S)
+                arrived.clear()
+                await _until(arrived, _POLL_S)
+            for task in tasks:
+                task.cancel()
+        if limit_s == math.inf and replies.accepted and (replies.refused or replies.silent):
+            refusals = {targets[name].worker.url: reply.status for name, reply in list(replies.refused.items())[:10]}
+            silent = [targets[name].worker.url for name in sorted(replies.silent)[:10]]
+            _log.warning("not every gateway confirmed a call", path=request.path, refused=refusals, silent=silent)
+        return replies
+
+    async def _send(self, worker: Worker, request: web.Request, path: str, added: Mapping[str, str]) -> Reply | None:
+        """Return None if the gateway does not answer. The connection goes to the address that was checked."""
+        assert self._session is not None, "the application has not started"
+        url = f"{'https' if worker.tls else 'http'}://{format_address(worker.ip, worker.port)}{path}"
+        headers = {name: request.headers[name] for name in (*_CREDENTIALS, "Content-Type") if name in request.headers}
+        try:
+            async with self._session.request(
+                request.method,
+                yarl.URL(url, encoded=True),
+                data=await request.read() or None,
+                headers={**headers, **added, "Host": worker.url.partition("://")[2].rstrip("/")},
+                allow_redirects=False,
+                ssl=self._by_address if worker.host == worker.ip else self._by_name,
+                server_hostname=worker.host if worker.tls else None,
+            ) as response:
+                body = bytearray()
+                async for chunk in response.content.iter_any():
+                    body += chunk
+                    if len(body) > _MAX_REPLY_BYTES:
+                        return None
+                return Reply(response.status, response.content_type, bytes(body))
+        except (aiohttp.ClientError, OSError):
+            return None
+
+
+def _serves(target: Target, floor: Order | None) -> bool:
+    return floor is not None and target.serving is not None and target.serving >= floor
+
+
+async def _until(event: asyncio.Event, timeout_s: float) -> None:
+    try:
+        await asyncio.wait_for(event.wait(), timeout_s)
+    except TimeoutError:
+        return
