@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import argparse
+import importlib
 import json
 import os
 import shutil
 import sys
 import tempfile
-from dataclasses import asdict
+from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Final
 
@@ -25,6 +26,20 @@ MODEL: Final = "HuggingFaceTB/SmolLM2-135M-Instruct"
 MIN_STEPS: Final = 5
 
 
+@dataclass(frozen=True)
+class Trainer:
+    """A choice of --trainer. `run` names a class like `run.Run`. With `moe`, the model is always a tiny MoE."""
+
+    run: str
+    engine_arguments: tuple[str, ...] = ()
+    moe: bool = False
+
+
+TRAINERS: Final = {
+    "trl": Trainer("run.Run"),
+}
+
+
 def download() -> Path:
     """Return the model's folder in the Hugging Face cache."""
     from huggingface_hub import snapshot_download
@@ -33,27 +48,27 @@ def download() -> Path:
     return Path(snapshot_download(MODEL, allow_patterns=files))
 
 
-def demo(root: Path, model: Path | None, steps: int, json_path: Path | None) -> list[str]:
+def demo(root: Path, trainer: Trainer, model: Path | None, steps: int, json_path: Path | None) -> list[str]:
     """Run the loop, with a tiny model if `model` is None. Returns the failed checks."""
     from real_engines.models import write_model
 
-    from .run import Run
-
-    model = model or write_model(root / "model")
+    module, name = trainer.run.split(".")
+    model = model or write_model(root / "model", moe=trainer.moe)
     print(f"starting a head node, a router and two vLLM hosts; logs are in {root}", flush=True)
-    with run_cluster(root, model) as cluster:
+    with run_cluster(root, model, trainer.engine_arguments) as cluster:
         for name in [name for name in os.environ if name.startswith("PATCHSWARM_")]:
             del os.environ[name]
         os.environ.update(PATCHSWARM_HOME=str(cluster.head.home), PATCHSWARM_GATEWAY_TOKEN=cluster.token)
-        run = Run(cluster, model, steps, root / "output")
+        run = getattr(importlib.import_module(f".{module}", __package__), name)(cluster, model, steps, root / "output")
         run.train()
     if json_path is not None:
         json_path.write_text(json.dumps({"steps": [asdict(each) for each in run.steps], "failures": run.failures}))
-    return run.failures
+    return list(run.failures)
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="demo_rl", description=__doc__)
+    parser.add_argument("--trainer", choices=TRAINERS, default="trl")
     parser.add_argument("--tiny", action="store_true", help=f"use a small random model instead of {MODEL}")
     parser.add_argument("--steps", type=int, default=6)
     parser.add_argument("--json", type=Path, metavar="FILE")
@@ -64,12 +79,13 @@ def main() -> int:
     os.environ.update(dict.fromkeys(quiet, "1"), TRANSFORMERS_VERBOSITY="error")
     find_haproxy()
     install("vllm")
-    model = None if arguments.tiny else download()
+    trainer = TRAINERS[arguments.trainer]
+    model = None if arguments.tiny or trainer.moe else download()
     isolate()
     root = Path(tempfile.mkdtemp(prefix="patchswarm-"))
     try:
         with termination_as_exit():
-            failures = demo(root, model, arguments.steps, arguments.json)
+            failures = demo(root, trainer, model, arguments.steps, arguments.json)
     finally:
         for home in root.glob("*/config.toml"):  # a failure keeps the logs, but not the checkpoints
             shutil.rmtree(home.parent, ignore_errors=True)

@@ -8,7 +8,7 @@ import json
 import secrets
 import subprocess
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
@@ -22,10 +22,10 @@ STREAM: Final = "policy"
 class Host:
     """A daemon, an engine and its gateway."""
 
-    def __init__(self, node: Node, model: Path, token: str) -> None:
+    def __init__(self, node: Node, model: Path, token: str, engine_arguments: Sequence[str]) -> None:
         self.node = node
         self.address = f"127.0.0.1:{free_port()}"
-        self.engine = RealEngine("vllm", model, node.home.with_name(f"{node.name}-engine"))
+        self.engine = RealEngine("vllm", model, node.home.with_name(f"{node.name}-engine"), arguments=engine_arguments)
         self._token = token
         self._gateway: subprocess.Popen[bytes] | None = None
 
@@ -74,12 +74,12 @@ class Cluster:
 
 
 @contextlib.contextmanager
-def run_cluster(root: Path, model: Path) -> Iterator[Cluster]:
+def run_cluster(root: Path, model: Path, engine_arguments: Sequence[str] = ()) -> Iterator[Cluster]:
     """Run the processes for the duration of the context, with their homes and logs in `root`."""
     token, address = secrets.token_hex(16), f"127.0.0.1:{free_port()}"
     with LocalFleet(root) as fleet, contextlib.ExitStack() as stack:
         head = fleet.add_head("trainer")
-        hosts = [Host(fleet.add(name, name, start=False), model, token) for name in ("east", "west")]
+        hosts = [Host(fleet.add(name, name, start=False), model, token, engine_arguments) for name in ("east", "west")]
         for host in hosts:
             stack.callback(host.kill)
             host.start()
