@@ -15,7 +15,7 @@ from typing import Final
 
 from ..storage.slots.root import MARKER_NAME
 from ..storage.slots.state import STATE_NAME
-from .home import RESTORED, TOKENS, WATCH
+from .home import RESTORED, SERVE, TOKENS, WATCH
 from .trainer import staging
 
 _FILE: Final = r"\w[\w.-]*"
@@ -62,6 +62,7 @@ KINDS: Final = (
     Kind(name="undo journal overflow", paths=(".undo-*",), stream_paths=(".undo-{stream}",)),
     # It may be kept outside the home, so a watcher itself notices that its stream was deleted.
     Kind(name="watcher state", paths=(WATCH,), saved=(rf"{WATCH}/{_FILE}\.json",)),
+    Kind(name="engines' model folders", paths=(SERVE,)),
     Kind(name="sockets", paths=("patchswarm.sock", "patchswarm.sock.shm")),
     Kind(name="interrupted writes", paths=(".*.[0-9]*.tmp",)),
     # The signed log also holds the settings: the directories of bases, the places in the mirror and known peers.

@@ -30,6 +30,8 @@ RESTORED: Final = "restored"
 """Marks a home that was restored from a backup and has not published since."""
 WATCH: Final = "watch"
 """The folder in which `patchswarm watch` keeps its state."""
+SERVE: Final = "serve"
+"""The folder in which `patchswarm serve` keeps the folders that its engines start on."""
 _OWN_NAMES: Final = {"config.toml", "keys", "invites", "lock", "group-token", RESTORED, *TOKENS}
 _VOLUME_NAMES: Final = {"lost+found", ".snapshot", ".snapshots", ".zfs"}
 """Entries that file systems create at the root of an empty volume."""

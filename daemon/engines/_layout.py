@@ -53,7 +53,8 @@ class _Findings:
     """Modules that hold other values or formats than their placements say."""
     ambiguous: set[str] = dataclasses.field(default_factory=set)
     """Modules with a constant matrix, which matches in any element order."""
-    failed: list[str] = dataclasses.field(default_factory=list)
+    unequal: list[str] = dataclasses.field(default_factory=list)
+    """Matrices of unquantized modules that differ."""
     rounded: set[str] = dataclasses.field(default_factory=set)
 
 
@@ -74,6 +75,8 @@ class Layout:
         """The dtype, shape and strides of each tensor of the model, for which the placements hold."""
         self.rounded_scales: set[str] = set()
         """Scales that matched while they were powers of two. DeepGEMM requantizes a layer with any other scale."""
+        self.unequal: list[str] = []
+        """Unquantized matrices that `calibrate` found different. The engine transforms them, or never loaded them."""
         self._model, self._repacker = model, repacker
         self._modules = defaultdict(torch.nn.Module, model.named_modules())  # a model may make up parameter names
         self._layout = formats_of(checkpoint)
@@ -130,10 +133,11 @@ class Layout:
         modules are exempt, because whether an engine requantizes them can depend on their values.
         """
         found = self._compare(checkpoint)
-        if found.failed:
-            return found.failed
+        if failed := [name for name in found.unequal if name in self.direct]:
+            return failed
         if self._learn(found.differing | found.ambiguous):
             found = self._compare(checkpoint)
+        self.unequal = found.unequal
         self._requantized |= set(filter(self._is_quantized, found.differing - self._repackings.keys()))
         self._suspect = found.differing | found.ambiguous | self._requantized
         self.rounded_scales = found.rounded
@@ -141,6 +145,11 @@ class Layout:
         breathe()
         self._warn()
         return []
+
+    def missing(self) -> str:
+        """Return a weight matrix of the model for which the checkpoint has no tensor, or "" if none is known."""
+        unfed = () if self.trace.opaque else sorted(self.trace.unfilled - self.trace.sources.keys())
+        return next((name for name in unfed if name.endswith(".weight") and len(self.formats[name][1]) > 1), "")
 
     def always_reload(self, modules: Collection[str]) -> None:
         """Treat all weights in these modules and their submodules as repacked. "" is the whole model."""
@@ -281,8 +290,8 @@ class Layout:
                 matrix = len(group[0].axes) > 1
                 for index in (expected != held).any(1).nonzero().flatten().tolist():
                     found.differing.add(module)
-                    if matrix and not quantized and group[index].tensor in self.direct:
-                        found.failed.append(group[index].tensor)
+                    if matrix and not quantized:
+                        found.unequal.append(group[index].tensor)
                 constant = (expected == expected.median(1, keepdim=True).values).float().mean(1) > 0.9
                 if matrix and not repacking and constant.any():
                     found.ambiguous.add(module)

@@ -35,6 +35,8 @@ class Loaded(msgspec.Struct, frozen=True, tag=True):
     manifest: str
     sliced: bool = False
     """Reply `pending` once a sample has matched, and leave the rest of the calibration to `Continue`."""
+    started: bool = False
+    """The load was the engine's own start, which the plugin did not watch. Every unquantized matrix must then match."""
 
 
 class Continue(msgspec.Struct, frozen=True, tag=True):
@@ -98,6 +100,8 @@ class Reply(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
     pending: bool = False
     complete: bool = False
     """The inspected checkpoint fills every parameter."""
+    missing: str = ""
+    """A weight matrix for which the inspected checkpoint has no tensor."""
     text_only: bool = False
     """The model has no encoder cache that an update must clear."""
     checked: int = 0

@@ -219,7 +219,7 @@ class Worker(ABC):
         weights = self._inspect(checkpoint)
         with aside():
             weights.compile()
-        return Reply(complete=not (weights.trace.unfilled or weights.trace.opaque))
+        return Reply(complete=not (weights.trace.unfilled or weights.trace.opaque), missing=weights.missing())
 
     def _inspect(self, checkpoint: Checkpoint) -> WeightMap:
         if self._inspected is None or not self._inspected.fits(checkpoint):
@@ -235,7 +235,13 @@ class Worker(ABC):
         known, self._map = self._map, self._inspect(checkpoint)
         if self._map is not known:
             self._check = None
-        return self._calibrate(self._map, checkpoint, command.manifest, lambda: None, sliced=command.sliced)
+        weights = self._map
+
+        def check() -> None:
+            if command.started and weights.unequal:
+                raise UpdateRefusedError(f"tensor {weights.unequal[0]!r} differs from the checkpoint after the start")
+
+        return self._calibrate(weights, checkpoint, command.manifest, check, sliced=command.sliced)
 
     def _calibrate(
         self, weights: WeightMap, checkpoint: Checkpoint, manifest: str, then: Callable[[], None], *, sliced: bool

@@ -13,6 +13,7 @@ import msgspec
 from ..client.aio_client import AsyncClient
 from ..client.errors import LocalError
 from ..client.schemas import StreamStatus, VersionInfo
+from ._startup_files import is_read_at_start
 from .version_policy import Applied, Order
 
 LOOK_S: Final = 1.0
@@ -106,14 +107,14 @@ class Follower:
         return ready is not None
 
     async def delta_suffices(self, applied: Applied, version: VersionInfo) -> bool:
-        """Return whether a delta leads to `version`, and the engine's config stays as it is."""
+        """Return whether a delta leads to `version`, and the engine's config and tokenizer stay as they are."""
         try:
             ready = await self._client.next_delta(self.target.stream, applied.version, 0.0, end=version.version)
         except LocalError:
             return False
         if ready is None or (ready.start_manifest, ready.manifest) != (applied.manifest, version.manifest):
             return False
-        return ready.changed_files is not None and "config.json" not in ready.changed_files
+        return ready.changed_files is not None and not any(map(is_read_at_start, ready.changed_files))
 
     async def await_commit(self, applied: Applied, timeout_s: float) -> None:
         """Give the daemon time to commit a version that the engine took ahead of it. Raises LocalError."""

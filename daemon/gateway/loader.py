@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import time
 import uuid
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, Literal
@@ -69,6 +70,8 @@ class Loader:
         """Whether the last load has left work for `calibrate`."""
         self.may_skip_files = False
         """Whether the last update was a delta that reloaded nothing, so that the next may need no files at all."""
+        self.vet: Callable[[Load], Awaitable[None]] | None = None
+        """Sees each version of the model whose files are needed, before it is planned. It may raise EngineError."""
         self._sliced = True
         """False after a calibration has failed late. The next one then ends before the engine serves again."""
         self._no_plugin = "the engine has not been checked yet"
@@ -86,11 +89,33 @@ class Loader:
             return None
         return all(reply.manifest == manifest for reply in await self._engine.call_plugin(Describe()))
 
+    async def adopt(self, load: Load) -> None:
+        """Check and label an engine that has just started on the files of `load`, in place of loading them again.
+
+        Raises VersionRefusedError if the version does not fit the model, so that no reload would help either.
+        """
+        self.may_skip_files = self.calibrating = False
+        await self._probe()
+        inspected = await self._check(load, reloads=False)
+        if missing := max((reply.missing for reply in inspected), default=""):
+            raise VersionRefusedError(f"version {load.applied.version} has no tensor for the model's {missing!r}")
+        if not self._no_plugin:
+            loaded = Loaded(load.path, load.applied.manifest, sliced=True, started=True)
+            await self._finish(await self._engine.call_plugin(loaded))
+        await self._label(load)
+
+    @property
+    def plugin_problem(self) -> str:
+        """Why the engine's plugin cannot be used, or ""."""
+        return self._no_plugin
+
     async def plan(self, load: Load, size_bytes: int) -> Plan:
         """Do all that is possible before the pause. Raises VersionRefusedError for a version that must not load."""
         if load.adapter:
             await self._check_adapter(load)
             return Plan("adapter")
+        if self.vet:
+            await self.vet(load)
         if load.before is None:
             await self._probe()
         settings = await asyncio.to_thread(model_config.read_settings, Path(load.path), self._settings)
@@ -132,9 +157,12 @@ class Loader:
         replies = await self._engine.call_plugin(Commit(load.applied.manifest, plan.reload, plan.check, self._sliced))
         self.calibrating = any(reply.pending for reply in replies)
         self.may_skip_files = not plan.reload and all(reply.compares or reply.pending for reply in replies)
+        await self._label(load)
+
+    async def _label(self, load: Load) -> None:
         await self._engine.set_version(load.applied.version)
         if (label := (await self._engine.running()).label) != str(load.applied.version):
-            raise EngineAnswerError(f"the engine reports version {label!r} after the delta to {load.applied.version}")
+            raise EngineAnswerError(f"the engine reports version {label!r} after the update to {load.applied.version}")
 
     async def reload(self, load: Load, *, reset: bool) -> None:
         """Load a whole version or adapter. `reset` also aborts running requests and clears caches."""
@@ -209,9 +237,10 @@ class Loader:
         keep_cache = not check and all(reply.text_only for reply in replies)
         return Plan("delta", "the engine has the plugin", keep_cache=keep_cache, check=check)
 
-    async def _check(self, load: Load) -> None:
+    async def _check(self, load: Load, *, reloads: bool = True) -> list[Reply]:
+        """Raise VersionRefusedError unless a version fits the model. Return what the workers found in it."""
         if self._engine.name == "openai":
-            return  # its own reload route decides what it accepts
+            return []  # its own reload route decides what it accepts
         refused = f"version {load.applied.version} cannot be loaded"
         try:
             shapes, dtypes = await asyncio.to_thread(_tensors, Path(load.path))
@@ -224,9 +253,10 @@ class Loader:
         complete = bool(replies) and all(reply.complete for reply in replies)
         if not complete and (problem := tensor_names.find_problem(shapes, self._base, self._loaded)):
             raise VersionRefusedError(f"{refused}: {problem}")
-        if self._no_plugin and (problem := await self._engine.reload_problem(shapes)):
+        if reloads and self._no_plugin and (problem := await self._engine.reload_problem(shapes)):
             raise VersionRefusedError(f"{refused}: {problem}", remedy="install patchswarm in the engine's environment")
         self._loaded, self._dtypes = shapes, self._dtypes or dtypes
+        return replies
 
     async def _check_adapter(self, load: Load) -> None:
         try:
