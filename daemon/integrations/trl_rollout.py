@@ -3,32 +3,26 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
-import logging
 import os
-import ssl
+import secrets
 import time
-from collections.abc import Coroutine
-from concurrent.futures import ThreadPoolExecutor
+import uuid
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, Final, Protocol
 
-import aiohttp
 import msgspec
 
-from ..errors import BadInputError, Exit, InProcessError
+from ..errors import BadInputError
 from ..trainer import collective
 from ..trainer.publisher import Publisher
+from ._endpoint import Connection, Endpoint, RolloutError, Turn, columns, run_blocking
+from ._patching import replaced
 
-_RETRIED: Final = frozenset({409, 429, 502, 503, 504})
-_RETRY_S: Final = 0.5
+__all__ = ["FleetRollout", "RolloutError"]
 
-
-class RolloutError(InProcessError):
-    """A rollout was refused, timed out, or came from weights outside its constraint."""
-
-    slug = "rollout-failed"
-    title = "The rollout failed"
-    exit = Exit.REFUSED
+_TOOL_METHODS: Final = ("_tokenize_prompts", "_tool_call_loop", "_generate_single_turn")
 
 
 class _Callback(Protocol):
@@ -47,15 +41,34 @@ class _Choice(msgspec.Struct):
 
 class _Completion(msgspec.Struct):
     choices: tuple[_Choice]
-    weight_version_start: int
-    weight_version_end: int
-    gateway: str = ""
+
+
+@dataclass
+class _Episode:
+    """One rollout. `max_length` limits the prompt and all turns together."""
+
+    max_length: int
+    session_id: str
+    turns: list[Turn] = field(default_factory=list)
+    is_full: bool = False
+
+
+@dataclass(frozen=True)
+class _Batch:
+    """What all turns of a batch share: the request's fields, and the accepted versions."""
+
+    body: dict[str, Any]
+    low: int
+    high: int
+    episodes: list[_Episode]
 
 
 class FleetRollout:
-    """A `rollout_func` for GRPOTrainer that samples from vLLM's /v1/completions. Text only, single turn.
+    """A `rollout_func` for GRPOTrainer that samples from vLLM's /v1/completions. Text only.
 
-    Reward functions also get the columns `weight_version` (at the first token), `weight_version_end` and `gateway`.
+    With `tools` or an `environment_factory`, TRL runs the tools and masks their output, and every turn comes from the
+    fleet. Reward functions also get the columns `weight_version` (the oldest of any token), `weight_version_end` (the
+    newest), `gateway` (of the last turn), and `fleet_turns`, which has these three and `tokens` for each turn.
 
     Args:
         endpoint: The URL of `patchswarm route`, or of one gateway.
@@ -66,7 +79,7 @@ class FleetRollout:
         token: The gateways' bearer token. The default is $PATCHSWARM_GATEWAY_TOKEN.
         ca_file: The CA of an https endpoint. The default is the system's.
         concurrency: The most requests in flight per trainer process.
-        timeout_s: The limit for the wait, and for each rollout with its retries.
+        timeout_s: The limit for the wait, and for each turn with its retries.
 
     Attributes:
         waited_s: How long the last batch waited for the hosts.
@@ -88,48 +101,45 @@ class FleetRollout:
         if max_lag < 0 or concurrency < 1:
             raise BadInputError(f"{max_lag=}, {concurrency=}: give a max_lag from 0 and a concurrency from 1")
         self.waited_s = 0.0
-        url = endpoint if "://" in endpoint else f"http://{endpoint}"
-        self._url = url.rstrip("/").removesuffix("/v1") + "/v1/completions"
+        self._endpoint = Endpoint.of(endpoint, token, ca_file, timeout_s)
         self._callback = callback
         self._max_lag = max_lag
         self._hosts = hosts
         self._model = model
-        self._token = os.environ.get("PATCHSWARM_GATEWAY_TOKEN", "") if token is None else token
-        self._ca_file = ca_file
         self._concurrency = concurrency
         self._timeout_s = timeout_s
         self._first_version: int | None = None
-        self._logged: set[str] = set()
 
     def __call__(self, prompts: list[Any], trainer: Any) -> dict[str, list[Any]]:
         """Return one completion per prompt; TRL's sampler has already repeated each prompt `num_generations` times.
 
         Raises RolloutError, BarrierTimeoutError or BadInputError.
         """
-        if getattr(trainer, "tools", None) or trainer.args.use_vllm:
-            raise BadInputError("with use_vllm or tools, TRL generates by itself: remove them to use FleetRollout")
-        prompt_ids = [_tokenize(prompt, trainer) for prompt in prompts]
+        if trainer.args.use_vllm:
+            raise BadInputError("with use_vllm, TRL generates by itself: turn it off to use FleetRollout")
+        has_tools = bool(getattr(trainer, "tools", None))
+        if has_tools and not all(hasattr(type(trainer), name) for name in _TOOL_METHODS):
+            raise BadInputError("FleetRollout does not know this trainer's tool loop", remedy="use TRL 1.20")
+        for prompt in prompts:
+            _check_text(prompt)
+        if has_tools:  # each environment has its own tools in the prompt
+            prompt_ids = trainer._tokenize_prompts(prompts)[0]  # noqa: SLF001
+        else:
+            prompt_ids = [_tokenize(prompt, trainer) for prompt in prompts]
         start_s = time.monotonic()
         low, high = collective.on_rank_zero(self._wait_for_hosts)
         self.waited_s = time.monotonic() - start_s
-        body = _sampling(trainer.args) | {"weight_version": {"min_version": low, "max_version": high}}
+        body = _sampling(trainer) | {"weight_version": {"min_version": low, "max_version": high}}
         body |= {"model": self._model} if self._model else {}
-        done = _run(self._generate([body | {"prompt": ids} for ids in prompt_ids]))
-        for each in done:
-            if not low <= each.weight_version_start <= each.weight_version_end <= high:
-                raise RolloutError(
-                    f"a rollout used versions {each.weight_version_start} to {each.weight_version_end}, outside "
-                    f"{low} to {high}",
-                    remedy="check that the router forwards the weight_version field",
-                )
-        return {
-            "prompt_ids": prompt_ids,
-            "completion_ids": [each.choices[0].token_ids for each in done],
-            "logprobs": [each.choices[0].logprobs.token_logprobs for each in done],
-            "weight_version": [each.weight_version_start for each in done],
-            "weight_version_end": [each.weight_version_end for each in done],
-            "gateway": [each.gateway for each in done],
-        }
+        episodes = [
+            _Episode(len(ids) + (body["max_tokens"] or 0), uuid.uuid4().hex if has_tools else "") for ids in prompt_ids
+        ]
+        batch = _Batch(body, low, high, episodes)
+        completion_ids, logprobs = run_blocking(self._generate(batch, episodes, prompt_ids))
+        labels = columns([episode.turns for episode in episodes])
+        if has_tools:
+            trainer._tool_call_loop = partial(self._tool_call_loop, trainer, batch, labels)  # noqa: SLF001
+        return {"prompt_ids": prompt_ids, "completion_ids": completion_ids, "logprobs": logprobs, **labels}
 
     def _wait_for_hosts(self) -> tuple[int, int]:
         """Return the accepted range of versions once enough hosts serve one of them."""
@@ -144,92 +154,77 @@ class FleetRollout:
             publisher.client.wait_fleet(publisher.stream, oldest, hosts=self._hosts, timeout_s=self._timeout_s)
         return oldest, latest
 
-    async def _generate(self, bodies: list[dict[str, Any]]) -> list[_Completion]:
-        tls = ssl.create_default_context(cafile=self._ca_file) if self._ca_file else True
-        self._logged.clear()
+    def _tool_call_loop(self, trainer: Any, batch: _Batch, labels: dict[str, list[Any]], *arguments: Any) -> Any:
+        """Run TRL's tool loop once. It has no hook, and would generate the later turns with the trainer's own model."""
+        del trainer._tool_call_loop  # noqa: SLF001
+        completions = arguments[3]
+
+        def next_turn(prompt_ids: list[list[int]], *_: Any, **__: Any) -> tuple[Any, Any, None]:
+            # TRL does not say which episodes go on: they are those whose last message is an unanswered tool result.
+            waiting = []
+            for episode, messages in zip(batch.episodes, completions, strict=True):
+                if messages[-1]["role"] == "tool" and not episode.is_full:
+                    _check_text(messages)
+                    waiting.append(episode)
+            return *run_blocking(self._generate(batch, waiting, prompt_ids)), None
+
+        with replaced(trainer, "_generate_single_turn", next_turn):
+            result = trainer._tool_call_loop(*arguments)  # noqa: SLF001
+        for name, values in columns([episode.turns for episode in batch.episodes]).items():
+            labels[name][:] = values  # TRL hands these lists to the reward functions later
+        return result
+
+    async def _generate(
+        self, batch: _Batch, episodes: Sequence[_Episode], prompt_ids: Sequence[list[int]]
+    ) -> tuple[list[list[int]], list[list[float]]]:
+        """Return the tokens and log-probabilities of each episode's next turn."""
         slots = asyncio.Semaphore(self._concurrency)
 
-        async def one(body: dict[str, Any]) -> _Completion:
+        async def one(episode: _Episode, ids: list[int]) -> _Choice:
             async with slots:
-                return await self._complete(session, body)
+                return await _take_turn(connection, batch, episode, ids)
 
         try:
-            async with (
-                aiohttp.ClientSession(
-                    connector=aiohttp.TCPConnector(limit=0, ssl=tls),
-                    headers={"Authorization": f"Bearer {self._token.strip()}"} if self._token else {},
-                    timeout=aiohttp.ClientTimeout(total=None),
-                ) as session,
-                asyncio.TaskGroup() as group,
-            ):
-                tasks = [group.create_task(one(body)) for body in bodies]
+            async with self._endpoint.connect() as connection, asyncio.TaskGroup() as group:
+                tasks = [group.create_task(one(*each)) for each in zip(episodes, prompt_ids, strict=True)]
         except ExceptionGroup as errors:
             raise errors.exceptions[0] from None
-        return [task.result() for task in tasks]
-
-    async def _complete(self, session: aiohttp.ClientSession, body: dict[str, Any]) -> _Completion:
-        failure = "no response"
-        try:
-            async with asyncio.timeout(self._timeout_s):
-                while isinstance(result := await self._attempt(session, body), str):
-                    if result not in self._logged:
-                        self._logged.add(result)
-                        logging.getLogger("patchswarm").warning("%s: retrying rollouts: %s", self._url, result)
-                    failure = result
-                    await asyncio.sleep(_RETRY_S)
-                return result
-        except TimeoutError:
-            raise RolloutError(
-                f"{self._url}: no rollout within {self._timeout_s:g} s: {failure}", remedy="see 'patchswarm fleet'"
-            ) from None
-
-    async def _attempt(self, session: aiohttp.ClientSession, body: dict[str, Any]) -> _Completion | str:
-        """Return the completion, or the reason to try again."""
-        try:
-            async with session.post(self._url, json=body) as response:
-                data = await response.read()
-        except (aiohttp.ClientSSLError, aiohttp.InvalidURL, aiohttp.NonHttpUrlClientError) as error:
-            raise RolloutError(f"{self._url}: {error}", remedy="check the endpoint's URL and ca_file") from None
-        except aiohttp.ClientError as error:
-            return str(error) or type(error).__name__
-        if response.status != 200:
-            failure = f"HTTP {response.status}: {data[:500].decode(errors='replace')}"
-            has_passed = response.status == 409 and "Retry-After" not in response.headers
-            if response.status in _RETRIED and not has_passed:
-                return failure
-            raise RolloutError(f"{self._url}: {failure}", remedy="check the token, model and sampling settings")
-        try:
-            completion = msgspec.json.decode(data, type=_Completion)
-        except msgspec.DecodeError as error:
-            raise RolloutError(f"{self._url}: {error}", remedy="use a patchswarm gateway in front of vLLM") from None
-        completion.gateway = response.headers.get("X-Patchswarm-Gateway", response.url.authority)
-        return completion
+        return [task.result().token_ids for task in tasks], [task.result().logprobs.token_logprobs for task in tasks]
 
 
-def _run(work: Coroutine[Any, Any, list[_Completion]]) -> list[_Completion]:
-    """Run on a loop in another thread, because a notebook's own loop may be running. Ctrl-C cancels the work."""
-    with contextlib.closing(asyncio.new_event_loop()) as loop, ThreadPoolExecutor(1) as pool:
-        task = loop.create_task(work)
-        try:
-            return pool.submit(loop.run_until_complete, task).result()
-        finally:
-            loop.call_soon_threadsafe(task.cancel)
+async def _take_turn(connection: Connection, batch: _Batch, episode: _Episode, prompt_ids: list[int]) -> _Choice:
+    # Engines seed their samplers alike, so without a seed the hosts would repeat each other's samples.
+    body = {"seed": secrets.randbits(63), **batch.body, "prompt": prompt_ids}
+    if body["max_tokens"] is not None:
+        body["max_tokens"] = episode.max_length - len(prompt_ids)
+        if body["max_tokens"] <= 0:
+            episode.is_full = True
+            return _Choice([], _Logprobs([]))
+    answer = await connection.generate("/v1/completions", lambda: body, _Completion, episode.session_id)
+    (choice,) = answer.body.choices
+    episode.turns.append(answer.turn(len(choice.token_ids), batch.low, batch.high))
+    return choice
+
+
+def _check_text(prompt: Any) -> None:
+    messages = [] if isinstance(prompt, str) else prompt
+    parts = [part for message in messages if isinstance(message.get("content"), list) for part in message["content"]]
+    if any(isinstance(part, dict) and part.get("type", "text") != "text" for part in parts):
+        raise BadInputError("FleetRollout takes text only: remove images and audio from prompts and tool results")
 
 
 def _tokenize(prompt: Any, trainer: Any) -> list[int]:
     tokenizer = getattr(trainer.processing_class, "tokenizer", trainer.processing_class)
     if isinstance(prompt, str):
         return list(tokenizer(text=prompt)["input_ids"])
-    parts = [part for message in prompt if isinstance(message.get("content"), list) for part in message["content"]]
-    if any(part.get("type") != "text" for part in parts):
-        raise BadInputError("FleetRollout takes text prompts only: remove images and audio")
     options = {"chat_template": getattr(trainer, "chat_template", None), **(trainer.args.chat_template_kwargs or {})}
     encoded = tokenizer.apply_chat_template(prompt, add_generation_prompt=True, return_dict=True, **options)
     return list(encoded["input_ids"])
 
 
-def _sampling(args: Any) -> dict[str, Any]:
+def _sampling(trainer: Any) -> dict[str, Any]:
     """Send every setting, so that the model's generation_config.json cannot change the sampled distribution."""
+    args = trainer.args
     return {
         "max_tokens": args.max_completion_length,
         "temperature": args.temperature,
@@ -237,6 +232,7 @@ def _sampling(args: Any) -> dict[str, Any]:
         "top_k": args.top_k or -1,
         "min_p": args.min_p or 0.0,
         "repetition_penalty": args.repetition_penalty,
+        "stop_token_ids": [each for each in getattr(trainer, "eos_token_ids", ()) if each is not None],
         **(args.generation_kwargs or {}),
         "n": 1,
         "logprobs": 0,

@@ -13,7 +13,8 @@ from .markdown import Page
 from .plan import EXAMPLES, Run, plan_of
 
 STUBS = {
-    "trl.py": "GRPOTrainer = None\n",
+    "trl/__init__.py": "GRPOTrainer = AsyncGRPOConfig = None\n",
+    "trl/trainer/async_grpo_trainer.py": "AsyncGRPOTrainer = AsyncRolloutLoop = object\n",
     "openrlhf/__init__.py": "",
     "openrlhf/utils/__init__.py": "get_strategy = None\n",
 }

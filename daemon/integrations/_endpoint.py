@@ -1,0 +1,178 @@
+"""Send a trainer's generation requests to `patchswarm route`, with retries, session affinity and version labels."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import os
+import ssl
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field
+from typing import Any, Final, Generic, TypedDict, TypeVar
+
+import aiohttp
+import msgspec
+
+from ..errors import Exit, InProcessError
+
+T = TypeVar("T")
+
+SESSION_HEADER: Final = "X-Session-Id"
+_RETRIED: Final = frozenset({409, 429, 502, 503, 504})
+_RETRY_S: Final = 0.5
+
+
+class RolloutError(InProcessError):
+    """A rollout was refused, timed out, or came from weights outside its constraint."""
+
+    slug = "rollout-failed"
+    title = "The rollout failed"
+    exit = Exit.REFUSED
+
+
+class Turn(TypedDict):
+    """One generation of an episode: its length, the versions at its first and last token, and who answered."""
+
+    tokens: int
+    weight_version: int
+    weight_version_end: int
+    gateway: str
+
+
+def columns(episodes: Sequence[Sequence[Turn]]) -> dict[str, list[Any]]:
+    """Return what reward functions are told about each episode. Each must have a turn."""
+    return {
+        "weight_version": [min(turn["weight_version"] for turn in turns) for turns in episodes],
+        "weight_version_end": [max(turn["weight_version_end"] for turn in turns) for turns in episodes],
+        "gateway": [turns[-1]["gateway"] for turns in episodes],
+        "fleet_turns": [list(turns) for turns in episodes],
+    }
+
+
+class _Labels(msgspec.Struct):
+    weight_version_start: int
+    weight_version_end: int
+
+
+@dataclass(frozen=True)
+class Answer(Generic[T]):
+    """A decoded response, with the versions at its first and last token."""
+
+    body: T
+    start: int
+    end: int
+    gateway: str
+
+    def turn(self, tokens: int, low: int, high: int) -> Turn:
+        """Return the labels. Raises RolloutError unless the versions lie between `low` and `high`."""
+        if not low <= self.start <= self.end <= high:
+            raise RolloutError(
+                f"a rollout used versions {self.start} to {self.end}, outside {low} to {high}",
+                remedy="check that the router forwards the weight_version field, and that nobody else publishes",
+            )
+        return Turn(tokens=tokens, weight_version=self.start, weight_version_end=self.end, gateway=self.gateway)
+
+
+@dataclass(frozen=True)
+class Endpoint:
+    """The address of a router or gateway. It can be pickled. `timeout_s` limits each request with its retries."""
+
+    url: str
+    token: str = field(repr=False)
+    ca_file: str | os.PathLike[str] | None
+    timeout_s: float
+
+    @classmethod
+    def of(cls, address: str, token: str | None, ca_file: str | os.PathLike[str] | None, timeout_s: float) -> Endpoint:
+        """Accept an address without a scheme or with /v1. The default token is $PATCHSWARM_GATEWAY_TOKEN."""
+        url = address if "://" in address else f"http://{address}"
+        token = os.environ.get("PATCHSWARM_GATEWAY_TOKEN", "") if token is None else token
+        return cls(url.rstrip("/").removesuffix("/v1"), token.strip(), ca_file, timeout_s)
+
+    @contextlib.asynccontextmanager
+    async def connect(self) -> AsyncIterator[Connection]:
+        """Open a connection pool on the running event loop."""
+        tls = ssl.create_default_context(cafile=self.ca_file) if self.ca_file else True
+        async with aiohttp.ClientSession(
+            connector=aiohttp.TCPConnector(limit=0, ssl=tls),
+            headers={"Authorization": f"Bearer {self.token}"} if self.token else {},
+            timeout=aiohttp.ClientTimeout(total=None),
+        ) as session:
+            yield Connection(self, session)
+
+
+class _TryAgainError(Exception):
+    """A request failed for a reason that can pass."""
+
+
+class Connection:
+    """Requests to one endpoint. All methods raise RolloutError for a refusal or a timeout."""
+
+    def __init__(self, endpoint: Endpoint, session: aiohttp.ClientSession) -> None:
+        self.session = session
+        self._endpoint = endpoint
+        self._failure = ""
+
+    async def wait_ready(self) -> None:
+        """Wait until a gateway answers."""
+        await self._retrying("/health", lambda: self._send("GET", "/health"))
+
+    async def generate(self, path: str, body: Callable[[], Any], kind: type[T], session_id: str = "") -> Answer[T]:
+        """POST what `body` returns at each attempt. Requests with one `session_id` stay on one host."""
+        headers = {SESSION_HEADER: session_id} if session_id else {}
+        data, gateway = await self._retrying(path, lambda: self._send("POST", path, json=body(), headers=headers))
+        try:
+            labels, decoded = msgspec.json.decode(data, type=_Labels), msgspec.json.decode(data, type=kind)
+        except msgspec.DecodeError as error:
+            raise RolloutError(
+                f"{self._endpoint.url}{path}: {error}", remedy="use a patchswarm gateway in front of vLLM"
+            ) from None
+        return Answer(decoded, labels.weight_version_start, labels.weight_version_end, gateway)
+
+    async def _retrying(self, path: str, attempt: Callable[[], Awaitable[T]]) -> T:
+        url, timeout_s, failure = self._endpoint.url + path, self._endpoint.timeout_s, "no response"
+        try:
+            async with asyncio.timeout(timeout_s):
+                while True:
+                    try:
+                        return await attempt()
+                    except _TryAgainError as error:
+                        failure = str(error)
+                    if failure != self._failure:
+                        self._failure = failure
+                        logging.getLogger("patchswarm").warning("%s: retrying: %s", url, failure)
+                    await asyncio.sleep(_RETRY_S)
+        except TimeoutError:
+            raise RolloutError(
+                f"{url}: no rollout within {timeout_s:g} s: {failure}", remedy="see 'patchswarm fleet'"
+            ) from None
+
+    async def _send(self, method: str, path: str, **options: Any) -> tuple[bytes, str]:
+        """Return the body of a successful response, and the gateway that gave it."""
+        url = self._endpoint.url + path
+        try:
+            async with self.session.request(method, url, **options) as response:
+                data = await response.read()
+        except (aiohttp.ClientSSLError, aiohttp.InvalidURL, aiohttp.NonHttpUrlClientError) as error:
+            raise RolloutError(f"{url}: {error}", remedy="check the endpoint's URL and ca_file") from None
+        except aiohttp.ClientError as error:
+            raise _TryAgainError(str(error) or type(error).__name__) from None
+        if response.status != 200:
+            failure = f"HTTP {response.status}: {data[:500].decode(errors='replace')}"
+            has_passed = response.status == 409 and "Retry-After" not in response.headers
+            if response.status in _RETRIED and not has_passed:
+                raise _TryAgainError(failure)
+            raise RolloutError(f"{url}: {failure}", remedy="check the token, model and sampling settings")
+        return data, response.headers.get("X-Patchswarm-Gateway", response.url.authority)
+
+
+def run_blocking(work: Coroutine[Any, Any, T]) -> T:
+    """Run on a loop in another thread, because a notebook's own loop may be running. Ctrl-C cancels the work."""
+    with contextlib.closing(asyncio.new_event_loop()) as loop, ThreadPoolExecutor(1) as pool:
+        task = loop.create_task(work)
+        try:
+            return pool.submit(loop.run_until_complete, task).result()
+        finally:
+            loop.call_soon_threadsafe(task.cancel)
