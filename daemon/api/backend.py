@@ -149,6 +149,10 @@ class LocalService(AdminBackend, EventBackend, Protocol):
         """Hold it `ttl_s` from now. Raises UnknownLeaseError or LeaseGoneError."""
         ...
 
+    def attached(self, stream: str, lease: str, ttl_s: float) -> AbstractAsyncContextManager[None]:
+        """Renew a lease, and let it expire when the context ends. Raises as `renew` does."""
+        ...
+
     async def release(self, stream: str, lease: str) -> None:
         """Let go. Raises UnknownLeaseError, or LeaseGoneError when it had run out or was voided."""
         ...

@@ -23,9 +23,18 @@ from ._reading import not_arrived, open_tensors
 from .calls import ApiCall
 from .client import Client
 from .connection import DaemonAddress, decode, error_of
-from .errors import BarrierTimeoutError, ConnectionLostError, LocalError, NotReadyError, VersionNotReadyError
+from .errors import (
+    BarrierTimeoutError,
+    ConnectionLostError,
+    LeaseGoneError,
+    LocalError,
+    NotReadyError,
+    UnknownLeaseError,
+    UnknownRouteError,
+    VersionNotReadyError,
+)
 from .fleet import BarrierCall, BarrierResult, FleetStatus, Registration, Until, fleet_call, register_call
-from .lease import RENEWALS_PER_TTL, Hold
+from .lease import REATTACH_S, RENEWALS_PER_TTL, Hold
 from .schemas import (
     ClusterStreams,
     NextDelta,
@@ -59,7 +68,7 @@ class AsyncConnection:
     async def open(self) -> None:
         """Get ready; connects with the first request."""
         path = self._address.path
-        connector = aiohttp.TCPConnector() if path is None else aiohttp.UnixConnector(str(path))
+        connector = aiohttp.TCPConnector(limit=0) if path is None else aiohttp.UnixConnector(str(path), limit=0)
         self._session = aiohttp.ClientSession(connector=connector, headers=self._address.headers)
 
     async def close(self) -> None:
@@ -106,33 +115,65 @@ class AsyncLease(Hold):
     """A lease for `async with`, renewed by a background task. Leaving it raises as `Lease` does."""
 
     def __init__(
-        self, connection: AsyncConnection, stream: str, version: int | None, ttl_s: float, group: Sequence[str] = ()
+        self,
+        connection: AsyncConnection,
+        stream: str,
+        version: int | None,
+        ttl_s: float,
+        group: Sequence[str] = (),
+        *,
+        attached: bool = False,
     ) -> None:
         super().__init__()
         self._connection = connection
         self._wanted = calls.lease(stream, version, ttl_s, group)
         self._ttl_s = ttl_s
-        self._renewer: asyncio.Task[None] | None = None
+        self._attached = attached
+        self._abandoned = False
+        self._tasks: list[asyncio.Task[None]] = []
 
     async def __aenter__(self) -> Self:
         asked_s = time.monotonic()
         self._took(await self._connection.ask(self._wanted), asked_s, self._ttl_s)
-        # Owned by this context: __aexit__ cancels and awaits it. A TaskGroup would wrap the body's exceptions.
-        self._renewer = asyncio.create_task(self._renew())
+        # Owned by this context: __aexit__ cancels and awaits them. A TaskGroup would wrap the body's exceptions.
+        self._tasks = [asyncio.create_task(self._renew())]
+        if self._attached:
+            self._tasks.append(asyncio.create_task(self._attach()))
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        assert self._renewer is not None
-        self._renewer.cancel()
-        await asyncio.wait([self._renewer])
         try:
-            self.check()
-            await self._connection.ask(calls.release(self.info))
+            if not self._abandoned:
+                self.check()
+                await self.release()
         except LocalError:
             if error is None:
                 raise
+        finally:
+            for task in self._tasks:
+                task.cancel()
+            await asyncio.wait(self._tasks)
+
+    async def release(self) -> None:
+        """Release the lease, as leaving does. Call it only to try again after the daemon was down."""
+        self._tasks[0].cancel()
+        await self._connection.ask(calls.release(self.info))
+
+    def abandon(self) -> None:
+        """Let the lease expire instead of releasing it, so that its files are never written again."""
+        self._abandoned = True
+
+    async def _attach(self) -> None:
+        while True:
+            try:
+                await self._connection.ask(calls.attach(self.info, self._ttl_s))
+            except (LeaseGoneError, UnknownLeaseError, UnknownRouteError):  # the last: an earlier release
+                return
+            except LocalError:
+                pass  # the daemon may be restarting
+            await asyncio.sleep(REATTACH_S)
 
     async def _renew(self) -> None:
         while True:
@@ -205,10 +246,16 @@ class AsyncClient:
             version = await self.wait(stream, version.version + 1, epoch=version.epoch)
 
     def lease(
-        self, stream: str, version: int | None = None, ttl_s: float = 60.0, *, group: Sequence[str] = ()
+        self,
+        stream: str,
+        version: int | None = None,
+        ttl_s: float = 60.0,
+        *,
+        group: Sequence[str] = (),
+        attached: bool = False,
     ) -> AsyncLease:
         """An async context manager that holds a version's directory, as `Client.lease`."""
-        return AsyncLease(self._connection, stream, version, ttl_s, group)
+        return AsyncLease(self._connection, stream, version, ttl_s, group, attached=attached)
 
     @asynccontextmanager
     async def tensors(self, stream: str, version: int | None = None, ttl_s: float = 60.0) -> AsyncIterator[Tensors]:

@@ -118,6 +118,12 @@ def renew(held: LeaseInfo, ttl_s: float) -> ApiCall[LeaseInfo]:
     return ApiCall("PUT", stream_path(held.stream, "leases", held.lease), LeaseInfo, body=RenewRequest(ttl_s=ttl_s))
 
 
+def attach(held: LeaseInfo, ttl_s: float) -> ApiCall[dict[str, Any]]:
+    """Tie a lease to this connection. The response lasts as long as the connection."""
+    path = stream_path(held.stream, "leases", held.lease, "attach")
+    return ApiCall("POST", path, dict, body=RenewRequest(ttl_s=ttl_s), wait_s=None)
+
+
 def release(held: LeaseInfo) -> ApiCall[dict[str, Any]]:
     """The end of a hold."""
     return ApiCall("DELETE", stream_path(held.stream, "leases", held.lease), dict)

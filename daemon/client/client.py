@@ -113,15 +113,21 @@ class Client:
             version = self.wait(stream, version.version + 1, epoch=version.epoch)
 
     def lease(
-        self, stream: str, version: int | None = None, ttl_s: float = 60.0, *, group: Sequence[str] = ()
+        self,
+        stream: str,
+        version: int | None = None,
+        ttl_s: float = 60.0,
+        *,
+        group: Sequence[str] = (),
+        attached: bool = False,
     ) -> Lease:
         """A context manager that holds a version's directory, the current one without a number; see `Lease`.
 
         `group` names the other hosts of one engine by their node ids, or 8 or more first digits of them. Entering
         raises UnknownVersionError when the node does not hold the version, VersionNotReadyError when one of the group
-        does not.
+        does not. With `attached`, the lease expires as soon as this process dies, instead of after `ttl_s`.
         """
-        return Lease(self._address, stream, version, ttl_s, self._timeout_s, group)
+        return Lease(self._address, stream, version, ttl_s, self._timeout_s, group, attached=attached)
 
     @contextlib.contextmanager
     def tensors(self, stream: str, version: int | None = None, ttl_s: float = 60.0) -> Iterator[Tensors]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import select
 import threading
 import time
 from collections.abc import Sequence
@@ -13,11 +14,12 @@ from ..errors import BadInputError
 from . import calls
 from .calls import ApiCall
 from .connection import DaemonAddress, decode
-from .errors import LeaseGoneError, LocalError, UnknownLeaseError
+from .errors import LeaseGoneError, LocalError, UnknownLeaseError, UnknownRouteError
 from .schemas import LeaseInfo
 
 RENEWALS_PER_TTL: Final = 3
 """A lease is renewed so often within its life that two lost renewals do no harm."""
+REATTACH_S: Final = 0.2
 
 T = TypeVar("T")
 
@@ -85,6 +87,8 @@ class Lease(Hold):
         ttl_s: float,
         timeout_s: float,
         group: Sequence[str] = (),
+        *,
+        attached: bool = False,
     ) -> None:
         super().__init__()
         self._address = address
@@ -93,11 +97,15 @@ class Lease(Hold):
         self._timeout_s = timeout_s
         self._leave = threading.Event()
         self._renewer = threading.Thread(target=self._renew_until_left, name="patchswarm-lease", daemon=True)
+        self._left = threading.Event()
+        self._attached = attached
 
     def __enter__(self) -> Self:
         asked_s = time.monotonic()
         self._took(self._ask(self._wanted), asked_s, self._ttl_s)
         self._renewer.start()
+        if self._attached:
+            threading.Thread(target=self._attach_until_left, name="patchswarm-attach", daemon=True).start()
         return self
 
     def __exit__(
@@ -111,6 +119,22 @@ class Lease(Hold):
         except LocalError:
             if error is None:
                 raise
+        finally:
+            self._left.set()
+
+    def _attach_until_left(self) -> None:
+        ask = calls.attach(self.info, self._ttl_s)
+        while not self._left.is_set():
+            try:
+                with self._address.exchange(ask.method, ask.path, body=ask.body, timeout_s=self._timeout_s) as response:
+                    closed = select.poll()
+                    closed.register(response, select.POLLIN)
+                    while not (self._left.wait(REATTACH_S) or closed.poll(0)):
+                        pass
+            except (LeaseGoneError, UnknownLeaseError, UnknownRouteError):  # the last: an earlier release
+                return
+            except LocalError:
+                self._left.wait(REATTACH_S)
 
     def _renew_until_left(self) -> None:
         while not self._leave.wait(self._ttl_s / RENEWALS_PER_TTL):

@@ -67,6 +67,8 @@ from .patch_info import PatchInspector
 from .readiness import readiness
 from .views import known_version, lease_info, peer_statuses, publish_result, slot_check, version_info
 
+_DETACHED_S: Final = 1.0
+"""How long a lease outlives its connection. A daemon that closes the connection because it stops is gone by then."""
 HTTP_LEASE_S: Final = 24 * 3600.0
 """An open reader's own lease: it ends with the reader, which `read_timeout_s` bounds."""
 
@@ -301,6 +303,16 @@ class NodeService:
         replica = self._replicas.get(stream) or self._replica(stream)  # leases outlast a deletion
         renewed = await self._threads.do(replica.slots.renew, lease, ttl_s, time.time())
         return lease_info(replica, renewed)
+
+    @contextlib.asynccontextmanager
+    async def attached(self, stream: str, lease: str, ttl_s: float) -> AsyncIterator[None]:
+        """Renew a lease, and let it expire when the context ends."""
+        slots = (self._replicas.get(stream) or self._replica(stream)).slots
+        try:
+            await finish(self._threads.do(slots.attach, lease, ttl_s, time.time()))
+            yield
+        finally:
+            await finish(self._threads.do(slots.detach, lease, time.time() + _DETACHED_S))
 
     async def release(self, stream: str, lease: str) -> None:
         """Let go."""

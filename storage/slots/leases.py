@@ -2,6 +2,9 @@
 
 An expired or voided lease *taints* its slot: the reader may still have the files mapped, so those inodes are never
 written again.
+
+An *attached* lease also expires when its reader's connection closes, or does not return after a restart of the daemon.
+The catalog marks it by a negative expiry time, which earlier releases read as expired.
 """
 
 from __future__ import annotations
@@ -16,6 +19,8 @@ from ..errors import LeaseGoneError, StorageError, UnknownLeaseError
 
 _REMEMBER_S: Final = 24 * 3600.0
 """How long an ended lease is answered with "gone" rather than "unknown"."""
+_RETURN_S: Final = 3.0
+"""How long the reader of an attached lease has to connect to a restarted daemon."""
 
 
 class LeaseState(IntEnum):
@@ -39,6 +44,7 @@ class Held:
     durable: bool
     on_slot: bool
     """Whether the slot it was given on still exists."""
+    attached: bool = False
 
 
 class LeaseBook:
@@ -52,14 +58,17 @@ class LeaseBook:
         rows = catalog.leases(stream)
         self._stored = {row.id for row in rows}
         self._unsaved = {row.id for row in rows if row.boot != boot}  # their readers died with the machine
+        self._absent = {row.id for row in rows if row.expires_at < 0}
+        """Attached leases whose readers have not connected since the start."""
         self.problem = ""
         """Why the catalog is out of date, if it is."""
         self._save()
         for row in rows:
             if row.boot == boot:
                 state = LeaseState(row.state & 3)
+                version = row.epoch, row.version, row.manifest
                 self._leases[row.id] = Held(
-                    row.id, row.epoch, row.version, row.manifest, row.expires_at, state, True, row.state < 4
+                    row.id, *version, abs(row.expires_at), state, True, row.state < 4, row.expires_at < 0
                 )
 
     def grant(self, epoch: int, version: int, manifest: bytes, expires_at: float, *, durable: bool) -> Held:
@@ -78,6 +87,17 @@ class LeaseBook:
         self._keep(held)
         return held
 
+    def attach(self, id: str, expires_at: float, now: float) -> None:  # noqa: A002
+        """Renew a lease, and tie it to its reader's connection. Raises as `renew` does."""
+        self._leases[id] = replace(self._find(id), attached=True)
+        self.renew(id, expires_at, now)
+        self._absent.discard(id)
+
+    def detach(self, id: str, expires_at: float) -> None:  # noqa: A002
+        """Let a lease whose reader has gone expire by `expires_at`. This is not saved: the daemon may be stopping."""
+        if (held := self._leases.get(id)) is not None:
+            self._leases[id] = replace(held, expires_at=min(held.expires_at, expires_at))
+
     def release(self, id: str) -> Held:  # noqa: A002
         """End a lease. Raises UnknownLeaseError; LeaseGoneError when it ran out or was voided."""
         held = self._find(id)
@@ -87,6 +107,8 @@ class LeaseBook:
     def expire(self, now: float) -> None:
         """Mark what ran out; forget what ended long ago and holds nothing back."""
         self._save()
+        while self._absent:
+            self.detach(self._absent.pop(), now + _RETURN_S)
         for held in list(self._leases.values()):
             if held.state is LeaseState.HELD and held.expires_at < now:
                 self._keep(replace(held, state=LeaseState.EXPIRED))
@@ -183,7 +205,8 @@ class LeaseBook:
                 else:
                     state = int(held.state) + (0 if held.on_slot else 4)
                     version = held.epoch, held.version, held.manifest
-                    self._catalog.put_lease(LeaseRow(id_, self._stream, *version, held.expires_at, state, self._boot))
+                    expires_at = -held.expires_at if held.attached else held.expires_at
+                    self._catalog.put_lease(LeaseRow(id_, self._stream, *version, expires_at, state, self._boot))
                     self._stored.add(id_)
                 self._unsaved.remove(id_)
         except StorageError as error:

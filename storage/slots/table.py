@@ -469,6 +469,16 @@ class SlotTable:
                     return _lease(held, each)
             raise SlotGoneError(f"version {held.version} of {self.stream} is being changed under lease {id}")
 
+    def attach(self, id: str, ttl_s: float, now: float) -> None:  # noqa: A002
+        """Renew a lease, and tie it to its reader's connection. Raises UnknownLeaseError, LeaseGoneError."""
+        with self._lock:
+            self._book.attach(id, now + ttl_s, now)
+
+    def detach(self, id: str, expires_at: float) -> None:  # noqa: A002
+        """Let a lease whose reader has gone expire by `expires_at`, if it still exists."""
+        with self._lock:
+            self._book.detach(id, expires_at)
+
     def release(self, id: str) -> None:  # noqa: A002
         """End a lease. Raises UnknownLeaseError, LeaseGoneError."""
         with self._lock:

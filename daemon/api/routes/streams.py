@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 from typing import Annotated, Any, Final
 
 import msgspec
+from aiohttp import web
 
 from ...client.errors import (
     ForbiddenError,
@@ -105,6 +107,16 @@ class StreamEndpoints:
                 problems=(unknown, UnknownLeaseError, LeaseGoneError, InvalidRequestError),
             ),
             Endpoint(
+                "POST",
+                STREAM + "/leases/{lease}/attach",
+                "Renew a lease, and let it expire when this connection closes; the empty response never ends",
+                self.attach,
+                Nothing,
+                RenewRequest,
+                problems=(unknown, UnknownLeaseError, LeaseGoneError, InvalidRequestError),
+                media="application/octet-stream",
+            ),
+            Endpoint(
                 "DELETE",
                 STREAM + "/leases/{lease}",
                 "Release a lease",
@@ -164,6 +176,14 @@ class StreamEndpoints:
     async def renew(self, call: Call[Nothing, RenewRequest]) -> LeaseInfo:
         """PUT …/leases/{lease}."""
         return await self._service.renew(call.stream, call.lease, call.body.ttl_s)
+
+    async def attach(self, call: Call[Nothing, RenewRequest]) -> web.StreamResponse:
+        """POST …/leases/{lease}/attach. The handler is cancelled when the client disconnects."""
+        response = web.StreamResponse()
+        async with self._service.attached(call.stream, call.lease, call.body.ttl_s):
+            await response.prepare(call.request)
+            await asyncio.Event().wait()
+        return response
 
     async def release(self, call: Call[Nothing, Nothing]) -> None:
         """DELETE …/leases/{lease}."""

@@ -127,7 +127,7 @@ class Exporter:
             return False
         before = self._hold_last(last)
         with contextlib.ExitStack() as stack:
-            lease = stack.enter_context(self._client.lease(self._stream, ttl_s=LEASE_TTL_S))
+            lease = stack.enter_context(self._client.lease(self._stream, ttl_s=LEASE_TTL_S, attached=True))
             folder = self._write(lease, before, last)
             stack.callback(shutil.rmtree, self._making(folder.number), ignore_errors=True)
             lease.check()
@@ -224,7 +224,9 @@ class Exporter:
         if self._held is None and last is not None:
             with contextlib.ExitStack() as stack:
                 try:
-                    lease = stack.enter_context(self._client.lease(self._stream, last.version, LEASE_TTL_S))
+                    lease = stack.enter_context(
+                        self._client.lease(self._stream, last.version, LEASE_TTL_S, attached=True)
+                    )
                 except UnknownVersionError:
                     return None
                 if lease.info.manifest != last.manifest:

@@ -13,14 +13,14 @@ from support.streams import model, write_tree
 SCHEMATHESIS = Path(sys.executable).parent / "schemathesis"
 STREAM = "qwen"
 
-# Events never end, and a wait may take an hour: neither is what is asked here.
+# Events and attachments never end, and a wait may take an hour: neither is what is asked here.
 CONFIG = """
 [parameters]
 "query.wait" = 0
 "path.stream" = "qwen"
 
 [[operations]]
-include-path-regex = "/events$"
+include-path-regex = "/(events|attach)$"
 enabled = false
 
 [[operations]]
