@@ -18,6 +18,7 @@ from .errors import InUseError
 from .group_access import grant_group_access
 from .home import Home
 from .pki.identity import load_for_start
+from .runtime._signals import on_stop
 from .runtime.descriptors import raise_open_file_limit
 from .systemd import ServiceManager
 from .telemetry import logs
@@ -70,14 +71,12 @@ async def _until_told(serving: Coroutine[object, object, None], manager: Service
 
     def stop() -> None:
         nonlocal stopped
-        if not stopped:
-            structlog.get_logger().info("stopping")
+        structlog.get_logger().info("stopping")
         stopped = True
         manager.stopping()
         task.cancel()
 
-    for number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(number, stop)
+    on_stop(stop, task.cancel)
     loop.add_signal_handler(signal.SIGHUP, manager.reload_wanted.set)
     try:
         await task

@@ -14,6 +14,8 @@ import click
 
 from ... import __version__
 from ..errors import DaemonError, Exit, reason, table
+from ..runtime._signals import unwinding
+from ..runtime.descriptors import raise_open_file_limit
 from . import backup, fleet, inspect, keys, publish, pull, rollback, setup, status, streams, verify
 from .compile import compile_kernels
 from .completion import completion
@@ -31,8 +33,10 @@ class _Commands(click.Group):
     def invoke(self, ctx: click.Context) -> Any:
         if isinstance(sys.stdout, io.TextIOWrapper) and sys.stdout.errors == "strict":
             sys.stdout.reconfigure(errors="backslashreplace")  # labels and sites may be outside the locale's encoding
+        raise_open_file_limit()
         try:
-            return super().invoke(ctx)
+            with unwinding():
+                return super().invoke(ctx)
         except (click.ClickException, click.exceptions.Exit, click.Abort, BrokenPipeError):
             raise
         except KeyboardInterrupt:

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final
 import click
 
 from ..home import Home
+from ..runtime._signals import SIGNALS, exit_at_next_signal
 from . import console, options
 from .connect import client_of
 
@@ -34,7 +35,7 @@ class _Ending:
     def __init__(self) -> None:
         self._asked = False
         self._at_once = False
-        for number in (signal.SIGTERM, signal.SIGINT):
+        for number in SIGNALS:
             signal.signal(number, self._ask)
 
     @contextlib.contextmanager
@@ -50,6 +51,7 @@ class _Ending:
 
     def _ask(self, _number: int, _frame: FrameType | None) -> None:
         self._asked = True
+        exit_at_next_signal()
         if self._at_once:
             self._at_once = False  # once: what is undone now is not to be broken off in its turn
             raise _EndedError

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-import signal
 import time
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import AbstractContextManager
@@ -32,6 +31,7 @@ from ..client.errors import (
 )
 from ..client.schemas import ClusterStreams, PublishResult, VersionInfo
 from ..errors import BadInputError
+from ..runtime._signals import on_stop
 from . import staging
 from .discovery import (
     ACKNOWLEDGED,
@@ -458,7 +458,6 @@ def run(settings: Options, socket: Path, state: Path, say: Say) -> None:
 
 
 async def _watch(settings: Options, socket: Path, state: Path, say: Say) -> None:
-    loop = asyncio.get_running_loop()
     stop = asyncio.Event()
     watching: asyncio.Task[None] | None = None
 
@@ -467,8 +466,7 @@ async def _watch(settings: Options, socket: Path, state: Path, say: Say) -> None
         if watching is not None:
             watching.cancel()
 
-    for number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(number, end)
+    on_stop(end)
     with open_record(state, settings.stream, settings.directory) as record:
         async with AsyncClient(socket) as client:
             watcher = Watcher(settings, client, Client(socket), record, say)
