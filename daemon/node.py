@@ -233,15 +233,19 @@ class Node:
                 self._tasks.create_task(Heartbeat(self.publisher, self.driver, self._key).run())
             if self._mirroring is not None:
                 self._tasks.create_task(self._mirroring.run())
+            gateway, stop_gateway = None, asyncio.Event()
             if self.config.gateway.listen:
-                gateway = configured(self.config.gateway, local.socket)
-                self._tasks.create_task(keep_gateway(gateway))
+                settings = configured(self.config.gateway, local.socket)
+                gateway = self._tasks.create_task(keep_gateway(settings, stop_gateway))
             _log.info("ready", node=short(self.driver.node), site=self.config.node.site, socket=str(local.socket))
             if attend is not None:
                 self._tasks.create_task(attend())
             try:
                 await asyncio.Event().wait()
             finally:
+                if gateway is not None:  # first, because it deregisters and releases its leases through the API
+                    stop_gateway.set()
+                    await asyncio.wait([gateway])
                 await self.driver.leave()
 
     def reconfigure(self, config: Config) -> None:

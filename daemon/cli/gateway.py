@@ -10,7 +10,7 @@ import click
 from ..config.units import listen_address
 from ..errors import BadInputError
 from ..home import Home
-from . import completers, connect
+from . import completers, connect, options
 
 _ENGINES = ("sglang", "vllm", "openai", "none")
 
@@ -59,6 +59,21 @@ _ENGINES = ("sglang", "vllm", "openai", "none")
     "--commit-mode",
     type=click.Choice(["in_place", "quiesce"]),
     help="Drain conflicting requests (in_place) or all (quiesce) before an update.",
+)
+@click.option(
+    "--drain",
+    "drain_s",
+    type=options.DURATION,
+    help="How long running requests may delay an update before they are aborted. Default: 120s.",
+)
+@click.option(
+    "--grace", "grace_s", type=options.DURATION, help="How long running requests get after SIGTERM. Default: 25s."
+)
+@click.option(
+    "--read-timeout",
+    "read_timeout_s",
+    type=options.POSITIVE_DURATION,
+    help="How long the engine may send nothing for a request, which then gets 504. Default: 4h.",
 )
 @click.option("--group", multiple=True, metavar="HOST:PORT", help="Gateway on another host of the engine; repeatable.")
 @click.option("--group-token", "group_token_file", metavar="FILE", help="File with the secret that a group shares.")

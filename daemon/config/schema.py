@@ -268,7 +268,9 @@ class Gateway(Section, frozen=True):
         120.0
     )
     load_timeout_s: Annotated[Seconds, _doc("Longest time that the engine may take to load a version.")] = 600.0
-    read_timeout_s: Annotated[Seconds, _doc("Read timeout for the engine's responses.")] = 3600.0
+    read_timeout_s: Annotated[
+        Seconds, _doc("Seconds that the engine may send nothing for a request, which then gets 504 and is aborted.")
+    ] = 14400.0
     body_limit: Annotated[Size, _doc("Largest request body.")] = Size(256 * 1024 * 1024)
     reload_path: Annotated[str, _doc("URL path that makes an 'openai' engine load new weights; '' for none.")] = ""
     group: Annotated[
@@ -309,6 +311,7 @@ class Gateway(Section, frozen=True):
     verify_period_s: Annotated[
         Seconds, _doc("Seconds within which every element in the engine is compared with its version; 0 for never.")
     ] = 3600.0
+    grace_s: Annotated[Seconds, _doc("Seconds that running requests get to finish after SIGTERM.")] = 25.0
 
     def __post_init__(self) -> None:
         if self.listen and not self.listen.endswith(":0"):

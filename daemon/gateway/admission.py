@@ -1,12 +1,13 @@
 """Admit requests to the engine and record the version that each one started with.
 
-An update closes the gate: new requests wait, conflicting requests are drained, and the served version changes before
-the gate reopens. Everything runs on one event loop.
+An update first drains the requests that conflict with it, while others still enter. It then closes the gate, and the
+served version changes before the gate reopens. Everything runs on one event loop.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from collections.abc import Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
@@ -15,7 +16,7 @@ from enum import Enum, auto
 from typing import TYPE_CHECKING, Final
 
 from .constraint import Constraint
-from .errors import EngineUnavailableError, GatewayError
+from .errors import EngineUnavailableError, GatewayError, GatewayStoppingError, UpdatePendingError
 from .version_policy import Applied, Order
 
 if TYPE_CHECKING:
@@ -50,6 +51,28 @@ class Admission:
     """Why the gate cancelled the request's task, when it did."""
 
 
+@dataclass(eq=False, slots=True)
+class Update:
+    """The update of `stream` to `order` that is draining requests, or has closed the gate."""
+
+    stream: str
+    order: Order
+    drain: Drain
+    drain_s: float
+    began_s: float = field(default_factory=time.monotonic)
+    draining: bool = True
+
+    def waits_for(self, stream: str, constraint: Constraint) -> bool:
+        """Return whether such a request must end before the weights change."""
+        if self.drain is Drain.ALL:
+            return True
+        return stream == self.stream and (self.drain is Drain.STREAM or self.breaks(stream, constraint))
+
+    def breaks(self, stream: str, constraint: Constraint) -> bool:
+        """Return whether the new version violates a request's constraint."""
+        return stream == self.stream and not constraint.satisfied_by(self.order[1])
+
+
 class AdmissionGate:
     """Tracks running requests and served versions. Only the updater changes the versions."""
 
@@ -58,10 +81,11 @@ class AdmissionGate:
         self._inside: set[Admission] = set()
         self._waiting: list[tuple[str, Constraint]] = []
         self._labels: dict[tuple[str, int], str] = {}
-        self._closed = False
         self._holds = 0
         self._blocked = ""
         self._changed = asyncio.Event()
+        self.update: Update | None = None
+        self.stopping = False
         self.unsalted = False
         """Whether the engine may have cached a prefix without a version key since the last flush."""
         self.wanted = asyncio.Event()
@@ -94,6 +118,17 @@ class AdmissionGate:
         """Why nobody is let in, or ""."""
         return self._blocked
 
+    @property
+    def delay(self) -> str:
+        """What the current update is doing, or ""."""
+        if (update := self.update) is None:
+            return ""
+        what = f"the update of {update.stream} to version {update.order[1]}"
+        if not update.draining:
+            return f"{what} is being loaded"
+        left_s = max(0.0, update.began_s + update.drain_s - time.monotonic())
+        return f"{what} waits for {len(self._conflicting(update))} running request(s), for at most {left_s:.0f} s more"
+
     def waiting(self, stream: str) -> list[Constraint]:
         """What requests wait for that the applied weights do not give."""
         return [constraint for name, constraint in self._waiting if name == stream]
@@ -109,38 +144,55 @@ class AdmissionGate:
 
     # -- entering -------------------------------------------------------------------------------------------
 
-    async def enter(self, stream: str, constraint: Constraint, patience: Patience) -> Admission:
+    async def enter(self, stream: str, constraint: Constraint, patience: Patience, *, attempts: int = 1) -> Admission:
         """Enter as soon as the weights of `stream` satisfy the constraint, within the patience for it, in seconds.
 
-        Raises TimeoutError when they do not in time, EngineUnavailableError when the weights are unknown.
+        Raises TimeoutError when they do not in time, EngineUnavailableError when the weights are unknown,
+        GatewayStoppingError, or UpdatePendingError. `attempts` is how many times a router tries the request.
         """
         arrived_s = time.monotonic()
         with self._queued(stream, constraint) as queue:
             while True:
+                if self.stopping:
+                    raise GatewayStoppingError("the gateway is stopping")
                 if self._blocked:
                     raise EngineUnavailableError(self._blocked)
-                applied = self._applied.get(stream)
-                satisfied = constraint.is_empty or (applied is not None and constraint.satisfied_by(applied.version))
                 if self._holds:
                     await self._wait(None)
                     arrived_s = time.monotonic()  # a hold does not use up the request's patience
                     continue
-                if satisfied and not self._closed:
+                applied, update = self._applied.get(stream), self.update
+                is_held = False
+                if not (constraint.is_empty or (applied is not None and constraint.satisfied_by(applied.version))):
+                    queue()
+                    limit_s = patience(constraint, applied)
+                elif update is None or (update.draining and not update.waits_for(stream, constraint)):
                     return self._admit(stream, constraint, applied)
-                left_s = None  # whoever takes any weights waits for the move to end, which has its own limits
-                if not constraint.is_empty:
-                    if not satisfied:
-                        queue()
-                    left_s = arrived_s + patience(constraint, applied) - time.monotonic()
-                    if left_s <= 0:
-                        raise TimeoutError
-                await self._wait(left_s)
+                elif update.breaks(stream, constraint):
+                    limit_s = patience(constraint, Applied(*update.order, ""))
+                else:
+                    limit_s, is_held = _hold_limit_s(update, constraint, attempts), True
+                left_s = arrived_s + limit_s - time.monotonic()
+                if left_s <= 0:
+                    raise UpdatePendingError(self.delay) if is_held else TimeoutError
+                await self._wait(None if left_s == math.inf else left_s)
 
     def leave(self, admission: Admission) -> None:
         """The request has ended, here and in the engine."""
         self._inside.discard(admission)
-        if self._closed or (self._holds and not self._inside):
+        is_awaited = self.update is not None and self.update.waits_for(admission.stream, admission.constraint)
+        if is_awaited or ((self._holds or self.stopping) and not self._inside):
             self.changed()
+
+    def stop(self) -> None:
+        """Refuse new and waiting requests for good, and abandon an update that is still draining."""
+        self.stopping = True
+        self.changed()
+
+    async def until_idle(self) -> None:
+        """After `stop`, wait until no request is inside and no update runs."""
+        while self._inside or self.update:
+            await self._wait(None)
 
     @contextmanager
     def held(self) -> Iterator[None]:
@@ -192,31 +244,38 @@ class AdmissionGate:
     async def closed(
         self, stream: str, order: Order, drain: Drain, *, drain_s: float, cut: GatewayError
     ) -> AsyncIterator[None]:
-        """Close the gate for an update of `stream` to `order`, and wait for the requests that `drain` selects.
+        """Wait for the requests that `drain` selects, then close the gate for an update of `stream` to `order`.
 
-        Requests still running after `drain_s` seconds are cancelled with the error `cut`.
+        Requests still running after `drain_s` seconds are cancelled with the error `cut`. Raises GatewayStoppingError.
         """
-        assert not self._closed, "one move at a time"
-        self._closed = True
+        assert self.update is None, "one move at a time"
         try:
-            await self._drained(lambda each: _waits_for(each, drain, stream, order), drain_s, cut)
+            update = await self._drain(Update(stream, order, drain, drain_s), cut)
+            if self.unsalted:  # one that entered meanwhile may have made a flush necessary
+                update = await self._drain(Update(stream, order, Drain.ALL, drain_s), cut)
+            update.draining = False
             yield
         finally:
-            self._closed = False
+            self.update = None
             self.changed()
 
     def must_drain(self, stream: str, order: Order, drain: Drain) -> bool:
         """Return whether such an update would wait for a running request."""
-        return any(_waits_for(each, drain, stream, order) for each in self._inside)
+        return bool(self._conflicting(Update(stream, order, drain, 0.0)))
 
-    async def _drained(self, stays: Callable[[Admission], bool], drain_s: float, cut: GatewayError) -> None:
-        deadline_s = time.monotonic() + drain_s
-        while inside := [each for each in self._inside if stays(each)]:
-            left_s: float | None = deadline_s - time.monotonic()
-            if left_s is not None and left_s <= 0:
+    def _conflicting(self, update: Update) -> list[Admission]:
+        return [each for each in self._inside if update.waits_for(each.stream, each.constraint)]
+
+    async def _drain(self, update: Update, cut: GatewayError) -> Update:
+        self.update = update
+        while not self.stopping:
+            if not (inside := self._conflicting(update)):
+                return update
+            left_s = update.began_s + update.drain_s - time.monotonic()
+            if left_s <= 0:
                 self._cut(inside, cut)
-                left_s = None  # a cancelled request leaves by itself
-            await self._wait(left_s)
+            await self._wait(left_s if left_s > 0 else None)  # a cancelled request leaves by itself
+        raise GatewayStoppingError("the gateway is stopping")
 
     def cut_all(self, why: GatewayError) -> None:
         """Cancel every running request, because its version can no longer be guaranteed."""
@@ -249,9 +308,13 @@ class AdmissionGate:
         self.changed()
 
 
-def _waits_for(inside: Admission, drain: Drain, stream: str, order: Order) -> bool:
-    if drain is Drain.ALL:
-        return True
-    if inside.stream != stream:
-        return False
-    return drain is Drain.STREAM or not (inside.constraint.is_empty or inside.constraint.satisfied_by(order[1]))
+def _hold_limit_s(update: Update, constraint: Constraint, attempts: int) -> float:
+    """Return how long an update may hold a request that both versions satisfy.
+
+    A router's attempts together outlast the drain, because every other gateway may be draining too.
+    """
+    if not update.draining:
+        return math.inf  # the load has its own limits
+    if constraint.wait_s is not None:
+        return constraint.wait_s / attempts
+    return update.drain_s / (attempts - 1) if attempts > 1 else math.inf

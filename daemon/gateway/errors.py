@@ -124,6 +124,42 @@ class WeightVersionMovedError(GatewayError):
     retry_after_s = 1
 
 
+class UpdatePendingError(GatewayError):
+    """An update waits for running requests to end, and held this one for as long as it could wait."""
+
+    remedy = "try again, or use another gateway"
+    status = 503
+    retry_after_s = 1
+
+
+class GatewayStoppingError(GatewayError):
+    """The gateway was told to stop."""
+
+    remedy = "send the request to another gateway"
+    status = 503
+    retry_after_s = 1
+
+
+class TooManyRequestsError(GatewayError):
+    """The gateway has run out of file descriptors."""
+
+    remedy = "try again, and raise the gateway's hard limit on open files"
+    status = 503
+    retry_after_s = 1
+
+
+class EngineTimeoutError(GatewayError):
+    """The engine sent nothing for one request within the read timeout. Another run would take as long."""
+
+    remedy = "stream the response, or raise the gateway's --read-timeout"
+    status = 504
+
+    @property
+    def headers(self) -> dict[str, str]:
+        """OpenAI's and Anthropic's clients retry every 5xx status without this."""
+        return {"X-Should-Retry": "false"}
+
+
 class EngineGarbageError(GatewayError):
     """The engine sent an invalid response."""
 

@@ -5,16 +5,18 @@ the version from its own daemon on request:
 
     POST   /patchswarm/holds           Hold -> Held     once its daemon has committed the version
     PUT    /patchswarm/holds/{hold}    Renewal -> Held
+    POST   /patchswarm/holds/{hold}/attach              never answered
     DELETE /patchswarm/holds/{hold}
 
-Requests carry the group's bearer token. A hold expires unless it is renewed.
+Requests carry the group's bearer token. A hold expires unless it is renewed, and soon after the connection of its
+`attach` request closes, as when the leader is killed.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Coroutine, Iterable, Sequence
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Sequence
 from types import TracebackType
 from typing import Annotated, Any, Final, Self
 
@@ -22,7 +24,8 @@ import aiohttp
 import msgspec
 
 from ..client.aio_client import AsyncClient, AsyncLease
-from ..client.errors import LocalError
+from ..client.errors import ConnectionLostError, LeaseGoneError, LocalError, NotRunningError
+from ..client.lease import REATTACH_S
 from ..client.schemas import VersionInfo
 from .errors import GroupNotReadyError
 
@@ -31,6 +34,9 @@ TTL_S: Final = 60.0
 HOLD_WAIT_S: Final = 20.0
 """How long a host may take to commit a version that the leader has."""
 ANSWER_S: Final = 10.0
+DETACHED_S: Final = 2.0
+"""How long the leader has to replace a broken connection."""
+DAEMON_DOWN: Final = (NotRunningError, ConnectionLostError)
 
 Name = Annotated[str, msgspec.Meta(min_length=1, max_length=256)]
 
@@ -60,6 +66,56 @@ class Held(msgspec.Struct, frozen=True):
     manifest: str
 
 
+class _Leases:
+    """Takes attached leases. One that cannot be released because the daemon is down is released when it is back.
+
+    Leases outlive the daemon, so such a lease has protected its files, unless it was voided before the daemon died.
+    """
+
+    def __init__(self, client: AsyncClient, on_voided: Callable[[str, int], None] | None = None) -> None:
+        self._client = client
+        self._on_voided = on_voided
+        self._late: set[asyncio.Task[None]] = set()
+
+    @contextlib.asynccontextmanager
+    async def take(self, stream: str, version: int) -> AsyncIterator[AsyncLease]:
+        lease = await self._client.lease(stream, version, TTL_S, attached=True).__aenter__()
+        try:
+            yield lease
+        except BaseException:
+            with contextlib.suppress(LocalError):
+                await self._release(lease)
+            raise
+        await self._release(lease)
+
+    async def close(self) -> None:
+        for task in self._late:
+            task.cancel()
+        await asyncio.gather(*self._late, return_exceptions=True)
+
+    async def _release(self, lease: AsyncLease) -> None:
+        try:
+            await lease.__aexit__(None, None, None)
+        except DAEMON_DOWN:
+            task = asyncio.create_task(self._release_late(lease))
+            self._late.add(task)
+            task.add_done_callback(self._late.discard)
+            if not (lease.proven or self._on_voided):
+                raise
+
+    async def _release_late(self, lease: AsyncLease) -> None:
+        while True:
+            await asyncio.sleep(REATTACH_S)
+            try:
+                await lease.release()
+            except DAEMON_DOWN:
+                continue
+            except LocalError as error:  # the files of an expired lease are never written again
+                if self._on_voided and isinstance(error, LeaseGoneError) and "voided" in str(error):
+                    self._on_voided(lease.info.stream, lease.version)
+            return
+
+
 class Group:
     """The leader's client for the other hosts. Without members, it takes only the local lease."""
 
@@ -67,6 +123,9 @@ class Group:
         self._client = client
         self._members = tuple(members)
         self._token = token
+        self.on_voided: Callable[[str, int], None] = lambda _stream, _version: None
+        """Called with the stream and version of a lease that was taken for good, but had been voided."""
+        self._leases = _Leases(client, lambda stream, version: self.on_voided(stream, version))  # noqa: PLW0108
         self._session: aiohttp.ClientSession | None = None
 
     async def __aenter__(self) -> Self:
@@ -77,6 +136,7 @@ class Group:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         assert self._session is not None
+        await self._leases.close()
         await self._session.close()
 
     @contextlib.asynccontextmanager
@@ -87,7 +147,7 @@ class Group:
         either when a hold was lost on the way. An error that is already under way is not replaced.
         """
         async with contextlib.AsyncExitStack() as stack:
-            lease = await stack.enter_async_context(self._client.lease(version.stream, version.version, TTL_S))
+            lease = await stack.enter_async_context(self._leases.take(version.stream, version.version))
             if lease.info.manifest != version.manifest:
                 raise GroupNotReadyError(f"version {version.version} of {version.stream} was replaced on this host")
             remotes = [RemoteHold(self._open_session, member, version, str(lease.path)) for member in self._members]
@@ -129,7 +189,7 @@ class RemoteHold:
         self._path = path
         self._held: Held | None = None
         self._lost: GroupNotReadyError | None = None
-        self._renewer: asyncio.Task[None] | None = None
+        self._tasks: list[asyncio.Task[None]] = []
 
     async def __aenter__(self) -> Self:
         return self
@@ -144,15 +204,14 @@ class RemoteHold:
                 f"{self._member} holds version {version.version} at {self._held.path}, this host at {self._path}; "
                 "give all hosts of a group the same storage.slot_dir"
             )
-        # Owned by this context: __aexit__ cancels and awaits it.
-        self._renewer = asyncio.create_task(self._renew())
+        # Owned by this context: __aexit__ cancels and awaits them.
+        self._tasks = [asyncio.create_task(self._renew()), asyncio.create_task(self._attach(self._held))]
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        if self._renewer is not None:
-            self._renewer.cancel()
-            await asyncio.wait([self._renewer])
+        if self._tasks:
+            self._tasks[0].cancel()  # the attachment lasts until the hold is released
         try:
             if self._held is not None:
                 await self._call("DELETE", f"{PATH}/{self._held.hold}", None, ANSWER_S)
@@ -161,6 +220,18 @@ class RemoteHold:
         except GroupNotReadyError:
             if error is None:
                 raise
+        finally:
+            for task in self._tasks:
+                task.cancel()
+            await asyncio.gather(*self._tasks, return_exceptions=True)
+
+    async def _attach(self, held: Held) -> None:
+        url = f"http://{self._member}{PATH}/{held.hold}/attach"
+        while True:
+            with contextlib.suppress(aiohttp.ClientError, OSError):
+                async with self._session.post(url, timeout=aiohttp.ClientTimeout()):
+                    return  # the hold has ended, or the member is of an earlier release
+            await asyncio.sleep(REATTACH_S)
 
     async def _renew(self) -> None:
         assert self._held is not None
@@ -199,6 +270,9 @@ class HoldBook:
 
     def __init__(self, client: AsyncClient) -> None:
         self._client = client
+        self._leases = _Leases(client)
+        self._emptied = asyncio.Event()
+        self._detached: set[str] = set()
         self._holds: dict[str, contextlib.AsyncExitStack] = {}
         self._held: dict[str, Held] = {}
         self._timers: dict[str, asyncio.TimerHandle] = {}
@@ -208,13 +282,14 @@ class HoldBook:
         """Hold a version as soon as it is committed here. Raises LocalError."""
         await self._client.wait(ask.stream, ask.version, ask.wait_s, epoch=ask.epoch)
         async with contextlib.AsyncExitStack() as stack:
-            lease = await stack.enter_async_context(self._client.lease(ask.stream, ask.version, TTL_S))
+            lease = await stack.enter_async_context(self._leases.take(ask.stream, ask.version))
             if lease.info.manifest != ask.manifest:
                 raise LocalError(
                     f"version {ask.version} of {ask.stream!r} is {lease.info.manifest} on this host",
                     remedy="wait until the hosts of the group follow the same head again",
                 )
             held = Held(lease.info.lease, str(lease.path), lease.info.manifest)
+            stack.callback(self._end_detached, held.hold, lease)
             self._holds[held.hold], self._held[held.hold] = stack.pop_all(), held
         self._until(held.hold, ask.ttl_s)
         return held
@@ -225,14 +300,31 @@ class HoldBook:
             self._until(hold, ttl_s)
         return self._held.get(hold)
 
+    async def attach(self, hold: str) -> None:
+        """Wait until cancelled, and then let the hold expire soon. Returns at once if there is no such hold."""
+        if self.renew(hold, TTL_S):
+            self._detached.discard(hold)
+            try:
+                await asyncio.Event().wait()
+            finally:
+                if self.renew(hold, DETACHED_S):
+                    self._detached.add(hold)
+
     async def release(self, hold: str) -> Held | None:
         """End a hold; None when there is none (any more). Raises LocalError when it was lost on the way."""
         held, stack = self._held.pop(hold, None), self._holds.pop(hold, None)
+        self._emptied.set()
         if (timer := self._timers.pop(hold, None)) is not None:
             timer.cancel()
         if stack is not None:
             await stack.aclose()
         return held
+
+    async def until_empty(self) -> None:
+        """Wait until no hold is left."""
+        while self._held:
+            self._emptied.clear()
+            await self._emptied.wait()
 
     async def close(self) -> None:
         """End all of them."""
@@ -241,6 +333,7 @@ class HoldBook:
                 await self.release(hold)
         if self._tasks:
             await asyncio.wait(self._tasks)
+        await self._leases.close()
 
     @property
     def count(self) -> int:
@@ -260,3 +353,8 @@ class HoldBook:
     async def _release_late(self, hold: str) -> None:
         with contextlib.suppress(LocalError):  # nobody waits for the answer
             await self.release(hold)
+
+    def _end_detached(self, hold: str, lease: AsyncLease) -> None:
+        if hold in self._detached:
+            self._detached.remove(hold)
+            lease.abandon()  # its leader has just gone, and the engine may still be reading

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import signal
 from pathlib import Path
 
 import structlog
@@ -13,12 +12,16 @@ from ..config.schema import Gateway, Log
 from ..config.units import format_address
 from ..errors import ConfigError, reason
 from ..runtime import allocator
+from ..runtime._signals import on_stop
+from ..runtime.descriptors import raise_open_file_limit
 from ..telemetry import logs
 from .access import Access
 from .server import GatewayConfig, listen_address, serve_gateway
 from .version_policy import Staleness
 
 _log = structlog.get_logger(__name__)
+
+_FEW_FILES = 8192
 
 
 def configured(section: Gateway, socket: Path | str) -> GatewayConfig:
@@ -41,6 +44,7 @@ def configured(section: Gateway, socket: Path | str) -> GatewayConfig:
         staleness=Staleness(section.max_lag_versions, section.max_lag_s),
         patience_s=section.patience_s,
         drain_s=section.drain_s,
+        grace_s=section.grace_s,
         load_timeout_s=section.load_timeout_s,
         read_timeout_s=section.read_timeout_s,
         body_limit_bytes=section.body_limit,
@@ -69,15 +73,21 @@ def _engine_keys(file: str) -> tuple[str, ...]:
     return keys
 
 
-async def keep_gateway(config: GatewayConfig) -> None:
-    """Serve until cancelled."""
+async def keep_gateway(config: GatewayConfig, stop: asyncio.Event | None = None) -> None:
+    """Serve until cancelled, or until `stop` is set and the running requests have had their grace period."""
+    if (limit := raise_open_file_limit()) < _FEW_FILES:
+        _log.warning("raise the hard limit on open files: each request needs two", limit=limit)
     async with serve_gateway(config) as running:
         _log.info("gateway ready", listen=format_address(*running.address), engine=config.engine)
-        await asyncio.Event().wait()
+        await (stop or asyncio.Event()).wait()
+        await running.stop()
 
 
 def run(section: Gateway, socket: Path | str, log: Log, log_format: logs.LogFormat | None = None) -> None:
-    """Serve until SIGTERM or SIGINT. `log_format` goes before what `log` says."""
+    """Serve until SIGTERM or SIGINT, then for the grace period or until a second signal.
+
+    `log_format` goes before what `log` says.
+    """
     import uvloop
 
     config = configured(section, socket)
@@ -89,18 +99,11 @@ def run(section: Gateway, socket: Path | str, log: Log, log_format: logs.LogForm
 
 
 async def _until_told(config: GatewayConfig) -> None:
-    serving = asyncio.ensure_future(keep_gateway(config))
-    told = False
-
-    def stop() -> None:
-        nonlocal told
-        told = True
-        serving.cancel()
-
-    for number in (signal.SIGTERM, signal.SIGINT):
-        asyncio.get_running_loop().add_signal_handler(number, stop)
+    stop = asyncio.Event()
+    serving = asyncio.ensure_future(keep_gateway(config, stop))
+    on_stop(stop.set, serving.cancel)
     try:
         await serving
     except asyncio.CancelledError:
-        if not told:
+        if not stop.is_set():
             raise

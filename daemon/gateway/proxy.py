@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
 import time
 from collections.abc import Callable, Coroutine
 from typing import Any, Final, Self
@@ -24,10 +25,12 @@ from .constraint import Constraint
 from .drivers.base import Engine, EngineError
 from .drivers.routes import GENERATION, Kind
 from .errors import (
+    EngineTimeoutError,
     EngineUnavailableError,
     GatewayError,
     InvalidConstraintError,
     RouteBlockedError,
+    TooManyRequestsError,
     WeightVersionMismatchError,
     WeightVersionNotReadyError,
 )
@@ -79,6 +82,7 @@ class Proxy:
         self._patience_s = patience_s
         self._read_timeout_s = read_timeout_s
         self._session: aiohttp.ClientSession | None = None
+        self._handlers: set[asyncio.Task[Any]] = set()
 
     async def __aenter__(self) -> Self:
         self._session = aiohttp.ClientSession(
@@ -94,8 +98,16 @@ class Proxy:
         assert self._session is not None
         await self._session.close()
 
+    async def until_answered(self) -> None:
+        """Wait until the responses to the current requests have been written."""
+        if self._handlers:
+            await asyncio.wait(self._handlers)
+
     async def handle(self, request: web.Request) -> web.StreamResponse:
         """Answer one request. Raises GatewayError for what is answered here."""
+        if task := asyncio.current_task():  # aiohttp writes the returned response in the same task
+            self._handlers.add(task)
+            task.add_done_callback(self._handlers.discard)
         kind = self._engine.routes.kind(request.path)
         if kind is Kind.BLOCKED:
             raise RouteBlockedError(f"{request.path[:200]} controls the engine: only the gateway may call it")
@@ -126,7 +138,10 @@ class Proxy:
         stream = follower.target.stream if follower else ""
         try:
             exchange.admission = await self._gate.enter(
-                stream, constraint, lambda asked, applied: self._patience(asked, applied, follower) / attempts(request)
+                stream,
+                constraint,
+                lambda asked, applied: self._patience(asked, applied, follower) / attempts(request),
+                attempts=attempts(request),
             )
         except TimeoutError:
             raise await self._refusal(constraint, follower) from None
@@ -229,23 +244,34 @@ class Proxy:
         return patience_s(constraint, order, follower.head, self._patience_s)
 
     async def _refusal(self, constraint: Constraint, follower: Follower | None) -> GatewayError:
+        stream = follower.target.stream if follower else ""
+        applied, update, delay = self._gate.applied(stream), self._gate.update, self._gate.delay
         if follower is not None:
             with contextlib.suppress(LocalError):  # what it said last is told then
                 await follower.look()
-        applied = self._gate.applied(follower.target.stream) if follower else None
         have = "no confirmed weights" if applied is None else f"version {applied.version}"
-        passed = has_passed(constraint, None if applied is None else applied.order, follower.head if follower else None)
+        order = None if applied is None else applied.order
+        is_leaving = applied is not None and constraint.satisfied_by(applied.version)
+        passed = has_passed(
+            constraint, update.order if update and is_leaving else order, follower.head if follower else None
+        )
         on_its_way = None if follower is None or passed else follower.on_its_way()
         if passed:
-            why = "that version has been superseded"
+            why = f"that version is being superseded: {delay}" if is_leaving else "that version has been superseded"
         elif follower is None:
             why = "this gateway follows no stream for it"
         elif not self._engine.loads:
             why = "this engine cannot be updated without --reload-path"
+        elif delay:
+            why = delay
         elif self._mover.failure:
             why = f"the last update failed: {self._mover.failure}"
         elif on_its_way is not None:
             why = f"version {on_its_way['version']} is being fetched"
+        elif follower.current is not None and (order is None or follower.current > order):
+            why = f"version {follower.current[1]} is on this host, and its update is being prepared"
+        elif follower.failure:
+            why = f"newer versions are unknown: {follower.failure}"
         else:
             why = "nothing newer has been announced"
         start = 0 if applied is None or passed else applied.version + 1
@@ -281,9 +307,13 @@ class Proxy:
                     allow_redirects=False,
                 ) as upstream:
                     return await self._answer(exchange, upstream)
+        except EngineTimeoutError as error:  # says nothing about the engine's health
+            return await exchange.refuse(error)
         except (aiohttp.ClientError, TimeoutError) as error:
             if exchange.client_has_gone:
                 raise ConnectionResetError("the client disconnected") from None
+            if isinstance(error, OSError) and error.errno in {errno.EMFILE, errno.ENFILE}:
+                raise TooManyRequestsError("the gateway has too many open files to reach the engine") from None
             self._mover.mistrust(f"a connection to it failed ({type(error).__name__})")
             return await exchange.refuse(
                 EngineUnavailableError(f"the engine is not responding ({str(error) or type(error).__name__})")

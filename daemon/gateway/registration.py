@@ -30,7 +30,7 @@ def registration(status: Status, last: Registration, *, blocked: bool) -> Regist
             streams[each.stream] = ServedVersion(epoch=each.applied.epoch, version=each.applied.version, method=method)
             if not method and status.state != "idle":  # loaded, but the engine has not resumed yet
                 streams[each.stream] = last.streams.get(each.stream)
-    problem = "; ".join(status.reasons)[:1000]
+    problem = "; ".join(status.faults)[:1000]
     refusals = {each.stream: each.refusal[:1000] for each in status.streams if each.refusal}
     return Registration(
         url=last.url, streams=streams, problem=problem, refusals=refusals, worker=status.engine == "none"

@@ -14,7 +14,7 @@ from aiohttp import web
 from multidict import CIMultiDict
 
 from .admission import Admission
-from .errors import GatewayError
+from .errors import EngineTimeoutError, GatewayError
 from .response_stamp import Members
 from .version_policy import Applied
 
@@ -33,6 +33,8 @@ HOP_HEADERS: Final = frozenset(
 )
 """Headers that belong to one connection, not to the request or the answer."""
 _NOT_SENT: Final = HOP_HEADERS | {"host", "content-length", "expect"}
+_LAST_EVENT_S: Final = 1.0
+"""How long a client may take to accept an error event. One that has stopped reading must not hold up an update."""
 
 
 class ProxiedRequest:
@@ -89,7 +91,7 @@ class ProxiedRequest:
 
     @contextlib.contextmanager
     def listening(self, silence_s: float) -> Iterator[None]:
-        """Raises TimeoutError in the body when nothing is heard for so long.
+        """Raises EngineTimeoutError in the body when nothing is heard for so long.
 
         One timer for a request, which looks when it rings: aiohttp's own is set anew with every token.
         """
@@ -114,7 +116,9 @@ class ProxiedRequest:
         except asyncio.CancelledError:
             if not silent or task.uncancel():
                 raise
-            raise TimeoutError(f"no data for {silence_s:g} s") from None
+            raise EngineTimeoutError(
+                f"the engine sent no data for {silence_s:g} s, so the request was aborted"
+            ) from None
         finally:
             timer.cancel()
 
@@ -134,8 +138,12 @@ class ProxiedRequest:
         if response is None:
             raise error
         if response.content_type == "text/event-stream":
-            await response.write(b"data: " + msgspec.json.encode(error.body) + b"\n\n")
-            await response.write_eof()
-        elif self.request.transport is not None:
+            # Anthropic's clients ignore events without a name.
+            name = b"event: error\n" if self.request.path.startswith("/v1/messages") else b""
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(_LAST_EVENT_S):
+                    await response.write_eof(name + b"data: " + msgspec.json.encode(error.body) + b"\n\n")
+                    return response
+        if self.request.transport is not None:
             self.request.transport.abort()
         return response

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Final, Literal, TypeVar
 
 import msgspec
+import structlog
 from aiohttp import web
 
 from ..client.aio_client import AsyncClient
@@ -22,13 +23,14 @@ from ._metrics import render_metrics
 from ._trainer_numbers import TrainerNumbers
 from .access import Access
 from .admission import AdmissionGate
-from .drivers.base import Engine
+from .drivers.base import Engine, EngineError
 from .drivers.openai import OpenAiEngine
 from .drivers.sglang import SglangEngine
 from .drivers.vllm import VllmEngine
 from .errors import (
     EngineUnavailableError,
     GatewayError,
+    GatewayStoppingError,
     InvalidRequestError,
     UnauthorizedError,
     WeightVersionNotReadyError,
@@ -44,13 +46,17 @@ from .update_calls import UpdateCalls
 from .updater import WATCH_S, Updater
 from .version_policy import Staleness
 
+_log: Final = structlog.get_logger(__name__)
+
 EngineKind = Literal["sglang", "vllm", "openai", "none"]
 
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 T = TypeVar("T", bound=msgspec.Struct)
 
 _SHUTDOWN_S: Final = 1.0
-_BACKLOG: Final = 1024
+_ABORT_S: Final = 2.0
+"""How long a stop waits for error events and aborts."""
+_BACKLOG: Final = 4096
 _MIN_TOKEN: Final = 16
 
 
@@ -74,7 +80,7 @@ class GatewayConfig:
     patience_s: float = 30.0
     drain_s: float = 120.0
     load_timeout_s: float = 600.0
-    read_timeout_s: float = 3600.0
+    read_timeout_s: float = 14400.0
     """Longest silence of the engine in an answer."""
     body_limit_bytes: int = 256 * 1024 * 1024
     reload_path: str = ""
@@ -92,6 +98,8 @@ class GatewayConfig:
     """Compare the first delta with a full reload."""
     verify_period_s: float = 3600.0
     """Time within which every element in the engine is compared with its version; 0 for never."""
+    grace_s: float = 25.0
+    """How long `RunningGateway.stop` lets running requests finish."""
 
     def check(self) -> None:
         """Raise ConfigError for what cannot be."""
@@ -119,11 +127,29 @@ class RunningGateway:
     address: tuple[str, int]
     """Host and port really taken."""
     status: Callable[[], Status]
+    updater: Updater | None = None
+    stop: Callable[[], Awaitable[None]] = lambda: asyncio.sleep(0)
+    """Deregisters, refuses new requests, and gives running ones and an update `grace_s` to finish."""
+
+
+@dataclass(frozen=True)
+class _Role:
+    """What a leader and a member of a group differ in. `finished` returns when the current work has ended."""
+
+    app: web.Application
+    status: Callable[[], Status]
+    finished: Callable[[], Awaitable[None]]
+    updater: Updater | None = None
 
 
 @contextlib.asynccontextmanager
-async def serve_gateway(config: GatewayConfig) -> AsyncIterator[RunningGateway]:
-    """Serve as long as the context lasts. Raises ConfigError, or InUseError when the address is taken."""
+async def serve_gateway(
+    config: GatewayConfig, *, updater_type: type[Updater] = Updater
+) -> AsyncIterator[RunningGateway]:
+    """Serve as long as the context lasts. Raises ConfigError, or InUseError when the address is taken.
+
+    Leaving ends the running requests with an error, aborts them in the engine, and resumes it.
+    """
     config.check()
     async with contextlib.AsyncExitStack() as stack:
         listener = stack.enter_context(_listen(*config.listen))
@@ -132,26 +158,53 @@ async def serve_gateway(config: GatewayConfig) -> AsyncIterator[RunningGateway]:
         if config.engine == "none":
             book = HoldBook(client)
             stack.push_async_callback(book.close)
-            app, status = _member(config, book)
+            role = _member(config, book, gate)
         else:
-            app, status = await _leader(config, client, gate, stack)
-        runner = web.AppRunner(app, handler_cancellation=True, access_log=None, shutdown_timeout=_SHUTDOWN_S)
+            role = await _leader(config, client, gate, stack, updater_type)
+        runner = web.AppRunner(role.app, handler_cancellation=True, access_log=None, shutdown_timeout=_SHUTDOWN_S)
         await runner.setup()
         stack.push_async_callback(runner.cleanup)
+        stack.push_async_callback(_end_requests, gate, role)
         await web.SockSite(runner, listener, backlog=_BACKLOG, ssl_context=config.access.tls).start()
         url = config.access.url(*listener.getsockname()[:2])
-        (await stack.enter_async_context(_tasks())).create_task(keep_registered(client, url, status, gate))
-        yield RunningGateway(listener.getsockname()[:2], status)
+        tasks = await stack.enter_async_context(_tasks())
+        registered = tasks.create_task(keep_registered(client, url, role.status, gate))
+
+        async def stop() -> None:
+            _log.info("gateway stopping", requests=gate.active, grace_s=config.grace_s)
+            gate.stop()
+            registered.cancel()
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(role.finished(), config.grace_s)
+            await _end_requests(gate, role)
+            await asyncio.wait([registered])
+
+        yield RunningGateway(listener.getsockname()[:2], role.status, role.updater, stop)
+
+
+async def _end_requests(gate: AdmissionGate, role: _Role) -> None:
+    """End the running requests with an error, and abort them in the engine."""
+    gate.stop()
+    if gate.active:
+        _log.warning("aborting requests", requests=gate.active)
+    gate.cut_all(GatewayStoppingError("the gateway stopped before this request had finished"))
+    if gate.active or gate.update:
+        with contextlib.suppress(TimeoutError):
+            await asyncio.wait_for(role.finished(), _ABORT_S)
 
 
 async def _leader(
-    config: GatewayConfig, client: AsyncClient, gate: AdmissionGate, stack: contextlib.AsyncExitStack
-) -> tuple[web.Application, Callable[[], Status]]:
+    config: GatewayConfig,
+    client: AsyncClient,
+    gate: AdmissionGate,
+    stack: contextlib.AsyncExitStack,
+    updater_type: type[Updater],
+) -> _Role:
     engine = await stack.enter_async_context(_engine(config))
     group = await stack.enter_async_context(Group(client, config.group, config.token))
     tasks = await stack.enter_async_context(_tasks())
     loader = Loader(engine, config.update, config.socket, config.load_timeout_s, delta_check=config.delta_check)
-    mover = Updater(
+    mover = updater_type(
         engine,
         gate,
         group,
@@ -190,13 +243,19 @@ async def _leader(
         ranks = [{"checked": r.checked, "unchecked": r.repacked, "mismatched": r.mismatched} for r in replies]
         return web.json_response({"version": version, "match": not any(r.mismatched for r in replies), "ranks": ranks})
 
+    async def finished() -> None:
+        with contextlib.suppress(EngineError):
+            await mover.thaw()  # no trainer can resume its requests any more
+        await proxy.until_answered()
+        await gate.until_idle()
+
     app = _app(config)
     _add_status(app, status, proxy)
     app.router.add_post("/patchswarm/verify", verify)
     if config.wait_on_update_calls:
         UpdateCalls(gate, followers, config.load_timeout_s).add_routes(app.router)
     app.router.add_route("*", "/{path:.*}", proxy.handle)
-    return app, status
+    return _Role(app, status, finished, mover)
 
 
 def _engine(config: GatewayConfig) -> Engine:
@@ -232,12 +291,14 @@ async def _tasks() -> AsyncIterator[asyncio.TaskGroup]:
 # -- a host without an engine ---------------------------------------------------------------------------------
 
 
-def _member(config: GatewayConfig, book: HoldBook) -> tuple[web.Application, Callable[[], Status]]:
+def _member(config: GatewayConfig, book: HoldBook, gate: AdmissionGate) -> _Role:
     def status() -> Status:
-        return Status.member(book.count)
+        return Status.member(book.count, stopping=gate.stopping)
 
     async def take(request: web.Request) -> web.StreamResponse:
         ask = await _read(request, Hold)
+        if gate.stopping:
+            raise GatewayStoppingError("this host's gateway is stopping")
         try:
             return _json(await book.take(ask))
         except LocalError as error:
@@ -247,6 +308,10 @@ def _member(config: GatewayConfig, book: HoldBook) -> tuple[web.Application, Cal
         renewal = await _read(request, Renewal)
         held = book.renew(request.match_info["hold"], renewal.ttl_s)
         return _json(held) if held else web.json_response({"error": {"message": "no such hold"}}, status=404)
+
+    async def attach(request: web.Request) -> web.StreamResponse:
+        await book.attach(request.match_info["hold"])
+        return web.json_response({"error": {"message": "no such hold"}}, status=404)
 
     async def release(request: web.Request) -> web.StreamResponse:
         try:
@@ -259,9 +324,10 @@ def _member(config: GatewayConfig, book: HoldBook) -> tuple[web.Application, Cal
     guard = _guard(config.token)
     app.router.add_post(PATH, guard(take))
     app.router.add_put(PATH + "/{hold}", guard(renew))
+    app.router.add_post(PATH + "/{hold}/attach", guard(attach))
     app.router.add_delete(PATH + "/{hold}", guard(release))
     _add_status(app, status)
-    return app, status
+    return _Role(app, status, book.until_empty)
 
 
 def _guard(token: str) -> Callable[[Handler], Handler]:
@@ -309,9 +375,9 @@ async def _answer_errors(request: web.Request, handler: Handler) -> web.StreamRe
 
 
 def _add_status(app: web.Application, status: Callable[[], Status], proxy: Proxy | None = None) -> None:
-    async def health(_request: web.Request) -> web.StreamResponse:
-        now = status()
-        return web.json_response({"ready": now.ready, "reasons": now.reasons}, status=200 if now.ready else 503)
+    async def health(request: web.Request) -> web.StreamResponse:
+        reasons = status().faults if request.query.get("held") == "ok" else status().reasons
+        return web.json_response({"ready": not reasons, "reasons": reasons}, status=503 if reasons else 200)
 
     async def own_status(_request: web.Request) -> web.StreamResponse:
         return _json(status())

@@ -16,7 +16,7 @@ class State(StrEnum):
     REBUILT = "rebuilt"
     """A newer version is committed on this host; the hosts of the group are asked for it."""
     PAUSING = "pausing"
-    """New requests wait; those that the version would break are drained, then the engine is paused."""
+    """Requests that the version would break are drained, then the engine is paused."""
     LOADING = "loading"
     RESUMING = "resuming"
     """The engine has confirmed the weights: the label has moved."""
@@ -41,6 +41,8 @@ class Event(StrEnum):
     """The engine says that it has the weights it was given."""
     RESUMED = "resumed"
     FAILED = "failed"
+    ABANDONED = "abandoned"
+    """The gateway stops before the engine was paused."""
 
 
 S, E = State, Event
@@ -48,7 +50,7 @@ TRANSITIONS: Final[dict[State, dict[Event, State]]] = {
     S.IDLE: {E.ANNOUNCED: S.FETCHING, E.COMMITTED: S.REBUILT, E.GONE: S.IDLE},
     S.FETCHING: {E.ANNOUNCED: S.FETCHING, E.COMMITTED: S.REBUILT, E.GONE: S.IDLE},
     S.REBUILT: {E.ANNOUNCED: S.REBUILT, E.COMMITTED: S.REBUILT, E.GONE: S.IDLE, E.HELD: S.PAUSING},
-    S.PAUSING: {E.PAUSED: S.LOADING, E.FAILED: S.ERROR},
+    S.PAUSING: {E.PAUSED: S.LOADING, E.FAILED: S.ERROR, E.ABANDONED: S.IDLE},
     S.LOADING: {E.RETRY: S.LOADING, E.CONFIRMED: S.RESUMING, E.FAILED: S.ERROR},
     S.RESUMING: {E.RESUMED: S.IDLE, E.FAILED: S.ERROR},
     S.ERROR: {E.ANNOUNCED: S.ERROR, E.COMMITTED: S.REBUILT, E.GONE: S.ERROR},

@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
+import time
 from dataclasses import asdict
-from typing import Any, Self
+from typing import Any, Final, Self
 
 import msgspec
 
 from ._verification import VerificationInfo
-from .admission import AdmissionGate
+from .admission import AdmissionGate, Drain
 from .follower import Follower
 from .updater import Updater
 from .version_policy import Applied, Staleness
+
+_STOPPING: Final = "the gateway is stopping"
+_HOLDING_S: Final = 2.0
+"""How long a drain may hold all new requests before the gateway is not ready."""
 
 
 class AppliedInfo(msgspec.Struct, frozen=True):
@@ -83,6 +88,13 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
     holds: int = 0
     """Versions held for the leader of a group."""
     verification: VerificationInfo | None = None
+    holding: str = ""
+    """The one of `reasons` that says that an update holds all new requests, if there is one."""
+
+    @property
+    def faults(self) -> list[str]:
+        """The reasons without `holding`, which a publish can cause on every gateway at once."""
+        return [reason for reason in self.reasons if reason != self.holding]
 
     @classmethod
     def of(
@@ -95,6 +107,8 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
             reasons += _reasons(follower, info, staleness)
         if mover.failure and (reasons or mover.machine.state == "error"):
             reasons.append(f"the last update failed: {mover.failure}")
+        holding = _holding(gate)
+        reasons += filter(None, [holding, _STOPPING if gate.stopping else ""])
         return cls(
             ready=not reasons,
             reasons=reasons,
@@ -111,12 +125,20 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
             moves=[MoveInfo(**asdict(report)) for report in mover.moves],
             stale_modules=mover.stale_modules,
             verification=mover.verifier.schedule.info,
+            holding=holding,
         )
 
     @classmethod
-    def member(cls, holds: int) -> Self:
+    def member(cls, holds: int, *, stopping: bool = False) -> Self:
         """The status of a host without an engine."""
-        return cls(ready=True, reasons=[], engine="none", holds=holds)
+        return cls(ready=not stopping, reasons=[_STOPPING] if stopping else [], engine="none", holds=holds)
+
+
+def _holding(gate: AdmissionGate) -> str:
+    update = gate.update
+    if update and update.draining and update.drain is Drain.ALL and time.monotonic() > update.began_s + _HOLDING_S:
+        return f"new requests are held: {gate.delay}"
+    return ""
 
 
 def _stream(follower: Follower, gate: AdmissionGate, refusal: str) -> StreamInfo:

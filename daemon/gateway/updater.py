@@ -33,12 +33,13 @@ from .drivers.base import (
     EngineAsleepError,
     EngineError,
     EngineGoneError,
+    EngineRefusedError,
     Load,
     Running,
 )
-from .errors import EngineUnavailableError, GroupNotReadyError, WeightVersionMovedError
+from .errors import EngineUnavailableError, GatewayStoppingError, GroupNotReadyError, WeightVersionMovedError
 from .follower import Follower, Target
-from .group_lease import Group
+from .group_lease import DAEMON_DOWN, Group
 from .loader import Loader, Plan, VersionRefusedError
 from .state_machine import MOVING, Event, Machine, State
 from .version_policy import Applied, Order, next_version
@@ -52,6 +53,8 @@ WATCH_S: Final = 1.0
 """How often an engine is asked what it holds. One that was started anew takes longer than that to answer."""
 RETRY_S: Final = 1.0
 MAX_RETRY_S: Final = 60.0
+_FIRST_LOOK_S: Final = 5.0
+_LAST_RESUME_S: Final = 1.5
 
 
 @dataclass(frozen=True, slots=True)
@@ -126,6 +129,9 @@ class Updater:
         self._unproven: set[str] = set()
         self._retry_at_s = 0.0
         self._retry_s = RETRY_S
+        self._inherited = False
+        """Whether a pause that an earlier gateway may have left behind has been ended."""
+        group.on_voided = self._voided
         gate.block(self.engine_failure)
 
     def wake(self) -> None:
@@ -157,7 +163,22 @@ class Updater:
     # -- the loop -------------------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Watch and move until cancelled."""
+        """Watch and move until cancelled. An engine that this gateway has paused is then resumed."""
+        with contextlib.suppress(TimeoutError):  # without the daemon's versions, the engine could not be adopted
+            async with asyncio.timeout(_FIRST_LOOK_S):
+                for follower in self.followers:
+                    with contextlib.suppress(LocalError):
+                        await follower.look()
+        try:
+            await self._run()
+        finally:
+            if self._frozen or self._owes_resume or self.machine.state in {State.LOADING, State.RESUMING}:
+                try:
+                    await asyncio.wait_for(self._engine.resume(), _LAST_RESUME_S)
+                except (EngineError, TimeoutError) as error:
+                    _log.warning("resume not confirmed", reason=str(error) or "the engine is busy")
+
+    async def _run(self) -> None:
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._watch())
             tasks.create_task(self._drive())
@@ -204,7 +225,7 @@ class Updater:
     async def _step(self) -> None:
         """Move every stream that has something to move to, when it is time."""
         plans = [(follower, version) for follower in self.followers if (version := self._next(follower)) is not None]
-        ready = not self.engine_failure and time.monotonic() >= self._retry_at_s
+        ready = not (self.engine_failure or self._gate.stopping) and time.monotonic() >= self._retry_at_s
         if not plans or not ready:
             ahead = plans or any(self._is_behind(follower) for follower in self.followers)
             self.machine.take(Event.ANNOUNCED if ahead else Event.GONE)
@@ -305,15 +326,30 @@ class Updater:
         """Adopt an engine that an earlier gateway updated, if the plugin or the path confirms its label."""
         if self._lost or self.machine.state is State.ERROR:
             return
-        for held in follower.held:
-            if str(held.version) != running.label:
+        for known in follower.held:
+            if str(known.version) != running.label:
                 continue
-            confirmed = await self.loader.holds(held.manifest)
-            if confirmed or (confirmed is None and held.path == running.path):
-                await self._engine.resume()  # that gateway may have stopped during the pause
-                self._gate.unsalted = True
-                self._applied(held, (await self._engine.running()).path, proven=held.proven)
+            confirmed = await self.loader.holds(known.manifest)
+            if confirmed or (confirmed is None and known.path is not None and known.path == running.path):
+                await self._engine.resume()  # that gateway may have been killed during the pause
+                await self._flush_inherited()
+                self._applied(known, (await self._engine.running()).path, proven=known.proven or not known.path)
                 return
+        if not self._inherited and (running.label or "").isdecimal():
+            await self._engine.resume()  # or the reload would wait for requests that cannot end
+            self._inherited = True
+
+    async def _flush_inherited(self) -> None:
+        """Drop what an earlier gateway let the engine cache without a version key, so that no update has to drain."""
+        self._gate.unsalted = self._gate.active > 0
+        if self._gate.unsalted:
+            return
+        try:
+            await self._engine.flush()
+        except EngineError as error:
+            self._gate.unsalted = True
+            if not isinstance(error, EngineRefusedError):  # SGLang refuses while it has requests
+                raise
 
     async def verify(self, stream: str) -> tuple[int, list[Reply]]:
         """Compare all of the engine's parameters with its version, and schedule a full reload if they differ.
@@ -329,6 +365,13 @@ class Updater:
         self._doubts_slot = True
         self._lose(why)
         self._news.set()
+
+    def _voided(self, stream: str, version: int) -> None:
+        """Forget a version whose lease turns out to have been voided while the daemon could not be asked."""
+        for follower in self.followers:
+            if follower.target.stream == stream and self._gate.applied(stream):
+                self._forget(follower.target, f"the files of version {version} changed while they were read")
+                self._news.set()
 
     def _check_proofs(self) -> None:
         """Forget a version that the daemon took back before it was proven: a block of it was wrong."""
@@ -396,6 +439,8 @@ class Updater:
                     return
                 async with self.verifier.after_update(follower, version):
                     await self._move(follower.target, version)
+        except GatewayStoppingError:
+            self.machine.take(Event.ABANDONED)
         except EngineAsleepError as error:
             self.engine_failure = str(error)
             self._settle()
@@ -459,7 +504,8 @@ class Updater:
                     drained_s = time.monotonic()
                     load = replace(load, idle=self._gate.active == 0)
                     long_drain = drained_s - prepared_s > WATCH_S
-                    await self._pause(idle=drain is Drain.ALL, keep_cache=plan.keep_cache, look=long_drain)
+                    idle = drain is Drain.ALL or self._gate.unsalted
+                    await self._pause(idle=idle, keep_cache=plan.keep_cache, look=long_drain)
                     plan, loads, lease = await self._load(target, version, load, plan, lease, holds)
                     self._lost = self._lost if target.adapter else ""
                     path = str(lease.path) if lease and plan.method != "delta" else self._paths[version.stream]
@@ -486,7 +532,9 @@ class Updater:
     async def _calibrate(self, version: VersionInfo) -> None:
         """Finish a large model's calibration while it serves. The weights count as unknown if that fails."""
         try:
-            async with self._group.holding(version):
+            async with contextlib.AsyncExitStack() as holds:
+                with contextlib.suppress(*DAEMON_DOWN):  # nothing writes to the files then
+                    await holds.enter_async_context(self._group.holding(version))
                 await self.loader.calibrate()
         except (EngineError, GroupNotReadyError, LocalError) as error:
             self._lose(f"version {version.version} could not be checked after its load: {error}")
@@ -522,6 +570,7 @@ class Updater:
             if self._gate.unsalted:
                 await self._engine.flush()
                 self._gate.unsalted = False
+            self._owes_resume = True
             await self._engine.pause(idle=idle, keep_cache=keep_cache)
         except EngineError:
             self.machine.take(Event.FAILED)
@@ -557,7 +606,8 @@ class Updater:
                     lease = await holds.enter_async_context(self._group.holding(version))
                     load = replace(load, path=str(lease.path))
                 if lease is not None:
-                    lease.check()
+                    with contextlib.suppress(*DAEMON_DOWN):
+                        lease.check()
                 if plan.method != "delta":
                     await self.loader.reload(load, reset=full)
                 elif attempt == 1:
@@ -566,6 +616,10 @@ class Updater:
                     plan = Plan("full", f"the delta failed: {failure}")
                     await self._engine.pause(idle=False)
                     await self.loader.reload(load, reset=full)
+            except asyncio.CancelledError:
+                if lease is not None:
+                    lease.abandon()  # the engine goes on reading
+                raise
             except EngineGoneError as error:
                 failure = error
                 break  # there is nobody to load anything into

@@ -43,6 +43,7 @@ class MemoryDaemon:
         self.leases: dict[str, LeaseInfo] = {}
         self.ended: set[str] = set()
         self.log: list[str] = []
+        self.down = False
         self.changed = asyncio.Condition()
 
     async def commit(
@@ -165,6 +166,16 @@ class MemoryDaemon:
     async def renew(self, stream: str, lease: str, ttl_s: float) -> LeaseInfo:
         return self._lease(lease)
 
+    @contextlib.asynccontextmanager
+    async def attached(self, stream: str, lease: str, ttl_s: float):
+        info = self._lease(lease)
+        try:
+            yield
+        finally:
+            if lease not in self.ended and not self.down:
+                self.ended.add(lease)
+                await self._say(f"expired {stream} {info.version}")
+
     async def release(self, stream: str, lease: str) -> None:
         info = self._lease(lease)
         self.ended.add(lease)
@@ -228,7 +239,8 @@ class Answer:
 class Gateway:
     """A running gateway and a client of it."""
 
-    def __init__(self, url: str, session: aiohttp.ClientSession, status: Any) -> None:
+    def __init__(self, url: str, session: aiohttp.ClientSession, status: Any, stop: Any = None) -> None:
+        self.stop = stop
         self.url = url
         self.session = session
         self.read_status = status
@@ -276,4 +288,4 @@ async def gateway(socket: Path, **settings: Any):
     """A gateway on any port, watching its engine more often than it would."""
     defaults = {"engine": "sglang", "listen": ("127.0.0.1", 0), "socket": socket, "stream": STREAM, "watch_s": 0.05}
     async with serve_gateway(GatewayConfig(**{**defaults, **settings})) as running, aiohttp.ClientSession() as session:
-        yield Gateway(f"http://127.0.0.1:{running.address[1]}", session, running.status)
+        yield Gateway(f"http://127.0.0.1:{running.address[1]}", session, running.status, running.stop)

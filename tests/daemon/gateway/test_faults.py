@@ -177,7 +177,8 @@ async def test_an_engine_that_hangs_in_an_answer_is_given_up_when_it_has_been_si
     await sglang.allow(1)
     answer = await gateway.generate(rid="r", stream=stream)
     error = answer.events()[-1] if stream else answer.json()
-    assert error["error"]["type"] == "EngineUnavailable"
+    assert (error["error"]["type"], error["error"]["retryable"]) == ("EngineTimeout", False)
+    assert stream or (answer.status, answer.headers["X-Should-Retry"]) == (504, "false")
     assert "no data for 0.2 s" in error["error"]["message"]
     await sglang.until(lambda: "r" in sglang.aborted)
 
