@@ -56,6 +56,12 @@ if TYPE_CHECKING:
     type=click.Path(path_type=Path),
     help="State directory.  [default: 'watch' in the home, or in ~/.local/state/patchswarm if the home is read-only]",
 )
+@click.option(
+    "--side-files",
+    metavar="DIR",
+    type=click.Path(exists=True, file_okay=False, resolve_path=True, path_type=Path),
+    help="The base model. Its config and tokenizer are added to folders that lack them.",
+)
 @publish_options.weights_only
 @publish_options.dtype
 @publish_options.keep

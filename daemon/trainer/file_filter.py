@@ -15,7 +15,8 @@ from ...storage.checkpoint.file_kinds import TRAINING_STATE, is_index, is_weight
 from ..errors import BadInputError, reason
 from . import staging
 
-DEFAULT_EXCLUDES: Final = (*TRAINING_STATE, "STABLE", ".finished", ".started", ".sender_ready", ".receiver_ready")
+_MARKERS: Final = ("STABLE", "NCCL_READY", ".finished", ".started", ".sender_ready", ".receiver_ready")
+DEFAULT_EXCLUDES: Final = (*TRAINING_STATE, *_MARKERS)
 """Training state and marker files. Excluding all of these also drops duplicate weights."""
 
 _FSDP_COPIES: Final = ("pytorch_model_fsdp*.bin", "pytorch_model_fsdp*/*", "model_world_size_*.pt")

@@ -21,7 +21,7 @@ from ..client.schemas import PublishResult
 from ..errors import BadInputError, reason
 from . import staging
 from .arrays import Cast, Spec
-from .file_filter import INDEX_SUFFIX, chosen_files, files_below
+from .file_filter import INDEX_SUFFIX, chosen_files, copy_side_files, files_below, link_side_files
 from .layout_check import Known, known_of, last_layout
 from .precision import choose_cast, is_auto, main_dtype, master_warnings
 from .side_files import CONFIG, edited_config
@@ -51,6 +51,8 @@ class SavedCheckpoint:
     dtype: Any = None
     keep: Sequence[str] = ()
     served: Known = field(default_factory=dict)
+    side_files: Path | None = None
+    """A checkpoint whose configuration and tokenizer are added where the directory lacks them."""
 
     def with_dtype(self, dtype: str | None, keep: Sequence[str]) -> SavedCheckpoint:
         """Return this checkpoint with a cast, in which "auto" follows the stream's latest version."""
@@ -82,7 +84,7 @@ class SavedCheckpoint:
         With `copy`, the result does not depend on the original files. Raises BadInputError or StagingError.
         """
         directory = Path(os.path.abspath(self.directory))  # noqa: PTH100 -- keeps symlinks as given
-        if not (self.exclude or self.dtype is not None or self.served or copy):
+        if not (self.exclude or self.dtype is not None or self.served or self.side_files or copy):
             yield Prepared(directory)
             return
         paths = files_below(directory)
@@ -91,7 +93,7 @@ class SavedCheckpoint:
             raise BadInputError(f"every file in {directory} is excluded", remedy="check the exclusion patterns")
         stamps = _stamps(directory, chosen)
         specs, recast, warnings = self._plan(directory, chosen)
-        if len(chosen) == len(paths) and not recast and not copy:
+        if len(chosen) == len(paths) and not (recast or copy or self.side_files):
             yield Prepared(directory, warnings)
             return
         if base:
@@ -107,6 +109,8 @@ class SavedCheckpoint:
                     (files / path).parent.mkdir(parents=True, exist_ok=True)
                     if not (recast and _rewrite(directory, files, path, specs, recast)):
                         (shutil.copyfile if copy else os.symlink)(directory / path, files / path)
+                if self.side_files:
+                    (copy_side_files if copy else link_side_files)(self.side_files, files)
                 staging.share_with_group(files)
             if _stamps(directory, chosen_files(files_below(directory), self.exclude, duplicates=base)) != stamps:
                 raise BadSourceError(f"{directory} changed while it was read")

@@ -100,6 +100,7 @@ class Options:
     allow_incomplete: bool = False
     acknowledge: bool = False
     """Answer prime-rl's offer of a step, which is otherwise its orchestrator's job."""
+    side_files: Path | None = None
 
     def label_of(self, name: str) -> str:
         """The label of a folder's version. Raises BadInputError for a template that cannot be filled."""
@@ -365,7 +366,9 @@ class Watcher:
 
     def _saved(self, folder: FolderState) -> SavedCheckpoint:
         options = self._options
-        return SavedCheckpoint(folder.path, self._leases, options.stream, options.staging, options.exclude)
+        return SavedCheckpoint(
+            folder.path, self._leases, options.stream, options.staging, options.exclude, side_files=options.side_files
+        )
 
     async def _send(self, folder: FolderState, label: str, *, copy: bool = False) -> PublishResult:
         stream, allow = self._options.stream, self._options.allow_incomplete

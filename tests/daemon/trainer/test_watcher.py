@@ -483,3 +483,14 @@ def test_publishing_the_parent_of_checkpoints_warns(watch, head):
     folders = [watch.checkpoint(name) for name in ("step_1", "step_2")]
     assert "subfolders (step_1, step_2)" in head.client.publish(watch.directory, stream=STREAM).warnings[0]
     assert head.client.publish(folders[0], stream=STREAM).warnings == []
+
+
+async def test_a_prime_rl_broadcast_gets_the_bases_side_files_and_is_published_once(watch, head, tmp_path):
+    base = write(tmp_path / "base", model(seed=0, layers=1, width=16), shards=2, side={"tokenizer.json": b"{}"})
+    folder = watch.checkpoint("step_1")
+    (folder / "config.json").unlink()
+    await watch.run(side_files=base)
+    (folder / "NCCL_READY").touch()  # the orchestrator writes it whatever the transport is
+    await watch.run(side_files=base, settle_s=0)
+    assert head.labels() == ["step_1"]
+    assert head.files() == ["config.json", "model.safetensors", "tokenizer.json"]
