@@ -303,8 +303,11 @@ class Gateway(Section, frozen=True):
     ] = 409
     update_calls: Annotated[
         Literal["refuse", "wait"],
-        _doc("'wait' answers slime's and prime-rl's update calls once the engine serves that version."),
+        _doc("'wait' serves the update and pause calls of slime, miles and prime-rl, and reports their numbers."),
     ] = "refuse"
+    pause_timeout_s: Annotated[
+        Seconds, _doc("A trainer's pause ends this long after its last call, if it does not resume.")
+    ] = 300.0
     delta_check: Annotated[
         bool, _doc("Compare an engine's first delta with its own full reload, and reload the modules that differ.")
     ] = True
@@ -319,6 +322,8 @@ class Gateway(Section, frozen=True):
         for key in ("load_timeout_s", "read_timeout_s", "body_limit") if self.listen else ():
             if not getattr(self, key):
                 raise ValueError(f"{key} is 0, so every request would fail; write a large value for no limit")
+        if not self.pause_timeout_s:
+            raise ValueError("pause_timeout_s is 0, so no pause would hold; write a large value for no limit")
         for address in self.group:
             parse_address(address)
         if self.stream:

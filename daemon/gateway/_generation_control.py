@@ -21,7 +21,7 @@ from aiohttp.typedefs import Handler
 from .admission import AdmissionGate
 from .drivers.base import Engine, EngineError
 from .drivers.routes import Kind
-from .errors import EngineUnavailableError, GatewayError, InvalidRequestError, UnauthorizedError
+from .errors import EngineUnavailableError, GatewayError, GatewayStoppingError, InvalidRequestError, UnauthorizedError
 from .proxy import Proxy
 from .request_body import find_constraint
 from .updater import Updater
@@ -219,6 +219,8 @@ class GenerationControl:
 
     async def _pause(self, request: web.Request) -> web.Response:
         mode = await _pause_mode(request)
+        if self._gate.stopping and mode != "abort":  # frozen requests could not finish
+            raise GatewayStoppingError("the gateway is stopping")
         with self.trainer_waits():
             async with self._switching:
                 if not self._paused.is_set():

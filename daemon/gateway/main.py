@@ -56,6 +56,7 @@ def configured(section: Gateway, socket: Path | str) -> GatewayConfig:
         verify_period_s=section.verify_period_s,
         access=Access.of(section),
         wait_on_update_calls=section.update_calls == "wait",
+        pause_timeout_s=section.pause_timeout_s,
         engine_keys=_engine_keys(section.engine_key_file),
     )
 

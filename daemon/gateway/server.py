@@ -19,6 +19,7 @@ from ..client.aio_client import AsyncClient
 from ..client.errors import LocalError
 from ..config.units import parse_address
 from ..errors import BadInputError, ConfigError, InUseError, reason
+from ._generation_control import GenerationControl
 from ._metrics import render_metrics
 from ._trainer_numbers import TrainerNumbers
 from .access import Access
@@ -94,6 +95,7 @@ class GatewayConfig:
     """Bearer tokens for the gateway's own calls to the engine."""
     access: Access = field(default_factory=Access)
     wait_on_update_calls: bool = False
+    pause_timeout_s: float = 300.0
     delta_check: bool = True
     """Compare the first delta with a full reload."""
     verify_period_s: float = 3600.0
@@ -252,9 +254,13 @@ async def _leader(
     app = _app(config)
     _add_status(app, status, proxy)
     app.router.add_post("/patchswarm/verify", verify)
+    has_token = bool(config.access.token)
+    control = GenerationControl(engine, gate, mover, proxy, timeout_s=config.pause_timeout_s, has_token=has_token)
+    control.add_routes(app.router, pausing=config.wait_on_update_calls)
     if config.wait_on_update_calls:
-        UpdateCalls(gate, followers, config.load_timeout_s).add_routes(app.router)
-    app.router.add_route("*", "/{path:.*}", proxy.handle)
+        tasks.create_task(control.run())
+        UpdateCalls(gate, followers, config.load_timeout_s, control).add_routes(app.router)
+    app.router.add_route("*", "/{path:.*}", control.forward)
     return _Role(app, status, finished, mover)
 
 

@@ -19,7 +19,7 @@ from ..client.errors import LocalError
 from ._generation_control import GenerationControl
 from ._trainer_numbers import PRIME, SLIME, step_of, trainer_number
 from .admission import AdmissionGate
-from .errors import EngineUnavailableError, GatewayError, InvalidRequestError
+from .errors import EngineUnavailableError, GatewayError, GatewayStoppingError, InvalidRequestError
 from .follower import Follower
 from .version_policy import Applied, Order
 
@@ -137,6 +137,8 @@ class UpdateCalls:
                     if applied and is_current and self._answers(stream, label, previous, applied, latest):
                         self._answered[stream] = label, applied
                         return applied
+                    if self._gate.stopping:
+                        raise GatewayStoppingError("the gateway is stopping")
                     await changed.wait()
         has = f"version {applied.version}, labelled {applied.label!r}" if applied else "no confirmed weights"
         raise UpdateTimeoutError(f"{label[:80]!r} is not served after {self._timeout_s:g} s: the engine has {has}")

@@ -6,7 +6,7 @@ import re
 from collections.abc import Mapping
 from typing import Final
 
-_SAMPLE: Final = re.compile(r'([a-zA-Z_:][\w:]*)(?:\{((?:[^"}]|"(?:[^"\\]|\\.)*")*)\})? (.+)', re.ASCII)
+_SAMPLE: Final = re.compile(r'([a-zA-Z_:][\w:]*)(?:\{((?:[^"}]|"(?:[^"\\]|\\.)*")*)\})? (\S+(?: -?\d+)?)', re.ASCII)
 _ENGINE: Final = re.compile(r'(?:^|(?<=",))engine="')
 _COMMENT: Final = re.compile(r"# (HELP|TYPE) (\S+)")
 

@@ -1,8 +1,13 @@
 """The calls that slime (commit 624b824) and prime-rl (commit 559b447) send to their engines."""
 
 import asyncio
+import json
 
 import pytest
+
+from patchswarm.daemon.gateway._trainer_numbers import TrainerNumbers
+from patchswarm.daemon.gateway.admission import AdmissionGate
+from patchswarm.daemon.gateway.version_policy import Applied
 
 
 async def test_slimes_sequence_returns_once_its_version_is_served(open_gateway, node, sglang):
@@ -13,12 +18,13 @@ async def test_slimes_sequence_returns_once_its_version_is_served(open_gateway, 
     assert (await gateway.ask("/flush_cache")).status == 200
     body = {"model_path": "/local", "weight_version": "1"}
     update = asyncio.create_task(gateway.ask("/update_weights_from_disk", body))
-    assert (await gateway.generate()).status == 200  # the engine is not paused
-    assert not update.done()
+    held = asyncio.create_task(gateway.generate())
+    assert not (await asyncio.wait([update, held], timeout=0.1))[0]
     await node.commit(8, label="weight_v000001")
     assert (await update).json()["success"]
     assert sglang.weights == 8
     assert (await gateway.ask("/continue_generation", {})).status == 200
+    assert (await held).json()["output_ids"] == [8] * 4
     assert (await gateway.ask("/get_weight_version")).json() == {"weight_version": "1"}
     assert (await gateway.ask("/update_weights_from_tensor", {})).status == 403
 
@@ -64,3 +70,45 @@ async def test_a_call_that_cannot_be_met_says_why(open_gateway, vllm, body, stat
     answer = await gateway.ask("/update_weights", body)
     assert answer.status == status
     assert text in answer.json()["error"]["message"]
+
+
+async def test_every_field_that_a_trainer_reads_has_its_number(open_gateway, node, sglang):
+    await node.commit(7, label="weight_v000002")
+    gateway = await open_gateway(sglang, wait_on_update_calls=True)
+    await gateway.at(7)
+    answer = await gateway.generate(weight_version={"exact_version": 7})
+    meta = answer.json()["meta_info"]
+    assert (meta["weight_version"], meta["weight_version_start"], answer.headers["X-Weight-Version"]) == ("2", 7, "7")
+    *events, _done = (await gateway.generate(stream=True)).events()
+    assert [each["meta_info"]["weight_version"] for each in events] == ["2"] * 4
+    chat = (await gateway.generate("/v1/chat/completions", messages=[], return_meta_info=True)).json()
+    assert [each["weight_version"] for each in (chat, chat["metadata"], chat["choices"][0]["meta_info"])] == ["2"] * 3
+    assert (await gateway.ask("/model_info")).json()["weight_version"] == "2"
+    await node.commit(8, label="release candidate")
+    await gateway.at(8)
+    assert (await gateway.generate()).json()["meta_info"]["weight_version"] == "8"
+
+
+async def test_without_the_option_a_label_changes_no_number(open_gateway, node, sglang):
+    await node.commit(7, label="weight_v000002")
+    gateway = await open_gateway(sglang)
+    await gateway.at(7)
+    assert (await gateway.generate()).json()["meta_info"]["weight_version"] == "7"
+
+
+def test_token_spans_are_renumbered_and_what_the_model_wrote_is_not():
+    gate, start = AdmissionGate(), Applied(1, 7, "m", "step_0")
+    for applied in start, Applied(1, 8, "m", "step_1"):
+        gate.apply("qwen", applied)
+    numbers = TrainerNumbers(gate, "qwen")
+
+    def rewritten(path, body):
+        return json.loads(numbers.rewrite(json.dumps(body, separators=(",", ":")).encode(), path, start))
+
+    text, spans = '"weight_version":"7"', [{"version": "7", "start": 0}, {"version": "8", "start": 3}]
+    assert rewritten("/generate", {"text": text, "weight_versions": spans}) == {
+        "text": text,
+        "weight_versions": [{"version": "0", "start": 0}, {"version": "1", "start": 3}],
+    }
+    message = {"input": {"weight_version": "7"}, "weight_version": "7", "weight_version_start": 7}
+    assert rewritten("/v1/messages", message) == message | {"weight_version": "0"}

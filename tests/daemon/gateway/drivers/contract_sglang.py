@@ -13,6 +13,7 @@ LOGPROB = "-0.12345678901234567"
 class ContractSglang(ContractEngine):
     kind = "sglang"
     adapters_listed = True
+    retracted = False
     ends_with_connection = False  # it looks for that now and then; /abort_request is what is sure
 
     def routes(self, app: web.Application) -> None:
@@ -30,7 +31,9 @@ class ContractSglang(ContractEngine):
         app.router.add_post("/unload_lora_adapter", self.unload_lora_adapter)
         app.router.add_get("/v1/models", self.models)
         app.router.add_route("*", "/echo/{rest:.*}", self.echo)
-        app.router.add_get("/server_info", self.server_info)
+        for path in ("/server_info", "/get_server_info", "/health_generate"):
+            app.router.add_get(path, self.server_info)
+        app.router.add_get("/v1/loads", self.loads)
         app.router.add_post("/invocations", self.cached("choices", "extra_key"))
         app.router.add_post("/v1/responses", self.cached("output", "extra_key", {"type": "response.incomplete"}))
         app.router.add_post("/v1/messages", self.cached("content", "cache_salt", {"type": "message_delta"}))
@@ -42,6 +45,9 @@ class ContractSglang(ContractEngine):
 
     async def server_info(self, _request: web.Request) -> web.StreamResponse:
         return web.json_response({"model_path": str(self.model), "served_model_name": "model", "tp_size": 1})
+
+    async def loads(self, _request: web.Request) -> web.StreamResponse:
+        return web.json_response({"loads": [{"num_running_reqs": len(self.running), "num_waiting_reqs": 0}]})
 
     # -- control ------------------------------------------------------------------------------------------------
 
@@ -102,6 +108,7 @@ class ContractSglang(ContractEngine):
         if fault == "refuse":
             return web.json_response({"error": {"message": "Internal server error"}}, status=500)
         self.paused = True
+        self.retracted = body.get("mode") == "retract"
         if body.get("mode", "abort") == "abort":
             self.aborted += list(self.running)
         await self.tell()
@@ -124,7 +131,7 @@ class ContractSglang(ContractEngine):
 
     async def flush_cache(self, request: web.Request) -> web.StreamResponse:
         self.calls.append((request.path, dict(request.query)))
-        if self.running:
+        if self.running and not (self.paused and self.retracted):
             return web.Response(status=400, text="Flush cache failed.\n")
         self.cache.clear()
         return web.Response(text="Cache flushed.\n")
@@ -219,6 +226,8 @@ class ContractSglang(ContractEngine):
         """One output as the server writes it: text, so that numbers are what a test put there."""
         label = json.dumps("5000" if fault == "other_version" else self.label)
         reason = f'{{"type":"length","length":{len(made)}}}' if ended else "null"
+        if rid in self.aborted:
+            reason = '{"type":"abort"}'
         where = body.get("lora_path")
         weights = read_weights(self.adapters[where]) if where in self.adapters else None
         made = [weights if weights is not None else token for token in made]
@@ -277,6 +286,8 @@ class ContractSglang(ContractEngine):
         made_tokens = [token async for token in self.tokens(rid, count)]
         choice = {"index": 0, **whole("".join(f"{each} " for each in made_tokens)), "finish_reason": "length"}
         label = "5000" if fault == "other_version" else self.label
+        if body.get("return_meta_info"):
+            choice["meta_info"] = {"weight_version": label}
         usage = {"prompt_tokens": 3, "completion_tokens": count, "total_tokens": 3 + count}
         answer = {**head, "object": kind, "choices": [choice], "usage": usage, "metadata": {"weight_version": label}}
         return web.json_response(answer)

@@ -27,6 +27,7 @@ class ContractVllm(ContractEngine):
     def routes(self, app: web.Application) -> None:
         app.router.add_post("/pause", self.pause)
         app.router.add_post("/resume", self.resume)
+        app.router.add_post("/abort_requests", self.abort_requests)
         app.router.add_get("/is_paused", self.is_paused)
         app.router.add_get("/is_sleeping", self.is_sleeping)
         app.router.add_get("/metrics", self.metrics)
@@ -95,6 +96,11 @@ class ContractVllm(ContractEngine):
         self.paused = False
         await self.tell()
         return web.json_response({"status": "resumed"})
+
+    async def abort_requests(self, request: web.Request) -> web.StreamResponse:
+        self.aborted += (await self._body(request)).get("request_ids") or list(self.running)
+        await self.tell()
+        return web.json_response({"status": "aborted"})
 
     async def is_paused(self, _request: web.Request) -> web.StreamResponse:
         return web.json_response({"is_paused": self.paused})
@@ -182,6 +188,7 @@ class ContractVllm(ContractEngine):
         if adapter is not None:
             made_tokens = [read_weights(adapter)] * count
         text = "".join(f"{each} " for each in made_tokens)
-        choice = {"index": 0, "text": text, "logprobs": None, "finish_reason": "length"}
+        reason = "abort" if rid in self.aborted else "length"
+        choice = {"index": 0, "text": text, "logprobs": None, "finish_reason": reason}
         usage = {"prompt_tokens": 3, "completion_tokens": count, "total_tokens": 3 + count}
         return web.json_response({**head, "choices": [choice], "usage": usage})

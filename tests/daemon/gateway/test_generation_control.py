@@ -1,0 +1,175 @@
+"""Abort, pause and resume through a gateway. tests/engines/test_trainers.py repeats the main cases on real engines."""
+
+import asyncio
+
+import pytest
+
+from patchswarm.daemon.gateway.access import Access
+
+KEY = "the-engines-admin-key"
+
+
+@pytest.fixture
+async def trainers(open_gateway, node):
+    """Open a gateway that serves a trainer's calls, with its engine at version 1."""
+
+    async def open_one(engine, **settings):
+        await node.commit(1)
+        gateway = await open_gateway(engine, wait_on_update_calls=True, **settings)
+        await gateway.at(1)
+        return gateway
+
+    return open_one
+
+
+async def running(gateway, engine, **body):
+    """Start a request, and return its task once it has made two of its four tokens."""
+    await engine.allow(2)
+    path = "/generate" if engine.kind == "sglang" else "/v1/completions"
+    task = asyncio.create_task(gateway.generate(path, max_tokens=4, **body))
+    await engine.until(lambda: 2 in engine.running.values())
+    return task
+
+
+async def waiting(gateway, path="/generate", **body):
+    """Start a request, and return its task once it waits at the gateway."""
+    task = asyncio.create_task(gateway.generate(path, **body))
+    await gateway.ask("/patchswarm/status")
+    assert not (await asyncio.wait([task], timeout=0.1))[0]
+    return task
+
+
+def outcome(answer):
+    return answer.json()["output_ids"], answer.json()["meta_info"]["finish_reason"]["type"]
+
+
+async def test_an_abort_gets_the_admin_key_and_no_other_call_does(open_gateway, node, sglang):
+    sglang.key = KEY
+    await node.commit(1)
+    gateway = await open_gateway(sglang, engine_keys=(KEY,))
+    await gateway.at(1)
+    mine, other = await running(gateway, sglang, rid="mine"), await waiting(gateway, rid="other")
+    assert (await gateway.ask("/abort_request", {"rid": "mine", "finished_reason": {}})).status == 200
+    assert sglang.calls[-1] == ("/abort_request", {"rid": "mine"})
+    assert outcome(await mine) == ([1, 1], "abort")
+    assert not other.done()
+    assert (await gateway.ask("/abort_request", {"abort_all": True})).status == 200
+    assert not sglang.running
+    assert outcome(await other) == ([], "abort")
+    assert (await gateway.ask("/flush_cache")).status == 401
+    assert (await gateway.ask("/pause_generation", {})).status == 403
+
+
+@pytest.mark.parametrize("path", ["/pause", "/resume", "/abort_requests"])
+async def test_a_caller_that_may_not_generate_may_not_control_generation(trainers, vllm, path):
+    vllm.key = KEY
+    gateway = await trainers(vllm, engine_keys=(KEY,))
+    calls = len(vllm.calls)
+    for headers in ({}, {"Authorization": "Bearer another"}):
+        assert (await gateway.ask(path, {}, headers=headers)).status == 401
+    assert [path for path, _ in vllm.calls[calls:] if path != "/collective_rpc"] == []
+    assert (await gateway.ask("/is_paused")).json() == {"is_paused": False}
+    assert (await gateway.ask(path, {}, headers={"Authorization": f"Bearer {KEY}"})).status == 200
+
+
+async def test_an_abort_needs_the_gateways_token(trainers, sglang):
+    gateway = await trainers(sglang, access=Access(token="a-token-of-sixteen-characters"))
+    assert (await gateway.ask("/abort_request", {"abort_all": True})).status == 401
+    assert not sglang.count("/abort_request")
+
+
+async def test_an_abort_also_ends_the_requests_that_wait_at_the_gateway(trainers, sglang):
+    gateway = await trainers(sglang)
+    await gateway.ask("/pause_generation", {})
+    named, plain = await waiting(gateway, rid="named"), await waiting(gateway)
+    streamed, chat = await waiting(gateway, stream=True), await waiting(gateway, "/v1/chat/completions")
+    await gateway.ask("/abort_request", {"rid": "named"})
+    assert outcome(await named) == ([], "abort")
+    assert not plain.done()
+    await gateway.ask("/abort_request", {"abort_all": True})
+    assert outcome(await plain) == ([], "abort")
+    event, done = (await streamed).events()
+    assert (event["meta_info"]["finish_reason"]["type"], done) == ("abort", "[DONE]")
+    assert ((await chat).status, (await chat).json()["error"]["type"]) == (499, "RequestAborted")
+    assert not sglang.generated
+
+
+async def test_a_pause_aborts_by_default(trainers, sglang):
+    gateway = await trainers(sglang)
+    request = await running(gateway, sglang)
+    assert (await gateway.ask("/pause_generation", {})).status == 200
+    assert not sglang.running
+    assert outcome(await request) == ([1, 1], "abort")
+
+
+@pytest.mark.parametrize(("mode", "flushed"), [("retract", True), ("in_place", False)])
+async def test_a_frozen_request_goes_on_after_the_resume_with_the_new_weights(trainers, node, sglang, mode, flushed):
+    gateway = await trainers(sglang)
+    request = await running(gateway, sglang)
+    sglang.cache["a prefix"] = 1
+    await gateway.ask("/pause_generation", {"mode": mode})
+    await sglang.allow(None)
+    await node.commit(2)
+    await gateway.at(2)
+    assert (sglang.paused, list(sglang.running.values()), not sglang.cache) == (True, [2], flushed)
+    await gateway.ask("/continue_generation", {})
+    assert outcome(await request) == ([1, 1, 2, 2], "length")
+
+
+async def test_an_update_does_not_wait_for_ever_for_a_frozen_request_that_excludes_it(trainers, node, sglang):
+    gateway = await trainers(sglang)
+    request = await running(gateway, sglang, weight_version={"max_version": 1})
+    await gateway.ask("/pause_generation", {"mode": "in_place"})
+    await sglang.allow(None)
+    await node.commit(2)
+    await gateway.at(2)
+    assert outcome(await request) == ([1] * 4, "length")
+
+
+async def test_vllms_modes(trainers, vllm):
+    gateway = await trainers(vllm)
+    request = await running(gateway, vllm)
+    await gateway.ask("/pause?mode=keep&clear_cache=false", {})
+    assert ("/pause", {"mode": "keep", "clear_cache": "false"}) in vllm.calls
+    assert not (await asyncio.wait([request], timeout=0.15))[0]  # the gateway has looked at the paused engine
+    assert vllm.paused
+    assert gateway.status.ready
+    drained = asyncio.create_task(gateway.ask("/pause?mode=wait", {}))
+    assert not (await asyncio.wait([drained], timeout=0.1))[0]
+    await vllm.allow(2)
+    assert (await drained).status == 200
+    assert (await request).json()["choices"][0]["finish_reason"] == "length"
+    await gateway.ask("/resume", {})
+    request = await running(gateway, vllm)
+    await gateway.ask("/pause", {})
+    assert (await request).json()["choices"][0]["finish_reason"] == "abort"
+
+
+async def test_a_pause_expires_but_not_while_the_trainer_waits_for_an_update(trainers, node, sglang):
+    gateway = await trainers(sglang, pause_timeout_s=1)
+    frozen = await running(gateway, sglang)
+    await gateway.ask("/pause_generation", {"mode": "retract"})
+    update = asyncio.create_task(gateway.ask("/pull_weights", {"target_version": 1}))
+    held = asyncio.create_task(gateway.generate(weight_version={"min_version": 1, "wait_s": 0}))
+    await sglang.allow(None)
+    assert not (await asyncio.wait([frozen, held], timeout=1.2))[0]
+    await node.commit(2, label="weight_v000001")
+    assert (await update).status == 200
+    assert outcome(await held) == ([2] * 4, "length")
+    assert outcome(await frozen) == ([1, 1, 2, 2], "length")
+
+
+@pytest.mark.parametrize(
+    ("path", "body", "text"),
+    [
+        ("/pause_generation", {"mode": "keep"}, "mode"),
+        ("/pause?mode=retract", {}, "mode"),
+        ("/pause?clear_cache=perhaps", {}, "clear_cache"),
+        ("/abort_request", {"rid": 3}, "rid"),
+    ],
+)
+async def test_a_malformed_call_is_refused_and_pauses_nothing(trainers, sglang, path, body, text):
+    gateway = await trainers(sglang)
+    answer = await gateway.ask(path, body)
+    assert (answer.status, text in answer.json()["error"]["message"]) == (400, True)
+    assert (await gateway.generate()).status == 200

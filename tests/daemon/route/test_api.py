@@ -1,0 +1,169 @@
+"""The router's own routes in front of real gateways, while hosts lag, die and join."""
+
+import asyncio
+import contextlib
+from types import SimpleNamespace
+
+import aiohttp
+import pytest
+from aiohttp.test_utils import TestServer
+from daemon.gateway.drivers.contract_sglang import ContractSglang
+from local_fleet import free_port
+from support.certificates import write_certificate
+
+from daemon.gateway import host
+from patchswarm.daemon.gateway.access import Access, server_tls
+from patchswarm.daemon.route import _fan_out
+from patchswarm.daemon.route._api import FleetApi, Target
+from patchswarm.daemon.route._engine_metrics import merge_metrics
+from patchswarm.daemon.route.workers import Worker
+
+TOKEN = "a-token-of-sixteen-characters"
+
+
+class Fleet:
+    """Hosts by name. What the fleet reports of each is `serving`, which tests set."""
+
+    def __init__(self, root, stack):
+        self.root, self.stack, self.hosts = root, stack, {}
+
+    async def start(self, ca_file=None):
+        self.api = FleetApi(self.targets, lambda: asyncio.sleep(0), stream=host.STREAM, ca_file=ca_file)
+        server = await self.stack.enter_async_context(TestServer(self.api.application()))
+        session = await self.stack.enter_async_context(aiohttp.ClientSession())
+        self.router = host.Gateway(f"http://127.0.0.1:{server.port}", session, None)
+
+    async def join(self, name, version=1, label="step_0", **access):
+        (self.root / name).mkdir()
+        node, socket = await self.stack.enter_async_context(host.daemon(self.root / name))
+        await node.commit(version, label=label)
+        engine = await self.stack.enter_async_context(ContractSglang())
+        gateway = await self.stack.enter_async_context(
+            host.gateway(socket, engine_url=engine.url, wait_on_update_calls=True, access=Access(**access))
+        )
+        await gateway.at(version)
+        port, tls = int(gateway.url.rpartition(":")[2]), "tls" in access
+        worker = Worker(f"http{'s' * tls}://localhost:{port}", "localhost", "127.0.0.1", port, tls)
+        self.hosts[name] = SimpleNamespace(
+            node=node, engine=engine, gateway=gateway, worker=worker, serving=(1, version), fresh=True
+        )
+        return self.hosts[name]
+
+    def add_dead_host(self):
+        worker = Worker("http://gone", "gone", "127.0.0.1", free_port(), tls=False)
+        self.hosts["dead"] = SimpleNamespace(worker=worker, serving=(1, 1), fresh=True)
+
+    def targets(self):
+        return {
+            name: Target(each.worker, each.fresh and self.api.admits(name, each.serving), each.serving)
+            for name, each in self.hosts.items()
+        }
+
+    @property
+    def listed(self):
+        return [name for name, each in self.targets().items() if each.listed]
+
+
+@pytest.fixture
+async def fleet(root):
+    async with contextlib.AsyncExitStack() as stack:
+        fleet = Fleet(root, stack)
+        await fleet.start()
+        yield fleet
+
+
+async def test_the_router_is_its_only_worker_whatever_is_registered(fleet):
+    ask, url = fleet.router.ask, fleet.router.url
+    assert (await ask("/workers", {"url": url, "worker_type": "regular"})).status == 200
+    assert "gets no requests" in (await ask("/add_worker?url=http://elsewhere:1", method="POST")).json()["message"]
+    (worker,) = (await ask("/workers")).json()["workers"]
+    assert (worker["url"], worker["is_healthy"]) == (url, False)
+    assert (await ask(f"/workers/{worker['id']}", method="DELETE")).status == 200
+    assert (await ask(f"/remove_worker?url={url}", method="POST")).status == 200
+    assert (await ask("/list_workers")).json() == {"urls": [url]}
+    for body, text in ({}, "url"), ({"url": url, "worker_type": "prefill"}, "prefill"):
+        refused = await ask("/workers", body)
+        assert (refused.status, text in refused.json()["error"]["message"]) == (400, True)
+    assert (await ask("/pause_generation", {})).json()["error"]["type"] == "NoGateway"
+
+
+async def test_an_abort_reaches_every_living_host_and_the_loads_add_up(fleet):
+    hosts = [await fleet.join(name) for name in "ab"]
+    hosts[1].fresh = False  # it gets no new requests, but still runs one
+    fleet.add_dead_host()
+    requests = []
+    for each in hosts:
+        await each.engine.allow(0)
+        requests.append(asyncio.create_task(each.gateway.generate()))
+        await each.engine.until(lambda engine=each.engine: engine.running)
+
+    async def loads():
+        return [each["num_running_reqs"] for each in (await fleet.router.ask("/v1/loads")).json()["loads"]]
+
+    assert await loads() == [1, 1]
+    answer = await fleet.router.ask("/abort_request", {"abort_all": True})
+    assert (answer.status, answer.headers["X-Patchswarm-Gateways"]) == (200, "2/3")
+    assert [(await each).json()["meta_info"]["finish_reason"]["type"] for each in requests] == ["abort"] * 2
+    assert await loads() == [0, 0]
+
+
+async def test_no_host_answers_with_old_weights_after_the_trainers_update(fleet, monkeypatch):
+    quick, slow = await fleet.join("quick"), await fleet.join("slow")
+    fleet.add_dead_host()
+    assert (await fleet.router.ask("/pause", {})).status == 200
+    late = await fleet.join("late")
+    assert fleet.listed == ["quick", "slow"]  # the others do not hold requests
+    held = [asyncio.create_task(each.gateway.generate()) for each in (quick, slow)]
+    update = asyncio.create_task(fleet.router.ask("/update_weights", {"weight_dir": "/run/step_1"}))
+    assert not (await asyncio.wait([update, *held], timeout=0.2))[0]
+    monkeypatch.setattr(_fan_out, "STRAGGLER_S", 0.1)
+    await quick.node.commit(2, label="step_1")
+    assert (await update).json()["version"] == 2
+    monkeypatch.undo()
+    assert (await fleet.router.ask("/resume", {})).status == 200
+    assert fleet.listed == ["quick"]
+    assert (await held[0]).json()["meta_info"]["weight_version"] == "1"
+    assert (await held[1]).status == 503  # HAProxy sends it to another host
+    for each in (slow, late, fleet.hosts["dead"]):
+        each.serving = (1, 2)
+    assert fleet.listed == ["quick", "slow", "late"]  # "dead" may still be paused
+
+
+async def test_an_update_does_not_wait_for_a_host_that_has_left(fleet):
+    staying, _ = await fleet.join("staying"), await fleet.join("leaving")
+    update = asyncio.create_task(fleet.router.ask("/update_weights", {"weight_dir": "step_1"}))
+    await staying.node.commit(2, label="step_1")
+    assert not (await asyncio.wait([update], timeout=0.2))[0]
+    del fleet.hosts["leaving"]
+    assert (await asyncio.wait_for(update, _fan_out.STRAGGLER_S / 2)).status == 200
+
+
+async def test_a_new_host_that_is_ahead_of_prime_rls_call_answers_it(fleet):
+    await fleet.join("old", label="step_1")
+    assert (await fleet.router.ask("/update_weights", {"weight_dir": "step_1"})).json()["version"] == 1
+    del fleet.hosts["old"]
+    await fleet.join("new", version=3, label="step_3")
+    assert (await fleet.router.ask("/update_weights", {"weight_dir": "step_2"})).json()["version"] == 3
+
+
+async def test_calls_carry_only_the_callers_token_and_go_only_to_trusted_hosts(fleet, tmp_path):
+    good, untrusted = write_certificate(tmp_path / "good"), write_certificate(tmp_path / "untrusted")
+    await fleet.start(ca_file=good[0])
+    trusted = await fleet.join("trusted", token=TOKEN, tls=server_tls(*good))
+    other = await fleet.join("other", token=TOKEN, tls=server_tls(*untrusted))
+    assert (await fleet.router.ask("/abort_request", {"abort_all": True})).status == 401
+    headers = {"Authorization": f"Bearer {TOKEN}"}
+    assert (await fleet.router.ask("/abort_request", {"abort_all": True}, headers=headers)).status == 200
+    assert (trusted.engine.count("/abort_request"), other.engine.count("/abort_request")) == (1, 0)
+
+
+def test_merged_metrics_keep_the_hosts_apart():
+    text = '# TYPE wait histogram\nwait_sum{engine="0",path="a}b"} 2.0\n# TYPE up gauge\nup 1\n'
+    assert merge_metrics({"b": text + "<html>Bad Gateway</html>", "a": text}) == (
+        "# TYPE wait histogram\n"
+        'wait_sum{worker_addr="a",engine="a/0",path="a}b"} 2.0\n'
+        'wait_sum{worker_addr="b",engine="b/0",path="a}b"} 2.0\n'
+        "# TYPE up gauge\n"
+        'up{worker_addr="a"} 1\n'
+        'up{worker_addr="b"} 1\n'
+    )
