@@ -38,6 +38,8 @@ class Follower:
         self.target = target
         self.status: StreamStatus | None = None
         self.held: list[VersionInfo] = []
+        self.known: list[VersionInfo] = []
+        """Also the versions whose files are not on this host."""
         self.ahead: VersionInfo | None = None
         """A version whose delta is ready, although it may not be committed yet."""
         self.failure = "the daemon has not been contacted yet"
@@ -80,7 +82,8 @@ class Follower:
         status = await self._client.status(self.target.stream)
         news = self.status is None or self.failure or _seen(status) != _seen(self.status)
         if news:
-            self.held = [each for each in await self._client.versions(self.target.stream) if each.path]
+            self.known = await self._client.versions(self.target.stream)
+            self.held = [each for each in self.known if each.path]
         before, self.status, self.failure = self.current, status, ""
         if self.current != before:
             self._since_s = time.monotonic()

@@ -326,7 +326,7 @@ class Updater:
         """Adopt an engine that an earlier gateway updated, if the plugin or the path confirms its label."""
         if self._lost or self.machine.state is State.ERROR:
             return
-        for known in follower.held:
+        for known in follower.known:
             if str(known.version) != running.label:
                 continue
             confirmed = await self.loader.holds(known.manifest)

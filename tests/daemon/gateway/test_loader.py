@@ -283,3 +283,13 @@ async def test_a_changed_config_is_refused_and_reported_until_the_engine_restart
             await client.wait_fleet(host.STREAM, 2, timeout_s=0)
         vllm.model, vllm.label = root / "2", vllm.boot_label
         assert (await gateway.at(2)).streams[0].refusal == ""
+
+
+@pytest.mark.parametrize("head", [1], indirect=True)
+async def test_a_version_that_was_published_while_no_gateway_ran_is_a_delta(serve, step, head, root):
+    async with serve() as gateway:
+        await step(gateway, 1)
+    await head.publish(host.STREAM, save(root / "2", weights(2)))
+    await head.committed(host.STREAM, 2)
+    async with serve() as gateway:
+        assert [move.method for move in (await gateway.at(2)).moves] == ["delta"]
