@@ -79,15 +79,17 @@ async def test_a_pass_survives_updates_between_all_its_slices(serve, step, vllm,
     assert 2 < slices(vllm) <= version
 
 
-async def test_damage_in_the_slot_does_not_reach_the_engine(serve, step, head, vllm):
+async def test_damage_in_the_slot_does_not_reach_the_engine(serve, step, head, vllm, monkeypatch):
     async with serve(verify_period_s=0.2) as gateway:
         await step(gateway, 1)
         (held,) = await head.node.service.versions(host.STREAM)
+        # Damage that changes no file time, such as a memory error, is invisible to the daemon until it hashes.
+        monkeypatch.setattr(head.node.replicas[host.STREAM].slots._directories, "audit", lambda _slot: False)
         with open(f"{held.path}/model.safetensors", "r+b") as file, mmap.mmap(file.fileno(), 0) as data:  # noqa: ASYNC230, PTH123
             data[-1] ^= 1
-        # The daemon may notice the write first. Either way, a later pass must find the slot and the engine equal.
-        passes = gateway.status.verification.passes
-        await gateway.until(lambda status: status.ready and status.verification.passes > passes + 1)
+        await gateway.until(lambda status: status.verification.mismatches)
+        status = await gateway.until(lambda status: len(status.moves) == 2)
+    assert status.verification.mismatches == 1
     assert [worker.model.bits() for worker in vllm.workers] == [Model(rank, weights(1)).bits() for rank in (0, 1)]
 
 
