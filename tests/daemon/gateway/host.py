@@ -44,6 +44,7 @@ class MemoryDaemon:
         self.ended: set[str] = set()
         self.log: list[str] = []
         self.down = False
+        self.attachments = 0
         self.changed = asyncio.Condition()
 
     async def commit(
@@ -169,6 +170,7 @@ class MemoryDaemon:
     @contextlib.asynccontextmanager
     async def attached(self, stream: str, lease: str, ttl_s: float):
         info = self._lease(lease)
+        self.attachments += 1
         try:
             yield
         finally:
@@ -239,8 +241,8 @@ class Answer:
 class Gateway:
     """A running gateway and a client of it."""
 
-    def __init__(self, url: str, session: aiohttp.ClientSession, status: Any, stop: Any = None) -> None:
-        self.stop = stop
+    def __init__(self, url: str, session: aiohttp.ClientSession, status: Any, running: Any = None) -> None:
+        self.stop, self.updater = (running.stop, running.updater) if running else (None, None)
         self.url = url
         self.session = session
         self.read_status = status
@@ -288,4 +290,4 @@ async def gateway(socket: Path, **settings: Any):
     """A gateway on any port, watching its engine more often than it would."""
     defaults = {"engine": "sglang", "listen": ("127.0.0.1", 0), "socket": socket, "stream": STREAM, "watch_s": 0.05}
     async with serve_gateway(GatewayConfig(**{**defaults, **settings})) as running, aiohttp.ClientSession() as session:
-        yield Gateway(f"http://127.0.0.1:{running.address[1]}", session, running.status, running.stop)
+        yield Gateway(f"http://127.0.0.1:{running.address[1]}", session, running.status, running)

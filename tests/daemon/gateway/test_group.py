@@ -176,3 +176,21 @@ async def test_a_renewed_hold_lasts(member, second):
     assert member.status.holds == 1
     assert (await member.ask(path, method="DELETE", headers=headers)).status == 200
     assert second[0].log[-1] == "released qwen 1"
+
+
+async def test_the_hold_of_a_killed_leader_expires_at_once_and_a_stopping_member_waits_for_it(
+    member, second, monkeypatch
+):
+    monkeypatch.setattr("patchswarm.daemon.gateway.group_lease.DETACHED_S", 0.01)
+    await second[0].commit(1)
+    ask = {"stream": "qwen", "epoch": 1, "version": 1, "manifest": second[0].books["qwen"].held[1, 1].manifest}
+    headers = {"Authorization": f"Bearer {TOKEN}"}
+    held = (await member.ask("/patchswarm/holds", ask, headers=headers)).json()
+    attached = asyncio.create_task(member.ask(f"/patchswarm/holds/{held['hold']}/attach", {}, headers=headers))
+    stopping = asyncio.create_task(member.stop())
+    await member.until(lambda status: second[0].attachments and not status.ready)
+    assert (await member.ask("/patchswarm/holds", ask, headers=headers)).status == 503
+    assert not stopping.done()
+    attached.cancel()
+    await second[0].until(lambda: second[0].log[-1] == "expired qwen 1")
+    await stopping

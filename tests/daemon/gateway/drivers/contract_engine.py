@@ -36,6 +36,8 @@ class ContractEngine:
         self.model, self.key = model, key
         self.faults: dict[str, list[str]] = {}
         """What goes wrong next, by route: "refuse", "garbage", "hang", "die", and what the servers add."""
+        self.go_on = asyncio.Event()
+        """Ends the fault "wait"."""
         self.calls: list[tuple[str, Any]] = []
         """Commands that came in, in order: the path, and the body or the query."""
         self.generated: list[dict[str, Any]] = []
@@ -145,6 +147,8 @@ class ContractEngine:
         """The next fault of a route; "hang" and "die" are carried out here."""
         planned = self.faults.get(path)
         fault = planned.pop(0) if planned else None
+        if fault == "wait":
+            await self.go_on.wait()
         if fault == "hang":
             await asyncio.Event().wait()
         if fault == "die":
