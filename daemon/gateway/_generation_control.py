@@ -20,7 +20,7 @@ from aiohttp.typedefs import Handler
 
 from .admission import AdmissionGate
 from .drivers.base import Engine, EngineError
-from .drivers.routes import Kind
+from .drivers.routes import PAUSES, RESUMES, Kind
 from .errors import EngineUnavailableError, GatewayError, GatewayStoppingError, InvalidRequestError, UnauthorizedError
 from .proxy import Proxy
 from .request_body import find_constraint
@@ -120,8 +120,7 @@ class GenerationControl:
         """Add SGLang's abort call. With `pausing`, also add the calls that only a trainer makes."""
         routes: dict[str, Handler] = {"/abort_request": self._abort} if self._engine.name == "sglang" else {}
         if pausing:
-            routes |= dict.fromkeys(("/pause_generation", "/pause"), self._pause)
-            routes |= dict.fromkeys(("/continue_generation", "/resume"), self._resume)
+            routes |= dict.fromkeys(PAUSES, self._pause) | dict.fromkeys(RESUMES, self._resume)
             if self._engine.name == "vllm":
                 routes |= dict.fromkeys(("/abort_requests", "/inference/v1/abort_requests"), self._abort_vllm)
                 router.add_get("/is_paused", self._is_paused)

@@ -23,7 +23,7 @@ from .access import attempts
 from .admission import Admission, AdmissionGate
 from .constraint import Constraint
 from .drivers.base import Engine, EngineError
-from .drivers.routes import GENERATION, Kind
+from .drivers.routes import GENERATION, PAUSES, RESUMES, UPDATES, Kind
 from .errors import (
     EngineTimeoutError,
     EngineUnavailableError,
@@ -110,7 +110,10 @@ class Proxy:
             task.add_done_callback(self._handlers.discard)
         kind = self._engine.routes.kind(request.path)
         if kind is Kind.BLOCKED:
-            raise RouteBlockedError(f"{request.path[:200]} controls the engine: only the gateway may call it")
+            why = f"{request.path[:200]} controls the engine: only the gateway may call it"
+            if self._numbers is None and request.path in (*PAUSES, *RESUMES, *UPDATES):
+                why += "; for slime, miles or prime-rl, start the gateway with --update-calls wait"
+            raise RouteBlockedError(why)
         runs_model = kind in _RUNS_MODEL
         body: Members | None = None
         fields: Members = {}

@@ -19,15 +19,13 @@ from ..client.errors import LocalError
 from ._generation_control import GenerationControl
 from ._trainer_numbers import PRIME, SLIME, step_of, trainer_number
 from .admission import AdmissionGate
+from .drivers.routes import PAUSES, RESUMES, UPDATES
 from .errors import EngineUnavailableError, GatewayError, GatewayStoppingError, InvalidRequestError
 from .follower import Follower
 from .version_policy import Applied, Order
 
 PREVIOUS_HEADER: Final = "X-Patchswarm-Previous-Update"
 """The label of the trainer's previous call. A router sends it, for the gateways that have started since."""
-
-_PAUSES: Final = ("/pause_generation", "/continue_generation", "/pause", "/resume")
-_UPDATES: Final = ("/pull_weights", "/update_weights_from_disk", "/update_weights", "/load_lora_adapter")
 
 
 class UpdateTimeoutError(GatewayError):
@@ -77,9 +75,9 @@ class UpdateCalls:
 
     def add_routes(self, router: web.UrlDispatcher) -> None:
         """Add the routes. Call this before adding the proxy's catch-all route."""
-        for path in ("/flush_cache", *(() if self._control else _PAUSES)):
+        for path in ("/flush_cache", *(() if self._control else PAUSES + RESUMES)):
             router.add_post(path, self._acknowledge)
-        for path in _UPDATES:
+        for path in UPDATES:
             router.add_post(path, self._update)
         router.add_get("/flush_cache", self._acknowledge)
         router.add_get("/get_weight_version", self._trainer_version)

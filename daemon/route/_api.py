@@ -16,6 +16,7 @@ import structlog
 from aiohttp import web
 from aiohttp.typedefs import Handler
 
+from ..gateway.drivers.routes import PAUSES, RESUMES, UPDATES
 from ..gateway.errors import GatewayError, InvalidRequestError
 from ..gateway.update_calls import PREVIOUS_HEADER
 from ..gateway.version_policy import Order
@@ -26,9 +27,6 @@ __all__ = ["PATHS", "FleetApi", "Target"]
 
 _log: Final = structlog.get_logger(__name__)
 
-_PAUSES: Final = ("/pause_generation", "/pause")
-_RESUMES: Final = ("/continue_generation", "/resume")
-_UPDATES: Final = ("/pull_weights", "/update_weights_from_disk", "/update_weights", "/load_lora_adapter")
 _BROADCASTS: Final = (
     *("/abort_request", "/abort_requests", "/inference/v1/abort_requests"),
     *("/flush_cache", "/start_profile", "/stop_profile"),
@@ -36,9 +34,9 @@ _BROADCASTS: Final = (
 PATHS: Final = (
     *("/workers", "/list_workers", "/add_worker", "/remove_worker"),
     *("/get_server_info", "/v1/loads", "/metrics", "/engine_metrics"),
-    *_PAUSES,
-    *_RESUMES,
-    *_UPDATES,
+    *PAUSES,
+    *RESUMES,
+    *UPDATES,
     *_BROADCASTS,
 )
 """The paths that are served here, besides those below /workers/."""
@@ -126,7 +124,7 @@ class FleetApi:
         app.router.add_get("/v1/loads", self._loads)
         for path in ("/metrics", "/engine_metrics"):
             app.router.add_get(path, self._metrics)
-        for paths, handler in (_PAUSES, self._pause), (_RESUMES, self._resume), (_UPDATES, self._update):
+        for paths, handler in (PAUSES, self._pause), (RESUMES, self._resume), (UPDATES, self._update):
             for path in paths:
                 app.router.add_post(path, handler)
         for path in _BROADCASTS:

@@ -40,6 +40,10 @@ class Routes:
 
 
 GENERATION: Final = "/generate /v1/completions /v1/chat/completions /v1/responses /v1/messages /invocations"
+PAUSES: Final = ("/pause_generation", "/pause")
+RESUMES: Final = ("/continue_generation", "/resume")
+UPDATES: Final = ("/pull_weights", "/update_weights_from_disk", "/update_weights", "/load_lora_adapter")
+"""What trainers call on either engine. A gateway with `--update-calls wait` serves these three groups itself."""
 _COMMON_PASSIVE: Final = """
     / /docs /docs/oauth2-redirect /redoc /openapi.json /health /health_generate /ready /ping /metrics /server_info
     /v1/models /tokenize /detokenize /v1/messages/count_tokens /start_profile /stop_profile

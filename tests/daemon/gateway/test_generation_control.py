@@ -57,7 +57,8 @@ async def test_an_abort_gets_the_admin_key_and_no_other_call_does(open_gateway, 
     assert not sglang.running
     assert outcome(await other) == ([], "abort")
     assert (await gateway.ask("/flush_cache")).status == 401
-    assert (await gateway.ask("/pause_generation", {})).status == 403
+    refused = await gateway.ask("/pause_generation", {})
+    assert (refused.status, b"--update-calls wait" in refused.body) == (403, True)
 
 
 @pytest.mark.parametrize("path", ["/pause", "/resume", "/abort_requests"])
