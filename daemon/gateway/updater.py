@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final
@@ -254,23 +254,44 @@ class Updater:
     async def look(self) -> None:
         """Ask the engine what it holds, and forget what it does not hold any more."""
         async with self._busy:
-            before = self.engine_failure
-            try:
-                running = await self._engine.running()
-                base = next((each for each in self.followers if not each.target.adapter and self._engine.loads), None)
-                if base:
-                    self._compare(base, running)
-                await self._check_condition()
-                self.engine_failure = ""
-                if base and not self._gate.applied(base.target.stream):
-                    await self._adopt(base, running)
-                await self._compare_adapters()
-            except EngineError as error:
-                self.engine_failure = str(error)
-            self._settle()
-            if before != self.engine_failure:
-                self._refused.clear()
-                self._news.set()
+            await self._look(adopt=True)
+
+    async def _look(self, *, adopt: bool) -> None:
+        before = self.engine_failure
+        try:
+            running = await self._engine.running()
+            base = next((each for each in self.followers if not each.target.adapter and self._engine.loads), None)
+            if base:
+                self._compare(base, running)
+            await self._check_condition()
+            self.engine_failure = ""
+            if adopt and base and not self._gate.applied(base.target.stream):
+                await self._adopt(base, running)
+            await self._compare_adapters()
+        except EngineError as error:
+            self.engine_failure = str(error)
+        self._settle()
+        if before != self.engine_failure:
+            self._refused.clear()
+            self._news.set()
+
+    @contextlib.asynccontextmanager
+    async def _closed(self, version: VersionInfo, drain: Drain) -> AsyncIterator[None]:
+        """Drain, and close the gate. Requests enter meanwhile, so the engine is watched under the caller's lock."""
+
+        async def watch() -> None:
+            while True:
+                await asyncio.sleep(self._watch_s)
+                await self._look(adopt=False)
+
+        cut = WeightVersionMovedError(f"the engine is updating to version {version.version}; retry")
+        order, watching = _identity(version).order, asyncio.create_task(watch())
+        try:
+            async with self._gate.closed(version.stream, order, drain, drain_s=self._drain_s, cut=cut):
+                watching.cancel()
+                yield
+        finally:
+            watching.cancel()
 
     def _compare(self, follower: Follower, running: Running) -> None:
         stream = follower.target.stream
@@ -499,8 +520,7 @@ class Updater:
                 if self._frozen is not None and self._gate.must_drain(version.stream, load.applied.order, drain):
                     await self._engine.resume()  # frozen requests would never end
                 self.machine.take(Event.HELD)
-                cut = WeightVersionMovedError(f"the engine is updating to version {version.version}; retry")
-                async with self._gate.closed(version.stream, load.applied.order, drain, drain_s=self._drain_s, cut=cut):
+                async with self._closed(version, drain):
                     drained_s = time.monotonic()
                     load = replace(load, idle=self._gate.active == 0)
                     long_drain = drained_s - prepared_s > WATCH_S

@@ -85,6 +85,17 @@ async def test_a_request_without_a_cache_key_during_the_drain_still_gets_its_flu
     assert [path for path, _ in sglang.calls][:2] == ["/flush_cache", "/pause_generation"]
 
 
+async def test_the_engine_is_watched_during_the_drain(gateway, node, sglang):
+    await sglang.allow(0)
+    long = asyncio.create_task(gateway.generate(weight_version={"max_version": 1}))
+    await sglang.until(lambda: sglang.running)
+    await node.commit(2)
+    await gateway.until(lambda now: now.state == "pausing")
+    sglang.label = "somebody else's"
+    await gateway.at(2)
+    assert (await long).json()["error"]["type"] == "EngineUnavailable"
+
+
 async def test_a_short_wait_does_not_refuse_a_satisfied_request_during_the_load(gateway, node, sglang):
     sglang.faults["/update_weights_from_disk"] = ["wait"]
     await node.commit(2)
