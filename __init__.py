@@ -65,6 +65,7 @@ __all__ = [
     "Registration",
     "RolloutError",
     "ServedVersion",
+    "Shard",
     "ShardedPublishError",
     "SlotCheck",
     "StagingError",
@@ -101,6 +102,7 @@ _MODULE_OF = {
     "Publisher": "daemon.trainer.publisher",
     "Raw": "daemon.trainer.arrays",
     "RolloutError": "daemon.integrations.trl_rollout",
+    "Shard": "daemon.trainer._shard",
     "Tensors": "daemon.client.tensors",
     "apply_delta": "daemon.client.applying",
     "share": "daemon.trainer.publisher",
@@ -180,6 +182,7 @@ if TYPE_CHECKING:
     from .daemon.client.tensors import Tensors
     from .daemon.errors import BadInputError
     from .daemon.integrations.trl_rollout import RolloutError
+    from .daemon.trainer._shard import Shard
     from .daemon.trainer.arrays import Raw
     from .daemon.trainer.errors import BadTensorError, LayoutChangedError, RankMissingError, StagingError
     from .daemon.trainer.publisher import Publisher, share

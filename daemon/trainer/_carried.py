@@ -22,8 +22,8 @@ from ...storage.checkpoint._lost_tensors import counted
 from ..errors import BadInputError
 from .arrays import DTYPES, planned_spec
 from .conversion import checkpoint_groups
-from .export import Export, Group
-from .fp8 import ENCODER, SCALE, dequantize
+from .export import SCALE, Export, Group
+from .fp8 import ENCODER, dequantize
 from .layout_check import Known
 
 _TORCH: Final = {short: getattr(torch, name) for name, short in DTYPES.items() if hasattr(torch, name)}

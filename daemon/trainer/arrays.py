@@ -309,6 +309,10 @@ def problem_of(tensor: Any) -> str | None:
         return None
     if hasattr(tensor, "full_tensor"):
         return "is a DTensor: call `publish_model` on every rank, or stage `share(state_dict, rank, world)`"
+    if hasattr(tensor[0] if isinstance(tensor, list | tuple) and tensor else tensor, "offsets") and not _is_torch(
+        tensor
+    ):
+        return "is a Shard: pass a mapping with only shards under that name to `publish_model`, on every rank"
     if not hasattr(tensor, "dtype") or not hasattr(tensor, "shape"):
         return f"is {type(tensor).__name__}, not a tensor: leave it out of the state dict"
     if _is_torch(tensor):

@@ -10,6 +10,8 @@ from typing import Any, Final
 from .arrays import Cast, Spec, identity, spec_of
 
 METADATA: Final = {"format": "pt"}
+SCALE: Final = "_scale_inv"
+"""Ends the name of the block scales of an FP8 weight."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,6 +69,18 @@ class Group:
 
 
 @dataclass(frozen=True)
+class Quantization:
+    """How an export is quantized to block FP8, for ranks that quantize their own shards."""
+
+    block: int
+    power_of_two: bool
+    names: frozenset[str]
+    """The weights of the whole model that are quantized, including those of other pipeline stages."""
+    source: Export
+    """The export before quantization, whose groups are in the same order."""
+
+
+@dataclass(frozen=True)
 class Export:
     """A planned checkpoint. It refers to the trainer's tensors and copies none."""
 
@@ -82,10 +96,7 @@ class Export:
     omitted: frozenset[str] = frozenset()
     """Tensors that a base checkpoint may have and this one rightly lacks, such as a tied head, or only copies."""
     warnings: Sequence[str] = ()
-
-    def gathers(self) -> Iterator[tuple[str, Any]]:
-        """Make the collective calls of `tensors()` and convert nothing, for a rank that publishes nothing."""
-        return ((name, gathered(tensor)) for group in self.groups for name, tensor in group.inputs.items())
+    quantization: Quantization | None = None
 
     def tensors(self) -> Iterator[tuple[str, Any]]:
         """Yield each output. DTensors are gathered one group at a time, so every rank must iterate to the end."""
@@ -103,7 +114,13 @@ def export_tensors(tensors: Mapping[str, Any], cast: Cast) -> Export:
 
 def gathered(tensor: Any) -> Any:
     """Return a whole tensor. For a DTensor this is a collective call."""
-    return tensor.full_tensor() if hasattr(tensor, "full_tensor") else tensor
+    return on_mesh_device(tensor).full_tensor() if hasattr(tensor, "full_tensor") else tensor
+
+
+def on_mesh_device(tensor: Any) -> Any:
+    """Return an offloaded DTensor on the device of its mesh, whose backend may have no collectives for the CPU."""
+    mesh = getattr(tensor, "device_mesh", None)
+    return tensor if mesh is None or tensor.device.type == mesh.device_type else tensor.to(mesh.device_type)
 
 
 def untied(tensors: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, str]]:

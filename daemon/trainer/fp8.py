@@ -15,7 +15,7 @@ import itertools
 import re
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from math import prod
 from typing import Any, Final
@@ -25,10 +25,10 @@ import torch
 from ...storage.checkpoint._lost_tensors import counted
 from ..errors import BadInputError
 from ._adapters import plain_modules
+from ._boxes import Box
 from .arrays import FLOAT_BYTES, FLOAT_NAMES, Spec
-from .export import Export, Group
+from .export import SCALE, Export, Group, Quantization
 
-SCALE: Final = "_scale_inv"
 ENCODER: Final = re.compile(r"vision|visual|image|video|audio|speech")
 """Matches the names in an encoder of something other than text."""
 
@@ -43,11 +43,41 @@ _ROUTER: Final = re.compile(r"\.(gate|router|shared_expert_gate)\.")
 def quantize(weight: torch.Tensor, block: int, *, power_of_two: bool = False) -> tuple[torch.Tensor, torch.Tensor]:
     """Return the FP8 values and block scales of a matrix whose sides are multiples of `block`."""
     tiles = weight.float().reshape(weight.shape[0] // block, block, -1, block)
-    peak = tiles.abs().amax(dim=(1, 3), keepdim=True)
+    gain = gains(tiles.abs().amax(dim=(1, 3), keepdim=True), power_of_two=power_of_two)
+    return _rounded(tiles * gain).reshape(weight.shape), gain.reciprocal()[:, 0, :, 0]
+
+
+def gains(peak: torch.Tensor, *, power_of_two: bool) -> torch.Tensor:
+    """Return the factor for each block from its largest magnitude. The block's scale is the reciprocal."""
     gain = _power_of_two_gain(peak) if power_of_two else _LARGEST / peak
-    gain = gain.where(~gain.isinf(), 1.0)  # a block of zeros
-    values = (tiles * gain).clamp_(-_LARGEST, _LARGEST).to(torch.float8_e4m3fn)
-    return values.reshape(weight.shape), gain.reciprocal()[:, 0, :, 0]
+    return gain.where(~gain.isinf(), 1.0)  # a block of zeros
+
+
+def peaks_of_part(part: torch.Tensor, box: Box, block: int, dtype: str) -> torch.Tensor:
+    """Return the largest magnitude that a part of a matrix has in each block that it touches, once cast to `dtype`."""
+    by_row = _in_blocks(part.abs(), box, block, 1).amax(2)
+    peaks = _in_blocks(by_row, box, block, 0).amax(1)
+    return peaks.to(getattr(torch, FLOAT_NAMES[dtype])).float()  # rounding keeps the order of values
+
+
+def quantize_part(part: torch.Tensor, box: Box, block: int, dtype: str, gain: torch.Tensor) -> torch.Tensor:
+    """Return the values that `quantize` gives a part of a matrix, from the gains of the blocks that it touches."""
+    (rows, columns), (above, left) = box.shape, (each % block for each in box.start)
+    tiles = _in_blocks(part.to(getattr(torch, FLOAT_NAMES[dtype])).to(torch.float32, copy=True), box, block, 1)
+    tiles *= gain.repeat_interleave(block, 0)[above : above + rows, :, None]
+    return _rounded(tiles).flatten(1)[:, left : left + columns]
+
+
+def _in_blocks(matrix: torch.Tensor, box: Box, block: int, axis: int) -> torch.Tensor:
+    """Split one dimension of a part into blocks, and fill up with zeros those that its borders cut."""
+    padding = box.start[axis] % block, -box.stop[axis] % block
+    if any(padding):
+        matrix = torch.nn.functional.pad(matrix, padding if axis else (0, 0, *padding))
+    return matrix.reshape(*matrix.shape[:axis], -1, block, *matrix.shape[axis + 1 :])
+
+
+def _rounded(scaled: torch.Tensor) -> torch.Tensor:
+    return scaled.clamp_(-_LARGEST, _LARGEST).to(torch.float8_e4m3fn)
 
 
 def _power_of_two_gain(peak: torch.Tensor) -> torch.Tensor:
@@ -68,8 +98,45 @@ def dequantize(values: torch.Tensor, scales: torch.Tensor, block: Sequence[int])
     return values.float() * scales[..., : values.shape[-2], : values.shape[-1]]
 
 
+@dataclass(frozen=True)
+class Choice:
+    """The weights of a whole model that are quantized, and the `quantization_config` for its config.json."""
+
+    block: int
+    power_of_two: bool
+    names: frozenset[str]
+    config: dict[str, Any]
+    warnings: list[str]
+
+    def applied_to(self, export: Export) -> Export:
+        """Return the FP8 view of an export of the model, or of a part of it. Raises BadInputError."""
+        specs: dict[str, Spec] = {}
+        groups, quantizer = [], partial(quantize, block=self.block, power_of_two=self.power_of_two)
+        for group in export.groups:
+            outputs = {
+                key: spec for name in group.outputs for key, spec in _specs(export, name, self.names, self.block)
+            }
+            specs |= outputs
+            convert = partial(_convert, export, group, self.names, quantizer)
+            groups.append(group if self.names.isdisjoint(outputs) else Group(group.inputs, list(outputs), convert))
+        return replace(
+            export,
+            groups=groups,
+            specs=specs,
+            cast=replace(export.cast, keep=(*export.cast.keep, f"*{SCALE}")),
+            warnings=[*export.warnings, *self.warnings],
+            quantization=Quantization(self.block, self.power_of_two, self.names, export),
+        )
+
+
 def quantized(export: Export, model: Any, block: int, *, power_of_two: bool = False) -> tuple[Export, dict[str, Any]]:
-    """Return the FP8 view of a model's export, and the `quantization_config` for its config.json.
+    """Return the FP8 view of a model's export, and the `quantization_config` for its config.json."""
+    choice = choose(export, model, block, power_of_two=power_of_two)
+    return choice.applied_to(export), choice.config
+
+
+def choose(export: Export, model: Any, block: int, *, power_of_two: bool = False) -> Choice:
+    """Decide what to quantize in the export of a whole model, which needs no weights.
 
     Raises BadInputError if the model is quantized already, or no layer can be quantized with this block size.
     """
@@ -84,13 +151,6 @@ def quantized(export: Export, model: Any, block: int, *, power_of_two: bool = Fa
             f"fp8_block={block}: the model has no linear layer that can be quantized{details}",
             remedy="choose a smaller block size, or none",
         )
-    specs: dict[str, Spec] = {}
-    groups = []
-    for group in export.groups:
-        outputs = {name: spec for each in group.outputs for name, spec in _specs(export, each, chosen, block)}
-        specs |= outputs
-        convert = partial(_convert, export, group, chosen, partial(quantize, block=block, power_of_two=power_of_two))
-        groups.append(group if chosen.isdisjoint(outputs) else Group(group.inputs, list(outputs), convert))
     config = {
         "quant_method": "fp8",
         "fmt": "e4m3",
@@ -98,9 +158,8 @@ def quantized(export: Export, model: Any, block: int, *, power_of_two: bool = Fa
         "weight_block_size": [block, block],
         "modules_to_not_convert": sorted(_unconverted(export, chosen)),
     } | ({"scale_fmt": "ue8m0"} if power_of_two else {})
-    cast = replace(export.cast, keep=(*export.cast.keep, f"*{SCALE}"))
     warnings = [f"fp8_block={block} leaves {counted(names)} unquantized: {why}" for why, names in reasons.items()]
-    return replace(export, groups=groups, specs=specs, cast=cast, warnings=[*export.warnings, *warnings]), config
+    return Choice(block, power_of_two, frozenset(chosen), config, warnings)
 
 
 def _choose(export: Export, model: Any, block: int) -> tuple[set[str], dict[str, list[str]]]:
@@ -200,9 +259,14 @@ def _parent(name: str) -> str:
     return name.partition(".experts.")[0] if ".experts." in name else name.rsplit(".", 2)[0]
 
 
-def _specs(export: Export, name: str, chosen: set[str], block: int) -> Iterator[tuple[str, Spec]]:
+def _specs(export: Export, name: str, chosen: frozenset[str], block: int) -> Iterator[tuple[str, Spec]]:
     spec = export.specs[name]
     if name in chosen:
+        if spec.dtype not in FLOAT_BYTES or len(spec.shape) != 2 or any(side % block for side in spec.shape):
+            raise BadInputError(
+                f"fp8_block={block} cannot quantize tensor {name!r}, which is {spec}",
+                remedy="pass it unquantized, in the shape that the model's configuration gives it",
+            )
         grid = tuple(side // block for side in spec.shape)
         yield name, Spec("F8_E4M3", spec.shape, prod(spec.shape), 1)
         yield name + SCALE, Spec("F32", grid, 4 * prod(grid), 4)
@@ -213,7 +277,7 @@ def _specs(export: Export, name: str, chosen: set[str], block: int) -> Iterator[
 def _convert(
     export: Export,
     group: Group,
-    chosen: set[str],
+    chosen: frozenset[str],
     quantizer: Callable[[Any], tuple[Any, Any]],
     whole: Mapping[str, Any],
 ) -> Iterator[tuple[str, Any]]:

@@ -9,15 +9,17 @@ from __future__ import annotations
 import json
 import re
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from ...storage.checkpoint._lost_tensors import counted
 from ...storage.checkpoint.file_kinds import is_index, is_weights
 from ..errors import BadInputError
-from . import _adapters, _chat_templates, side_files
+from . import _adapters, _chat_templates, collective, side_files
+from ._shard import Shards, with_shards
 from .arrays import DTYPES, planned_spec, problem_of
 from .errors import BadTensorError
 from .export import METADATA, Export, Group, untied
@@ -27,6 +29,7 @@ from .ranks import INDEX_NAME
 
 if TYPE_CHECKING:
     from ._carried import Carried
+    from .fp8 import Choice
 
 _TOKENIZER: Final = "tokenizer.json"
 
@@ -55,6 +58,7 @@ class ModelExporter:
         self._base: tuple[str, Base] | None = None
         self._tokenizer: tuple[object, dict[str, bytes]] | None = None
         self._carried: tuple[object, Carried] | None = None
+        self._choice: tuple[object, Choice] | None = None
 
     def base(self, model: Any = None) -> Base:
         """Return the base checkpoint, which is empty if there is none. Raises BadInputError."""
@@ -68,7 +72,7 @@ class ModelExporter:
                     f"cannot read {error.filename}: {error.strerror}",
                     remedy="check the base checkpoint's path and permissions",
                 ) from None
-            self._tokenizer = self._carried = None
+            self._tokenizer = self._carried = self._choice = None
         return self._base[1]
 
     def export(
@@ -86,15 +90,16 @@ class ModelExporter:
 
         Every rank of a sharded model must make this call. Raises BadInputError or BadTensorError.
         """
-        model, state = (None, model) if isinstance(model, Mapping) else (unwrap(model), _state_dict(model))
+        model, state = (None, with_shards(model)) if isinstance(model, Mapping) else (unwrap(model), _state_dict(model))
         base = self.base(model)
         adapter = _adapters.active_adapter(model)
         pretrained = adapter is None and _is_pretrained(model)
         if fp8_power_of_two and fp8_block is None:
             raise BadInputError("fp8_power_of_two needs fp8_block", remedy="pass fp8_block=128 too")
-        if fp8_block is not None and not pretrained:
+        if fp8_block is not None and not pretrained and (model is not None or side_files.CONFIG not in base.files):
             raise BadInputError(
-                "fp8_block needs a transformers model without adapters", remedy="publish the merged model"
+                "fp8_block needs a transformers model without adapters, or a mapping and side_files with a config.json",
+                remedy="publish the merged model, or pass side_files=BASE to Publisher",
             )
         merged = adapter is None and _adapters.has_adapter_layers(model)
         aliases: dict[str, str] = {}
@@ -105,7 +110,9 @@ class ModelExporter:
         else:
             state = _adapters.without_wrappers(state)
             state, aliases = _without_ties(model, _adapters.merged_state(model, state) if merged else state)
-        export = _planned(model if pretrained else None, state, dtype, keep, served_layout(base.tensors, latest))
+        _check_values(state)
+        plan = partial(_planned, dtype=dtype, keep=keep, served=served_layout(base.tensors, latest))
+        export = plan(model if pretrained else None, state)
         if adapter is not None:
             warnings = _adapters.adapter_warnings(model, adapter, state) + self._tokenizer_unused(base, tokenizer)
             files = side_files.adapter_files(model.peft_config[adapter])
@@ -114,20 +121,47 @@ class ModelExporter:
         files = self._with_tokenizer(base, tokenizer)
         warnings = [*export.warnings, *_file_warnings(base, files)]
         export = replace(export, side_files=files, omitted=frozenset(aliases), warnings=warnings)
-        if not pretrained:
-            return export
         main, fields = main_dtype(known_of(export.specs)), {}
-        if base.paths.keys() - export.specs.keys():
+        if pretrained and base.paths.keys() - export.specs.keys():
             export = self._carry(model, export, base).added_to(export, fp8_block, power_of_two=fp8_power_of_two)
         if fp8_block is not None:
-            from .fp8 import quantized
-
-            export, fields["quantization_config"] = quantized(export, model, fp8_block, power_of_two=fp8_power_of_two)
+            choice = self._choose_fp8(model, export, plan, fp8_block, power_of_two=fp8_power_of_two)
+            export, fields["quantization_config"] = choice.applied_to(export), choice.config
+        if not pretrained:
+            edited = (
+                {side_files.CONFIG: side_files.edited_config(files[side_files.CONFIG], main, **fields)}
+                if fields
+                else {}
+            )
+            return replace(export, side_files=files | edited)
         # modules_to_save trains a copy of the head or the embeddings, which ends their tie.
         configs = side_files.config_files(model, untie=merged and not aliases)
         files = configs | files if self._given else files | configs
         config = side_files.matching_config(files[side_files.CONFIG], configs[side_files.CONFIG])
         return replace(export, side_files=files | {side_files.CONFIG: side_files.edited_config(config, main, **fields)})
+
+    def _choose_fp8(
+        self, model: Any, export: Export, plan: Callable[[Any, Any], Export], block: int, *, power_of_two: bool
+    ) -> Choice:
+        """Decide for the whole model. For a mapping or a pipeline stage, that is built without weights."""
+        from ._whole_model import whole_model
+        from .fp8 import choose
+
+        if model is not None and collective.world_size() == 1:
+            return choose(export, model, block, power_of_two=power_of_two)
+        key = type(model), export.specs, repr(block), power_of_two, export.cast.keep
+        if self._choice is None or self._choice[0] != key:
+            base = self.base()
+            others = {name: base.tensors[name] for name in base.paths}
+            whole = whole_model(
+                model,
+                export,
+                lambda empty: plan(empty, _without_ties(empty, empty.state_dict())[0]),
+                base.files.get(side_files.CONFIG, b""),
+                others,
+            )
+            self._choice = key, choose(*whole, block, power_of_two=power_of_two)
+        return self._choice[1]
 
     def _carry(self, model: Any, export: Export, base: Base) -> Carried:
         from ._carried import Carried
@@ -195,11 +229,16 @@ def _file_warnings(base: Base, files: Mapping[str, bytes]) -> list[str]:
     return warnings
 
 
-def _planned(pretrained: Any, state: Mapping[str, Any], dtype: Any, keep: Sequence[str], served: Known) -> Export:
-    """Plan the tensors of a checkpoint. With a transformers model, they get the names that it saves them under."""
+def _check_values(state: Mapping[str, Any]) -> None:
     for name, tensor in state.items():
         if not hasattr(tensor, "full_tensor") and (problem := problem_of(tensor)):
             raise BadTensorError(f"tensor {name!r} {problem}")
+        if isinstance(tensor, Shards) and collective.world_size() == 1:
+            tensor.check_whole()
+
+
+def _planned(pretrained: Any, state: Mapping[str, Any], dtype: Any, keep: Sequence[str], served: Known) -> Export:
+    """Plan the tensors of a checkpoint. With a transformers model, they get the names that it saves them under."""
     if pretrained is not None:
         from .conversion import checkpoint_groups, named, oriented
 

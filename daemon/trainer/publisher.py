@@ -11,7 +11,7 @@ import logging
 import os
 import shutil
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -75,6 +75,11 @@ def _check_label(label: object) -> None:
     if not isinstance(label, str):
         raise BadInputError(f"label={label!r} is not a string: pass text, such as label=str(step)")
     check_label(label)
+
+
+def _check_timeout(timeout_s: float) -> None:
+    if not 0 < timeout_s < inf:
+        raise BadInputError(f"timeout_s={timeout_s}: give a positive number of seconds")
 
 
 def _check_pairs(source: object) -> None:
@@ -201,32 +206,21 @@ class Publisher:
         or wrapped for data parallelism. A PEFT model publishes its active adapter, its `get_base_model()` the merged
         weights, and any other torch module its state dict. Under torch.distributed every rank makes this call and gets
         the same number, or an error if another rank does not respond within `timeout_s`. A rank may also pass a mapping
-        of its tensors.
+        of its tensors, in which a `Shard` or a list of them stands for a part of a tensor.
 
         `tokenizer` (or a processor) replaces the base checkpoint's. With `fp8_block`, usually 128, linear layers are
         published as FP8 with one scale per square block of that side. `fp8_power_of_two` makes the scales powers of
         two, which engines with DeepGEMM need for deltas. See `publish` for the rest, and for errors.
         """
-        if not 0 < timeout_s < inf:
-            raise BadInputError(f"timeout_s={timeout_s}: give a positive number of seconds")
-
-        def export(latest: Known | None) -> Export:
-            return self._exporter.export(
-                model,
-                tokenizer=tokenizer,
-                dtype=dtype,
-                keep=keep,
-                fp8_block=fp8_block,
-                fp8_power_of_two=fp8_power_of_two,
-                latest=latest,
-            )
-
+        _check_timeout(timeout_s)
+        export = self._planner(model, tokenizer, dtype, keep, fp8_block, fp8_power_of_two=fp8_power_of_two)
         request = _Request(
             label, None, dtype, layout_change, progress=progress, timeout_s=timeout_s, allow_incomplete=allow_incomplete
         )
         if collective.world_size() > 1:
-            return self._record(self._publish_distributed(export, request, quantizes=fp8_block is not None))
-        request = replace(request, latest=self._begin())
+            return self._record(self._begin_distributed(export, request, background=False)())
+        self.flush()
+        request = replace(request, latest=self._known())
         return self._record(self._publish_export(export(request.latest), request))
 
     def publish_async(
@@ -248,12 +242,13 @@ class Publisher:
         self.flush()
         request = _Request(label, self._known(), dtype, layout_change, allow_incomplete=allow_incomplete)
         if isinstance(source, str | os.PathLike):
-            return self._start(self._saved(Path(source), request, exclude, keep).prepared(copy=True), request)
-        cast = self._cast(request, keep)
-        if isinstance(source, Mapping):
-            export = export_tensors(source, cast)
-            return self._start(self._stage_export(export, export.tensors(), request), request)
-        return self._start(self._stage_pairs(source, cast, request), request)
+            snapshot = self._saved(Path(source), request, exclude, keep).prepared(copy=True)
+        elif isinstance(source, Mapping):
+            export = export_tensors(source, self._cast(request, keep))
+            snapshot = self._stage_export(export, export.tensors(), request)
+        else:
+            snapshot = self._stage_pairs(source, self._cast(request, keep), request)
+        return self._start(self._take(snapshot, request), label)
 
     def publish_model_async(
         self,
@@ -267,32 +262,23 @@ class Publisher:
         fp8_power_of_two: bool = False,
         layout_change: bool = False,
         allow_incomplete: bool = False,
+        timeout_s: float = RANKS_TIMEOUT_S,
     ) -> Future[int] | None:
         """Do `publish_model` in the background, as `publish_async` does.
 
-        Under torch.distributed every rank makes this call. Rank 0 takes the snapshot, and the others get None.
+        Under torch.distributed every rank makes this call, and copies only its own shards. Rank 0 gets the future and
+        the others get None, but `flush` works on all. Every rank must stay alive until the publish has finished.
         """
-        request = _Request(label, self._begin(), dtype, layout_change, allow_incomplete=allow_incomplete)
-        export = self._exporter.export(
-            model,
-            tokenizer=tokenizer,
-            dtype=dtype,
-            keep=keep,
-            fp8_block=fp8_block,
-            fp8_power_of_two=fp8_power_of_two,
-            latest=request.latest,
-        )
-        tensors = (
-            export.gathers()
-            if collective.world_size() > 1 and collective.distributed().get_rank()
-            else export.tensors()
-        )
-
-        def start() -> None:
-            self._start(self._stage_export(export, tensors, request), request)
-
-        collective.on_rank_zero(start, tensors)
-        return self._pending
+        _check_timeout(timeout_s)
+        plan = self._planner(model, tokenizer, dtype, keep, fp8_block, fp8_power_of_two=fp8_power_of_two)
+        request = _Request(label, None, dtype, layout_change, timeout_s=timeout_s, allow_incomplete=allow_incomplete)
+        if collective.world_size() > 1:
+            future = self._start(self._begin_distributed(plan, request, background=True), label)
+            return None if collective.distributed().get_rank() else future
+        self.flush()
+        request = replace(request, latest=self._known())
+        export = plan(request.latest)
+        return self._start(self._take(self._stage_export(export, export.tensors(), request), request), label)
 
     def flush(self) -> int | None:
         """Wait for a background publish and raise its error. Return the last version that this object published."""
@@ -396,7 +382,7 @@ class Publisher:
 
     def _publish_export(self, export: Export, request: _Request) -> PublishResult:
         """Publish through shared memory, or through staged files if the daemon offers none."""
-        self._check(export.specs, request, export.omitted)
+        self._check(export.specs, request, export)
         warnings = self._warnings(export.specs, request, export)
 
         def publish(version: int | None) -> PublishResult:
@@ -414,16 +400,33 @@ class Publisher:
         self._last = Last(result.manifest, known_of(export.specs))
         return msgspec.structs.replace(result, warnings=[*warnings, *result.warnings])
 
-    def _publish_distributed(
-        self, plan: Callable[[Known | None], Export], request: _Request, *, quantizes: bool
-    ) -> PublishResult:
+    def _planner(
+        self,
+        model: Any,
+        tokenizer: Any,
+        dtype: Any,
+        keep: Sequence[str],
+        fp8_block: int | None,
+        *,
+        fp8_power_of_two: bool,
+    ) -> Callable[[Known | None], Export]:
+        return lambda latest: self._exporter.export(
+            model,
+            tokenizer=tokenizer,
+            dtype=dtype,
+            keep=keep,
+            fp8_block=fp8_block,
+            fp8_power_of_two=fp8_power_of_two,
+            latest=latest,
+        )
+
+    def _begin_distributed(
+        self, plan: Callable[[Known | None], Export], request: _Request, *, background: bool
+    ) -> Callable[[], PublishResult]:
+        """Do the first half of a publish with the other ranks, and return the second."""
+
         def check(export: Export, specs: Mapping[str, Spec], latest: Known | None) -> list[str]:
-            self._check(specs, replace(request, latest=latest), export.omitted)
-            if quantizes and specs.keys() - export.specs.keys():
-                raise BadInputError(
-                    "fp8_block needs every layer on every rank, whole or as a DTensor: the configuration lists them",
-                    remedy="publish pipeline stages without fp8_block",
-                )
+            self._check(specs, replace(request, latest=latest), export)
             return self._warnings(specs, replace(request, latest=latest), export)
 
         def publish_alone(
@@ -434,6 +437,13 @@ class Publisher:
             with self._stage_export(export, gathers, replace(request, latest=latest)) as staged:
                 return self._send_staged(staged, request)
 
+        def stage_alone(export: Export, latest: Known | None) -> Callable[[], PublishResult]:
+            return self._take(self._stage_export(export, export.tensors(), replace(request, latest=latest)), request)
+
+        if self._pending is not None:
+            wait([self._pending])  # it talks to the other ranks until it is done
+            if collective.distributed().get_rank():  # rank 0 has the same error, unless its caller has seen it
+                self._pending = None
         self._sharded = self._sharded or ShardedPublisher(
             self.stream, self.client.socket, self._reader, self._shard_bytes, self._retry_s
         )
@@ -446,8 +456,9 @@ class Publisher:
             export=lambda latest: self._with_side_files(plan(latest)),
             check=check,
             publish_alone=publish_alone,
+            stage_alone=stage_alone if background else None,
         )
-        return self._sharded.publish(job)
+        return self._sharded.begin(job)
 
     def _with_side_files(self, export: Export) -> Export:
         base = self._side_files
@@ -460,16 +471,23 @@ class Publisher:
                 f"cannot read {error.filename}: {error.strerror}", remedy="check the path and its permissions"
             ) from None
 
-    def _start(self, snapshot: AbstractContextManager[Prepared], request: _Request) -> Future[int]:
+    def _take(self, snapshot: AbstractContextManager[Prepared], request: _Request) -> Callable[[], PublishResult]:
+        """Take a snapshot, and return the function that publishes and removes it."""
         stack = contextlib.ExitStack()
         staged = stack.enter_context(snapshot)
 
+        def publish() -> PublishResult:
+            with stack:
+                return self._send_staged(staged, request)
+
+        return publish
+
+    def _start(self, publish: Callable[[], PublishResult], label: str) -> Future[int]:
         def finish() -> int:
             try:
-                with stack:
-                    return self._record(self._send_staged(staged, request))
+                return self._record(publish())
             except Exception as error:  # the program may end without looking at the future
-                _log.error("publishing %r to stream %s failed: %s", request.label, self.stream, error)
+                _log.error("publishing %r to stream %s failed: %s", label, self.stream, error)
                 raise
 
         executor = ThreadPoolExecutor(1, "patchswarm-publish")  # the interpreter waits for its thread at exit
@@ -515,7 +533,7 @@ class Publisher:
 
     @contextlib.contextmanager
     def _stage_export(self, export: Export, tensors: Iterable[tuple[str, Any]], request: _Request) -> Iterator[_Staged]:
-        self._check(export.specs, request, export.omitted)
+        self._check(export.specs, request, export)
         with staging.own_folder(self._staging(), self.stream) as folder:
             writer = self._writer(folder, export.cast, single_file=export.stem != "model")
             yield self._assemble(writer.write_planned(export.specs, tensors, export.metadata), folder, request, export)
@@ -555,16 +573,6 @@ class Publisher:
 
     # -- comparing with the latest version -------------------------------------------------------------------
 
-    def _begin(self) -> Known | None:
-        """Finish a background publish, and give every rank the tensors that the next version must match."""
-
-        def begin() -> Known | None:
-            self.flush()
-            return self._known()
-
-        collective.check_same_stream(collective.from_all_ranks(self.stream))
-        return collective.on_rank_zero(begin)
-
     def _known(self) -> Known | None:
         """Return the latest version's tensors. The remembered ones let a snapshot proceed while the daemon restarts."""
         if self._retry_s:
@@ -592,10 +600,15 @@ class Publisher:
             warnings.append(f"this version lacks {counted(absent)} of the base checkpoint, which engines may need")
         return warnings
 
-    def _check(self, specs: Mapping[str, Spec], request: _Request, omitted: frozenset[str] = frozenset()) -> None:
+    def _check(self, specs: Mapping[str, Spec], request: _Request, export: Export | None = None) -> None:
         if not specs:
             raise BadTensorError(f"there is no tensor to publish in stream {self.stream!r}")
-        latest = request.latest
+        if export and export.quantization and (absent := sorted(export.quantization.names - specs.keys())):
+            raise BadTensorError(
+                f"fp8_block lacks {counted(absent)} of the layers that the configuration describes",
+                remedy="pass every layer on some rank, under its name in the checkpoint",
+            )
+        latest, omitted = request.latest, export.omitted if export else ()
         if not request.allow_incomplete:
             before = {name: shape for name, (_, shape) in (latest or {}).items()}
             if problem := lost_data({name: spec.shape for name, spec in specs.items()}, before):

@@ -24,14 +24,14 @@ class Offer:
 def merged_specs(offers: Sequence[Offer]) -> dict[str, Spec]:
     """Return all ranks' tensors. Raises BadTensorError if two ranks mean different tensors by one name."""
     specs: dict[str, tuple[int, Spec]] = {}
-    samples: dict[str, tuple[int, bytes]] = {}
+    samples: dict[Piece, tuple[int, bytes]] = {}
     for rank, offer in enumerate(offers):
         for name, spec in offer.specs.items():
             other, known = specs.setdefault(name, (rank, spec))
             if known != spec:
                 raise _ambiguous(f"tensor {name!r} is {known} on rank {other} but {spec} on rank {rank}")
         for pieces, sample in zip(offer.pieces, offer.samples, strict=True):
-            other, seen = samples.setdefault(pieces[0].name, (rank, sample)) if sample else (rank, sample)
+            other, seen = samples.setdefault(pieces[0], (rank, sample)) if sample else (rank, sample)
             if seen != sample:
                 raise _ambiguous(f"tensor {pieces[0].name!r} has different values on ranks {other} and {rank}")
     return {name: spec for name, (_, spec) in specs.items()}
@@ -71,4 +71,6 @@ def _size(pieces: Iterable[Piece]) -> int:
 
 
 def _ambiguous(problem: str) -> BadTensorError:
-    return BadTensorError(problem, remedy="give layers and experts their global names, and shards as DTensors")
+    return BadTensorError(
+        problem, remedy="give layers and experts their global names, and shards as DTensors or patchswarm.Shard"
+    )

@@ -1,23 +1,19 @@
 """Run the phases of a publish in lockstep over torch.distributed, so that all ranks share one outcome.
 
-The ranks use a gloo group of their own: it carries CPU objects whatever the training backend is, and a failure in it
-leaves the training group alone. They talk point to point with one root, because a collective cannot say who is missing.
+The ranks talk point to point with one root, because a collective cannot say who is missing.
 """
 
 from __future__ import annotations
 
 import contextlib
-import datetime as dt
 import pickle
 import socket
-import sys
 import time
-import weakref
-from collections.abc import Callable
-from typing import Any, Final, TypeVar
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Final, NamedTuple, TypeVar
 
 from ...errors import BadInputError, DaemonError
-from ..collective import distributed
+from .._link import Link
 from ..retry import TRANSIENT
 from .errors import DaemonUnavailableError, LeaderLostError, ShardedPublishError
 
@@ -28,31 +24,27 @@ _GRACE_S: Final = 2.0
 """Lets a rank report its daemon's timeout before the others time out on the rank."""
 
 
+class PeerFailedError(ShardedPublishError):
+    """A rank could not finish a phase because another one failed, whose own error says more."""
+
+
+class _Scattered(NamedTuple):
+    by_rank: Sequence[object]
+
+
 class RankGroup:
     """All ranks of the job. Creating it is a collective call, which raises ShardedPublishError."""
 
     def __init__(self, timeout_s: float) -> None:
-        self._torch, self._dist = sys.modules["torch"], distributed()
-        self.rank: int = self._dist.get_rank()
-        self.size: int = self._dist.get_world_size()
+        self._link = Link(timeout_s)
+        self.rank, self.size = self._link.rank, self._link.size
         self.root = 0
         self.timeout_s = timeout_s
-        self._world = weakref.ref(self._dist.group.WORLD)
-        try:
-            group = self._dist.new_group(backend="gloo", timeout=dt.timedelta(seconds=timeout_s))
-        except RuntimeError as error:
-            raise ShardedPublishError(
-                f"not every rank called publish_model within {timeout_s:g} s",
-                remedy="call it on every rank, or raise timeout_s",
-            ) from error
-        self._group = weakref.ref(group)  # torch owns it, so destroy_process_group really closes its sockets
-        self._close = weakref.finalize(self, _destroy, self._dist, self._group)
-        self._close.atexit = False
 
     @property
     def usable(self) -> bool:
         """Whether the group has neither failed nor outlived the job's process group."""
-        return self._close.alive and self._group() is not None and self._world() is self._dist.group.WORLD
+        return self._link.usable
 
     def phase(self, doing: str, work: Callable[[], T], decide: Callable[[list[T]], R]) -> R:
         """Call `work` on every rank, then `decide` on the root with the results. Every rank returns the decision.
@@ -72,17 +64,29 @@ class RankGroup:
         own = attempt(work)
         if self.rank == self.root:
             results, lost = self._collect(own, doing)
-            failure = lost or next((each for each in results if isinstance(each, DaemonError)), None)
+            errors = (each for each in results if isinstance(each, DaemonError))
+            failure = lost or min(errors, key=lambda each: isinstance(each, PeerFailedError), default=None)
             outcome, broken = failure or attempt(lambda: decide(results)), lost is not None
-            self._broadcast((outcome, broken))
+            outcome = self._broadcast(outcome, broken=broken)
         else:
             outcome, broken = self._ask(own, doing)
         if broken:
-            self._close()
+            self._link.close()
         if isinstance(outcome, DaemonError):
             raise outcome from (None if cause is outcome else cause)
         decision: R = outcome
         return decision
+
+    def scatter(self, doing: str, work: Callable[[], T], decide: Callable[[list[T]], Sequence[R]]) -> R:
+        """Run a phase whose decision has an entry for each rank. Every rank returns its own."""
+        own: Any = self.phase(doing, work, lambda results: _Scattered(decide(results)))
+        decision: R = own
+        return decision
+
+    def swap(self, sends: Mapping[int, Any], receives: Mapping[int, Any]) -> None:
+        """Exchange buffers with other ranks, inside a phase. Raises ShardedPublishError if one is dead or late."""
+        if lost := self._link.swap(sends, receives, time.monotonic() + self.timeout_s + _GRACE_S):
+            raise self._lost(lost[0], "exchanging shards")
 
     def _shared(self, error: Exception, doing: str) -> DaemonError:
         if isinstance(error, BadInputError | ShardedPublishError):
@@ -95,51 +99,37 @@ class RankGroup:
         results, lost, deadline = [], [], time.monotonic() + self.timeout_s + _GRACE_S
         for rank in range(self.size):
             try:
-                results.append(own if rank == self.rank else self._receive(rank, deadline))
+                results.append(own if rank == self.rank else self._link.receive(rank, deadline))
             except RuntimeError:
                 lost.append(rank)
         if not lost:
             return results, None
         # After a timeout gloo closes every connection, so only the first failure says anything.
-        return results, ShardedPublishError(
-            f"nothing was published: {self._silent(lost[0], doing)}", remedy="check that rank, then publish again"
-        )
+        return results, self._lost(lost[0], doing)
 
-    def _broadcast(self, value: object) -> None:
-        data, deadline = pickle.dumps(value), time.monotonic() + self.timeout_s
+    def _broadcast(self, outcome: object, *, broken: bool) -> Any:
+        """Send every other rank its outcome, and return this one's."""
+        own = outcome.by_rank if isinstance(outcome, _Scattered) else ()
+        common, deadline = b"" if own else pickle.dumps((outcome, broken)), time.monotonic() + self.timeout_s
         for rank in range(self.size):
             if rank != self.rank:
                 with contextlib.suppress(RuntimeError):  # the next phase reports it, if the rank is still needed
-                    self._send(data, rank, deadline)
+                    self._link.send(common or pickle.dumps((own[rank], broken)), rank, deadline)
+        return own[self.rank] if own else outcome
 
     def _ask(self, own: object, doing: str) -> Any:
         deadline = time.monotonic() + self.timeout_s + 2 * _GRACE_S
         try:
-            self._send(pickle.dumps(own), self.root, deadline)
-            return self._receive(self.root, deadline)
+            self._link.send(pickle.dumps(own), self.root, deadline)
+            return self._link.receive(self.root, deadline)
         except RuntimeError:
             remedy = "it leads the publish, so if it is alive, its error names the rank that it waited for"
             return LeaderLostError(self._silent(self.root, doing), remedy=remedy), True
 
+    def _lost(self, rank: int, doing: str) -> ShardedPublishError:
+        return ShardedPublishError(
+            f"nothing was published: {self._silent(rank, doing)}", remedy="check that rank, then publish again"
+        )
+
     def _silent(self, rank: int, doing: str) -> str:
         return f"rank {rank} died or did not answer within {self.timeout_s:g} s while {doing}"
-
-    def _send(self, data: bytes, rank: int, deadline: float) -> None:
-        for part in (len(data).to_bytes(8, "little"), data):
-            self._transfer(self._dist.isend, bytearray(part), rank, deadline)
-
-    def _receive(self, rank: int, deadline: float) -> Any:
-        size = int.from_bytes(self._transfer(self._dist.irecv, bytearray(8), rank, deadline), "little")
-        data = self._transfer(self._dist.irecv, bytearray(size), rank, deadline)
-        return pickle.loads(data)  # noqa: S301 - as torch's own object collectives do between ranks
-
-    def _transfer(self, operation: Any, data: bytearray, rank: int, deadline: float) -> bytearray:
-        request = operation(self._torch.frombuffer(data, dtype=self._torch.uint8), rank, group=self._group())
-        request.wait(dt.timedelta(seconds=max(deadline - time.monotonic(), 0.1)))
-        return data
-
-
-def _destroy(dist: Any, reference: Callable[[], object]) -> None:
-    if (group := reference()) is not None:
-        with contextlib.suppress(ValueError):  # it ended with the job's process group
-            dist.destroy_process_group(group)

@@ -1,17 +1,19 @@
-"""Work out from DTensor placements which bytes of the checkpoint this rank can supply."""
+"""Name the byte ranges of the checkpoint that a rank can supply without help.
+
+A publish uses `Piece`. `Holding` is the released form of a `Supply`, which gathers what `_exchange` now swaps.
+"""
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from math import prod
 from typing import Any, Final, NamedTuple
 
+from .._boxes import flat_index
 from ..arrays import Reader
-from ..errors import BadTensorError
 from ..export import Export, Group, gathered
 from ..transport.ranges import copy_range
+from ._parts import Parts, extent
 
 _SAMPLE_BYTES: Final = 32
 
@@ -38,7 +40,7 @@ class Holding:
     @property
     def is_distributed(self) -> bool:
         """Whether the group has a DTensor."""
-        return any(map(_is_dtensor, self.group.inputs.values()))
+        return any(hasattr(each, "full_tensor") for each in self.group.inputs.values())
 
     def sources(self) -> Iterator[tuple[Piece, Any, int]]:
         """Return each piece with its tensor and its offset there.
@@ -56,11 +58,19 @@ class Holding:
 
 def holdings_of(export: Export) -> list[Holding]:
     """Return this rank's holdings, without communication. Raises BadTensorError."""
-    return [
-        _holding(group, export)
-        for group in export.groups
-        if all(each.device_mesh.get_coordinate() is not None for each in group.inputs.values() if _is_dtensor(each))
-    ]
+    parts, holdings = Parts(export), []
+    for group in export.groups:
+        held = [(name, *each) for name in group.outputs for each in parts.boxes.get(name, {}).items()]
+        if group.views and all(box.shape[1:] == extent(export.specs[name])[1:] for name, box, _ in held):
+            for name, box, local in held:
+                spec = export.specs[name]
+                offset, size = flat_index(box.start, extent(spec)) * spec.width_bytes, box.elements * spec.width_bytes
+                holdings.append(Holding(group, (Piece(name, offset, size),), local, (0,)))
+        elif held or not parts.conversions.keys().isdisjoint(group.outputs):
+            holdings.append(
+                Holding(group, tuple(Piece(name, 0, export.specs[name].size_bytes) for name in group.outputs))
+            )
+    return holdings
 
 
 def sample(holding: Holding, export: Export, reader: Reader) -> bytes:
@@ -85,47 +95,3 @@ def _read_sample(holding: Holding, export: Export, reader: Reader) -> bytearray:
     data = bytearray(min(_SAMPLE_BYTES, piece.size))
     copy_range(reader, piece.name, tensor, export.specs[piece.name], start + piece.size - len(data), memoryview(data))
     return data
-
-
-def _holding(group: Group, export: Export) -> Holding:
-    views = group.views or {}
-    in_place = views and all(view.contiguous for view in views.values())
-    rows = _local_rows(*next(iter(group.inputs.items()))) if in_place else None
-    if rows is None:
-        return Holding(group, tuple(Piece(output, 0, export.specs[output].size_bytes) for output in group.outputs))
-    local, first = rows
-    pieces, starts, end = [], [], first + prod(local.shape)
-    for output, view in views.items():
-        low, high = max(first, view.offset), min(end, view.offset + prod(view.shape))
-        if low < high:
-            size, count = export.specs[output].size_bytes, prod(view.shape)
-            pieces.append(Piece(output, (low - view.offset) * size // count, (high - low) * size // count))
-            starts.append((low - first) * size // count)
-    return Holding(group, tuple(pieces), local, tuple(starts))
-
-
-def _local_rows(name: str, tensor: Any) -> tuple[Any, int] | None:
-    """Return the local tensor and the index of its first element, or None unless it is one run of rows."""
-    if not _is_dtensor(tensor):
-        return tensor, 0
-    shard, mesh = sys.modules["torch.distributed.tensor"].Shard, tensor.device_mesh
-    first, count = 0, tensor.shape[0] if tensor.ndim else 1
-    for placement, index, ranks in zip(tensor.placements, mesh.get_coordinate(), mesh.shape, strict=True):
-        if placement.is_replicate() or ranks == 1:
-            continue
-        if type(placement) is not shard or placement.dim != 0:  # a strided shard may be a subclass
-            return None
-        each = -(-count // ranks)  # as torch.chunk splits: the last ranks get fewer rows, or none
-        before = min(index * each, count)
-        first, count = first + before, min(each, count - before)
-    local, width = tensor.to_local(), prod(tensor.shape[1:])
-    if local.numel() != count * width:
-        raise BadTensorError(
-            f"tensor {name!r} has a local shard of shape {list(local.shape)}, but its placements mean {count} rows",
-            remedy="use the shard sizes of torch.chunk",
-        )
-    return local, first * width
-
-
-def _is_dtensor(tensor: Any) -> bool:
-    return hasattr(tensor, "full_tensor")

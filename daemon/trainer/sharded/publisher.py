@@ -1,15 +1,18 @@
 """Publish a model from all ranks of a torch.distributed job, each through its own node's daemon.
 
 The *leader* is the first rank on the head. It plans the checkpoint, has the head authorise the nodes, and commits.
+A publish has two halves. The first reads the model and agrees on a plan. The second moves the weights, and can run in
+the background from a copy of what each rank has to read.
 """
 
 from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 import msgspec
 
@@ -18,23 +21,28 @@ from ....protocol.swarm.patch_state import MAX_CHUNKS
 from ....protocol.wire.layout import decode_layout
 from ...client.errors import ConnectionLostError, LocalError, UnknownVersionError
 from ...client.schemas import PublishProgress, PublishResult
-from ...errors import BadInputError
+from ...errors import BadInputError, DaemonError
 from ..arrays import Reader, Spec
 from ..collective import check_same_stream
 from ..export import Export
-from ..layout_check import Known
+from ..layout_check import Known, known_of
 from ..retry import retrying
 from ..transport import messages
 from ..transport.channel import Channel, NoChannelError
 from ..transport.checkpoint import plan_checkpoint
-from .assignment import Offer, assign, merged_specs
+from ._exchange import Buffer, Exchange, inventory_of, samples_of
+from ._parts import Parts
+from ._schedule import Inventory, Schedule, checkpoint_specs, schedules
 from .errors import DaemonUnavailableError, LeaderLostError, ShardedPublishError
 from .group import RankGroup
-from .holdings import Holding, holdings_of, samples
 from .sender import ALIGNMENT, Sender, SendPlan
+
+T = TypeVar("T")
 
 _OUTCOME_S: Final = 5.0
 _ATTEMPTS: Final = 3
+_AWAY: Final = b"away"
+"""Stands for the layout in the remembered welcome of a daemon that is restarting."""
 _GATHERED: Final = (
     "some ranks reach no daemon, so the whole model is gathered on one: run a daemon on every trainer node"
 )
@@ -56,189 +64,274 @@ class Job:
     """Checks all ranks' tensors on the leader, and returns warnings."""
     publish_alone: Callable[[Export, Known | None, Iterable[tuple[str, Any]] | None], PublishResult]
     """Makes an ordinary publish on the leader, of the gathered tensors if it is given any."""
+    stage_alone: Callable[[Export, Known | None], Callable[[], PublishResult]] | None = None
+    """Makes it a background publish. Copies a model that the leader has whole, and returns what publishes the copy."""
 
 
 @dataclass(frozen=True)
 class _Plan:
-    """Reused while every rank's `inputs` stay equal. `sending` is None if the leader publishes alone."""
+    """Reused while every rank's `inputs` stay equal."""
 
-    inputs: object
-    layout: bytes
-    size_bytes: int
-    sending: SendPlan | None
-    specs: Mapping[str, Spec]
+    schedule: Schedule | None
+    """None if the leader has the whole model."""
+    layout: bytes = b""
+    """Empty if the leader makes an ordinary publish."""
+    on_device: bool = False
+    inputs: object = None
+    sending: SendPlan | None = None
+    size_bytes: int = 0
+    specs: Mapping[str, Spec] = field(default_factory=dict)
     """With `generated`, filled only on the leader."""
-    generated: Mapping[str, bytes]
+    generated: Mapping[str, bytes] = field(default_factory=dict)
 
 
 class ShardedPublisher:
-    """One rank's state between publishes. All ranks must make the same calls."""
+    """One rank's state between publishes. All ranks must make the same calls, and one publish runs at a time."""
 
     def __init__(self, stream: str, socket: Path | None, reader: Reader, shard_bytes: int, retry_s: float) -> None:
         self.stream = stream
         self.reader = reader
         self.shard_bytes = shard_bytes
+        self.retry_s = retry_s
         self.plan: _Plan | None = None
         self.latest: tuple[bytes, Known | None] = b"", None
         """A layout's root and tensors."""
+        self.published: tuple[messages.Welcome, Mapping[str, Spec]] | None = None
+        """The daemon of the last publish, and on the leader its tensors."""
+        self.snapshot = Buffer()
         self._socket = socket
-        self._retry_s = retry_s
         self._group: RankGroup | None = None
         self._had_daemon = False
 
     def publish(self, job: Job) -> PublishResult:
         """Publish one version. Raises ShardedPublishError or BadInputError, on every rank."""
+        return self.begin(job)()
+
+    def begin(self, job: Job) -> Callable[[], PublishResult]:
+        """Do the first half of a publish, and return the second, which must be called. Both raise as `publish` does."""
         if self._group is None or not self._group.usable:
             self._group, self.plan, self.latest = RankGroup(job.timeout_s), None, (b"", None)
-        # Attempts are counted and not timed, so that all ranks give up together.
-        for _ in range(_ATTEMPTS - 1 if self._retry_s else 0):
-            with contextlib.suppress(DaemonUnavailableError):
-                return _Attempt(self, self._group, job).run()
-            self._had_daemon = True
-        return _Attempt(self, self._group, job).run()
+        publish = _Publish(self, self._group, job)
+        retries = iter(range(_ATTEMPTS - 1 if self.retry_s else 0))  # counted, so that all ranks give up together
 
-    def connect(self, timeout_s: float) -> Channel:
-        """Connect to the daemon, waiting for one that is restarting. Raises LocalError."""
-        wait_s = min(self._retry_s, timeout_s) if self._had_daemon else 0.0
+        def attempt(half: Callable[[], T]) -> T:
+            while True:
+                try:
+                    return half()
+                except DaemonUnavailableError:
+                    if next(retries, None) is None:
+                        raise
+                self._had_daemon = True
+
+        attempt(publish.begin)
+        return partial(attempt, publish.finish)
+
+    def connect(self, timeout_s: float, *, wait: bool = True) -> Channel:
+        """Connect to the daemon, and with `wait` outlast a restart. Raises LocalError."""
+        if not wait:
+            return Channel(self._socket, self.stream, timeout_s)
+        wait_s = min(self.retry_s, timeout_s) if self._had_daemon else 0.0
         self._had_daemon = False
         channel = retrying(lambda: Channel(self._socket, self.stream, timeout_s), wait_s)
         self._had_daemon = True
         return channel
 
 
-class _Attempt:
+class _Publish:
     """The phases of one publish on one rank. Methods that take all ranks' results run on the leader."""
 
-    _channel: Channel
     _export: Export
+    _parts: Parts
+    _plan: _Plan
+    _exchange: Exchange
 
     def __init__(self, publisher: ShardedPublisher, group: RankGroup, job: Job) -> None:
-        group.root, group.timeout_s = 0, job.timeout_s
         self._publisher = publisher
         self._group = group
         self._job = job
-        self._resources = contextlib.ExitStack()
+        self._connection: Channel | None = None
         self._daemons: dict[int, messages.Welcome] = {}
         self._unreachable: dict[int, str] = {}
-        self._holdings: list[Holding] = []
+        self._latest: Known | None = None
+        self._staged: Callable[[], PublishResult] | None = None
         self._warnings: list[str] = []
 
-    def run(self) -> PublishResult:
-        with self._resources:
-            self._meet()
-            latest = self._share_latest()
-            plan = self._agree_on_plan(latest)
-            if plan.sending is None:
-                return self._publish_whole(latest)
-            return self._publish_parts(plan, plan.sending, latest)
+    def begin(self) -> None:
+        """Agree on a plan. For a background publish, also copy what the second half reads."""
+        self._group.root, self._group.timeout_s = 0, self._job.timeout_s
+        with contextlib.ExitStack() as stack:
+            stack.callback(self._disconnect)
+            self._meet(self._introduce)
+            self._group.root = next((rank for rank, daemon in self._daemons.items() if daemon.is_head), 0)
+            self._latest = self._share_latest()
+            self._plan = plan = self._agree_on_plan()
+            if plan.schedule is not None:
+                self._exchange = self._new_exchange(plan.schedule)
+            if self._job.stage_alone is not None:
+                self._disconnect()
+                self._copy(self._job.stage_alone)
+            elif plan.sending is not None:
+                stack.pop_all()
+
+    def finish(self) -> PublishResult:
+        """Move the weights and commit."""
+        try:
+            if self._plan.sending is not None and self._connection is None:
+                self._meet_again()
+            result = (
+                self._publish_parts(self._plan, self._plan.sending) if self._plan.sending else self._publish_whole()
+            )
+        finally:
+            self._disconnect()
+        own = self._daemons.get(self._group.rank)
+        self._publisher.published = (own, self._plan.specs) if own else None
+        return result
 
     @property
     def _is_leader(self) -> bool:
         return self._group.rank == self._group.root
 
-    # -- planning ---------------------------------------------------------------------------------------------
+    # -- connecting -------------------------------------------------------------------------------------------
 
-    def _meet(self) -> None:
-        def connect() -> messages.Welcome | str:
-            try:
-                self._job.flush()
-            except BadInputError:
-                raise
-            except LocalError as error:  # a retry would hide it
-                raise ShardedPublishError(
-                    f"the previous background publish failed: {error}", remedy="publish again"
-                ) from error
-            try:
-                self._channel = self._resources.enter_context(self._publisher.connect(self._job.timeout_s))
-            except NoChannelError as error:
-                return str(error)
-            return self._channel.welcome
+    @property
+    def _channel(self) -> Channel:
+        assert self._connection is not None
+        return self._connection
 
+    def _connect(self, *, wait: bool = True) -> messages.Welcome | str:
+        try:
+            self._connection = self._publisher.connect(self._job.timeout_s, wait=wait)
+        except NoChannelError as error:
+            return str(error)
+        return self._connection.welcome
+
+    def _disconnect(self) -> None:
+        connection, self._connection = self._connection, None
+        if connection is not None:
+            connection.close()
+
+    def _introduce(self) -> messages.Welcome | str:
+        try:
+            self._job.flush()
+        except BadInputError:
+            raise
+        except DaemonError as error:  # a retry would hide it
+            raise ShardedPublishError(
+                f"the previous background publish failed: {error}", remedy="publish again"
+            ) from error
+        published = self._publisher.published
+        if self._job.stage_alone is None or not self._publisher.retry_s or published is None:
+            return self._connect()
+        found = self._connect(wait=False)  # the trainer need not wait for a restart: the second half will
+        return msgspec.structs.replace(published[0], layout=_AWAY) if isinstance(found, str) else found
+
+    def _meet(self, connect: Callable[[], messages.Welcome | str]) -> None:
         def compare(ranks: list[tuple[str, messages.Welcome | str]]) -> list[messages.Welcome | str]:
             check_same_stream([stream for stream, _ in ranks])
             return [daemon for _, daemon in ranks]
 
-        def introduce() -> tuple[str, messages.Welcome | str]:
-            return self._publisher.stream, connect()
+        found = self._group.phase("connecting", lambda: (self._publisher.stream, connect()), compare)
+        self._daemons = {rank: each for rank, each in enumerate(found) if not isinstance(each, str)}
+        self._unreachable = {rank: each for rank, each in enumerate(found) if isinstance(each, str)}
 
-        for rank, found in enumerate(self._group.phase("connecting", introduce, compare)):
-            if isinstance(found, str):
-                self._unreachable[rank] = found
-            else:
-                self._daemons[rank] = found
-        self._group.root = next((rank for rank, daemon in self._daemons.items() if daemon.is_head), 0)
+    def _meet_again(self) -> None:
+        self._meet(self._connect)
+        self._require_daemons()
 
-    def _share_latest(self) -> Known | None:
-        """Give all ranks the same tensors of the latest version, so that they resolve dtype="auto" alike."""
-        head = self._daemons.get(self._group.root)
-        if head is None or head.layout != self._publisher.latest[0]:
-
-            def describe(_: object) -> Known | None:
-                return (
-                    self._channel.call(messages.Describe(), messages.Described).tensors if head else self._job.latest()
-                )
-
-            known = self._group.phase("reading the latest version", lambda: None, describe)
-            self._publisher.latest = (head.layout if head and known else b""), known
-        return self._publisher.latest[1]
-
-    def _agree_on_plan(self, latest: Known | None) -> _Plan:
-        known = self._publisher.plan
-
-        def is_unchanged() -> bool:
-            self._export = self._job.export(latest)
-            self._holdings = holdings_of(self._export)
-            return known is not None and known.inputs == self._inputs()
-
-        if self._group.phase("reading the model", is_unchanged, all) and known is not None:
-            return known
-        self._publisher.plan = self._new_plan()
-        return self._publisher.plan
-
-    def _inputs(self) -> object:
-        export, nodes = self._export, {rank: daemon.node for rank, daemon in self._daemons.items()}
-        files = {path: len(data) for path, data in export.side_files.items()}
-        holdings = [(each.pieces, each.is_distributed) for each in self._holdings]
-        return nodes, self._group.root, export.specs, export.metadata, export.stem, files, holdings
-
-    def _new_plan(self) -> _Plan:
-        export, holdings = self._export, self._holdings
-        specs: dict[str, Spec] = {}
-        generated: dict[str, bytes] = {}
-
-        def offer() -> Offer:
-            sampled = samples(holdings, export, self._publisher.reader)
-            pieces = [each.pieces for each in holdings]
-            return Offer(export.specs, pieces, sampled, any(each.is_distributed for each in holdings))
-
-        def plan(offers: list[Offer]) -> tuple[bytes, list[bytearray]]:
-            specs.update(merged_specs(offers))
-            if self._leader_publishes_alone(offers, specs):
-                return b"", []
-            checkpoint = plan_checkpoint(export, specs, self._publisher.shard_bytes, ALIGNMENT)
-            generated.update(checkpoint.generated)
-            return checkpoint.layout.encode(), assign(offers, [each.node for each in self._daemons.values()], specs)
-
-        encoded, owned = self._group.phase("planning the checkpoint", offer, plan)
-        if not owned:
-            return _Plan(self._inputs(), b"", 0, None, specs, generated)
-        layout = decode_layout(encoded)
-        sending = SendPlan(layout, holdings, owned[self._group.rank], with_files=self._is_leader)
-        return _Plan(self._inputs(), encoded, layout.size, sending, specs, generated)
-
-    def _leader_publishes_alone(self, offers: Sequence[Offer], specs: Mapping[str, Spec]) -> bool:
-        """Decide for a model that is not sharded, or a job with one daemon. Raise if neither way is possible."""
-        daemons = self._daemons.values()
-        one_daemon = len({each.node for each in daemons}) <= 1 and all(each.parts <= 1 for each in daemons)
-        sharded = any(offer.has_dtensors for offer in offers)
-        has_all = self._export.specs.keys() == specs.keys() and len(self._holdings) == len(self._export.groups)
-        if has_all and (not sharded or (self._unreachable and one_daemon)):
-            return True
+    def _require_daemons(self) -> None:
         for rank, reason in self._unreachable.items():
             raise DaemonUnavailableError(
                 f"nothing was published: rank {rank} cannot reach its daemon: {reason}",
                 remedy="start that daemon, or set retry_s",
             )
+
+    # -- planning ---------------------------------------------------------------------------------------------
+
+    def _share_latest(self) -> Known | None:
+        """Give all ranks the same tensors of the latest version, so that they resolve dtype="auto" alike."""
+        head, publisher = self._daemons.get(self._group.root), self._publisher
+        if head is None or head.layout != publisher.latest[0]:
+
+            def describe(_: object) -> Known | None:
+                if self._connection is not None:
+                    return self._connection.call(messages.Describe(), messages.Described).tensors
+                return known_of(publisher.published[1]) if head and publisher.published else self._job.latest()
+
+            known = self._group.phase("reading the latest version", lambda: None, describe)
+            publisher.latest = (head.layout if head and known and head.layout != _AWAY else b""), known
+        return publisher.latest[1]
+
+    def _agree_on_plan(self) -> _Plan:
+        known = self._publisher.plan
+
+        def is_unchanged() -> bool:
+            self._export = self._job.export(self._latest)
+            self._parts = Parts(self._export)
+            return known is not None and known.inputs == self._inputs()
+
+        def check(unchanged: list[bool]) -> bool:
+            if known is not None and all(unchanged):
+                self._check(known.specs, known.layout)
+            return all(unchanged)
+
+        if self._group.phase("reading the model", is_unchanged, check) and known is not None:
+            return known
+        self._publisher.plan = self._new_plan()
+        return self._publisher.plan
+
+    def _check(self, specs: Mapping[str, Spec], layout: bytes) -> None:
+        warnings = self._job.check(self._export, specs, self._latest)
+        self._warnings = warnings if layout else []  # an ordinary publish makes its own
+
+    def _inputs(self) -> object:
+        export, nodes = self._export, {rank: daemon.node for rank, daemon in self._daemons.items()}
+        files = {path: len(data) for path, data in export.side_files.items()}
+        block = export.quantization and export.quantization.block
+        return nodes, self._group.root, export.metadata, export.stem, files, block, inventory_of(export, self._parts)
+
+    def _new_plan(self) -> _Plan:
+        export = self._export
+        specs: dict[str, Spec] = {}
+        generated: dict[str, bytes] = {}
+
+        def offer() -> Inventory:
+            return replace(inventory_of(export, self._parts), samples=samples_of(self._parts, self._publisher.reader))
+
+        def decide(inventories: list[Inventory]) -> list[_Plan]:
+            specs.update(checkpoint_specs(inventories))
+            own, layout, gatherer = inventories[self._group.root], b"", None
+            if own.specs.keys() == specs.keys() and not any(each.is_sharded for each in inventories):
+                self._check(specs, layout)
+                return [_Plan(None)] * len(inventories)
+            if self._must_gather(inventories):
+                gatherer = self._group.root
+            else:
+                checkpoint = plan_checkpoint(export, specs, self._publisher.shard_bytes, ALIGNMENT)
+                generated.update(checkpoint.generated)
+                layout = checkpoint.layout.encode()
+            nodes = [self._daemons[rank].node if rank in self._daemons else b"" for rank in range(len(inventories))]
+            scheduled = schedules(inventories, specs, nodes, export.quantization, gatherer)
+            self._check(specs, layout)
+            return [_Plan(each, layout, any(each.on_device for each in inventories)) for each in scheduled]
+
+        plan = self._group.scatter("planning the checkpoint", offer, decide)
+        plan = replace(plan, inputs=self._inputs(), specs=specs, generated=generated)
+        if plan.schedule is None or not plan.layout:
+            return plan
+        layout = decode_layout(plan.layout)
+        sending = SendPlan(layout, [self._new_exchange(plan.schedule)], [True], with_files=self._is_leader)
+        return replace(plan, sending=sending, size_bytes=layout.size)
+
+    def _new_exchange(self, schedule: Schedule) -> Exchange:
+        return Exchange(self._group, schedule, self._export, self._parts, self._publisher.reader)
+
+    def _must_gather(self, inventories: Sequence[Inventory]) -> bool:
+        """Return whether the job has only the leader's daemon. Raise if it cannot publish in either way."""
+        daemons, known = self._daemons.values(), inventories[self._group.root].conversions.keys()
+        one_daemon = len({each.node for each in daemons}) <= 1 and all(each.parts <= 1 for each in daemons)
+        if self._unreachable and one_daemon and all(each.conversions.keys() <= known for each in inventories):
+            return True
+        self._require_daemons()
         if not any(each.is_head for each in daemons):
             raise ShardedPublishError(
                 f"none of the trainer nodes is the head of stream {self._publisher.stream}",
@@ -248,37 +341,52 @@ class _Attempt:
 
     # -- publishing -------------------------------------------------------------------------------------------
 
-    def _publish_whole(self, latest: Known | None) -> PublishResult:
-        self._resources.close()
-        tensors = self._export.tensors if self._is_leader else self._export.gathers
-        gathers = tensors() if any(each.is_distributed for each in self._holdings) else None
+    def _copy(self, stage_alone: Callable[[Export, Known | None], Callable[[], PublishResult]]) -> None:
+        def copy() -> None:
+            if self._plan.schedule is not None:
+                # A GPU quantizes in less time than the saved half of the copy takes. A CPU does it in the background.
+                self._exchange.copy_into(self._publisher.snapshot, quantize=self._plan.on_device)
+            elif self._is_leader:
+                self._staged = stage_alone(self._export, self._latest)
 
-        def publish() -> PublishResult | None:
+        self._group.phase("copying the weights", copy, lambda _: None)
+
+    def _publish_whole(self) -> PublishResult:
+        gathers, results = self._plan.schedule is not None, []
+
+        def publish_alone() -> PublishResult:
+            if self._staged is not None:
+                return self._staged()
+            export = replace(self._export, specs=self._plan.specs) if gathers else self._export
+            return self._job.publish_alone(export, self._latest, self._exchange.tensors() if gathers else None)
+
+        def publish() -> None:
             try:
-                return self._job.publish_alone(self._export, latest, gathers) if self._is_leader else None
+                with self._exchange.running() if gathers else contextlib.nullcontext():
+                    results.extend([publish_alone()] if self._is_leader else [])
             except BadInputError:
                 raise
             except LocalError as error:  # not to be retried here: it has been, and it may have been committed
                 raise ShardedPublishError(
                     f"publishing failed on rank {self._group.rank}: {error}", remedy="see that rank's log"
                 ) from error
-            finally:
-                for _ in gathers or ():  # every rank takes part in every gather, even after an error
-                    pass
 
-        result: PublishResult = self._group.phase(
-            "publishing", publish, lambda results: next(each for each in results if each)
-        )
+        self._group.timeout_s = self._job.timeout_s + self._publisher.retry_s
+        try:
+            result = self._group.phase("publishing", publish, lambda _: results[0])
+        except ShardedPublishError:
+            if not results:
+                raise
+            result = results[0]  # another rank has left, but it was no longer needed
         return msgspec.structs.replace(result, warnings=[*result.warnings, _GATHERED]) if gathers else result
 
-    def _publish_parts(self, plan: _Plan, sending: SendPlan, latest: Known | None) -> PublishResult:
-        group, channel, export = self._group, self._channel, self._export
+    def _publish_parts(self, plan: _Plan, sending: SendPlan) -> PublishResult:
+        group, channel, exchange = self._group, self._channel, self._exchange
         node_of = [daemon.node for daemon in self._daemons.values()]
         nodes = list(dict.fromkeys([node_of[group.root], *node_of]))
         sealers = [node_of.index(node) for node in nodes]
 
         def authorise(_: object) -> messages.Granted:
-            self._warnings = self._job.check(export, plan.specs, latest)
             return channel.call(messages.Begin(plan.layout, self._job.label, nodes), messages.Granted)
 
         granted = group.phase("authorising the nodes", lambda: None, authorise)
@@ -296,19 +404,18 @@ class _Attempt:
 
         start = group.phase("joining", join, choose)
         sender = Sender(channel, sending, self._publisher.reader, self._job.progress)
-        files = {**export.side_files, **plan.generated}
+        files = {**self._export.side_files, **plan.generated}
+
+        def encode() -> list[int] | None:
+            with exchange.running():
+                specs = self._export.specs
+                return sender.send(start.mode, [exchange], specs, files, start.numberings, joined.batches_at_once)
 
         def number(counts: list[list[int] | None]) -> dict[bytes, messages.Seal]:
             final = {node: each for node, each in zip(node_of, counts, strict=True) if each}
             return dict(zip(nodes, _number_chunks([final[node] for node in nodes], start.numberings), strict=True))
 
-        seals = group.phase(
-            "encoding",
-            lambda: sender.send(
-                start.mode, self._holdings, export.specs, files, start.numberings, joined.batches_at_once
-            ),
-            number,
-        )
+        seals = group.phase("encoding", encode, number)
 
         def seal() -> list[SignedPart]:
             return [channel.call(seals[channel.welcome.node], messages.Sealed).part] if group.rank in sealers else []
@@ -338,7 +445,7 @@ class _Attempt:
         return msgspec.structs.replace(result, warnings=self._warnings)
 
     def _outcome(self, granted: messages.Granted) -> PublishResult:
-        self._resources.close()
+        self._disconnect()
         with self._publisher.connect(self._job.timeout_s) as channel:
             request = messages.Await(granted.grant, min(_OUTCOME_S, self._job.timeout_s / 2))
             return channel.call(request, messages.Done).result

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, Protocol
 
 from ....protocol.sharding.records import BATCH_BYTES, Batch, Extent, Mode, Numbering, padded
 from ....protocol.wire.layout import Layout, Role
@@ -12,12 +12,23 @@ from ..arrays import Raw, Reader, Spec
 from ..transport.channel import Channel
 from ..transport.messages import Encoded, Filled, Freed, Start
 from ..transport.ranges import copy_range
-from .holdings import Holding, Piece
+from .holdings import Piece
 
 ALIGNMENT: Final = 1024
 """The size of a BLAKE3 leaf. Nodes exchange the bytes of leaves that they share, so cuts avoid making such leaves."""
 
 _BYTES: Final = Spec("U8", (), 1, 1)
+
+
+class Supply(Protocol):
+    """Pieces of the checkpoint, and their bytes."""
+
+    @property
+    def pieces(self) -> Sequence[Piece]:
+        """The pieces, in the order in which they are sent."""
+
+    def sources(self) -> Iterator[tuple[Piece, Any, int]]:
+        """Return the pieces, which may be cut further, each with a tensor and its byte offset there."""
 
 
 class _Run(NamedTuple):
@@ -33,12 +44,12 @@ class _Run(NamedTuple):
 class SendPlan:
     """A rank's batches: the holdings that it owns, and `with_files` also all headers and side files."""
 
-    def __init__(self, layout: Layout, holdings: Sequence[Holding], owned: Sequence[int], *, with_files: bool) -> None:
+    def __init__(self, layout: Layout, holdings: Sequence[Supply], owned: Sequence[int], *, with_files: bool) -> None:
         self.owned = owned
         placed = list(layout.placed())
         regions = {each.region.name: each.number for each in placed if each.region.role is Role.TENSOR}
         pieces = (piece for holding, mine in zip(holdings, owned, strict=True) if mine for piece in holding.pieces)
-        self.batches = list(_pack((regions[name], offset, size) for name, offset, size in pieces))
+        self.batches = list(_pack((regions[name], offset, size) for name, offset, size in _joined(pieces)))
         self.paths: list[str] = []
         for each in placed:
             if with_files and each.region.role is not Role.TENSOR:
@@ -68,20 +79,32 @@ def _runs(batches: Sequence[Batch], at_once: int) -> Iterator[_Run]:
         yield _Run(len(run), copies, done)
 
 
+def _joined(pieces: Iterable[Piece]) -> list[Piece]:
+    """Join the pieces that continue the one before them."""
+    joined: list[Piece] = []
+    for piece in pieces:
+        last = joined[-1] if joined else None
+        if last is not None and (last.name, last.offset + last.size) == (piece.name, piece.offset):
+            joined[-1] = last._replace(size=last.size + piece.size)
+        else:
+            joined.append(piece)
+    return joined
+
+
 def _pack(extents: Iterable[Extent]) -> Iterator[Batch]:
-    batch: Batch = []
+    batch: dict[int, Extent] = {}
     room = BATCH_BYTES
     for region, start, total in extents:
         offset, end = start, start + total
         while offset < end:
+            if room < ALIGNMENT or region in batch:  # a batch has at most one extent of a region
+                yield list(batch.values())
+                batch, room = {}, BATCH_BYTES
             size = end - offset if end - offset <= room else room // ALIGNMENT * ALIGNMENT
-            batch.append((region, offset, size))
+            batch[region] = region, offset, size
             offset, room = offset + size, room - padded(size)
-            if room < ALIGNMENT:
-                yield batch
-                batch, room = [], BATCH_BYTES
     if batch:
-        yield batch
+        yield list(batch.values())
 
 
 class Sender:
@@ -98,38 +121,34 @@ class Sender:
     def send(
         self,
         mode: Mode,
-        holdings: Sequence[Holding],
+        holdings: Sequence[Supply],
         specs: Mapping[str, Spec],
         files: Mapping[str, bytes],
         numberings: Sequence[Numbering] = (),
         batches_at_once: int = 1,
     ) -> list[int] | None:
         """Send everything, wait until it is encoded, and return the node's chunk counts if they are final."""
-        gathers = (holding.sources() for holding in holdings)
 
         def sources() -> Iterator[tuple[Piece, Any, int, Spec]]:
-            for found, mine in zip(gathers, self._plan.owned, strict=True):
+            for holding, mine in zip(holdings, self._plan.owned, strict=True):
+                found = holding.sources()
                 for piece, tensor, start in found if mine else ():
                     yield piece, tensor, start, specs[piece.name]
             for path in self._plan.paths:
                 yield Piece(path, 0, len(files[path])), Raw("U8", (), files[path]), 0, _BYTES
 
-        try:
-            self._channel.send(Start(mode, list(numberings)))
-            # A snapshot takes so long per batch that more of the daemon's threads matter more than fewer messages.
-            slots = self._slots(batches_at_once if mode is Mode.INCREMENTAL else 1)
-            with self._reader.batch():
-                for piece, tensor, start, spec in sources():
-                    done = 0
-                    while done < piece.size:
-                        out = next(slots)
-                        copy_range(self._reader, piece.name, tensor, spec, start + done, out)
-                        done += len(out)
-            next(slots, None)
-        except Exception:
-            for _ in gathers:  # the other ranks wait for this one in every remaining gather
-                pass
-            raise
+        self._channel.send(Start(mode, list(numberings)))
+        # A snapshot takes so long per batch that more of the daemon's threads matter more than fewer messages.
+        slots, room = self._slots(batches_at_once if mode is Mode.INCREMENTAL else 1), memoryview(b"")
+        with self._reader.batch():
+            for piece, tensor, start, spec in sources():
+                done = 0
+                while done < piece.size:
+                    room = room or next(slots)
+                    size = min(len(room), piece.size - done)
+                    copy_range(self._reader, piece.name, tensor, spec, start + done, room[:size])
+                    room, done = room[size:], done + size
+        next(slots, None)
         return self._channel.receive(Encoded).counts
 
     def _slots(self, at_once: int) -> Iterator[memoryview]:

@@ -13,6 +13,7 @@ import numpy as np
 from ....protocol.sharding.records import BATCH_BYTES
 from ....protocol.wire.layout import Role
 from ...client.schemas import PublishProgress, PublishResult
+from .._shard import Shards
 from ..arrays import Raw, Reader
 from ..export import Export
 from .channel import Channel
@@ -24,8 +25,14 @@ _IDLE_BYTES: Final = 256 * 1024 * 1024
 
 
 def _whole(tensor: Any) -> Any:
-    """Unwrap a DTensor, whose only shard this process holds."""
+    """Unwrap a DTensor or join shards, all of which this process holds."""
+    if isinstance(tensor, Shards):
+        return tensor.full_tensor()
     return tensor.to_local() if hasattr(tensor, "to_local") else tensor
+
+
+def _needs_joining(tensor: Any) -> bool:
+    return isinstance(tensor, Shards) and len(tensor.parts) > 1
 
 
 class _Outputs:
@@ -47,7 +54,7 @@ class _Outputs:
         """Return the tensor of which `size` bytes are about to be read."""
         number = self._group_of[name]
         group = self._export.groups[number]
-        if group.views is not None:
+        if group.views is not None and not any(_needs_joining(each) for each in group.inputs.values()):
             return group.views[name].of(_whole(*group.inputs.values()))
         if number not in self._converted:
             self._evict()
@@ -63,7 +70,7 @@ class _Outputs:
 
     def _on_host(self, name: str, tensor: Any) -> Any:
         """Return a tensor or its bytes in host memory, which are complete when the reader has been flushed."""
-        if tensor.is_cpu:
+        if getattr(tensor, "is_cpu", True):
             return tensor
         spec = self._export.specs[name]
         data = np.empty(spec.size_bytes, np.uint8)
@@ -80,7 +87,9 @@ class _Outputs:
 
 def _cost(tensor: Any) -> int:
     """Return the bytes that a kept tensor counts as. A device's memory is scarcer than the host's."""
-    return int(tensor.data.nbytes if isinstance(tensor, Raw) else tensor.nbytes * (1 if tensor.is_cpu else 8))
+    return int(
+        tensor.data.nbytes if isinstance(tensor, Raw) else tensor.nbytes * (1 if getattr(tensor, "is_cpu", True) else 8)
+    )
 
 
 class DirectCheckpoint:
