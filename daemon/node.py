@@ -202,6 +202,7 @@ class Node:
         self._lifecycle = StreamLifecycle(self, context, pins)
         self.service.history, self.service.lifecycle = self._history, self._lifecycle
         self.service.hosts = hosts
+        self._routing = hosts.routing
         # The trainer waits for its nodes to encode, so they use as many cores as a head does.
         encoding = replace(context, threads=config.limits.threads_of(len(os.sched_getaffinity(0)), is_head=True))
         self._trainer = TrainerNode(encoding, config, chunks.with_name("shares"), self.replica, self._make_way)
@@ -229,6 +230,7 @@ class Node:
             self._tasks.create_task(self._chores.scrubbing())
             self._tasks.create_task(self._lifecycle.run())
             self._tasks.create_task(self._trainer.run())
+            self._tasks.create_task(self._routing.run())
             if self._key is not None:
                 self._tasks.create_task(Heartbeat(self.publisher, self.driver, self._key).run())
             if self._mirroring is not None:
@@ -247,6 +249,7 @@ class Node:
                     stop_gateway.set()
                     await asyncio.wait([gateway])
                 await self.driver.leave()
+                await self._routing.drain(self.config.gateway.grace_s)
 
     def reconfigure(self, config: Config) -> None:
         """Go on with another configuration, of which `reloading.RELOADABLE` may differ."""
@@ -338,10 +341,10 @@ class Node:
             await self._anchors[stream].before_publish()
 
     def _problems(self) -> list[str]:
-        """Return what is wrong with the mirror and with the streams' bases."""
+        """Return what is wrong with the mirror, the streams' bases and the tunnels."""
         retained = self.config.storage.retain_versions
         bases = [f"stream {name}: {what}" for name, each in self._anchors.items() if (what := each.problem(retained))]
-        return (self._mirroring.problems() if self._mirroring is not None else []) + bases
+        return (self._mirroring.problems() if self._mirroring is not None else []) + bases + self._routing.problems()
 
     def _take(self, effect: LocalEffect) -> None:
         """Handle an effect of the swarm that concerns this host."""

@@ -84,10 +84,13 @@ class Endpoint(Generic[Q, B]):
     right: Right = Right.READ
     media: str = "application/json"
     """Content type of the answer."""
+    max_body_bytes: int = MAX_BODY_BYTES
 
     async def respond(self, request: web.Request) -> web.StreamResponse:
         """Answer `request`. Raises LocalError, or whatever the service raised."""
         check_right(request, self.right)
+        if self.max_body_bytes != MAX_BODY_BYTES:
+            request = request.clone(client_max_size=self.max_body_bytes)
         call = Call(request, _query(request, self.query), await _body(request, self.body))
         answer = await self.handler(call)
         if answer is None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from pathlib import Path
 from typing import Any, Final
 
@@ -32,6 +31,24 @@ _FILE: Final = click.Path(exists=True, dir_okay=False, resolve_path=True, path_t
 @click.option(
     "--retry-buffer", "retry_buffer_bytes", type=options.SIZE, default="1MiB", help="Largest retried request."
 )
+@click.option(
+    "--retry-memory",
+    "retry_memory_bytes",
+    type=options.SIZE,
+    default="1GiB",
+    help="Memory for retrying requests over 64 KiB. Beyond it, they get one attempt.",
+)
+@click.option("--max-connections", type=int, default=16384, metavar="N", help="Clients served at once; others wait.")
+@click.option(
+    "--read-timeout",
+    "read_timeout_s",
+    type=options.DURATION,
+    default="0",
+    help="Answer 504 if a gateway is silent for this long. 0 leaves the limit to the gateways.",
+)
+@click.option(
+    "--grace", "grace_s", type=options.DURATION, default="25s", help="Time that running requests get after SIGTERM."
+)
 @click.option("--ca-file", type=_FILE, help="CA of the gateways' certificates. Gateways without TLS are then left out.")
 @click.option("--tls-cert", type=_FILE, help="PEM certificate chain: serve the endpoint over TLS.")
 @click.option("--tls-key", type=_FILE, help="Its key, if that is a separate file.")
@@ -59,7 +76,7 @@ def route(
     """Serve all of a stream's gateways at one address, through HAProxy.
 
     Keeps HAProxy's server list equal to the gateways that are ready and fresh enough. A request that meets a lagging
-    or dead host is retried on another.
+    or dead host is retried on another. A gateway that cannot be dialed is reached through a tunnel that its host opens.
     """
     import asyncio
 
@@ -74,10 +91,6 @@ def route(
         router = RouterConfig(listen=parse_address(listen), **settings)
     except ValueError as error:
         raise BadInputError(f"--listen: {error}", remedy="give HOST:PORT") from None
-    if not re.fullmatch(r"[A-Za-z0-9_-]+", router.session_header):
-        raise BadInputError(f"--session-header: {router.session_header!r} is not a header name; use X-Session-Id")
-    if not 2**14 <= router.retry_buffer_bytes <= 2**27:
-        raise BadInputError("--retry-buffer is out of range: give 16KiB to 128MiB")
     server_tls(str(router.tls_cert or ""), str(router.tls_key or ""))
     if print_config:
         if router.tls_key:

@@ -33,7 +33,18 @@ from .errors import (
     UnknownRouteError,
     VersionNotReadyError,
 )
-from .fleet import BarrierCall, BarrierResult, FleetStatus, Registration, Until, fleet_call, register_call
+from .fleet import (
+    BarrierCall,
+    BarrierResult,
+    FleetStatus,
+    Registration,
+    RouterRegistration,
+    Tunnels,
+    Until,
+    fleet_call,
+    register_call,
+    router_call,
+)
 from .lease import REATTACH_S, RENEWALS_PER_TTL, Hold
 from .schemas import (
     ClusterStreams,
@@ -398,6 +409,10 @@ class AsyncClient:
     async def register_gateway(self, name: str, registration: Registration | None) -> None:
         """Report what an engine on this host serves, or remove it with None. Needs the publish right."""
         await self._connection.ask(register_call(name, registration))
+
+    async def register_router(self, name: str, router: RouterRegistration | None) -> Tunnels:
+        """Report what a router on this host reaches, or remove it with None. Needs the publish right."""
+        return await self._connection.ask(router_call(name, router))
 
     async def peers(self) -> list[PeerStatus]:
         """The other nodes, as this one sees them."""

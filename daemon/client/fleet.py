@@ -8,6 +8,8 @@ from urllib.parse import quote
 
 import msgspec
 
+from ...protocol.ids import StreamName
+from ...protocol.wire.reports import MAX_REACHED
 from .calls import LONG_POLL_S, ApiCall
 from .connection import stream_path
 
@@ -27,6 +29,8 @@ class FleetGateway(msgspec.Struct, frozen=True, kw_only=True):
     problem: str = ""
     method: str = ""
     """How the version was loaded: "delta", "full" or "adapter"."""
+    reachable: bool | None = None
+    """Whether `patchswarm route` can send it requests; null if no router runs for the stream."""
 
 
 class FleetHost(msgspec.Struct, frozen=True, kw_only=True):
@@ -84,7 +88,7 @@ class ServedVersion(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     method: Annotated[str, msgspec.Meta(max_length=16)] = ""
 
 
-class Registration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class Registration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
     """Body of PUT /v1/gateways/{name}. It expires unless it is sent again within `ttl_s`."""
 
     url: Annotated[str, msgspec.Meta(max_length=200, pattern="^(https?://[!-~]+)?$")] = ""
@@ -97,6 +101,37 @@ class Registration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     worker: bool = False
     """This host is part of an engine whose gateway runs elsewhere."""
     ttl_s: Annotated[float, msgspec.Meta(gt=0, le=3600)] = 10.0
+    listen: Annotated[str, msgspec.Meta(max_length=128)] = ""
+    """IP:PORT at which this host's daemon reaches it, for tunnels. By default that of a wildcard or loopback `url`."""
+
+
+class GatewayName(msgspec.Struct, frozen=True, kw_only=True):
+    """A gateway, by its host's `node` and its `url` in the fleet listing."""
+
+    node: Annotated[str, msgspec.Meta(pattern="^[0-9a-f]{64}$", max_length=64)]
+    url: Annotated[str, msgspec.Meta(max_length=200)]
+
+
+class RouterRegistration(msgspec.Struct, frozen=True, kw_only=True):
+    """Body of PUT /v1/routers/{name}. It expires unless it is sent again within 10 seconds."""
+
+    stream: StreamName
+    reached: Annotated[
+        list[Annotated[str, msgspec.Meta(pattern="^[0-9a-f]{16}$", max_length=16)]],
+        msgspec.Meta(max_length=MAX_REACHED),
+    ] = []
+    """IDs of the gateways to which the router can send requests."""
+    tunnels: Annotated[list[GatewayName], msgspec.Meta(max_length=MAX_REACHED)] = []
+    """The gateways for which it wants a port."""
+
+
+class Tunnels(msgspec.Struct, frozen=True, kw_only=True):
+    """Response of PUT /v1/routers/{name}."""
+
+    connected: list[str] = []
+    """The nodes that have a tunnel to this one."""
+    ports: dict[str, int] = {}
+    """By gateway ID, the port on 127.0.0.1 that leads to it."""
 
 
 def fleet_call(stream: str) -> ApiCall[FleetStatus]:
@@ -108,6 +143,12 @@ def register_call(name: str, registration: Registration | None) -> ApiCall[dict[
     """Register a gateway, or remove it with None."""
     method = "DELETE" if registration is None else "PUT"
     return ApiCall(method, f"/v1/gateways/{quote(name, safe='')}", dict, body=registration)
+
+
+def router_call(name: str, registration: RouterRegistration | None) -> ApiCall[Tunnels]:
+    """Register a router, or remove it with None."""
+    method = "DELETE" if registration is None else "PUT"
+    return ApiCall(method, f"/v1/routers/{quote(name, safe='')}", Tunnels, body=registration)
 
 
 class BarrierCall:

@@ -86,6 +86,9 @@ class Node(Section, frozen=True):
         msgspec.Meta(max_length=64),
         _doc("Networks and domains that are dialed without the proxy, such as '10.0.0.0/8' or 'cluster.local'."),
     ] = ()
+    tunnel: Annotated[
+        bool, _doc("Let the cluster's routers reach this host's gateways over connections that this node dials.")
+    ] = True
 
     def __post_init__(self) -> None:
         if self.proxy:

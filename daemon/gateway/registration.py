@@ -7,10 +7,11 @@ import contextlib
 from collections.abc import Callable
 from typing import Final
 
+import msgspec
 import structlog
 
 from ..client.aio_client import AsyncClient
-from ..client.errors import LocalError
+from ..client.errors import InvalidRequestError, LocalError
 from ..client.fleet import Registration, ServedVersion
 from .admission import AdmissionGate
 from .status import Status
@@ -33,23 +34,33 @@ def registration(status: Status, last: Registration, *, blocked: bool) -> Regist
     problem = "; ".join(status.faults)[:1000]
     refusals = {each.stream: each.refusal[:1000] for each in status.streams if each.refusal}
     return Registration(
-        url=last.url, streams=streams, problem=problem, refusals=refusals, worker=status.engine == "none"
+        url=last.url,
+        listen=last.listen,
+        streams=streams,
+        problem=problem,
+        refusals=refusals,
+        worker=status.engine == "none",
     )
 
 
-async def keep_registered(client: AsyncClient, url: str, status: Callable[[], Status], gate: AdmissionGate) -> None:
+async def keep_registered(
+    client: AsyncClient, url: str, status: Callable[[], Status], gate: AdmissionGate, listen: str = ""
+) -> None:
     """Register after every change and once a second; deregister when cancelled.
 
-    A failure is logged once and never stops the gateway.
+    Tunnels lead to `listen`, an IP:PORT. A failure is logged once and never stops the gateway.
     """
     name, failure = url.partition("://")[2].replace("/", "_"), ""
-    current = Registration(url=url)
+    current = Registration(url=url, listen=listen)
     try:
         while True:
             changed = gate.changes()
             current = registration(status(), current, blocked=bool(gate.blocked))
             try:
-                await client.register_gateway(name, current)
+                try:
+                    await client.register_gateway(name, current)
+                except InvalidRequestError:  # a daemon of an earlier release refuses the field
+                    await client.register_gateway(name, msgspec.structs.replace(current, listen=""))
                 failure = ""
             except LocalError as error:
                 if failure != error.slug:

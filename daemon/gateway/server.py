@@ -17,7 +17,7 @@ from aiohttp import web
 
 from ..client.aio_client import AsyncClient
 from ..client.errors import LocalError
-from ..config.units import parse_address
+from ..config.units import format_address, parse_address
 from ..errors import BadInputError, ConfigError, InUseError, reason
 from ._generation_control import GenerationControl
 from ._metrics import render_metrics
@@ -170,7 +170,8 @@ async def serve_gateway(
         await web.SockSite(runner, listener, backlog=_BACKLOG, ssl_context=config.access.tls).start()
         url = config.access.url(*listener.getsockname()[:2])
         tasks = await stack.enter_async_context(_tasks())
-        registered = tasks.create_task(keep_registered(client, url, role.status, gate))
+        local = format_address(*listener.getsockname()[:2])
+        registered = tasks.create_task(keep_registered(client, url, role.status, gate, local))
 
         async def stop() -> None:
             _log.info("gateway stopping", requests=gate.active, grace_s=config.grace_s)

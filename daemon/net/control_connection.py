@@ -58,6 +58,8 @@ class Handshaker:
         self.bans = BanList()
         self.joiners = PendingHandshakes()
         """The enrollments in progress."""
+        self.accept_tunnel: Callable[[bytes, Streams], Awaitable[None]] | None = None
+        """Runs a tunnel that the member with this key dialed."""
         self._run_peer = run_peer
         self._failed = failed
         self._unreached: dict[str, str] = {}  # the addresses that failed last, with the reasons
@@ -103,8 +105,10 @@ class Handshaker:
                 await self._admit((reader, writer), None)
             case tls.Joiner():
                 await self._serve_join(reader, writer)
-            case tls.Refused(why):
-                _log.debug("connection refused", reason=why)
+            case tls.TunnelEnd(key) if self.accept_tunnel is not None:
+                await self.accept_tunnel(key, (reader, writer))
+            case refused:
+                _log.debug("connection refused", reason=refused.why if isinstance(refused, tls.Refused) else "a tunnel")
                 writer.transport.abort()
 
     async def _serve_join(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

@@ -43,6 +43,7 @@ from ...storage.chunk_store import ChunkStore
 from ...storage.errors import ChunkCorruptError, ChunkMissingError, StorageError
 from ..config.schema import Config
 from ..pki._known_peers import stored_peers
+from ..pki._tls import ALPN_TUNNEL
 from ..pki.enrollment import Issuer
 from ..pki.identity import Identity
 from ..pki.issuers import ClusterView
@@ -101,12 +102,14 @@ class SwarmDriver:
         self._local = local
         self._server_tls = identity.server_tls()
         client_tls = identity.client_tls()
+        self.tunnel_tls = identity.client_tls()
+        self.tunnel_tls.set_alpn_protocols([ALPN_TUNNEL])
         self._record = OwnRecord(identity, catalog, config.node.site, config.node.addresses)
         self.renewal = CertificateRenewal(
             identity,
             self.swarm,
             self._record,
-            (self._server_tls, client_tls),
+            (self._server_tls, client_tls, self.tunnel_tls),
             self.peers.tell,
             self._announce_record,
             dial=lambda address: self._run_effect(Dial(address)),
@@ -277,6 +280,12 @@ class SwarmDriver:
         if seeding != (stream in planner.seeding):
             planner.seeding ^= {stream}
             planner.discard_plan(stream)
+            self._announce_record()
+
+    def set_routing(self, streams: tuple[str, ...]) -> None:
+        """Advertise the streams that have a router on this host."""
+        if streams != self._record.routing:
+            self._record.routing = streams
             self._announce_record()
 
     def _announce_record(self) -> None:

@@ -52,6 +52,7 @@ class OwnRecord:
         self.stopped = False
         self.follow: tuple[str, ...] = ("*",)
         self.seeding: tuple[str, ...] = ()
+        self.routing: tuple[str, ...] = ()
         self.membership = identity.membership
         """Replaced when the certificate is renewed."""
         last = int.from_bytes(catalog.get(_SERIAL) or b"", "big")
@@ -99,6 +100,7 @@ class OwnRecord:
             if len(self.follow) <= _MAX_GLOBS and all(len(each) <= MAX_LABEL for each in self.follow)
             else ("*",),
             seeding=self.seeding,
+            routing=self.routing,
         )
         return sign(record, own.node_key)
 

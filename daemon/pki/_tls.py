@@ -25,6 +25,7 @@ from .ca import public_key_of
 
 ALPN: Final = "patchswarm/1"
 ALPN_JOIN: Final = "patchswarm-join/1"
+ALPN_TUNNEL: Final = "patchswarm-tunnel/1"
 
 Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
@@ -32,6 +33,13 @@ Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 @dataclass(frozen=True)
 class Member:
     """The other side proved, under the cluster's CA, that it holds this raw 32-byte public key."""
+
+    node_key: bytes
+
+
+@dataclass(frozen=True)
+class TunnelEnd:
+    """Like `Member`, on a connection that carries requests for gateways."""
 
     node_key: bytes
 
@@ -53,7 +61,7 @@ def server_context(authority_der: bytes, certificate: Path, key: Path) -> ssl.SS
     context = _context(ssl.PROTOCOL_TLS_SERVER, authority_der)
     context.verify_mode = ssl.CERT_OPTIONAL
     context.load_cert_chain(certificate, key)
-    context.set_alpn_protocols([ALPN, ALPN_JOIN])
+    context.set_alpn_protocols([ALPN, ALPN_JOIN, ALPN_TUNNEL])
     context.num_tickets = 0  # no resumption: every connection proves its key afresh
     return context
 
@@ -78,15 +86,15 @@ def joiner_context(authority_der: bytes | None) -> ssl.SSLContext:
     return context
 
 
-def classify(tls: ssl.SSLObject | ssl.SSLSocket) -> Member | Joiner | Refused:
+def classify(tls: ssl.SSLObject | ssl.SSLSocket) -> Member | TunnelEnd | Joiner | Refused:
     """Decide what an accepted connection may be used for, after its handshake."""
     protocol = tls.selected_alpn_protocol()
     if protocol == ALPN_JOIN:
         return Joiner()
-    if protocol != ALPN:
+    if protocol not in {ALPN, ALPN_TUNNEL}:
         return Refused("unsupported ALPN protocol")
     try:
-        return Member(peer_node_key(tls))
+        return (Member if protocol == ALPN else TunnelEnd)(peer_node_key(tls))
     except ValueError as error:
         return Refused(str(error))
 

@@ -1,4 +1,4 @@
-"""Configure and start HAProxy 2.6 or later, and edit a backend's servers through its runtime API.
+"""Start and stop HAProxy 2.6 or later, and edit a backend's servers through its runtime API.
 
 HAProxy forwards bodies and headers unchanged. sglang-router 0.3 re-encodes requests, which silently drops version
 constraints on /generate and /v1/chat/completions.
@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import csv
 import ctypes
+import ipaddress
 import os
 import re
-import shlex
 import shutil
 import signal
 import tempfile
@@ -22,17 +23,18 @@ from typing import Final
 
 import structlog
 
-from ...protocol.ids import digest
 from ..errors import ConfigError, DaemonError, Exit
-from ..gateway.access import ATTEMPTS_HEADER, STATUS_HEADER
+from ._config import API_BACKEND, ATTEMPTS, BACKEND, FRONTEND, RouterConfig, trust
 from .workers import Worker
+
+__all__ = ["ATTEMPTS", "BACKEND", "Haproxy", "RouterConfig", "RouterError", "find_haproxy", "run_haproxy"]
 
 _log: Final = structlog.get_logger(__name__)
 
-ATTEMPTS: Final = 10
-BACKEND: Final = "patchswarm"
+_FIRST_ID: Final = 1_000_000
+"""Servers with this ID or a higher one are managed here. Others in the backend are left alone."""
 _PREFIX: Final = "ps-"
-"""Marks the servers that are managed here. Others in the backend are left alone."""
+"""Marks the servers that an earlier release managed."""
 _TIMEOUT_S: Final = 30.0
 _PR_SET_PDEATHSIG: Final = 1
 
@@ -43,110 +45,78 @@ class RouterError(DaemonError):
     exit = Exit.NOT_RUNNING
 
 
-@dataclass(frozen=True, kw_only=True)
-class RouterConfig:
-    """The endpoint's settings. A request larger than `retry_buffer_bytes` is retried only if connecting fails."""
+@dataclass(frozen=True, slots=True)
+class _Server:
+    id: int
+    address: tuple[str, int]
+    tls: bool
+    is_enabled: bool
+    is_up: bool
 
-    listen: tuple[str, int]
-    balance: str = "roundrobin"
-    session_header: str = "X-Session-Id"
-    retry_buffer_bytes: int = 1024 * 1024
-    ca_file: Path | None = None
-    tls_cert: Path | None = None
-    tls_key: Path | None = None
-
-    def render(self, socket: Path) -> str:
-        """Return haproxy.cfg, with the runtime API on `socket`."""
-        tls = f" ssl crt {shlex.quote(str(self.tls_cert))}" if self.tls_cert else ""
-        no_gateway = (
-            '{"error":{"type":"NoGateway","message":"no gateway is ready: see patchswarm fleet",'
-            '"code":503,"retryable":true}}'
-        )
-        return f"""\
-global
-    stats socket {shlex.quote(str(socket))} mode 600 level admin
-    noreuseport
-    fd-hard-limit 262144
-    tune.bufsize {self.retry_buffer_bytes:d}
-
-defaults
-    mode http
-    timeout connect 3s
-    timeout check 5s
-    timeout client 1h
-    timeout server 1h
-    timeout http-request 5m
-
-frontend endpoint
-    bind {self.listen[0]}:{self.listen[1]}{tls}
-    option http-buffer-request
-    default_backend {BACKEND}
-
-backend {BACKEND}
-    balance {self.balance}
-    stick-table type binary len 20 size 1m expire 1h
-    stick on req.fhdr({self.session_header}),sha1
-    retries {ATTEMPTS - 1}
-    retry-on conn-failure empty-response junk-response 502 503
-    option redispatch 1
-    option abortonclose
-    option http-no-delay
-    option httpchk GET /health
-    # Notice a host that vanishes during a long generation.
-    option srvtcpka
-    srvtcpka-idle 10s
-    srvtcpka-intvl 5s
-    srvtcpka-cnt 3
-    # Gateways then answer "version not ready" with 503, which HAProxy can retry. The client still sees 409.
-    http-request set-header {ATTEMPTS_HEADER} {ATTEMPTS}
-    http-response set-status 409 if {{ res.hdr({STATUS_HEADER}) -m str 409 }}
-    http-response set-header X-Patchswarm-Gateway %si:%sp
-    http-error status 503 content-type application/json string '{no_gateway}'
-
-# Servers added at run time can only use a CA file that was loaded at start.
-backend {BACKEND}-ca
-    server unused unix@/dev/null disabled ssl verify required ca-file {shlex.quote(_trust(self.ca_file))}
-"""
-
-
-def _trust(ca_file: Path | None) -> str:
-    return str(ca_file or "@system-ca")
+    def is_at(self, worker: Worker) -> bool:
+        ip, port = self.address
+        return port == worker.port and ipaddress.ip_address(ip) == ipaddress.ip_address(worker.ip)
 
 
 class Haproxy:
     """The runtime API of one HAProxy. `ca_file` verifies https gateways; None uses the system's CAs."""
 
-    def __init__(self, socket: Path, ca_file: Path | None, process: asyncio.subprocess.Process | None = None) -> None:
+    def __init__(
+        self,
+        socket: Path,
+        ca_file: Path | None,
+        process: asyncio.subprocess.Process | None = None,
+        retry_buffer: Haproxy | None = None,
+    ) -> None:
         self._socket = socket
         self._ca_file = ca_file
         self._process = process
+        self._retry_buffer = retry_buffer
+        self._last_id = _FIRST_ID
 
     def check_running(self) -> None:
-        """Raise RouterError if the HAProxy that was started here has exited."""
+        """Raise RouterError if an HAProxy that was started here has exited."""
         if self._process is not None and self._process.returncode is not None:
             raise RouterError(f"haproxy exited with code {self._process.returncode}", remedy="see its messages above")
+        if self._retry_buffer is not None:
+            self._retry_buffer.check_running()
 
     async def servers(self) -> dict[str, bool]:
         """Return whether each managed server is enabled, by name. Raises RouterError."""
-        rows = map(str.split, (await self._run(f"show servers state {BACKEND}", "1\n")).splitlines()[2:])
-        # Columns 3 and 6 are srv_name and srv_admin_state, whose lowest bit is maintenance.
-        return {row[3]: not int(row[6]) & 1 for row in rows if row[3].startswith(_PREFIX)}
+        return {name: server.is_enabled for name, server in (await self._state(BACKEND)).items()}
 
-    async def sync(self, workers: Collection[Worker]) -> None:
-        """Make the enabled servers equal to `workers`. Running requests finish. Raises RouterError."""
-        wanted, present = {_name(worker): worker for worker in workers}, await self.servers()
+    async def up(self, workers: Collection[Worker]) -> set[Worker]:
+        """Return those of `workers` that get requests now. Raises RouterError."""
+        present = await self._state(BACKEND)
+        found = ((worker, present.get(_name(worker))) for worker in workers)
+        return {
+            each for each, server in found if server and server.is_up and server.tls == each.tls and server.is_at(each)
+        }
+
+    async def sync(self, workers: Collection[Worker], unproven: Collection[Worker] | None = None) -> None:
+        """Make the enabled servers equal to `workers`. Running requests finish. Raises RouterError.
+
+        Those in `unproven` get requests only after they have passed a check. By default these are the ones with TLS,
+        because HAProxy does not retry after a certificate name mismatch.
+        """
+        wanted = {_name(worker): worker for worker in sorted(workers, key=lambda each: (each.tls, each.url))}
+        present = await self._state(BACKEND)
+        self._last_id = max([self._last_id, *(each.id for each in present.values())])
+        # The address of a server can be edited, but it must be deleted before it can switch to or from TLS.
+        outdated = {name for name, each in present.items() if name not in wanted or each.tls != wanted[name].tls}
         refused = None
         for name, worker in wanted.items():
+            server = present.get(name)
+            if name in outdated or (server and server.is_enabled and server.is_at(worker)):
+                continue
             try:
-                if name not in present:
-                    await self._run(f"add server {BACKEND}/{name} {self._options(worker)}", "New server registered")
-                if not present.get(name):
-                    await self._enable(f"{BACKEND}/{name}", check_first=worker.tls)
-                    _log.info("gateway added", server=name, url=worker.url)
+                await self._enable(
+                    name, worker, server, check_first=worker.tls if unproven is None else worker in unproven
+                )
             except RouterError as error:  # raised last, so that one server does not hold up the others
                 refused = error
-        for name in present.keys() - wanted.keys():
-            if present[name]:
+        for name in outdated:
+            if present[name].is_enabled:
                 await self._run(f"disable server {BACKEND}/{name}")
                 _log.info("gateway removed", server=name)
             else:
@@ -154,19 +124,73 @@ class Haproxy:
         if refused is not None:
             raise refused
 
-    async def _enable(self, server: str, *, check_first: bool) -> None:
-        """HAProxy does not retry after a certificate name mismatch, so a TLS server must first pass a health check."""
+    async def point_api_at(self, port: int) -> None:
+        """Send the router's own routes to a loopback port. Raises RouterError."""
+        server, name = (await self._state(API_BACKEND)).get("api"), f"{API_BACKEND}/api"
+        if server is None:
+            await self._run(f"add server {name} 127.0.0.1:{port:d} id {_FIRST_ID}", "New server registered")
+        elif server.address[1] != port:
+            await self._run(f"set server {name} addr 127.0.0.1 port {port:d}", "changed")
+        if server is None or not server.is_enabled:
+            await self._run(f"enable server {name}")
+
+    async def stop_accepting(self) -> None:
+        """Release the endpoint's port, and refuse new requests on open connections. Raises RouterError.
+
+        HAProxy's own soft stop would also close the runtime API, and the socket on which large requests are retried.
+        """
+        await self._run(f"experimental-mode on; set var proc.stopping bool(true); disable frontend {FRONTEND}")
+
+    async def finish(self) -> None:
+        """Let an HAProxy that was started here send what it has buffered, and wait until it exits."""
+        if self._process is not None:
+            with contextlib.suppress(ProcessLookupError):
+                self._process.send_signal(signal.SIGUSR1)
+            await self._process.wait()
+
+    async def running_requests(self) -> int:
+        """Return the number of requests in the backends. Raises RouterError."""
+        rows = csv.DictReader((await self._run("show stat -1 2 -1", "scur")).splitlines())
+        return sum(int(row["scur"]) for row in rows)
+
+    async def _state(self, backend: str) -> dict[str, _Server]:
+        _, header, *lines = (await self._run(f"show servers state {backend}", "1\n")).splitlines()
+        servers = {}
+        for row in (dict(zip(header.split()[1:], line.split(), strict=False)) for line in lines):
+            if int(row["srv_id"]) >= _FIRST_ID or row["srv_name"].startswith(_PREFIX):
+                admin = int(row["srv_admin_state"])  # 0 is ready, and the lowest bit is maintenance
+                servers[row["srv_name"]] = _Server(
+                    int(row["srv_id"]),
+                    (row["srv_addr"], int(row["srv_port"])),
+                    tls=row["srv_use_ssl"] == "1",
+                    is_enabled=not admin & 1,
+                    is_up=row["srv_op_state"] == "2" and not admin,
+                )
+        return servers
+
+    async def _enable(self, name: str, worker: Worker, present: _Server | None, *, check_first: bool) -> None:
+        server = f"{BACKEND}/{name}"
         changes = ["state drain", "health down"] if check_first else []
-        commands = [f"set server {server} {change}" for change in (*changes, "state ready")]
-        await self._run("; ".join([f"enable health {server}", *commands]))
+        commands = [f"enable health {server}", *(f"set server {server} {each}" for each in (*changes, "state ready"))]
+        if present is None:
+            self._last_id += 1
+            commands.insert(0, f"add server {server} {self._options(worker)} id {self._last_id}")
+        elif not present.is_at(worker):
+            await self._run(f"set server {server} addr {worker.ip} port {worker.port:d}", "changed")
+        # In one go, so that the first check is not skipped.
+        await self._run("; ".join(commands), "" if present else "New server registered")
 
     def _options(self, worker: Worker) -> str:
-        options = f"{worker.ip}:{worker.port} check inter 2s fastinter 500ms downinter 500ms rise 1 fall 2"
+        options = f"{worker.ip}:{worker.port:d} check inter 2s fastinter 500ms downinter 500ms rise 1 fall 2"
+        if worker.tunnel:
+            options += " pool-max-conn 0"  # a daemon that stops can then take every open stream for a request
         if worker.tls:
-            options += " ssl check-ssl verify required ca-file " + re.sub(r"([\\ ;])", r"\\\1", _trust(self._ca_file))
+            options += " ssl check-ssl verify required ca-file " + re.sub(r"([\\ ;])", r"\\\1", trust(self._ca_file))
             # HAProxy cannot match IP addresses in a certificate. With a private CA, the chain alone is checked then.
-            if worker.host != worker.ip or self._ca_file is None:
-                options += f" verifyhost {worker.host} sni str({worker.host})"
+            if worker.is_named or self._ca_file is None:
+                options += f" verifyhost {worker.host}"
+            if worker.is_named:
+                options += f" sni str({worker.host}) check-sni {worker.host}"
         return options
 
     async def _run(self, command: str, success: str = "") -> str:
@@ -190,6 +214,15 @@ class Haproxy:
                 remedy="start it with this path as its 'stats socket'",
             ) from None
 
+    async def wait_until_started(self) -> None:
+        """Return once the runtime API answers. Raises RouterError if the process exits first."""
+        while True:
+            self.check_running()
+            with contextlib.suppress(RouterError):
+                await self._run("show info", "Pid")
+                return
+            await asyncio.sleep(0.02)
+
 
 def find_haproxy() -> str:
     """Return the path of the program. Raises ConfigError."""
@@ -201,41 +234,56 @@ def find_haproxy() -> str:
 
 @contextlib.asynccontextmanager
 async def run_haproxy(config: RouterConfig) -> AsyncIterator[Haproxy]:
-    """Run HAProxy as a child process for the duration of the context. Raises ConfigError or RouterError."""
-    with tempfile.TemporaryDirectory(prefix="patchswarm-") as folder:
-        socket, file = _write_config(config, Path(folder))
-        prctl = ctypes.CDLL(None).prctl
-        process = await asyncio.create_subprocess_exec(
-            *(find_haproxy(), "-db", "-f", os.fspath(file)),
-            stdin=asyncio.subprocess.DEVNULL,
-            start_new_session=True,
-            preexec_fn=lambda: prctl(_PR_SET_PDEATHSIG, signal.SIGTERM),  # an orphan would keep the port
+    """Run HAProxy for the duration of the context. Raises BadInputError, ConfigError or RouterError."""
+    async with contextlib.AsyncExitStack() as stack:
+        folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="patchswarm-")))
+        config, retry_buffer = _link_key(config, folder), None
+        if config.needs_retry_buffer:
+            socket = folder / "retry.sock"
+            process = await stack.enter_async_context(_process(socket, config.render_retry_buffer(socket, folder)))
+            retry_buffer = Haproxy(socket, None, process)
+            await retry_buffer.wait_until_started()
+        socket = folder / "admin.sock"
+        process = await stack.enter_async_context(
+            _process(socket, config.render(socket, folder if retry_buffer else None))
         )
-        try:
-            router = Haproxy(socket, config.ca_file, process)
-            while True:
-                router.check_running()
-                with contextlib.suppress(RouterError):
-                    await router.servers()
-                    break
-                await asyncio.sleep(0.05)
-            yield router
-        finally:
-            with contextlib.suppress(ProcessLookupError):
-                process.terminate()
-            await process.wait()
+        router = Haproxy(socket, config.ca_file, process, retry_buffer)
+        await router.wait_until_started()
+        yield router
 
 
-def _write_config(config: RouterConfig, folder: Path) -> tuple[Path, Path]:
-    if config.tls_cert and config.tls_key:  # HAProxy looks for the key at the certificate's path plus ".key"
-        (folder / "tls.pem").symlink_to(config.tls_cert)
-        (folder / "tls.pem.key").symlink_to(config.tls_key)
-        config = replace(config, tls_cert=folder / "tls.pem")
-    socket, file = folder / "admin.sock", folder / "haproxy.cfg"
-    file.write_text(config.render(socket), "utf-8")
-    return socket, file
+@contextlib.asynccontextmanager
+async def _process(socket: Path, configuration: str) -> AsyncIterator[asyncio.subprocess.Process]:
+    file = socket.with_suffix(".cfg")
+    file.write_text(configuration, "utf-8")
+    prctl = ctypes.CDLL(None).prctl
+    process = await asyncio.create_subprocess_exec(
+        *(find_haproxy(), "-db", "-f", os.fspath(file)),
+        stdin=asyncio.subprocess.DEVNULL,
+        start_new_session=True,
+        preexec_fn=lambda: prctl(_PR_SET_PDEATHSIG, signal.SIGTERM),  # an orphan would keep the port
+    )
+    try:
+        yield process
+    finally:
+        with contextlib.suppress(ProcessLookupError):
+            process.terminate()
+        await process.wait()
+
+
+def _link_key(config: RouterConfig, folder: Path) -> RouterConfig:
+    """HAProxy looks for the key at the certificate's path plus ".key"."""
+    if not (config.tls_cert and config.tls_key):
+        return config
+    (folder / "tls.pem").symlink_to(config.tls_cert)
+    (folder / "tls.pem.key").symlink_to(config.tls_key)
+    return replace(config, tls_cert=folder / "tls.pem")
 
 
 def _name(worker: Worker) -> str:
-    """A server's options cannot be edited, so its name changes with them."""
-    return f"{_PREFIX}{worker.host}:{worker.port}-{digest(repr(worker).encode()).hex()[:6]}"
+    """Return the server's name, which is also the Host header of its requests. It cannot contain brackets."""
+    if worker.tunnel:
+        return f"{worker.tunnel}.tunnel"
+    if worker.tls and worker.port == 443 and worker.is_named:
+        return worker.host
+    return f"{worker.host.replace(':', '-')}:{worker.port}"

@@ -1,54 +1,174 @@
-"""Run the loop that copies the fleet's gateways into the router."""
+"""Run the loop that copies the fleet's gateways into the router, and tells the fleet which of them it reaches."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import signal
+import secrets
+from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from typing import Final
 
 import structlog
+from aiohttp import web
 
 from ..client.aio_client import AsyncClient
-from ..client.errors import LocalError
+from ..client.errors import ForbiddenError, LocalError, UnknownRouteError
+from ..client.fleet import RouterRegistration, Tunnels
+from ..runtime._signals import on_stop
+from ._api import FleetApi, Target
 from .haproxy import Haproxy, RouterConfig, RouterError, run_haproxy
-from .workers import AddressFilter, WorkerSelector
+from .workers import AddressFilter, Worker, WorkerSelector
 
 _log: Final = structlog.get_logger(__name__)
 
 SYNC_S: Final = 0.25
+_POLL_S: Final = 0.05
+
+
+class _Syncer:
+    """Keeps one router's list current. While the daemon is down the list stays, and health checks still apply."""
+
+    def __init__(self, client: AsyncClient, stream: str, selector: WorkerSelector, config: RouterConfig | None) -> None:
+        self._client = client
+        self._stream = stream
+        self._selector = selector
+        self._name = secrets.token_hex(8)
+        self._tunnels = Tunnels()
+        self._workers: set[Worker] = set()
+        self._up: set[Worker] = set()
+        self._failures: dict[str, str] = {}
+        self._syncing = asyncio.Lock()
+        self.router: Haproxy | None = None
+        ca_file, tls = (config.ca_file, config.tls_cert is not None) if config else (None, False)
+        self.api = FleetApi(self._targets, self.sync, stream=stream, ca_file=ca_file, tls=tls)
+
+    async def run(self, router: Haproxy, api_port: int = 0) -> None:
+        """Sync until cancelled. Raises RouterError if HAProxy exits."""
+        self.router = router
+        while True:
+            router.check_running()
+            if api_port:
+                with self._warning("the router's own routes, such as /workers, are not served"):
+                    await router.point_api_at(api_port)
+            await self.sync()
+            await asyncio.sleep(SYNC_S)
+
+    async def sync(self) -> None:
+        """Sync once. The fleet hears of a gateway only after HAProxy has begun to use it."""
+        async with self._syncing:
+            if self.router is not None:
+                with self._warning("server list not updated"):
+                    fleet, up = await self._client.fleet(self._stream), await self.router.up(self._workers)
+                    for worker in up - self._up:
+                        _log.info("gateway added", url=worker.url, path="tunnel" if worker.tunnel else "direct")
+                    self._up = up
+                    self._workers = await self._selector.select(fleet, self._tunnels, up, self.api.admits)
+                    await self.router.sync(self._workers, self._selector.unproven())
+            router = RouterRegistration(
+                stream=self._stream, reached=self._selector.reached(), tunnels=self._selector.wanted_tunnels()
+            )
+            with self._warning("cannot register this router, so it has no tunnels and barriers do not wait for it"):
+                try:
+                    self._tunnels = await self._client.register_router(self._name, router)
+                except (ForbiddenError, UnknownRouteError):
+                    self._tunnels = Tunnels()
+                    raise
+
+    async def deregister(self) -> None:
+        """Tell the daemon that this router is gone. Otherwise its registration expires."""
+        with contextlib.suppress(LocalError, TimeoutError):
+            async with asyncio.timeout(1):
+                await self._client.register_router(self._name, None)
+
+    def _targets(self) -> dict[str, Target]:
+        return {
+            each.id: Target(worker=worker, listed=each.listed and bool(each.working), serving=each.serving)
+            for each in self._selector.gateways
+            if (worker := each.worker)
+        }
+
+    @contextlib.contextmanager
+    def _warning(self, event: str) -> Iterator[None]:
+        """Log a failure once, until it changes or ends."""
+        try:
+            yield
+            self._failures.pop(event, None)
+        except (LocalError, RouterError) as error:
+            if self._failures.get(event) != str(error):
+                _log.warning(event, reason=str(error))
+            self._failures[event] = str(error)
 
 
 async def keep_synced(client: AsyncClient, stream: str, selector: WorkerSelector, router: Haproxy) -> None:
     """Sync until cancelled. While the daemon is down the list stays, and the router's health checks still apply."""
-    failure = ""
-    while True:
-        router.check_running()
-        try:
-            await router.sync(await selector.select(await client.fleet(stream)))
-            failure = ""
-        except (LocalError, RouterError) as error:
-            if failure != str(error):
-                _log.warning("server list not updated", reason=str(error))
-            failure = str(error)
-        await asyncio.sleep(SYNC_S)
+    await _Syncer(client, stream, selector, None).run(router)
+
+
+@contextlib.asynccontextmanager
+async def _serve_api(api: FleetApi) -> AsyncIterator[int]:
+    runner = web.AppRunner(api.application(), handler_cancellation=True, access_log=None, shutdown_timeout=1)
+    await runner.setup()
+    try:
+        await web.TCPSite(runner, "127.0.0.1", 0).start()
+        yield runner.addresses[0][1]
+    finally:
+        await runner.cleanup()
+
+
+async def _drain(router: Haproxy, grace_s: float, syncing: asyncio.Task[None]) -> None:
+    """The list stays current meanwhile, because running requests may still be retried."""
+    await router.stop_accepting()
+    running = await router.running_requests()
+    _log.info("stopping", running_requests=running, grace_s=grace_s)
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(grace_s):
+            while running:
+                await asyncio.sleep(_POLL_S)
+                running = await router.running_requests()
+            syncing.cancel()
+            await router.finish()
+    if running:
+        _log.warning("the grace period has ended: running requests are cut", running_requests=running)
 
 
 async def route(
     daemon: Path, stream: str, config: RouterConfig, admin_socket: Path | None, allows: AddressFilter, max_lag: int
 ) -> None:
-    """Manage the HAProxy at `admin_socket`, or start one, until SIGTERM or SIGINT. Raises DaemonError."""
-    task = asyncio.current_task()
+    """Manage the HAProxy at `admin_socket`, or start one, until SIGTERM or SIGINT. Raises DaemonError.
+
+    An HAProxy that was started here finishes its requests first, unless a second signal comes.
+    """
+    task, stopping, can_drain = asyncio.current_task(), asyncio.Event(), False
     assert task is not None
-    for number in (signal.SIGTERM, signal.SIGINT):
-        asyncio.get_running_loop().add_signal_handler(number, task.cancel)
+
+    def stop() -> None:
+        stopping.set()
+        if not can_drain:
+            task.cancel()
+
+    on_stop(stop, task.cancel)
     haproxy = contextlib.nullcontext(Haproxy(admin_socket, config.ca_file)) if admin_socket else run_haproxy(config)
     with contextlib.suppress(asyncio.CancelledError):
-        async with AsyncClient(daemon) as client:
+        async with contextlib.AsyncExitStack() as stack:
+            client = await stack.enter_async_context(AsyncClient(daemon))
             me = (await client.node()).node
             selector = WorkerSelector(me, allows, max_lag=max_lag, require_tls=config.ca_file is not None)
-            async with haproxy as router:
-                await router.servers()
-                _log.info("router ready", stream=stream)
-                await keep_synced(client, stream, selector, router)
+            syncer = _Syncer(client, stream, selector, config)
+            stack.push_async_callback(syncer.deregister)
+            await syncer.sync()  # barriers wait for this router before it can answer 503
+            api_port = await stack.enter_async_context(_serve_api(syncer.api))
+            router = await stack.enter_async_context(haproxy)
+            await router.servers()
+            if not admin_socket and config.connection_limit() < config.max_connections:
+                _log.warning("the hard limit on open files lowers --max-connections", to=config.connection_limit())
+            _log.info("router ready", stream=stream)
+            can_drain = not admin_socket
+            try:
+                async with asyncio.TaskGroup() as tasks:
+                    syncing = tasks.create_task(syncer.run(router, api_port))
+                    await stopping.wait()
+                    await _drain(router, config.grace_s, syncing)
+                    syncing.cancel()
+            except* RouterError as errors:
+                raise errors.exceptions[0] from None

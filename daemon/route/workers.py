@@ -1,39 +1,112 @@
-"""Select the gateways that should get requests, and resolve their addresses."""
+"""Select the gateways that should get requests, and the path to each: its own address, or a tunnel."""
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import ipaddress
+import math
 import re
 import socket
 import time
+from collections import Counter
 from collections.abc import Callable
-from dataclasses import dataclass
+from collections.abc import Set as AbstractSet
+from dataclasses import dataclass, field
 from typing import Final
 
 import structlog
 
-from ..client.fleet import FleetStatus
+from ...protocol.wire.reports import MAX_REACHED, Order, gateway_id
+from ..client.fleet import FleetStatus, GatewayName, Tunnels
 
 _log: Final = structlog.get_logger(__name__)
 
-_URL: Final = re.compile(r"(https?)://(?:([\w.-]+)|\[([0-9a-fA-F:.]+)\])(?::(\d{1,5}))?/?", re.ASCII)
+_HOST: Final = r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,252}"
+_URL: Final = re.compile(rf"(https?)://(?:({_HOST})|\[([0-9a-fA-F:.]+)\])(?::(\d{{1,5}}))?/?", re.ASCII)
 """Strict, because hosts choose their own URLs and parts of them go into the router's commands."""
 _RESOLVE_EVERY_S: Final = 30.0
-_RESOLVE_TIMEOUT_S: Final = 5.0
+_RESOLVE_AGAIN_S: Final = 5.0
+_RESOLVE_WAIT_S: Final = 0.5
+"""How long one selection waits for names. A slower lookup goes on in the background."""
+_FALLBACK_S: Final = 0.6
+"""How long a gateway's own address may fail its check before the tunnel is tried as well."""
+_WARN_S: Final = 5.0
+_VANISHED_S: Final = 60.0
+"""How long a gateway whose daemon is gone may fail its check before it is forgotten."""
+_RETURN_S: Final = 3.0
+"""How long a gateway has to register again after its daemon is back."""
 
 AddressFilter = Callable[[ipaddress.IPv4Address | ipaddress.IPv6Address], bool]
 
 
+def is_host(text: str) -> bool:
+    """Return whether `text` is a host name or an IP address, and so is safe in HAProxy's configuration."""
+    return bool(re.fullmatch(_HOST, text)) or ("%" not in text and _is_ip(text))
+
+
+def _is_ip(text: str) -> bool:
+    try:
+        ipaddress.ip_address(text)
+    except ValueError:
+        return False
+    return True
+
+
 @dataclass(frozen=True, slots=True)
 class Worker:
-    """A gateway with its checked address."""
+    """A path to a gateway. With `tunnel`, the gateway's ID, `ip` and `port` are those of the tunnel's local end."""
 
     url: str
     host: str
     ip: str
     port: int
     tls: bool
+    tunnel: str = ""
+
+    def __post_init__(self) -> None:
+        is_address = is_host(self.ip) and _is_ip(self.ip) and 0 < self.port < 65536
+        if not (is_address and is_host(self.host) and re.fullmatch(r"[0-9a-f]*", self.tunnel)):
+            raise ValueError("its address is not http[s]://HOST:PORT: set its --advertise")
+
+    @property
+    def is_named(self) -> bool:
+        """Whether the URL has a host name rather than an IP address."""
+        return not _is_ip(self.host)
+
+
+@dataclass(slots=True)
+class Gateway:
+    """What the selector knows of one gateway."""
+
+    node: str
+    url: str
+    id: str
+    ready: bool = False
+    serving: Order | None = None
+    lag: int = 0
+    direct: Worker | None = None
+    problem: str = ""
+    """Why `direct` is None."""
+    paths: list[Worker] = field(default_factory=list)
+    """Those in use or on trial, its own address first."""
+    working: set[Worker] = field(default_factory=set)
+    """The paths that passed their last check."""
+    listed: bool = False
+    was_listed: bool = False
+    wants_tunnel: bool = False
+    direct_ok_s: float = 0.0
+    any_ok_s: float = 0.0
+    vanished_s: float = -math.inf
+    """When its host was last seen offline, or without a report."""
+    was_warned_of: bool = False
+    lookup: asyncio.Task[None] | None = None
+    lookup_due_s: float = 0.0
+
+    @property
+    def worker(self) -> Worker | None:
+        """The best path."""
+        return next((each for each in self.paths if each in self.working), next(iter(self.paths), None))
 
 
 class WorkerSelector:
@@ -48,50 +121,158 @@ class WorkerSelector:
         self._allows = allows
         self._max_lag = max_lag
         self._require_tls = require_tls
-        self._resolved: dict[tuple[str, str], Worker | None] = {}  # by (node, URL)
-        self._resolved_s = 0.0
-        self._chosen: set[tuple[str, Worker]] = set()
+        self._gateways: dict[tuple[str, str], Gateway] = {}  # by (node, URL)
 
-    async def select(self, fleet: FleetStatus) -> set[Worker]:
-        """Return the workers. A host whose report is pending, as after a restart of this daemon, keeps its place."""
-        lags = {(host.node, each.url): each.lag or 0 for host in fleet.hosts for each in host.gateways if each.ready}
-        due = [key for key in lags if key not in self._resolved]
-        if time.monotonic() > self._resolved_s + _RESOLVE_EVERY_S:
-            due, self._resolved_s = list(lags), time.monotonic()
-        self._resolved.update(zip(due, await asyncio.gather(*(self._resolve(*key) for key in due)), strict=True))
-        self._resolved = {key: self._resolved[key] for key in lags}
-        usable = {(key[0], worker): lags[key] for key, worker in self._resolved.items() if worker}
-        limit = min(usable.values(), default=0) + self._max_lag
-        pending = {host.node for host in fleet.hosts if host.source == "pending"}
-        self._chosen = {each for each in self._chosen if each[0] in pending}
-        self._chosen |= {each for each, lag in usable.items() if lag <= limit}
-        return {worker for _, worker in self._chosen}
+    @property
+    def gateways(self) -> list[Gateway]:
+        """All gateways as of the last selection, the unready and lagging ones too."""
+        return list(self._gateways.values())
 
-    async def _resolve(self, node: str, url: str) -> Worker | None:
+    async def select(
+        self,
+        fleet: FleetStatus,
+        tunnels: Tunnels | None = None,
+        up: AbstractSet[Worker] | None = None,
+        admits: Callable[[str, Order | None], bool] = lambda _gateway, _serving: True,
+    ) -> set[Worker]:
+        """Return the workers. `up` holds those of the last selection that pass their checks; None stands for all."""
+        now_s = time.monotonic()
+        self._update(fleet, now_s)
+        await self._resolve(now_s)
+        tunnels = tunnels or Tunnels()
+        connected = set(tunnels.connected)
+        urls = Counter(each.url for host in fleet.hosts if host.online for each in host.gateways)
+        for gateway in self._gateways.values():
+            if gateway.listed and up is not None:
+                gateway.working = {each for each in gateway.paths if each in up}
+            port = tunnels.ports.get(gateway.id, 0) if gateway.node in connected else None
+            self._choose_paths(gateway, port, now_s, is_ambiguous=urls[gateway.url] > 1)
+            if up is None:
+                gateway.working = set(gateway.paths)
+            self._watch(gateway, now_s)
+        usable = {key: each for key, each in self._gateways.items() if each.ready and admits(each.id, each.serving)}
+        limit = min((each.lag for each in usable.values() if each.working), default=math.inf) + self._max_lag
+        for key, gateway in self._gateways.items():
+            gateway.listed = key in usable and gateway.lag <= limit
+            gateway.was_listed |= gateway.listed
+        return {worker for each in self._gateways.values() if each.listed for worker in each.paths}
+
+    def unproven(self) -> set[Worker]:
+        """Return the workers that must pass a check before they get requests."""
+        return {worker for each in self._gateways.values() for worker in each.paths if worker not in each.working}
+
+    def reached(self) -> list[str]:
+        """Return the IDs of the ready gateways that pass their checks, or are left out only because they lag."""
+        ready = [each for each in self._gateways.values() if each.ready]
+        if not any(each.listed and each.working for each in ready):
+            return []
+        return sorted(each.id for each in ready if each.working or (each.paths and not each.was_listed))[:MAX_REACHED]
+
+    def wanted_tunnels(self) -> list[GatewayName]:
+        """Return the gateways that need a tunnel's port."""
+        wanted = [GatewayName(node=each.node, url=each.url) for each in self._gateways.values() if each.wants_tunnel]
+        return wanted[:MAX_REACHED]
+
+    def _update(self, fleet: FleetStatus, now_s: float) -> None:
+        """A gateway outlives its daemon's absence while it passes its checks. One that deregisters is dropped."""
+        earlier, self._gateways = self._gateways, {}
+        absent = {host.node for host in fleet.hosts if not host.online or host.source == "pending"}
+        for host in fleet.hosts:
+            for each in host.gateways:
+                key = host.node, each.url
+                gateway = earlier.get(key)
+                if gateway is None and (host.node in absent or not each.url):
+                    continue
+                if gateway is None:
+                    name = gateway_id(bytes.fromhex(host.node.zfill(64)), each.url).hex()
+                    gateway = Gateway(*key, name, direct_ok_s=now_s, any_ok_s=now_s)
+                gateway.lag = each.lag or 0
+                if host.node not in absent:
+                    gateway.ready, gateway.vanished_s = each.ready, -math.inf
+                    gateway.serving = None if each.serving is None else (host.epoch or 0, each.serving)
+                    self._gateways[key] = gateway
+        members = {host.node for host in fleet.hosts}
+        for key, gateway in earlier.items():
+            if gateway.node in absent:
+                gateway.vanished_s = now_s
+            is_away = gateway.node in members and now_s - gateway.vanished_s < _RETURN_S
+            if is_away and gateway.ready and now_s - gateway.any_ok_s < _VANISHED_S:
+                self._gateways[key] = gateway
+
+    def _choose_paths(self, gateway: Gateway, port: int | None, now_s: float, *, is_ambiguous: bool) -> None:
+        """`port` is None if the host has no tunnel, and 0 until the daemon has opened one for this gateway."""
         try:
-            return await self._check(node, url)
-        except ValueError as error:
-            _log.warning("gateway skipped", node=node[:10], url=ascii(url), reason=str(error))
-            return None
-        except OSError as error:
-            _log.warning("cannot resolve a gateway", node=node[:10], url=url, reason=str(error) or "timed out")
-            return self._resolved.get((node, url))
+            tls, host, _ = self._parse(gateway.url)
+        except ValueError:
+            return
+        tunnel = Worker(gateway.url, host, "127.0.0.1", port, tls, gateway.id) if port else None
+        # Several hosts with one URL have a private or loopback address, which leads to at most one of them.
+        direct = None if is_ambiguous and port is not None else gateway.direct
+        if direct in gateway.working:
+            gateway.wants_tunnel, gateway.direct_ok_s = False, now_s
+        elif direct is None or (gateway.listed and now_s - gateway.direct_ok_s > _FALLBACK_S):
+            gateway.wants_tunnel = True
+        elif not gateway.listed:
+            gateway.direct_ok_s = now_s
+        gateway.wants_tunnel &= port is not None
+        gateway.paths = [each for each in (direct, tunnel if gateway.wants_tunnel else None) if each]
+        gateway.working &= set(gateway.paths)
 
-    async def _check(self, node: str, url: str) -> Worker:
+    def _watch(self, gateway: Gateway, now_s: float) -> None:
+        if gateway.working or not gateway.listed:
+            gateway.any_ok_s, gateway.was_warned_of = now_s, False
+        elif now_s - gateway.any_ok_s > _WARN_S and not gateway.was_warned_of:
+            gateway.was_warned_of = True
+            _log.warning(
+                "gateway not reachable",
+                node=gateway.node[:10],
+                url=ascii(gateway.url),
+                reason=gateway.problem or "it fails the health check",
+                tunnel="fails the health check" if gateway.wants_tunnel else "none",
+            )
+
+    async def _resolve(self, now_s: float) -> None:
+        started = []
+        for gateway in self._gateways.values():
+            if now_s >= gateway.lookup_due_s:
+                gateway.lookup_due_s = math.inf
+                gateway.lookup = asyncio.create_task(self._look_up(gateway))
+                started.append(gateway.lookup)
+        if started:
+            await asyncio.wait(started, timeout=_RESOLVE_WAIT_S)
+
+    async def _look_up(self, gateway: Gateway) -> None:
+        again_s = _RESOLVE_EVERY_S
+        try:
+            gateway.direct, gateway.problem = await self._check(gateway.node, gateway.url), ""
+        except ValueError as error:
+            gateway.direct, gateway.problem = None, str(error)
+        except OSError as error:  # the last address stays
+            gateway.problem, again_s = f"cannot resolve its name: {error}", _RESOLVE_AGAIN_S
+        gateway.lookup_due_s = time.monotonic() + again_s
+
+    def _parse(self, url: str) -> tuple[bool, str, int]:
+        """Return whether a URL is https, its host and its port. Raises ValueError."""
         match = _URL.fullmatch(url)
-        if match is None or not 0 < int(match[4] or 80) < 65536:
+        if match is None or not 0 < int(match[4] or 80) < 65536 or not is_host(match[2] or match[3]):
             raise ValueError("its address is not http[s]://HOST:PORT: set its --advertise")
-        tls, host = match[1] == "https", match[2] or match[3]
+        tls = match[1] == "https"
         if self._require_tls and not tls:
             raise ValueError("--ca-file requires https: give the gateway --tls-cert")
-        port = int(match[4] or (443 if tls else 80))
-        async with asyncio.timeout(_RESOLVE_TIMEOUT_S):
+        return tls, match[2] or match[3], int(match[4] or (443 if tls else 80))
+
+    async def _check(self, node: str, url: str) -> Worker:
+        tls, host, port = self._parse(url)
+        addresses = [host]
+        if not _is_ip(host):
             found = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
-        for *_, address in sorted(found):  # IPv4 first
-            ip = ipaddress.ip_address(address[0])
-            ip = getattr(ip, "ipv4_mapped", None) or getattr(ip, "sixtofour", None) or ip
-            if self._allows(ip) or (node == self._me and ip.is_loopback):
-                return Worker(url, host, str(address[0]), port, tls)
+            addresses = [str(address[0]) for *_, address in sorted(found)]  # IPv4 first
+        for address in addresses:
+            with contextlib.suppress(ValueError):
+                ip = ipaddress.ip_address(address)
+                ip = getattr(ip, "ipv4_mapped", None) or getattr(ip, "sixtofour", None) or ip
+                if self._allows(ip) or (node == self._me and ip.is_loopback):
+                    return Worker(url, host, address, port, tls)
         raise ValueError(
             "its address is loopback, link-local or reserved: set its --listen, or node.dial_networks here"
         )

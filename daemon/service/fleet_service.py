@@ -13,18 +13,20 @@ import msgspec
 
 from ...protocol.errors import MessageError
 from ...protocol.gossip.barrier import Quorum, recheck_s, tally
-from ...protocol.gossip.fleet_table import HostState, Source
+from ...protocol.gossip.fleet_table import HostState, RouterState, Source
 from ...protocol.gossip.report_tree import LocalHost
 from ...protocol.ids import check_stream_name
 from ...protocol.wire.manifest import Subject
-from ...protocol.wire.reports import Order, Role, StreamReport
+from ...protocol.wire.reports import Order, Role, StreamReport, gateway_id
 from ..client.errors import BarrierTimeoutError, InvalidRequestError, UnknownStreamError
-from ..client.fleet import BarrierResult, FleetStatus, Registration, Until
+from ..client.fleet import BarrierResult, FleetStatus, Registration, RouterRegistration, Tunnels, Until
 from ..config.schema import Node
 from ..net.driver import SwarmDriver
 from ..pki.identity import Identity
 from ..replica.replica import Replica
 from ..telemetry.timeline import Timelines
+from ..tunnel._dialer import LocalGateway
+from ._routing import Routing
 from .fleet_views import fleet_hosts, shortened, timeout_message
 from .gateway_registry import GatewayRegistry
 
@@ -61,7 +63,9 @@ class FleetService:
         self._publishes: dict[str, tuple[Order, int]] = {}
         self._updated = asyncio.Event()
         self._subscribed_s = 0.0
-        self._tree.local = LocalHost(identity.node_key, config.name or socket.gethostname(), self._describe, self._wake)
+        self.routing = Routing(driver, self._tunneled if config.tunnel else dict, self.changed)
+        name = config.name or socket.gethostname()
+        self._tree.local = LocalHost(identity.node_key, name, self._describe, self._wake, self.routing.reached)
 
     # -- this host ------------------------------------------------------------------------------------------
 
@@ -80,6 +84,17 @@ class FleetService:
         """Register a local gateway, or remove it with None. Raises InvalidRequestError."""
         for stream in self._gateways.put(name, registration):
             self.changed(stream)
+        self.routing.wake()
+
+    async def register_router(self, name: str, router: RouterRegistration | None) -> Tunnels:
+        """Register a local router, or remove it with None. Raises InvalidRequestError or UnavailableError."""
+        if router is None:
+            self.routing.remove(name)
+            return Tunnels()
+        return await self.routing.put(name, router)
+
+    def _tunneled(self) -> dict[str, LocalGateway]:
+        return {gateway_id(self._driver.node, url).hex(): each for url, each in self._gateways.local().items()}
 
     def _describe(self, stream: str) -> StreamReport:
         gateways, replica = self._gateways.of(stream), self._replicas.get(stream)
@@ -143,7 +158,8 @@ class FleetService:
         while True:
             hosts, latest = self._observe(stream), self._latest(stream)
             epoch = latest[0] if latest else self._gossip.next_epoch(stream)
-            count = tally(hosts, (epoch, version), quorum, until)
+            routers = self._routers(stream)
+            count = tally(hosts, (epoch, version), quorum, until, routers)
             left_s = deadline_s - time.monotonic()
             if count.met or (left_s <= 0 and not self._is_first_round(hosts)):
                 break
@@ -155,7 +171,7 @@ class FleetService:
             required=count.required,
             reached=len(count.reached),
             total=len(count.reached) + len(count.stragglers),
-            stragglers=fleet_hosts(count.stragglers, self._published(stream)),
+            stragglers=fleet_hosts(count.stragglers, self._published(stream), routers),
         )
         if count.met:
             return result
@@ -173,7 +189,13 @@ class FleetService:
 
     def _status(self, stream: str, hosts: list[HostState]) -> FleetStatus:
         epoch, latest = self._latest(stream) or (None, None)
-        return FleetStatus(stream=stream, epoch=epoch, latest=latest, hosts=fleet_hosts(hosts, self._published(stream)))
+        listed = fleet_hosts(hosts, self._published(stream), self._routers(stream))
+        return FleetStatus(stream=stream, epoch=epoch, latest=latest, hosts=listed)
+
+    def _routers(self, stream: str) -> list[RouterState]:
+        """Return the routers that must reach a gateway: this node's, so that others cannot hold it up, or else all."""
+        routers = self._tree.routers(stream, self._driver.swarm.presence.online(), time.monotonic())
+        return [each for each in routers if each.node == self._driver.node] or routers
 
     def _latest(self, stream: str) -> Order | None:
         header = self._gossip.head_header(stream)

@@ -6,9 +6,9 @@ from bisect import bisect_right
 from collections.abc import Iterable, Sequence
 from typing import Final
 
-from ...protocol.gossip.fleet_table import HostState
+from ...protocol.gossip.fleet_table import HostState, RouterState
 from ...protocol.ids import short
-from ...protocol.wire.reports import MAX_TEXT, Order
+from ...protocol.wire.reports import MAX_TEXT, GatewayReport, Order
 from ..client.fleet import BarrierResult, FleetGateway, FleetHost, Until
 
 _NAMED: Final = 20
@@ -22,14 +22,23 @@ def shortened(problem: str) -> str:
     return (text[:MAX_TEXT].rpartition(" ")[0] or text[: MAX_TEXT - 1]) + "…"
 
 
-def fleet_hosts(hosts: Iterable[HostState], published: Sequence[Order]) -> list[FleetHost]:
+def fleet_hosts(
+    hosts: Iterable[HostState], published: Sequence[Order], routers: Sequence[RouterState] = ()
+) -> list[FleetHost]:
     """Describe hosts, sorted by site and name. `published` lists the stream's versions in ascending order."""
-    return sorted((_host(each, published) for each in hosts), key=lambda each: (each.site, each.name, each.node))
+    described = (_host(each, published, routers) for each in hosts)
+    return sorted(described, key=lambda each: (each.site, each.name, each.node))
 
 
-def _host(host: HostState, published: Sequence[Order]) -> FleetHost:
+def _host(host: HostState, published: Sequence[Order], routers: Sequence[RouterState]) -> FleetHost:
     def lag(order: Order | None) -> int | None:
         return None if order is None else len(published) - bisect_right(published, order)
+
+    def is_ready(gateway: GatewayReport) -> bool:
+        return host.online and not gateway.problem and gateway.serving is not None
+
+    def missed_by(gateway: GatewayReport) -> RouterState | None:
+        return next((each for each in routers if not each.reaches(host.node, gateway.url)), None)
 
     report, serving = host.report, host.serving if host.online else None
     loads = [each.load_ms for each in report.gateways if each.load_ms is not None and serving == report.committed]
@@ -39,6 +48,8 @@ def _host(host: HostState, published: Sequence[Order]) -> FleetHost:
         "rebuild": report.rebuild_ms,
         "load": max(loads, default=None),
     }
+    problems = [report.problem, *(each.problem for each in report.gateways)]
+    problems += [_unreachable(router) for each in report.gateways if is_ready(each) and (router := missed_by(each))]
     return FleetHost(
         name=host.name or next(iter(host.record.addresses), short(host.node)),
         node=host.node.hex(),
@@ -54,17 +65,23 @@ def _host(host: HostState, published: Sequence[Order]) -> FleetHost:
         gateways=[
             FleetGateway(
                 url=each.url,
-                ready=host.online and not each.problem and each.serving is not None,
+                ready=is_ready(each),
                 serving=each.serving[1] if each.serving else None,
                 lag=lag(each.serving),
                 problem=each.problem,
                 method=each.method,
+                reachable=missed_by(each) is None if routers and each.url else None,
             )
             for each in report.gateways
         ],
-        problem=report.problem or next((each.problem for each in report.gateways if each.problem), ""),
+        problem=next(filter(None, problems), ""),
         seconds={stage: ms / 1000 for stage, ms in stages.items() if ms is not None},
     )
+
+
+def _unreachable(router: RouterState) -> str:
+    text = f"gateway not reachable from the router on {router.name or short(router.node)}"
+    return text if router.record.addresses else text + ", whose node has no address for tunnels: set its node.advertise"
 
 
 def timeout_message(result: BarrierResult, latest: int | None) -> str:

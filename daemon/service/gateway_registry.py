@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ipaddress
 import re
 import time
 from collections.abc import Callable
@@ -10,6 +11,8 @@ from dataclasses import dataclass
 from ...protocol.wire.reports import MAX_GATEWAYS, MAX_TEXT, GatewayReport, Order
 from ..client.errors import InvalidRequestError
 from ..client.fleet import Registration
+from ..config.units import parse_address
+from ..tunnel._dialer import LocalGateway
 from .fleet_views import shortened
 
 
@@ -19,6 +22,8 @@ class _Gateway:
     worker: bool
     streams: dict[str, GatewayReport]
     refusals: dict[str, str]
+    url: str
+    local: LocalGateway | None
 
 
 class GatewayRegistry:
@@ -58,13 +63,22 @@ class GatewayRegistry:
             method = served.method if served else ""
             streams[stream] = GatewayReport(url, order, shortened(registration.problem), method, load_ms)
         self._gateways[name] = _Gateway(
-            self._clock() + registration.ttl_s, registration.worker, streams, registration.refusals
+            self._clock() + registration.ttl_s,
+            registration.worker,
+            streams,
+            registration.refusals,
+            url,
+            _local(registration),
         )
         return {*before, *streams}
 
     def of(self, stream: str) -> tuple[GatewayReport, ...]:
         """Return the gateways that follow a stream."""
         return tuple(each.streams[stream] for _, each in sorted(self._live().items()) if stream in each.streams)
+
+    def local(self) -> dict[str, LocalGateway]:
+        """Return the gateways whose address on this host is known, by URL."""
+        return {each.url: each.local for each in self._live().values() if each.local}
 
     def refusal(self, stream: str) -> str:
         """Return why a gateway refused the stream's newest version, or ""."""
@@ -78,3 +92,19 @@ class GatewayRegistry:
         now_s = self._clock()
         self._gateways = {name: each for name, each in self._gateways.items() if each.expires_s > now_s}
         return self._gateways
+
+
+def _local(registration: Registration) -> LocalGateway | None:
+    """Return where this daemon reaches a gateway, if that is known. Raises InvalidRequestError."""
+    try:
+        host, port = parse_address(registration.listen or registration.url.partition("://")[2].rstrip("/"))
+        ip = ipaddress.ip_address(host)
+    except ValueError:
+        if registration.listen:
+            raise InvalidRequestError(f"listen: {registration.listen!r} is not IP:PORT", remedy="") from None
+        return None
+    if ip.is_unspecified:
+        host = "127.0.0.1" if ip.version == 4 else "::1"
+    elif not (registration.listen or ip.is_loopback):
+        return None
+    return LocalGateway((host, port), frozenset(registration.streams), ip.is_loopback)

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from fractions import Fraction
 from typing import Literal, Self
 
 from ..wire.reports import Order, Role
-from .fleet_table import HostState, Source
+from .fleet_table import HostState, RouterState, Source
 
 Until = Literal["committed", "serving"]
 
@@ -59,14 +59,18 @@ def counts(host: HostState, until: Until) -> bool:
     return host.online and (host.report.role in roles or bool(host.report.gateways))
 
 
-def tally(hosts: Iterable[HostState], target: Order, quorum: Quorum, until: Until) -> Tally:
-    """Compare the hosts with `target`. A later version also satisfies it."""
+def tally(
+    hosts: Iterable[HostState], target: Order, quorum: Quorum, until: Until, routers: Sequence[RouterState] = ()
+) -> Tally:
+    """Compare the hosts with `target`, or a later version. A host serves only if all `routers` reach its gateways."""
     reached: list[HostState] = []
     stragglers: list[HostState] = []
     for host in hosts:
         if counts(host, until):
             has = host.serving if until == "serving" else host.report.committed
             is_there = host.source is not Source.PENDING and has is not None and has >= target
+            if is_there and until == "serving":
+                is_there = all(each.reaches(host.node, one.url) for each in routers for one in host.report.gateways)
             (reached if is_there else stragglers).append(host)
     return Tally(quorum.of(len(reached) + len(stragglers)), reached, stragglers)
 

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from collections.abc import Set as AbstractSet
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Final
 
 from ..wire.manifest import NodeRecord
-from ..wire.reports import HostReport, Order, Role, StreamReport
+from ..wire.reports import REACHED_ID_BYTES, HostReport, Order, Role, StreamReport, gateway_id
 from .membership import said_at_s
 from .state import Gossip
 
@@ -46,11 +46,26 @@ class HostState:
         return min(versions) if versions and len(versions) == len(self.report.gateways) else None
 
 
+@dataclass(frozen=True, slots=True)
+class RouterState:
+    """An online node that routes a stream. It reaches no gateway until it has reported."""
+
+    node: bytes
+    name: str
+    record: NodeRecord
+    reached: frozenset[bytes]
+
+    def reaches(self, node: bytes, url: str) -> bool:
+        """Return whether requests get to a node's gateway. An engine that reports no URL asks for none."""
+        return not url or gateway_id(node, url)[:REACHED_ID_BYTES] in self.reached
+
+
 @dataclass(slots=True)
 class _Entry:
     latest: HostReport
     received_s: float
     streams: dict[str, StreamReport]
+    reached: dict[str, frozenset[bytes]] = field(default_factory=dict)
 
 
 class FleetTable:
@@ -65,9 +80,15 @@ class FleetTable:
     def add(self, report: HostReport, streams: AbstractSet[str], now_s: float) -> None:
         """Store what a verified report says about `streams`."""
         old = self._entries.get(report.node)
-        kept = old.streams if old and old.latest.incarnation == report.incarnation else {}
+        kept, reached = (old.streams, old.reached) if old and old.latest.incarnation == report.incarnation else ({}, {})
         kept.update((each.stream, each) for each in report.streams if each.stream in streams)
-        self._entries[report.node] = _Entry(report, now_s, kept)
+        for state in report.streams:
+            reached.pop(state.stream, None)
+        for router in report.routers:
+            if router.stream in streams:
+                starts = range(0, len(router.reached), REACHED_ID_BYTES)
+                reached[router.stream] = frozenset(router.reached[at : at + REACHED_ID_BYTES] for at in starts)
+        self._entries[report.node] = _Entry(report, now_s, kept, reached)
         self._asked[report.node] = report.incarnation
         self._deadlines.pop(report.node, None)
 
@@ -75,6 +96,7 @@ class FleetTable:
         """Forget a stream that is no longer observed."""
         for entry in self._entries.values():
             entry.streams.pop(stream, None)
+            entry.reached.pop(stream, None)
 
     def begin_round(self, now_s: float) -> None:
         """Expect an answer from every node that can report. A restarted node gets a new deadline."""
@@ -130,6 +152,20 @@ class FleetTable:
                 age_s = now_s - heard_s[node]
             hosts.append(HostState(node, name, record, report, source, online, age_s))
         return hosts
+
+    def routers(
+        self, stream: str, present: Mapping[bytes, NodeRecord], heard_s: Mapping[bytes, float], now_s: float
+    ) -> list[RouterState]:
+        """Return the online nodes that route a stream. The arguments are those of `hosts`."""
+        routers = []
+        for node, record in self._gossip.nodes.items():
+            if stream not in record.routing or record.stopped:
+                continue
+            entry = self._entries.get(node)
+            if node in heard_s or ((entry or node in present) and self._deadlines.get(node, now_s) >= now_s):
+                reached = entry.reached.get(stream) if entry else None
+                routers.append(RouterState(node, entry.latest.name if entry else "", record, reached or frozenset()))
+        return routers
 
 
 def _from_record(record: NodeRecord, stream: str, source: Source) -> StreamReport:

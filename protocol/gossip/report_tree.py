@@ -20,10 +20,10 @@ from ..swarm.effects import Effect, Send
 from ..swarm.peer import PeerState
 from ..wire.manifest import NodeRecord
 from ..wire.messages import Report, Subscribe
-from ..wire.reports import MAX_SUBSCRIBED, HostReport, StreamReport, Subscription
+from ..wire.reports import MAX_SUBSCRIBED, HostReport, RouterReport, StreamReport, Subscription
 from ..wire.serialization import pack
 from ..wire.signatures import peek, sign, verify
-from .fleet_table import FleetTable, HostState
+from .fleet_table import FleetTable, HostState, RouterState
 from .state import Gossip
 
 ROUND_S: Final = 10.0
@@ -49,6 +49,8 @@ class LocalHost:
     name: str
     describe: Callable[[str], StreamReport]
     updated: Callable[[], None]
+    reached: Callable[[str], bytes | None] = lambda _stream: None
+    """Returns `RouterReport.reached` for a stream that is routed here."""
 
 
 @dataclass(slots=True)
@@ -61,7 +63,7 @@ class _Branch:
     expires_s: float
     forwarded: dict[bytes, tuple[int, int]]  # node -> (round, serial) of its last report
     children: set[int]
-    sent: dict[str, StreamReport] = field(default_factory=dict)
+    sent: dict[str, tuple[StreamReport, bytes | None]] = field(default_factory=dict)
 
 
 class ReportTree:
@@ -102,8 +104,14 @@ class ReportTree:
 
     def hosts(self, stream: str, present: Mapping[bytes, NodeRecord], now_s: float) -> list[HostState]:
         """Return the hosts of an observed stream. `present` holds the nodes that gossip considers online."""
-        heard_s = {peer.node: peer.heard_at_s for peer in self._peers.values() if peer.record}
-        return self._table.hosts(stream, present, heard_s | {self._me: now_s}, now_s)
+        return self._table.hosts(stream, present, self._heard_s(now_s), now_s)
+
+    def routers(self, stream: str, present: Mapping[bytes, NodeRecord], now_s: float) -> list[RouterState]:
+        """Return the online routers of an observed stream."""
+        return self._table.routers(stream, present, self._heard_s(now_s), now_s)
+
+    def _heard_s(self, now_s: float) -> dict[bytes, float]:
+        return {peer.node: peer.heard_at_s for peer in self._peers.values() if peer.record} | {self._me: now_s}
 
     def begin_round(self, now_s: float) -> None:
         """Flood this node's subscription."""
@@ -221,9 +229,10 @@ class ReportTree:
         batch: list[StreamReport] = []
         size = 0
         for state in map(self.local.describe, streams):
-            if branch.sent.get(state.stream) != state:
-                branch.sent[state.stream] = state
-                added = len(pack(state))
+            reached = self.local.reached(state.stream)
+            if branch.sent.get(state.stream) != (state, reached):
+                branch.sent[state.stream] = state, reached
+                added = len(pack(state)) + len(reached or b"")
                 if batch and size + added > _BATCH_BYTES:
                     self._send(branch, batch, now_s)
                     batch, size = [], 0
@@ -236,8 +245,10 @@ class ReportTree:
         local, own, asked = self.local, self._gossip.nodes.get(self._me), branch.subscription
         if local is not None and own is not None:
             serial = self._next_serial()
+            sent = (branch.sent[each.stream] for each in states)
+            routers = tuple(RouterReport(state.stream, reached) for state, reached in sent if reached is not None)
             report = HostReport(
-                asked.observer, asked.round, self._me, own.incarnation, serial, local.name, tuple(states), lost
+                asked.observer, asked.round, self._me, own.incarnation, serial, local.name, tuple(states), lost, routers
             )
             self._deliver(branch, report, Report(sign(report, local.key)), now_s)
 

@@ -13,11 +13,12 @@ import msgspec
 
 from ..ids import Attempt, ChunkSize, Counter, Digest, Key, MaybeDigest, Ordinal, StreamName
 
+MAX_ROUTING: Final = 32
 MAX_LABEL: Final = 256
 PAGE_ENTRIES: Final = 64
 """Most chunks that one index page lists; the head flushes a page at that many, or after 50 ms."""
 
-REVISION: Final = 1
+REVISION: Final = 2
 """This release's revision of format 1. The first release is revision 0: it ignores extra fields, but it closes a
 connection on a message type that it does not know."""
 
@@ -128,6 +129,8 @@ class NodeRecord(msgspec.Struct, frozen=True, array_like=True, omit_defaults=Tru
     """The streams of which this trainer node only seeds its own part. It downloads and relays none of their chunks."""
     follow: Annotated[tuple[Label, ...], msgspec.Meta(max_length=32)] = ("*",)
     """Globs of the streams that the node downloads; the default also stands for a list that is too long."""
+    routing: Annotated[tuple[StreamName, ...], msgspec.Meta(max_length=MAX_ROUTING)] = ()
+    """The streams that have a router on this node. Hosts with a gateway for one of them open a tunnel to it."""
 
     @property
     def all_heads(self) -> tuple[Head, ...]:

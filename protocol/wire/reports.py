@@ -7,13 +7,16 @@ from typing import Annotated, ClassVar, Final
 
 import msgspec
 
-from ..ids import Attempt, Counter, Digest, StreamName
+from ..ids import Attempt, Counter, Digest, StreamName, digest
 
 MAX_SUBSCRIBED: Final = 768
 """Streams that fit in one subscription; more than a cluster can hold."""
 MAX_GATEWAYS: Final = 32
 """Gateways per host. With MAX_TEXT, this keeps one stream's report within a frame."""
 MAX_TEXT: Final = 200
+MAX_REACHED: Final = 8192
+"""Gateways per router."""
+REACHED_ID_BYTES: Final = 4
 
 Order = tuple[Counter, Counter]
 """(epoch, version)."""
@@ -52,6 +55,18 @@ class StreamReport(msgspec.Struct, frozen=True, array_like=True):
     rebuild_ms: Counter | None = None
 
 
+def gateway_id(node: bytes, url: str) -> bytes:
+    """Return the 8 bytes that name a gateway in the fleet. Its URL alone does not: private addresses repeat."""
+    return digest(node + url.encode())[:8]
+
+
+class RouterReport(msgspec.Struct, frozen=True, array_like=True):
+    """The gateways to which a node's router can send requests, as the first REACHED_ID_BYTES of each one's ID."""
+
+    stream: StreamName
+    reached: Annotated[bytes, msgspec.Meta(max_length=MAX_REACHED * REACHED_ID_BYTES)]
+
+
 class Subscription(msgspec.Struct, frozen=True, array_like=True):
     """Asks every node to report these streams, now and whenever they change. Signed by the observer."""
 
@@ -61,10 +76,11 @@ class Subscription(msgspec.Struct, frozen=True, array_like=True):
     streams: Annotated[tuple[StreamName, ...], msgspec.Meta(max_length=MAX_SUBSCRIBED)]
 
 
-class HostReport(msgspec.Struct, frozen=True, array_like=True):
+class HostReport(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     """Answers one round of a subscription, in as many reports as the streams need. Signed by `node`."""
 
     domain: ClassVar[bytes] = b"patchswarm report 1\0"
+    min_fields: ClassVar[int] = 8
     observer: Digest
     round: Counter
     node: Digest
@@ -74,3 +90,5 @@ class HostReport(msgspec.Struct, frozen=True, array_like=True):
     streams: Annotated[tuple[StreamReport, ...], msgspec.Meta(max_length=MAX_SUBSCRIBED)]
     lost: Annotated[tuple[Digest, ...], msgspec.Meta(max_length=16)] = ()
     """Peers that reported through this node and have disconnected."""
+    routers: Annotated[tuple[RouterReport, ...], msgspec.Meta(max_length=MAX_SUBSCRIBED)] = ()
+    """For those of `streams` that this node routes."""

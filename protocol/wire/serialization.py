@@ -24,12 +24,13 @@ def pack(value: Any) -> bytes:
     """MessagePack of a struct: the same bytes for the same value.
 
     A struct with `omit_defaults` loses its trailing fields that have their defaults, so a field added to it does not
-    change the bytes of older values. msgspec does this only for structs that it encodes as maps.
+    change the bytes of older values. msgspec does this only for structs that it encodes as maps. The first
+    `min_fields` fields of a struct that has this attribute always stay.
     """
     config = getattr(value, "__struct_config__", None)
     if config is not None and config.omit_defaults and config.array_like:
         fields, defaults = list(msgspec.structs.astuple(value)), list(value.__struct_defaults__)
-        while defaults and fields[-1] == defaults.pop():
+        while defaults and len(fields) > getattr(value, "min_fields", 0) and fields[-1] == defaults.pop():
             fields.pop()
         value = fields if config.tag is None else [config.tag, *fields]
     return _encoder.encode(value)

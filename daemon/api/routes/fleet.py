@@ -1,4 +1,4 @@
-"""Serve the fleet's host list, the barrier and gateway registration."""
+"""Serve the fleet's host list, the barrier, and the registration of gateways and routers."""
 
 from __future__ import annotations
 
@@ -7,8 +7,14 @@ from typing import Annotated, Any, Protocol
 import msgspec
 
 from ....protocol.gossip.barrier import Quorum
-from ...client.errors import BarrierTimeoutError, ForbiddenError, InvalidRequestError, UnknownStreamError
-from ...client.fleet import BarrierResult, FleetStatus, Registration, Until
+from ...client.errors import (
+    BarrierTimeoutError,
+    ForbiddenError,
+    InvalidRequestError,
+    UnavailableError,
+    UnknownStreamError,
+)
+from ...client.fleet import BarrierResult, FleetStatus, Registration, RouterRegistration, Tunnels, Until
 from ...client.schemas import MAX_WAIT_S
 from ..auth import Right
 from ..router import MAX_VERSION, Call, Endpoint, Nothing
@@ -42,6 +48,10 @@ class FleetBackend(Protocol):
 
     def register(self, name: str, registration: Registration | None) -> None:
         """Register a local gateway, or remove it with None."""
+        ...
+
+    async def register_router(self, name: str, router: RouterRegistration | None) -> Tunnels:
+        """Register a local router, or remove it with None."""
         ...
 
 
@@ -100,6 +110,29 @@ class FleetEndpoints:
                 problems=(ForbiddenError,),
                 right=Right.PUBLISH,
             ),
+            Endpoint(
+                "PUT",
+                "/v1/routers/{name}",
+                "Report what a router on this host reaches, and get ports that lead through tunnels",
+                self._register_router,
+                Nothing,
+                RouterRegistration,
+                Tunnels,
+                problems=(InvalidRequestError, ForbiddenError, UnavailableError),
+                right=Right.PUBLISH,
+                max_body_bytes=4 * 1024 * 1024,
+            ),
+            Endpoint(
+                "DELETE",
+                "/v1/routers/{name}",
+                "Remove a router from the fleet",
+                self._remove_router,
+                Nothing,
+                Nothing,
+                status=204,
+                problems=(ForbiddenError,),
+                right=Right.PUBLISH,
+            ),
         )
 
     async def _status(self, call: Call[Nothing, Nothing]) -> FleetStatus:
@@ -119,3 +152,9 @@ class FleetEndpoints:
 
     async def _remove(self, call: Call[Nothing, Nothing]) -> None:
         self._node.hosts.register(call.name, None)
+
+    async def _register_router(self, call: Call[Nothing, RouterRegistration]) -> Tunnels:
+        return await self._node.hosts.register_router(call.name, call.body)
+
+    async def _remove_router(self, call: Call[Nothing, Nothing]) -> None:
+        await self._node.hosts.register_router(call.name, None)

@@ -2,12 +2,19 @@
 
 import asyncio
 import contextlib
+import io
+import json
+import re
+import shutil
 import ssl
+import time
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 
 import aiohttp
 import pytest
+from aiohttp import test_utils, web
 from click.testing import CliRunner
 from daemon.gateway.drivers.contract_engine import write_weights
 from daemon.gateway.drivers.contract_vllm import ContractVllm
@@ -17,8 +24,8 @@ from support.certificates import write_certificate
 
 from daemon.gateway import host
 from patchswarm.daemon.cli import main
-from patchswarm.daemon.errors import ConfigError
-from patchswarm.daemon.gateway.access import Access, server_tls
+from patchswarm.daemon.errors import BadInputError, ConfigError
+from patchswarm.daemon.gateway.access import ATTEMPTS_HEADER, STATUS_HEADER, Access, server_tls
 from patchswarm.daemon.route.haproxy import Haproxy, RouterConfig, RouterError, find_haproxy, run_haproxy
 from patchswarm.daemon.route.workers import Worker
 
@@ -69,6 +76,37 @@ async def site(root):
             return haproxy, host.Gateway(f"{scheme}://127.0.0.1:{config.listen[1]}", session, None)
 
         yield SimpleNamespace(gateway=gateway, router=router)
+
+
+@pytest.fixture
+async def stub():
+    """A router with memory for two large requests, and a server that records each attempt's share and size."""
+    seen, release = [], asyncio.Event()
+
+    async def answer(request):
+        if request.path != "/health":
+            seen.append((request.headers.get(ATTEMPTS_HEADER, "1"), len(await request.read())))
+        if request.path == "/hold":
+            await release.wait()
+        if request.path == "/lagging":
+            return web.Response(status=503, headers={STATUS_HEADER: "409"})
+        return web.Response(status=504 if request.path == "/timeout" else 200)
+
+    async def post(path, size):
+        async with session.post(url + path, data=bytes(size)) as response:
+            return response.status
+
+    app = web.Application(client_max_size=2**22)
+    app.router.add_route("*", "/{path}", answer)
+    config = RouterConfig(listen=("127.0.0.1", free_port()), retry_memory_bytes=4 * 2**20)
+    url, connector = f"http://127.0.0.1:{config.listen[1]}", aiohttp.TCPConnector(limit=0)
+    async with (
+        test_utils.TestServer(app) as server,
+        run_haproxy(config) as haproxy,
+        aiohttp.ClientSession(connector=connector) as session,
+    ):
+        await haproxy.sync([Worker("", "127.0.0.1", "127.0.0.1", server.port, tls=False)])
+        yield SimpleNamespace(url=url, session=session, haproxy=haproxy, seen=seen, release=release, post=post)
 
 
 async def complete(client, headers=None, path="/v1/completions", **body):
@@ -158,6 +196,153 @@ async def test_an_haproxy_started_from_the_printed_configuration_is_managed(site
     finally:
         process.terminate()
         await process.wait()
+
+
+@pytest.mark.parametrize("chunked", [False, True])
+async def test_the_attempts_of_a_request_of_any_size_add_up_to_its_wait(stub, chunked):
+    async def pieces(size):
+        for start in range(0, size, 5000):
+            yield bytes(min(5000, size - start))
+
+    for size in (100, 65_000, 65_400, 68_000, 70_000, 500_000, 1_048_000, 1_048_500, 1_051_000, 1_500_000):
+        stub.seen.clear()
+        body = pieces(size) if chunked else io.BytesIO(bytes(size))
+        async with stub.session.post(f"{stub.url}/lagging", data=body, headers={ATTEMPTS_HEADER: "500"}) as response:
+            assert response.status == 409
+        assert stub.seen == ([("10", size)] * 10 if size <= 1_048_000 else [("1", size)])
+
+
+async def test_large_requests_beyond_the_retry_memory_get_one_attempt_with_the_whole_wait(stub):
+    held = [asyncio.create_task(stub.post("/hold", 200_000)) for _ in range(2)]
+    await until(lambda: len(stub.seen) == 2)
+    assert [await stub.post("/lagging", size) for size in (200_000, 100)] == [409, 409]
+    assert stub.seen[2:] == [("1", 200_000)] + [("10", 100)] * 10
+    stub.release.set()
+    assert await asyncio.gather(*held) == [200, 200]
+
+
+async def test_small_requests_do_not_take_large_buffers(stub):
+    def resident_bytes():
+        status = Path(f"/proc/{stub.haproxy._process.pid}/status").read_text()
+        return 1024 * int(re.search(r"VmRSS:\s*(\d+)", status)[1])
+
+    before, held = resident_bytes(), [asyncio.create_task(stub.post("/hold", 100)) for _ in range(200)]
+    await until(lambda: len(stub.seen) == 200)
+    assert resident_bytes() - before < 200 * 128 * 1024
+    stub.release.set()
+    assert set(await asyncio.gather(*held)) == {200}
+
+
+@pytest.mark.parametrize("size", [100, 200_000])
+async def test_a_timeout_at_the_gateway_is_not_retried(stub, size):
+    assert await stub.post("/timeout", size) == 504
+    assert len(stub.seen) == 1
+
+
+@pytest.mark.parametrize("prompt", ["hi", "long " * 40_000], ids=["small", "large"])
+async def test_a_generation_beyond_the_read_timeout_runs_once_and_marks_nothing_down(site, prompt):
+    gateway = await site.gateway(1)
+    haproxy, client = await site.router([gateway], read_timeout_s=1.0)
+    await gateway.engine.allow(0)
+    answer = await complete(client, prompt=prompt)
+    assert (answer.status, answer.json()["error"]["type"]) == (504, "RouterTimeout")
+    await gateway.engine.until(lambda: gateway.engine.generated and not gateway.engine.running)  # it was aborted
+    assert len(gateway.engine.generated) == 1
+    assert await haproxy.up([gateway.worker]) == {gateway.worker}
+
+
+async def test_a_prompt_too_large_to_retry_waits_as_long_as_it_asks(site):
+    _, client = await site.router([await site.gateway(1)])
+    body = {"model": "model", "prompt": "long " * 250_000, "weight_version": {"min_version": 2, "wait_s": 1.5}}
+    start_s = time.monotonic()
+    async with client.session.post(
+        f"{client.url}/v1/completions", data=io.BytesIO(json.dumps(body).encode())
+    ) as answer:
+        assert answer.status == 409
+    assert time.monotonic() - start_s >= 1.5
+
+
+@pytest.mark.parametrize("header", ["X-Session-Id", "X-SMG-Routing-Key"])
+async def test_a_session_keeps_its_gateway_as_its_prompts_grow_until_that_one_lags(site, header):
+    old, new = await site.gateway(1), await site.gateway(2)
+    haproxy, client = await site.router([old])
+    assert await served_by(client, {header: "s"}) == old.address
+    await haproxy.sync([old.worker, new.worker])
+    for minimum, gateway in (1, old), (1, old), (2, new), (1, new), (1, new):
+        constraint = {"min_version": minimum, "wait_s": 0}
+        answer = await complete(client, {header: "s"}, prompt="long " * 40_000, weight_version=constraint)
+        assert (answer.status, answer.headers["X-Patchswarm-Gateway"]) == (200, gateway.address)
+
+
+async def test_a_server_follows_its_name_to_a_new_address_only_after_a_check(site):
+    gateway = await site.gateway(1, "localhost")
+    haproxy, client = await site.router([])
+    wrong = replace(gateway.worker, ip="127.0.0.2")
+    await haproxy.sync([wrong], unproven=[wrong])
+    assert await haproxy.up([wrong, gateway.worker]) == set()
+    await haproxy.sync([gateway.worker], unproven=[gateway.worker])
+    while not await haproxy.up([gateway.worker]):  # noqa: ASYNC110
+        await asyncio.sleep(0.02)
+    assert await served_by(client) == gateway.address
+
+
+@pytest.mark.skipif(shutil.which("nginx") is None, reason="nginx is not installed")
+async def test_gateways_behind_virtual_hosts_at_one_address_get_their_own_requests(site, root):
+    port, gateways = free_port(), {f"v{version}.example.test": await site.gateway(version) for version in (1, 2)}
+    hosts = trusted = ""
+    for name, gateway in gateways.items():
+        certificate, key = write_certificate(root / name[:2], name)
+        trusted += Path(certificate).read_text()  # noqa: ASYNC240
+        hosts += f"""server {{ listen 127.0.0.1:{port} ssl; server_name {name};
+            ssl_certificate {certificate}; ssl_certificate_key {key};
+            location / {{ proxy_pass http://{gateway.address}; proxy_http_version 1.1; }} }}"""
+    temporary = "".join(f"{each}_temp_path {root};" for each in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi"))
+    (root / "ca.pem").write_text(trusted)
+    (root / "nginx.conf").write_text(f"""daemon off; master_process off; pid {root}/nginx.pid; events {{}}
+        http {{ access_log off; {temporary} {hosts}
+            server {{ listen 127.0.0.1:{port} ssl default_server; ssl_reject_handshake on; return 421; }} }}""")
+    nginx = await asyncio.create_subprocess_exec("nginx", "-e", "stderr", "-c", root / "nginx.conf")
+    try:
+        workers = {Worker(f"https://{name}:{port}", name, "127.0.0.1", port, tls=True) for name in gateways}
+        haproxy, client = await site.router([], ca_file=root / "ca.pem")
+        await haproxy.sync(workers)
+        async with asyncio.timeout(30):
+            while await haproxy.up(workers) != workers:  # noqa: ASYNC110
+                await asyncio.sleep(0.02)
+        for version in "1122":  # one of each pair is retried on the other virtual host
+            answer = await complete(client, {"X-Weight-Version-Exact": version, "X-Weight-Version-Wait": "0"})
+            assert (answer.status, answer.headers["X-Weight-Version"]) == (200, version)
+    finally:
+        nginx.terminate()
+        await nginx.wait()
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        ["--listen", "127.0.0.1#x:8100"],
+        ["--listen", "127.0.0.1,0.0.0.0:8100"],
+        ["--listen", "$HOME:8100"],
+        ["--listen", "'a':8100"],
+        ["--listen", "[fe80::1%a#]:8100"],
+        ["--session-header", "a) b"],
+        ["--haproxy-socket", "/run/a\nb"],
+        ["--haproxy-socket", "/run/a,b"],
+        ["--haproxy-socket", "/run/" + "a" * 100],
+        ["--read-timeout", "1000h"],
+        ["--max-connections", "0"],
+        ["--retry-memory", "1MiB"],
+    ],
+)
+def test_a_value_that_haproxy_would_misread_is_refused(arguments):
+    result = CliRunner().invoke(main, ["route", "--stream", "qwen", "--print-config", *arguments])
+    assert (result.exit_code, result.stdout) == (BadInputError.exit, "")
+
+
+@pytest.mark.parametrize("changes", [{"host": "a; b"}, {"host": "a\n"}, {"ip": "a"}, {"port": 0}, {"tunnel": "a b"}])
+def test_a_worker_cannot_hold_what_haproxy_would_misread(changes):
+    with pytest.raises(ValueError, match="address"):
+        replace(Worker("http://a:1", "a", "127.0.0.1", 1, tls=False), **changes)
 
 
 async def test_a_port_in_use_is_an_error():

@@ -1,0 +1,230 @@
+"""`route` and HAProxy on a real fleet, with gateways that it reaches only through tunnels."""
+
+import asyncio
+import contextlib
+import datetime as dt
+import resource
+import ssl
+from types import SimpleNamespace
+
+import aiohttp
+import msgspec
+import pytest
+from daemon.gateway.drivers.contract_engine import write_weights
+from daemon.gateway.drivers.contract_vllm import ContractVllm
+from daemon.nodes import UTC_NOW
+from daemon.route.test_haproxy import complete, served_by
+from daemon.single import Single, head_of, member_of, until
+from local_fleet import COMMAND, free_port
+
+from daemon.gateway import host
+from patchswarm.daemon.client.aio_client import AsyncClient
+from patchswarm.daemon.client.errors import BarrierTimeoutError
+from patchswarm.daemon.client.fleet import RouterRegistration
+from patchswarm.daemon.gateway.access import Access
+from patchswarm.daemon.pki.revocation import revocation
+from patchswarm.daemon.route.haproxy import RouterConfig, run_haproxy
+from patchswarm.daemon.route.main import keep_synced
+from patchswarm.daemon.route.workers import WorkerSelector
+from patchswarm.protocol.wire.messages import ObjectKind
+
+
+@pytest.fixture
+async def fleet(root):
+    """A head with version 1. Its routers refuse other nodes' loopback addresses, as on a real network."""
+    async with contextlib.AsyncExitStack() as stack:
+        head = await stack.enter_async_context(head_of(root))
+        write_weights(root / "v1", 1)
+        await head.publish("qwen", root / "v1")
+        session = await stack.enter_async_context(aiohttp.ClientSession())
+
+        async def router(node=head, *, allows=lambda _: False):
+            config = RouterConfig(listen=("127.0.0.1", free_port()))
+            client = await stack.enter_async_context(AsyncClient(node.config.local.socket))
+            haproxy = await stack.enter_async_context(run_haproxy(config))
+            selector = WorkerSelector(node.identity.node_id.hex(), allows, max_lag=1, require_tls=False)
+            task = asyncio.create_task(keep_synced(client, "qwen", selector, haproxy))
+            stack.push_async_callback(asyncio.wait, [task])
+            stack.callback(task.cancel)
+            await until(lambda: head.driver.swarm.gossip.nodes.get(node.identity.node_id, NO_RECORD).routing)
+            return host.Gateway(f"http://127.0.0.1:{config.listen[1]}", session, None)
+
+        client = await stack.enter_async_context(AsyncClient(head.config.local.socket))
+        engine = await stack.enter_async_context(ContractVllm())
+        yield SimpleNamespace(head=head, client=client, router=router, engine=engine, session=session)
+
+
+NO_RECORD = SimpleNamespace(routing=())
+
+
+def gateway_of(node, fleet, **settings):
+    return host.gateway(node.config.local.socket, engine="vllm", engine_url=fleet.engine.url, **settings)
+
+
+async def serving(fleet):
+    await fleet.client.wait_fleet("qwen", 1, hosts=1, timeout_s=30)
+
+
+async def start_request(fleet, endpoint):
+    await fleet.engine.allow(0)
+    request = asyncio.create_task(complete(endpoint))
+    await fleet.engine.until(lambda: fleet.engine.running)
+    return request
+
+
+async def test_requests_stream_and_abort_through_a_tunnel_as_soon_as_the_barrier_opens(fleet, root):
+    endpoint = await fleet.router()
+    async with member_of(fleet.head, root) as member, gateway_of(member, fleet):
+        await serving(fleet)
+        assert (await served_by(endpoint)).endswith(".tunnel")
+        assert (await complete(endpoint, prompt="long " * 100_000)).json()["weight_version"] == "1"
+        await fleet.engine.allow(1)
+        body = {"model": "model", "prompt": "hi", "max_tokens": 5, "stream": True}
+        async with fleet.session.post(f"{endpoint.url}/v1/completions", json=body) as response:
+            assert (await response.content.readline()).startswith(b"data: {")
+            assert fleet.engine.running
+            response.close()
+        await fleet.engine.until(lambda: not fleet.engine.running)
+
+
+async def test_a_later_router_gets_a_tunnel_and_a_cut_one_is_dialed_again_with_the_renewed_certificate(fleet, root):
+    first = await fleet.router()
+    async with (
+        member_of(fleet.head, root, enrolled=UTC_NOW - dt.timedelta(days=60)) as member,
+        gateway_of(member, fleet),
+        member_of(fleet.head, root, "other", listen=f"127.0.0.1:{free_port()}") as other,
+    ):
+        await serving(fleet)
+        second = await fleet.router(other)
+        async with AsyncClient(member.config.local.socket) as client:  # which has no router, and so waits for both
+            await until(lambda: member.driver.swarm.gossip.nodes.get(other.identity.node_id, NO_RECORD).routing)
+            await client.wait_fleet("qwen", 1, hosts=1, timeout_s=30)
+        assert await served_by(first) == await served_by(second)
+        await until(lambda: member.driver.renewal.ends_at > (UTC_NOW + dt.timedelta(days=89)).timestamp())
+        tunnels, node = fleet.head.node._routing._acceptor.tunnels, member.identity.node_id
+        old = tunnels[node]
+        old.close("cut by the test")
+        await until(lambda: tunnels.get(node, old) is not old)
+        shown = tunnels[node]._writer.get_extra_info("ssl_object").getpeercert()["notAfter"]
+        assert ssl.cert_time_to_seconds(shown) == member.driver.renewal.ends_at
+        async with asyncio.timeout(30):
+            while (await complete(first)).status != 200:  # noqa: ASYNC110
+                await asyncio.sleep(0.05)
+
+
+async def test_an_address_that_fails_its_check_gives_way_to_the_tunnel(fleet, root):
+    endpoint = await fleet.router(allows=lambda _: True)
+    async with member_of(fleet.head, root, listen=f"127.0.0.1:{free_port()}") as member:
+        async with gateway_of(member, fleet, access=Access(advertise="127.0.0.2")):
+            await serving(fleet)
+            assert (await served_by(endpoint)).endswith(".tunnel")
+        async with gateway_of(member, fleet) as reachable:
+            await reachable.at(1)
+            await serving(fleet)
+            assert await served_by(endpoint) in reachable.url
+
+
+@pytest.mark.parametrize("cause", ["the host opens no tunnels", "the router's node has no address"])
+async def test_an_unreachable_gateway_is_listed_as_such_and_holds_the_barrier(fleet, root, cause):
+    async with contextlib.AsyncExitStack() as stack:
+        member = await stack.enter_async_context(member_of(fleet.head, root))
+        if "no tunnels" in cause:
+            await member.stop()
+            config = msgspec.structs.replace(
+                member.config, node=msgspec.structs.replace(member.config.node, tunnel=False)
+            )
+            member = await stack.enter_async_context(Single(member.home, config).running())
+        await stack.enter_async_context(gateway_of(member, fleet))
+        await serving(fleet)  # without a router, nothing has to reach it
+        node = (
+            fleet.head if "no tunnels" in cause else await stack.enter_async_context(member_of(fleet.head, root, "r"))
+        )
+        endpoint = await fleet.router(node)
+        with pytest.raises(BarrierTimeoutError, match="gateway not reachable from the router on") as refusal:
+            await fleet.client.wait_fleet("qwen", 1, hosts=1, timeout_s=1)
+        assert ("node.advertise" in str(refusal.value)) == ("no address" in cause)
+        (gateway,) = [each for listed in (await fleet.client.fleet("qwen")).hosts for each in listed.gateways]
+        assert (gateway.ready, gateway.reachable) == (True, False)
+        assert (await complete(endpoint)).status == 503
+
+
+async def test_a_tunnel_leads_only_to_gateways_of_a_routed_stream(fleet, root):
+    async with member_of(fleet.head, root) as member, gateway_of(member, fleet):
+        await fleet.router()
+        await serving(fleet)
+        dialer, router = member.node._routing._dialer, fleet.head.identity.node_id
+        (name,) = dialer._gateways()
+        assert dialer._locate(router, name) is not None
+        assert dialer._locate(router, "127.0.0.1:22") is None
+        async with AsyncClient(member.config.local.socket) as client:
+            await client.register_router("r", RouterRegistration(stream="other"))
+        assert dialer._locate(member.identity.node_id, name) is None
+
+
+@pytest.mark.parametrize("revoked", ["host", "router"])
+async def test_a_revocation_closes_the_tunnel_and_keeps_it_closed(fleet, root, revoked):
+    async with (
+        member_of(fleet.head, root) as member,
+        member_of(fleet.head, root, "r", listen=f"127.0.0.1:{free_port()}") as router,
+        gateway_of(member, fleet),
+    ):
+        endpoint = await fleet.router(router)
+        await serving(fleet)
+        request = await start_request(fleet, endpoint)
+        target, other = (member, router) if revoked == "host" else (router, member)
+
+        other.driver.publish(ObjectKind.REVOCATION, revocation(fleet.head.identity, target.identity.node_id, None))
+        assert (await request).status in {502, 503}
+        await fleet.engine.until(lambda: not fleet.engine.running)
+        if revoked == "host":
+            reader, writer = await member.driver.handshaker.dial_policy.dial(
+                router.config.node.listen, member.driver.tunnel_tls
+            )
+            with contextlib.suppress(ConnectionError):
+                assert await reader.read() == b""
+            writer.transport.abort()
+        else:
+            assert not member.node._routing._dialer._tasks
+
+
+async def test_a_daemon_that_stops_lets_the_requests_in_its_tunnels_finish(fleet, root):
+    endpoint = await fleet.router()
+    async with member_of(fleet.head, root) as member, gateway_of(member, fleet):
+        await serving(fleet)
+        request = await start_request(fleet, endpoint)
+        stopping = asyncio.create_task(member.stop())
+        await until(lambda: member.node._routing._is_stopping)
+        assert (await complete(endpoint)).status in {502, 503}
+        await fleet.engine.allow(None)
+        assert (await request).status == 200
+        await stopping
+
+
+@pytest.mark.real_start
+async def test_the_command_serves_beyond_a_soft_file_limit_and_finishes_its_requests_after_sigterm(fleet, root):
+    port, hard = free_port(), resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+    line = ("route", "--stream", "qwen", "--listen", f"127.0.0.1:{port}", "--home", fleet.head.home.root)
+    route = await asyncio.create_subprocess_exec("prlimit", f"--nofile=64:{hard}", COMMAND, *line)
+    endpoint = host.Gateway(f"http://127.0.0.1:{port}", fleet.session, None)
+    try:
+        async with member_of(fleet.head, root) as member, gateway_of(member, fleet):
+            await until(lambda: fleet.head.node._routing._routers, 60)
+            await serving(fleet)
+            assert (await endpoint.ask("/workers", method="GET")).json()["workers"][0]["gateways"] == 1
+            await fleet.engine.allow(0)
+            prompts = ["long " * 40_000, *["hi"] * 70]
+            requests = [asyncio.create_task(complete(endpoint, prompt=each)) for each in prompts]
+            await fleet.engine.until(lambda: len(fleet.engine.running) == len(prompts))
+            route.terminate()
+            with pytest.raises(aiohttp.ClientConnectionError):  # noqa: PT012
+                while True:
+                    async with fleet.session.get(f"{endpoint.url}/health", headers={"Connection": "close"}):
+                        await asyncio.sleep(0.02)
+            await fleet.engine.allow(None)
+            assert {each.status for each in await asyncio.gather(*requests)} == {200}
+            assert await route.wait() == 0
+            assert not fleet.head.node._routing._routers
+    finally:
+        with contextlib.suppress(ProcessLookupError):
+            route.kill()
+        await route.wait()

@@ -1,0 +1,125 @@
+"""Two ends of a tunnel on loopback, with a plain TCP server in place of the gateway."""
+
+import asyncio
+import contextlib
+import os
+from functools import partial
+from types import SimpleNamespace
+
+import pytest
+from daemon.single import until
+
+from patchswarm.daemon.tunnel import _multiplexer
+from patchswarm.daemon.tunnel._multiplexer import Tunnel
+
+
+@pytest.fixture
+async def link():
+    async with contextlib.AsyncExitStack() as stack:
+
+        def closing(streams):
+            stack.callback(streams[1].transport.abort)
+            return streams
+
+        async def listen():
+            accepted = asyncio.Queue()
+            server = await asyncio.start_server(lambda *s: accepted.put_nowait(closing(s)), "127.0.0.1", backlog=512)
+            stack.callback(server.close)
+            return server.sockets[0].getsockname(), accepted
+
+        (gateway, requests), (peer, dialed) = await listen(), await listen()
+        host_streams = closing(await asyncio.open_connection(*peer))
+        host, router = (
+            Tunnel(host_streams, {"known": gateway, "dead": ("127.0.0.1", 0)}.get),
+            Tunnel(await dialed.get()),
+        )
+        runs = [asyncio.create_task(each.run()) for each in (host, router)]
+        stack.push_async_callback(asyncio.gather, *runs)
+        stack.callback(host.close, "done")
+
+        async def dial(name="known"):
+            server = await asyncio.get_running_loop().create_server(partial(router.protocol, name), "127.0.0.1")
+            stack.callback(server.close)
+            return closing(await asyncio.open_connection(*server.sockets[0].getsockname()))
+
+        async def connect():
+            return await dial(), await requests.get()
+
+        yield SimpleNamespace(host=host, router=router, runs=runs, dial=dial, connect=connect, raw=host_streams[1])
+
+
+async def test_bytes_arrive_unchanged_in_both_directions_and_a_close_follows_the_last_one(link):
+    (client_in, client_out), (gateway_in, gateway_out) = await link.connect()
+    request, response = os.urandom(1_500_000), os.urandom(2_500_000)
+    client_out.write(request)
+    assert await gateway_in.readexactly(len(request)) == request
+    gateway_out.write(response)
+    gateway_out.close()
+    assert await client_in.read() == response
+    await until(lambda: link.host.is_idle and link.router.is_idle)
+
+
+async def test_a_client_that_does_not_read_stalls_only_its_own_stream(link):
+    (slow_in, _), (_, flood) = await link.connect()
+    (client_in, _), (_, gateway_out) = await link.connect()
+    total = 32 * 2**20
+    flood.write(bytes(total))
+    unsent = None
+    while unsent != (unsent := flood.transport.get_write_buffer_size()):
+        for _ in range(4):
+            gateway_out.write(bytes(_multiplexer.WINDOW_BYTES))
+            await client_in.readexactly(_multiplexer.WINDOW_BYTES)
+    assert unsent > 0  # the pressure reached the sender
+    held = [
+        len(stream.outgoing) + stream.transport.get_write_buffer_size()
+        for end in (link.host, link.router)
+        for stream in end._streams
+    ]
+    assert max(held) <= 2 * _multiplexer.WINDOW_BYTES
+    await slow_in.readexactly(total)
+
+
+async def test_a_client_that_leaves_closes_only_its_connection_to_the_gateway(link):
+    pairs = [await link.connect() for _ in range(20)]
+    for (_, client_out), _ in pairs[1:]:
+        client_out.close()
+    assert [await gateway_in.read() for _, (gateway_in, _) in pairs[1:]] == [b""] * 19
+    (client_in, _), (_, gateway_out) = pairs[0]
+    gateway_out.write(b"still here\n")
+    assert await client_in.readline() == b"still here\n"
+    await until(lambda: len(link.host._streams) == len(link.router._streams) == 1)
+
+
+@pytest.mark.parametrize("name", ["unknown", "dead"])
+async def test_a_gateway_that_is_not_offered_or_does_not_listen_ends_only_that_connection(link, name):
+    reader, _ = await link.dial(name)
+    assert await reader.read() == b""
+    await link.connect()
+
+
+async def test_connections_beyond_the_limit_are_closed(link, monkeypatch):
+    monkeypatch.setattr(_multiplexer, "MAX_STREAMS", 1)
+    await link.connect()
+    reader, _ = await link.dial()
+    assert await reader.read() == b""
+
+
+@pytest.fixture
+def impatient(monkeypatch):
+    monkeypatch.setattr(_multiplexer, "PING_S", 0.02)
+
+
+async def test_a_silent_tunnel_is_closed_with_its_connections(impatient, link, monkeypatch):
+    (client_in, _), _ = await link.connect()
+    monkeypatch.setattr(link.host, "_flush", lambda: None)
+    monkeypatch.setattr(link.host, "_heard_s", float("inf"))
+    link.raw.transport.pause_reading()
+    monkeypatch.setattr(_multiplexer, "SILENCE_S", 0.1)
+    assert await link.runs[1] == "nothing received for 0.1 s"
+    assert await client_in.read() == b""
+
+
+async def test_bytes_that_are_no_frames_end_the_tunnel_without_an_exception(link):
+    await link.connect()
+    link.raw.write(b"\0\0\1\x08" + bytes(6))  # a WINDOW_UPDATE of the wrong length
+    assert await link.runs[1] not in {"", "stopping"}
