@@ -48,6 +48,7 @@ class Exit(IntEnum):
     CONFLICT = 9
     TIMEOUT = 10
     DAMAGED = 11
+    ENGINE = 12
     INTERRUPTED = 130
 
 
@@ -64,6 +65,7 @@ MEANINGS: Final[dict[Exit, str]] = {
     Exit.CONFLICT: "the version number is not higher than the latest, or another publish is in progress",
     Exit.TIMEOUT: "timed out",
     Exit.DAMAGED: "a slot has damaged blocks that are not repaired yet",
+    Exit.ENGINE: "the inference engine cannot start",
     Exit.INTERRUPTED: "interrupted (Ctrl-C)",
 }
 

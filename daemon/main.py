@@ -10,9 +10,10 @@ import signal
 import sys
 from typing import TYPE_CHECKING, Final
 
+import msgspec
 import structlog
 
-from .config.schema import Config
+from .config.schema import Config, Stream
 from .config.toml import suspicious_values
 from .errors import InUseError
 from .group_access import grant_group_access
@@ -25,20 +26,24 @@ from .telemetry import logs
 from .telemetry.logs import LogFormat
 
 if TYPE_CHECKING:
-    from collections.abc import Coroutine
+    from collections.abc import Coroutine, Mapping
+    from pathlib import Path
 
 SWITCH_S: Final = 0.0005
 """Longest that a thread keeps the interpreter while another wants it: at Python's own 5 ms, an engine that asks for a
 lease while a version is encoded waits for several such turns."""
 
 
-def run(home: Home, log_format: LogFormat | None = None) -> None:
+def run(home: Home, log_format: LogFormat | None = None, bases: Mapping[str, Path] | None = None) -> None:
     """Serve until SIGTERM or SIGINT; SIGHUP reads config.toml again. `log_format` goes before what that says.
 
-    Raises DaemonError for what keeps it from starting, or from going on.
+    `bases` replace the file's `stream.NAME.base`. Raises DaemonError for what keeps it from starting, or from going on.
     """
     home.check()
     config = Config.load(home)
+    for stream, base in (bases or {}).items():
+        changed = msgspec.structs.replace(config.stream.get(stream, Stream()), base=base)
+        config = msgspec.structs.replace(config, stream=config.stream | {stream: changed})
     identity = load_for_start(home, dt.datetime.now(dt.UTC))
     with home.lock():
         logs.configure(config.log.level, log_format or config.log.format)

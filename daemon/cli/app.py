@@ -23,6 +23,7 @@ from .console import printable
 from .gateway import gateway
 from .options import ENVIRONMENT_PREFIX, name_environment_variables, require_utf8
 from .route import route
+from .serve import serve
 from .watch import watch
 from .write_deltas import write_deltas
 
@@ -88,6 +89,7 @@ for _command in (
     setup.join,
     setup.leave,
     setup.daemon,
+    serve,
     backup.backup,
     backup.restore,
     keys.revoke,

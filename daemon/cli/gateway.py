@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -11,6 +11,9 @@ from ..config.units import listen_address
 from ..errors import BadInputError
 from ..home import Home
 from . import completers, connect, options
+
+if TYPE_CHECKING:
+    from ..config.schema import Gateway
 
 _ENGINES = ("sglang", "vllm", "openai", "none")
 
@@ -96,17 +99,13 @@ _ENGINES = ("sglang", "vllm", "openai", "none")
     help="The daemon's socket. Default: from config.toml.",
 )
 @click.option("--json", "as_json", is_flag=True, help="Log in JSON on a terminal too.")
-def gateway(
-    *, engine_urls: tuple[str, ...], loras: tuple[str, ...], home: str, socket: Path | None, as_json: bool, **given: Any
-) -> None:
+def gateway(*, engine_urls: tuple[str, ...], home: str, socket: Path | None, as_json: bool, **given: Any) -> None:
     """Run a version-aware proxy in front of an inference engine.
 
     Keeps the engine on the latest weights. Needs the daemon on this host. Options override the [gateway] section of
     config.toml.
     """
-    import msgspec
-
-    from ..config.schema import Config, Gateway
+    from ..config.schema import Config
     from ..gateway.main import run
 
     if len(engine_urls) > 1:
@@ -115,20 +114,26 @@ def gateway(
         )
     place = Home.at(home)
     config = connect.config_of(place) if socket is None or place.is_initialised() else Config()
-    section = msgspec.structs.asdict(config.gateway)
-    section |= {name: value for name, value in given.items() if value not in {None, ()}}
-    section |= {"engine_url": engine_urls[0]} if engine_urls else {}
+    settings = section_of(config.gateway, given | {"engine_url": engine_urls[0] if engine_urls else None})
+    run(settings, connect.socket_of(place, socket), config.log, "json" if as_json else None)
+
+
+def section_of(stored: Gateway, given: dict[str, Any]) -> Gateway:
+    """Return a [gateway] section with the options that the current command was given. Raises BadInputError."""
+    import msgspec
+
+    section = msgspec.structs.asdict(stored) | {name: value for name, value in given.items() if value not in {None, ()}}
     section["listen"] = listen_address(section["listen"])
-    section |= {"loras": loras} if loras else {}
     try:
-        settings = msgspec.convert(section, Gateway, dec_hook=_as_given)
+        return msgspec.convert(section, type(stored), dec_hook=_as_given)
     except msgspec.ValidationError as error:
         problem, _, key = str(error).removesuffix("`").partition(" - at `$.")
-        flags = {each.name: each.opts[0] for each in click.get_current_context().command.params}
+        command = click.get_current_context().command
+        flags = {each.name: each.opts[0] for each in command.params}
+        flag = flags.get(f"gateway_{key}") or flags.get(key, key)
         raise BadInputError(
-            f"{flags.get(key, key) or 'gateway'}: {problem}", remedy="see 'patchswarm gateway --help'"
+            f"{flag or 'gateway'}: {problem}", remedy=f"see 'patchswarm {command.name} --help'"
         ) from None
-    run(settings, connect.socket_of(place, socket), config.log, "json" if as_json else None)
 
 
 def _as_given(kind: type[Any], value: object) -> Any:

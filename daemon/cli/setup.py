@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -123,11 +123,24 @@ def init(
 @options.slot_dir
 @options.model_size
 @options.json
-def join(
-    *,
+def join(*, token: str, home: Home, as_json: bool, **given: Any) -> None:
+    """Enroll this host in a cluster.
+
+    TOKEN is the output of 'patchswarm invite'; '-' reads it from standard input.
+    """
+    _introduce(home, *enroll(read_token(token), home, quiet=as_json, **given), as_json=as_json)
+
+
+def read_token(token: str) -> str:
+    """Return a join token, from standard input if it is '-'."""
+    return sys.stdin.read(65536) if token == "-" else token  # noqa: S105 -- the usual name of standard input
+
+
+def enroll(
     token: str,
-    address: tuple[str, ...],
     home: Home,
+    *,
+    address: tuple[str, ...],
     site: str,
     listen: str | None,
     advertise: tuple[str, ...],
@@ -136,12 +149,9 @@ def join(
     socket: Path | None,
     slot_dir: Path | None,
     model_bytes: int,
-    as_json: bool,
-) -> None:
-    """Enroll this host in a cluster.
-
-    TOKEN is the output of 'patchswarm invite'; '-' reads it from standard input.
-    """
+    quiet: bool,
+) -> tuple[bytes, Config]:
+    """Make a home with the options of `join`. Returns the node's ID and configuration."""
     import asyncio
 
     import uvloop
@@ -149,10 +159,8 @@ def join(
     from ..net._offline_record import announce_enrolled
     from ..pki import enrollment
 
-    if token == "-":  # noqa: S105 -- the usual name of standard input
-        token = sys.stdin.read(65536)
     storage = _storage(home, slot_dir, model_bytes, is_head=False)
-    with console.steps(quiet=as_json) as told:
+    with console.steps(quiet=quiet) as told:
         joining = enrollment.join(
             token,
             home,
@@ -168,7 +176,7 @@ def join(
         )
         joined = uvloop.run(joining)  # in the loop of Python 3.11, Ctrl-C during a connect can print a traceback
         asyncio.run(announce_enrolled(home, joined))
-    _introduce(home, joined.node_id, joined.config, as_json=as_json)
+    return joined.node_id, joined.config
 
 
 def _storage(home: Home, slot_dir: Path | None, model_bytes: int, *, is_head: bool) -> dict[str, object]:
@@ -307,13 +315,25 @@ def leave(*, home: Home, yes: bool, force: bool, as_json: bool) -> None:
         click.echo(f"node {node_id.hex()} left the cluster; its keys and weights are deleted")
 
 
+def _bases(context: click.Context, parameter: click.Parameter, values: tuple[str, ...]) -> dict[str, Path]:
+    bases = {}
+    for stream, _, folder in (value.partition("=") for value in values):
+        if not folder:
+            raise click.BadParameter(f"{stream!r} is not STREAM=DIR")
+        bases[options.stream_argument(context, parameter, stream)] = Path(folder).expanduser().absolute()
+    return bases
+
+
 @click.command()
 @options.home
 @click.option(
     "--json", "as_json", is_flag=True, help="Log in JSON on a terminal too, until SIGHUP reads config.toml again."
 )
-def daemon(*, home: Home, as_json: bool) -> None:
+@click.option(
+    "--base", "bases", multiple=True, metavar="STREAM=DIR", callback=_bases, help="Set stream.NAME.base; repeatable."
+)
+def daemon(*, home: Home, as_json: bool, bases: dict[str, Path]) -> None:
     """Run this node until SIGTERM or SIGINT."""
     from ..main import run
 
-    run(home, log_format="json" if as_json else None)
+    run(home, log_format="json" if as_json else None, bases=bases)

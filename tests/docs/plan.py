@@ -110,6 +110,10 @@ SHELL = {
         "patchswarm route": Read("runs until stopped", ("tests/daemon/route/test_haproxy.py",)),
         "patchswarm gateway": Read("needs a certificate", ("tests/daemon/route/test_haproxy.py",)),
     },
+    "docs/serve.md": dict.fromkeys(
+        ("patchswarm serve --join", "patchswarm serve --base"),
+        Read("needs the engine", ("tests/engines/test_serve.py",)),
+    ),
     "docs/simulator.md": {
         "scripts/simulate": Read("minutes", ("tests/simulation",)),
         "scripts/wan_lab": Read("needs root", ("tests/scripts/test_wan_lab.py",)),

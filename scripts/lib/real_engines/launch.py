@@ -112,7 +112,7 @@ class RealEngine:
         if self.key:
             environment["VLLM_API_KEY" if self.kind == "vllm" else "SGLANG_ADMIN_API_KEY"] = self.key
         if self.plugin:
-            environment["PYTHONPATH"] = f"{ROOT / '.tooling'}:{_write_entry_points(folder / 'plugin')}"
+            environment["PYTHONPATH"] = _plugin_path(folder)
         with self.log.open("ab") as log:
             self.process = subprocess.Popen(
                 self._command(venv),
@@ -160,18 +160,36 @@ class RealEngine:
     def _command(self, venv: Path) -> list[str]:
         if self.kind == "vllm":
             program = [f"{venv}/bin/vllm", "serve"]
-            flags = "--max-model-len 1024 --max-num-seqs 8 --max-num-batched-tokens 256"
-            flags += " --kv-cache-memory-bytes 200000000 --gpu-memory-utilization 0.05"
-            if device() == "cpu":
-                flags += " --enforce-eager"
         else:
             program = [f"{venv}/bin/python", "-m", "sglang.launch_server", "--model-path"]
-            flags = "--max-total-tokens 4096 --context-length 1024 --sleep-on-idle"
-            if device() == "cpu":
-                flags += " --device cpu --attention-backend torch_native --disable-overlap-schedule"
-                flags += " --disable-custom-all-reduce --lora-backend torch_native"
         address = ["--served-model-name", self.name, "--host", "127.0.0.1", "--port", str(self.port)]
-        return [*program, str(self.model.absolute()), *address, *flags.split(), *self._arguments]
+        return [*program, str(self.model.absolute()), *address, *_small(self.kind), *self._arguments]
+
+
+def serve_with(kind: str, folder: Path) -> tuple[list[str], dict[str, str]]:
+    """Return the last arguments and the environment with which `patchswarm serve` starts a small engine."""
+    environment = engine_environment() | {"PYTHONPATH": _plugin_path(folder), "VLLM_PORT": str(_free_port())}
+    del environment["VLLM_SERVER_DEV_MODE"]  # serve has to set it
+    return ["--engine", kind, "--engine-env", str(install(kind)), "--", *_small(kind)], environment
+
+
+def _small(kind: str) -> list[str]:
+    """Return the options that keep an engine small, and make it run on a CPU."""
+    if kind == "vllm":
+        flags = "--max-model-len 1024 --max-num-seqs 8 --max-num-batched-tokens 256"
+        flags += " --kv-cache-memory-bytes 200000000 --gpu-memory-utilization 0.05"
+        if device() == "cpu":
+            flags += " --enforce-eager"
+    else:
+        flags = "--max-total-tokens 4096 --context-length 1024 --sleep-on-idle"
+        if device() == "cpu":
+            flags += " --device cpu --attention-backend torch_native --disable-overlap-schedule"
+            flags += " --disable-custom-all-reduce --lora-backend torch_native"
+    return flags.split()
+
+
+def _plugin_path(folder: Path) -> str:
+    return f"{ROOT / '.tooling'}:{_write_entry_points(folder / 'plugin')}"
 
 
 def _write_entry_points(folder: Path) -> Path:

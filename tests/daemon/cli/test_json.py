@@ -71,7 +71,7 @@ LIVE = {
     "leave": "--yes",
 }
 """Commands that run against real daemons, in this order."""
-LONG_RUNNING = {"compile", "route"}
+LONG_RUNNING = {"compile", "route", "serve"}
 SILENT = {"daemon", "gateway"}
 """They print nothing: they log, in JSON."""
 
@@ -111,7 +111,7 @@ def stand_ins(monkeypatch, own):
         say(Event("refused", "refused step_2: empty", "step_2"))
 
     monkeypatch.setattr(enrollment, "join", join)
-    monkeypatch.setattr(daemon_run, "run", lambda _home, log_format: logs.append(log_format))
+    monkeypatch.setattr(daemon_run, "run", lambda _home, log_format, bases: logs.append(log_format))
     monkeypatch.setattr(gateway_run, "run", lambda _section, _socket, _log, log_format: logs.append(log_format))
     monkeypatch.setattr(trainer_run, "run", watch)
     monkeypatch.setattr(exporter, "Exporter", Exporter)

@@ -1,0 +1,86 @@
+"""Wait until the daemon has the stream's current version, and tell how far it is."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from typing import Final
+
+from ..client.aio_client import AsyncClient, AsyncLease
+from ..client.errors import LocalError, NotRunningError, UnknownStreamError
+from ..client.schemas import StreamStatus
+from ..config.units import format_size
+
+Bars = Callable[[], AbstractContextManager[Callable[[str, int, int], None]]]
+"""Opens a display that takes a stage's name, the bytes done and the bytes in all."""
+
+_POLL_S: Final = 0.25
+_HEAR_S: Final = 5.0
+"""How long a daemon that has just started gets to learn that its version is old."""
+_STALLED_S: Final = 60.0
+
+
+async def lease_current(
+    client: AsyncClient, stream: str, holds: contextlib.AsyncExitStack, tell: Callable[[str], None], bars: Bars | None
+) -> AsyncLease:
+    """Lease the stream's current version into `holds`, however long that takes. `tell` gets what it waits for.
+
+    A host that is behind first catches up with the version that was the latest then. It does not chase later ones, and
+    it settles for what it has if the download stalls.
+    """
+    goal = _Goal()
+    with contextlib.ExitStack() as display:
+        show = None
+        while True:
+            try:
+                status = await client.status(stream)
+                if goal.is_reached(status):
+                    return await holds.enter_async_context(client.lease(stream, attached=True))
+            except UnknownStreamError:
+                tell(f"waiting for the first version of stream {stream}")
+            except NotRunningError:
+                tell("waiting for the daemon")
+            except LocalError as error:
+                tell(f"waiting for the weights: {error}")
+            else:
+                if bars and status.progress:
+                    show = show or display.enter_context(bars())
+                    show(status.progress.stage, status.progress.done_bytes, status.progress.total_bytes)
+                tell(_describe(status))
+            await asyncio.sleep(_POLL_S)
+
+
+class _Goal:
+    def __init__(self) -> None:
+        self._order: tuple[int, int] | None = None
+        self._began_s = self._moved_s = 0.0
+        self._seen: object = None
+
+    def is_reached(self, status: StreamStatus) -> bool:
+        now_s = time.monotonic()
+        self._began_s = self._began_s or now_s
+        if (seen := (status.state, status.progress)) != self._seen:
+            self._seen, self._moved_s = seen, now_s
+        if status.current is None:
+            return False
+        current = status.current.epoch, status.current.version
+        if self._order is None:
+            if status.head_age_s is None and not status.publisher and now_s - self._began_s < _HEAR_S:
+                return False
+            self._order = (status.head.epoch, status.head.version) if status.head else current
+        return current >= self._order or now_s - self._moved_s > _STALLED_S
+
+
+def _describe(status: StreamStatus) -> str:
+    if progress := status.progress:
+        verb = "verifying" if progress.stage == "verify" else "fetching"
+        amount = f"{format_size(progress.done_bytes)} of {format_size(progress.total_bytes)}"
+        return f"{verb} version {progress.version}: {amount}"
+    if status.head is None:
+        return f"waiting for the first version of stream {status.stream}"
+    return (
+        f"waiting for version {status.head.version}: {status.last_error.detail if status.last_error else status.state}"
+    )

@@ -1,0 +1,119 @@
+"""An engine that was started on a leased version is served without a reload, if the plugin finds that version in it."""
+
+import contextlib
+
+import pytest
+
+torch = pytest.importorskip("torch")
+
+# ruff: noqa: E402
+from daemon.engines.sharded_model import Model, ModelWorker, checkpoint, save
+from daemon.single import head_of, member_of, until
+
+from patchswarm import AsyncClient
+from patchswarm.daemon.gateway._startup_files import StartupFiles
+from patchswarm.daemon.gateway._supervised import SupervisedUpdater
+from patchswarm.daemon.gateway.loader import VersionRefusedError
+from patchswarm.daemon.gateway.server import GatewayConfig, serve_gateway
+
+
+def weights(version):
+    """A small step from the version before. `packed` is symmetric, so repacking does not change it."""
+    tensors = checkpoint(1) | {"packed": torch.eye(16).bfloat16()}
+    tensors["embed"][:version] += 1
+    return tensors
+
+
+class Host:
+    def __init__(self, root, head, member, client, gateway, vllm):
+        self.root, self.head, self.member, self.client, self.vllm = root, head, member, client, vllm
+        self.gateway, self.updater, self.holds = gateway, gateway.updater, contextlib.AsyncExitStack()
+
+    async def publish(self, version, tensors=None, **files):
+        folder = save(self.root / str(version), tensors or weights(version))
+        for name, text in files.items():
+            (folder / f"{name}.jinja").write_text(text)
+        await self.head.publish("qwen", folder)
+
+    async def start(self, tensors):
+        await self.member.committed("qwen", 1)
+        self.lease = await self.holds.enter_async_context(self.client.lease("qwen"))
+        self.vllm.workers = [ModelWorker(Model(rank, tensors)) for rank in (0, 1)]
+
+    async def hand_over(self):
+        await self.updater.engine_started(self.lease, StartupFiles(self.lease.path), self.holds)
+
+    async def methods_until(self, version):
+        await until(lambda: self.updater.served and self.updater.moves[-1].version == version, 60)
+        expected = [Model(rank, weights(version)).bits() for rank in (0, 1)]
+        assert [worker.model.bits() for worker in self.vllm.workers] == expected
+        return [move.method for move in self.updater.moves]
+
+
+@pytest.fixture
+async def host(root, vllm, request):
+    async with (
+        head_of(root, slots=getattr(request, "param", 2), min_interval_s=0.0) as head,
+        member_of(head, root) as member,
+    ):
+        socket = member.config.local.socket
+        config = GatewayConfig(
+            engine="vllm", engine_url=vllm.url, listen=("127.0.0.1", 0), socket=socket, stream="qwen", delta_check=False
+        )
+        async with AsyncClient(socket) as client, serve_gateway(config, updater_type=SupervisedUpdater) as gateway:
+            made = Host(root, head, member, client, gateway, vllm)
+            async with made.holds:
+                yield made
+
+
+@pytest.mark.parametrize("host", [1, 2], indirect=True)
+async def test_versions_that_arrive_during_the_start_follow_as_deltas(host):
+    await host.publish(1)
+    await host.start(weights(1))
+    for version in range(2, 13):
+        await host.publish(version)
+    assert (host.vllm.calls, host.gateway.status().ready) == ([], False)
+    await host.hand_over()
+    assert (host.vllm.label, host.updater.served.version) == ("1", 1)
+    first, *later = await host.methods_until(12)
+    assert (first, set(later)) == ("start", {"delta"})
+    assert host.vllm.count("/reset_prefix_cache") == 0
+
+
+async def test_an_engine_that_loaded_something_else_is_reloaded_before_it_serves(host):
+    await host.publish(1)
+    await host.start(weights(1) | {"q": checkpoint(2)["q"]})
+    await host.hand_over()
+    assert "tensor 'q' differs" in host.updater.trouble
+    await host.holds.aclose()
+    assert await host.methods_until(1) == ["full"]
+
+
+async def test_an_engine_whose_lease_was_lost_is_reloaded(host):
+    await host.publish(1)
+    await host.start(weights(1))
+    slots = host.member.node.replicas["qwen"].slots
+    slots._book.void(host.lease.info.epoch, 1)
+    await host.hand_over()
+    assert "voided" in host.updater.trouble
+    assert await host.methods_until(1) == ["full"]
+
+
+async def test_a_version_that_leaves_a_weight_unloaded_is_refused(host):
+    renamed = {name.replace("embed", "tokens"): tensor for name, tensor in weights(1).items() if name != "decay"}
+    await host.publish(1, renamed)
+    await host.start(renamed)
+    with pytest.raises(VersionRefusedError, match=r"no tensor for the model's 'embed\.weight'"):
+        await host.hand_over()
+    assert host.updater.served is None
+
+
+async def test_a_new_template_of_the_same_size_is_not_slipped_in_by_a_delta(host):
+    await host.publish(1, chat_template="one")
+    await host.start(weights(1))
+    await host.hand_over()
+    await host.publish(2, chat_template="one")
+    assert await host.methods_until(2) == ["start", "delta"]
+    await host.publish(3, chat_template="two")
+    assert await host.updater.wait_outdated() == "version 3 needs a restart: it changes the chat template"
+    assert (host.vllm.label, host.updater.served) == ("2", None)

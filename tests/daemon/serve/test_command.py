@@ -1,0 +1,190 @@
+"""`patchswarm serve` as a process, with real daemons and a stand-in for the engine."""
+
+import asyncio
+import importlib.util
+import json
+import os
+import shutil
+import signal
+import socket
+
+import pytest
+from click.testing import CliRunner
+from local_fleet import clean_environment
+from support import stand_in_engine
+from support.homes import make_head
+from support.serving import Serve, alive, descendants
+
+from patchswarm.daemon.cli.app import main
+from patchswarm.daemon.errors import Exit
+from patchswarm.daemon.pki import enrollment
+
+REQUEST = {"model": "qwen", "prompt": "a", "max_tokens": 1}
+
+
+async def publish(head, root, number, config=None, **options):
+    folder = root / f"step-{number}"
+    folder.mkdir()
+    (folder / "weights.txt").write_text(str(number))
+    (folder / "config.json").write_text(json.dumps(config or {"rope_theta": 1}))
+    await head.publish("qwen", folder, **options)
+    return folder
+
+
+def events(serve, name):
+    return [event for event in map(json.loads, serve.output.splitlines()) if name in event]
+
+
+async def generated(serve):
+    """Return an answer's label, and the weights that really made it."""
+    status, answer = await serve.ask("/v1/completions", REQUEST)
+    assert status == 200, answer
+    return int(answer["weight_version"]), int(answer["choices"][0]["text"])
+
+
+@pytest.fixture
+def common(root):
+    return "--stream", "qwen", "--engine-env", stand_in_engine.install(root / "env"), "--home", root / "host"
+
+
+@pytest.fixture
+def beside(head, root, common):
+    """Start `serve` on the head's own daemon."""
+    environment = clean_environment() | {"HOME": str(root)}
+    return lambda *more: Serve(root, [*common, "--socket", head.config.local.socket, *more], environment)
+
+
+async def test_a_host_joins_serves_recovers_and_stops_in_order(head, root, common):
+    repository, commit = root / "hub/models--lab--model", "a" * 40
+    for folder in ("refs", "snapshots"):
+        (repository / folder).mkdir(parents=True)
+    (repository / "refs/tuned").write_text(commit)
+    shutil.copytree(await publish(head, root, 1, register_only=True), repository / "snapshots" / commit)
+    base = "lab/model@tuned" if importlib.util.find_spec("huggingface_hub") else repository / "snapshots" / commit
+    hold = root / "hold"
+    environment = clean_environment() | {
+        "PATCHSWARM_JOIN_TOKEN": enrollment.invite(head.home, head.identity, head.config, ttl_s=600, uses=1),
+        "NOTIFY_SOCKET": str(root / "notify"),
+        "WATCHDOG_USEC": "3000000",
+        "HF_HUB_CACHE": str(root / "hub"),
+        "HF_HUB_OFFLINE": "1",
+    }
+    arguments = [*common, "--site", "b", "--listen", "", "--base", base, "--engine", "vllm", "--", "--hold", hold]
+    notices = []
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
+        manager.bind(str(root / "notify"))
+        asyncio.get_running_loop().add_reader(manager, lambda: notices.append(manager.recv(4096).decode()))
+        async with Serve(root, arguments, environment) as serve:
+            assert [move["method"] for move in (await serve.serving(1))["moves"]] == ["start"]
+            assert await generated(serve) == (1, 1)
+            assert "local base matches" in serve.log
+            (started,) = events(serve, "started")
+            assert started["variables"] == ["VLLM_SERVER_DEV_MODE"]
+            assert started["started"][-6:-1] == ["--served-model-name", "qwen", "--host", "127.0.0.1", "--port"]
+
+            os.kill(serve.keeper_of("--port")[1], signal.SIGKILL)
+            await serve.serving(1, starts=2)
+            assert alive([started["worker"]]) == []
+            assert events(serve, "reloaded") == []
+
+            hold.touch()
+            running = asyncio.ensure_future(generated(serve))
+            while not (await serve.ask("/patchswarm/status"))[1]["active_requests"]:  # noqa: ASYNC110
+                await asyncio.sleep(0.02)
+            everything = descendants(serve.process.pid)
+            serve.process.terminate()
+            await serve.until(lambda: "gateway stopping" in serve.log)
+            assert alive(everything) == sorted(everything)
+            hold.unlink()
+            assert await running == (1, 1)
+            daemon = serve.keeper_of("daemon")
+            await serve.until(lambda: '"message":"stopping"' in serve.log or not alive(daemon), running=False)
+            assert events(serve, "stopped")
+            assert await serve.ended() == 0
+            assert alive(everything) == []
+        asyncio.get_running_loop().remove_reader(manager)
+    assert {"READY=1", "WATCHDOG=1", "STATUS=serving version 1", "STOPPING=1"} <= set(notices)
+
+
+async def test_a_new_config_restarts_the_engine_and_a_version_during_the_start_is_not_mislabelled(head, root, beside):
+    hold = root / "hold"
+    async with beside("--engine", "sglang", "--", "--hold", hold) as serve:
+        await serve.until(lambda: "waiting for the first version of stream qwen" in serve.log)
+        await publish(head, root, 1)
+        await serve.serving(1)
+        assert events(serve, "started")[0]["variables"] == ["SGLANG_ADMIN_API_KEY"]
+
+        hold.touch()
+        await publish(head, root, 2, {"rope_theta": 2})
+        await serve.until(lambda: len(events(serve, "started")) == 2)
+        assert "rope_theta from 1 to 2" in serve.log
+        await publish(head, root, 3, {"rope_theta": 2})
+        status, answer = await serve.ask("/v1/completions", REQUEST)
+        assert (status, "starting sglang on version 2" in answer["error"]["message"]) == (503, True)
+        hold.unlink()
+        moves = (await serve.serving(3, starts=2))["moves"]
+        assert [(move["method"], move["version"]) for move in moves] == [("start", 1), ("start", 2), ("full", 3)]
+        assert await generated(serve) == (3, 3)
+
+        keeper, *engine = serve.keeper_of("--port")
+        os.kill(keeper, signal.SIGKILL)
+        await serve.until(lambda: len(events(serve, "started")) == 3)
+        assert alive(engine) == []
+
+        everything = descendants(serve.process.pid)
+        assert len(everything) == 3
+        serve.process.kill()
+        await serve.until(lambda: not alive(everything), running=False)
+
+
+@pytest.mark.parametrize(
+    ("more", "starts", "said"),
+    [
+        (("--max-starts", "2", "--", "--exit", "1"), 2, "vllm failed to start 2 times in a row: it exited with code 1"),
+        (("--", "--exit", "2"), 1, "vllm cannot start: it exited with code 2"),
+    ],
+)
+async def test_an_engine_that_can_never_start_ends_the_command(head, root, beside, more, starts, said):
+    await publish(head, root, 1)
+    async with beside("--engine", "vllm", *more) as serve:
+        assert await serve.ended() == Exit.ENGINE
+    assert f"error: {said}" in serve.log
+    workers = [event["worker"] for event in events(serve, "started")]
+    assert (len(workers), alive(workers)) == (starts, [])
+
+
+@pytest.mark.parametrize(
+    ("more", "said"),
+    [
+        (["--", "--host", "0.0.0.0"], "--host cannot be used"),
+        (["--", "-tp", "2", "--port=1"], "--port cannot be used"),
+        (["--", "--model_path", "x"], "--model-path cannot be used"),
+        (["--", "Qwen/Qwen3-8B"], "not an option"),
+        (["--", "--admin-api-key", "k"], "serve generates this key"),
+        (["--", "--load-format", "dummy"], "must load the version's own files"),
+        (["--", "--nnodes", "2"], "one host"),
+        (["--", "--config", "engine.yaml"], "--load-format in engine.yaml"),
+        (["--base", "/no/such/folder"], "neither a folder nor"),
+        (["--engine-env", "/no/such/env"], "there is no program /no/such/env/bin/vllm"),
+        (["--gateway-advertise", "a b"], "--gateway-advertise"),
+        (["--lora", "poet"], "NAME=STREAM"),
+    ],
+)
+def test_bad_input_is_refused_before_the_token_is_spent(root, common, monkeypatch, more, said):
+    monkeypatch.chdir(root)
+    (root / "engine.yaml").write_text("headless: false\nload_format: 'dummy'  # fast\n")
+    line = ["serve", *map(str, common), "--join", "unread", "--site", "b", "--engine", "vllm", *more]
+    result = CliRunner().invoke(main, line)
+    assert (result.exit_code, said in result.output) == (Exit.BAD_INPUT, True), result.output
+
+
+async def test_joining_needs_a_token_of_the_homes_own_cluster_and_a_site(head, root, common):
+    other = make_head(root / "other")
+    foreign = enrollment.invite(other.home, other.identity, other.config, ttl_s=600, uses=1)
+    for more, code, said in [
+        ([], Exit.HOME, "has not joined"),
+        (["--join", foreign], Exit.USAGE, "--site"),
+        (["--join", foreign, "--home", head.home.root], Exit.REFUSED, "belongs to another cluster"),
+    ]:
+        async with Serve(root, [*common, "--engine", "vllm", *more], clean_environment()) as serve:
+            assert (await serve.ended(), said in serve.log) == (code, True)

@@ -1,0 +1,104 @@
+"""Run `patchswarm serve` as a process, and look at it from outside."""
+
+import asyncio
+import contextlib
+import json
+import subprocess
+import uuid
+from pathlib import Path
+
+import aiohttp
+from local_fleet import COMMAND, free_port
+
+
+def parents():
+    """Return the parent of each live process."""
+    found = {}
+    for stat in Path("/proc").glob("[0-9]*/stat"):
+        with contextlib.suppress(OSError, ValueError):
+            state, parent = stat.read_bytes().rpartition(b")")[2].split()[:2]
+            if state != b"Z":
+                found[int(stat.parent.name)] = int(parent)
+    return found
+
+
+def descendants(pid):
+    table, found = parents(), [pid]
+    for each in found:
+        found += [child for child, parent in table.items() if parent == each]
+    return found[1:]
+
+
+def alive(pids):
+    return sorted(parents().keys() & set(pids))
+
+
+def command_of(pid):
+    with contextlib.suppress(OSError):
+        return Path(f"/proc/{pid}/cmdline").read_text().split("\0")
+    return []
+
+
+class Serve:
+    """One `patchswarm serve`. The engine's output is in `output`, and the rest in `log`."""
+
+    def __init__(self, folder, arguments, environment, within_s=120):
+        self.url, self._within_s = f"http://127.0.0.1:{free_port()}", within_s
+        name = uuid.uuid4().hex[:4]
+        self._output, self._log = folder / f"engine-{name}.log", folder / f"serve-{name}.log"
+        line = [COMMAND, "serve", "--gateway-listen", self.url.removeprefix("http://"), *map(str, arguments)]
+        with self._output.open("wb") as output, self._log.open("wb") as log:
+            self.process = subprocess.Popen(
+                line, cwd=folder, env=environment, stdin=subprocess.DEVNULL, stdout=output, stderr=log
+            )
+
+    async def __aenter__(self):
+        self.session = aiohttp.ClientSession()
+        return self
+
+    async def __aexit__(self, kind, *_):
+        await self.session.close()
+        self.process.kill()
+        self.process.wait()
+        if kind:
+            print(self.output[-6000:], self.log[-6000:])
+
+    @property
+    def output(self):
+        return self._output.read_text(errors="replace")
+
+    @property
+    def log(self):
+        return self._log.read_text(errors="replace")
+
+    def keeper_of(self, word):
+        """Return the keeper of the child with this argument, followed by that child and all its descendants."""
+        own = [pid for pid, parent in parents().items() if parent == self.process.pid]
+        return next(([pid, *descendants(pid)] for pid in own if word in command_of(pid)), [])
+
+    async def until(self, condition, *, running=True):
+        async with asyncio.timeout(self._within_s):
+            while not (found := condition()):
+                assert not running or self.process.poll() is None
+                await asyncio.sleep(0.05)
+        return found
+
+    async def ended(self):
+        await self.until(lambda: self.process.poll() is not None, running=False)
+        return self.process.returncode
+
+    async def ask(self, path, body=None):
+        async with self.session.request("GET" if body is None else "POST", self.url + path, json=body) as response:
+            return response.status, json.loads(await response.read())
+
+    async def serving(self, version, starts=1):
+        """Wait until this version is served by the engine of this start, and return the status."""
+        async with asyncio.timeout(self._within_s):
+            while True:
+                assert self.process.poll() is None
+                with contextlib.suppress(aiohttp.ClientError):
+                    status = (await self.ask("/patchswarm/status"))[1]
+                    started = sum(move["method"] == "start" for move in status["moves"])
+                    if status["ready"] and started >= starts and status["moves"][-1]["version"] == version:
+                        return status
+                await asyncio.sleep(0.05)

@@ -1,0 +1,89 @@
+"""A `vllm` or `sglang` program for `patchswarm serve` to start: a contract server with a worker that outlives it.
+
+It prints one JSON line for its start, for each reload and for SIGTERM. With `--exit CODE` it fails instead. With
+`--hold FILE`, it does not finish its start while that file exists.
+"""
+
+import argparse
+import asyncio
+import json
+import os
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+TESTS = Path(__file__).parents[1]
+
+
+def install(prefix):
+    """Make `prefix` an environment with both programs, and return it."""
+    (prefix / "bin").mkdir(parents=True, exist_ok=True)
+    for kind in ("vllm", "sglang"):
+        (prefix / "bin" / kind).write_text(f'#!/bin/sh\nexec {sys.executable} -P {__file__} {kind} "$@"\n')
+        (prefix / "bin" / kind).chmod(0o755)
+    return prefix
+
+
+def say(**event):
+    print(json.dumps(event), flush=True)
+
+
+async def run(given):
+    sys.path.insert(0, str(TESTS))
+    from aiohttp import web
+
+    from daemon.gateway.drivers import contract_sglang, contract_vllm
+
+    def read_weights(path):
+        """The number in weights.txt or, for a real checkpoint, the version in the name of its slot."""
+        if (Path(path) / "weights.txt").exists():
+            return int((Path(path) / "weights.txt").read_text())
+        return int((Path(path) / "model.safetensors").resolve().parent.name.removeprefix("v"))
+
+    def reload(path):
+        say(reloaded=path)
+        return read_weights(path)
+
+    async def health(_request):
+        return web.Response(status=503 if given.hold and given.hold.exists() else 200)
+
+    contract_vllm.read_weights = contract_sglang.read_weights = reload
+
+    class Engine(contract_vllm.ContractVllm if given.kind == "vllm" else contract_sglang.ContractSglang):
+        def routes(self, app):
+            super().routes(app)
+            app.router.add_get("/health", health)
+
+        async def tokens(self, rid, count):
+            while given.hold and given.hold.exists():  # noqa: ASYNC110
+                await asyncio.sleep(0.02)
+            async for token in super().tokens(rid, count):
+                yield token
+
+    engine = Engine(given.model_path or given.model, os.environ.get("SGLANG_ADMIN_API_KEY", ""))
+    engine.port = given.port
+    stop = asyncio.Event()
+    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stop.set)
+    async with engine:
+        engine.weights = read_weights(engine.model)
+        await stop.wait()
+        say(stopped=True)
+
+
+if __name__ == "__main__":
+    parser = argparse.ArgumentParser(allow_abbrev=False)
+    for name in ("kind", "command", "--model-path"):
+        parser.add_argument(name)
+    parser.add_argument("model", nargs="?")
+    parser.add_argument("--port", type=int)
+    parser.add_argument("--exit", type=int)
+    parser.add_argument("--hold", type=Path)
+    arguments = parser.parse_known_args()[0]
+    worker = subprocess.Popen(["sleep", "600"], start_new_session=True)
+    ours = ("PATCHSWARM", "NOTIFY", "WATCHDOG", "VLLM", "SGLANG")
+    say(started=sys.argv[1:], worker=worker.pid, variables=sorted(name for name in os.environ if name.startswith(ours)))
+    if arguments.exit is not None:
+        os._exit(arguments.exit)
+    asyncio.run(run(arguments))
+    os._exit(0)
