@@ -50,6 +50,7 @@ from .publish.heartbeat import Heartbeat
 from .publish.publisher import Publisher
 from .publish.restore_guard import Backup, wait_for_peers
 from .publish.snapshots import Snapshots
+from .replica._block_relay import BlockRelay
 from .replica.block_reader import BlockReader
 from .replica.bootstrap import Bootstrap
 from .replica.replica import Replica
@@ -157,7 +158,7 @@ class Node:
         self._key = identity.publisher_key
         self._anchors: dict[str, Snapshots] = {}
         self.publisher = Publisher(identity, context, self.replica, self._make_way, self._before_publish)
-        self.driver.peers.blocks.read = BlockReader(self.replicas).read
+        self.driver.peers.blocks.read = BlockRelay(BlockReader(self.replicas).read, self.replicas, self.driver)
         room = Reservations(space, chunks, self._slots_of)
         self.driver.swarm.downloader.planner.room = room.ask
         retention = Retention(self.driver, store, config.storage, publisher=self._is_head)

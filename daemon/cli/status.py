@@ -30,11 +30,13 @@ def status(*, watching: bool, as_json: bool, home: Home, socket: Path | None) ->
         from .status_screen import watch
 
         watch(client, as_json=as_json)
-    streams, peers, problems = client.streams(), client.peers(), client.node().problems
+    streams, peers, node = client.streams(), client.peers(), client.node()
     if as_json:
-        console.print_json({"streams": streams, "peers": peers, "problems": problems})
+        console.print_json({"streams": streams, "peers": peers, "problems": node.problems, "warnings": node.warnings})
         return
-    _print_problems(problems)
+    _print_problems(node.problems)
+    for warning in node.warnings:
+        click.echo(f"warning: {console.printable(warning)}")
     if streams:
         _print_streams(streams)
     else:

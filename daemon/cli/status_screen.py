@@ -54,16 +54,19 @@ def _pictures(client: Client) -> Iterator[RenderableType]:
     """What to show, over and over; a daemon that is away for a moment is waited for."""
     while True:
         try:
-            yield picture(*look(client))
+            yield picture(*look(client), client.node().warnings)
         except DaemonError as error:
             yield Text(f"{console.printable(str(error))}; waiting for it", style="bold red")
 
 
-def picture(streams: Sequence[StreamStatus], peers: Sequence[PeerStatus], problems: Sequence[str]) -> RenderableType:
+def picture(
+    streams: Sequence[StreamStatus], peers: Sequence[PeerStatus], problems: Sequence[str], warnings: Sequence[str] = ()
+) -> RenderableType:
     """Streams with their progress, then peers by site."""
     parts: list[RenderableType] = [
         Text(f"problem: {console.printable(problem)}", style="bold red") for problem in problems
     ]
+    parts += [Text(f"warning: {console.printable(warning)}", style="yellow") for warning in warnings]
     parts.append(_streams(streams) if streams else Text("no streams yet", style="dim"))
     parts += [
         Text(f"{s.stream}: {console.printable(s.last_error.detail)}", style="red") for s in streams if s.last_error

@@ -384,6 +384,8 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     """Where the checkpoints lie; a trainer stages its own beside them."""
     slots: int = 0
     """The setting `storage.slots`; 0 if the daemon is too old to report it."""
+    warnings: list[str] = []
+    """What works, but could be faster, one line each."""
 
 
 class Health(msgspec.Struct, frozen=True):

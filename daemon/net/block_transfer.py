@@ -87,6 +87,8 @@ class BlockTransferDriver:
     ) -> None:
         self.read: ReadBlock = _no_block
         """Reads a block from a slot. Set by the node."""
+        self.count_received: Callable[[int, int], None] = lambda _connection, _size_bytes: None
+        self.count_sent: Callable[[Peer, int], None] = lambda _peer, _size_bytes: None
         self._swarm = swarm
         self._chunk_io = chunk_io
         self._priority = priority
@@ -222,6 +224,7 @@ class BlockTransferDriver:
 
     async def check(self, number: int, request: int, body: bytearray | memoryview) -> None:
         """Verify a received block and pass it to its download."""
+        self.count_received(number, len(body))
         asked = self._swarm.blocks.pending_block(number, request)
         job = self._jobs.get(asked[0]) if asked is not None else None
         if asked is None:
@@ -250,12 +253,14 @@ class BlockTransferDriver:
                     peer.send(BlockReject(request, Reason.MISSING))
                     return
                 if len(key) == KEY_BYTES and await self._send_sealed(peer, key, data):
+                    self.count_sent(peer, len(data))
                     return
                 for offset in range(0, len(data), PIECE_BYTES):
                     piece = data[offset : offset + PIECE_BYTES]
                     await self._priority.give_way(len(piece))
                     await self._chunk_io.throttle_upload(len(piece))
                     peer.send(BlockPiece(request, offset, len(data), piece))
+                    self.count_sent(peer, len(piece))
                     async with asyncio.timeout(DRAIN_S):
                         await peer.drained()
         except TimeoutError:

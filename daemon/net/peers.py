@@ -82,6 +82,7 @@ class Peers:
         self.receiver = Receiver(swarm, self.chunk_io, self.stats, local, spawn, run_effects)
         priority = TrafficPriority()
         self.blocks = BlockTransferDriver(swarm, self.chunk_io, priority, run_effects, time.monotonic)
+        self.blocks.count_received, self.blocks.count_sent = self._count_block, self.count_sent
         self.uplink = Uplink(self._tell_lossy, strayed=self._tell_stray, setting=config.limits.congestion)
         self.monitor = ConnectionMonitor(self.data_connections, priority)
         self.pool = ConnectionPool(
@@ -293,8 +294,12 @@ class Peers:
         )  # deferred, since the caller may itself be running an effect
 
     def count_sent(self, peer: Recipient, size_bytes: int) -> None:
-        """Count chunk bytes sent to a peer."""
+        """Count the bytes of a chunk or a block sent to a peer."""
         self.stats.sent_bytes[self._scope(peer)] += size_bytes
+
+    def _count_block(self, number: int, size_bytes: int) -> None:
+        if (peer := self.by_number.get(number)) is not None:
+            self.stats.received_bytes[self._scope(peer)] += size_bytes
 
     def _scope(self, peer: Recipient) -> Scope:
         """Return "site" if the peer's record names this node's site, and "wan" otherwise."""

@@ -5,11 +5,14 @@ from __future__ import annotations
 import time
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
+from typing import Final
 
 from ...protocol.ids import short
 from ...protocol.swarm.core import Swarm
 from ...protocol.swarm.patch_state import PatchState
 from ...protocol.wire.manifest import Manifest, Route, Subject, Transition
+
+_NAMED_SITES: Final = 5
 
 
 @dataclass(frozen=True, slots=True)
@@ -163,6 +166,18 @@ class View:
     def sites(self) -> int:
         """Return the number of sites with an online node, at least one."""
         return max(1, len({record.site for record in self._swarm.presence.online().values()}))
+
+    def warnings(self) -> Iterator[str]:
+        """Name the sites in which no online node accepts connections."""
+        online = self._swarm.presence.online().values()
+        sites = sorted({record.site for record in online} - {record.site for record in online if record.addresses})
+        if sites:
+            more = f" and {len(sites) - _NAMED_SITES} more" if len(sites) > _NAMED_SITES else ""
+            yield (
+                f"no node can be dialed at {'site' if len(sites) == 1 else 'sites'} {', '.join(sites[:_NAMED_SITES])}"
+                f"{more}, so each host there downloads its own copy from another site; "
+                "set node.listen on one host per site, if only for its neighbors"
+            )
 
     def problems(self) -> Iterator[str]:
         """Describe each download that cannot finish because its origin went offline with chunks nobody else has."""

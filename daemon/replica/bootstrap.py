@@ -1,7 +1,8 @@
 """Join a stream by copying blocks from peers' slots, when no patch chain is available or one would cost more.
 
 The copy follows the stream while it grows and survives restarts (see `storage.slots.partial_copy`). It is verified
-against the signed digest table as a whole before it is committed.
+against the signed digest table as a whole before it is committed. A local base that matches in part supplies its first
+blocks.
 """
 
 from __future__ import annotations
@@ -10,19 +11,22 @@ import asyncio
 import contextlib
 import time
 from collections import deque
+from collections.abc import Iterable
 from typing import Final
 
 import structlog
 
 from ...protocol.errors import ProtocolError
 from ...protocol.ids import short
-from ...protocol.wire.manifest import Manifest, Transition
+from ...protocol.wire.manifest import Manifest, NodeRecord, Transition
 from ...storage.errors import ChunkCorruptError, ChunkMissingError, SlotGoneError, SlotsBusyError, StorageError
+from ...storage.parallel import for_each
 from ...storage.slots.manager import Slot
 from ...storage.slots.partial_copy import DIRECTORY_NAME, PartialCopy
 from ..net.block_transfer import Body
 from ..net.driver import SwarmDriver
 from ..runtime.threads import finish
+from .local_base import PartialBase
 from .patch_reader import chunk_readers, read_digests, read_layout
 from .replica import Replica
 
@@ -33,7 +37,7 @@ PATIENCE_POLLS: Final = 5
 """Consecutive polls without a usable chain before a join starts: gossip and offers arrive in pieces."""
 
 STRANDED_POLLS: Final = 60
-"""The same for a host that serves an older version, for which a chain is far cheaper."""
+"""The same if a chain would be far cheaper."""
 
 RETRY_S: Final = 15.0
 """Time without progress after which an attempt ends, and the pause before the next. The blocks are kept."""
@@ -64,8 +68,7 @@ class Bootstrap:
         """Join whenever it is needed, until cancelled."""
         while True:
             try:
-                await self._until_needed()
-                await self._join()
+                await self._join(await self._until_needed())
             except (StorageError, ProtocolError, OSError) as error:
                 _log.warning("could not join by blocks", stream=self._stream, reason=str(error))
                 self._replica.report(f"could not copy the checkpoint from peers, will resume: {error}")
@@ -75,13 +78,18 @@ class Bootstrap:
 
     # -- deciding -------------------------------------------------------------------------------------------
 
-    async def _until_needed(self) -> None:
+    async def _until_needed(self) -> PartialBase | None:
+        """Return when a copy should be made, with the local base to start it from."""
         is_begun = await asyncio.to_thread(self._copy.directory.exists)
         polls, served = 0, self._served()
         while True:
             await asyncio.sleep(LOOK_S)
+            if self._replica.awaits_base:
+                continue
+            if (base := self._replica.take_partial_base()) is not None and await self._finds_source():
+                return base
             if is_begun and self._can_join():
-                return
+                return None
             if (
                 is_begun
                 and self._driver.view.chain_bytes_left(self._stream) is not None
@@ -91,8 +99,22 @@ class Bootstrap:
                 is_begun = False
             polls = polls + 1 if served == self._served() and self._is_stuck() else 0
             served = self._served()
-            if polls >= (STRANDED_POLLS if self._replica.slots.slots() else PATIENCE_POLLS):
-                return
+            if polls >= STRANDED_POLLS or (polls >= PATIENCE_POLLS and not self._is_last_resort()):
+                return None
+
+    def _is_last_resort(self) -> bool:
+        """Whether a chain is worth a long wait: this host has a version, or the head would have to relay the blocks."""
+        return bool(self._replica.slots.slots()) or not self._newest_of(self._neighbors())
+
+    async def _finds_source(self) -> bool:
+        """Wait briefly for a peer with the blocks that the base lacks. Without one, a snapshot is downloaded."""
+        for _ in range(2 * PATIENCE_POLLS):
+            if self._can_join():
+                return True
+            await asyncio.sleep(LOOK_S)
+        _log.warning("local base is not used, because no peer has the blocks that it lacks", stream=self._stream)
+        self._driver.follow_partial(self._stream, b"")
+        return False
 
     def _served(self) -> tuple[int, int]:
         return max((slot.order for slot in self._replica.slots.slots() if not slot.withdrawn), default=(0, 0))
@@ -118,11 +140,13 @@ class Bootstrap:
 
     # -- copying --------------------------------------------------------------------------------------------
 
-    async def _join(self) -> None:
+    async def _join(self, base: PartialBase | None = None) -> None:
         driver, replica, copy = self._driver, self._replica, self._copy
         saved = await asyncio.to_thread(copy.saved_manifest)
         try:
-            await self._open(saved if self._has_metadata(saved) else self._newest_offered())
+            await self._open(saved if self._has_metadata(saved) else base.manifest if base else self._newest_offered())
+            if base is not None:
+                await self._copy_from(base)
             _log.info("fetching blocks", stream=self._stream, version=self._manifest().version, resumed=copy.present)
             await self._download()
             async with replica.exclusive():
@@ -157,6 +181,20 @@ class Bootstrap:
             await asyncio.sleep(REFUSED_S)
         async with self._replica.exclusive():
             await finish(asyncio.to_thread(self._allocate, patch))
+
+    async def _copy_from(self, base: PartialBase) -> None:
+        """Take every missing block that the local base has."""
+        copy = self._copy
+
+        def take(block: int) -> None:
+            if (data := base.blocks.read(copy.digests, block)) is not None:
+                copy.write(block, data)
+
+        missing = copy.missing(len(copy.digests))
+        for at in range(0, len(missing), BATCH_BLOCKS):
+            self._show_progress()
+            writers = min(self._replica.threads, _WRITERS)
+            await finish(asyncio.to_thread(for_each, take, missing[at : at + BATCH_BLOCKS], writers))
 
     async def _download(self) -> None:
         """Alternate between fetching blocks and applying new patches until the copy is complete and verified."""
@@ -212,11 +250,25 @@ class Bootstrap:
         )
 
     def _newest_offered(self) -> bytes:
-        """Return the newest version that a connected peer advertises. The latest one may have died with its origin."""
+        """Return the newest version that a connected peer advertises. The latest one may have died with its origin.
+
+        If no peer is ahead of this host, any online node counts whose blocks a seeding head could relay.
+        """
+        swarm, direct = self._driver.swarm, self._newest_of(self._neighbors())
+        if direct and (self._manifest(direct).epoch, self._manifest(direct).version) > self._served():
+            return direct
+        heads = {patch.parts[0].node for patch in swarm.gossip.routes(self._stream)}
+        relays = (peer.record for peer in swarm.connected() if peer.node in heads and peer.speaks(2))
+        if any(record and self._stream in record.seeding for record in relays):
+            return self._newest_of(swarm.presence.online().values())
+        return direct
+
+    def _neighbors(self) -> list[NodeRecord]:
+        return [peer.record for peer in self._driver.swarm.connected() if peer.record]
+
+    def _newest_of(self, records: Iterable[NodeRecord]) -> bytes:
         manifests = self._driver.swarm.gossip.manifests
-        names = {
-            head.manifest for peer in self._driver.swarm.connected() if peer.record for head in peer.record.all_heads
-        }
+        names = {head.manifest for record in records for head in record.all_heads}
         known = [name for name in names if name in manifests and manifests[name].stream == self._stream]
         return max(known, key=lambda name: (manifests[name].epoch, manifests[name].version), default=b"")
 

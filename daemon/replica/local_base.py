@@ -1,14 +1,18 @@
-"""Find out which published version the host's configured base checkpoint is."""
+"""Find out which published version the host's configured base checkpoint is, as a whole or in part."""
 
 from __future__ import annotations
 
 import asyncio
+import logging
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
 import structlog
 
-from ...protocol.wire.manifest import Transition
+from ...protocol.chain.snapshot_policy import size_of
+from ...protocol.wire.manifest import Route, Transition
+from ...storage.checkpoint._base_blocks import BaseBlocks
 from ...storage.checkpoint.base import BaseSource, verify_base
 from ...storage.chunk_store import ChunkStore
 from ...storage.errors import ChunkCorruptError, ChunkMissingError, StorageError
@@ -16,6 +20,14 @@ from ..net.view import View
 from .patch_reader import read_digests, read_layout
 
 _log: Final = structlog.get_logger(__name__)
+
+
+@dataclass(frozen=True)
+class PartialBase:
+    """A base that has many blocks of the version `manifest`, but not all."""
+
+    manifest: bytes
+    blocks: BaseBlocks
 
 
 class LocalBase:
@@ -30,6 +42,8 @@ class LocalBase:
         self._tried: set[bytes] = set()
         self.source: BaseSource | None = None
         """The base, once it has matched a version."""
+        self.partial: PartialBase | None = None
+        """Set instead if the base is worth starting a copy from. `Bootstrap` takes it."""
 
     @property
     def is_open(self) -> bool:
@@ -49,8 +63,34 @@ class LocalBase:
                 return True
         if self._view.metadata_pending(self._stream):
             return False
-        self._path = None  # no version matches, so download a snapshot
+        self.partial = await asyncio.to_thread(self._match_blocks, path, self._view.with_metadata(self._stream))
+        self._path = None
         return True
+
+    def _match_blocks(self, path: Path, patches: list[Transition]) -> PartialBase | None:
+        """Choose the version of which the base lacks least, unless a snapshot is smaller than what it lacks."""
+        # Only the metadata of snapshots and bases is fetched for a comparison. A restarted host may have much more.
+        starts = {each.target: each for each in patches if each.kind in (Route.FULL, Route.BASE)}
+        layouts = {name: read_layout(self._store, patch) for name, patch in starts.items()}
+        blocks = BaseBlocks(path, layouts.values(), self._threads)
+        matching = {
+            name: blocks.matching_bytes(layouts[name], read_digests(self._store, patch))
+            for name, patch in starts.items()
+        }
+        best = max(starts, key=lambda name: (matching[name], starts[name].epoch, starts[name].version), default=None)
+        if best is None:
+            return None
+        lacking = layouts[best].size - matching[best]
+        is_used = matching[best] > 0 and all(lacking < size_of(each) for each in patches if each.kind is Route.FULL)
+        _log.log(
+            logging.INFO if is_used else logging.WARNING,
+            "local base matches in part" if is_used else "local base is not used, because too little of it matches",
+            stream=self._stream,
+            version=starts[best].version,
+            matching_bytes=matching[best],
+            lacking_bytes=lacking,
+        )
+        return PartialBase(best, blocks) if is_used else None
 
     async def _is_same(self, path: Path, transition: Transition) -> bool:
         self._tried.add(transition.attempt)

@@ -40,7 +40,7 @@ from ..runtime.threads import finish, hand_over
 from ._staging import Staging
 from .builder import AT_A_TIME, VersionBuilder
 from .fault_check import FaultCheck
-from .local_base import LocalBase
+from .local_base import LocalBase, PartialBase
 from .patch_reader import MetadataReader
 from .readers import Readers
 
@@ -559,6 +559,8 @@ class Replica:
     async def _compare_base(self) -> None:
         """Find out which version the local base is."""
         if self._waits_for_base() and await self._base.compare():
+            if self._base.partial is not None:  # first, or a snapshot would be requested
+                self._driver.follow_partial(self.stream, self._base.partial.manifest)
             self._hold()
 
     async def _serve_base(self) -> None:
@@ -620,6 +622,16 @@ class Replica:
         """Schedule an update of the standby slot to a version that the publisher has committed."""
         self._standby_chain = tuple(route)
         self._wake.set()
+
+    def take_partial_base(self) -> PartialBase | None:
+        """Hand over a local base that matches in part. The caller must end its `follow_partial`."""
+        partial, self._base.partial = self._base.partial, None
+        return partial
+
+    @property
+    def awaits_base(self) -> bool:
+        """Whether the local base has yet to be compared."""
+        return self._waits_for_base()
 
     @property
     def compares_base(self) -> bool:

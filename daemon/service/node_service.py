@@ -431,6 +431,7 @@ class NodeService:
             node=driver.node.hex(),
             site=driver.site,
             certificate_ends_at=driver.renewal.ends_at,
+            warnings=list(driver.view.warnings()),
             problems=[
                 *driver.renewal.problems(),
                 *driver.problems(),

@@ -50,6 +50,8 @@ class FollowedStream:
     asked_room: tuple[bytes, ...] | None = None  # the publish IDs that space was last requested for
     has_room: bool = True  # the answer to that request
     partial: bytes = b""  # the version of a copy being fetched by blocks, where the chain starts
+    relayed: set[bytes] = field(default_factory=set)  # publish IDs that a seeding head downloads for its peers
+    relayed_for: set[int] = field(default_factory=set)  # the connections of those peers
 
 
 class ChainPlanner:
@@ -124,6 +126,19 @@ class ChainPlanner:
     def restore(self, stream: str, attempts: Iterable[bytes]) -> None:
         """Fetch the lost chunks of these patches even if no chain needs them, since peers may."""
         self.following[stream].restore.update(attempts)
+
+    def relay(self, patch: PatchState, connection: int) -> None:
+        """If this node only seeds the stream, download a patch and all later steps for the peer on `connection`."""
+        if patch.stream in self.seeding and (following := self.following.get(patch.stream)) is not None:
+            following.relayed.add(patch.attempt)
+            following.relayed_for.add(connection)
+
+    def stop_relaying(self, connection: int) -> None:
+        """Stop downloading for a peer that has disconnected."""
+        for following in self.following.values():
+            following.relayed_for.discard(connection)
+            if not following.relayed_for:
+                following.relayed.clear()
 
     def announce_again(self, stream: str) -> None:
         """Emit RouteReady again once the chain is complete."""
@@ -322,6 +337,10 @@ class ChainPlanner:
         if unfinished and following.stream not in self.seeding:
             targets = following.held.union((patch.target for patch in route), (following.partial,))
             wanted += [state for state in unfinished if not state.source or state.source in targets]
+        elif following.relayed_for and following.stream in self.seeding:
+            relayed = following.relayed.union(state.attempt for state in unfinished if state.source)
+            following.relayed = {each for each in relayed if not self._is_whole(each)}
+            wanted += sorted((self._patches[each] for each in following.relayed), key=lambda state: state.version)
         return wanted
 
     def _finds_room(self, following: FollowedStream, wanted: list[PatchState]) -> bool:
@@ -330,7 +349,8 @@ class ChainPlanner:
         if attempts != following.asked_room and (attempts or following.asked_room is not None):
             following.asked_room = attempts
             size = sum(self._bytes_to_come(state) for state in wanted)
-            version_bytes = 0 if following.partial else max(map(self._version_bytes, wanted), default=0)
+            needs_no_slot = following.partial or following.stream in self.seeding
+            version_bytes = 0 if needs_no_slot else max(map(self._version_bytes, wanted), default=0)
             following.has_room = self.room(following.stream, size, version_bytes)
         return following.has_room
 

@@ -54,7 +54,7 @@ class Presence:
         Everyone waits for an assigned node, so this needs a connection wherever the topology provides for one: to the
         node itself in a full mesh, and to its site in a larger fleet. A node that is left out still gets the version.
         """
-        online = {node: each for node, each in self.online().items() if node == self._me or _downloads(each, stream)}
+        online = {node: each for node, each in self.online().items() if node == self._me or downloads(each, stream)}
         reached = {self._me, *self._connected()}
         is_dialable = self._me in online and bool(online[self._me].addresses)
         if len(self._gossip.running()) <= FULL_MESH:
@@ -79,5 +79,6 @@ class Presence:
         return self._gossip.members.is_lively(record)
 
 
-def _downloads(record: NodeRecord, stream: str) -> bool:
+def downloads(record: NodeRecord, stream: str) -> bool:
+    """Whether a node downloads the patches of a stream, and can therefore pass them on. "" means any stream."""
     return not stream or (stream not in record.seeding and matches_stream(record.follow, stream))

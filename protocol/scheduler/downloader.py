@@ -20,7 +20,21 @@ from ..swarm.patch_state import PatchState
 from ..swarm.peer import PeerState, PendingRequest
 from ..swarm.uploader import Uploader
 from ..wire.manifest import Manifest, Opening, StreamRecord, Transition
-from ..wire.messages import META_ORDINAL, Cancel, Claim, Crossing, Have, Message, Page, Reason, Reject, Request
+from ..wire.messages import (
+    META_ORDINAL,
+    Cancel,
+    Claim,
+    Crossing,
+    Have,
+    Message,
+    Page,
+    Reaches,
+    Reason,
+    Reject,
+    Relay,
+    Request,
+)
+from ._head_relay import HeadRelay
 from .chunk_picker import Requester
 from .endgame import RequestRebalancer
 from .failover import Failover
@@ -57,7 +71,7 @@ class Downloader:
         rng: Rng,
         inflight_limit: int | None = None,
     ) -> None:
-        self.plans = Plans(gossip, peers, node, self._local_site)
+        self.plans = Plans(gossip, peers, node, self._local_site, emit)
         fanout = HaveFanout(gossip, self.plans, node)
         self.inventory = ChunkInventory(gossip, peers, emit, has, fanout, self._local_site)
         self.planner = ChainPlanner(gossip, peers, self.inventory.patches, emit, self._local_site)
@@ -87,6 +101,7 @@ class Downloader:
             self.inventory, peers, self.plans, self.uploader, self._requester, self._rebalancer, emit, self._local_site
         )
         self._timeouts = RequestTimeouts(peers, emit, self._make_requestable)
+        self._head_relay = HeadRelay(peers, self.planner, self.plans, emit)
         self._check_due_s = math.inf
         self._retry_due_s = math.inf  # when to retry the chunks that a busy neighbor rejected
 
@@ -206,6 +221,7 @@ class Downloader:
             self._close_request(peer, number, now_s, arrived=False)
         self.uploader.peer_lost(peer, now_s)
         self.inventory.peer_lost(peer)
+        self.planner.stop_relaying(peer.number)
         self.request(now_s)
 
     def handle_message(self, peer: PeerState, message: Message, now_s: float) -> None:
@@ -226,6 +242,12 @@ class Downloader:
                 self.uploader.egress.crossing_received(peer, message, now_s)
             case Cancel():
                 self.uploader.handle_cancel(peer, message.request)
+            case Reaches():
+                peer.reach = message.reach
+            case Relay():
+                if message.attempt in self.inventory.patches:
+                    self.planner.relay(self.inventory.patches[message.attempt], peer.number)
+                    self.request(now_s)
             case _:
                 raise AssertionError(message)
 
@@ -352,7 +374,9 @@ class Downloader:
         self.planner.tick()
         for stream in self.planner.following:
             self.planner.plan(stream)
-        self.inventory.trim(self.planner.wanted())
+        wanted = self.planner.wanted()
+        self.inventory.trim(wanted)
+        self._head_relay.tick(wanted, now_s)
         self.request(now_s)
 
     def _is_over(self, attempt: bytes) -> bool:

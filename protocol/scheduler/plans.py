@@ -12,9 +12,12 @@ from dataclasses import KW_ONLY, dataclass, field
 from typing import Final
 
 from ..bitmap import EVERYTHING, bits_of, iterate, lowest, partition
+from ..gossip.presence import downloads
 from ..gossip.state import Gossip
+from ..swarm.effects import Effect, Send
 from ..swarm.patch_state import PatchState
 from ..swarm.peer import FORWARD_WAIT_S, PeerState
+from ..wire.messages import Reach, Reaches
 from ._plan_parts import LEAST_PATIENCE_S, ChunkTimers, Origin, Progress, RelayHealth, Takeovers
 from .relay_assignment import Assignment
 
@@ -62,6 +65,7 @@ class Plan:
     redirected: int = 0  # chunks that leave their assigned path: they were stolen, or a neighbor refused them
     fetched: int = 0  # chunks that this node received from another site
     detour: int = 0  # chunks that the origin sent to a penalized peer; any node at its site may be asked for them
+    reach: Reach = Reach.FLEET
 
     @property
     def active(self) -> Assignment | None:
@@ -317,7 +321,15 @@ class Plan:
 class Plans:
     """Two plans per patch, for its data and its metadata. `site()` returns the local site."""
 
-    def __init__(self, gossip: Gossip, peers: Mapping[int, PeerState], node: bytes, site: Callable[[], str]) -> None:
+    def __init__(
+        self,
+        gossip: Gossip,
+        peers: Mapping[int, PeerState],
+        node: bytes,
+        site: Callable[[], str],
+        emit: Callable[[Effect], None] = lambda _: None,
+    ) -> None:
+        self._emit = emit
         self._gossip = gossip
         self._peers = peers
         self._node = node
@@ -360,13 +372,44 @@ class Plans:
             if data.assignment is not None:
                 data.health.offline_sites = meta.health.offline_sites = data.assignment.offline_sites(self.is_offline)
             relays = data.assignment.relays if data.assignment else ()
+            data.reach = meta.reach = self._reach(patch, data.origin, now_s)
+            self._tell_reach(data)
             data.health.presumed_alive = meta.health.presumed_alive = self._unreachable(
-                relays, alive
+                relays, self._forwarders(patch, data.origin)
             ) | self._not_yet_connected(relays, alive, now_s)
             living = (alive & data.origin.nodes.union(relays)) | data.health.presumed_alive
         data.assign(patch.named, living, now_s)
         meta.assign(patch.named_meta, living, now_s)
+        if data.reach is not Reach.FLEET:  # no other site can pass its share on
+            data.owned, meta.owned = data.assigned, meta.assigned
         return plans
+
+    def _forwarders(self, patch: PatchState, origin: Origin) -> Iterator[PeerState]:
+        """Yield the peers that can pass on a patch without using the uplink of its origins."""
+        for peer in self._peers.values():
+            if peer.record is not None and not origin.is_source(peer) and downloads(peer.record, patch.stream):
+                yield peer
+
+    def _reach(self, patch: PatchState, origin: Origin, now_s: float) -> Reach:
+        """Return how far this node's connections go. Those of a node that has just started are still being made."""
+        if not self._is_settled(now_s):
+            return Reach.FLEET
+        reach, site = Reach.NOBODY, self._site()
+        for peer in self._forwarders(patch, origin):
+            if peer.site != site:
+                return Reach.FLEET
+            reach = Reach.SITE
+        return reach
+
+    def _tell_reach(self, plan: Plan) -> None:
+        """Tell the peers at a remote origin's site where they may redirect this node's requests, if that changed."""
+        for peer in self._peers.values():
+            if peer.told_reach is not plan.reach and peer.site in plan.origin.sites and peer.speaks(2):
+                peer.told_reach = plan.reach
+                self._emit(Send(peer.number, Reaches(plan.reach)))
+
+    def _is_settled(self, now_s: float) -> bool:
+        return any(now_s - peer.since_s >= CONNECT_GRACE_S for peer in self._peers.values())
 
     def _choose_exit(self, patch: PatchState, plan: Plan, now_s: float) -> None:
         """Select the first working relay at the origin's site as the source of the chunks that this site owns."""
@@ -384,7 +427,7 @@ class Plans:
             plan.origin.exit_progress_s = now_s
         return now_s - max(plan.origin.exit_progress_s, peer.path.moved_at_s) > EXIT_S
 
-    def _unreachable(self, relays: Iterable[bytes], alive: frozenset[bytes]) -> frozenset[bytes]:
+    def _unreachable(self, relays: Iterable[bytes], forwarders: Iterable[PeerState]) -> frozenset[bytes]:
         """Return the relays that this node cannot connect to because neither side accepts connections.
 
         They are presumed alive if a neighbor is connected, which forwards their chunks and notices if they fail.
@@ -392,13 +435,13 @@ class Plans:
         if self._is_dialable(self._node):
             return frozenset()
         site = self._site()
-        if not any(peer.site == site and peer.node in alive for peer in self._peers.values()):
+        if not any(peer.site == site and peer.path.srtt_s for peer in forwarders):
             return frozenset()
         return frozenset(relay for relay in relays if relay != self._node and not self._is_dialable(relay))
 
     def _not_yet_connected(self, relays: tuple[bytes, ...], alive: frozenset[bytes], now_s: float) -> frozenset[bytes]:
         """Return the relays that a newly started node has yet to connect to. It must not bypass them meanwhile."""
-        if self._node in relays or any(now_s - peer.since_s >= CONNECT_GRACE_S for peer in self._peers.values()):
+        if self._node in relays or self._is_settled(now_s):
             return frozenset()
         return frozenset(relays) - alive
 

@@ -1,7 +1,8 @@
 """Send each chunk out of the origin's site only once.
 
 The origin and its relays notify each other of cross-site uploads and redirect later requesters to the first receiver.
-An upload to a site outside the chunk assignment redirects only other such sites.
+An upload to a site outside the chunk assignment redirects only other such sites. A requester is never sent to a node
+that it cannot reach.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from typing import Final
 
-from ..wire.messages import Crossing
+from ..wire.messages import Crossing, Reach
 from .effects import Effect, Send
 from .inventory import ChunkInventory
 from .patch_state import PatchState
@@ -48,6 +49,7 @@ class _Copy:
     since_s: float
     until_s: float
     is_newcomer: bool
+    reach: Reach
 
 
 @dataclass(slots=True)
@@ -103,6 +105,9 @@ class EgressDedup:
         copy = self._copies.get(name)
         if copy is None or copy.node == peer.node or peer.site == self._site() or not self._is_crossing(name, now_s):
             return None  # a repeated request does not extend the redirect, so it cannot block others
+        reach = max(peer.reach, copy.reach)
+        if reach is Reach.NOBODY or (reach is Reach.SITE and not self._inventory.is_at(copy.node, peer.site)):
+            return None
         if copy.is_newcomer and not any(self._is_newcomer(patch, peer) for patch, _ in self._inventory.places(name)):
             return None
         faster = self._paces[peer.node].is_faster(self._paces[copy.node])
@@ -110,13 +115,15 @@ class EgressDedup:
 
     def note_upload(self, peer: PeerState, name: bytes, now_s: float) -> None:
         """Record an upload. If it leaves the origin's site, notify the other egress nodes there."""
-        if peer.site == self._site():
+        if peer.site == self._site() or peer.reach is Reach.NOBODY:
             return
         for patch, ordinal in self._inventory.places(name):
             if exits := self._inventory.egress_nodes(patch, self._site()):
                 crossing_s = max(CROSSING_S, SLOW_STARTS * peer.path.slow_start_s(patch.entry(ordinal)[1]))
                 is_newcomer = self._is_newcomer(patch, peer)
-                self._note(peer.node, name, now_s, min(crossing_s, LEAVING_S), is_newcomer=is_newcomer)
+                self._note(
+                    peer.node, name, now_s, min(crossing_s, LEAVING_S), is_newcomer=is_newcomer, reach=peer.reach
+                )
                 for neighbor in self._peers.values() if not is_newcomer else ():
                     if neighbor.node in exits and neighbor.record is not None:
                         self._emit(Send(neighbor.number, Crossing(patch.attempt, ordinal, peer.node)))
@@ -152,14 +159,23 @@ class EgressDedup:
     def _is_newcomer(self, patch: PatchState, peer: PeerState) -> bool:
         return not self._inventory.is_assigned_to(patch, peer.site)
 
-    def _note(self, node: bytes, name: bytes, now_s: float, crossing_s: float, *, is_newcomer: bool = False) -> None:
+    def _note(
+        self,
+        node: bytes,
+        name: bytes,
+        now_s: float,
+        crossing_s: float,
+        *,
+        is_newcomer: bool = False,
+        reach: Reach = Reach.FLEET,
+    ) -> None:
         before = self._copies.get(name)
         if before is not None and (before.node == node or (is_newcomer and not before.is_newcomer)):
             return
         self._duplicate_count += before is not None and not before.is_newcomer and self._is_crossing(name, now_s)
         self._count += 1
         self._paces[node].took(now_s)
-        self._copies[name] = _Copy(node, now_s, now_s + crossing_s, is_newcomer)
+        self._copies[name] = _Copy(node, now_s, now_s + crossing_s, is_newcomer, reach)
 
     def _is_crossing(self, name: bytes, now_s: float) -> bool:
         """Whether a chunk was just sent to another site, or is still queued for a slow host there."""

@@ -12,7 +12,7 @@ from ..errors import MessageError, ProtocolError
 from ..gossip.state import Gossip
 from ..ids import short
 from ..wire.manifest import IndexPage, Opening, Transition
-from ..wire.messages import META_ORDINAL, Have
+from ..wire.messages import META_ORDINAL, Have, Reach
 from ..wire.signatures import peek, verify
 from .chunk_map import ChunkMap
 from .effects import Dropped, Effect, IndexHere, Send
@@ -199,6 +199,10 @@ class ChunkInventory:
             return frozenset()
         return origins.union(*(entry.borders for entry in patch.opening.roster if entry.site == site))
 
+    def is_at(self, node: bytes, site: str) -> bool:
+        """Whether a node is known to be at a site."""
+        return node in self._gossip.nodes and self._gossip.nodes[node].site == site
+
     def is_assigned_to(self, patch: PatchState, site: str) -> bool:
         """Whether a patch's chunk assignment includes a site. True if the patch has no assignment."""
         roster = patch.opening.roster if patch.opening is not None else ()
@@ -288,12 +292,13 @@ class ChunkInventory:
                 self._send_all(peer, known)
                 continue
             is_neighbor = peer.site == site
+            is_urgent = is_neighbor or peer.reach is Reach.NOBODY  # which also gets the delayed HAVEs, as reach changes
             for attempt, new in soon.items():
                 if is_neighbor and attempt in few:
                     ordinals = told[attempt].get(peer.node, 0)
                     if ordinals or new.meta:
                         self._send_have(peer, attempt, ChunkSet(ordinals, new.meta), known)
-                elif is_neighbor or not self.patches[attempt].is_behind_relays(peer.node, peer.site):
+                elif is_urgent or not self.patches[attempt].is_behind_relays(peer.node, peer.site):
                     self._send_have(peer, attempt, new, known)
             for attempt, new in later.items():
                 if attempt in few if is_neighbor else self.patches[attempt].is_behind_relays(peer.node, peer.site):

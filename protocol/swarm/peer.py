@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from ..wire.manifest import NodeRecord
+from ..wire.messages import Reach
 from .availability import Availability
 from .peer_score import PeerScore
 from .request_window import (
@@ -86,11 +87,17 @@ class PeerState:
     is_refusing: bool = False  # that has lasted REFUSING_S, so its offers are not waited for
     _outstanding_bytes: int = 0  # full size of the requests that still expect bytes
     _complete_bytes: int = 0  # size of the chunks that were fully received
+    reach: Reach = Reach.FLEET  # where its requests may be redirected to
+    told_reach: Reach = Reach.FLEET  # the same for this node's requests, as last sent to it
 
     @property
     def site(self) -> str:
         """The peer's site, empty before its hello."""
         return self.record.site if self.record else ""
+
+    def speaks(self, revision: int) -> bool:
+        """Whether the peer understands the messages of a protocol revision."""
+        return self.record is not None and self.record.revision >= revision
 
     def has_room(self) -> bool:
         """Whether the peer's window has room for another request.

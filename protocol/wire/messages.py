@@ -47,6 +47,14 @@ class Reason(IntEnum):
     STOPPING = 2
 
 
+class Reach(IntEnum):
+    """Which nodes a node is connected to, besides those at the site where a patch was published."""
+
+    FLEET = 0  # nodes at other sites
+    SITE = 1  # only nodes at its own site
+    NOBODY = 2
+
+
 class Hello(msgspec.Struct, frozen=True, array_like=True, tag=0):
     """First message in both directions: the sender's signed NodeRecord."""
 
@@ -278,6 +286,18 @@ class NewChunks(msgspec.Struct, frozen=True, array_like=True, tag=67):
     entries: Annotated[bytes, msgspec.Meta(min_length=36, max_length=36 * PAGE_ENTRIES)]
 
 
+class Reaches(msgspec.Struct, frozen=True, array_like=True, tag=68):
+    """The sender's later requests must not be redirected to a node beyond `reach`. For revision 2 or later."""
+
+    reach: Reach
+
+
+class Relay(msgspec.Struct, frozen=True, array_like=True, tag=69):
+    """Asks the head to fetch and offer the other nodes' parts of a sharded patch. For revision 2 or later."""
+
+    attempt: Attempt
+
+
 Message = (
     Hello
     | Ping
@@ -300,6 +320,8 @@ Message = (
     | Subscribe
     | Report
     | NewChunks
+    | Reaches
+    | Relay
     | Have
     | Request
     | Reject

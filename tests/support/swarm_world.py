@@ -76,6 +76,8 @@ class Host:
         self.serial = 0
         self.lives = 0
         self.alive = False
+        self.record_fields: dict[str, object] = {}
+        self.is_behind_nat = False  # its address works only within its site
         self.liar: Liar | None = None
         self.held: frozenset[bytes] = frozenset()
         self.rivals: set[bytes] = set()
@@ -115,6 +117,8 @@ class Host:
             serial=self.serial,
             addresses=(self.address,) if self.address else (),
             incarnation=self.lives.to_bytes(16, "big"),
+            revision=self.world.revision,
+            **self.record_fields,
         )
         self.swarm.announce(record, self.world.now_s)
 
@@ -272,6 +276,7 @@ class World:
         inflight_limit: int | None = None,
     ) -> None:
         self.seed = seed
+        self.revision = 2
         self.page = page
         self.inflight_limit = inflight_limit
         self.random = random.Random(seed)
@@ -342,7 +347,12 @@ class World:
             other = self.hosts.get(address.partition(":")[0])
             if not host.alive:
                 return
-            if other is None or not other.alive or other.address != address:
+            if (
+                other is None
+                or not other.alive
+                or other.address != address
+                or (other.is_behind_nat and other.site != host.site)
+            ):
                 host.swarm.dial_failed(address, self.now_s)
                 host.act()
                 return

@@ -64,10 +64,11 @@ def node_record(
     incarnation: bytes = bytes(16),
     heads=(),
     member: bytes | None = None,
+    **more,
 ) -> bytes:
     """A signed NodeRecord."""
     member = membership(ca, raw(key)) if member is None else member
-    return sign(NodeRecord(raw(key), incarnation, serial, site, addresses, tuple(heads), member), key)
+    return sign(NodeRecord(raw(key), incarnation, serial, site, addresses, tuple(heads), member, **more), key)
 
 
 def header(value: Opening | Manifest | Transition, key: Ed25519PrivateKey) -> Signed:

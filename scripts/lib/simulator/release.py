@@ -18,6 +18,7 @@ from patchswarm.protocol.ids import MAX_CHUNK_BYTES, digest
 from patchswarm.protocol.wire.encryption import INDEX_ENTRY
 from patchswarm.protocol.wire.manifest import (
     PAGE_ENTRIES,
+    REVISION,
     BlobRef,
     Header,
     IndexPage,
@@ -81,7 +82,7 @@ class Identity:
 
     def record(self, serial: int, site: str, addresses: tuple[str, ...]) -> bytes:
         """Its signed node record."""
-        record = NodeRecord(self.public, self.incarnation, serial, site, addresses, (), self.membership)
+        record = NodeRecord(self.public, self.incarnation, serial, site, addresses, (), self.membership, REVISION)
         return sign(record, self.key)
 
 

@@ -31,7 +31,7 @@ def plan_of(me, *connected, now_s=0.0):
     for peer in peers.values():
         peer.path.measured_rtt(0.1)
     opening = SimpleNamespace(parts=(SimpleNamespace(node=ORIGIN),), roster=ROSTER)
-    patch = SimpleNamespace(attempt=bytes(16), opening=opening, transition=None, named=0xFFFF, named_meta=0)
+    patch = SimpleNamespace(stream="s", attempt=bytes(16), opening=opening, transition=None, named=0xFFFF, named_meta=0)
     plans = Plans(SimpleNamespace(nodes=NODES, sites_of=lambda _: HOMES), peers, me, lambda: "a")
     return plans.update(patch, plans.alive(), now_s)[0]
 
@@ -78,7 +78,13 @@ def exits():
         peer.path.measured_rtt(0.1)
     opening = SimpleNamespace(parts=(SimpleNamespace(node=ORIGIN),), roster=assign_relays(nodes, ORIGIN))
     patch = SimpleNamespace(
-        attempt=bytes(16), opening=opening, transition=None, named=0xFFFF, named_meta=0, missing_data=lambda: 0xFFFF
+        stream="s",
+        attempt=bytes(16),
+        opening=opening,
+        transition=None,
+        named=0xFFFF,
+        named_meta=0,
+        missing_data=lambda: 0xFFFF,
     )
     plans = Plans(SimpleNamespace(nodes=nodes, sites_of=lambda _: HOMES), peers, DIALABLE, lambda: "a")
     by_node = {peer.node: peer for peer in peers.values()}

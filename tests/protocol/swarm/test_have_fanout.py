@@ -38,7 +38,7 @@ class Site:
             self.nodes[node] = NodeRecord(bytes(32), bytes(16), 1, "a", (), (), b"")
         opening = SimpleNamespace(parts=(SimpleNamespace(node=ORIGIN),), roster=assign_relays(self.nodes, ORIGIN))
         self.patch = SimpleNamespace(
-            attempt=bytes(16), opening=opening, transition=None, named=(1 << CHUNKS) - 1, named_meta=0
+            stream="s", attempt=bytes(16), opening=opening, transition=None, named=(1 << CHUNKS) - 1, named_meta=0
         )
         gossip = SimpleNamespace(
             nodes=self.nodes,

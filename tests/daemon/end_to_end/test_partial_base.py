@@ -1,0 +1,65 @@
+"""A host whose base is only in part the published one downloads only what it lacks."""
+
+import contextlib
+import re
+import shutil
+
+import numpy as np
+import pytest
+from support.checkpoints import files_of, model, stepped, write
+
+from patchswarm.daemon.client.probe import _Connection
+from patchswarm.protocol.wire.layout import BLOCK_BYTES
+
+SIDE = {"README.md": b"# A model\n", ".gitattributes": b"*.safetensors filter=lfs\n"}
+
+
+def traffic(node, direction):
+    with contextlib.closing(_Connection(node.home / "patchswarm.sock")) as connection:
+        connection.request("GET", "/metrics")
+        metrics = connection.getresponse().read().decode()
+    return sum(map(float, re.findall(rf"^patchswarm_{direction}_bytes_total\S* (\S+)$", metrics, re.MULTILINE)))
+
+
+def start(fleet, name, stream, base):
+    host = fleet.add(name, "eu-west/b", start=False)
+    with (host.home / "config.toml").open("a") as config:
+        config.write(f'\n[stream.{stream}]\nbase = "{base}"\n')
+    host.start()
+    return host
+
+
+@pytest.mark.parametrize("first", [("--base",), ()], ids=["published as a base", "published as a snapshot"])
+def test_matching_blocks_are_reused_and_the_others_are_counted(own_fleet, stream, tmp_path, first):
+    fleet, random, tensors = own_fleet, np.random.default_rng(3), model(width=512)
+    side = SIDE | {"big.bin": random.bytes(4 * BLOCK_BYTES)}
+    published = write(tmp_path / "1", tensors, side=side)
+    fleet.publish(published, stream, *first)
+    for number in range(2, 5):  # no slot holds the first version any more
+        tensors = stepped(tensors, random)
+        fleet.publish(latest := write(tmp_path / str(number), tensors, side=side), stream)
+
+    base = tmp_path / "base"  # links, as in the Hugging Face cache
+    base.mkdir()
+    for path in published.iterdir():
+        if path.name not in side:
+            (base / path.name).symlink_to(path)
+    host_file = shutil.copy(published / "big.bin", base / "renamed.bin")
+    with host_file.open("r+b") as file:
+        file.seek(BLOCK_BYTES + 1)
+        file.write(b"damaged")
+    before = files_of(base)
+
+    host = start(fleet, "host", stream, base)
+    fleet.check(host, stream, 4, files_of(latest))
+    assert host.client.status(stream).proven
+    weights = sum(path.stat().st_size for path in latest.glob("*.safetensors"))
+    assert BLOCK_BYTES < traffic(host, "received") < BLOCK_BYTES + weights / 5
+    assert traffic(fleet.head, "sent") >= traffic(host, "received")
+    assert files_of(base) == before
+
+    fleet.publish(write(tmp_path / "5", stepped(tensors, random), side=side), stream)
+    if not first:
+        other = start(fleet, "other", stream, write(tmp_path / "other", model(seed=1, width=512), side=SIDE))
+        fleet.check(other, stream, 5, files_of(tmp_path / "5"))
+        assert "too little of it matches" in other.log.read_text()
