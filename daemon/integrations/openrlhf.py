@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import importlib
 from collections.abc import Iterator, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -95,7 +96,8 @@ class PublishingSetup:
         if settings.zero_stage == 3 or settings.tensor_parallel_size > 1:
             publisher.use_base_of(model)
             pairs = _gathered(model, tensor_parallel=settings.tensor_parallel_size > 1)
-            version = collective.on_rank_zero(lambda: publisher.publish(pairs, label=label, dtype=self._dtype), pairs)
+            publish = partial(publisher.publish, pairs, label=label, dtype=self._dtype)
+            version = collective.on_head(publisher.client.socket, publisher.stream, publish, pairs)
         else:
             version = publisher.publish_model(model, label=label, dtype=self._dtype)
         setattr(trainer.strategy, ATTRIBUTE, version)

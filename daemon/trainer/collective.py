@@ -1,4 +1,4 @@
-"""Run a step on rank 0 of torch.distributed and give its outcome to every rank. torch is never imported here."""
+"""Run a step on one rank of torch.distributed and give its outcome to every rank. torch is never imported here."""
 
 from __future__ import annotations
 
@@ -8,17 +8,20 @@ import sys
 import time
 import weakref
 from collections.abc import Callable, Iterable, Sequence
+from pathlib import Path
 from typing import Any, Final, TypeVar
 
+from ..client.errors import LocalError
 from ..errors import BadInputError, DaemonError
 from ._link import Link
-from .sharded.errors import LeaderLostError
+from .sharded.errors import LeaderLostError, ShardedPublishError
+from .transport.channel import Channel
 
 T = TypeVar("T")
 
 _JOIN_S: Final = 1800.0
 _STEP_S: Final = 7 * 86400.0
-"""Rank 0 may take as long as its step does. If it dies, its connections close, and the others stop waiting."""
+"""A rank may take as long as its step does. If it dies, its connections close, and the others stop waiting."""
 
 _LINKS: Final[weakref.WeakKeyDictionary[Any, Link]] = weakref.WeakKeyDictionary()
 """The link of the job's process group, which torch also keeps for the whole process."""
@@ -37,10 +40,19 @@ def world_size() -> int:
 
 def from_all_ranks(value: T) -> list[T]:
     """Return every rank's value, in rank order. This is a collective call."""
-    values = [value] * world_size()
-    if len(values) > 1:
-        distributed().all_gather_object(values, value)
-    return values
+    return [value] if world_size() == 1 else _from_all_ranks(_link(), value)
+
+
+def _from_all_ranks(link: Link, value: T) -> list[T]:
+    deadline = time.monotonic() + _JOIN_S
+    try:
+        if link.rank:
+            link.send(pickle.dumps(value), 0, deadline)
+        others = [] if link.rank else [link.receive(rank, deadline) for rank in range(1, link.size)]
+    except RuntimeError as error:
+        link.close()
+        raise ShardedPublishError(f"a rank died or did not answer within {_JOIN_S:g} s") from error
+    return _on_rank(0, lambda: [value, *others], ())
 
 
 def check_same_stream(streams: Sequence[str]) -> None:
@@ -60,11 +72,25 @@ def on_rank_zero(step: Callable[[], T], gathers: Iterable[object] = ()) -> T:
     an error, so that none is left waiting. The others wait for the outcome outside the training group, whose watchdog
     would end the job.
     """
+    return _on_rank(0, step, gathers)
+
+
+def on_head(socket: Path | None, stream: str, step: Callable[[], T], gathers: Iterable[object] = ()) -> T:
+    """Do as `on_rank_zero`, but on the first rank whose daemon, at `socket`, is the stream's head, if there is one."""
+    is_head = False
+    if world_size() > 1:
+        with contextlib.suppress(LocalError), Channel(socket, stream, _JOIN_S / 2) as channel:
+            is_head = channel.welcome.is_head
+    heads = from_all_ranks(is_head)
+    return _on_rank(heads.index(True) if any(heads) else 0, step, gathers)
+
+
+def _on_rank(root: int, step: Callable[[], T], gathers: Iterable[object]) -> T:
     if world_size() == 1:
         return step()
     outcome: list[Any] = [None, None]
     failure, link = None, _link()
-    if link.rank == 0:
+    if link.rank == root:
         try:
             outcome[0] = step()
         except Exception as error:  # raised below, once the other ranks know
@@ -72,22 +98,23 @@ def on_rank_zero(step: Callable[[], T], gathers: Iterable[object] = ()) -> T:
     for _ in gathers:
         pass
     deadline = time.monotonic() + _STEP_S
-    if link.rank:
+    if link.rank == root:
+        for rank in set(range(link.size)) - {root}:
+            with contextlib.suppress(RuntimeError):  # the training group reports a dead rank
+                link.send(pickle.dumps(outcome), rank, deadline)
+    else:
         try:
-            outcome = link.receive(0, deadline)
+            outcome = link.receive(root, deadline)
         except RuntimeError as error:
-            raise LeaderLostError("rank 0 died while publishing", remedy="see that rank's log") from error
-    for rank in () if link.rank else range(1, link.size):
-        with contextlib.suppress(RuntimeError):  # the training group reports a dead rank
-            link.send(pickle.dumps(outcome), rank, deadline)
+            raise LeaderLostError(f"rank {root} died while publishing", remedy="see that rank's log") from error
     if outcome[1] is not None:
-        raise failure or DaemonError(f"publishing failed on rank 0: {outcome[1]}", remedy="see that rank's log")
+        raise failure or DaemonError(f"publishing failed on rank {root}: {outcome[1]}", remedy="see that rank's log")
     result: T = outcome[0]
     return result
 
 
 def _link() -> Link:
     world = distributed().group.WORLD
-    if world not in _LINKS:
+    if world not in _LINKS or not _LINKS[world].usable:
         _LINKS[world] = Link(_JOIN_S)
     return _LINKS[world]

@@ -2,16 +2,20 @@
 
 import os
 import signal
+import threading
 from unittest import mock
 
 import torch
 import transformers
-from safetensors.torch import save_file
+from safetensors.torch import load_file, save_file
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor, Partial, Replicate, Shard, distribute_tensor
+from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
 
+import patchswarm
 from patchswarm import Publisher
+from patchswarm.daemon.trainer import collective
 from patchswarm.daemon.trainer.transport.channel import Channel
 
 
@@ -54,12 +58,85 @@ def save(job, folder):
         whole.to(torch.bfloat16).save_pretrained(folder)
 
 
-def publish(job, *, gathers=False, **options):
-    forbid = DTensor.full_tensor if gathers else mock.Mock(side_effect=AssertionError("a tensor was gathered"))
-    with mock.patch.object(DTensor, "full_tensor", forbid):
+def publish(job, **options):
+    with mock.patch.object(DTensor, "full_tensor", side_effect=AssertionError("a tensor was gathered")):
         version = job.publisher.publish_model(job.model, **{"dtype": "bfloat16", "timeout_s": 120} | options)
     assert version == job.publisher.last.version
     return job.publisher.last
+
+
+def publish_async(job, **options):
+    """Publish in the background. That can only start once the weights are overwritten."""
+    state = job.model if isinstance(job.model, dict) else job.model.state_dict()
+    values = (each for value in state.values() for each in (value if isinstance(value, list) else [value]))
+    live = [each.to_local() if isinstance(each, DTensor) else getattr(each, "local", each) for each in values]
+    before, overwritten, send = [each.clone() for each in live], threading.Event(), Channel.send
+
+    def send_later(channel, message):
+        assert threading.current_thread() is threading.main_thread() or overwritten.wait(120)
+        send(channel, message)
+
+    with mock.patch.object(Channel, "send", send_later):
+        future = job.publisher.publish_model_async(job.model, **{"dtype": "bfloat16", "timeout_s": 120} | options)
+        for each in live:
+            each.zero_()
+        overwritten.set()
+        version = job.publisher.flush()
+    for each, old in zip(live, before, strict=True):
+        each.copy_(old)
+    assert (future and future.result()) == (None if job.rank else version)
+    return job.publisher.last
+
+
+def begin_async(job):
+    job.publisher.publish_model_async(job.model, dtype="bfloat16", timeout_s=120)
+
+
+def flush(job):
+    job.publisher.flush()
+    return job.publisher.last
+
+
+def publish_on_head(job, stream):
+    publisher, pairs = Publisher(stream), iter([("w", torch.ones(3))])
+    return collective.on_head(publisher.client.socket, stream, lambda: (job.rank, publisher.publish(pairs)), pairs)
+
+
+def start_in_two_dimensions(job, stream):
+    """FSDP2 on top of tensor parallelism, whose rows are strided shards."""
+    job.kind, job.model, job.publisher = "moe", new_model("moe"), Publisher(stream)
+    mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("data", "tensor"))
+    for layer in job.model.model.layers:
+        plan = {"q_proj": ColwiseParallel(), "k_proj": ColwiseParallel(), "o_proj": RowwiseParallel()}
+        parallelize_module(layer.self_attn, mesh["tensor"], plan)
+    fully_shard(job.model, mesh=mesh["data"])
+
+
+def start_stages(job, stream):
+    """Two pipeline stages of a transformers model, each sharded over half of the ranks."""
+    job.model, job.publisher, stage = new_model("moe"), Publisher(stream), 2 * job.rank // job.world
+    job.model.model.layers[1 - stage] = torch.nn.Identity()
+    if stage:
+        job.model.model.embed_tokens = None
+    else:
+        job.model.model.norm = job.model.lm_head = None
+    fully_shard(job.model, mesh=init_device_mesh("cpu", (2, job.world // 2), mesh_dim_names=("stage", "data"))["data"])
+
+
+def start_shards(job, stream, base):
+    """Two pipeline stages with two tensor-parallel ranks each, which pass the base's tensors as a mapping of shards."""
+    job.model, job.publisher, (stage, half) = {}, Publisher(stream, side_files=base), divmod(job.rank, 2)
+    for name, whole in load_file(base / "model.safetensors").items():
+        if stage != (".layers.1." in name or name.startswith(("lm_head", "model.norm"))):
+            continue
+        dim = int(name.endswith(("o_proj.weight", "down_proj.weight")))
+        chunks = whole.float().tensor_split(4 if "q_proj" in name else 2, dim)
+        starts = [sum(each.shape[dim] for each in chunks[:number]) for number in range(len(chunks))]
+        shards = [
+            patchswarm.Shard(each, whole.shape, [start * (axis == dim) for axis in range(whole.ndim)])
+            for each, start in zip(chunks, starts, strict=True)
+        ]
+        job.model[name] = shards[half::2] if whole.ndim == 2 else whole
 
 
 def publish_with_fault(job, rank, message, pid=None, number=signal.SIGKILL, **options):

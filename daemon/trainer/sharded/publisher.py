@@ -245,6 +245,13 @@ class _Publish:
                 remedy="start that daemon, or set retry_s",
             )
 
+    def _require_head(self) -> None:
+        if not self._unreachable and not any(each.is_head for each in self._daemons.values()):
+            raise ShardedPublishError(
+                f"no rank's node is the head of stream {self._publisher.stream}, which signs each version",
+                remedy="run one rank on the head, or make a trainer node the head with 'patchswarm publisher adopt'",
+            )
+
     # -- planning ---------------------------------------------------------------------------------------------
 
     def _share_latest(self) -> Known | None:
@@ -299,6 +306,7 @@ class _Publish:
 
         def decide(inventories: list[Inventory]) -> list[_Plan]:
             specs.update(checkpoint_specs(inventories))
+            self._require_head()
             own, layout, gatherer = inventories[self._group.root], b"", None
             if own.specs.keys() == specs.keys() and not any(each.is_sharded for each in inventories):
                 self._check(specs, layout)
@@ -332,11 +340,6 @@ class _Publish:
         if self._unreachable and one_daemon and all(each.conversions.keys() <= known for each in inventories):
             return True
         self._require_daemons()
-        if not any(each.is_head for each in daemons):
-            raise ShardedPublishError(
-                f"none of the trainer nodes is the head of stream {self._publisher.stream}",
-                remedy="run one rank on the head, or make a trainer node the head with 'patchswarm publisher adopt'",
-            )
         return False
 
     # -- publishing -------------------------------------------------------------------------------------------

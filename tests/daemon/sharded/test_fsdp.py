@@ -19,7 +19,7 @@ from support.trainer_head import tensors_of
 
 from patchswarm import Publisher
 from patchswarm.daemon.client.connection import DaemonAddress, stream_path
-from patchswarm.daemon.trainer.errors import LayoutChangedError
+from patchswarm.daemon.trainer.errors import BadTensorError, LayoutChangedError
 
 transformers = pytest.importorskip("transformers")
 
@@ -107,15 +107,89 @@ def test_replicas_are_encoded_once_and_an_unchanged_model_costs_nothing(cluster,
 def test_other_placements_and_whole_tensors_of_pipeline_and_expert_ranks(cluster, four):
     reference = cluster.folder()
     four.run(jobs.mixed_placements, "placements", reference)
-    cluster.check(four.run(jobs.publish, gathers=True)[0], reference=reference)
+    cluster.check(four.run(jobs.publish)[0], reference=reference)
 
 
 def test_fp8_equals_that_of_one_process(cluster, two):
     two.run(jobs.start, "fp8", "moe")
-    result = two.run(jobs.publish, gathers=True, fp8_block=4)[0]
+    result = two.run(jobs.publish, fp8_block=4)[0]
     Publisher("fp8-alone", client=cluster.head.client).publish_model(jobs.new_model("moe"), dtype="bf16", fp8_block=4)
     with cluster.head.client.lease("fp8-alone") as lease:
         cluster.check(result, reference=lease.path)
+
+
+@pytest.fixture(scope="module")
+def alone(running_cluster):
+    """The MoE model's base checkpoint, and what one process publishes of it."""
+    folders = {kind: running_cluster.folder() for kind in ("base", "bf16", "fp8")}
+    jobs.new_model("moe").bfloat16().save_pretrained(folders["base"])
+    for kind, block in (("bf16", None), ("fp8", 4)):
+        publisher = Publisher(f"alone-{kind}", client=running_cluster.head.client)
+        publisher.publish_model(jobs.new_model("moe"), dtype="bf16", fp8_block=block)
+        with publisher.client.lease(publisher.stream) as lease:
+            shutil.copytree(lease.path, folders[kind])
+    return folders
+
+
+@pytest.mark.parametrize("quantized", [False, True], ids=["bf16", "fp8"])
+@pytest.mark.parametrize("start", ["start", "start_in_two_dimensions", "start_stages", "start_shards"])
+def test_blocking_and_background_publishes_from_any_shards_equal_that_of_one_process(
+    cluster, four, alone, start, quantized
+):
+    stream, reference = f"{start.replace('_', '-')}-{quantized:d}", alone["fp8" if quantized else "bf16"]
+    four.run(getattr(jobs, start), stream, *{"start": ["moe"], "start_shards": [alone["base"]]}.get(start, []))
+
+    first = four.run(jobs.publish_async, fp8_block=4 if quantized else None)
+    second = four.run(jobs.publish, fp8_block=4 if quantized else None)[0]
+
+    assert first == [first[0]] * 4
+    assert (second.version, second.patch_bytes, second.warnings) == (2, 0, [])
+    cluster.check(second, reference=reference)
+    with cluster.host.client.lease(stream) as lease:
+        ours, theirs = (json.loads((each / "config.json").read_text()) for each in (lease.path, reference))
+    assert ours.get("quantization_config") == theirs.get("quantization_config")
+    assert max(stored_bytes(node, stream) for node in cluster.trainers) < 0.3 * second.full_bytes
+
+
+def test_one_process_joins_its_shards_and_refuses_too_few(cluster, alone):
+    job, tensors = SimpleNamespace(), {}
+    for job.rank in range(4):
+        jobs.start_shards(job, "unused", alone["base"])
+        tensors |= {
+            name: tensors.get(name, []) + each if isinstance(each, list) else each for name, each in job.model.items()
+        }
+    publisher = Publisher("joined", client=cluster.head.client, side_files=alone["base"])
+    with pytest.raises(BadTensorError, match="leave a gap"):
+        publisher.publish_model(job.model)
+    with pytest.raises(BadTensorError, match="fp8_block lacks"):
+        publisher.publish_model({name: tensors[name] for name in job.model}, fp8_block=4)
+    with pytest.raises(BadTensorError, match="is a Shard"):
+        publisher.publish(tensors)
+    publisher.publish_model(tensors, fp8_block=4)
+    cluster.check(publisher.last, reference=alone["fp8"])
+
+
+def test_a_replicated_model_is_published_in_the_background_by_the_rank_on_the_head(cluster, four, alone):
+    four.run(jobs.start, "replicas", "moe", sharded=False)
+    cluster.check(four.run(jobs.publish_async)[0], reference=alone["bf16"])
+
+
+def test_a_framework_that_gathers_by_itself_publishes_from_the_rank_on_the_head(four):
+    assert four.run(jobs.publish_on_head, "iterated") == [(2, 1)] * 4
+
+
+def test_a_background_publish_outlasts_a_restart_that_the_trainer_does_not_wait_for(cluster, two):
+    two.run(jobs.start, "patient", retry_s=120)
+    cluster.step(two)
+    two.run(jobs.train)
+    two.run(jobs.save, reference := cluster.folder())
+    cluster.head.kill()
+    two.run(jobs.begin_async)
+    two.run(jobs.train)
+    cluster.head.start()
+    result = two.run(jobs.flush)[1]
+    assert is_small(result)
+    cluster.check(result, reference=reference)
 
 
 @pytest.mark.parametrize("fp8_block", [None, 4])
@@ -124,7 +198,7 @@ def test_tensors_that_no_rank_holds_come_from_the_base(cluster, two, fp8_block):
     jobs.new_model("moe").bfloat16().save_pretrained(base)
     edit_weights(base, lambda old: {"mtp.fc.weight": old["lm_head.weight"] + 1})
     two.run(jobs.start, stream, "moe", side_files=base)
-    result = two.run(jobs.publish, gathers=bool(fp8_block), fp8_block=fp8_block)[0]
+    result = two.run(jobs.publish, fp8_block=fp8_block)[0]
     alone = Publisher(f"{stream}-alone", client=cluster.head.client, side_files=base)
     alone.publish_model(jobs.new_model("moe"), fp8_block=fp8_block)
     with cluster.head.client.lease(alone.stream) as lease:
@@ -142,12 +216,14 @@ def test_ranks_may_share_a_daemon(cluster, nodes):
     cluster.check(result, cluster.trainers[nodes[-1]])  # a lone node, and one with keep_replica, hold whole versions
 
 
-def test_a_job_with_one_daemon_gathers_and_says_so(cluster):
+def test_a_job_with_one_daemon_gathers_and_says_so(cluster, alone):
     with RankPool([cluster.head.home, cluster.folder()]) as ranks:
         ranks.run(jobs.start, "gathered")
-        assert re.search(r"daemon.*every trainer node", cluster.step(ranks, gathers=True).warnings[-1])
+        assert re.search(r"daemon.*every trainer node", cluster.step(ranks).warnings[-1])
         ranks.run(jobs.start, "replicated", sharded=False)
         assert not cluster.step(ranks).warnings
+        ranks.run(jobs.start_stages, "gathered-stages")
+        cluster.check(ranks.run(jobs.publish_async, fp8_block=4)[0], reference=alone["fp8"])
 
 
 def test_mistakes_are_explained_on_every_rank(cluster, two):
@@ -310,11 +386,11 @@ def test_a_daemon_dies(cluster, four, rank, message):
 
 
 @pytest.mark.parametrize(("rank", "message"), [(1, "Filled"), slow(2, "Commit")])
-def test_retry_s_outlasts_a_restart_even_amid_gathers(cluster, four, rank, message):
+def test_retry_s_outlasts_a_restart_even_amid_an_exchange(cluster, four, rank, message):
     reference, node = cluster.folder(), cluster.trainers[2 - rank]
     four.run(jobs.mixed_placements, f"retry-{rank}", reference, retry_s=120)
     with ThreadPoolExecutor() as pool:
-        results = pool.submit(four.run, jobs.publish_with_fault, rank, message, node.pid, gathers=True)
+        results = pool.submit(four.run, jobs.publish_with_fault, rank, message, node.pid)
         cluster.until(lambda: not node.running)
         node.kill()
         node.start()

@@ -4,7 +4,9 @@ import os
 import subprocess
 import sys
 
+import numpy as np
 import pytest
+from safetensors.numpy import load_file
 from support.hf_models import save_base
 from support.trainer_head import tensors_of
 
@@ -55,6 +57,40 @@ dist.barrier()
 os._exit(0)
 """
 
+NCCL_ONLY = """
+import os, sys, pytest, torch, torch.distributed as dist
+from torch.distributed.tensor import DTensor, Shard
+from torch.testing._internal.distributed import fake_pg
+from unittest import mock
+from patchswarm import Publisher, ShardedPublishError
+from patchswarm.daemon.trainer import collective
+
+rank = int(sys.argv[1])
+dist.init_process_group("cuda:fake", store=dist.FileStore(f"{sys.argv[2]}.store", 2), rank=rank, world_size=2)
+with pytest.raises(RuntimeError, match="No backend type associated with device type cpu"):
+    dist.broadcast(torch.ones(1), 0)
+mesh, whole = dist.DeviceMesh("cuda", [0, 1], _init_backend=False), torch.arange(24.0).view(4, 6)
+local = whole.chunk(2, 1)[rank].clone()
+with mock.patch.object(torch.Tensor, "to", lambda self, _: self):  # the shard stays on the CPU, as FSDP2 offloads it
+    model = {"w": DTensor.from_local(local, mesh, [Shard(1)], run_check=False)}
+publisher, turns = Publisher("qwen"), dist.FileStore(f"{sys.argv[2]}.turns", 2)
+
+if rank == 0:
+    with pytest.raises(ShardedPublishError, match="not every rank called publish_model within 0.1 s: rank 1 did not"):
+        publisher.publish_model(model, timeout_s=0.1)
+    turns.set("timed out", "")
+turns.wait(["timed out"])
+with mock.patch.dict(os.environ, {"GLOO_SOCKET_IFNAME": "absent0"} if rank else {}):
+    with pytest.raises(ShardedPublishError, match="rank 1 on .* cannot use gloo: .*absent0.*GLOO_SOCKET_IFNAME"):
+        publisher.publish_model(model)
+assert collective.on_rank_zero(lambda: "outcome") == "outcome"
+assert publisher.publish_model(model) == 1
+publisher.publish_model_async(model, label="outlives the training group")
+local.zero_()
+dist.destroy_process_group()
+assert publisher.flush() == 2
+"""
+
 
 def run_ranks(script, head, staging, base):
     env = os.environ | {
@@ -72,6 +108,12 @@ def run_ranks(script, head, staging, base):
 
 def test_ranks_that_name_different_streams_all_get_an_error(head, staging, tmp_path):
     run_ranks(DISAGREE, head, staging, tmp_path / "ranks")
+
+
+def test_offloaded_shards_need_no_backend_for_the_cpu_and_faults_of_gloo_are_named(head, staging, tmp_path):
+    run_ranks(NCCL_ONLY, head, staging, tmp_path / "ranks")
+    for version in (1, 2):
+        assert np.array_equal(load_file(head.path(version) / "model.safetensors")["w"], np.arange(24).reshape(4, 6))
 
 
 @pytest.mark.slow
