@@ -17,7 +17,7 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from ._boxes import named_ranks
-from .sharded.errors import ShardedPublishError
+from .errors import ShardedPublishError
 
 _OBJECTS: Final = 0
 _TENSORS: Final = 1

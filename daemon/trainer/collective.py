@@ -14,7 +14,7 @@ from typing import Any, Final, TypeVar
 from ..client.errors import LocalError
 from ..errors import BadInputError, DaemonError
 from ._link import Link
-from .sharded.errors import LeaderLostError, ShardedPublishError
+from .errors import LeaderLostError, ShardedPublishError
 from .transport.channel import Channel
 
 T = TypeVar("T")
