@@ -189,9 +189,9 @@ class AdmissionGate:
         self.stopping = True
         self.changed()
 
-    async def until_idle(self) -> None:
-        """After `stop`, wait until no request is inside and no update runs."""
-        while self._inside or self.update:
+    async def until_empty(self, *, updates: bool = False) -> None:
+        """After `stop`, wait until no request is inside and, with `updates`, no update runs."""
+        while self._inside or (updates and self.update):
             await self._wait(None)
 
     @contextmanager

@@ -57,6 +57,8 @@ T = TypeVar("T", bound=msgspec.Struct)
 _SHUTDOWN_S: Final = 1.0
 _ABORT_S: Final = 2.0
 """How long a stop waits for error events and aborts."""
+_HURRY_S: Final = 1.0
+"""The same after a second signal, whose 3 s must also suffice to resume the engine."""
 _BACKLOG: Final = 4096
 _MIN_TOKEN: Final = 16
 
@@ -166,7 +168,7 @@ async def serve_gateway(
         runner = web.AppRunner(role.app, handler_cancellation=True, access_log=None, shutdown_timeout=_SHUTDOWN_S)
         await runner.setup()
         stack.push_async_callback(runner.cleanup)
-        stack.push_async_callback(_end_requests, gate, role)
+        stack.push_async_callback(_end_requests, gate, gate.until_empty, _HURRY_S)
         await web.SockSite(runner, listener, backlog=_BACKLOG, ssl_context=config.access.tls).start()
         url = config.access.url(*listener.getsockname()[:2])
         tasks = await stack.enter_async_context(_tasks())
@@ -179,13 +181,13 @@ async def serve_gateway(
             registered.cancel()
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(role.finished(), config.grace_s)
-            await _end_requests(gate, role)
+            await _end_requests(gate, role.finished, _ABORT_S)
             await asyncio.wait([registered])
 
         yield RunningGateway(listener.getsockname()[:2], role.status, role.updater, stop)
 
 
-async def _end_requests(gate: AdmissionGate, role: _Role) -> None:
+async def _end_requests(gate: AdmissionGate, ended: Callable[[], Awaitable[None]], timeout_s: float) -> None:
     """End the running requests with an error, and abort them in the engine."""
     gate.stop()
     if gate.active:
@@ -193,7 +195,7 @@ async def _end_requests(gate: AdmissionGate, role: _Role) -> None:
     gate.cut_all(GatewayStoppingError("the gateway stopped before this request had finished"))
     if gate.active or gate.update:
         with contextlib.suppress(TimeoutError):
-            await asyncio.wait_for(role.finished(), _ABORT_S)
+            await asyncio.wait_for(ended(), timeout_s)
 
 
 async def _leader(
@@ -250,7 +252,7 @@ async def _leader(
         with contextlib.suppress(EngineError):
             await mover.thaw()  # no trainer can resume its requests any more
         await proxy.until_answered()
-        await gate.until_idle()
+        await gate.until_empty(updates=True)
 
     app = _app(config)
     _add_status(app, status, proxy)

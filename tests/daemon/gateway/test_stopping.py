@@ -78,8 +78,7 @@ async def test_an_update_that_has_paused_the_engine_is_completed(gateway, node, 
     assert (sglang.weights, sglang.paused, node.open_leases) == (2, False, 0)
 
 
-async def test_a_load_that_outlasts_the_stop_leaves_the_engine_resumed(local, node, sglang, monkeypatch):
-    monkeypatch.setattr("patchswarm.daemon.gateway.server._ABORT_S", 0.01)
+async def test_a_load_that_outlasts_the_stop_leaves_the_engine_resumed(local, node, sglang):
     sglang.faults["/update_weights_from_disk"] = ["hang"]
     await node.commit(1)
     async with host.gateway(local[1], engine_url=sglang.url) as gateway:
