@@ -56,6 +56,10 @@ class _Labels(msgspec.Struct):
     weight_version_end: int
 
 
+class _SglangLabels(msgspec.Struct):
+    meta_info: _Labels
+
+
 @dataclass(frozen=True)
 class Answer(Generic[T]):
     """A decoded response, with the versions at its first and last token."""
@@ -123,11 +127,15 @@ class Connection:
         """POST what `body` returns at each attempt. Requests with one `session_id` stay on one host."""
         headers = {SESSION_HEADER: session_id} if session_id else {}
         data, gateway = await self._retrying(path, lambda: self._send("POST", path, json=body(), headers=headers))
+        is_sglang = path == "/generate"
         try:
-            labels, decoded = msgspec.json.decode(data, type=_Labels), msgspec.json.decode(data, type=kind)
+            decode = msgspec.json.decode
+            labels = decode(data, type=_SglangLabels).meta_info if is_sglang else decode(data, type=_Labels)
+            decoded = decode(data, type=kind)
         except msgspec.DecodeError as error:
             raise RolloutError(
-                f"{self._endpoint.url}{path}: {error}", remedy="use a patchswarm gateway in front of vLLM"
+                f"{self._endpoint.url}{path}: {error}",
+                remedy=f"use a patchswarm gateway in front of {'SGLang' if is_sglang else 'vLLM'}",
             ) from None
         return Answer(decoded, labels.weight_version_start, labels.weight_version_end, gateway)
 

@@ -1,7 +1,7 @@
-"""Carry verl's weight updates from the actor to its rollout replicas through their hosts' daemons.
+"""Register patchswarm with verl, if that is installed. docs/frameworks/verl.md has the commands.
 
-Importing this module registers the checkpoint engine "patchswarm" if verl is installed. verl uses it only with
-`trainer.v1.trainer_mode=separate_async`; docs/frameworks/verl.md has the command.
+The rollout backend "patchswarm", in `_verl`, generates on a fleet outside Ray. The checkpoint engine "patchswarm", in
+this module, carries weight updates to verl's own rollout replicas through their hosts' daemons.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ from ..trainer.precision import is_auto, tensors_in
 from ..trainer.publisher import Publisher
 from ..trainer.retry import retrying
 from ..trainer.side_files import CONFIG, local_copy
+from ._verl.actor import metrics_of
 from .settings import settings_of, wait_s
 
 BACKEND: Final = "patchswarm"
@@ -124,16 +125,12 @@ class PatchswarmCheckpointEngine:
         label = _label(global_steps)
         if isinstance(weights, AsyncIterable):
             pulled = _pulled(weights, asyncio.get_running_loop())
-            version = await asyncio.to_thread(self._publish, pulled, label)
+            await asyncio.to_thread(self._publish, pulled, label)
         else:  # the generator's collectives must run on this thread
-            version = self._publish(iter(weights), label)
+            self._publish(iter(weights), label)
         last = self._publisher.last
         assert last is not None
-        return {
-            "patchswarm/version": float(version),
-            "patchswarm/patch_bytes": float(last.patch_bytes),
-            "patchswarm/changed_fraction": last.changed_fraction,
-        }
+        return metrics_of(last)
 
     async def receive_weights(self, global_steps: int | None = None) -> AsyncIterator[tuple[str, Any]]:
         """Yield each tensor of this update's version, from the local daemon.
@@ -217,15 +214,26 @@ def _pulled(weights: AsyncIterable[T], loop: asyncio.AbstractEventLoop) -> Itera
 
 
 def register() -> bool:
-    """Register the engine with verl as "patchswarm". Return False if verl is not installed."""
+    """Register the checkpoint engine and the rollout backend. Return False if verl is not installed."""
+    if (engines := _verl_module("checkpoint_engine.base")) is None:
+        return False
+    engines.CheckpointEngineRegistry.register(BACKEND)(PatchswarmCheckpointEngine)
+    if (replicas := _verl_module("workers.rollout.replica")) is not None:
+        backend = f"{__package__}._verl.backend"
+        replicas.RolloutReplicaRegistry.register(BACKEND, lambda: importlib.import_module(backend).install())
+        _verl_module("workers.rollout.base")._ROLLOUT_REGISTRY[BACKEND, "async"] = f"{backend}.FleetAdapter"  # noqa: SLF001
+        # separate_async refuses the name "naive", though with a fleet it never calls the checkpoint engine.
+        engines.CheckpointEngineRegistry.register(f"{BACKEND}_fleet")(engines.ColocatedCheckpointEngine)
+    return True
+
+
+def _verl_module(name: str) -> Any:
     try:
-        base = importlib.import_module("verl.checkpoint_engine.base")
+        return importlib.import_module(f"verl.{name}")
     except ModuleNotFoundError as error:
         if error.name is None or error.name.split(".")[0] != "verl":
             raise
-        return False
-    base.CheckpointEngineRegistry.register(BACKEND)(PatchswarmCheckpointEngine)
-    return True
+        return None
 
 
 register()

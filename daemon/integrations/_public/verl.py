@@ -1,4 +1,4 @@
-"""Register the `patchswarm` checkpoint engine with verl."""
+"""Register the `patchswarm` rollout backend and checkpoint engine with verl."""
 
 from patchswarm.daemon.integrations.verl import PatchswarmCheckpointEngine
 

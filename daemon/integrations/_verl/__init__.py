@@ -1,0 +1,1 @@
+"""verl's rollout backend "patchswarm". Only `backend` imports verl and Ray."""

@@ -1,0 +1,194 @@
+"""Connect verl's trainers to a fleet outside Ray.
+
+verl's registries cover the replicas, which here own no process. Two things have no extension point, so their methods
+are wrapped in the process that creates the replicas:
+
+- `LLMServerManager.get_client`: verl's clients hide the trajectory's ID from the server, and assume that a request is
+  answered by one version.
+- `CheckpointEngineManager.update_weights`: it aborts generation, and gives a backend only gathered tensors.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import logging
+from collections.abc import Callable
+from concurrent.futures import Future
+from dataclasses import dataclass
+from typing import Any, Final
+
+import ray
+from omegaconf import OmegaConf
+from verl.checkpoint_engine.base import CheckpointEngineManager
+from verl.utils import normalize_token_ids
+from verl.utils.config import omega_conf_to_dataclass
+from verl.utils.ray_utils import auto_await
+from verl.utils.rollout_trace import rollout_trace_op
+from verl.workers.rollout.base import BaseRollout
+from verl.workers.rollout.llm_server import LLMServerClient, LLMServerManager
+from verl.workers.rollout.replica import RolloutMode, RolloutReplica, TokenOutput
+from verl.workers.rollout.utils import get_max_position_embeddings
+
+from ...errors import BadInputError
+from . import actor
+from .generator import Generator, Policy
+from .ledger import Ledger
+from .options import Options, options_of
+
+_MEDIA: Final = ("image_data", "video_data", "audio_data")
+
+
+@dataclass(frozen=True)
+class _RemoteLedger:
+    handle: Any
+
+    async def oldest_version(self) -> int:
+        return int(await self.handle.oldest_version.remote())
+
+    async def step_of(self, version: int) -> int | None:
+        step: int | None = await self.handle.step_of.remote(version)
+        return step
+
+
+class FleetClient(LLMServerClient):
+    """What the agent loops call. Each of their processes gets a copy, and sends its requests to the router itself."""
+
+    def __init__(self, config: Any, options: Options, policy: Policy, ledger: Any) -> None:
+        super().__init__(config)
+        self._arguments = options, policy, _RemoteLedger(ledger)
+
+    @functools.cached_property
+    def _generator(self) -> Generator:
+        return Generator(*self._arguments)
+
+    @rollout_trace_op  # type: ignore[untyped-decorator]
+    async def generate(
+        self, request_id: str, *, prompt_ids: list[int], sampling_params: dict[str, Any], **more: Any
+    ) -> Any:
+        """Generate one turn of the trajectory `request_id`. Raises RolloutError or BadInputError."""
+        if any(more.get(name) for name in _MEDIA):
+            raise BadInputError("the patchswarm rollout takes text prompts only: remove images, video and audio")
+        fields = await self._generator.generate(str(request_id), normalize_token_ids(prompt_ids), sampling_params)
+        return TokenOutput(**fields)
+
+
+class FleetReplica(RolloutReplica):
+    """Stands for the whole fleet. It has no servers, so verl's calls to sleep, abort and resume do nothing."""
+
+    def __init__(self, replica_rank: int, config: Any, model_config: Any, *more: Any, **named: Any) -> None:
+        super().__init__(replica_rank, config, model_config, *more, **named)
+        if self.is_reward_model or self.is_teacher_model:
+            raise BadInputError(
+                "the patchswarm rollout serves only the actor",
+                remedy="name vllm or sglang for reward and teacher models",
+            )
+        given = OmegaConf.select(config, "engine_kwargs.patchswarm", default=OmegaConf.create())
+        self.options = options_of(OmegaConf.to_container(given, resolve=True))
+        self._last_step = _last_step(config)
+        self.ledger: Any = None
+
+    async def init_standalone(self) -> None:
+        """Reserve no GPU."""
+        self.rollout_mode = RolloutMode.STANDALONE
+        await self.launch_servers()
+
+    async def launch_servers(self) -> None:
+        """Find the job's ledger, which all replicas share."""
+        self._server_address = self.options.endpoint.split("://")[-1].rstrip("/")
+        ledger = ray.remote(Ledger).options(name=f"patchswarm-{self.options.stream}", get_if_exists=True, num_cpus=0)
+        self.ledger = ledger.remote(self.options.max_lag)
+
+    def policy(self) -> Policy:
+        """Read verl's settings for requests. Raises BadInputError."""
+        config, model = self.config, omega_conf_to_dataclass(self.model_config).hf_config
+        sampling = {"repetition_penalty": config.repetition_penalty, "ignore_eos": config.ignore_eos}
+        sampling |= {"seed": config.seed} if config.full_determinism else {}
+        routing, text = None, model.get_text_config()
+        if config.enable_rollout_routing_replay:
+            if not getattr(text, "num_experts_per_tok", None):
+                raise BadInputError("enable_rollout_routing_replay needs a model with num_experts_per_tok: turn it off")
+            routing = text.num_hidden_layers, text.num_experts_per_tok
+        context = config.max_model_len or get_max_position_embeddings(model)
+        return Policy(config.prompt_length, config.response_length, context, sampling, routing)
+
+    async def update(self, workers: list[Any], step: int) -> dict[str, float]:
+        """Publish the actor's weights, once per step, and require them of later requests. Returns metrics."""
+        earlier = await self.ledger.begin.remote(step)
+        if earlier is None:
+            return {}
+        # Ray ends the workers with the job, so the last publish must not run in the background.
+        blocks = self.options.blocking or not earlier or step == self._last_step
+        trainer = None if blocks else ray.get_runtime_context().current_actor
+        background = None if blocks else functools.partial(_finish, self.ledger, trainer, step)
+        calls = [worker.__ray_call__.remote(actor.publish, self.options, step, background) for worker in workers]
+        metrics: dict[str, float] = (await asyncio.gather(*calls))[0]
+        if blocks:
+            await self.ledger.record.remote(step, int(metrics["patchswarm/version"]))
+        await self.ledger.make_due.remote(step)
+        if not earlier:  # verl only logs a failed rollout and takes the next prompt, so find wrong settings now
+            generator = Generator(self.options, self.policy(), _RemoteLedger(self.ledger))
+            await generator.generate("", [0], {"max_tokens": 1, "logprobs": True})
+        return metrics
+
+
+class FleetAdapter(BaseRollout):
+    """The rollout object that verl builds in each actor worker. There is no engine beside it."""
+
+    async def resume(self, tags: list[str]) -> None:
+        """Do nothing."""
+
+    async def release(self) -> None:
+        """Do nothing."""
+
+    async def update_weights(self, *_: Any, **__: Any) -> None:
+        """Raise BadInputError: only a trainer that bypasses CheckpointEngineManager gets here."""
+        raise BadInputError(
+            "this verl trainer updates rollouts without CheckpointEngineManager", remedy="use verl.trainer.main_ppo"
+        )
+
+
+def _last_step(rollout: Any) -> int | None:
+    """Return the job's last step. verl has already counted its optimizer updates, of which a step can make several."""
+    updates = OmegaConf.select(rollout, "..actor.optim.total_training_steps", default=None)
+    mode = OmegaConf.select(rollout, "...trainer.v1.trainer_mode", default="sync")
+    per_step = OmegaConf.select(rollout, f"...trainer.v1.{mode}.parameter_sync_step", default=1)
+    return int(updates // per_step) if updates else None
+
+
+def _finish(ledger: Any, trainer: Any, step: int, publish: Future[int]) -> None:
+    """Record a background publish. After a failure, the trainer would wait forever for rollouts of that step."""
+    if publish.exception() is None:
+        ledger.record.remote(step, publish.result())
+    else:
+        logging.getLogger("patchswarm").error("ending the job: step %d was not published", step)
+        ray.kill(trainer)
+
+
+def _fleet_in(replicas: list[Any]) -> FleetReplica | None:
+    return next((each for each in replicas if isinstance(each, FleetReplica)), None)
+
+
+@functools.cache
+def install() -> type[FleetReplica]:
+    """Wrap verl's two methods, which behave as before for other replicas. Returns the class of the replicas."""
+    get_client: Callable[..., Any] = LLMServerManager.get_client
+    update_weights: Callable[..., Any] = CheckpointEngineManager.update_weights
+
+    @functools.wraps(get_client)
+    def get_fleet_client(manager: Any, *arguments: Any, **named: Any) -> Any:
+        if (fleet := _fleet_in(manager.get_replicas())) is None:
+            return get_client(manager, *arguments, **named)
+        return FleetClient(manager.config, fleet.options, fleet.policy(), fleet.ledger)
+
+    @functools.wraps(update_weights)
+    async def update_fleet(manager: Any, global_steps: int | None = None) -> Any:
+        if (fleet := _fleet_in(manager.replicas)) is None:
+            return await update_weights(manager, global_steps)
+        if global_steps is None:
+            raise BadInputError("the patchswarm rollout labels versions by step: pass global_steps to update_weights")
+        return await fleet.update(manager.actor_wg.workers, global_steps)
+
+    LLMServerManager.get_client = get_fleet_client
+    CheckpointEngineManager.update_weights = auto_await(update_fleet)
+    return FleetReplica

@@ -1,0 +1,45 @@
+"""Read `actor_rollout_ref.rollout.engine_kwargs.patchswarm`."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Annotated, Any, Literal
+
+import msgspec
+
+from ...errors import BadInputError
+from ..settings import settings_of
+
+
+class Options(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """The backend's settings; docs/frameworks/verl.md describes them. The token is left out, since verl logs these."""
+
+    endpoint: Annotated[str, msgspec.Meta(min_length=1)]
+    stream: str = ""
+    engine: Literal["vllm", "sglang"] = "vllm"
+    model: str | None = None
+    ca_file: str | None = None
+    max_lag: Annotated[int, msgspec.Meta(ge=0)] = 0
+    blocking: bool = True
+    timeout_s: Annotated[float, msgspec.Meta(gt=0)] = 1800.0
+
+    dtype: str | None = "auto"
+    keep: tuple[str, ...] = ()
+    fp8_block: int | None = None
+    fp8_power_of_two: bool = False
+    layout_change: bool = False
+    retry_s: Annotated[float, msgspec.Meta(ge=0)] = 0.0
+    socket: str | None = None
+    staging: str | None = None
+
+
+def options_of(given: Mapping[str, Any]) -> Options:
+    """Validate the settings. The stream defaults to $PATCHSWARM_STREAM. Raises BadInputError."""
+    try:
+        options = msgspec.convert(given, Options)
+    except msgspec.ValidationError as error:
+        raise BadInputError(
+            f"actor_rollout_ref.rollout.engine_kwargs.patchswarm: {error}",
+            remedy=f"give endpoint and any of {', '.join(Options.__struct_fields__[1:])}",
+        ) from None
+    return msgspec.structs.replace(options, stream=options.stream or settings_of().stream)

@@ -1,0 +1,63 @@
+"""The demo's reward, and the reports from verl's processes to the demo. verl imports this in each process."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import json
+import os
+import string
+import time
+import xmlrpc.client
+from typing import Any, Final
+
+from patchswarm.daemon.integrations._verl.backend import FleetReplica
+from patchswarm.daemon.integrations._verl.generator import Generator
+
+TURN_TOKENS: Final = 16
+"""A random model rarely ends its answer, and would spend a whole trajectory's budget on the first turn."""
+
+
+def report(kind: str, **fields: Any) -> None:
+    """Call a method of the demo's run, and wait for it."""
+    with xmlrpc.client.ServerProxy(os.environ["DEMO_RL_URL"]) as demo:
+        demo.report(kind, json.dumps(fields))
+
+
+def compute_score(solution_str: str, extra_info: dict[str, Any], **_: Any) -> float:
+    """Reward answers that use many different letters."""
+    reward = len(set(solution_str.lower()) & set(string.ascii_lowercase)) / 26
+    labels = {name: extra_info[name] for name in ("weight_version", "weight_version_end", "gateway")}
+    report("on_rollout", reward=reward, **labels)
+    return reward
+
+
+def _reporting_turns(generate: Any) -> Any:
+    @functools.wraps(generate)
+    async def wrapper(self: Any, session: str, prompt_ids: list[int], sampling: Any) -> Any:
+        output = await generate(self, session, prompt_ids, {**sampling, "max_tokens": TURN_TOKENS})
+        if session:
+            experts = None if output["routed_experts"] is None else output["routed_experts"].tolist()
+            turn = output["extra_fields"] | {"ids": prompt_ids + output["token_ids"], "experts": experts}
+            await asyncio.to_thread(report, "on_turn", session=session, turn=turn)
+        return output
+
+    return wrapper
+
+
+def _reporting_updates(update: Any) -> Any:
+    @functools.wraps(update)
+    async def wrapper(self: Any, workers: list[Any], step: int) -> Any:
+        stepped_s = time.monotonic()
+        if metrics := await update(self, workers, step):
+            report("on_update", step=step, stepped_s=stepped_s, metrics=metrics)
+        return metrics
+
+    return wrapper
+
+
+Generator.generate = _reporting_turns(Generator.generate)  # type: ignore[method-assign]
+FleetReplica.update = _reporting_updates(FleetReplica.update)  # type: ignore[method-assign]
+# Each rank stands for a trainer node with its own daemon.
+if "RANK" in os.environ:
+    os.environ["PATCHSWARM_HOME"] = json.loads(os.environ["DEMO_RL_HOMES"])[int(os.environ["RANK"])]

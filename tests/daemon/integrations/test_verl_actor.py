@@ -1,0 +1,93 @@
+"""Publishing from verl's own actor worker, on one gloo rank without Ray. Run scripts/test_verl."""
+
+import os
+from concurrent.futures import Future
+
+import pytest
+
+if not os.environ.get("PATCHSWARM_TEST_VERL"):
+    pytest.skip("needs verl: run scripts/test_verl", allow_module_level=True)
+
+import hydra
+import torch
+from local_fleet import free_port
+from real_engines.models import read_tensors, write_model
+
+from patchswarm.daemon.errors import BadInputError
+from patchswarm.daemon.integrations._verl import actor
+from patchswarm.daemon.integrations._verl.options import Options
+
+pytestmark = pytest.mark.timeout(1200)
+
+
+@pytest.fixture(scope="module")
+def make_worker():
+    with pytest.MonkeyPatch.context() as patch:
+        variables = {"RANK": 0, "WORLD_SIZE": 1, "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": free_port()}
+        variables |= {"GLOO_SOCKET_IFNAME": "lo", "VERL_ENGINE_DEVICE": "cuda", "VERL_ENGINE_VENDOR": "nvidia"}
+        for name, value in variables.items():
+            patch.setenv(name, str(value))
+        import demo_rl.verl_cpu  # noqa: F401
+        from verl.workers.engine_workers import ActorRolloutRefWorker
+
+        def make(model, *overrides):
+            settings = [
+                f"model.path={model}",
+                "model.external_lib=patchswarm.integrations.verl",
+                "model.use_remove_padding=False",
+                "rollout.name=patchswarm",
+                "rollout.tensor_model_parallel_size=1",
+                "rollout.log_prob_micro_batch_size_per_gpu=1",
+                "actor.strategy=fsdp2",
+                "actor.ppo_micro_batch_size_per_gpu=1",
+                "actor.fsdp_config.use_torch_compile=False",
+                "model.override_config.attn_implementation=sdpa",
+                *overrides,
+            ]
+            with hydra.initialize_config_module("verl.trainer.config", version_base=None):
+                config = hydra.compose("ppo_trainer", [f"++actor_rollout_ref.{each}" for each in settings])
+            worker = ActorRolloutRefWorker(config.actor_rollout_ref, "actor_rollout")
+            worker.init_model()
+            return worker
+
+        yield make
+        torch.distributed.destroy_process_group()
+
+
+def gathered(worker):
+    """What verl itself would send to an engine."""
+    return {name: each.bfloat16() for name, each in worker.actor.engine.get_per_tensor_param()[0]}
+
+
+@pytest.mark.parametrize(
+    ("moe", "overrides"),
+    [
+        (False, ["actor.fsdp_config.param_offload=True"]),
+        (True, []),
+        (False, ["model.lora_rank=4", "model.lora.merge=True"]),
+    ],
+    ids=["offloaded", "moe", "lora"],
+)
+def test_a_host_gets_the_tensors_that_verl_would_gather(make_worker, fleet, stream, tmp_path, moe, overrides):
+    base = write_model(tmp_path / "base", moe=moe)
+    worker, host = make_worker(base, *overrides), fleet.nodes["west"].client
+    options = Options(endpoint="unused", stream=stream, socket=str(fleet.head.home / "patchswarm.sock"))
+    actor.publish(worker, options, 0, None)
+    with torch.no_grad():
+        for parameter in worker.actor.engine.module.parameters():
+            parameter.add_(0.01 * parameter.requires_grad)
+    finished = Future()
+    actor.publish(worker, options, 1, lambda publish: finished.set_result(publish.result()))
+    assert host.wait(stream, finished.result(600), 600).label == "step 1"
+    truth, before = gathered(worker), read_tensors(base)
+    with host.lease(stream) as lease:
+        held = read_tensors(lease.path)
+    torch.testing.assert_close(held, {name: truth[name] for name in before}, rtol=0, atol=0)
+    assert any(not torch.equal(held[name], before[name]) for name in before)
+
+
+def test_quantization_aware_training_is_refused(make_worker, stream, tmp_path):
+    worker = make_worker(write_model(tmp_path / "base"))
+    worker.actor.engine._qat_enabled = True
+    with pytest.raises(BadInputError, match="with QAT"):
+        actor.publish(worker, Options(endpoint="unused", stream=stream), 0, None)
