@@ -1,15 +1,18 @@
 """scripts/install: the unit it puts in place, and the daemon under a real service manager."""
 
+import json
 import re
 import shutil
 import signal
 import subprocess
 import sys
 import time
+import urllib.request
 from pathlib import Path
 
 import pytest
 from local_fleet import free_port
+from support import stand_in_engine
 from support.checkpoints import files_of, model, write
 from support.programs import later_program
 from support.systemd import manager_of, missing
@@ -68,6 +71,16 @@ def test_the_unit_is_valid_and_leaves_little_exposed(staged):
     assert float(exposure[1]) <= 2.0
 
 
+@pytest.mark.skipif(not Path("/usr/bin/systemd-analyze").exists(), reason="systemd is not installed")
+@pytest.mark.parametrize(("name", "exposure"), [("patchswarm-serve", 6.0), ("patchswarm-route@qwen", 2.0)])
+def test_the_units_of_serve_and_route_are_valid(staged, name, exposure):
+    unit = unit_in(staged).with_name(f"{name}.service")
+    verified = subprocess.run(["systemd-analyze", "verify", unit], capture_output=True, text=True, check=True)
+    assert "patchswarm" not in verified.stderr
+    line = ["systemd-analyze", "security", "--offline=true", f"--threshold={exposure * 10:.0f}", "--no-pager", unit]
+    subprocess.run(line, check=True)
+
+
 def test_a_second_installation_replaces_the_unit_and_a_removal_leaves_the_state(staged):
     home = staged / HOME
     home.mkdir(parents=True)
@@ -76,7 +89,7 @@ def test_a_second_installation_replaces_the_unit_and_a_removal_leaves_the_state(
     install("--root", str(staged), "--command", str(COMMAND))
     assert f"ExecStart={COMMAND} daemon" in unit_in(staged).read_text()
     install("--root", str(staged), "--remove")
-    assert not unit_in(staged).exists()
+    assert list(unit_in(staged).parent.iterdir()) == []
     assert (home / "format").read_text() == "kept"
     assert "no unit at" in install("--root", str(staged), "--remove", expect=2)
 
@@ -226,6 +239,53 @@ def test_an_upgrade_and_the_way_back_keep_what_is_served(service, staged):
         assert service.client.node().node == node
         assert service.client.version("qwen").path == first.path
         assert {path.name: path.stat().st_ino for path in served.iterdir()} == inodes, "nothing was made anew"
+
+
+@pytest.mark.timeout(400)
+@pytest.mark.skipif(bool(missing()), reason=f"a service manager of its own needs {missing()}")
+@pytest.mark.skipif(shutil.which("haproxy") is None, reason="HAProxy is not installed")
+def test_a_manager_runs_a_rollout_host_and_its_router(service, staged):
+    manager, endpoint = service.manager, f"127.0.0.1:{free_port()}"
+    service.configure("compiled.conf", COMPILED)
+    service.control("start")
+    (write(manager.root / "srv/model", model()) / "config.json").write_text("{}")
+    service.run("publish", "/srv/model", "--stream", "qwen")
+    stand_in_engine.install(manager.root / "opt/engine")
+    (manager.root / "etc/patchswarm").mkdir()
+    (manager.root / "etc/patchswarm/route-qwen.env").write_text(f"ARGUMENTS=--listen {endpoint}\n")
+    (manager.root / "etc/patchswarm/serve.env").write_text(
+        f"PATCHSWARM_JOIN_TOKEN={service.run('invite')}ARGUMENTS=--home /{HOME}/host --site b --listen= --stream qwen "
+        f"--gateway-listen 127.0.0.1:{free_port()} --engine vllm --engine-env /opt/engine -- --tensor-parallel-size 8\n"
+    )
+    # The checkout may be in /tmp, which these units hide.
+    visible = f"[Service]\nWatchdogSec=60s\nBindPaths={ROOT}\n"
+    for name, extra in (
+        ("patchswarm-serve.service", visible),
+        ("patchswarm-route@.service", f"{visible}WatchdogSec=0"),
+    ):
+        unit = manager.root / "run/systemd/system" / name
+        unit.write_text(unit_in(staged).with_name(name).read_text() + FOR_THE_TEST + COMPILED + extra)
+    units = "patchswarm-serve", "patchswarm-route@qwen"
+    manager.run("systemctl", "daemon-reload")
+    try:
+        manager.run("systemctl", "start", *units, timeout_s=120)
+    except subprocess.CalledProcessError:
+        service.fail("start failed")
+
+    request = urllib.request.Request(f"http://{endpoint}/v1/completions", b'{"max_tokens": 1}')
+    until, answer = time.monotonic() + 240, None
+    while not (answer and manager.show(units[0], "StatusText") == "serving version 1"):
+        if time.monotonic() > until:
+            service.fail("nothing is served")
+        try:
+            with urllib.request.urlopen(request) as response:
+                answer = json.load(response)
+        except OSError as error:
+            getattr(error, "close", lambda: None)()
+            time.sleep(0.25)
+    assert (answer["weight_version"], answer["choices"][0]["text"]) == ("1", "1 ")
+    manager.run("systemctl", "stop", *units, timeout_s=120)
+    assert [(manager.show(unit, "Result"), manager.show(unit, "NRestarts")) for unit in units] == [("success", "0")] * 2
 
 
 TRAINER = """

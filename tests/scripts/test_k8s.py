@@ -15,8 +15,9 @@ kubernetes_validate = pytest.importorskip("kubernetes_validate", reason="not ins
 from patchswarm.daemon.cli.app import main  # noqa: E402
 from patchswarm.daemon.cli.setup import init, join  # noqa: E402
 from patchswarm.daemon.client.probe import QUESTIONS  # noqa: E402
-from patchswarm.daemon.config.schema import DEFAULT_PORT  # noqa: E402
+from patchswarm.daemon.config.schema import DEFAULT_PORT, Gateway  # noqa: E402
 from patchswarm.daemon.config.units import Size  # noqa: E402
+from patchswarm.daemon.serve import _daemon, _engine  # noqa: E402
 
 ROOT = Path(__file__).parents[2]
 FILES = sorted((ROOT / "scripts/deploy/k8s").glob("*.yaml"))
@@ -161,6 +162,79 @@ def test_ports_and_users_are_those_of_the_image():
     assert all(each["ports"][0]["containerPort"] == DEFAULT_PORT for each in daemons())
     (user,) = re.findall(r"^USER (\d+):\d+$", CONTAINERFILE, re.MULTILINE)
     assert all(pod["securityContext"]["runAsUser"] == int(user) for pod in pods())
+
+
+# -- serve and route ------------------------------------------------------------------------------------------
+
+
+def merged(base, patch):
+    """Apply a strategic merge patch. Containers are the only list that ours has in common with its base."""
+    if isinstance(base, list):
+        named = merged(*({each["name"]: each for each in side} for side in (base, patch)))
+        return list(named.values())
+    if isinstance(base, dict):
+        return base | {key: merged(base.get(key), value) for key, value in patch.items()}
+    return patch
+
+
+(SERVE,) = (each for each in DOCUMENTS if each["kind"] == "Deployment")
+ROUTED = merged(WORKLOADS[0], yaml.safe_load((ROOT / "scripts/deploy/k8s/patches/route.yaml").read_text()))
+
+
+@pytest.mark.parametrize("version", VERSIONS)
+def test_the_head_is_valid_with_the_router(version):
+    kubernetes_validate.validate(ROUTED, version, strict=True)
+
+
+@pytest.mark.parametrize("workload", [SERVE, ROUTED], ids=["serve", "route"])
+def test_serve_and_route_are_hardened_and_probed_on_their_own_ports(workload):
+    pod = workload["spec"]["template"]["spec"]
+    container = pod["containers"][-1]
+    assert pod["securityContext"].items() >= pods()[1]["securityContext"].items()
+    assert container["securityContext"] == daemons()[0]["securityContext"]
+    mounts = {each["name"]: each["mountPath"] for each in container["volumeMounts"]}
+    assert "/tmp" in mounts.values()
+    assert mounts.keys() <= {"home", *(each["name"] for each in pod["volumes"])}
+    for name in ("startupProbe", "livenessProbe", "readinessProbe"):
+        probe = container[name].get("httpGet") or container[name]["tcpSocket"]
+        assert probe["port"] == container["ports"][-1]["name"]
+
+
+def test_serve_takes_its_arguments_and_has_the_time_to_stop_in_order():
+    pod = SERVE["spec"]["template"]["spec"]
+    (container,) = pod["containers"]
+    given = main.commands["serve"].make_context("serve", list(container["args"])).params
+    assert given["gateway_listen"] == f"0.0.0.0:{container['ports'][-1]['containerPort']}"
+    assert given["arguments"] == ("--tensor-parallel-size=1",)
+    assert Size.parse(container["resources"]["requests"]["memory"]) > 2 * given["model_bytes"]
+    needed_s = Gateway().grace_s + 5 + _engine.STOP_S + _daemon.STOP_S
+    assert given["grace_s"] == Gateway().grace_s
+    assert pod["terminationGracePeriodSeconds"] > needed_s
+    unit = (ROOT / "scripts/deploy/systemd/patchswarm-serve.service").read_text()
+    assert int(re.search(r"^TimeoutStopSec=(\d+)s$", unit, re.MULTILINE)[1]) > needed_s
+
+
+def test_route_takes_its_settings_and_its_daemon_outlives_its_grace_period(monkeypatch):
+    pod = ROUTED["spec"]["template"]["spec"]
+    daemon, router = pod["containers"]
+    for variable in router["env"]:
+        monkeypatch.setenv(variable["name"], variable["value"])
+    route = main.commands["route"]
+    assert {each["name"] for each in router["env"]} <= {each.envvar for each in route.params}
+    given = route.make_context("route", []).params
+    assert given["listen"] == f"0.0.0.0:{router['ports'][0]['containerPort']}"
+    assert str(given["socket"]) in {each["value"] for each in daemon["env"]}
+    held_s = int(daemon["lifecycle"]["preStop"]["exec"]["command"][-1])
+    assert (
+        given["grace_s"] < held_s <= pod["terminationGracePeriodSeconds"] - pods()[0]["terminationGracePeriodSeconds"]
+    )
+    assert re.search(r"apt-get install .* haproxy ", CONTAINERFILE.rpartition("\nFROM ")[2])
+
+
+def test_the_engines_image_is_built_from_the_same_files():
+    engine = (ROOT / "scripts/deploy/container/Containerfile.engine").read_text()
+    copies = [set(re.findall(r"^COPY (?!--from).+$", text, re.MULTILINE)) for text in (CONTAINERFILE, engine)]
+    assert copies[0] ^ copies[1] == {"COPY scripts/locks/run.txt run.txt"}
 
 
 # -- the containers that make a home ------------------------------------------------------------------------

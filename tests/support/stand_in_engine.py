@@ -39,7 +39,7 @@ async def run(given):
         """The number in weights.txt or, for a real checkpoint, the version in the name of its slot."""
         if (Path(path) / "weights.txt").exists():
             return int((Path(path) / "weights.txt").read_text())
-        return int((Path(path) / "model.safetensors").resolve().parent.name.removeprefix("v"))
+        return int(next(Path(path).glob("*.safetensors")).resolve().parent.name.removeprefix("v"))
 
     def reload(path):
         say(reloaded=path)

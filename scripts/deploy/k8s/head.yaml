@@ -28,7 +28,7 @@ spec:
     spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
-      terminationGracePeriodSeconds: 15
+      terminationGracePeriodSeconds: 40 # a gateway inside the daemon needs its grace period
       nodeSelector: {patchswarm/head: "true"} # the node where the trainer's publishing rank runs
       tolerations:
         - {key: nvidia.com/gpu, operator: Exists, effect: NoSchedule}

@@ -19,7 +19,7 @@ spec:
     spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
-      terminationGracePeriodSeconds: 15
+      terminationGracePeriodSeconds: 40 # a gateway inside the daemon needs its grace period
       # Other sites dial the host itself: pods of other clusters are not reachable, hosts are.
       hostNetwork: true
       dnsPolicy: ClusterFirstWithHostNet
