@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any, Final
 
 import msgspec
+import structlog
 
 from ..client.aio_client import AsyncLease
 from ..client.errors import LocalError
@@ -24,6 +25,7 @@ from .state_machine import MOVING, Machine
 from .updater import Updater, UpdateReport
 from .version_policy import Applied
 
+_log: Final = structlog.get_logger(__name__)
 _POLL_S: Final = 0.05
 
 
@@ -50,8 +52,7 @@ class SupervisedUpdater(Updater):
         if not self._down:
             await super().look()
         if self._down:  # also if that began during the look
-            self.engine_failure = self._down
-            self._settle()
+            self._close(self._down)
 
     def engine_stopped(self, why: str) -> None:
         """End all requests, and refuse new ones with this reason."""
@@ -119,8 +120,8 @@ class SupervisedUpdater(Updater):
 
     @property
     def trouble(self) -> str:
-        """Why nothing is served, unless an update is running or somebody has put the engine to sleep."""
-        return "" if self._suspended or self.machine.state in MOVING else self._gate.blocked
+        """Why nothing is served, unless that is on purpose: for an update, a drain, or somebody's sleep call."""
+        return "" if self._down or self._suspended or self.machine.state in MOVING else self._gate.blocked
 
     async def _vet(self, load: Load) -> None:
         if not self._down and self._files is not None:
@@ -131,9 +132,12 @@ class SupervisedUpdater(Updater):
             if change and not self._down:
                 self._close(f"version {load.applied.version} needs a restart: {change}")
                 self._outdated.set()
+                _log.info("draining the engine", reason=self._down, requests=self._gate.active)
         if self._down:
             raise _OffLimitsError(self._down)
 
     def _close(self, why: str) -> None:
+        """Refuse new requests. The supervisor logs why."""
         self._down = self.engine_failure = why
-        self._settle()
+        if self._gate.blocked != (blocked := f"the engine is not available: {why}"):
+            self._gate.block(blocked)

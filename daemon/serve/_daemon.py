@@ -25,7 +25,7 @@ STOP_S: Final = 10.0
 _POLL_S: Final = 1.0
 _TAKE_OVER_S: Final = 15.0
 """How long somebody else's daemon must be gone. A service manager that restarts it needs the home to be free."""
-_HUNG_S: Final = 120.0
+_HUNG_S: Final = 300.0
 _MAX_RESTART_S: Final = 30.0
 _PERMANENT: Final[dict[int, type[DaemonError]]] = {Exit.HOME: HomeError, Exit.IN_USE: InUseError}
 

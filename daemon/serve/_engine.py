@@ -39,7 +39,7 @@ _RESTART_S: Final = 1.0
 _MAX_RESTART_S: Final = 60.0
 _STABLE_S: Final = 600.0
 """An engine that has served for this long is restarted without the delay that earlier failures have built up."""
-_LOG_EVERY_S: Final = 5.0
+_PROGRESS_S: Final = 5.0
 _HOPELESS: Final = (2, _keeper.CANNOT_RUN)
 """Exit codes that another start would repeat. Both engines' argument parsers exit with 2."""
 
@@ -104,7 +104,7 @@ class EngineSupervisor:
         self._folder, self._port, self._report, self._bars = folder, port, report, bars
         self._serving_since_s: float | None = None
         self._told = ""
-        self._logged: tuple[str, float] = "", 0.0
+        self._next_progress_s = 0.0
 
     async def run(self, stopping: asyncio.Event) -> None:
         """Keep an engine running until cancelled, or until it ends during `stopping`. Raises EngineStartError."""
@@ -114,7 +114,7 @@ class EngineSupervisor:
             if stopping.is_set():
                 return
             since_s = self._serving_since_s
-            failed_starts = failed_starts + 1 if since_s is None else 0
+            failed_starts = failed_starts + 1 if since_s is None and not end.planned else 0
             if end.hopeless:
                 raise EngineStartError(f"{self._settings.command.kind} cannot start: {end.why}")
             if failed_starts >= self._settings.max_starts:
@@ -195,17 +195,17 @@ class EngineSupervisor:
                 self._report(text)
             await asyncio.sleep(_POLL_S)
 
-    def _tell(self, text: str) -> None:
-        """Say why nothing is served: to clients, to the service manager and, less often, in the log."""
-        if text != self._told:
-            self._told = text
-            self._updater.engine_stopped(text)
-            self._report(text)
-        (logged, logged_s), now_s = self._logged, time.monotonic()
-        is_progress = text.startswith(("fetching", "verifying"))
-        is_due = not is_progress or (not self._bars and now_s - logged_s > _LOG_EVERY_S)
-        if text != logged and is_due:
-            self._logged = text, now_s if is_progress else 0.0
+    def _tell(self, text: str, is_progress: bool = False) -> None:
+        """Say why nothing is served: to clients, to the service manager and in the log."""
+        now_s = time.monotonic()
+        if text == self._told or (is_progress and now_s < self._next_progress_s):
+            return
+        self._told = text
+        self._updater.engine_stopped(text)
+        self._report(text)
+        if is_progress:
+            self._next_progress_s = now_s + _PROGRESS_S
+        if not (is_progress and self._bars):
             _log.info(text)
 
 

@@ -24,10 +24,15 @@ _STALLED_S: Final = 60.0
 
 
 async def lease_current(
-    client: AsyncClient, stream: str, holds: contextlib.AsyncExitStack, tell: Callable[[str], None], bars: Bars | None
+    client: AsyncClient,
+    stream: str,
+    holds: contextlib.AsyncExitStack,
+    tell: Callable[[str, bool], None],
+    bars: Bars | None,
 ) -> AsyncLease:
-    """Lease the stream's current version into `holds`, however long that takes. `tell` gets what it waits for.
+    """Lease the stream's current version into `holds`, however long that takes.
 
+    `tell` gets what it waits for, and whether that is a figure of progress.
     A host that is behind first catches up with the version that was the latest then. It does not chase later ones, and
     it settles for what it has if the download stalls.
     """
@@ -40,16 +45,16 @@ async def lease_current(
                 if goal.is_reached(status):
                     return await holds.enter_async_context(client.lease(stream, attached=True))
             except UnknownStreamError:
-                tell(f"waiting for the first version of stream {stream}")
+                tell(f"waiting for the first version of stream {stream}", False)
             except NotRunningError:
-                tell("waiting for the daemon")
+                tell("waiting for the daemon", False)
             except LocalError as error:
-                tell(f"waiting for the weights: {error}")
+                tell(f"waiting for the weights: {error}", False)
             else:
                 if bars and status.progress:
                     show = show or display.enter_context(bars())
                     show(status.progress.stage, status.progress.done_bytes, status.progress.total_bytes)
-                tell(_describe(status))
+                tell(_describe(status), status.progress is not None)
             await asyncio.sleep(_POLL_S)
 
 

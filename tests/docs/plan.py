@@ -53,16 +53,16 @@ SHELL = {
         "python3 -m venv": Read("the tests run in such an environment", _PACKAGING),
         "cd ": Run(),
         "python - ": Run(),
+        "patchswarm serve": Read("needs the engine", ("tests/engines/test_serve.py",)),
     },
     "docs/tutorial.md": {
         "python3 -m venv ~/patchswarm-tutorial/env": Read("the tests run in such an environment", _PACKAGING),
         "python3 -m venv ~/patchswarm-tutorial/vllm": Read("needs a GPU"),
-        **dict.fromkeys(("XDG_CACHE_HOME", "VLLM_"), Read("needs the engine", ("tests/engines/test_real.py",))),
+        "XDG_CACHE_HOME": Read("needs the engine", ("tests/engines/test_real.py",)),
         "cd ": Read("downloads a model"),
         "patchswarm init --home": Run(),
-        "patchswarm invite": Run(),
         "patchswarm publish model": Run(),
-        "patchswarm gateway": Run(),
+        'patchswarm serve --join "': Run(),
         "curl -s http": Run(),
         "python train.py": Run(),
         "curl -s -X POST": Read("needs the engine's plugin", ("tests/engines/test_real.py",)),
@@ -70,10 +70,15 @@ SHELL = {
         "patchswarm route": Run(),
         "kill": Run(),
         **dict.fromkeys(
-            ("patchswarm init --site", "patchswarm join", "patchswarm publish --"), Read("needs two machines")
+            ("patchswarm init --site", "patchswarm serve --join TOKEN", "patchswarm publish --"),
+            Read("needs two machines"),
         ),
     },
-    "docs/deploy.md": {"podman build": _PODMAN, "run()": _PODMAN, "kubectl apply": _CLUSTER, "kubectl exec": _CLUSTER},
+    "docs/deploy.md": {
+        **dict.fromkeys(("podman build --format", "podman build -f", "run()"), _PODMAN),
+        **dict.fromkeys(("kubectl apply", "kubectl exec", "kubectl patch"), _CLUSTER),
+        "sudo systemctl": Read("needs systemd", _INSTALL),
+    },
     "docs/engines.md": dict.fromkeys(("VLLM_", "SGLANG_"), Read("needs the engine", ("tests/engines/test_real.py",))),
     "docs/frameworks/openrlhf.md": {
         "patchswarm watch /checkpoints/openrlhf": _WATCHED,

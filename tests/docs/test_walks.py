@@ -13,8 +13,7 @@ import numpy as np
 import pytest
 from local_fleet import COMMAND, clean_environment, free_port
 from safetensors.numpy import load_file
-
-from daemon.gateway.drivers import contract_vllm
+from support import stand_in_engine
 
 from .markdown import Page
 from .plan import Run, plan_of
@@ -72,15 +71,15 @@ async def test_the_quick_start_sends_small_patches_and_ends_with_the_published_w
 
 @pytest.mark.timeout(600)
 @pytest.mark.skipif(shutil.which("haproxy") is None, reason="HAProxy is not installed")
-async def test_the_tutorial_trains_on_rollouts_from_each_published_version(root, monkeypatch):
+async def test_the_tutorial_trains_on_rollouts_from_each_published_version(root):
     """A tiny model replaces the download, and a stand-in for vLLM answers with the version folder that it loaded."""
     pytest.importorskip("transformers")
     pytest.importorskip("requests")
-    model = importlib.import_module("real_engines.models").write_model(root / "model")
-    monkeypatch.setattr(contract_vllm, "read_weights", lambda path: int(path.rpartition("/v")[2]))
-    async with contract_vllm.ContractVllm(model) as engine:
-        printed = await paste(script_of("docs/tutorial.md"), root, {"8000": engine.port})
+    importlib.import_module("real_engines.models").write_model(root / "model")
+    stand_in_engine.install(root / "vllm")
+    printed = await paste(script_of("docs/tutorial.md"), root, {})
 
+    assert (root / "host.log").read_text().count('{"started"') == 1, "the trainer's way to save the config is no change"
     assert re.findall(r"version (\d), published (\d)", printed) == [("2", "3"), ("3", "4"), ("4", "5")]
     answers = [json.JSONDecoder().raw_decode(printed, found.start())[0] for found in re.finditer('{"id"', printed)]
     assert [(each["weight_version"], each["choices"][0]["text"][0]) for each in answers] == [("1", "1"), ("5", "5")]

@@ -87,6 +87,11 @@ async def test_a_host_joins_serves_recovers_and_stops_in_order(head, root, commo
             assert alive([started["worker"]]) == []
             assert events(serve, "reloaded") == []
 
+            os.kill(serve.keeper_of("daemon")[1], signal.SIGKILL)
+            assert await generated(serve) == (1, 1)
+            await publish(head, root, 2)
+            await serve.serving(2)
+
             hold.touch()
             running = asyncio.ensure_future(generated(serve))
             while not (await serve.ask("/patchswarm/status"))[1]["active_requests"]:  # noqa: ASYNC110
@@ -96,7 +101,7 @@ async def test_a_host_joins_serves_recovers_and_stops_in_order(head, root, commo
             await serve.until(lambda: "gateway stopping" in serve.log)
             assert alive(everything) == sorted(everything)
             hold.unlink()
-            assert await running == (1, 1)
+            assert await running == (2, 2)
             daemon = serve.keeper_of("daemon")
             await serve.until(lambda: '"message":"stopping"' in serve.log or not alive(daemon), running=False)
             assert events(serve, "stopped")
