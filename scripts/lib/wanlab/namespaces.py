@@ -78,7 +78,7 @@ def missing() -> str:
             return f"the command {command}: install the package util-linux"
     try:
         with ThreadPoolExecutor(1) as thread:
-            os.close(thread.submit(_unshare).result())
+            os.close(thread.submit(unshare).result())
     except OSError as error:
         return f"the right to make a network namespace ({error.strerror})"
     return ""
@@ -99,7 +99,7 @@ def make(plan: Plan, sysctls: Mapping[str, str]) -> list[Namespace]:
     return made
 
 
-def _unshare() -> int:
+def unshare() -> int:
     """Move this thread into a new network namespace; returns its descriptor."""
     libc = ctypes.CDLL(None, use_errno=True)
     if libc.unshare(_CLONE_NEWNET) != 0:
@@ -109,7 +109,7 @@ def _unshare() -> int:
 
 
 def _make(name: str, address: str, mtu: int, sysctls: Mapping[str, str]) -> Namespace:
-    descriptor = _unshare()
+    descriptor = unshare()
     device = -1
     try:
         for key, value in sysctls.items():

@@ -1,6 +1,10 @@
-import pytest
+from types import SimpleNamespace
 
-from patchswarm.daemon.client.fleet import FleetGateway, FleetHost, FleetStatus
+import pytest
+from msgspec.structs import replace
+
+from patchswarm.daemon.client.fleet import FleetGateway, FleetHost, FleetStatus, Tunnels
+from patchswarm.daemon.route import workers
 from patchswarm.daemon.route.workers import WorkerSelector
 
 
@@ -38,3 +42,57 @@ async def test_a_malformed_address_does_not_affect_the_others(url):
 async def test_other_hosts_loopback_and_plain_http_can_be_excluded():
     assert await ports(selector(allowed=False), host(1), host(2)) == {1}
     assert await ports(selector(require_tls=True), host(1), host(2, url="https://127.0.0.1")) == {443}
+
+
+@pytest.fixture
+def clock(monkeypatch):
+    now = SimpleNamespace(s=0.0)
+    monkeypatch.setattr(workers, "time", SimpleNamespace(monotonic=lambda: now.s))
+    return now
+
+
+async def settle(chooser, clock, *hosts, works=lambda _: True, tunnels=(), rounds=4):
+    """Run rounds of one second, with a daemon that opens the wanted ports and an HAProxy that checks its servers."""
+    fleet = FleetStatus(stream="s", epoch=1, latest=9, hosts=list(hosts))
+    for _ in range(rounds):
+        known = chooser.gateways
+        opened = {each.id: 1000 + int(each.node) for each in known if each.wants_tunnel}
+        up = {worker for each in known if each.listed for worker in each.paths if works(worker)}
+        chosen = await chooser.select(fleet, Tunnels(connected=list(map(str, tunnels)), ports=opened), up)
+        clock.s += 1
+    return {each.port for each in chosen if works(each)}
+
+
+async def test_a_tunnel_is_used_only_while_the_gateways_own_address_fails(clock):
+    chooser = selector()
+    assert await settle(chooser, clock, host(2), tunnels=[2]) == {2}
+    assert await settle(chooser, clock, host(2), tunnels=[2], works=lambda worker: worker.tunnel) == {1002}
+    assert await settle(chooser, clock, host(2), tunnels=[2]) == {2}
+    assert chooser.wanted_tunnels() == []
+
+
+async def test_hosts_with_the_same_private_address_are_told_apart_by_their_tunnels(clock):
+    hosts = [host(node, url="http://192.168.1.2:9000") for node in (2, 3)]
+    assert await settle(selector(), clock, *hosts, tunnels=[2, 3]) == {1002, 1003}
+
+
+async def test_a_tunnel_does_not_lift_the_demand_for_tls_or_for_a_valid_url(clock):
+    hosts = host(2), host(3, url="https://a;b"), host(4, url="https://127.0.0.1")
+    assert await settle(selector(allowed=False, require_tls=True), clock, *hosts, tunnels=[2, 3, 4]) == {1004}
+
+
+async def test_a_fresh_gateway_that_is_unreachable_does_not_displace_the_others(clock):
+    chooser = selector()
+    assert await settle(chooser, clock, host(2), host(3, 5), works=lambda worker: worker.port == 3) == {3}
+    assert chooser.reached() == [each.id for each in chooser.gateways if each.node == "3"]
+
+
+async def test_a_gateway_outlives_its_daemon_but_not_its_checks_or_its_membership(clock):
+    chooser, gone = selector(), [replace(host(node, ready=False), online=False) for node in (2, 3, 4)]
+    await settle(chooser, clock, host(2), host(3), host(4), host(5))
+    assert await settle(chooser, clock, *gone[:2], replace(host(5), gateways=[])) == {2, 3}
+    await settle(chooser, clock, *gone[:2], works=lambda worker: worker.port == 2, rounds=65)
+    assert await settle(chooser, clock, *gone) == {2}
+    restarted = replace(host(2), gateways=[])
+    assert await settle(chooser, clock, restarted, rounds=1) == {2}
+    assert await settle(chooser, clock, restarted) == set()

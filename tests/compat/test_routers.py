@@ -1,0 +1,46 @@
+"""Released daemons tolerate what routers add to gossip, and released and current programs share a host."""
+
+import asyncio
+import time
+
+import pytest
+from compat.test_rolling_upgrade import CURRENT, add
+from daemon.conftest import Fleet
+from daemon.gateway.drivers.contract_engine import write_weights
+from daemon.gateway.drivers.contract_vllm import ContractVllm
+from support.released import FIRST, SECOND, released_command
+
+from daemon.gateway import host
+from patchswarm.daemon.client.aio_client import AsyncClient
+from patchswarm.daemon.client.fleet import RouterRegistration
+
+pytestmark = pytest.mark.extended
+
+
+@pytest.mark.timeout(600)
+async def test_released_daemons_accept_a_routers_record_and_report_and_a_current_gateway(root):
+    with Fleet(root) as fleet:
+        add(fleet, "head", CURRENT).start()
+        first, second = (add(fleet, name, released_command(name)) for name in (FIRST, SECOND))
+        first.start()
+        second.start()
+        async with (
+            AsyncClient(fleet.head.home / "patchswarm.sock") as head,
+            AsyncClient(second.home / "patchswarm.sock") as observer,
+            ContractVllm() as engine,
+            host.gateway(second.home / "patchswarm.sock", engine="vllm", engine_url=engine.url),
+        ):
+            for version in (1, 2):
+                write_weights(root / f"v{version}", version)
+                await asyncio.to_thread(fleet.publish, root / f"v{version}", "qwen")
+                await observer.wait_fleet("qwen", version, hosts=1, timeout_s=60)
+                deadline_s = time.monotonic() + 60
+                while True:  # the head's report of this version carries its router
+                    await head.register_router("r", RouterRegistration(stream="qwen", reached=[f"{version:x}" * 16]))
+                    listed = [each for each in (await observer.fleet("qwen")).hosts if each.role == "publisher"]
+                    if [(each.source, each.committed) for each in listed] == [("report", version)]:
+                        break
+                    assert time.monotonic() < deadline_s
+                    await asyncio.sleep(0.1)
+        for node in (first, second):
+            assert {(peer.connected, peer.strikes) for peer in node.client.peers()} == {(True, 0)}
