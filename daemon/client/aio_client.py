@@ -410,7 +410,7 @@ class AsyncClient:
         """Report what an engine on this host serves, or remove it with None. Needs the publish right."""
         await self._connection.ask(register_call(name, registration))
 
-    async def register_router(self, name: str, router: RouterRegistration | None) -> Tunnels:
+    async def _register_router(self, name: str, router: RouterRegistration | None) -> Tunnels:
         """Report what a router on this host reaches, or remove it with None. Needs the publish right."""
         return await self._connection.ask(router_call(name, router))
 

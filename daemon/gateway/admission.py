@@ -273,15 +273,16 @@ class AdmissionGate:
                 return update
             left_s = update.began_s + update.drain_s - time.monotonic()
             if left_s <= 0:
-                self._cut(inside, cut)
+                self.cut(inside, cut)
             await self._wait(left_s if left_s > 0 else None)  # a cancelled request leaves by itself
         raise GatewayStoppingError("the gateway is stopping")
 
     def cut_all(self, why: GatewayError) -> None:
         """Cancel every running request, because its version can no longer be guaranteed."""
-        self._cut(list(self._inside), why)
+        self.cut(list(self._inside), why)
 
-    def _cut(self, those: list[Admission], why: GatewayError) -> None:
+    def cut(self, those: list[Admission], why: GatewayError) -> None:
+        """Cancel these requests, which then answer with the error `why`."""
         for each in those:
             if each.cut is None:
                 each.cut = why

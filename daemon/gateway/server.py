@@ -21,6 +21,7 @@ from ..config.units import format_address, parse_address
 from ..errors import BadInputError, ConfigError, InUseError, reason
 from ._generation_control import GenerationControl
 from ._metrics import render_metrics
+from ._router_stop import router_stop
 from ._trainer_numbers import TrainerNumbers
 from .access import Access
 from .admission import AdmissionGate
@@ -256,6 +257,7 @@ async def _leader(
 
     app = _app(config)
     _add_status(app, status, proxy)
+    app.middlewares.append(router_stop(gate))
     app.router.add_post("/patchswarm/verify", verify)
     has_token = bool(config.access.token)
     control = GenerationControl(engine, gate, mover, proxy, timeout_s=config.pause_timeout_s, has_token=has_token)

@@ -16,6 +16,7 @@ import structlog
 from aiohttp import web
 from aiohttp.typedefs import Handler
 
+from ..gateway._router_stop import SECRET_HEADER
 from ..gateway.drivers.routes import PAUSES, RESUMES, UPDATES
 from ..gateway.errors import GatewayError, InvalidRequestError
 from ..gateway.update_calls import PREVIOUS_HEADER
@@ -103,6 +104,10 @@ class FleetApi:
         if self._holding is not None and gateway not in self._holding:
             return False
         return self._floor is None or gateway in self._updated or (serving is not None and serving >= self._floor)
+
+    async def end_requests(self, secret: str) -> None:
+        """Have the gateways end the requests that carry this secret's tag."""
+        await self._fan_out.check_all({SECRET_HEADER: secret})
 
     def _expire_pause(self) -> None:
         if not self._updating and time.monotonic() >= self._expires_s:  # the gateways have resumed by themselves

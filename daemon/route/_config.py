@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Final
 
 from ..errors import BadInputError
+from ..gateway._router_stop import TAG_HEADER
 from ..gateway.access import ATTEMPTS_HEADER, STATUS_HEADER
 from ._api import PATHS
 from .workers import is_host
@@ -141,9 +142,11 @@ frontend {FRONTEND}
     acl for_api path {" ".join(PATHS)}
     acl for_api path_beg /workers/
     http-request return status 503 {_error(503, "RouterStopping", "this router is stopping")} if stopping
-    http-after-response set-header Connection close if stopping
+    # Near the limit, idle connections must not keep other clients waiting.
+    http-after-response set-header Connection close if stopping || {{ fe_conn gt {self.connection_limit() * 9 // 10} }}
     http-request del-header {ATTEMPTS_HEADER}
     http-request del-header {_ATTEMPT_HEADER}
+    http-request set-header {TAG_HEADER} %[var(proc.tag)]
 {_MEASURE}
     http-request set-var(txn.retried) bool(true) if !for_api {{ var(req.size) -m int le {size:d} }}{has_room}
     # Gateways then wait for a share of wait_s, and answer "version not ready" with 503. The client still sees 409.
@@ -216,7 +219,8 @@ defaults
     option abortonclose
     option http-no-delay
     timeout connect 3s
-    timeout check 5s
+    # A gateway is slow in a burst of requests. One that hangs stops registering, which takes it off the list.
+    timeout check 30s
     timeout client {_MAX_TIMEOUT_S}s
     timeout server {max(round((self.read_timeout_s or _MAX_TIMEOUT_S) * 1000), 1):d}ms
     timeout http-request 5m

@@ -195,19 +195,29 @@ class FanOut:
             _log.warning("not every gateway confirmed a call", path=request.path, refused=refusals, silent=silent)
         return replies
 
+    async def check_all(self, headers: Mapping[str, str]) -> None:
+        """Send every gateway a health check with these headers."""
+        workers = [each.worker for each in self._gateways().values()]
+        await asyncio.gather(*(self._exchange(worker, "GET", "/health", headers, b"") for worker in workers))
+
     async def _send(self, worker: Worker, request: web.Request, path: str, added: Mapping[str, str]) -> Reply | None:
+        headers = {name: request.headers[name] for name in (*_CREDENTIALS, "Content-Type") if name in request.headers}
+        return await self._exchange(worker, request.method, path, {**headers, **added}, await request.read())
+
+    async def _exchange(
+        self, worker: Worker, method: str, path: str, headers: Mapping[str, str], data: bytes
+    ) -> Reply | None:
         """Return None if the gateway does not answer. The connection goes to the address that was checked."""
         assert self._session is not None, "the application has not started"
         url = f"{'https' if worker.tls else 'http'}://{format_address(worker.ip, worker.port)}{path}"
-        headers = {name: request.headers[name] for name in (*_CREDENTIALS, "Content-Type") if name in request.headers}
         try:
             async with self._session.request(
-                request.method,
+                method,
                 yarl.URL(url, encoded=True),
-                data=await request.read() or None,
-                headers={**headers, **added, "Host": worker.url.partition("://")[2].rstrip("/")},
+                data=data or None,
+                headers={**headers, "Host": worker.url.partition("://")[2].rstrip("/")},
                 allow_redirects=False,
-                ssl=self._by_address if worker.host == worker.ip else self._by_name,
+                ssl=self._by_name if worker.is_named else self._by_address,
                 server_hostname=worker.host if worker.tls else None,
             ) as response:
                 body = bytearray()

@@ -134,6 +134,10 @@ class Haproxy:
         if server is None or not server.is_enabled:
             await self._run(f"enable server {name}")
 
+    async def tag_requests(self, tag: str) -> None:
+        """Send gateways this hexadecimal tag with every request. Raises RouterError."""
+        await self._run(f"experimental-mode on; set var proc.tag str({bytes.fromhex(tag).hex()})")
+
     async def stop_accepting(self) -> None:
         """Release the endpoint's port, and refuse new requests on open connections. Raises RouterError.
 

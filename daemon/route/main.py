@@ -15,6 +15,7 @@ from aiohttp import web
 from ..client.aio_client import AsyncClient
 from ..client.errors import ForbiddenError, LocalError, UnknownRouteError
 from ..client.fleet import RouterRegistration, Tunnels
+from ..gateway._router_stop import tag_of
 from ..runtime._signals import on_stop
 from ._api import FleetApi, Target
 from .haproxy import Haproxy, RouterConfig, RouterError, run_haproxy
@@ -24,6 +25,8 @@ _log: Final = structlog.get_logger(__name__)
 
 SYNC_S: Final = 0.25
 _POLL_S: Final = 0.05
+_END_S: Final = 3.0
+"""After the grace period, the time for the last requests to get their errors."""
 
 
 class _Syncer:
@@ -39,6 +42,7 @@ class _Syncer:
         self._up: set[Worker] = set()
         self._failures: dict[str, str] = {}
         self._syncing = asyncio.Lock()
+        self.secret = secrets.token_hex(16)
         self.router: Haproxy | None = None
         ca_file, tls = (config.ca_file, config.tls_cert is not None) if config else (None, False)
         self.api = FleetApi(self._targets, self.sync, stream=stream, ca_file=ca_file, tls=tls)
@@ -70,7 +74,7 @@ class _Syncer:
             )
             with self._warning("cannot register this router, so it has no tunnels and barriers do not wait for it"):
                 try:
-                    self._tunnels = await self._client.register_router(self._name, router)
+                    self._tunnels = await self._client._register_router(self._name, router)  # noqa: SLF001
                 except (ForbiddenError, UnknownRouteError):
                     self._tunnels = Tunnels()
                     raise
@@ -79,7 +83,7 @@ class _Syncer:
         """Tell the daemon that this router is gone. Otherwise its registration expires."""
         with contextlib.suppress(LocalError, TimeoutError):
             async with asyncio.timeout(1):
-                await self._client.register_router(self._name, None)
+                await self._client._register_router(self._name, None)  # noqa: SLF001
 
     def _targets(self) -> dict[str, Target]:
         return {
@@ -116,20 +120,27 @@ async def _serve_api(api: FleetApi) -> AsyncIterator[int]:
         await runner.cleanup()
 
 
-async def _drain(router: Haproxy, grace_s: float, syncing: asyncio.Task[None]) -> None:
-    """The list stays current meanwhile, because running requests may still be retried."""
+async def _drain(router: Haproxy, syncer: _Syncer, syncing: asyncio.Task[None], grace_s: float) -> None:
+    """The list stays current during the grace period, because running requests may still be retried."""
     await router.stop_accepting()
-    running = await router.running_requests()
-    _log.info("stopping", running_requests=running, grace_s=grace_s)
+    _log.info("router stopping", requests=await router.running_requests(), grace_s=grace_s)
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(grace_s):
-            while running:
-                await asyncio.sleep(_POLL_S)
-                running = await router.running_requests()
-            syncing.cancel()
+            await _until_idle(router)
+    syncing.cancel()
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(_END_S):
+            if running := await router.running_requests():
+                _log.warning("aborting requests", requests=running)
+                await router.sync([])  # or the ended requests would be retried
+                await syncer.api.end_requests(syncer.secret)
+                await _until_idle(router)
             await router.finish()
-    if running:
-        _log.warning("the grace period has ended: running requests are cut", running_requests=running)
+
+
+async def _until_idle(router: Haproxy) -> None:
+    while await router.running_requests():  # noqa: ASYNC110 -- HAProxy sends no events
+        await asyncio.sleep(_POLL_S)
 
 
 async def route(
@@ -160,6 +171,8 @@ async def route(
             api_port = await stack.enter_async_context(_serve_api(syncer.api))
             router = await stack.enter_async_context(haproxy)
             await router.servers()
+            if not admin_socket:
+                await router.tag_requests(tag_of(syncer.secret))
             if not admin_socket and config.connection_limit() < config.max_connections:
                 _log.warning("the hard limit on open files lowers --max-connections", to=config.connection_limit())
             _log.info("router ready", stream=stream)
@@ -168,7 +181,6 @@ async def route(
                 async with asyncio.TaskGroup() as tasks:
                     syncing = tasks.create_task(syncer.run(router, api_port))
                     await stopping.wait()
-                    await _drain(router, config.grace_s, syncing)
-                    syncing.cancel()
+                    await _drain(router, syncer, syncing, config.grace_s)
             except* RouterError as errors:
                 raise errors.exceptions[0] from None

@@ -41,7 +41,23 @@ Locate = Callable[[str], tuple[str, int] | None]
 
 
 class _Connection(H2Connection):
+    """h2 visits every stream to count them whenever one opens. `Tunnel` enforces the limit, so this rarely does."""
+
     MAX_CLOSED_STREAMS = MAX_STREAMS  # h2 would remember 65,536, in each of a router's tunnels
+    _opened = 0
+
+    @property
+    def open_outbound_streams(self) -> int:
+        return super().open_outbound_streams if self._is_count_due() else 0
+
+    @property
+    def open_inbound_streams(self) -> int:
+        return super().open_inbound_streams if self._is_count_due() else 0
+
+    def _is_count_due(self) -> bool:
+        """Counting is also what frees the closed streams."""
+        self._opened += 1
+        return self._opened % 64 == 0
 
 
 class _Stream(asyncio.Protocol):

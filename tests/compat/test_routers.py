@@ -36,7 +36,7 @@ async def test_released_daemons_accept_a_routers_record_and_report_and_a_current
                 await observer.wait_fleet("qwen", version, hosts=1, timeout_s=60)
                 deadline_s = time.monotonic() + 60
                 while True:  # the head's report of this version carries its router
-                    await head.register_router("r", RouterRegistration(stream="qwen", reached=[f"{version:x}" * 16]))
+                    await head._register_router("r", RouterRegistration(stream="qwen", reached=[f"{version:x}" * 16]))
                     listed = [each for each in (await observer.fleet("qwen")).hosts if each.role == "publisher"]
                     if [(each.source, each.committed) for each in listed] == [("report", version)]:
                         break

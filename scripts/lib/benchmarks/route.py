@@ -12,6 +12,7 @@ import re
 import resource
 import sys
 import tempfile
+from collections import Counter
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -50,11 +51,11 @@ async def registered(head: Node, host: Node, port: int, *, tunnel: bool) -> Asyn
             ttl_s=3600,
         )
         await client.register_gateway("bench", gateway)
-        while not any(
+        while not any(  # noqa: ASYNC110
             each.url == gateway.url and each.reachable
             for listed in (await asyncio.to_thread(head.client.fleet, STREAM)).hosts
             for each in listed.gateways
-        ):  # noqa: ASYNC110
+        ):
             await asyncio.sleep(0.1)
         yield
         await client.register_gateway("bench", None)
@@ -74,8 +75,11 @@ async def hold(head: Node, host: Node, endpoint: int, requests: int, size_bytes:
         return web.Response()
 
     async def ask() -> int:
-        async with session.post(f"http://127.0.0.1:{endpoint}/generate", data=body) as response:
-            return response.status
+        try:
+            async with session.post(f"http://127.0.0.1:{endpoint}/generate", data=body) as response:
+                return response.status
+        finally:
+            everyone.set()  # after a failure, the others must not wait for it
 
     app, port, body = web.Application(), free_port(), bytes(size_bytes)
     app.router.add_route("*", "/{path}", answer)
@@ -88,7 +92,9 @@ async def hold(head: Node, host: Node, endpoint: int, requests: int, size_bytes:
     ):
         statuses = await asyncio.gather(*(ask() for _ in range(requests)), return_exceptions=True)
     await runner.cleanup()
-    return sum(status != 200 for status in statuses)
+    if failures := Counter(repr(status) for status in statuses if status != 200):
+        print(f"failures with {size_bytes} bytes: {dict(failures)}")
+    return failures.total()
 
 
 async def tokens(head: Node, host: Node, endpoint: int, load: Load) -> dict[str, float]:

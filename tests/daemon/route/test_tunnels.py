@@ -13,7 +13,7 @@ import pytest
 from daemon.gateway.drivers.contract_engine import write_weights
 from daemon.gateway.drivers.contract_vllm import ContractVllm
 from daemon.nodes import UTC_NOW
-from daemon.route.test_haproxy import complete, served_by
+from daemon.route.test_haproxy import TOKEN, complete, served_by
 from daemon.single import Single, head_of, member_of, until
 from local_fleet import COMMAND, free_port
 
@@ -157,7 +157,7 @@ async def test_a_tunnel_leads_only_to_gateways_of_a_routed_stream(fleet, root):
         assert dialer._locate(router, name) is not None
         assert dialer._locate(router, "127.0.0.1:22") is None
         async with AsyncClient(member.config.local.socket) as client:
-            await client.register_router("r", RouterRegistration(stream="other"))
+            await client._register_router("r", RouterRegistration(stream="other"))
         assert dialer._locate(member.identity.node_id, name) is None
 
 
@@ -224,6 +224,37 @@ async def test_the_command_serves_beyond_a_soft_file_limit_and_finishes_its_requ
             assert {each.status for each in await asyncio.gather(*requests)} == {200}
             assert await route.wait() == 0
             assert not fleet.head.node._routing._routers
+    finally:
+        with contextlib.suppress(ProcessLookupError):
+            route.kill()
+        await route.wait()
+
+
+async def test_after_the_grace_period_the_routers_own_requests_end_with_errors(fleet, root):
+    port = free_port()
+    line = ("route", "--stream", "qwen", "--listen", f"127.0.0.1:{port}", "--home", fleet.head.home.root)
+    route = await asyncio.create_subprocess_exec(COMMAND, *line, "--grace", "0")
+    endpoint, token = host.Gateway(f"http://127.0.0.1:{port}", fleet.session, None), {"X-Api-Key": TOKEN}
+    try:
+        async with (
+            member_of(fleet.head, root) as member,
+            gateway_of(member, fleet, access=Access(token=TOKEN, advertise="127.0.0.2")) as gateway,
+        ):
+            await until(lambda: fleet.head.node._routing._routers, 60)
+            await serving(fleet)
+            await fleet.engine.allow(1)
+            body = {"model": "model", "prompt": "hi", "max_tokens": 5, "stream": True}
+            async with fleet.session.post(f"{endpoint.url}/v1/completions", json=body, headers=token) as stream:
+                await stream.content.readline()
+                plain, direct = (asyncio.create_task(complete(each, token)) for each in (endpoint, gateway))
+                await fleet.engine.until(lambda: len(fleet.engine.running) == 3)
+                route.terminate()
+                assert b"the router stopped before this request had finished" in await stream.read()
+            assert (await plain).status == 503
+            assert await route.wait() == 0
+            await fleet.engine.until(lambda: len(fleet.engine.running) == 1)
+            await fleet.engine.allow(None)
+            assert (await direct).status == 200
     finally:
         with contextlib.suppress(ProcessLookupError):
             route.kill()
