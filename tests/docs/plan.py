@@ -113,6 +113,9 @@ SHELL = {
     "docs/rl-loop.md": {
         "patchswarm fleet": Read("needs rollout hosts", ("tests/daemon/service/test_fleet_service.py",)),
         "patchswarm route": Read("runs until stopped", ("tests/daemon/route/test_haproxy.py",)),
+    },
+    "docs/router.md": {
+        "patchswarm route": Read("runs until stopped", ("tests/daemon/route/test_tunnels.py",)),
         "patchswarm gateway": Read("needs a certificate", ("tests/daemon/route/test_haproxy.py",)),
     },
     "docs/serve.md": dict.fromkeys(
