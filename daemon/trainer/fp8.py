@@ -36,6 +36,9 @@ _LARGEST: Final = 448.0
 _ROUNDS_TO_LARGEST: Final = 464.0
 _SMALLEST_PEAK: Final = 1e-4
 """DeepGEMM's `per_block_cast_to_fp8` scales a block with a smaller peak as if it had this one."""
+_CACHE_ELEMENTS: Final = 1 << 18
+_DEVICE_ELEMENTS: Final = 1 << 24
+"""How much of a shard is in FP32 at once: what fits a CPU's cache, or keeps a GPU busy."""
 _LAYER: Final = re.compile(r"\.[0-9]+\.")
 _ROUTER: Final = re.compile(r"\.(gate|router|shared_expert_gate)\.")
 
@@ -44,7 +47,8 @@ def quantize(weight: torch.Tensor, block: int, *, power_of_two: bool = False) ->
     """Return the FP8 values and block scales of a matrix whose sides are multiples of `block`."""
     tiles = weight.float().reshape(weight.shape[0] // block, block, -1, block)
     gain = gains(tiles.abs().amax(dim=(1, 3), keepdim=True), power_of_two=power_of_two)
-    return _rounded(tiles * gain).reshape(weight.shape), gain.reciprocal()[:, 0, :, 0]
+    values = (tiles * gain).clamp_(-_LARGEST, _LARGEST).to(torch.float8_e4m3fn)
+    return values.reshape(weight.shape), gain.reciprocal()[:, 0, :, 0]
 
 
 def gains(peak: torch.Tensor, *, power_of_two: bool) -> torch.Tensor:
@@ -55,7 +59,8 @@ def gains(peak: torch.Tensor, *, power_of_two: bool) -> torch.Tensor:
 
 def peaks_of_part(part: torch.Tensor, box: Box, block: int, dtype: str) -> torch.Tensor:
     """Return the largest magnitude that a part of a matrix has in each block that it touches, once cast to `dtype`."""
-    by_row = _in_blocks(part.abs(), box, block, 1).amax(2)
+    tiles = _in_blocks(part, box, block, 1)
+    by_row = torch.maximum(tiles.amax(2).abs(), tiles.amin(2).abs())  # without a copy of the part
     peaks = _in_blocks(by_row, box, block, 0).amax(1)
     return peaks.to(getattr(torch, FLOAT_NAMES[dtype])).float()  # rounding keeps the order of values
 
@@ -63,9 +68,14 @@ def peaks_of_part(part: torch.Tensor, box: Box, block: int, dtype: str) -> torch
 def quantize_part(part: torch.Tensor, box: Box, block: int, dtype: str, gain: torch.Tensor) -> torch.Tensor:
     """Return the values that `quantize` gives a part of a matrix, from the gains of the blocks that it touches."""
     (rows, columns), (above, left) = box.shape, (each % block for each in box.start)
-    tiles = _in_blocks(part.to(getattr(torch, FLOAT_NAMES[dtype])).to(torch.float32, copy=True), box, block, 1)
-    tiles *= gain.repeat_interleave(block, 0)[above : above + rows, :, None]
-    return _rounded(tiles).flatten(1)[:, left : left + columns]
+    served, values = getattr(torch, FLOAT_NAMES[dtype]), part.new_empty(box.shape, dtype=torch.float8_e4m3fn)
+    by_row = gain.repeat_interleave(block, 0)[above : above + rows, :, None]
+    step = max((_CACHE_ELEMENTS if part.is_cpu else _DEVICE_ELEMENTS) // columns, 1)
+    for first in range(0, rows, step):
+        tiles = _in_blocks(part[first : first + step].to(served).to(torch.float32, copy=True), box, block, 1)
+        tiles.mul_(by_row[first : first + step]).clamp_(-_LARGEST, _LARGEST)
+        values[first : first + step] = tiles.flatten(1)[:, left : left + columns]
+    return values
 
 
 def _in_blocks(matrix: torch.Tensor, box: Box, block: int, axis: int) -> torch.Tensor:
@@ -74,10 +84,6 @@ def _in_blocks(matrix: torch.Tensor, box: Box, block: int, axis: int) -> torch.T
     if any(padding):
         matrix = torch.nn.functional.pad(matrix, padding if axis else (0, 0, *padding))
     return matrix.reshape(*matrix.shape[:axis], -1, block, *matrix.shape[axis + 1 :])
-
-
-def _rounded(scaled: torch.Tensor) -> torch.Tensor:
-    return scaled.clamp_(-_LARGEST, _LARGEST).to(torch.float8_e4m3fn)
 
 
 def _power_of_two_gain(peak: torch.Tensor) -> torch.Tensor:

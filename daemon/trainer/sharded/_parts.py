@@ -7,9 +7,11 @@ An output that is a view of one live tensor has boxes of its own. The outputs of
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping
+from functools import lru_cache
 from itertools import product
 from math import prod
+from operator import mul, sub
 from typing import Any, Final
 
 from .._boxes import Box, boxes_of_run, flat_index
@@ -20,6 +22,9 @@ from ..export import Export, Group, View, on_mesh_device
 
 INPUT: Final = " (before conversion)"
 """Ends the name of a conversion's input, to tell it from an output."""
+
+_CACHED: Final = 16384
+"""The layers of a model have the same views, so the geometry of one layer is worked out once."""
 
 _Runs = list[tuple[int, int]]
 
@@ -49,10 +54,10 @@ class Parts:
     def _add(self, group: Group, final: Group, specs: Mapping[str, Spec]) -> None:
         if group.views is not None:
             ((name, tensor),) = group.inputs.items()
-            if all(_can_cut(tensor, view) for view in group.views.values()):
-                held = _held(name, tensor)
+            if _can_cut(tensor, group.views.values()):
+                held, shape = _held(name, tensor), tuple(tensor.shape)
                 for output, view in group.views.items():
-                    found = (each for box, local in held for each in _in_view(view, tuple(tensor.shape), box, local))
+                    found = (each for box, local in held for each in _in_view(view, shape, box, local))
                     self.boxes[output], self.specs[output] = dict(map(_as_rows, found)), specs[output]
                 self.plain.update(() if _is_dtensor(tensor) else group.views)
                 return
@@ -153,38 +158,45 @@ def _coordinate(tensor: Any) -> Any:
 # -- from a live tensor's boxes to those of its views ------------------------------------------------------------
 
 
-def _can_cut(tensor: Any, view: View) -> bool:
-    """Return whether each rank's part of a view consists of boxes. All ranks get the same answer."""
-    cut = {each.dim for each in getattr(tensor, "placements", ()) if hasattr(each, "dim")}
-    return not cut or (cut == {0} and view.contiguous) or _as_slice(view, tuple(tensor.shape)) is not None
+def _can_cut(tensor: Any, views: Iterable[View]) -> bool:
+    """Return whether each rank's part of each view consists of boxes. All ranks get the same answer."""
+    cut, shape = {each.dim for each in getattr(tensor, "placements", ()) if hasattr(each, "dim")}, tuple(tensor.shape)
+    return not cut or all(_as_slice(view, shape) or (cut == {0} and view.contiguous) for view in views)
 
 
 def _in_view(view: View, shape: tuple[int, ...], box: Box, local: Any) -> Iterator[tuple[Box, Any]]:
     """Yield the boxes of a view that lie in one box of its tensor."""
-    last = view.offset + sum((size - 1) * stride for size, stride in zip(view.shape, view.stride, strict=True))
-    first, end = flat_index(box.start, shape), flat_index([each - 1 for each in box.stop], shape) + 1
-    if last < first or end <= view.offset or not prod(view.shape):
-        return
     if view.shape == shape and view.contiguous:
         yield box, local
+    elif not prod(view.shape):
+        return
     elif (sliced := _as_slice(view, shape)) is not None:
-        covered, axes = sliced
-        if common := covered.overlap(box):
-            start = [0 if axis is None else common.start[axis] - covered.start[axis] for axis in axes]
-            sizes = [1 if axis is None else common.shape[axis] for axis in axes]
-            order = [axis for axis in axes if axis is not None]
-            order += [axis for axis in range(len(shape)) if axis not in order]
-            yield Box.at(start, sizes), local[common.within(box)].permute(order).reshape(sizes)
+        if common := _in_slice(*sliced, box):
+            (part, corner), strides = common, local.stride()
+            steps = [1 if axis is None else strides[axis] for axis in sliced[1]]
+            yield part, local.as_strided(part.shape, steps, local.storage_offset() + sum(map(mul, corner, strides)))
     elif box.shape == shape:
         yield Box.whole(view.shape), view.of(local)
     else:  # both are runs of elements
-        low, high = max(first, view.offset), min(end, last + 1)
+        first = flat_index(box.start, shape)
+        low, high = max(first, view.offset), min(first + box.elements, view.offset + prod(view.shape))
         for part in boxes_of_run(view.shape or (1,), low - view.offset, high - view.offset):
             yield part, local.reshape(-1)[low - first :][: part.elements].reshape(part.shape)
             low += part.elements
 
 
-def _as_slice(view: View, shape: Sequence[int]) -> tuple[Box, list[int | None]] | None:
+@lru_cache(_CACHED)
+def _in_slice(covered: Box, axes: tuple[int | None, ...], box: Box) -> tuple[Box, tuple[int, ...]] | None:
+    """Return the part of a slice that lies in a box of its tensor, and where in that box it begins."""
+    if (common := covered.overlap(box)) is None:
+        return None
+    start = [0 if axis is None else common.start[axis] - covered.start[axis] for axis in axes]
+    sizes = [1 if axis is None else common.shape[axis] for axis in axes]
+    return Box.at(start, sizes), tuple(map(sub, common.start, box.start))
+
+
+@lru_cache(_CACHED)
+def _as_slice(view: View, shape: tuple[int, ...]) -> tuple[Box, tuple[int | None, ...]] | None:
     """Return the box that a view covers and the tensor's axis for each of the view's, unless it reshapes or steps."""
     if not prod(shape):
         return None
@@ -199,4 +211,4 @@ def _as_slice(view: View, shape: Sequence[int]) -> tuple[Box, list[int | None]] 
             return None
         if axis is not None:
             sizes[axis] = size
-    return Box.at(start, sizes), axes
+    return Box.at(start, sizes), tuple(axes)

@@ -132,6 +132,7 @@ def scattered(whole, ranks, rng):
 def small_slabs(monkeypatch):
     torch.manual_seed(0)
     monkeypatch.setattr(_schedule, "_SLAB_BYTES", (64, 512))
+    monkeypatch.setattr(fp8, "_CACHE_ELEMENTS", 100)
     monkeypatch.setattr(_schedule, "ROUND_BYTES", 1024)
 
 
