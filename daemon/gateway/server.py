@@ -173,7 +173,9 @@ async def serve_gateway(
         await web.SockSite(runner, listener, backlog=_BACKLOG, ssl_context=config.access.tls).start()
         url = config.access.url(*listener.getsockname()[:2])
         tasks = await stack.enter_async_context(_tasks())
-        local = format_address(*listener.getsockname()[:2])
+        # If a platform ends TLS for this gateway, a router would speak TLS to the plain port through a tunnel.
+        is_as_advertised = url.startswith("https:") == (config.access.tls is not None)
+        local = format_address(*listener.getsockname()[:2]) if is_as_advertised else ""
         registered = tasks.create_task(keep_registered(client, url, role.status, gate, local))
 
         async def stop() -> None:

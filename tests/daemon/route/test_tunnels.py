@@ -12,16 +12,18 @@ import msgspec
 import pytest
 from daemon.gateway.drivers.contract_engine import write_weights
 from daemon.gateway.drivers.contract_vllm import ContractVllm
+from daemon.net.test_proxy import tinyproxy  # noqa: F401
 from daemon.nodes import UTC_NOW
 from daemon.route.test_haproxy import TOKEN, complete, served_by
 from daemon.single import Single, head_of, member_of, until
 from local_fleet import COMMAND, free_port
+from support.certificates import write_certificate
 
 from daemon.gateway import host
 from patchswarm.daemon.client.aio_client import AsyncClient
 from patchswarm.daemon.client.errors import BarrierTimeoutError
 from patchswarm.daemon.client.fleet import RouterRegistration
-from patchswarm.daemon.gateway.access import Access
+from patchswarm.daemon.gateway.access import Access, server_tls
 from patchswarm.daemon.pki.revocation import revocation
 from patchswarm.daemon.route.haproxy import RouterConfig, run_haproxy
 from patchswarm.daemon.route.main import keep_synced
@@ -38,11 +40,11 @@ async def fleet(root):
         await head.publish("qwen", root / "v1")
         session = await stack.enter_async_context(aiohttp.ClientSession())
 
-        async def router(node=head, *, allows=lambda _: False):
-            config = RouterConfig(listen=("127.0.0.1", free_port()))
+        async def router(node=head, *, allows=lambda _: False, ca_file=None):
+            config = RouterConfig(listen=("127.0.0.1", free_port()), ca_file=ca_file)
             client = await stack.enter_async_context(AsyncClient(node.config.local.socket))
             haproxy = await stack.enter_async_context(run_haproxy(config))
-            selector = WorkerSelector(node.identity.node_id.hex(), allows, max_lag=1, require_tls=False)
+            selector = WorkerSelector(node.identity.node_id.hex(), allows, max_lag=1, require_tls=bool(ca_file))
             task = asyncio.create_task(keep_synced(client, "qwen", selector, haproxy))
             stack.push_async_callback(asyncio.wait, [task])
             stack.callback(task.cancel)
@@ -59,6 +61,14 @@ NO_RECORD = SimpleNamespace(routing=())
 
 def gateway_of(node, fleet, **settings):
     return host.gateway(node.config.local.socket, engine="vllm", engine_url=fleet.engine.url, **settings)
+
+
+@contextlib.asynccontextmanager
+async def restarted(node, **settings):
+    await node.stop()
+    config = msgspec.structs.replace(node.config, node=msgspec.structs.replace(node.config.node, **settings))
+    async with Single(node.home, config).running() as again:
+        yield again
 
 
 async def serving(fleet):
@@ -112,6 +122,22 @@ async def test_a_later_router_gets_a_tunnel_and_a_cut_one_is_dialed_again_with_t
                 await asyncio.sleep(0.05)
 
 
+async def test_a_tunnel_through_a_proxy_carries_the_gateways_own_tls_and_token(fleet, root, tinyproxy):  # noqa: F811
+    certificate, key = write_certificate(root / "gateway")
+    endpoint = await fleet.router(ca_file=certificate)
+    access = Access(advertise="localhost", token=TOKEN, tls=server_tls(certificate, key))
+    async with (
+        member_of(fleet.head, root) as first,
+        restarted(first, proxy=f"http://me:s3cret@{tinyproxy[0]}") as member,
+        gateway_of(member, fleet, access=access),
+    ):
+        await serving(fleet)
+        assert (await served_by(endpoint, {"X-Api-Key": TOKEN})).endswith(".tunnel")
+        assert (await complete(endpoint)).status == 401
+        (tunnel,) = member.node._routing._dialer.tunnels.values()
+        assert "{}:{}".format(*tunnel._writer.get_extra_info("peername")) == tinyproxy[0]
+
+
 async def test_an_address_that_fails_its_check_gives_way_to_the_tunnel(fleet, root):
     endpoint = await fleet.router(allows=lambda _: True)
     async with member_of(fleet.head, root, listen=f"127.0.0.1:{free_port()}") as member:
@@ -129,11 +155,7 @@ async def test_an_unreachable_gateway_is_listed_as_such_and_holds_the_barrier(fl
     async with contextlib.AsyncExitStack() as stack:
         member = await stack.enter_async_context(member_of(fleet.head, root))
         if "no tunnels" in cause:
-            await member.stop()
-            config = msgspec.structs.replace(
-                member.config, node=msgspec.structs.replace(member.config.node, tunnel=False)
-            )
-            member = await stack.enter_async_context(Single(member.home, config).running())
+            member = await stack.enter_async_context(restarted(member, tunnel=False))
         await stack.enter_async_context(gateway_of(member, fleet))
         await serving(fleet)  # without a router, nothing has to reach it
         node = (
