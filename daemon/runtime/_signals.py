@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import os
 import signal
@@ -21,6 +20,8 @@ def on_stop(first: Callable[[], object], second: Callable[[], object] | None = N
 
     The second signal ends the process. With `second`, that is called on the loop, and has 3 s to end it.
     """
+    import asyncio  # not at the top, which every command pays for
+
     loop = asyncio.get_running_loop()
     told = False
 
