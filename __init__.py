@@ -44,6 +44,7 @@ __all__ = [
     "LeaseInfo",
     "LoadInFullError",
     "LocalError",
+    "MegatronModel",
     "MethodNotAllowedError",
     "NextDelta",
     "NodeStatus",
@@ -99,6 +100,7 @@ _MODULE_OF = {
     "Client": "daemon.client.client",
     "Delta": "daemon.client.delta",
     "Lease": "daemon.client.lease",
+    "MegatronModel": "daemon.trainer._megatron",
     "Publisher": "daemon.trainer.publisher",
     "Raw": "daemon.trainer.arrays",
     "RolloutError": "daemon.integrations.trl_rollout",
@@ -182,6 +184,7 @@ if TYPE_CHECKING:
     from .daemon.client.tensors import Tensors
     from .daemon.errors import BadInputError
     from .daemon.integrations.trl_rollout import RolloutError
+    from .daemon.trainer._megatron import MegatronModel
     from .daemon.trainer._shard import Shard
     from .daemon.trainer.arrays import Raw
     from .daemon.trainer.errors import BadTensorError, LayoutChangedError, RankMissingError, StagingError

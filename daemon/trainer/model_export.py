@@ -19,6 +19,7 @@ from ...storage.checkpoint._lost_tensors import counted
 from ...storage.checkpoint.file_kinds import is_index, is_weights
 from ..errors import BadInputError
 from . import _adapters, _chat_templates, collective, side_files
+from ._megatron import MegatronModel, base_directory, check_against_base, chunks_of, open_bridge
 from ._shard import Shards, with_shards
 from .arrays import DTYPES, planned_spec, problem_of
 from .errors import BadTensorError
@@ -59,6 +60,7 @@ class ModelExporter:
         self._tokenizer: tuple[object, dict[str, bytes]] | None = None
         self._carried: tuple[object, Carried] | None = None
         self._choice: tuple[object, Choice] | None = None
+        self._megatron: tuple[object, MegatronModel] | None = None
 
     def base(self, model: Any = None) -> Base:
         """Return the base checkpoint, which is empty if there is none. Raises BadInputError."""
@@ -90,6 +92,8 @@ class ModelExporter:
 
         Every rank of a sharded model must make this call. Raises BadInputError or BadTensorError.
         """
+        if isinstance(model, MegatronModel) or chunks_of(model):
+            model = self._megatron_shards(model, quantizes=fp8_block is not None)
         model, state = (None, with_shards(model)) if isinstance(model, Mapping) else (unwrap(model), _state_dict(model))
         base = self.base(model)
         adapter = _adapters.active_adapter(model)
@@ -139,6 +143,18 @@ class ModelExporter:
         files = configs | files if self._given else files | configs
         config = side_files.matching_config(files[side_files.CONFIG], configs[side_files.CONFIG])
         return replace(export, side_files=files | {side_files.CONFIG: side_files.edited_config(config, main, **fields)})
+
+    def _megatron_shards(self, model: Any, *, quantizes: bool) -> dict[str, Any]:
+        directory, base = base_directory(self._given), self.base()
+        if not isinstance(model, MegatronModel):
+            key = list(map(id, chunks_of(model)))  # the cached object keeps these alive
+            if self._megatron is None or self._megatron[0] != key:
+                self._megatron = key, MegatronModel(model, open_bridge(directory))
+            model = self._megatron[1]
+        shards: dict[str, Any] = model.shards()
+        is_quantized = json.loads(base.files.get(side_files.CONFIG, b"{}")).get("quantization_config")
+        check_against_base(shards, base.tensors, stays_quantized=bool(is_quantized) and not quantizes)
+        return shards
 
     def _choose_fp8(
         self, model: Any, export: Export, plan: Callable[[Any, Any], Export], block: int, *, power_of_two: bool
