@@ -91,6 +91,8 @@ SHELL = {
         "patchswarm write-deltas": Read("needs SGLang", ("tests/daemon/trainer/slime/test_exporter.py",)),
     },
     "docs/frameworks/verl.md": {
+        "patchswarm route": Read("runs until stopped", ("tests/daemon/route/test_haproxy.py",)),
+        "export PATCHSWARM_GATEWAY_TOKEN": Read("needs vLLM or verl", ("scripts/lib/demo_rl/verl_run.py",)),
         "python3 -m verl": Read("needs verl", ("tests/daemon/integrations/test_on_ray.py",)),
     },
     "docs/gateway.md": {

@@ -35,8 +35,11 @@ class Trainer:
     moe: bool = False
 
 
+_LOGPROBS: Final = ("--logprobs-mode", "processed_logprobs")
 TRAINERS: Final = {
     "trl": Trainer("run.Run"),
+    "verl": Trainer("verl_run.SyncRun", _LOGPROBS),
+    "verl-async": Trainer("verl_run.AsyncRun", (*_LOGPROBS, "--enable-return-routed-experts"), moe=True),
 }
 
 

@@ -23,6 +23,7 @@ _COUNTERS = ("memory_allocated", "memory_reserved", "max_memory_allocated", "max
 _DEVICE = types.SimpleNamespace(
     **dict.fromkeys(("empty_cache", "synchronize", "set_device", "reset_peak_memory_stats", *_COUNTERS), _nothing),
     is_available=lambda: False,
+    device_count=lambda: 0,
     get_device_name=lambda *_: "CPU",
     mem_get_info=lambda *_: (1, 1),
     manual_seed=torch.manual_seed,

@@ -10,7 +10,9 @@ import pickle
 import re
 import shlex
 import sys
+from concurrent.futures import Future
 from pathlib import Path
+from threading import Event
 from types import SimpleNamespace
 from unittest.mock import AsyncMock
 
@@ -29,8 +31,10 @@ from verl.single_controller.base.decorator import Dispatch, register
 from verl.single_controller.ray import RayClassWithInitArgs, RayResourcePool, RayWorkerGroup
 from verl.utils.config import omega_conf_to_dataclass
 from verl.utils.import_utils import import_external_libs
+from verl.workers.rollout.replica import get_rollout_replica_class
 
-from patchswarm import Publisher
+from patchswarm import BadInputError, Publisher
+from patchswarm.daemon.integrations._verl import backend
 from patchswarm.integrations.openrlhf import publish_updates
 
 pytestmark = pytest.mark.timeout(1200)
@@ -52,10 +56,11 @@ def cluster(fleet, tmp_path_factory):
         ray.shutdown()
 
 
-def documented(*more):
-    """Parse the command in the docs with verl's own configuration."""
+def documented(*more, blocks=slice(-1, None)):
+    """Parse commands in the docs with verl's own configuration. The last one is the checkpoint engine's."""
     page = (Path(__file__).parents[3] / "docs" / "frameworks" / "verl.md").read_text()
-    words = shlex.split(re.search(r"verl\.trainer\.main_ppo(.*?)```", page, re.DOTALL)[1].replace("\\\n", " "))
+    commands = re.findall(r"verl\.trainer\.main_ppo(?: \.\.\.)?(.*?)```", page, re.DOTALL)[blocks]
+    words = shlex.split(" ".join(commands).replace("\\\n", " "))
     with hydra.initialize_config_module("verl.trainer.config", version_base=None):
         return hydra.compose("ppo_trainer", [*words, *more])
 
@@ -72,6 +77,34 @@ def test_the_documented_command_meets_the_conditions_of_separate_async_mode():
     assert config.actor_rollout_ref.rollout.n_gpus_per_node > 0
     batches = config.trainer.v1.separate_async.parameter_sync_step
     assert config.data.train_batch_size == batches * config.actor_rollout_ref.actor.ppo_mini_batch_size
+
+
+def fleet_replica(*overrides, **role):
+    config = documented(*overrides, blocks=slice(2)).actor_rollout_ref
+    import_external_libs(config.model.external_lib)
+    assert CheckpointEngineRegistry.get(config.rollout.checkpoint_engine.backend)
+    return get_rollout_replica_class(config.rollout.name)(0, config.rollout, config.model, **role)
+
+
+def test_the_documented_commands_select_the_fleet_for_the_actor_only():
+    options = fleet_replica().options
+    assert (options.stream, options.endpoint) == ("policy", "10.0.0.5:8100")
+    with pytest.raises(BadInputError, match="serves only the actor"):
+        fleet_replica(is_teacher_model=True)
+
+
+def test_a_failed_background_publish_ends_the_job(cluster):
+    @ray.remote(num_cpus=0)
+    class Trainer:
+        def fit(self):
+            Event().wait()
+
+    trainer, publish = Trainer.remote(), Future()
+    running = trainer.fit.remote()
+    publish.set_exception(OSError("the disk is full"))
+    backend._finish(None, trainer, 3, publish)
+    with pytest.raises(ray.exceptions.RayActorError):
+        ray.get(running, timeout=600)
 
 
 def test_verls_manager_moves_bf16_steps_to_another_host(cluster, fleet, stream, tmp_path):
