@@ -60,9 +60,8 @@ class Node:
 
     @property
     def pid(self) -> int:
-        """Process id of the running daemon."""
-        assert self._process is not None, f"{self.name} does not run"
-        return self._process.pid
+        """Process id of the running daemon, also if `patchswarm serve` runs it."""
+        return self._process.pid if self._process else int((self.home / "lock").read_text())
 
     def command(
         self, *arguments: str | Path, expect: int = 0, timeout_s: float = 120

@@ -58,7 +58,7 @@ def demo(root: Path, trainer: Trainer, model: Path | None, steps: int, json_path
     module, name = trainer.run.split(".")
     model = model or write_model(root / "model", moe=trainer.moe)
     print(f"starting a head node, a router and two vLLM hosts; logs are in {root}", flush=True)
-    with run_cluster(root, model, trainer.engine_arguments) as cluster:
+    with run_cluster(root, trainer.engine_arguments) as cluster:
         for name in [name for name in os.environ if name.startswith("PATCHSWARM_")]:
             del os.environ[name]
         os.environ.update(PATCHSWARM_HOME=str(cluster.head.home), PATCHSWARM_GATEWAY_TOKEN=cluster.token)

@@ -68,15 +68,15 @@ class Checks:
     def wait_for_hosts(self) -> None:
         """Wait until both hosts serve the latest version, and the router reaches them."""
         for host in self._cluster.hosts:
-            host.engine.wait_ready()
+            host.wait_ready()
         version = self._cluster.head.client.wait_fleet(STREAM, hosts=2, timeout_s=TIMEOUT_S).version
         print(f"both hosts serve v{version}", flush=True)
         self._cluster.wait_routed()
 
     def count_rollouts(self, rollouts: Iterable[tuple[int, int, str]]) -> set[int]:
         """Note the (first version, last version, gateway) of a step's rollouts, and return the versions."""
-        names, rows = {host.address: host.node.name for host in self._cluster.hosts}, list(rollouts)
-        self._rollouts = Counter(f"v{start} on {names[gateway]}" for start, _, gateway in rows)
+        rows = list(rollouts)
+        self._rollouts = Counter(f"v{start} on {self._cluster.name_of(gateway)}" for start, _, gateway in rows)
         return {version for start, end, _ in rows for version in (start, end)}
 
     def check_rollouts(self, step: int, rollouts: Iterable[tuple[int, int, str]]) -> None:
@@ -135,6 +135,4 @@ class Checks:
         while not active and not done.wait(0.01):
             active = self._victim.ask("GET", "/patchswarm/status")["active_requests"]
         self._victim.kill()
-        print(
-            f"killed {self._victim.node.name}'s daemon, gateway and engine with {active} rollouts running", flush=True
-        )
+        print(f"killed {self._victim.node.name}'s 'patchswarm serve' with {active} rollouts running", flush=True)

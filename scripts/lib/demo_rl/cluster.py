@@ -1,8 +1,9 @@
-"""Start the demo's processes: a head node, a router, and rollout hosts with vLLM."""
+"""Start the demo's processes: a head node, a router, and two rollout hosts with vLLM, of which one only dials out."""
 
 from __future__ import annotations
 
 import contextlib
+import fcntl
 import http.client
 import json
 import secrets
@@ -14,35 +15,57 @@ from pathlib import Path
 from typing import Any, Final
 
 from local_fleet import CommandError, LocalFleet, Node, clean_environment, free_port
-from real_engines.launch import RealEngine
+from real_engines.launch import serve_with
 
 STREAM: Final = "policy"
 
 
 class Host:
-    """A daemon, an engine and its gateway."""
+    """A rollout host under `patchswarm serve`, which joins at its first start.
 
-    def __init__(self, node: Node, model: Path, token: str, engine_arguments: Sequence[str]) -> None:
+    A host that only `dials_out` has no peer port, and advertises an address that refuses connections, as one behind NAT
+    does. Requests therefore reach it through its tunnel.
+    """
+
+    def __init__(
+        self, node: Node, invite: str, token: str, engine_arguments: Sequence[str], *, dials_out: bool
+    ) -> None:
         self.node = node
         self.address = f"127.0.0.1:{free_port()}"
-        self.engine = RealEngine("vllm", model, node.home.with_name(f"{node.name}-engine"), arguments=engine_arguments)
         self._token = token
-        self._gateway: subprocess.Popen[bytes] | None = None
+        self._dials_out = dials_out
+        engine, environment = serve_with("vllm", node.home.with_name(f"{node.name}-engine"))
+        network = ["--listen", "", "--gateway-advertise", "127.0.0.2"] if dials_out else ["--listen", node.address]
+        self._arguments = ["--site", node.site, "--gateway-listen", self.address, *network, *engine, *engine_arguments]
+        self._environment = environment | {"PATCHSWARM_JOIN_TOKEN": invite, "PATCHSWARM_GATEWAY_TOKEN": token}
+        self._process: subprocess.Popen[bytes] | None = None
 
     def start(self) -> None:
-        """Start all three. The engine becomes ready later."""
-        self.engine.start()
-        self.node.start()
-        arguments = ["--engine", "vllm", "--engine-url", self.engine.url, "--listen", self.address]
-        self._gateway = _spawn(self.node, "gateway", *arguments, PATCHSWARM_GATEWAY_TOKEN=self._token)
+        """Start it. The engine starts once the stream has a version."""
+        self._process = _spawn(self.node, "serve", self._arguments, self._environment)
+
+    def wait_ready(self, timeout_s: float = 900.0) -> None:
+        """Wait until it serves a version. Raises CommandError."""
+        deadline_s = time.monotonic() + timeout_s
+        while self._process is not None and self._process.poll() is None and time.monotonic() < deadline_s:
+            with contextlib.suppress(OSError):
+                if self.ask("GET", "/patchswarm/status")["ready"]:
+                    return
+            time.sleep(0.25)
+        raise CommandError(f"{self.node.name} does not serve; see {self.node.name}-serve.log")
 
     def kill(self) -> None:
-        """Send SIGKILL to all three."""
-        if self._gateway is not None:
-            self._gateway.kill()
-            self._gateway.wait()
-        self.node.kill()
-        self.engine.stop()
+        """Send SIGKILL to `serve`, and wait until its daemon has gone with it."""
+        process, self._process = self._process, None
+        if process is not None:
+            process.kill()
+            process.wait()
+            with contextlib.suppress(FileNotFoundError), (self.node.home / "lock").open() as lock:
+                fcntl.flock(lock, fcntl.LOCK_SH)
+
+    def answers_as(self, gateway: str) -> bool:
+        """Return whether the router's X-Patchswarm-Gateway header names this host."""
+        return gateway.endswith(".tunnel") if self._dials_out else gateway == self.address
 
     def ask(self, method: str, path: str) -> Any:
         """Call the gateway directly."""
@@ -60,35 +83,43 @@ class Cluster:
     endpoint: str
     token: str
 
+    def name_of(self, gateway: str) -> str:
+        """Return the name of the host that the router calls `gateway`, or that text for none."""
+        return next((host.node.name for host in self.hosts if host.answers_as(gateway)), gateway)
+
     def wait_routed(self, timeout_s: float = 60.0) -> None:
         """Wait until the endpoint reaches every host. Raises CommandError."""
-        missing, deadline_s = {host.address for host in self.hosts}, time.monotonic() + timeout_s
+        missing, deadline_s = {host.node.name for host in self.hosts}, time.monotonic() + timeout_s
         while missing:
             if time.monotonic() > deadline_s:
                 raise CommandError(f"the router does not reach {', '.join(missing)}; see head-route.log")
             connection = http.client.HTTPConnection(self.endpoint.removeprefix("http://"), timeout=timeout_s)
             with contextlib.closing(connection), contextlib.suppress(OSError):
                 connection.request("GET", "/health")
-                missing.discard(connection.getresponse().getheader("X-Patchswarm-Gateway", ""))
+                missing.discard(self.name_of(connection.getresponse().getheader("X-Patchswarm-Gateway", "")))
             time.sleep(0.05)
 
 
 @contextlib.contextmanager
-def run_cluster(root: Path, model: Path, engine_arguments: Sequence[str] = ()) -> Iterator[Cluster]:
+def run_cluster(root: Path, engine_arguments: Sequence[str] = ()) -> Iterator[Cluster]:
     """Run the processes for the duration of the context, with their homes and logs in `root`."""
     token, address = secrets.token_hex(16), f"127.0.0.1:{free_port()}"
     with LocalFleet(root) as fleet, contextlib.ExitStack() as stack:
         head = fleet.add_head("trainer")
-        hosts = [Host(fleet.add(name, name, start=False), model, token, engine_arguments) for name in ("east", "west")]
+        invite = head.invite("--uses", "2")
+        hosts = [
+            Host(Node(root, name, name), invite, token, engine_arguments, dials_out=name == "west")
+            for name in ("east", "west")
+        ]
         for host in hosts:
             stack.callback(host.kill)
             host.start()
-        router = stack.enter_context(_spawn(head, "route", "--listen", address))
+        router = stack.enter_context(_spawn(head, "route", ["--listen", address], clean_environment()))
         stack.callback(router.terminate)
         yield Cluster(head, hosts, f"http://{address}", token)
 
 
-def _spawn(node: Node, command: str, *arguments: str, **environment: str) -> subprocess.Popen[bytes]:
+def _spawn(node: Node, command: str, arguments: Sequence[str], environment: dict[str, str]) -> subprocess.Popen[bytes]:
     with node.log.with_stem(f"{node.name}-{command}").open("ab") as log:
-        line = [*node.program, command, *arguments, "--stream", STREAM, "--home", str(node.home)]
-        return subprocess.Popen(line, stdout=log, stderr=log, env=clean_environment() | environment)
+        line = [*node.program, command, "--stream", STREAM, "--home", str(node.home), *arguments]
+        return subprocess.Popen(line, cwd=node.home.parent, stdout=log, stderr=log, env=environment)
