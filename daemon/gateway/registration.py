@@ -11,7 +11,7 @@ import msgspec
 import structlog
 
 from ..client.aio_client import AsyncClient
-from ..client.errors import InvalidRequestError, LocalError
+from ..client.errors import InvalidRequestError, LocalError, NotRunningError
 from ..client.fleet import Registration, ServedVersion
 from .admission import AdmissionGate
 from .status import Status
@@ -44,13 +44,20 @@ def registration(status: Status, last: Registration, *, blocked: bool) -> Regist
 
 
 async def keep_registered(
-    client: AsyncClient, url: str, status: Callable[[], Status], gate: AdmissionGate, listen: str = ""
+    client: AsyncClient,
+    url: str,
+    status: Callable[[], Status],
+    gate: AdmissionGate,
+    listen: str = "",
+    *,
+    early: bool = False,
 ) -> None:
     """Register after every change and once a second; deregister when cancelled.
 
-    Tunnels lead to `listen`, an IP:PORT. A failure is logged once and never stops the gateway.
+    Tunnels lead to `listen`, an IP:PORT. A failure is logged once and never stops the gateway. If the gateway is
+    started `early`, before its daemon, then it is no failure that the daemon does not run at first.
     """
-    name, failure = url.partition("://")[2].replace("/", "_"), ""
+    name, failure = url.partition("://")[2].replace("/", "_"), NotRunningError.slug if early else ""
     current = Registration(url=url, listen=listen)
     try:
         while True:

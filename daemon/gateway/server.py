@@ -105,6 +105,8 @@ class GatewayConfig:
     """Time within which every element in the engine is compared with its version; 0 for never."""
     grace_s: float = 25.0
     """How long `RunningGateway.stop` lets running requests finish."""
+    early: bool = False
+    """The daemon is started after the gateway."""
 
     def check(self) -> None:
         """Raise ConfigError for what cannot be."""
@@ -176,7 +178,7 @@ async def serve_gateway(
         # If a platform ends TLS for this gateway, a router would speak TLS to the plain port through a tunnel.
         is_as_advertised = url.startswith("https:") == (config.access.tls is not None)
         local = format_address(*listener.getsockname()[:2]) if is_as_advertised else ""
-        registered = tasks.create_task(keep_registered(client, url, role.status, gate, local))
+        registered = tasks.create_task(keep_registered(client, url, role.status, gate, local, early=config.early))
 
         async def stop() -> None:
             _log.info("gateway stopping", requests=gate.active, grace_s=config.grace_s)

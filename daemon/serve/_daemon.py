@@ -25,6 +25,8 @@ STOP_S: Final = 10.0
 _POLL_S: Final = 1.0
 _TAKE_OVER_S: Final = 15.0
 """How long somebody else's daemon must be gone. A service manager that restarts it needs the home to be free."""
+_LEAVE_S: Final = 5.0
+"""How long `leave` gets to lock the home after it has stopped the daemon."""
 _HUNG_S: Final = 300.0
 _MAX_RESTART_S: Final = 30.0
 _PERMANENT: Final[dict[int, type[DaemonError]]] = {Exit.HOME: HomeError, Exit.IN_USE: InUseError}
@@ -54,22 +56,24 @@ class DaemonSupervisor:
             self._process.reload()
 
     async def run(self) -> None:
-        """Restart the daemon until it is stopped on purpose, as by `leave`. Raises DaemonError if it cannot start."""
+        """Restart the daemon until the host has left the cluster. Raises DaemonError if it cannot start."""
         failures = 0
         while True:
             await self._wait_until_free()
+            if not self._home.is_initialised():
+                _log.info("this host has left the cluster")
+                return
             if isinstance(self._base, Repository):
                 self._base = await self._base.download(self._processes)
                 continue
             began_s = time.monotonic()
             code = await self._run_once()
-            if code == Exit.OK:
-                _log.info("the daemon was stopped")
-                return
-            if code in _PERMANENT and not _is_locked(self._home):
+            if _is_locked(self._home) or not self._home.is_initialised():
+                continue  # another serve was faster, or `leave` is at work
+            if code in _PERMANENT:
                 raise _PERMANENT[code]("the daemon cannot start", remedy="its error is above")
             failures = failures + 1 if time.monotonic() - began_s < _HUNG_S else 1
-            delay_s = doubled(0.5, failures - 1, _MAX_RESTART_S)
+            delay_s = _LEAVE_S if code == Exit.OK else doubled(0.5, failures - 1, _MAX_RESTART_S)
             why = "does not answer" if code is None else describe_exit(code)
             _log.warning("restarting the daemon", reason=f"it {why}", delay_s=delay_s)
             await asyncio.sleep(delay_s)
@@ -79,7 +83,7 @@ class DaemonSupervisor:
             return
         tell_of_foreign_daemon(self._stream, self._base)
         seen_s = time.monotonic()
-        while time.monotonic() - seen_s < _TAKE_OVER_S:
+        while time.monotonic() - seen_s < _TAKE_OVER_S and self._home.is_initialised():
             await asyncio.sleep(_POLL_S)
             if await self._answers() or _is_locked(self._home):
                 seen_s = time.monotonic()

@@ -71,6 +71,7 @@ async def _until_told(settings: Settings, port: int, folder: Path) -> None:
 
 async def _serve(settings: Settings, port: int, folder: Path, stop: asyncio.Event) -> None:
     config = replace(settings.gateway, engine_url=f"http://{HOST}:{port}", engine_keys=settings.engine.command.keys)
+    config = replace(config, early=settings.home is not None)
     manager, processes = ServiceManager.of(os.environ), Processes()
     tasks: list[asyncio.Task[object]] = []
     async with AsyncClient(config.socket) as client, contextlib.AsyncExitStack() as children:

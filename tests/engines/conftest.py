@@ -51,6 +51,10 @@ ARGUMENTS = {
     "vllm-requantizing": "",
     "vllm-caching": "",
     "vllm-ranks": "",
+    "vllm-served": "",
+    "sglang-served": "",
+    "vllm-moe-served-once": "",
+    "sglang-moe-tp2-served-once": "--tp-size 2",
     "vllm-layouts": "",
     "sglang-layouts": "",
     "vllm-deepseek_v3-blockfp8-family": '--weight-transfer-config {"backend":"patchswarm"}',
@@ -72,7 +76,7 @@ KERNELS = ("requantizing", "caching")
 
 NEED_ENGINES = ["test_real.py", "test_families.py", "test_data_parallel.py", "test_drafts.py", "test_layouts.py"]
 NEED_ENGINES += ["test_preemption.py"]
-collect_ignore = [] if REAL else NEED_ENGINES
+collect_ignore = [] if REAL else [*NEED_ENGINES, "test_serve.py"]
 
 
 def pytest_generate_tests(metafunc):

@@ -243,6 +243,7 @@ def test_an_upgrade_and_the_way_back_keep_what_is_served(service, staged):
 
 @pytest.mark.timeout(400)
 @pytest.mark.skipif(bool(missing()), reason=f"a service manager of its own needs {missing()}")
+@pytest.mark.extended
 @pytest.mark.skipif(shutil.which("haproxy") is None, reason="HAProxy is not installed")
 def test_a_manager_runs_a_rollout_host_and_its_router(service, staged):
     manager, endpoint = service.manager, f"127.0.0.1:{free_port()}"

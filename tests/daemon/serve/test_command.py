@@ -9,8 +9,10 @@ import signal
 import socket
 
 import pytest
+from aiohttp import web
+from aiohttp.test_utils import RawTestServer
 from click.testing import CliRunner
-from local_fleet import clean_environment
+from local_fleet import Node, clean_environment
 from support import stand_in_engine
 from support.homes import make_head
 from support.serving import Serve, alive, descendants
@@ -193,3 +195,33 @@ async def test_joining_needs_a_token_of_the_homes_own_cluster_and_a_site(head, r
     ]:
         async with Serve(root, [*common, "--engine", "vllm", *more], clean_environment()) as serve:
             assert (await serve.ended(), said in serve.log) == (code, True)
+
+
+async def test_a_base_that_the_hub_does_not_have_is_an_error(root, common):
+    pytest.importorskip("huggingface_hub")
+    asked = []
+
+    async def missing(request):
+        asked.append(request.path)
+        return web.Response(status=404, headers={"X-Error-Code": "RevisionNotFound"})
+
+    make_head(root / "host")
+    async with RawTestServer(missing) as hub:
+        environment = clean_environment() | {"HF_ENDPOINT": str(hub.make_url("")), "HF_HOME": str(root / "hf")}
+        environment |= {"HF_HUB_OFFLINE": "0", "HF_HUB_DISABLE_TELEMETRY": "1"}
+        async with Serve(root, [*common, "--engine", "vllm", "--base", "lab/model@typo"], environment) as serve:
+            assert await serve.ended() == Exit.BAD_INPUT
+    assert "RevisionNotFoundError" in serve.log
+    assert "/api/models/lab/model/revision/typo" in asked
+
+
+@pytest.mark.extended
+async def test_leave_ends_the_command(head, root, common):
+    token = enrollment.invite(head.home, head.identity, head.config, ttl_s=600, uses=1)
+    arguments = [*common, "--engine", "vllm", "--join", token, "--site", "b", "--listen", ""]
+    async with Serve(root, arguments, clean_environment()) as serve:
+        await serve.until(lambda: "waiting for the first version" in serve.log)
+        assert '"level":"warning"' not in serve.log
+        await asyncio.to_thread(Node(root, "host", "b").command, "leave", "--yes")
+        assert await serve.ended() == 0
+    assert list((root / "host").iterdir()) == []

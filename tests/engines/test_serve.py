@@ -1,0 +1,112 @@
+"""`patchswarm serve` with a real engine. Loads are counted in the engine's own log."""
+
+import os
+import re
+import shutil
+import signal
+
+import pytest
+from daemon.single import member_of
+from real_engines import models
+from real_engines.launch import serve_with
+from support.serving import Serve, alive, descendants
+
+from .conftest import ARGUMENTS, output, probe
+
+SETUPS = ("served",)
+LOADS = {
+    "vllm": "Loading weights took|Reloading and processing weights took",
+    "sglang": "Load weight begin|Update engine weights online from disk begin",
+}
+
+
+@pytest.mark.real_start
+async def test_the_engine_loads_once_for_each_start_and_leaves_no_process(setup, head, root):
+    kind = setup.split("-")[0]
+    first = models.write_model(root / "first")
+    second = models.write_step(first, root / "second", seed=1)
+    arguments, environment = serve_with(kind, root)
+    environment["XDG_CACHE_HOME"] = str(root / "cache")
+
+    async def generate(version):
+        status, answer = await serve.ask(
+            "/v1/completions", probe(model="qwen", weight_version={"min_version": version})
+        )
+        assert (status, answer["weight_version"]) == (200, str(version))
+        return output(answer)
+
+    def loads():
+        return len(re.findall(LOADS[kind], serve.output + serve.log))
+
+    outside = "--home", root / "none", "--stream", "qwen"
+    await head.publish("qwen", first)
+    async with (
+        member_of(head, root) as member,
+        Serve(root, [*outside, "--socket", member.config.local.socket, *arguments], environment, 900) as serve,
+    ):
+        status = await serve.serving(1, starts=0)
+        assert [move["method"] for move in status["moves"]] == ["start"]
+        fresh = await generate(1)
+        assert loads() == 1
+
+        await head.publish("qwen", second)
+        status = await serve.serving(2)
+        assert (status["moves"][-1]["method"], status["moves"][-1]["checked"]) == ("delta", True)
+        assert status["stale_modules"] == []
+        assert await generate(2) != fresh
+        assert loads() == 2, "the delta check, once for each engine build, model and settings"
+
+        old = serve.keeper_of("--port")
+        for folder in (first, second):
+            (folder / "chat_template.jinja").write_text("{{ messages[0].content }}")
+        await head.publish("qwen", second)
+        await serve.until(lambda: f"starting {kind} on version 3" in serve.log)
+        assert alive(old) == []
+        for seed in range(10):
+            await head.publish("qwen", models.write_step(second, root / "step", seed=seed, fraction=0.001))
+            shutil.rmtree(root / "step")
+        await head.publish("qwen", first)
+        assert (await serve.ask("/v1/completions", probe(model="qwen")))[0] == 503, "all arrived during the start"
+        moves = (await serve.serving(14, starts=2))["moves"][2:]
+        assert (moves[0]["method"], moves[0]["version"]) == ("start", 3)
+        assert {(move["method"], move["checked"]) for move in moves[1:]} == {("delta", False)}
+        assert await generate(14) == fresh
+        assert (await serve.ask("/patchswarm/verify", {}))[1]["match"]
+        assert loads() == 3
+
+        _, parent, *workers = serve.keeper_of("--port")
+        assert workers
+        os.kill(parent, signal.SIGKILL)
+        await serve.until(lambda: f"starting {kind} on version 14" in serve.log)
+        assert alive(workers) == []
+        await serve.until(lambda: len(serve.keeper_of("--port")) > 2)
+        everything = descendants(serve.process.pid)
+        serve.process.kill()
+        await serve.until(lambda: not alive(everything), running=False)
+
+
+class TestRepackedAndSharded:
+    SETUPS = ("served-once",)
+
+    @pytest.mark.real_start
+    async def test_the_engines_own_load_is_served_and_takes_deltas(self, setup, head, root):
+        kind, cores = setup.split("-")[0], os.sched_getaffinity(0)
+        first = models.write_model(root / "first", moe=True)
+        arguments, environment = serve_with(kind, root)
+        environment |= {
+            "XDG_CACHE_HOME": str(root / "cache"),
+            "SGLANG_CPU_OMP_THREADS_BIND": f"{min(cores)}|{max(cores)}",
+        }
+        outside = "--home", root / "none", "--stream", "qwen", "--socket", head.config.local.socket
+        await head.publish("qwen", first)
+        async with Serve(root, [*outside, *arguments, *ARGUMENTS[setup].split()], environment, 900) as serve:
+            await serve.serving(1, starts=0)
+            assert len(re.findall(LOADS[kind], serve.output + serve.log)) == (2 if "tp2" in setup else 1), "one a rank"
+            await head.publish("qwen", models.write_step(first, root / "second", seed=1))
+            status = await serve.serving(2, starts=0)
+            assert [move["method"] for move in status["moves"]] == ["start", "delta"]
+            assert status["stale_modules"] == []
+            assert (await serve.ask("/patchswarm/verify", {}))[1]["match"]
+            everything = descendants(serve.process.pid)
+            serve.process.terminate()
+            assert (await serve.ended(), alive(everything)) == (0, [])
