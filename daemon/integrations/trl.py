@@ -103,7 +103,7 @@ class PatchswarmCallback:
                 model,
                 processing_class,
                 state,
-                blocking=self._blocking and not saves,
+                blocking=self._blocking or saves,
                 layout_change=saves or self._layout_change,
             )
             self.version = self.publisher.flush()
@@ -124,17 +124,23 @@ class PatchswarmCallback:
 
     def on_save(self, args: Any, state: Any, control: Any, **_: Any) -> Any:
         """Publish the checkpoint that was just saved, unless the live model is published."""
-        if self._every_steps is None and state.is_world_process_zero:
+
+        def publish() -> int | None:
             if self._blocking:
-                self.version = self.publisher.publish(_checkpoint(args, state), **self._options(state))
-            else:
-                self._track(self.publisher.publish_async(_checkpoint(args, state), **self._options(state)))
+                return self.publisher.publish(_checkpoint(args, state), **self._options(state))
+            self._track(self.publisher.publish_async(_checkpoint(args, state), **self._options(state)))
+            return None
+
+        if self._every_steps is None:
+            self._on_head(state, publish)
         return control
 
     def on_train_end(self, args: Any, state: Any, control: Any, **_: Any) -> Any:
         """Wait for a background publish."""
-        del args, state
-        if not self._blocking:
+        del args
+        if not self._blocking and self._every_steps is None:
+            self._on_head(state, self.publisher.flush)
+        elif not self._blocking:
             self.version = self.publisher.flush()
         return control
 
@@ -151,19 +157,29 @@ class PatchswarmCallback:
             return  # replicas that do not use torch.distributed
         options = self._options(state) | self._fp8 | {"layout_change": layout_change}
         if blocking:
-            self.version = self.publisher.publish_model(model, tokenizer=tokenizer, **options)
+            gather = self._every_steps is None  # saved checkpoints follow
+            self.version = self.publisher.publish_model(model, tokenizer=tokenizer, gather=gather, **options)
         else:
             self._track(self.publisher.publish_model_async(model, tokenizer=tokenizer, **options))
 
     def _publish_start_from_disk(self, args: Any, state: Any, model: Any, reason: str) -> None:
         """Publish the checkpoint that the run starts from, for a model that is partitioned or offloaded."""
-        if not state.is_world_process_zero:
-            return
-        folder = _checkpoint(args, state) if state.global_step else base_directory(model)
-        if folder is not None and folder.is_dir() and (state.global_step or not hasattr(model, "peft_config")):
-            self.version = self.publisher.publish(folder, **self._options(state))
-        else:
+
+        def publish() -> int | None:
+            folder = _checkpoint(args, state) if state.global_step else base_directory(model)
+            if folder is not None and folder.is_dir() and (state.global_step or not hasattr(model, "peft_config")):
+                return self.publisher.publish(folder, **self._options(state))
             logging.getLogger("patchswarm").warning("the fleet keeps its weights until the first save: %s", reason)
+            return None
+
+        self._on_head(state, publish)
+
+    def _on_head(self, state: Any, publish: Callable[[], int | None]) -> None:
+        """Let one rank on the head publish files. The others wait for it outside the training group."""
+        if collective.world_size() > 1 or state.is_world_process_zero:
+            version = collective.on_head(self.publisher, publish)
+            if version is not None:
+                self.version = version
 
     def _track(self, future: Future[int] | None) -> None:
         def done(finished: Future[int]) -> None:

@@ -127,7 +127,8 @@ class FleetRollout:
         else:
             prompt_ids = [_tokenize(prompt, trainer) for prompt in prompts]
         start_s = time.monotonic()
-        low, high = collective.on_rank_zero(self._wait_for_hosts)
+        # Only the rank on the head knows the versions of saved checkpoints.
+        low, high = collective.on_head(self._callback.publisher, self._wait_for_hosts)
         self.waited_s = time.monotonic() - start_s
         body = _sampling(trainer) | {"weight_version": {"min_version": low, "max_version": high}}
         body |= {"model": self._model} if self._model else {}

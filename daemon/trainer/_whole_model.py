@@ -37,6 +37,9 @@ def whole_model(
             remedy="install a transformers release that has this model",
         ) from error
     empty._weight_conversions = getattr(model, "_weight_conversions", None)  # noqa: SLF001
+    for name in getattr(empty, "all_tied_weights_keys", None) or ():  # without data, a tie cannot be detected later
+        path, _, key = name.rpartition(".")
+        setattr(empty.get_submodule(path), key, None)
     whole = plan(empty)
     if model is not None and whole.specs.keys() <= export.specs.keys():
         return export, model

@@ -8,7 +8,6 @@ import sys
 import time
 import weakref
 from collections.abc import Callable, Iterable, Sequence
-from pathlib import Path
 from typing import Any, Final, TypeVar
 
 from ..client.errors import LocalError
@@ -75,11 +74,11 @@ def on_rank_zero(step: Callable[[], T], gathers: Iterable[object] = ()) -> T:
     return _on_rank(0, step, gathers)
 
 
-def on_head(socket: Path | None, stream: str, step: Callable[[], T], gathers: Iterable[object] = ()) -> T:
-    """Do as `on_rank_zero`, but on the first rank whose daemon, at `socket`, is the stream's head, if there is one."""
+def on_head(publisher: Any, step: Callable[[], T], gathers: Iterable[object] = ()) -> T:
+    """Do as `on_rank_zero`, but on the first rank whose `Publisher` talks to its stream's head, if there is one."""
     is_head = False
     if world_size() > 1:
-        with contextlib.suppress(LocalError), Channel(socket, stream, _JOIN_S / 2) as channel:
+        with contextlib.suppress(LocalError), Channel(publisher.client.socket, publisher.stream, _JOIN_S / 2) as channel:
             is_head = channel.welcome.is_head
     heads = from_all_ranks(is_head)
     return _on_rank(heads.index(True) if any(heads) else 0, step, gathers)

@@ -199,6 +199,7 @@ class Publisher:
         allow_incomplete: bool = False,
         timeout_s: float = RANKS_TIMEOUT_S,
         progress: Callable[[PublishProgress], None] | None = None,
+        gather: bool = False,
     ) -> int:
         """Publish the checkpoint that `model.save_pretrained` would write, and return the new version's number.
 
@@ -206,7 +207,8 @@ class Publisher:
         or wrapped for data parallelism. A PEFT model publishes its active adapter, its `get_base_model()` the merged
         weights, and any other torch module its state dict. Under torch.distributed every rank makes this call and gets
         the same number, or an error if another rank does not respond within `timeout_s`. A rank may also pass a mapping
-        of its tensors, in which a `Shard` or a list of them stands for a part of a tensor.
+        of its tensors, in which a `Shard` or a list of them stands for a part of a tensor. `gather` sends a sharded
+        model to one rank on the head for an ordinary publish, after which a saved checkpoint is a small patch.
 
         `tokenizer` (or a processor) replaces the base checkpoint's. With `fp8_block`, usually 128, linear layers are
         published as FP8 with one scale per square block of that side. `fp8_power_of_two` makes the scales powers of
@@ -218,7 +220,7 @@ class Publisher:
             label, None, dtype, layout_change, progress=progress, timeout_s=timeout_s, allow_incomplete=allow_incomplete
         )
         if collective.world_size() > 1:
-            return self._record(self._begin_distributed(export, request, background=False)())
+            return self._record(self._begin_distributed(export, request, gather=gather)())
         self.flush()
         request = replace(request, latest=self._known())
         return self._record(self._publish_export(export(request.latest), request))
@@ -329,6 +331,7 @@ class Publisher:
         Raises BadTensorError or StagingError.
         """
         _check_rank(rank, world)
+        wait([self._pending] if self._pending else [])  # a background publish of shards uses the reader
         known = self._known() if is_auto(dtype) and self._side_files is None else None
         cast = self._cast(_Request(label, known, dtype), keep)
         attempt = ranks.default_attempt() if attempt is None else attempt
@@ -421,7 +424,12 @@ class Publisher:
         )
 
     def _begin_distributed(
-        self, plan: Callable[[Known | None], Export], request: _Request, *, background: bool
+        self,
+        plan: Callable[[Known | None], Export],
+        request: _Request,
+        *,
+        background: bool = False,
+        gather: bool = False,
     ) -> Callable[[], PublishResult]:
         """Do the first half of a publish with the other ranks, and return the second."""
 
@@ -457,6 +465,7 @@ class Publisher:
             check=check,
             publish_alone=publish_alone,
             stage_alone=stage_alone if background else None,
+            gather=gather,
         )
         return self._sharded.begin(job)
 

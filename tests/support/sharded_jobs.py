@@ -3,6 +3,8 @@
 import os
 import signal
 import threading
+from contextlib import nullcontext
+from types import SimpleNamespace
 from unittest import mock
 
 import torch
@@ -15,7 +17,9 @@ from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, 
 
 import patchswarm
 from patchswarm import Publisher
+from patchswarm.daemon.integrations.trl import PatchswarmCallback
 from patchswarm.daemon.trainer import collective
+from patchswarm.daemon.trainer._link import Link
 from patchswarm.daemon.trainer.transport.channel import Channel
 
 
@@ -99,7 +103,21 @@ def flush(job):
 
 def publish_on_head(job, stream):
     publisher, pairs = Publisher(stream), iter([("w", torch.ones(3))])
-    return collective.on_head(publisher.client.socket, stream, lambda: (job.rank, publisher.publish(pairs)), pairs)
+    return collective.on_head(publisher, lambda: (job.rank, publisher.publish(pairs)), pairs)
+
+
+def call_back(job, event, output_dir, step):
+    """Send an event of the transformers Trainer to a callback that publishes saved checkpoints."""
+    job.callback = getattr(job, "callback", None) or PatchswarmCallback(job.publisher, dtype="bfloat16")
+    state = SimpleNamespace(global_step=step, is_world_process_zero=job.rank == 0)
+    getattr(job.callback, event)(SimpleNamespace(output_dir=output_dir), state, None, model=job.model)
+    return job.callback.version, job.publisher.last
+
+
+def die_while_swapping(job, rank, **options):
+    dying = mock.patch.object(Link, "swap", side_effect=lambda *_: os.kill(os.getpid(), signal.SIGKILL))
+    with dying if job.rank == rank else nullcontext():
+        return publish_async(job, **options)
 
 
 def start_in_two_dimensions(job, stream):

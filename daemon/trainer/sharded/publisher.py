@@ -66,6 +66,8 @@ class Job:
     """Makes an ordinary publish on the leader, of the gathered tensors if it is given any."""
     stage_alone: Callable[[Export, Known | None], Callable[[], PublishResult]] | None = None
     """Makes it a background publish. Copies a model that the leader has whole, and returns what publishes the copy."""
+    gather: bool = False
+    """Asks for an ordinary publish, although every node may have a daemon."""
 
 
 @dataclass(frozen=True)
@@ -294,7 +296,8 @@ class _Publish:
         export, nodes = self._export, {rank: daemon.node for rank, daemon in self._daemons.items()}
         files = {path: len(data) for path, data in export.side_files.items()}
         block = export.quantization and export.quantization.block
-        return nodes, self._group.root, export.metadata, export.stem, files, block, inventory_of(export, self._parts)
+        options = export.metadata, export.stem, block, self._job.gather
+        return nodes, self._group.root, options, files, inventory_of(export, self._parts)
 
     def _new_plan(self) -> _Plan:
         export = self._export
@@ -334,10 +337,16 @@ class _Publish:
         return Exchange(self._group, schedule, self._export, self._parts, self._publisher.reader)
 
     def _must_gather(self, inventories: Sequence[Inventory]) -> bool:
-        """Return whether the job has only the leader's daemon. Raise if it cannot publish in either way."""
+        """Return whether the leader is to make an ordinary publish. Raise if neither way is possible."""
         daemons, known = self._daemons.values(), inventories[self._group.root].conversions.keys()
         one_daemon = len({each.node for each in daemons}) <= 1 and all(each.parts <= 1 for each in daemons)
-        if self._unreachable and one_daemon and all(each.conversions.keys() <= known for each in inventories):
+        can_gather = all(each.conversions.keys() <= known for each in inventories)
+        if self._job.gather and not can_gather:
+            raise BadInputError(
+                "gather=True needs every layer on the head's rank, because this model is converted on saving",
+                remedy="publish pipeline stages without it",
+            )
+        if can_gather and (self._job.gather or (self._unreachable and one_daemon)):
             return True
         self._require_daemons()
         return False
@@ -381,7 +390,8 @@ class _Publish:
             if not results:
                 raise
             result = results[0]  # another rank has left, but it was no longer needed
-        return msgspec.structs.replace(result, warnings=[*result.warnings, _GATHERED]) if gathers else result
+        unasked = gathers and not self._job.gather
+        return msgspec.structs.replace(result, warnings=[*result.warnings, _GATHERED]) if unasked else result
 
     def _publish_parts(self, plan: _Plan, sending: SendPlan) -> PublishResult:
         group, channel, exchange = self._group, self._channel, self._exchange

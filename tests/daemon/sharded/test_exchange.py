@@ -228,6 +228,24 @@ def test_views_of_a_dtensor_are_cut_from_its_shards_or_else_converted_by_one_ran
         assert not job.sent
 
 
+@pytest.mark.parametrize("quantize", [None, False, True])
+def test_a_conversion_of_several_tensors_gets_them_after_the_cast_and_is_quantized_whole(quantize):
+    pytest.importorskip("torch.distributed.tensor")
+    a, b = torch.randn(2, 12, 16)
+    plain, choice = export_of({"w": torch.cat([a, b])}), fp8.Choice(8, False, frozenset({"w"}), {}, [])
+
+    def export(rank):
+        inputs = {"a": dtensor(a, rank, 0), "b": dtensor(b, rank, 1)}
+        group = Group(inputs, ["w"], lambda whole: [("w", torch.cat([whole["a"], whole["b"]]))])
+        return choice.applied_to(Export([group], plain.specs, plain.cast, {}))
+
+    job = Job([export(0), export(1)])
+    if quantize is not None:
+        job.copy(quantize)
+    assert job.run() == bytes_of(choice.applied_to(plain))
+    assert job.sent.total() == 8 + 12 * 16 * 2
+
+
 @pytest.mark.parametrize("block", [None, 8])
 @pytest.mark.parametrize("copies", [False, True])
 def test_shards_on_a_device_give_the_same_bytes(block, copies):

@@ -178,6 +178,28 @@ def test_a_framework_that_gathers_by_itself_publishes_from_the_rank_on_the_head(
     assert four.run(jobs.publish_on_head, "iterated") == [(2, 1)] * 4
 
 
+def test_saved_checkpoints_are_published_on_the_head_as_small_patches_after_a_gathered_start(cluster, four):
+    four.run(jobs.start, "saves")
+    output = cluster.folder()
+    assert [version for version, _ in four.run(jobs.call_back, "on_train_begin", output, 0)] == [1] * 4
+    four.run(jobs.train)
+    four.run(jobs.save, output / "checkpoint-1")
+    versions, results = zip(*four.run(jobs.call_back, "on_save", output, 1), strict=True)
+    assert versions == (2,) * 4
+    assert not results[0].warnings
+    assert is_small(results[2])
+    cluster.check(results[2], reference=output / "checkpoint-1")
+
+
+def test_a_rank_that_dies_in_a_background_exchange_is_named_on_the_others(cluster, alone):
+    with cluster.ranks(0, 1, 2, 3) as ranks:
+        ranks.run(jobs.start_shards, "swapping", alone["base"])
+        outcomes = ranks.attempt(jobs.die_while_swapping, 3)
+    assert outcomes.pop(3) == Raised()
+    assert_failed(outcomes, "ShardedPublishError", "rank 3 died")
+    assert not cluster.head.client.versions("swapping")
+
+
 def test_a_background_publish_outlasts_a_restart_that_the_trainer_does_not_wait_for(cluster, two):
     two.run(jobs.start, "patient", retry_s=120)
     cluster.step(two)
