@@ -78,7 +78,10 @@ def on_head(publisher: Any, step: Callable[[], T], gathers: Iterable[object] = (
     """Do as `on_rank_zero`, but on the first rank whose `Publisher` talks to its stream's head, if there is one."""
     is_head = False
     if world_size() > 1:
-        with contextlib.suppress(LocalError), Channel(publisher.client.socket, publisher.stream, _JOIN_S / 2) as channel:
+        with (
+            contextlib.suppress(LocalError),
+            Channel(publisher.client.socket, publisher.stream, _JOIN_S / 2) as channel,
+        ):
             is_head = channel.welcome.is_head
     heads = from_all_ranks(is_head)
     return _on_rank(heads.index(True) if any(heads) else 0, step, gathers)

@@ -151,6 +151,18 @@ def test_blocking_and_background_publishes_from_any_shards_equal_that_of_one_pro
     assert max(stored_bytes(node, stream) for node in cluster.trainers) < 0.3 * second.full_bytes
 
 
+def test_a_sharded_model_with_a_tied_head_gets_the_fp8_configuration_of_one_process(cluster, two):
+    two.run(jobs.start, "tied")
+    result = two.run(jobs.publish, fp8_block=4)[0]
+    Publisher("tied-alone", client=cluster.head.client).publish_model(
+        jobs.new_model("dense"), dtype="bf16", fp8_block=4
+    )
+    with cluster.head.client.lease("tied-alone") as lease:
+        cluster.check(result, reference=lease.path)
+        with cluster.host.client.lease("tied") as ours:
+            assert (ours.path / "config.json").read_text() == (lease.path / "config.json").read_text()
+
+
 def test_one_process_joins_its_shards_and_refuses_too_few(cluster, alone):
     job, tensors = SimpleNamespace(), {}
     for job.rank in range(4):
