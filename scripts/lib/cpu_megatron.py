@@ -184,4 +184,7 @@ def train(chunks: list[Any], optimizer: Any, seed: int) -> None:
         micro_batch_size=1,
         forward_only=False,
     )
+    for name, parameter in (each for chunk in chunks for each in chunk.named_parameters()):
+        if config.num_moe_experts and ("norm" in name or "router" in name):  # as sequence parallelism would
+            torch.distributed.all_reduce(parameter.main_grad, group=parallel_state.get_tensor_model_parallel_group())
     optimizer.step()

@@ -135,6 +135,7 @@ def _converted(key, parts, config):
         return {name.replace("linear_fc1", kind): torch.cat(halves) for kind, halves in split}
     if "linear_" in name:
         return {name.replace("linear_fc2", "down_proj").replace("linear_proj", "o_proj"): torch.cat(parts, 1)}
+    assert all(torch.equal(part, parts[0]) for part in parts), f"replicas of {key} differ"
     name = re.sub(r"\.([qk])_layernorm", r".\1_norm", name).replace("pre_mlp", "post_attention")
     return {name.replace("router", "gate"): parts[0]}
 
