@@ -15,6 +15,7 @@ from ...client.errors import (
     LeaseGoneError,
     UnavailableError,
     UnknownLeaseError,
+    UnknownRouteError,
     UnknownStreamError,
     UnknownVersionError,
     VersionNotReadyError,
@@ -179,6 +180,8 @@ class StreamEndpoints:
 
     async def attach(self, call: Call[Nothing, RenewRequest]) -> web.StreamResponse:
         """POST …/leases/{lease}/attach. The handler is cancelled when the client disconnects."""
+        if not hasattr(self._service, "attached"):  # a service that was written for 0.1.0
+            raise UnknownRouteError("this daemon cannot attach leases")
         response = web.StreamResponse()
         async with self._service.attached(call.stream, call.lease, call.body.ttl_s):
             await response.prepare(call.request)
