@@ -1,5 +1,6 @@
 """The `patchswarm gateway` command and the [gateway] section, beside a real daemon."""
 
+import contextlib
 import http.client
 import json
 import shutil
@@ -120,12 +121,18 @@ def test_the_daemon_serves_the_gateway_that_its_configuration_names(node, engine
     port = free_port()
     node.stop()
     config = node.home / "config.toml"
-    section = f'[gateway]\nlisten = "127.0.0.1:{port}"\nengine_url = "{engine.url}"\nstream = "{STREAM}"'
+    section = f'[gateway]\nlisten = "127.0.0.1:{port}"\nengine_url = "{engine.url}"\nstream = "{STREAM}"\ngrace_s = 0.1'
     config.write_text(config.read_text().replace("[gateway]", section))
     node.start()
     node.publish(checkpoint(tmp_path / "1", 1), STREAM)
     status, answer = generate(port, exact_version=1)
     assert (status, set(answer["output_ids"])) == (200, {1})
+    engine.allowed = 0
+    with contextlib.closing(http.client.HTTPConnection("127.0.0.1", port, timeout=60)) as connection:
+        connection.request("POST", "/generate", json.dumps({"text": "hi", "rid": "long", "stream": True}))
+        stream = connection.getresponse()
+        node.stop()
+        assert (b'"GatewayStopping"' in stream.read(), engine.aborted) == (True, ["long"])
 
 
 def run(*arguments):
