@@ -56,7 +56,7 @@ _ENGINES = ("sglang", "vllm", "openai", "none")
 @click.option(
     "--update-calls",
     type=click.Choice(["refuse", "wait"]),
-    help="wait: answer slime's and prime-rl's update calls once that version is served. Default: refuse.",
+    help="wait: serve the update and pause calls of slime, miles and prime-rl. Default: refuse.",
 )
 @click.option(
     "--commit-mode",

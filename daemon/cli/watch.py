@@ -59,7 +59,7 @@ if TYPE_CHECKING:
 @click.option(
     "--side-files",
     metavar="DIR",
-    type=click.Path(exists=True, file_okay=False, resolve_path=True, path_type=Path),
+    type=click.Path(resolve_path=True, path_type=Path),
     help="The base model. Its config and tokenizer are added to folders that lack them.",
 )
 @publish_options.weights_only
@@ -94,6 +94,8 @@ def watch(
 
     if not directory.is_dir():
         raise BadInputError(f"{directory}: no such directory; give the trainer's output directory")
+    if (base := given["side_files"]) and not base.is_dir():
+        raise BadInputError(f"--side-files {base}: no such directory; give the base model's directory")
     settings = Options(
         directory=directory.absolute(),
         exclude=(*DEFAULT_EXCLUDES, *exclude) if weights_only or not exclude else exclude,

@@ -45,6 +45,7 @@ _PACKAGING = ("tests/scripts/test_packaging.py",)
 _INSTALL = ("tests/scripts/test_install.py",)
 _CLUSTER = Read("needs a cluster", ("tests/scripts/test_k8s.py",))
 _PODMAN = Read("needs podman", ("tests/scripts/test_packaging.py",))
+_TRAINER_CALLS = Read("needs the framework and its engines", ("tests/engines/test_trainers.py",))
 _WATCHED = Run(until=" as version ")
 
 SHELL = {
@@ -84,10 +85,17 @@ SHELL = {
         "patchswarm watch /checkpoints/openrlhf": _WATCHED,
     },
     "docs/frameworks/prime-rl.md": {
+        "patchswarm publish": _TRAINER_CALLS,
         "patchswarm watch /checkpoints/run17/broadcasts": _WATCHED,
+        "patchswarm serve": Read("needs the engine", ("tests/engines/test_serve.py",)),
     },
     "docs/frameworks/slime.md": {
-        "export PATCHSWARM_STREAM": Read("needs slime", ("tests/daemon/integrations/test_slime.py",)),
+        "patchswarm publish": _TRAINER_CALLS,
+        "patchswarm serve": Read("needs the engine", ("tests/engines/test_serve.py",)),
+        "export PATCHSWARM_STREAM=policy\npython3 train.py": Read(
+            "needs slime", ("tests/daemon/integrations/test_slime.py",)
+        ),
+        "export PATCHSWARM_STREAM=policy\npython3 train_async.py": _TRAINER_CALLS,
         "patchswarm write-deltas": Read("needs SGLang", ("tests/daemon/trainer/slime/test_exporter.py",)),
     },
     "docs/frameworks/verl.md": {

@@ -31,7 +31,7 @@ async def machine(root):
     for number in (41, 42, 43):
         write(root / "checkpoints" / f"step-{number}", tensors)
         tensors = stepped(tensors, np.random.default_rng(number))
-    for folder in ("run17/step_1", "run18/step_1", "run17/broadcasts/step_1", "openrlhf/global_step1_hf"):
+    for folder in ("base", "run17/step_1", "run18/step_1", "run17/broadcasts/step_1", "openrlhf/global_step1_hf"):
         (write(root / "checkpoints" / folder, tensors) / "STABLE").touch()
     async with head_of(root) as head:
         for version in (1, 2):

@@ -83,7 +83,8 @@ def pytest_generate_tests(metafunc):
     """Run each test on the engine setups that its class or module names in SETUPS."""
     wanted = (metafunc.cls or metafunc.module).SETUPS
     names = [name for name in ARGUMENTS if name.endswith(wanted) and name.startswith(tuple(REAL))]
-    metafunc.parametrize("setup", names if REAL else ["vllm-standin", "sglang-standin"])
+    kinds = [kind for kind in FAMILIES if any(name.startswith(kind) for name in ARGUMENTS if name.endswith(wanted))]
+    metafunc.parametrize("setup", names if REAL else [f"{kind}-standin" for kind in kinds])
 
 
 def pytest_collection_modifyitems(items):

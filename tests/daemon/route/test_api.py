@@ -7,16 +7,22 @@ from types import SimpleNamespace
 import aiohttp
 import pytest
 from aiohttp.test_utils import TestServer
+from daemon.gateway.drivers.contract_engine import write_weights
 from daemon.gateway.drivers.contract_sglang import ContractSglang
+from daemon.single import head_of, member_of
 from local_fleet import free_port
 from support.certificates import write_certificate
 
 from daemon.gateway import host
+from patchswarm.daemon.client.aio_client import AsyncClient
+from patchswarm.daemon.errors import ConfigError
 from patchswarm.daemon.gateway.access import Access, server_tls
 from patchswarm.daemon.route import _fan_out
 from patchswarm.daemon.route._api import FleetApi, Target
 from patchswarm.daemon.route._engine_metrics import merge_metrics
-from patchswarm.daemon.route.workers import Worker
+from patchswarm.daemon.route.haproxy import RouterConfig, find_haproxy, run_haproxy
+from patchswarm.daemon.route.main import _serve_api, _Syncer
+from patchswarm.daemon.route.workers import Worker, WorkerSelector
 
 TOKEN = "a-token-of-sixteen-characters"
 
@@ -155,6 +161,65 @@ async def test_calls_carry_only_the_callers_token_and_go_only_to_trusted_hosts(f
     headers = {"Authorization": f"Bearer {TOKEN}"}
     assert (await fleet.router.ask("/abort_request", {"abort_all": True}, headers=headers)).status == 200
     assert (trusted.engine.count("/abort_request"), other.engine.count("/abort_request")) == (1, 0)
+
+
+async def test_slime_steps_through_haproxy_while_dial_out_hosts_come_and_go(root):
+    try:
+        find_haproxy()
+    except ConfigError:
+        pytest.skip("haproxy is not installed")
+    async with contextlib.AsyncExitStack() as stack:
+        enter = stack.enter_async_context
+        head, config = await enter(head_of(root)), RouterConfig(listen=("127.0.0.1", free_port()))
+        client = await enter(AsyncClient(head.config.local.socket))
+        selector = WorkerSelector(head.identity.node_id.hex(), lambda _: False, max_lag=1, require_tls=False)
+        syncer = _Syncer(client, host.STREAM, selector, config)
+        task = asyncio.create_task(syncer.run(await enter(run_haproxy(config)), await enter(_serve_api(syncer.api))))
+        stack.push_async_callback(asyncio.wait, [task])
+        stack.callback(task.cancel)
+        router = host.Gateway(f"http://127.0.0.1:{config.listen[1]}", await enter(aiohttp.ClientSession()), None)
+
+        async def publish(number):
+            write_weights(root / str(number), number)
+            await head.publish(host.STREAM, root / str(number), label=f"weight_v{number:06d}")
+
+        async def join(name, hosts):
+            life = await enter(contextlib.AsyncExitStack())
+            member = await life.enter_async_context(member_of(head, root, name))
+            engine = await life.enter_async_context(ContractSglang(key=TOKEN))
+            settings = {"engine_url": engine.url, "engine_keys": (TOKEN,), "wait_on_update_calls": True}
+            await life.enter_async_context(host.gateway(member.config.local.socket, **settings))
+            await client.wait_fleet(host.STREAM, 1, hosts=hosts, timeout_s=60)
+            return life
+
+        async def step(number, hosts):
+            assert (await router.ask("/pause_generation", {})).headers["X-Patchswarm-Gateways"].startswith(f"{hosts}/")
+            await publish(number)
+            for path, body in (
+                ("/update_weights_from_disk", {"weight_version": str(number)}),
+                ("/continue_generation", {}),
+            ):
+                assert (await router.ask(path, body)).status == 200
+            await check(number, hosts)
+
+        async def check(number, hosts):
+            used = set()
+            while len(used) < hosts:
+                answer = await router.generate()
+                assert answer.json()["meta_info"]["weight_version"] == str(number)
+                assert answer.json()["output_ids"] == [number] * 4
+                used.add(answer.headers["X-Patchswarm-Gateway"])
+            assert all(each.endswith(".tunnel") for each in used)
+
+        await publish(10)
+        first = await join("first", 1)
+        await step(11, 1)
+        await join("second", 2)
+        await check(11, 2)
+        await step(12, 2)
+        await first.aclose()
+        assert (await router.ask("/abort_request", {"abort_all": True})).status == 200
+        await step(0, 1)  # the trainer has restarted
 
 
 def test_merged_metrics_keep_the_hosts_apart():
