@@ -28,7 +28,7 @@ class FleetGateway(msgspec.Struct, frozen=True, kw_only=True):
     """Published versions that are newer than `serving`."""
     problem: str = ""
     method: str = ""
-    """How the version was loaded: "delta", "full" or "adapter"."""
+    """How the version was loaded: "delta", "full", "adapter", or "start" if the engine started on it."""
     reachable: bool | None = None
     """Whether `patchswarm route` can send it requests; null if no router runs for the stream."""
 

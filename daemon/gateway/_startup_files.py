@@ -7,6 +7,7 @@ difference restarts every engine of the fleet. A version that lacks a file leave
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Any, Final
@@ -19,18 +20,13 @@ from . import model_config
 _VERBATIM: Final = ("*.py", "*.model", "*.model.v*", "*.tiktoken", "*.spm", "tekken.json", "merges.txt", "vocab.txt")
 _PROCESSORS: Final = ("*processor_config.json", "vocab.json", "hf_quant_config.json")
 _PARSED: Final = ("config.json", "generation_config.json", "tokenizer*.json", "chat_template.json", "*.jinja")
-_MODEL_KEYS: Final = (
-    "architectures",
-    "eos_token_id",
-    "hidden_size",
-    "intermediate_size",
-    "max_position_embeddings",
-    "moe_intermediate_size",
-    "n_routed_experts",
-    "num_experts",
-    "num_local_experts",
-    "vocab_size",
+_BOOKKEEPING: Final = re.compile(
+    r"^_|^output_|^return_dict|^use_cache$|^(bos|pad)_token_id$|^auto_map$|^initializer_range$|^gradient_checkpointing$"
+    r"|dropout|pdrop|loss_coef|(^|_)version$|^(global_|train(ing)?_)?(step|epoch|iteration)$"
 )
+"""Keys of config.json that do not change what an engine computes."""
+_COMPARED_APART: Final = re.compile(r"^(rope_scaling|rope_parameters|sliding_window|hidden_act|tie_word_embeddings)$")
+"""`model_config` knows their spellings."""
 _QUANTIZATION_KEYS: Final = ("activation_scheme", "bits", "format", "group_size", "quant_method", "weight_block_size")
 _SAMPLING_DEFAULTS: Final = {"repetition_penalty": 1, "temperature": 1, "top_p": 1} | dict.fromkeys(
     ("max_new_tokens", "min_p", "top_k")
@@ -121,9 +117,23 @@ def _plain(value: object) -> object:
 
 
 def _config(table: dict[str, Any]) -> Meaning:
-    text = table | (table.get("text_config") or {})
-    quantization = text.get("quantization_config") or {}
-    return _picked(text, _MODEL_KEYS) | {"the quantization": _picked(quantization, _QUANTIZATION_KEYS)}
+    text = table | (table.get("text_config") or {})  # saving can move flat keys into text_config
+    text.pop("text_config", None)
+    quantization = _picked(text.pop("quantization_config", None) or {}, _QUANTIZATION_KEYS)
+    is_scaled = (text.get("rope_scaling") or text.get("rope_parameters") or {}).get("factor", 1) != 1
+    return _flat(text) | {"the quantization": quantization, "the use of RoPE scaling": is_scaled}
+
+
+def _flat(table: dict[str, Any]) -> Meaning:
+    found: Meaning = {}
+    for key, value in table.items():
+        if value is None or _BOOKKEEPING.search(key) or _COMPARED_APART.search(key):
+            continue
+        if isinstance(value, dict):
+            found |= {f"{key}.{name}": each for name, each in _flat(value).items()}
+        else:
+            found["dtype" if key == "torch_dtype" else key] = _plain(value)
+    return found
 
 
 def _generation(table: dict[str, Any]) -> Meaning:

@@ -59,7 +59,7 @@ class MoveInfo(msgspec.Struct, frozen=True):
     drained_s: float
     paused_s: float
     method: str = "full"
-    """"delta", "full" or "adapter"."""
+    """"delta", "full", "adapter", or "start" if the engine started on this version."""
     reason: str = ""
     prepared_s: float = 0.0
     checked: bool = False

@@ -7,6 +7,7 @@ import pytest
 from patchswarm.daemon.gateway._startup_files import StartupFiles, is_read_at_start
 
 CONFIG = {"rms_norm_eps": 1e-5, "vocab_size": 3, "eos_token_id": 2, "transformers_version": "4.40"}
+CONFIG |= {"torch_dtype": "bfloat16", "use_cache": True, "step": 1, "vision_config": {"patch_size": 14}}
 MODEL = {"vocab": {"a": 0, "b": 1, "ab": 2}, "merges": ["a b"]}
 FILES = {
     "config.json": CONFIG,
@@ -34,6 +35,9 @@ def change(tmp_path, files):
     ("files", "named"),
     [
         ({"config.json": CONFIG | {"rms_norm_eps": 1e-6}}, "rms_norm_eps"),
+        ({"config.json": CONFIG | {"vision_config": {"patch_size": 16}}}, "vision_config.patch_size"),
+        ({"config.json": CONFIG | {"torch_dtype": None, "dtype": "float16"}}, "dtype in config.json"),
+        ({"config.json": CONFIG | {"rope_scaling": {"rope_type": "yarn", "factor": 4.0}}}, "RoPE scaling"),
         ({"config.json": CONFIG | {"vocab_size": 4}}, "vocab_size in config.json"),
         ({"config.json": CONFIG | {"quantization_config": {"quant_method": "fp8"}}}, "the quantization"),
         ({"generation_config.json": {"eos_token_id": [1, 2], "top_p": 0.9}}, "eos_token_id in generation_config"),
@@ -57,6 +61,7 @@ def test_a_change_of_meaning_is_named(tmp_path, files, named):
     "files",
     [
         {"config.json": CONFIG | {"transformers_version": "5.0", "eos_token_id": [2], "hidden_size": 8, "step": 7}},
+        {"config.json": CONFIG | {"use_cache": False, "rope_parameters": {"rope_type": "default"}}},
         {"generation_config.json": {"eos_token_id": [2], "top_p": 0.9, "temperature": 1.0, "pad_token_id": 2}},
         {"tokenizer.json": {"model": MODEL | {"merges": [["a", "b"]]}, "padding": {"direction": "Left"}}},
         {"tokenizer_config.json": {"eos_token": {"content": "ab"}}, "chat_template.jinja": "{{ a }}"},
