@@ -18,7 +18,7 @@ from typing import Final, cast
 from h2 import events
 from h2.config import H2Configuration
 from h2.connection import H2Connection
-from h2.exceptions import H2Error, StreamClosedError, TooManyStreamsError
+from h2.exceptions import H2Error, StreamClosedError, StreamIDTooLowError, TooManyStreamsError
 from h2.settings import SettingCodes, Settings
 
 from ..pki._tls import Streams
@@ -216,7 +216,7 @@ class Tunnel:
                 for each in self._by_number.values():
                     self._notify(each)
             case events.RequestReceived():
-                with contextlib.suppress(StreamClosedError):  # reset later in the same read
+                with contextlib.suppress(StreamClosedError, StreamIDTooLowError):  # reset later in the same read
                     self._accept(event.stream_id, dict(event.headers).get(b":authority", b"").decode("latin-1"))
             case events.ConnectionTerminated():
                 raise ConnectionError(f"the other end reported {event.error_code!r}")

@@ -123,3 +123,15 @@ async def test_bytes_that_are_no_frames_end_the_tunnel_without_an_exception(link
     await link.connect()
     link.raw.write(b"\0\0\1\x08" + bytes(6))  # a WINDOW_UPDATE of the wrong length
     assert await link.runs[1] not in {"", "stopping"}
+
+
+async def test_many_streams_that_were_abandoned_before_the_host_read_them_do_not_close_the_tunnel(link):
+    (client_in, _), (_, gateway_out) = await link.connect()
+    h2 = link.router._h2
+    for _ in range(200):  # as if the host had stalled: one read brings each stream's start and its reset
+        number = h2.get_next_available_stream_id()
+        h2.send_headers(number, [(b":method", b"CONNECT"), (b":authority", b"known")])
+        h2.reset_stream(number)
+    await link.connect()
+    gateway_out.write(b"token")
+    assert await client_in.readexactly(5) == b"token"
