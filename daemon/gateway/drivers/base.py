@@ -359,7 +359,7 @@ class HttpEngine:
 
     async def adapter_path(self, name: str) -> str | None:
         """Where the LoRA adapter `name` was loaded from, as GET /v1/models says, or None without it."""
-        models = (await self.table("GET", "/v1/models", timeout_s=PROBE_S)).get("data")
+        models = (await self.table("GET", "/v1/models")).get("data")
         for model in models if isinstance(models, list) else []:
             if isinstance(model, dict) and model.get("id") == name:
                 root = model.get("root")

@@ -145,13 +145,13 @@ class SglangEngine(PluginEngine):
             raise EngineAnswerError(f"sglang reports weights from {running.path}, not from {load.path}")
 
     async def running(self) -> Running:
-        """GET /model_info, or what it was called before."""
+        """GET /model_info, or what it was called before. A busy server may take long, and is not down for that."""
         try:
-            info = await self.table("GET", "/model_info", timeout_s=PROBE_S)
+            info = await self.table("GET", "/model_info")
         except EngineRefusedError as error:
             if error.status != 404:
                 raise
-            info = await self.table("GET", "/get_model_info", timeout_s=PROBE_S)
+            info = await self.table("GET", "/get_model_info")
         name = str(info.get("served_model_name") or self._served_name)
         self.renamed = (self._served_name, name) if self._served_name not in {"", name} else None
         label, path = info.get("weight_version"), info.get("model_path")
