@@ -1,0 +1,338 @@
+"""Keep many streams running through real daemons, gateways and HAProxy, while versions and hosts come and go."""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import contextlib
+import itertools
+import os
+import random
+import re
+import signal
+import statistics
+import sys
+import tempfile
+import time
+from collections import Counter, defaultdict
+from collections.abc import AsyncIterator, Callable
+from dataclasses import asdict, dataclass, field
+from pathlib import Path
+from typing import Any
+
+import aiohttp
+import numpy as np
+import uvloop
+from local_fleet import COMMAND, CommandError, LocalFleet, Node, clean_environment, free_port, termination_as_exit
+from safetensors.numpy import save_file
+from targets import Target, close
+
+from patchswarm.daemon.runtime.descriptors import raise_open_file_limit
+
+from .soak_engine import SoakEngine, fingerprint
+
+STREAM = "soak"
+RATE = 2.0
+"""Tokens per second of each stream."""
+TOKENS = (4, 24)
+"""The shortest and the longest generation. Both fit into the gateway's default grace period."""
+NOTICE_S = 30.0
+"""How long a preempted host lives after SIGTERM."""
+START_S = 180.0
+RAMP_S = 5.0
+GROWTH_PERCENT = 5.0
+_TOKEN = re.compile(rb'"text": ?"w(-?\d+)"')
+_LABEL = re.compile(rb'"weight_version_start": ?(\d+), ?"weight_version_end": ?(\d+)')
+
+
+@dataclass(frozen=True)
+class Load:
+    """The size of a run. Two hosts stay throughout, and the others are preempted in turn."""
+
+    streams: int
+    seconds: float
+    hosts: int
+    publish_s: float
+    preempt_s: float
+
+
+@dataclass
+class Tally:
+    """What the clients saw. `faults` counts the lost and wrong responses by how they end."""
+
+    outcomes: Counter[str] = field(default_factory=Counter)
+    faults: Counter[str] = field(default_factory=Counter)
+
+    def add(self, outcome: str, detail: str) -> None:
+        """Count one request."""
+        self.outcomes[outcome] += 1
+        if outcome in {"lost", "wrong"}:
+            self.faults[f"{outcome}: {detail}"] += 1
+
+
+def judge(status: int, body: bytes, tokens: int, constraint: dict[str, int]) -> str:
+    """Return the outcome of one request.
+
+    "exact": the label names the weights of the first and the last token. "covering": it also names a version that was
+    served while the request ran, but made none of its tokens. "superseded": its `max_version` was refused as too old.
+    """
+    if status == 409 and "max_version" in constraint and b"superseded" in body:
+        return "superseded"
+    weights = [int(each) for each in _TOKEN.findall(body)]
+    if status != 200 or len(weights) != tokens or not body.endswith(b"data: [DONE]\n\n"):
+        return "lost"
+    if not (label := _LABEL.search(body)):
+        return "wrong"
+    start, end = int(label[1]), int(label[2])
+    order = [constraint.get("min_version", 0), start, *weights, end, constraint.get("max_version", end)]
+    if order != sorted(order):
+        return "wrong"
+    return "exact" if (start, end) == (weights[0], weights[-1]) else "covering"
+
+
+@contextlib.asynccontextmanager
+async def command(node: Node, name: str, *arguments: str) -> AsyncIterator[asyncio.subprocess.Process]:
+    """Run a long-running command of a node, with its log beside the daemon's."""
+    with node.log.with_suffix(f".{name}.log").open("w") as log:
+        line = [name, "--stream", STREAM, *arguments, "--home", str(node.home)]
+        process = await asyncio.create_subprocess_exec(COMMAND, *line, stdout=log, stderr=log, env=clean_environment())
+    try:
+        yield process
+    finally:
+        with contextlib.suppress(ProcessLookupError):
+            process.terminate()
+        await process.wait()
+
+
+@dataclass
+class Host:
+    """A rollout host. Closing `stack` ends its gateway and engine."""
+
+    node: Node
+    engine: SoakEngine
+    gateway: asyncio.subprocess.Process
+    dials_out: bool
+    stack: contextlib.AsyncExitStack
+
+
+class Soak:
+    """One run."""
+
+    def __init__(self, load: Load, fleet: LocalFleet, session: aiohttp.ClientSession) -> None:
+        self.load, self.fleet, self.session = load, fleet, session
+        self.url = f"http://127.0.0.1:{free_port()}"
+        self.tally = Tally()
+        self.hosts: list[Host] = []
+        self.latest = 0
+        self.preempted: list[dict[str, Any]] = []
+        self.memory: dict[str, list[int]] = defaultdict(list)
+        self.generating: list[int] = []
+        self._published: dict[bytes, int] = {}
+        self._weights = np.random.default_rng(0).random(1 << 18, np.float32)
+        self._names = (f"host{number}" for number in itertools.count())
+        self._until_s = 0.0
+
+    @property
+    def goes_on(self) -> bool:
+        """Whether the run's time is not over."""
+        return time.monotonic() < self._until_s
+
+    async def run(self) -> None:
+        """Start the fleet, load it, and stop it."""
+        await asyncio.to_thread(self.fleet.add_head)
+        await asyncio.to_thread(self.publish)
+        async with command(self.fleet.head, "route", "--listen", self.url.removeprefix("http://")) as route:
+            try:
+                await asyncio.gather(*(self.add(dials_out=number % 2 == 1) for number in range(self.load.hosts)))
+                await asyncio.to_thread(self.fleet.head.command, "wait", "--stream", STREAM, "--until", "serving")
+                self.hosts.sort(key=lambda host: int(host.node.name.removeprefix("host")))
+                self._until_s = time.monotonic() + self.load.seconds
+                async with asyncio.TaskGroup() as tasks:
+                    for number in range(self.load.streams):
+                        tasks.create_task(self.ask(number))
+                    tasks.create_task(self.keep_publishing())
+                    tasks.create_task(self.keep_preempting(tasks))
+                    tasks.create_task(self.keep_sampling(route.pid))
+            finally:
+                await asyncio.gather(*(host.stack.aclose() for host in self.hosts))
+
+    def publish(self) -> None:
+        """Publish a step that changes 0.5% of the weights."""
+        self._weights[np.random.default_rng(self.latest).integers(0, self._weights.size, 1300)] += 1
+        folder = self.fleet.root / "checkpoint"
+        folder.mkdir(exist_ok=True)
+        save_file({"w": self._weights}, folder / "model.safetensors")
+        self._published[fingerprint(folder)] = self.latest + 1
+        self.latest = self.fleet.head.client.publish(folder, stream=STREAM, version=self.latest + 1).version
+
+    async def keep_publishing(self) -> None:
+        """Publish at the run's pace."""
+        while self.goes_on:
+            await asyncio.gather(asyncio.to_thread(self.publish), asyncio.sleep(self.load.publish_s))
+
+    async def ask(self, number: int) -> None:
+        """Be one client, which never retries. Of its requests, 10% need the latest version and 1% delay an update."""
+        chance = random.Random(number)  # noqa: S311 -- a repeatable load
+        await asyncio.sleep(RAMP_S * number / self.load.streams)
+        while self.goes_on:
+            kind, tokens = chance.random(), chance.randint(*TOKENS)
+            constraint = {"min_version": self.latest} if kind < 0.1 else {}
+            if kind > 0.99:
+                constraint, tokens = {"max_version": self.latest + 1}, 2 * TOKENS[0]
+            body = {"prompt": "x", "stream": True, "max_tokens": tokens, "weight_version": constraint}
+            try:
+                async with self.session.post(f"{self.url}/v1/completions", json=body) as response:
+                    status, answer = response.status, await response.read()
+            except (aiohttp.ClientError, TimeoutError) as error:
+                status, answer = 0, repr(error).encode()
+            outcome = judge(status, answer, tokens, constraint)
+            self.tally.add(outcome, f"status {status}, {answer.rpartition(b'data: {')[2][:300]!r}")
+            if outcome == "lost":
+                await asyncio.sleep(1)
+
+    async def add(self, *, dials_out: bool) -> None:
+        """Start a host, and wait until its engine has a version."""
+        name = next(self._names)
+        node = self.fleet.nodes[name] = Node(self.fleet.root, name, "eu-west/b")
+        node.address = "" if dials_out else node.address
+        await asyncio.to_thread(lambda: node.join(self.fleet.head.invite()))
+        await asyncio.to_thread(node.start)
+        engine, stack = SoakEngine(RATE, self._published), contextlib.AsyncExitStack()
+        server = await asyncio.get_running_loop().create_server(engine.connection, "127.0.0.1", 0, backlog=4096)
+        stack.callback(server.close)
+        stack.callback(asyncio.create_task(engine.run()).cancel)
+        arguments = ["--engine-url", f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"]
+        arguments += ["--listen", f"127.0.0.1:{free_port()}"]
+        if dials_out:  # nothing listens there, so requests can only come through the tunnel
+            arguments += ["--advertise", f"127.0.0.1:{free_port()}"]
+        gateway = await stack.enter_async_context(command(node, "gateway", *arguments))
+        self.hosts.append(Host(node, engine, gateway, dials_out, stack))
+        await _until(lambda: engine.loads > 0, f"{name} loaded no version")
+
+    async def keep_preempting(self, tasks: asyncio.TaskGroup) -> None:
+        """Preempt the oldest of the hosts that do not stay, and replace it at the same time."""
+        await asyncio.sleep(RAMP_S)
+        while self.goes_on and len(self.hosts) > 2:
+            host = self.hosts[2]
+            await _until(lambda: bool(host.engine.streams) or not self.goes_on, f"{host.node.name} got no request")  # noqa: B023
+            tasks.create_task(self.preempt(self.hosts.pop(2)))
+            await asyncio.gather(self.add(dials_out=host.dials_out), asyncio.sleep(self.load.preempt_s))
+
+    async def preempt(self, host: Host) -> None:
+        """Send SIGTERM to a host's processes together, as a machine's shutdown does, and SIGKILL after the notice."""
+        began_s, streams = time.monotonic(), len(host.engine.streams)
+        async with host.stack:
+            host.gateway.send_signal(signal.SIGTERM)
+            killer = asyncio.get_running_loop().call_later(NOTICE_S, host.gateway.kill)
+            try:
+                await asyncio.to_thread(host.node.stop, NOTICE_S)
+                in_order = True
+            except CommandError:
+                in_order = False
+            in_order &= await host.gateway.wait() == 0 and not (host.engine.paused or host.engine.streams)
+            killer.cancel()
+        took_s = time.monotonic() - began_s
+        self.preempted.append({"dials_out": host.dials_out, "streams": streams, "stop_s": took_s, "in_order": in_order})
+
+    async def keep_sampling(self, route: int) -> None:
+        """Record the memory of the processes that stay, and how many streams the engines run."""
+        processes = {"head's daemon": [self.fleet.head.pid], "route": [route], "HAProxy": _children(route)}
+        for host in self.hosts[:2]:
+            kind = "dial-out" if host.dials_out else "direct"
+            processes |= {f"{kind} host's daemon": [host.node.pid], f"{kind} host's gateway": [host.gateway.pid]}
+        engines: set[SoakEngine] = set()
+        while self.goes_on:
+            for name, pids in processes.items():
+                self.memory[name].append(sum(map(_resident_bytes, pids)))
+            engines |= {host.engine for host in self.hosts}
+            self.generating.append(sum(len(engine.streams) for engine in engines))
+            await asyncio.sleep(1)
+
+
+async def _until(condition: Callable[[], bool], failure: str) -> None:
+    deadline_s = time.monotonic() + START_S
+    while not condition():
+        if time.monotonic() > deadline_s:
+            raise CommandError(f"{failure} within {START_S:g} s; run again with --keep to see the logs")
+        await asyncio.sleep(0.1)
+
+
+def _children(pid: int) -> list[int]:
+    return [int(each) for file in Path(f"/proc/{pid}/task").glob("*/children") for each in file.read_text().split()]
+
+
+def _resident_bytes(pid: int) -> int:
+    return int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
+
+
+def quarters_mib(samples: list[int]) -> list[float]:
+    """Return the median of each quarter of a run."""
+    return [float(np.median(part)) / 2**20 for part in np.array_split(samples, 4)]
+
+
+def report(soak: Soak) -> tuple[dict[str, Any], list[Target]]:
+    """Print the figures, and return them with the targets."""
+    outcomes, stops = soak.tally.outcomes, soak.preempted
+    memory = {name: quarters_mib(samples) for name, samples in soak.memory.items()}
+    growth = {name: 100 * (each[3] / each[1] - 1) for name, each in memory.items()}
+    generating = statistics.median(soak.generating)
+    print(f"{outcomes.total()} requests, {soak.latest} versions, a median of {generating:.0f} streams in the engines")
+    print(", ".join(f"{outcomes[name]} {name}" for name in ("exact", "covering", "superseded", "wrong", "lost")))
+    print(
+        f"{len(stops)} hosts preempted ({sum(each['dials_out'] for each in stops)} dial-out) with "
+        f"{sum(each['streams'] for each in stops)} streams running; the slowest stopped in "
+        f"{max((each['stop_s'] for each in stops), default=0):.1f} s"
+    )
+    print(f"{'resident MiB, by quarter':26}", *(f"{number:7}" for number in range(1, 5)), " 2nd to 4th")
+    for name, each in memory.items():
+        print(f"{name:26}", *(f"{mib:7.1f}" for mib in each), f"{growth[name]:+10.1f}%")
+    for fault, count in soak.tally.faults.most_common(10):
+        print(f"{count} {fault}")
+    targets = [
+        Target("requests lost", outcomes["lost"], 0),
+        Target("wrong labels", outcomes["wrong"], 0),
+        Target("hosts that did not stop in order", sum(not each["in_order"] for each in stops), 0),
+        Target("largest growth of a process's memory", max(growth.values()), GROWTH_PERCENT, unit="%"),
+    ]
+    figures = {"load": asdict(soak.load), "outcomes": dict(outcomes), "versions": soak.latest, "preempted": stops}
+    return figures | {"generating": generating, "memory_mib": memory, "faults": dict(soak.tally.faults)}, targets
+
+
+async def bench(load: Load, root: Path) -> Soak:
+    """Run with the nodes' homes and logs in `root`."""
+    connector, timeout = aiohttp.TCPConnector(limit=0), aiohttp.ClientTimeout(total=START_S)
+    async with aiohttp.ClientSession(connector=connector, timeout=timeout) as session:
+        with LocalFleet(root) as fleet:
+            soak = Soak(load, fleet, session)
+            await soak.run()
+    return soak
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="scripts/bench_soak", description=__doc__)
+    parser.add_argument("--json", type=Path, metavar="FILE", help="also write the figures to FILE")
+    parser.add_argument("--streams", type=int, default=1000, help="concurrent streams (default: 1000)")
+    parser.add_argument("--seconds", type=float, default=200.0, help="how long requests are sent (default: 200)")
+    parser.add_argument("--hosts", type=int, default=4, help="rollout hosts; every other one dials out (default: 4)")
+    parser.add_argument("--publish-every", type=float, default=2.0, metavar="S", help="seconds (default: 2)")
+    parser.add_argument("--preempt-every", type=float, default=15.0, metavar="S", help="seconds (default: 15)")
+    parser.add_argument("--keep", type=Path, metavar="DIR", help="keep the homes and logs in DIR, which must not exist")
+    options = parser.parse_args()
+    load = Load(options.streams, options.seconds, options.hosts, options.publish_every, options.preempt_every)
+    if load.streams < 1 or load.hosts < 3 or load.seconds < 10 or not (load.publish_s > 0 and load.preempt_s > 0):
+        parser.error("give at least 1 stream, 3 hosts and 10 seconds, and intervals above 0")
+    if options.keep and options.keep.exists():
+        parser.error(f"--keep {options.keep} exists")
+    print(
+        f"{load.streams} streams of {RATE:g} tokens/s, {load.seconds:g} s, {load.hosts} hosts, {os.cpu_count()} cores"
+    )
+    raise_open_file_limit()
+    with termination_as_exit(), tempfile.TemporaryDirectory(prefix="ps-soak-") as scratch:
+        root = (options.keep or Path(scratch)).absolute()
+        root.mkdir(exist_ok=True, parents=True)
+        soak = uvloop.run(bench(load, root))
+    return close(*report(soak), options.json)
+
+
+if __name__ == "__main__":
+    sys.exit(main())
