@@ -22,6 +22,8 @@ ATTEMPTS_HEADER: Final = "X-Patchswarm-Attempts"
 """Set by a router that tries a request this many times. Each attempt gets that share of the wait, and fails as 503."""
 STATUS_HEADER: Final = "X-Patchswarm-Status"
 """The status that a retryable one replaced."""
+ID_HEADER: Final = "X-Patchswarm-Gateway-Id"
+"""In the answer to /health: the ID under which the fleet lists this gateway."""
 
 _MIN_TOKEN: Final = 16
 

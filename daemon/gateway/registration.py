@@ -10,6 +10,7 @@ from typing import Final
 import msgspec
 import structlog
 
+from ...protocol.wire.reports import gateway_id
 from ..client.aio_client import AsyncClient
 from ..client.errors import InvalidRequestError, LocalError, NotRunningError
 from ..client.fleet import Registration, ServedVersion
@@ -51,11 +52,13 @@ async def keep_registered(
     listen: str = "",
     *,
     early: bool = False,
+    identified: Callable[[str], None] | None = None,
 ) -> None:
     """Register after every change and once a second; deregister when cancelled.
 
     Tunnels lead to `listen`, an IP:PORT. A failure is logged once and never stops the gateway. If the gateway is
     started `early`, before its daemon, then it is no failure that the daemon does not run at first.
+    `identified` gets the gateway's ID before the fleet does.
     """
     name, failure = url.partition("://")[2].replace("/", "_"), NotRunningError.slug if early else ""
     current = Registration(url=url, listen=listen)
@@ -64,6 +67,9 @@ async def keep_registered(
             changed = gate.changes()
             current = registration(status(), current, blocked=bool(gate.blocked))
             try:
+                if identified is not None:
+                    identified(gateway_id(bytes.fromhex((await client.node()).node), url).hex())
+                    identified = None
                 try:
                     await client.register_gateway(name, current)
                 except InvalidRequestError:  # a daemon of an earlier release refuses the field

@@ -8,6 +8,7 @@ import hmac
 import socket
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Final, Literal, TypeVar
 
@@ -23,7 +24,7 @@ from ._generation_control import GenerationControl
 from ._metrics import render_metrics
 from ._router_stop import router_stop
 from ._trainer_numbers import TrainerNumbers
-from .access import Access
+from .access import ID_HEADER, Access
 from .admission import AdmissionGate
 from .drivers.base import Engine, EngineError
 from .drivers.openai import OpenAiEngine
@@ -60,6 +61,7 @@ _ABORT_S: Final = 2.0
 """How long a stop waits for error events and aborts."""
 _HURRY_S: Final = 1.0
 """The same after a second signal, whose 3 s must also suffice to resume the engine."""
+_HEALTH_HEADERS: Final = web.AppKey("health headers", dict[str, str])
 _BACKLOG: Final = 4096
 _MIN_TOKEN: Final = 16
 
@@ -178,7 +180,10 @@ async def serve_gateway(
         # If a platform ends TLS for this gateway, a router would speak TLS to the plain port through a tunnel.
         is_as_advertised = url.startswith("https:") == (config.access.tls is not None)
         local = format_address(*listener.getsockname()[:2]) if is_as_advertised else ""
-        registered = tasks.create_task(keep_registered(client, url, role.status, gate, local, early=config.early))
+        identified = partial(role.app[_HEALTH_HEADERS].__setitem__, ID_HEADER)
+        registered = tasks.create_task(
+            keep_registered(client, url, role.status, gate, local, early=config.early, identified=identified)
+        )
 
         async def stop() -> None:
             _log.info("gateway stopping", requests=gate.active, grace_s=config.grace_s)
@@ -390,9 +395,14 @@ async def _answer_errors(request: web.Request, handler: Handler) -> web.StreamRe
 
 
 def _add_status(app: web.Application, status: Callable[[], Status], proxy: Proxy | None = None) -> None:
+    headers: dict[str, str] = {}
+    app[_HEALTH_HEADERS] = headers
+
     async def health(request: web.Request) -> web.StreamResponse:
         reasons = status().faults if request.query.get("held") == "ok" else status().reasons
-        return web.json_response({"ready": not reasons, "reasons": reasons}, status=503 if reasons else 200)
+        return web.json_response(
+            {"ready": not reasons, "reasons": reasons}, status=503 if reasons else 200, headers=headers
+        )
 
     async def own_status(_request: web.Request) -> web.StreamResponse:
         return _json(status())

@@ -18,6 +18,7 @@ from ..client.fleet import RouterRegistration, Tunnels
 from ..gateway._router_stop import tag_of
 from ..runtime._signals import on_stop
 from ._api import FleetApi, Target
+from ._identity import identify
 from .haproxy import Haproxy, RouterConfig, RouterError, run_haproxy
 from .workers import AddressFilter, Worker, WorkerSelector
 
@@ -164,7 +165,9 @@ async def route(
         async with contextlib.AsyncExitStack() as stack:
             client = await stack.enter_async_context(AsyncClient(daemon))
             me = (await client.node()).node
-            selector = WorkerSelector(me, allows, max_lag=max_lag, require_tls=config.ca_file is not None)
+            selector = WorkerSelector(
+                me, allows, max_lag=max_lag, require_tls=config.ca_file is not None, identify=identify
+            )
             syncer = _Syncer(client, stream, selector, config)
             stack.push_async_callback(syncer.deregister)
             await syncer.sync()  # barriers wait for this router before it can answer 503

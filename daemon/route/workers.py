@@ -10,7 +10,7 @@ import re
 import socket
 import time
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field
 from typing import Final
@@ -100,6 +100,9 @@ class Gateway:
     vanished_s: float = -math.inf
     """When its host was last seen offline, or without a report."""
     was_warned_of: bool = False
+    is_doubtful: bool = False
+    """Whether its address is private, and has not been seen to lead to it."""
+    answered_as: str | None = None
     lookup: asyncio.Task[None] | None = None
     lookup_due_s: float = 0.0
 
@@ -113,10 +116,20 @@ class WorkerSelector:
     """Turns fleet listings into worker lists.
 
     A gateway qualifies if it is ready and at most `max_lag` versions behind the freshest usable one, so a publish
-    never empties the list. `allows` filters the addresses of nodes other than `me`.
+    never empties the list. `allows` filters the addresses of nodes other than `me`. `identify` returns the ID
+    of the gateway that answers on a path, "" for any other server, or None if nothing answers.
     """
 
-    def __init__(self, me: str, allows: AddressFilter, *, max_lag: int, require_tls: bool) -> None:
+    def __init__(
+        self,
+        me: str,
+        allows: AddressFilter,
+        *,
+        max_lag: int,
+        require_tls: bool,
+        identify: Callable[[Worker], Awaitable[str | None]] | None = None,
+    ) -> None:
+        self._identify = identify
         self._me = me
         self._allows = allows
         self._max_lag = max_lag
@@ -207,7 +220,8 @@ class WorkerSelector:
             return
         tunnel = Worker(gateway.url, host, "127.0.0.1", port, tls, gateway.id) if port else None
         # Several hosts with one URL have a private or loopback address, which leads to at most one of them.
-        direct = None if is_ambiguous and port is not None else gateway.direct
+        is_unsafe = (is_ambiguous or gateway.is_doubtful) and port is not None
+        direct = None if is_unsafe or gateway.answered_as not in {None, "", gateway.id} else gateway.direct
         if direct in gateway.working:
             gateway.wants_tunnel, gateway.direct_ok_s = False, now_s
         elif direct is None or (gateway.listed and now_s - gateway.direct_ok_s > _FALLBACK_S):
@@ -249,6 +263,15 @@ class WorkerSelector:
             gateway.direct, gateway.problem = None, str(error)
         except OSError as error:  # the last address stays
             gateway.problem, again_s = f"cannot resolve its name: {error}", _RESOLVE_AGAIN_S
+        if self._identify and (direct := gateway.direct) and not ipaddress.ip_address(direct.ip).is_global:
+            gateway.is_doubtful = gateway.answered_as != gateway.id
+            if (answer := await self._identify(direct)) is not None:  # a busy gateway stays what it was
+                gateway.answered_as, gateway.is_doubtful = answer, answer != gateway.id
+            if gateway.is_doubtful:
+                again_s = _RESOLVE_AGAIN_S
+                gateway.problem = "another gateway answers at its address" if answer else gateway.problem
+        else:
+            gateway.is_doubtful, gateway.answered_as = False, None
         gateway.lookup_due_s = time.monotonic() + again_s
 
     def _parse(self, url: str) -> tuple[bool, str, int]:

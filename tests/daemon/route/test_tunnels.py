@@ -25,6 +25,7 @@ from patchswarm.daemon.client.errors import BarrierTimeoutError
 from patchswarm.daemon.client.fleet import RouterRegistration
 from patchswarm.daemon.gateway.access import Access, server_tls
 from patchswarm.daemon.pki.revocation import revocation
+from patchswarm.daemon.route._identity import identify
 from patchswarm.daemon.route.haproxy import RouterConfig, run_haproxy
 from patchswarm.daemon.route.main import keep_synced
 from patchswarm.daemon.route.workers import WorkerSelector
@@ -44,7 +45,9 @@ async def fleet(root):
             config = RouterConfig(listen=("127.0.0.1", free_port()), ca_file=ca_file)
             client = await stack.enter_async_context(AsyncClient(node.config.local.socket))
             haproxy = await stack.enter_async_context(run_haproxy(config))
-            selector = WorkerSelector(node.identity.node_id.hex(), allows, max_lag=1, require_tls=bool(ca_file))
+            selector = WorkerSelector(
+                node.identity.node_id.hex(), allows, max_lag=1, require_tls=bool(ca_file), identify=identify
+            )
             task = asyncio.create_task(keep_synced(client, "qwen", selector, haproxy))
             stack.push_async_callback(asyncio.wait, [task])
             stack.callback(task.cancel)
@@ -148,6 +151,20 @@ async def test_an_address_that_fails_its_check_gives_way_to_the_tunnel(fleet, ro
             await reachable.at(1)
             await serving(fleet)
             assert await served_by(endpoint) in reachable.url
+
+
+async def test_a_private_address_at_which_another_server_answers_gets_no_request(fleet, root):
+    endpoint = await fleet.router(allows=lambda _: True)
+    async with (
+        ContractVllm() as stranger,
+        member_of(fleet.head, root) as member,
+        gateway_of(member, fleet, access=Access(advertise=stranger.url)),
+    ):
+        await serving(fleet)
+        async with asyncio.timeout(30):  # the tunnel opens a moment after the gateway has registered
+            while not (await served_by(endpoint)).endswith(".tunnel"):
+                pass
+        assert [(await served_by(endpoint))[-7:] for _ in range(4)] == [".tunnel"] * 4
 
 
 @pytest.mark.parametrize("cause", ["the host opens no tunnels", "the router's node has no address"])
