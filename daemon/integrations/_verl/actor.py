@@ -12,6 +12,7 @@ from typing import Any
 from ...client.client import Client
 from ...client.schemas import PublishResult
 from ...errors import BadInputError
+from ...trainer._megatron import MegatronModel
 from ...trainer.publisher import Publisher
 from ...trainer.side_files import local_copy
 from ..settings import global_rank
@@ -66,11 +67,11 @@ def _model_of(engine: Any) -> Iterator[Any]:
     has_lora = engine.model_config.lora_rank > 0 or engine.model_config.lora.get("rank", 0) > 0
     has_lora = has_lora or bool(engine.model_config.lora_adapter_path)
     has_qat = getattr(engine, "_qat_enabled", False)
-    if strategy not in {"fsdp", "fsdp2"} or has_qat or (has_lora and strategy != "fsdp2"):
+    if strategy not in {"fsdp", "fsdp2", "megatron"} or has_qat or (has_lora and strategy != "fsdp2"):
         extras = " with LoRA" * has_lora + " with QAT" * has_qat
         raise BadInputError(
             f"the patchswarm rollout cannot publish strategy={strategy}{extras}",
-            remedy="use fsdp2 without QAT, or keep the rollout hosts in Ray with checkpoint_engine.backend=patchswarm",
+            remedy="use fsdp2 or megatron, LoRA only with fsdp2, and no QAT; or use the patchswarm checkpoint engine",
         )
     with contextlib.ExitStack() as stack:
         # FSDP2's shards can be read wherever they are. Merging and the other engines need them on the device.
@@ -82,4 +83,8 @@ def _model_of(engine: Any) -> Iterator[Any]:
             merged = importlib.import_module("verl.utils.fsdp_utils").merged_lora_context
             stack.enter_context(merged(model, backup_adapters=True))
             model = model.get_base_model()
+        if strategy == "megatron" and not engine.vanilla_bridge:  # with mbridge, the publisher opens its own bridge
+            if not hasattr(engine, "patchswarm_model"):
+                engine.patchswarm_model = MegatronModel(model, engine.bridge)
+            model = engine.patchswarm_model
         yield model

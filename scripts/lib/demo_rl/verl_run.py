@@ -131,6 +131,7 @@ class _Run:
                 "OMP_NUM_THREADS": "1",
                 "TORCHDYNAMO_DISABLE": "1",
                 "RAY_enable_worker_prestart": "0",
+                "RAY_worker_niceness": "0",  # at the default of 15, workers starve on a busy machine
                 "RAY_memory_monitor_refresh_ms": "0",
             }
             print(f"starting verl with {len(nodes)} FSDP2 rank(s)", flush=True)

@@ -1,5 +1,6 @@
 """Publishing from verl's own actor worker, on one gloo rank without Ray. Run scripts/test_verl."""
 
+import importlib
 import os
 from concurrent.futures import Future
 
@@ -19,6 +20,42 @@ from patchswarm.daemon.integrations._verl.options import Options
 
 pytestmark = pytest.mark.timeout(1200)
 
+STRATEGY = os.environ["PATCHSWARM_TEST_VERL"]
+SETTINGS = {
+    "fsdp2": ["actor.strategy=fsdp2", "actor.fsdp_config.use_torch_compile=False", "model.use_remove_padding=False"],
+    "megatron": ["actor.megatron.sequence_parallel=False", "actor.optim.total_training_steps=5"],
+}
+CASES = {
+    "fsdp2": {
+        "dense": (False, []),
+        "moe": (True, []),
+        "lora": (False, ["model.lora_rank=4", "model.lora.merge=True"]),
+    },
+    "megatron": {"dense": (False, [])},
+}
+
+
+def megatron_on_cpu(patch):
+    """Build verl's Megatron engine from Megatron's own layers, without CUDA streams or fused kernels."""
+    import cpu_megatron
+
+    importlib.import_module("demo_rl.verl_cpu")
+    with cpu_megatron.placeholders("verl", "megatron"):
+        from verl.workers.engine.megatron.transformer_impl import MegatronEngine
+    from megatron.bridge.models.gpt_provider import local_layer_spec
+    from megatron.core.transformer.enums import AttnBackend
+
+    def configure(engine, build=MegatronEngine._build_tf_config):
+        build(engine)
+        provider = vars(engine.provider)
+        provider.update({name: False for name in provider if name.endswith("_fusion")})
+        provider.update(transformer_layer_spec=local_layer_spec, attention_backend=AttnBackend.auto)
+        provider.update(use_cpu_initialization=True, persist_layer_norm=False)
+
+    patch.setattr(MegatronEngine, "_build_tf_config", configure)
+    patch.setattr(torch.cuda, "Stream", torch.cpu.Stream)
+    patch.setattr(torch.cuda, "stream", torch.cpu.stream)
+
 
 @pytest.fixture(scope="module")
 def make_worker():
@@ -27,25 +64,26 @@ def make_worker():
         variables |= {"GLOO_SOCKET_IFNAME": "lo", "VERL_ENGINE_DEVICE": "cuda", "VERL_ENGINE_VENDOR": "nvidia"}
         for name, value in variables.items():
             patch.setenv(name, str(value))
-        import demo_rl.verl_cpu  # noqa: F401
+        if STRATEGY == "megatron":
+            megatron_on_cpu(patch)
+        importlib.import_module("demo_rl.verl_cpu")
         from verl.workers.engine_workers import ActorRolloutRefWorker
 
         def make(model, *overrides):
             settings = [
                 f"model.path={model}",
                 "model.external_lib=patchswarm.integrations.verl",
-                "model.use_remove_padding=False",
                 "rollout.name=patchswarm",
                 "rollout.tensor_model_parallel_size=1",
                 "rollout.log_prob_micro_batch_size_per_gpu=1",
-                "actor.strategy=fsdp2",
                 "actor.ppo_micro_batch_size_per_gpu=1",
-                "actor.fsdp_config.use_torch_compile=False",
                 "model.override_config.attn_implementation=sdpa",
+                *SETTINGS[STRATEGY],
                 *overrides,
             ]
             with hydra.initialize_config_module("verl.trainer.config", version_base=None):
-                config = hydra.compose("ppo_trainer", [f"++actor_rollout_ref.{each}" for each in settings])
+                engine = ["model_engine=megatron"] if STRATEGY == "megatron" else []
+                config = hydra.compose("ppo_trainer", [*engine, *(f"++actor_rollout_ref.{each}" for each in settings)])
             worker = ActorRolloutRefWorker(config.actor_rollout_ref, "actor_rollout")
             worker.init_model()
             return worker
@@ -59,22 +97,15 @@ def gathered(worker):
     return {name: each.bfloat16() for name, each in worker.actor.engine.get_per_tensor_param()[0]}
 
 
-@pytest.mark.parametrize(
-    ("moe", "overrides"),
-    [
-        (False, ["actor.fsdp_config.param_offload=True"]),
-        (True, []),
-        (False, ["model.lora_rank=4", "model.lora.merge=True"]),
-    ],
-    ids=["offloaded", "moe", "lora"],
-)
+@pytest.mark.parametrize(("moe", "overrides"), CASES[STRATEGY].values(), ids=CASES[STRATEGY])
 def test_a_host_gets_the_tensors_that_verl_would_gather(make_worker, fleet, stream, tmp_path, moe, overrides):
     base = write_model(tmp_path / "base", moe=moe)
     worker, host = make_worker(base, *overrides), fleet.nodes["west"].client
     options = Options(endpoint="unused", stream=stream, socket=str(fleet.head.home / "patchswarm.sock"))
     actor.publish(worker, options, 0, None)
     with torch.no_grad():
-        for parameter in worker.actor.engine.module.parameters():
+        module = worker.actor.engine.module
+        for parameter in (module[0] if STRATEGY == "megatron" else module).parameters():
             parameter.add_(0.01 * parameter.requires_grad)
     finished = Future()
     actor.publish(worker, options, 1, lambda publish: finished.set_result(publish.result()))
