@@ -40,10 +40,7 @@ def run(home: Home, log_format: LogFormat | None = None, bases: Mapping[str, Pat
     `bases` replace the file's `stream.NAME.base`. Raises DaemonError for what keeps it from starting, or from going on.
     """
     home.check()
-    config = Config.load(home)
-    for stream, base in (bases or {}).items():
-        changed = msgspec.structs.replace(config.stream.get(stream, Stream()), base=base)
-        config = msgspec.structs.replace(config, stream=config.stream | {stream: changed})
+    config = _load(home, bases or {})
     identity = load_for_start(home, dt.datetime.now(dt.UTC))
     with home.lock():
         logs.configure(config.log.level, log_format or config.log.format)
@@ -57,6 +54,7 @@ def run(home: Home, log_format: LogFormat | None = None, bases: Mapping[str, Pat
         raise_open_file_limit()
         sys.setswitchinterval(SWITCH_S)
         manager = ServiceManager.of(os.environ)
+        manager.load_config = lambda home: _load(home, bases or {})
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
             try:
                 runner.run(_until_told(serve(home.root, config, identity, manager), manager))
@@ -66,6 +64,14 @@ def run(home: Home, log_format: LogFormat | None = None, bases: Mapping[str, Pat
                 raise InUseError(
                     f"{error.strerror}; stop the process that uses it, or change node.listen in {home.config}"
                 ) from None
+
+
+def _load(home: Home, bases: Mapping[str, Path]) -> Config:
+    config = Config.load(home)
+    for stream, base in bases.items():
+        changed = msgspec.structs.replace(config.stream.get(stream, Stream()), base=base)
+        config = msgspec.structs.replace(config, stream=config.stream | {stream: changed})
+    return config
 
 
 async def _until_told(serving: Coroutine[object, object, None], manager: ServiceManager) -> None:

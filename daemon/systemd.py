@@ -37,6 +37,8 @@ class ServiceManager:
         self._address = address
         self._watchdog_s = watchdog_s
         self.reload_wanted = asyncio.Event()
+        self.load_config: Callable[[Home], Config] = Config.load
+        """Reads the configuration for a reload, with the command line's overrides."""
 
     @classmethod
     def of(cls, environment: Mapping[str, str]) -> ServiceManager:
@@ -108,7 +110,7 @@ async def attend(node: Node, home: Home, manager: ServiceManager) -> None:
             await manager.reload_wanted.wait()
             manager.reload_wanted.clear()
             manager.reloading()
-            _reload(node, home)
+            _reload(node, home, manager.load_config)
             manager.ready()
 
 
@@ -121,9 +123,9 @@ async def _answers(socket: Path) -> None:
         answer.raise_for_status()
 
 
-def _reload(node: Node, home: Home) -> None:
+def _reload(node: Node, home: Home, load: Callable[[Home], Config]) -> None:
     try:
-        file = Config.load(home)
+        file = load(home)
         for warning in suspicious_values(home.config):
             _log.warning("check config.toml", reason=warning)
     except ConfigError as error:

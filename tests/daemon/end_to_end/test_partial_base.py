@@ -1,11 +1,14 @@
 """A host whose base is only in part the published one downloads only what it lacks."""
 
 import contextlib
+import os
 import re
 import shutil
+import signal
 
 import numpy as np
 import pytest
+from daemon.sharded.conftest import Cluster
 from support.checkpoints import files_of, model, stepped, write
 
 from patchswarm.daemon.client.probe import _Connection
@@ -23,8 +26,7 @@ def traffic(node, direction):
 
 def start(fleet, name, stream, base):
     host = fleet.add(name, "eu-west/b", start=False)
-    with (host.home / "config.toml").open("a") as config:
-        config.write(f'\n[stream.{stream}]\nbase = "{base}"\n')
+    host.daemon += ("--base", f"{stream}={base}")
     host.start()
     return host
 
@@ -57,8 +59,11 @@ def test_matching_blocks_are_reused_and_the_others_are_counted(own_fleet, stream
     assert BLOCK_BYTES < traffic(host, "received") < BLOCK_BYTES + weights / 5
     assert traffic(fleet.head, "sent") >= traffic(host, "received")
     assert files_of(base) == before
+    os.kill(host.pid, signal.SIGHUP)
+    Cluster.until(lambda: "reloaded" in host.log.read_text())
 
     fleet.publish(write(tmp_path / "5", stepped(tensors, random), side=side), stream)
+    assert "after a restart" not in host.log.read_text(), "--base is no change of config.toml"
     if not first:
         other = start(fleet, "other", stream, write(tmp_path / "other", model(seed=1, width=512), side=SIDE))
         fleet.check(other, stream, 5, files_of(tmp_path / "5"))
