@@ -130,6 +130,8 @@ class GenerationControl:
     def _guarded(self, handler: Handler) -> Handler:
         async def guarded(request: web.Request) -> web.StreamResponse:
             if not self._has_token and not await self._proxy.accepts(request):
+                if request.path == "/abort_request":  # SGLang takes its admin key here, but not for generation
+                    return await self._proxy.handle(request)
                 raise UnauthorizedError(
                     f"{request.path} needs the same key as generation", remedy="send the engine's API key"
                 )

@@ -73,6 +73,16 @@ async def test_a_caller_that_may_not_generate_may_not_control_generation(trainer
     assert (await gateway.ask(path, {}, headers={"Authorization": f"Bearer {KEY}"})).status == 200
 
 
+async def test_an_abort_from_a_caller_without_the_api_key_carries_only_its_own_key(trainers, sglang):
+    sglang.key = KEY
+    gateway = await trainers(sglang, engine_keys=(KEY,))
+    sglang.faults["/v1/models"] = ["unauthorized"] * 2
+    assert (await gateway.ask("/abort_request", {"abort_all": True})).status == 401
+    assert not sglang.count("/abort_request")
+    admin = {"Authorization": f"Bearer {KEY}"}
+    assert (await gateway.ask("/abort_request", {"abort_all": True}, headers=admin)).status == 200
+
+
 async def test_an_abort_needs_the_gateways_token(trainers, sglang):
     gateway = await trainers(sglang, access=Access(token="a-token-of-sixteen-characters"))
     assert (await gateway.ask("/abort_request", {"abort_all": True})).status == 401
@@ -149,8 +159,8 @@ async def test_vllms_modes(trainers, vllm):
 async def test_a_pause_expires_but_not_while_the_trainer_waits_for_an_update(trainers, node, sglang):
     gateway = await trainers(sglang, pause_timeout_s=1)
     frozen = await running(gateway, sglang)
+    update = await waiting(gateway, "/pull_weights", target_version=1)
     await gateway.ask("/pause_generation", {"mode": "retract"})
-    update = asyncio.create_task(gateway.ask("/pull_weights", {"target_version": 1}))
     held = asyncio.create_task(gateway.generate(weight_version={"min_version": 1, "wait_s": 0}))
     await sglang.allow(None)
     assert not (await asyncio.wait([frozen, held], timeout=1.2))[0]

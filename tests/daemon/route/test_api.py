@@ -93,7 +93,9 @@ async def test_the_router_is_its_only_worker_whatever_is_registered(fleet):
     assert (await ask("/pause_generation", {})).json()["error"]["type"] == "NoGateway"
 
 
-async def test_an_abort_reaches_every_living_host_and_the_loads_add_up(fleet):
+async def test_an_abort_reaches_every_living_host_and_the_loads_add_up(fleet, monkeypatch):
+    for limit in ("UNLISTED_S", "_REPORT_S"):
+        monkeypatch.setattr(_fan_out, limit, 60)
     hosts = [await fleet.join(name) for name in "ab"]
     hosts[1].fresh = False  # it gets no new requests, but still runs one
     fleet.add_dead_host()

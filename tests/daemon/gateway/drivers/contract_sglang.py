@@ -172,7 +172,9 @@ class ContractSglang(ContractEngine):
             return web.json_response({"success": False, "error_message": why, "loaded_adapters": None}, status=400)
         return web.json_response({"success": True, "error_message": None, "loaded_adapters": dict(self.adapters)})
 
-    async def models(self, _request: web.Request) -> web.StreamResponse:
+    async def models(self, request: web.Request) -> web.StreamResponse:
+        if await self.fault(request.path) == "unauthorized":  # as with --api-key
+            return web.json_response({"error": "Unauthorized"}, status=401)
         cards = [{"id": self.served_name, "object": "model", "root": self.served_name, "parent": None}]
         if self.adapters_listed:
             cards += [{"id": k, "object": "model", "root": v, "parent": "model"} for k, v in self.adapters.items()]
