@@ -202,6 +202,7 @@ class FleetAsyncGRPOTrainer(upstream.AsyncGRPOTrainer):
 
     def _inner_training_loop(self, *args: Any, **kwargs: Any) -> Any:
         result = super()._inner_training_loop(*args, **kwargs)
+        self.publisher.flush()  # every rank has a part in a background publish
         collective.on_rank_zero(self._check_published)
         return result
 

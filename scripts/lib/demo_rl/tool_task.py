@@ -53,7 +53,7 @@ def reward(completions: list[Any], *, journal: Path, **columns: Any) -> list[flo
     names = ("prompts", "completion_ids", "weight_version", "weight_version_end", "gateway", "fleet_turns")
     with journal.open("a") as file:
         print(json.dumps({"completions": completions, **{name: columns[name] for name in names}}), file=file)
-    return [sum(map(ord, messages[-1]["content"])) / 100 for messages in completions]
+    return [sum(messages[-1]["content"].encode()) / 100 for messages in completions]
 
 
 def read_journal(journal: Path) -> list[list[dict[str, Any]]]:
