@@ -74,6 +74,7 @@ class FleetRolloutLoop(upstream.AsyncRolloutLoop):
     async def _run_loops(self, stop_event: asyncio.Event) -> None:
         async with self._fleet.endpoint.connect() as self._connection:
             await super()._run_loops(stop_event)
+        self.rollout_buffer.cancel_join_thread()  # nobody reads the rest, which would keep the process from exiting
 
     async def _check_sampling_replay(self) -> None:
         """Ask with the gateways' token, which must not reach other users of `self.session`."""

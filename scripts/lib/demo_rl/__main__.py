@@ -28,16 +28,22 @@ MIN_STEPS: Final = 5
 
 @dataclass(frozen=True)
 class Trainer:
-    """A choice of --trainer. `run` names a class like `run.Run`. With `moe`, the model is always a tiny MoE."""
+    """A choice of --trainer. `run` names a class like `run.Run`.
+
+    With `moe`, the model is always a tiny MoE. With `tools`, it is always a tiny model that has learned to call a tool.
+    """
 
     run: str
     engine_arguments: tuple[str, ...] = ()
     moe: bool = False
+    tools: bool = False
 
 
 _LOGPROBS: Final = ("--logprobs-mode", "processed_logprobs")
 TRAINERS: Final = {
     "trl": Trainer("run.Run"),
+    "trl-tools": Trainer("tool_run.SyncRun", tools=True),
+    "trl-async": Trainer("tool_run.AsyncRun", tools=True),
     "verl": Trainer("verl_run.SyncRun", _LOGPROBS),
     "verl-async": Trainer("verl_run.AsyncRun", (*_LOGPROBS, "--enable-return-routed-experts"), moe=True),
 }
@@ -56,6 +62,10 @@ def demo(root: Path, trainer: Trainer, model: Path | None, steps: int, json_path
     from real_engines.models import write_model
 
     module, name = trainer.run.split(".")
+    if trainer.tools:
+        from .tool_task import teach, write_tool_model
+
+        teach(model := write_tool_model(root / "model"))
     model = model or write_model(root / "model", moe=trainer.moe)
     print(f"starting a head node, a router and two vLLM hosts; logs are in {root}", flush=True)
     with run_cluster(root, trainer.engine_arguments) as cluster:
@@ -83,7 +93,7 @@ def main() -> int:
     find_haproxy()
     install("vllm")
     trainer = TRAINERS[arguments.trainer]
-    model = None if arguments.tiny or trainer.moe else download()
+    model = None if arguments.tiny or trainer.moe or trainer.tools else download()
     isolate()
     root = Path(tempfile.mkdtemp(prefix="patchswarm-"))
     try:

@@ -6,8 +6,6 @@ import contextlib
 import copy
 import os
 import signal
-import socket
-import struct
 import time
 from collections import Counter, defaultdict
 from collections.abc import Sequence
@@ -241,9 +239,7 @@ class AsyncRun(_ToolRun):
     def _freeze(self) -> None:
         """Stop a host's daemon between two updates. Its gateway goes on serving the version that it has."""
         self._publisher.wait_fleet(hosts=2, timeout_s=TIMEOUT_S)
-        with socket.socket(socket.AF_UNIX) as connection:
-            connection.connect(str(self._cluster.hosts[0].node.client.socket))
-            pid, _, _ = struct.unpack("3i", connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
+        pid = self._cluster.hosts[0].node.pid
         os.kill(pid, signal.SIGSTOP)
         self._frozen.callback(os.kill, pid, signal.SIGCONT)
 

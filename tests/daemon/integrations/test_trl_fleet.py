@@ -6,7 +6,9 @@ The stand-in engine's log-probabilities name the weights that it loaded, so ever
 import asyncio
 import contextlib
 import itertools
+import pickle
 import re
+import threading
 import zlib
 from collections import defaultdict
 from functools import cache, partial
@@ -16,7 +18,7 @@ from types import SimpleNamespace
 import pytest
 from aiohttp import web
 from daemon.gateway.drivers.contract_vllm import ContractVllm
-from daemon.single import head_of, member_of, short_path
+from daemon.single import head_of, member_of, short_path, until
 from local_fleet import COMMAND, free_port
 from support.local_service import STREAM
 from support.trainer_head import tensors_of
@@ -252,6 +254,18 @@ async def test_grpo_runs_every_turn_on_one_host_with_its_true_version(fleet, mod
     assert not {"_tool_call_loop", "_generate_single_turn"} & vars(trainer).keys()
 
 
+class ThreadAsProcess(threading.Thread):
+    """Runs the rollout process's code on pickled arguments, without the seconds that it takes to import TRL again."""
+
+    pid = _popen = 0
+
+    def __init__(self, args, **options):
+        super().__init__(args=(*pickle.loads(pickle.dumps(args[:2])), *args[2:]), **options)
+
+    def join(self, timeout):
+        super().join(max(timeout, 120))  # a thread cannot be terminated
+
+
 @task.without_cuda()
 def async_trainer(model, tmp_path, publisher, endpoint="127.0.0.1:1", config=None, **options):
     fixed = {"token_budget": 256, "max_completion_length": 64, "vllm_server_base_url": endpoint}
@@ -266,10 +280,23 @@ def async_trainer(model, tmp_path, publisher, endpoint="127.0.0.1:1", config=Non
 
 
 @pytest.mark.parametrize("fleet", [0.5], indirect=True)
-async def test_async_grpo_counts_staleness_from_the_weights_that_generated(fleet, model, tmp_path):
-    observer, consumed = Observer(fleet), []
-    config = {"max_steps": 9, "max_staleness": 3, "max_concurrent_rollouts": 4, "temperature": 0.9}
-    options = {"tools": [task.spell], "callbacks": [observer], "max_lag": 3, "token": TOKEN}
+async def test_async_grpo_counts_staleness_from_the_weights_that_generated(fleet, model, tmp_path, monkeypatch):
+    monkeypatch.setattr("trl.trainer.async_grpo_trainer._scrub_child_env", lambda: None)
+    observer, consumed, loops = Observer(fleet), [], []
+    monkeypatch.setattr(trl_async.FleetRolloutLoop, "setup", lambda loop: asyncio.sleep(0, loops.append(loop)))
+
+    class Pace(transformers.TrainerCallback):
+        """Lets generation run as far ahead as TRL allows, and east catch up, whatever the machine's load."""
+
+        def on_step_begin(self, *_, **__):
+            is_idle = until(lambda: not loops[0]._rollouts_unqueued and not loops[0]._fits_token_allowance(), 120)
+            asyncio.run(is_idle)
+
+        def on_log(self, *_, **__):
+            fleet.publisher.wait_fleet(hosts=1, timeout_s=120)
+
+    config = {"max_steps": 9, "max_staleness": 3, "max_concurrent_rollouts": 1, "temperature": 0.9}
+    options = {"tools": [task.spell], "callbacks": [observer, Pace()], "max_lag": 3, "token": TOKEN}
     trainer = async_trainer(model, tmp_path, fleet.publisher, fleet.endpoint, config, **options)
     queue, start = trainer.rollout_queue, trainer.rollout_worker.start
 
@@ -279,6 +306,7 @@ async def test_async_grpo_counts_staleness_from_the_weights_that_generated(fleet
         return sample
 
     trainer.rollout_queue = SimpleNamespace(get=get, qsize=queue.qsize)
+    trainer.rollout_worker._mp_ctx = SimpleNamespace(Process=ThreadAsProcess)
     trainer.rollout_worker.start = lambda: (fleet.wait_routed(), start())
     await asyncio.to_thread(trainer.train)
 
