@@ -73,6 +73,7 @@ def _on_cpu(function: Any) -> Any:
 
 def _load() -> None:
     os.environ["TORCHDYNAMO_DISABLE"] = "1"
+    logging.disable(logging.INFO)
     vars(typing).setdefault("override", typing_extensions.override)
     with placeholders("megatron"), warnings.catch_warnings(action="ignore"):
         engine: Any = importlib.import_module("megatron.core.extensions.transformer_engine")
@@ -89,7 +90,6 @@ def _load() -> None:
     )
     rotary: Any = importlib.import_module("megatron.core.models.common.embeddings.rotary_pos_embedding")
     rotary.torch = SimpleNamespace(**vars(torch) | {"device": lambda *_: torch.device("cpu")})
-    logging.disable(logging.INFO)
     tensor: Any = torch.Tensor
     type_name = tensor.type  # the optimizers accept only the names of CUDA types
     tensor.type = lambda self, *to: type_name(self, *to) if to else type_name(self).replace("torch.", "torch.cuda.")

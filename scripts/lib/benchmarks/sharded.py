@@ -1,19 +1,27 @@
-"""Compare publishing from several trainer nodes with publishing the same steps from one.
+"""Compare publishing from four trainer nodes with publishing the same steps from one, for FSDP2 and Megatron-Core.
 
-A node is one FSDP2 rank and its daemon. The model is a Llama with FP32 master weights, published as BF16. A step adds
-small synthetic updates that do not depend on the sharding. All figures are counted per process, without the step
-itself. The one-node run is the ordinary publish through shared memory, with the default configuration.
+The model is a Llama, published as BF16 or FP8. With FSDP2, a node is one rank with FP32 weights. With Megatron, a node
+is two tensor-parallel ranks with BF16 weights, and four nodes are two pipeline stages with two replicas each. A step
+makes small synthetic updates that do not depend on the sharding. CPU is counted per process, without the step itself.
+Each gloo group of the training job has a thread that wakes up every 10 ms, and Megatron makes dozens. A publish does
+not use these groups, so their time is shown separately.
+
+Traffic between trainer nodes is all bytes on the loopback interface, headers included, less the payload of the
+connections that stay inside a node or lead to the rollout host. So this needs a network namespace of its own.
 """
 
 from __future__ import annotations
 
 import argparse
+import json
 import re
+import struct
 import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Sequence
+import zlib
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
@@ -21,11 +29,11 @@ from typing import Any
 import numpy as np
 from blake3 import blake3
 from local_fleet import LocalFleet, Node, termination_as_exit
-from rank_pool import RankPool
+from rank_pool import PRELOAD, RankPool
 from safetensors import safe_open
 from targets import Target, close
 
-from patchswarm import Publisher
+from patchswarm import Publisher, Shard
 
 STREAM = "bench"
 MIB = 1 << 20
@@ -33,7 +41,9 @@ HIDDEN, INTERMEDIATE, VOCABULARY = 2048, 5632, 16001
 LAYER_MIB, EMBEDDING_MIB = 98, 62
 PERIOD = 4_194_301
 LEARNING_RATE = 1e-7
-WARM_UP_STEPS = 3
+WARM_UP_STEPS = 2
+RANKS_PER_NODE = {"fsdp2": 1, "megatron": 2}
+MODES = ("blocking", "async", "fp8")
 
 
 @dataclass(frozen=True)
@@ -44,6 +54,10 @@ class Run:
     changed_fraction: float
     patch_bytes: float
     traffic_bytes: float
+    held_cpu_s: float
+    """The most CPU seconds that a rank spends before the call returns."""
+    polling_cpu_s: float
+    """The most CPU seconds of a rank's training groups, which `rank_cpu_s` leaves out."""
     rank_cpu_s: list[float]
     daemon_cpu_s: list[float]
     host_cpu_s: float
@@ -52,44 +66,89 @@ class Run:
 
     @property
     def busiest_cpu_s(self) -> float:
-        """The CPU seconds of the busiest node's rank and daemon together."""
+        """The CPU seconds of the busiest node's ranks and daemon together."""
         return max(map(sum, zip(self.rank_cpu_s, self.daemon_cpu_s, strict=True)))
 
 
-def build(job: Any, layers: int) -> None:
-    """Make a rank's shard of the model."""
+def write_base(folder: Path, layers: int) -> None:
+    """Write the model's base checkpoint. Only its headers are read, so the weights are a hole in the file."""
+    import torch
+    import transformers
+
+    sizes: dict[str, Any] = {"vocab_size": VOCABULARY, "hidden_size": HIDDEN, "intermediate_size": INTERMEDIATE}
+    config = transformers.LlamaConfig(num_hidden_layers=layers, architectures=["LlamaForCausalLM"], **sizes)
+    config.save_pretrained(folder)
+    header, end = {}, 0
+    with torch.device("meta"):
+        for name, tensor in transformers.LlamaForCausalLM(config).state_dict().items():
+            header[name] = {"dtype": "BF16", "shape": tensor.shape, "data_offsets": [end, end + 2 * tensor.numel()]}
+            end += 2 * tensor.numel()
+    text = json.dumps(header).encode()
+    with (folder / "model.safetensors").open("wb") as file:
+        file.write(struct.pack("<Q", len(text)) + text)
+        file.truncate(file.tell() + end)
+
+
+def build(job: Any, trainer: str, base: Path) -> None:
+    """Make a rank's part of the model, and find where its weights lie in the checkpoint."""
     import torch
     import transformers
     from torch.distributed.fsdp import fully_shard
 
-    sizes: dict[str, Any] = {"vocab_size": VOCABULARY, "hidden_size": HIDDEN, "intermediate_size": INTERMEDIATE}
+    job.publisher, job.masters = Publisher(STREAM, side_files=base), None
+    if trainer == "megatron":
+        import cpu_megatron
+        from megatron.bridge import AutoBridge  # type: ignore[import-not-found]
+
+        from patchswarm import MegatronModel
+
+        layout = {"tensor_model_parallel_size": 2, "pipeline_model_parallel_size": min(2, job.world // 2)}
+        job.model = cpu_megatron.build(base, perform_initialization=False, **layout)
+        job.shards = MegatronModel(job.model, AutoBridge.from_hf_pretrained(str(base))).shards()
+        return
     with torch.device("meta"):
-        job.model = transformers.LlamaForCausalLM(transformers.LlamaConfig(num_hidden_layers=layers, **sizes))
+        job.model = transformers.LlamaForCausalLM(transformers.AutoConfig.from_pretrained(base))
     for module in (*job.model.model.layers, job.model):
         fully_shard(module)
     job.model.to_empty(device="cpu")
-    job.publisher = Publisher(STREAM)
+    job.shards = {
+        name: [Shard(each.detach().to_local(), each.shape, (job.rank * -(-len(each) // job.world), 0)[: each.ndim])]
+        for name, each in job.model.named_parameters()
+    }
 
 
 def step(job: Any, number: int) -> None:
-    """Initialise the weights in step 0, and update them in later steps."""
-    noise = np.random.default_rng(number).standard_normal(PERIOD, np.float32) * (LEARNING_RATE if number else 0.02)
-    for index, parameter in enumerate(job.model.parameters()):
-        values, rows = parameter.detach().to_local().numpy().reshape(-1), parameter.shape[0]
-        at = index * 100_003 + job.rank * -(-rows // job.world) * (parameter.numel() // rows)
-        if not number:
-            values[:] = 0
-        while len(values):
-            some = noise[at % PERIOD :][: len(values)]
-            values[: len(some)] += some
-            values, at = values[len(some) :], 0
+    """Update one period of FP32 masters, and repeat it through every tensor from a place that the name decides."""
+    import torch
+
+    noise = torch.from_numpy(np.random.default_rng(number).standard_normal(PERIOD, np.float32))
+    job.masters = job.masters + noise * LEARNING_RATE if number else noise * 0.02
+    twice = job.masters.repeat(2)
+    for name, shards in job.shards.items():
+        for shard in shards:
+            width, (row, column) = shard.shape[-1], (0, *shard.offsets)[-2:]
+            for rows in torch.atleast_2d(shard.local).split(PERIOD // width):
+                start = (zlib.crc32(name.encode()) + row * width + column) % PERIOD
+                rows.copy_(twice.as_strided(rows.shape, (width, 1), start))
+                row += len(rows)
 
 
-def publish(job: Any) -> tuple[Any, float]:
-    """Return the result of a publish and the rank's CPU seconds."""
-    began = time.process_time()
-    job.publisher.publish_model(job.model, dtype="bfloat16")
-    return job.publisher.last, time.process_time() - began
+def publish(job: Any, mode: str) -> tuple[Any, float, float, float]:
+    """Return the result of a publish, and the CPU seconds of the calling thread, the rank and its training groups."""
+    call = job.publisher.publish_model_async if mode == "async" else job.publisher.publish_model
+    if job.publisher.last is None:
+        threads = Path("/proc/self/task").iterdir()
+        job.pollers = [int(each.name) for each in threads if (each / "comm").read_text().startswith("gloo_tcp_loop")]
+
+    def polling_s() -> float:
+        return sum(time.clock_gettime(~thread << 3 | 6) for thread in job.pollers)  # pthread_getcpuclockid(3)
+
+    polled_s, began, began_here = polling_s(), time.process_time(), time.thread_time()
+    call(job.model, dtype="bfloat16", layout_change=True, fp8_block=128 if mode == "fp8" else None)
+    held_s = time.thread_time() - began_here
+    job.publisher.flush()
+    total_s, polled_s = time.process_time() - began, polling_s() - polled_s
+    return job.publisher.last, held_s, total_s - polled_s, polled_s
 
 
 def settled_cpu_s(nodes: Sequence[Node]) -> Any:
@@ -103,15 +162,28 @@ def settled_cpu_s(nodes: Sequence[Node]) -> Any:
         time.sleep(0.2)
 
 
-def traffic(pids: set[int]) -> dict[tuple[str, str], int]:
-    """Return the bytes sent so far over each TCP connection between these processes."""
-    sent = {}
+def loopback_bytes() -> int:
+    """Return the bytes that have crossed the loopback interface."""
+    line = next(each for each in Path("/proc/self/net/dev").read_text().splitlines() if each.split()[0] == "lo:")
+    return int(line.split()[1])
+
+
+def other_traffic(node_of: Mapping[int, int]) -> dict[tuple[str, str], int]:
+    """Return the bytes sent so far over each TCP connection that is not between two trainer nodes.
+
+    `node_of` gives the trainer node of each process ID.
+    """
+    ends = {}
     listing = subprocess.run(["ss", "-HOtinp", "state", "established"], capture_output=True, text=True, check=True)
     for line in listing.stdout.replace("[::ffff:127.0.0.1]", "127.0.0.1").splitlines():
-        if pids.intersection(map(int, re.findall(r"pid=(\d+)", line))):
-            _, _, local, peer, *_ = line.split()
-            sent[local, peer] = sum(map(int, re.findall(r"bytes_sent:(\d+)", line)))
-    return {(local, peer): size for (local, peer), size in sent.items() if (peer, local) in sent}
+        _, _, local, peer, *_ = line.split()
+        if pid := re.search(r"pid=(\d+)", line):
+            ends[local, peer] = node_of.get(int(pid[1])), sum(map(int, re.findall(r"bytes_sent:(\d+)", line)))
+    return {
+        (local, peer): size
+        for (local, peer), (node, size) in ends.items()
+        if (peer, local) in ends and (node is None or ends[peer, local][0] in (node, None))
+    }
 
 
 def storage_bytes(node: Node) -> int:
@@ -133,79 +205,102 @@ def tensors_digest(host: Node) -> str:
     return blake3(repr(sorted(digests.items())).encode()).hexdigest()
 
 
-def measure(count: int, layers: int, steps: int, folder: Path) -> Run:
-    """Publish the steps from `count` nodes to one rollout host at another site."""
-    with tempfile.TemporaryDirectory(prefix="ps-", dir=folder) as root, LocalFleet(Path(root)) as fleet:
+def measure(trainer: str, count: int, base: Path, options: argparse.Namespace) -> Iterator[Run]:
+    """Publish the steps of each mode in turn, from `count` nodes to one rollout host at another site."""
+    steps, per_node = options.steps, RANKS_PER_NODE[trainer]
+    preload = [*PRELOAD, *["cpu_megatron"] * ("megatron" in options.trainers)]
+    with tempfile.TemporaryDirectory(prefix="ps-", dir=options.dir) as root, LocalFleet(Path(root)) as fleet:
         nodes = [fleet.add_head("trainers"), *(fleet.add(f"trainer{n}", "trainers") for n in range(1, count))]
         host = fleet.add("host", "rollouts")
-        with RankPool([node.home for node in nodes]) as ranks:
+        with RankPool([node.home for node in nodes for _ in range(per_node)], preload) as ranks:
+            node_of = {each.pid: number for number, each in enumerate(nodes)}
+            node_of |= {each.pid or 0: rank // per_node for rank, each in enumerate(ranks.processes)}
+            numbers = iter(range(len(options.modes) * (WARM_UP_STEPS + steps)))
 
-            def advance(number: int) -> list[tuple[Any, float]]:
-                ranks.run(step, number)
-                results = ranks.run(publish)
+            def advance(mode: str) -> list[tuple[Any, float, float, float]]:
+                ranks.run(step, number := next(numbers))
+                results = ranks.run(publish, mode)
                 if host.client.wait(STREAM, number + 1, 600) is None:
                     raise TimeoutError(f"the host did not get version {number + 1}")
                 return results
 
-            ranks.run(build, layers)
-            for number in range(WARM_UP_STEPS):
-                advance(number)
-            pids = {each.pid for each in nodes} | {each.pid or 0 for each in ranks.processes}
-            sent, cpu_s = traffic(pids), settled_cpu_s([*nodes, host])
-            results = [advance(WARM_UP_STEPS + number) for number in range(steps)]
-            cpu_s = (settled_cpu_s([*nodes, host]) - cpu_s) / steps
-            traffic_bytes = sum(size - sent.get(link, 0) for link, size in traffic(pids).items())
-        if count > 1 and not traffic_bytes:
-            raise RuntimeError("ss reports no byte counts on this system")
-        published = [each[0][0] for each in results]
-        return Run(
-            published[0].full_bytes,
-            sum(each.changed_fraction for each in published) / steps,
-            sum(each.patch_bytes for each in published) / steps,
-            traffic_bytes / steps,
-            [sum(each[rank][1] for each in results) / steps for rank in range(count)],
-            cpu_s[:-1].tolist(),
-            float(cpu_s[-1]),
-            list(map(storage_bytes, nodes)),
-            tensors_digest(host),
-        )
+            ranks.run(build, trainer, base)
+            for mode in options.modes:
+                for _ in range(WARM_UP_STEPS):
+                    advance(mode)
+                cpu_s, total, other = settled_cpu_s([*nodes, host]), loopback_bytes(), other_traffic(node_of)
+                results = [advance(mode) for _ in range(steps)]
+                cpu_s = (settled_cpu_s([*nodes, host]) - cpu_s) / steps
+                other_bytes = sum(size - other.get(link, 0) for link, size in other_traffic(node_of).items())
+                published = [each[0][0] for each in results]
+                held_s, rank_s, polled_s = np.array([[rank[1:] for rank in each] for each in results]).mean(0).T
+                yield Run(
+                    published[0].full_bytes,
+                    sum(each.changed_fraction for each in published) / steps,
+                    sum(each.patch_bytes for each in published) / steps,
+                    (loopback_bytes() - total - other_bytes) / steps if count > 1 else 0.0,
+                    float(held_s.max()),
+                    float(polled_s.max()),
+                    rank_s.reshape(count, per_node).sum(1).tolist(),
+                    cpu_s[:-1].tolist(),
+                    float(cpu_s[-1]),
+                    list(map(storage_bytes, nodes)),
+                    tensors_digest(host),
+                )
 
 
-def show(run: Run) -> None:
+def show(name: str, run: Run) -> None:
     """Print one run."""
     print(
-        f"{len(run.rank_cpu_s)} node(s): model {run.model_bytes / MIB:.0f} MiB, {run.changed_fraction:.2%} changed, "
-        f"patch {run.patch_bytes / 1e3:.0f} kB, {run.traffic_bytes / 1e3:.0f} kB between trainer nodes, "
-        f"rollout host {run.host_cpu_s:.3f} CPU s"
+        f"{name}, {len(run.rank_cpu_s)} node(s): model {run.model_bytes / MIB:.0f} MiB, "
+        f"{run.changed_fraction:.2%} changed, patch {run.patch_bytes / 1e3:.0f} kB, "
+        f"{run.traffic_bytes / 1e3:.0f} kB between trainer nodes, training thread {run.held_cpu_s:.3f} CPU s, "
+        f"training groups {run.polling_cpu_s:.3f} CPU s, rollout host {run.host_cpu_s:.3f} CPU s"
     )
     for node, (rank, daemon, size) in enumerate(zip(run.rank_cpu_s, run.daemon_cpu_s, run.storage_bytes, strict=True)):
-        print(f"  node {node}: rank {rank:.3f} + daemon {daemon:.3f} CPU s per step, {size / MIB:.0f} MiB", flush=True)
+        print(f"  node {node}: ranks {rank:.3f} + daemon {daemon:.3f} CPU s per step, {size / MIB:.0f} MiB", flush=True)
+
+
+def targets_of(name: str, one: Run, four: Run, *, with_storage: bool) -> Iterator[Target]:
+    """Yield the targets of one trainer and mode. Storage counts only before other modes have added to it."""
+    if one.tensors_digest != four.tensors_digest:
+        raise RuntimeError(f"{name}: one node and four gave the host different tensors")
+    yield Target(f"{name}: busiest node's CPU", four.busiest_cpu_s / one.busiest_cpu_s, 0.35, unit="x")
+    yield Target(f"{name}: traffic between trainer nodes", 100 * four.traffic_bytes / four.model_bytes, 2, unit="%")
+    yield Target(f"{name}: patch", four.patch_bytes / one.patch_bytes, 1.05, unit="x")
+    if with_storage:
+        yield Target(f"{name}: largest node's storage", max(four.storage_bytes) / one.storage_bytes[0], 0.35, unit="x")
 
 
 def main() -> int:
-    """Run both configurations and return the exit code."""
+    """Run every configuration and return the exit code."""
     parser = argparse.ArgumentParser(prog="bench_sharded", description=__doc__)
+    parser.add_argument("--trainers", nargs="+", choices=list(RANKS_PER_NODE), default=list(RANKS_PER_NODE))
+    parser.add_argument("--modes", nargs="+", choices=MODES, default=MODES)
     parser.add_argument("--mib", type=int, default=512, help="approximate size of the model in BF16")
-    parser.add_argument("--steps", type=int, default=8, help="measured steps")
-    parser.add_argument("--dir", type=Path, default=Path("/dev/shm"), help="needs room for 7 times the model")  # noqa: S108
+    parser.add_argument("--steps", type=int, default=6, help="measured steps of each mode")
+    parser.add_argument("--dir", type=Path, default=Path("/dev/shm"), help="needs room for 8 times the model")  # noqa: S108
     parser.add_argument("--json", type=Path, metavar="FILE")
     options = parser.parse_args()
     if options.steps < 1:
         parser.error("--steps must be at least 1")
-    layers = max(1, round((options.mib - 2 * EMBEDDING_MIB) / LAYER_MIB))
-    with termination_as_exit():
-        show(one := measure(1, layers, options.steps, options.dir))
-        show(four := measure(4, layers, options.steps, options.dir))
-    if one.tensors_digest != four.tensors_digest:
-        raise RuntimeError("the two runs gave the host different tensors")
+    layers = 2 * max(1, round((options.mib - 2 * EMBEDDING_MIB) / LAYER_MIB / 2))  # equal pipeline stages
+    runs: dict[str, dict[str, Run]] = {}
+    with termination_as_exit(), tempfile.TemporaryDirectory(prefix="ps-", dir=options.dir) as base:
+        write_base(Path(base), layers)
+        for trainer in options.trainers:
+            for key, count in (("one", 1), ("four", 4)):
+                for mode, run in zip(options.modes, measure(trainer, count, Path(base), options), strict=True):
+                    show(name := f"{trainer} {mode}", run)
+                    runs.setdefault(name, {})[key] = run
     targets = [
-        Target("busiest node's CPU", four.busiest_cpu_s / one.busiest_cpu_s, 0.35, unit="x"),
-        Target("largest node's storage", max(four.storage_bytes) / one.storage_bytes[0], 0.35, unit="x"),
-        Target("patch", four.patch_bytes / one.patch_bytes, 1.05, unit="x"),
-        Target("traffic between trainer nodes", 100 * four.traffic_bytes / four.model_bytes, 2, unit="%"),
+        target
+        for name, pair in runs.items()
+        for target in targets_of(name, **pair, with_storage=name.endswith(options.modes[0]))
     ]
     print(*targets, sep="\n")
-    return close({"one": asdict(one), "four": asdict(four)}, targets, options.json)
+    figures = {name: {key: asdict(run) for key, run in pair.items()} for name, pair in runs.items()}
+    return close(figures, targets, options.json)
 
 
 if __name__ == "__main__":
