@@ -2,6 +2,6 @@
 
 from __future__ import annotations
 
-from .slime import publish_weights, wait_for_weights
+from .slime import publish_from_shards, publish_weights, wait_for_weights
 
-__all__ = ["publish_weights", "wait_for_weights"]
+__all__ = ["publish_from_shards", "publish_weights", "wait_for_weights"]

@@ -6,19 +6,46 @@ hosts that run `patchswarm write-deltas`. docs/frameworks/slime.md lists the fla
 
 from __future__ import annotations
 
+import contextlib
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
-from ..client.errors import UnknownRouteError, UnknownStreamError, VersionNotReadyError
+from ..client.errors import LocalError, UnknownRouteError, UnknownStreamError, VersionNotReadyError
 from ..trainer.file_filter import files_below, is_delta
+from ..trainer.publisher import Publisher
 from ..trainer.slime.exporter import why_not_current
 from ..trainer.slime.format import folder_name, number_of
 from ..trainer.slime.reader import applied
+from ._shard_updater import Framework, install
 from .settings import Settings, global_rank, settings_of, wait_s
 
 _POLL_S: Final = 0.05
+_SLIME: Final = Framework("slime", "update_weight_from_disk_delta", ("update_weight_mode", "delta"), False)
+_MILES: Final = Framework(
+    "miles", "update_weight_from_distributed.delta", ("update_weight_transfer_mode", "disk-delta"), True
+)
+
+
+def publish_from_shards(args: Any) -> None:
+    """Make each weight update publish from every rank's shards. Name it in `--custom-megatron-init-path`.
+
+    No weight folder is written. The first update is labelled weight_v000001. Raises BadInputError if no stream is
+    named, or the run is not in delta mode.
+    """
+    framework = _MILES if hasattr(args, _MILES.mode[0]) else _SLIME
+    settings = settings_of(args)
+
+    def publish(publisher: Publisher, shards: Mapping[str, Any], number: int) -> None:
+        is_first, previous = publisher.last is None and global_rank() == 0, None
+        with contextlib.suppress(LocalError):  # the publish reports it, on every rank
+            previous = _latest_number(settings) if is_first else None
+        version = publisher.publish_model(shards, label=folder_name(number))
+        if is_first and version > 1 and (previous is None or number <= previous):
+            _announce_restart(settings, version)
+
+    install(framework, args, publish)
 
 
 def publish_weights(args: Any, version_dir: str, rollout_engines: Sequence[Any]) -> int | None:

@@ -37,6 +37,7 @@ class MegatronModel:
             raise BadInputError(f"{type(model).__name__} is not a Megatron-Core model, or a list of its chunks")
         self._bridge = bridge
         self._tasks: Sequence[Any] = ()
+        self._attributes: set[int] = set()
         self._conversion: LocalConversion | None = None
 
     def shards(self) -> dict[str, Any]:
@@ -64,8 +65,9 @@ class MegatronModel:
             if not all(self._tasks):  # older releases only print a warning
                 self._tasks = ()
                 raise BadInputError("megatron-bridge has no conversion for some parameters, which its warnings name")
-        return {
-            position: getattr(task.megatron_module, task.param_name.rpartition(".")[2], task.param_weight)
+            self._attributes = {at for at, task in enumerate(self._tasks) if _attribute(task) is task.param_weight}
+        return {  # moving a model between devices replaces its buffers, so they are looked up each time
+            position: _attribute(task) if position in self._attributes else task.param_weight
             for position, task in enumerate(self._tasks)
             if task.param_weight is not None
         }
@@ -79,6 +81,10 @@ class MegatronModel:
 
     def _unwrapped(self) -> list[Any]:
         return list(sys.modules["megatron.core.utils"].unwrap_model(self._chunks))
+
+
+def _attribute(task: Any) -> Any:
+    return getattr(task.megatron_module, task.param_name.rpartition(".")[2], None)
 
 
 @contextlib.contextmanager
