@@ -66,10 +66,11 @@ async def keep_registered(
         while True:
             changed = gate.changes()
             current = registration(status(), current, blocked=bool(gate.blocked))
-            try:
-                if identified is not None:
+            if identified is not None:
+                with contextlib.suppress(LocalError):  # until it succeeds, routers prefer the tunnel
                     identified(gateway_id(bytes.fromhex((await client.node()).node), url).hex())
                     identified = None
+            try:
                 try:
                     await client.register_gateway(name, current)
                 except InvalidRequestError:  # a daemon of an earlier release refuses the field
