@@ -29,6 +29,7 @@ from targets import Target, close
 
 from patchswarm.daemon.runtime.descriptors import raise_open_file_limit
 
+from .gateway import cpu_of
 from .soak_engine import SoakEngine, fingerprint
 
 STREAM = "soak"
@@ -126,6 +127,7 @@ class Soak:
         self.latest = 0
         self.preempted: list[dict[str, Any]] = []
         self.memory: dict[str, list[int]] = defaultdict(list)
+        self.cpu_s: dict[str, float] = {}
         self.generating: list[int] = []
         self._published: dict[bytes, int] = {}
         self._weights = np.random.default_rng(0).random(1 << 18, np.float32)
@@ -241,12 +243,15 @@ class Soak:
             kind = "dial-out" if host.dials_out else "direct"
             processes |= {f"{kind} host's daemon": [host.node.pid], f"{kind} host's gateway": [host.gateway.pid]}
         engines: set[SoakEngine] = set()
+        metered = processes | {"clients and engines": [os.getpid()]}
+        before_s = {name: sum(map(cpu_of, pids)) for name, pids in metered.items()}
         while self.goes_on:
             for name, pids in processes.items():
                 self.memory[name].append(sum(map(_resident_bytes, pids)))
             engines |= {host.engine for host in self.hosts}
             self.generating.append(sum(len(engine.streams) for engine in engines))
             await asyncio.sleep(1)
+        self.cpu_s = {name: sum(map(cpu_of, pids)) - before_s[name] for name, pids in metered.items()}
 
 
 async def _until(condition: Callable[[], bool], failure: str) -> None:
@@ -286,6 +291,8 @@ def report(soak: Soak) -> tuple[dict[str, Any], list[Target]]:
     print(f"{'resident MiB, by quarter':26}", *(f"{number:7}" for number in range(1, 5)), " 2nd to 4th")
     for name, each in memory.items():
         print(f"{name:26}", *(f"{mib:7.1f}" for mib in each), f"{growth[name]:+10.1f}%")
+    print("CPU seconds:", ", ".join(f"{name} {cpu_s:.1f}" for name, cpu_s in soak.cpu_s.items()))
+    print(f"load average of the machine: {os.getloadavg()[0]:.1f}")
     for fault, count in soak.tally.faults.most_common(10):
         print(f"{count} {fault}")
     targets = [
@@ -295,6 +302,7 @@ def report(soak: Soak) -> tuple[dict[str, Any], list[Target]]:
         Target("largest growth of a process's memory", max(growth.values()), GROWTH_PERCENT, unit="%"),
     ]
     figures = {"load": asdict(soak.load), "outcomes": dict(outcomes), "versions": soak.latest, "preempted": stops}
+    figures["cpu_s"] = soak.cpu_s
     return figures | {"generating": generating, "memory_mib": memory, "faults": dict(soak.tally.faults)}, targets
 
 

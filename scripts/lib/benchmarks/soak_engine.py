@@ -33,13 +33,22 @@ class SoakEngine(TokenEngine):
         """Return a protocol for one connection."""
         return _Connection(self)
 
-    def token(self, stream: asyncio.Transport) -> None:
-        """Send a stream its next token, unless the engine is paused."""
-        if self.paused or stream.is_closing():
-            return
-        left = self.streams[stream] = self.streams[stream] - 1
-        reason = b"null" if left else b'"length"'
-        data = b'data: {"choices":[{"index":0,"text":"w%d","finish_reason":%b}]}\n\n' % (self.weights, reason)
+    async def run(self) -> None:
+        """Make tokens until cancelled. Late steps are made up for, so a busy machine does not lengthen generations."""
+        loop = asyncio.get_running_loop()
+        made_s = loop.time()
+        while True:
+            await asyncio.sleep(made_s + self.step_s - loop.time())
+            steps = max(1, int((loop.time() - made_s) / self.step_s))
+            made_s += steps * self.step_s
+            for stream in [] if self.paused else list(self.streams):
+                if not stream.is_closing():
+                    self._send(stream, min(steps, self.streams[stream]))
+
+    def _send(self, stream: asyncio.Transport, tokens: int) -> None:
+        left = self.streams[stream] = self.streams[stream] - tokens
+        event = b'data: {"choices":[{"index":0,"text":"w%d","finish_reason":%b}]}\n\n'
+        data = event % (self.weights, b"null") * (tokens - 1) + event % (self.weights, b"null" if left else b'"length"')
         if not left:
             del self.streams[stream]
             data += b"data: [DONE]\n\n"
