@@ -55,7 +55,7 @@ def placeholders(*importers: str) -> Iterator[None]:
                 raise
             return _Placeholder(name, (), {})
 
-    builtins.__import__ = lenient  # type: ignore[assignment]
+    builtins.__import__ = lenient
     try:
         yield
     finally:

@@ -185,7 +185,7 @@ def check_name(dotted):
         if not rest:
             return
         if spec.origin and re.search(
-            rf"^(?:async )?(?:def|class) {rest[0]}\b|^{rest[0]}\b.* = |^    {rest[0]},|import {rest[0]}\b",
+            rf"^(?:async )?(?:def|class) {rest[0]}\b|^{rest[0]}\b.* = |^    {rest[0]},|import (?:\w+, )*{rest[0]}\b",
             Path(spec.origin).read_text(),
             re.MULTILINE,
         ):

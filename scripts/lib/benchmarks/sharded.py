@@ -127,7 +127,7 @@ def step(job: Any, number: int) -> None:
     for name, shards in job.shards.items():
         for shard in shards:
             width, (row, column) = shard.shape[-1], (0, *shard.offsets)[-2:]
-            for rows in torch.atleast_2d(shard.local).split(PERIOD // width):
+            for rows in (shard.local if shard.local.ndim > 1 else shard.local[None]).split(PERIOD // width):
                 start = (zlib.crc32(name.encode()) + row * width + column) % PERIOD
                 rows.copy_(twice.as_strided(rows.shape, (width, 1), start))
                 row += len(rows)
