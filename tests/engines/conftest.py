@@ -31,6 +31,7 @@ ARGUMENTS = {
     "vllm-dense": '--enable-lora --max-lora-rank 8 --weight-transfer-config {"backend":"patchswarm"}',
     "vllm-noplugin": "",
     "vllm-moe": "",
+    "vllm-moe-routing": "--enable-return-routed-experts",
     "vllm-fp8": "",
     "vllm-blockfp8": "",
     "vllm-tp2": "--tensor-parallel-size 2",
@@ -47,6 +48,7 @@ ARGUMENTS = {
     "sglang-noplugin": "",
     "sglang-lora": "--enable-lora --max-lora-rank 8 --lora-target-modules o_proj",
     "sglang-moe": "",
+    "sglang-moe-routing": "--enable-return-routed-experts",
     "sglang-tp2": "--tp-size 2",
     "vllm-requantizing": "",
     "vllm-caching": "",
@@ -75,7 +77,7 @@ KERNELS = ("requantizing", "caching")
 """Variants of the block-FP8 test kernel that behave as some GPU kernels do."""
 
 NEED_ENGINES = ["test_real.py", "test_families.py", "test_data_parallel.py", "test_drafts.py", "test_layouts.py"]
-NEED_ENGINES += ["test_preemption.py"]
+NEED_ENGINES += ["test_preemption.py", "test_verl_requests.py"]
 collect_ignore = [] if REAL else [*NEED_ENGINES, "test_serve.py"]
 
 

@@ -19,7 +19,7 @@ from local_fleet import CommandError, Node
 from ray_isolation import ray_environment
 from safetensors.torch import load_file
 
-from .checks import TIMEOUT_S, Checks
+from .checks import Checks
 from .cluster import STREAM, Cluster
 
 HERE: Final = Path(__file__).parent
@@ -27,6 +27,7 @@ TOPICS: Final = ("foxes", "jazz", "the sea", "chess", "volcanoes", "bread", "tra
 ROLLOUT: Final = "actor_rollout_ref.rollout"
 STALENESS_LIMIT: Final = 2
 RESUME_STEP: Final = 3
+_SILENCE_S: Final = 1800.0
 
 _GRPO: Final = f"""
     algorithm.adv_estimator=grpo data.train_batch_size=2 data.max_prompt_length=96 data.max_response_length=16
@@ -54,7 +55,7 @@ _ASYNC: Final = f"""
     trainer.v1.trainer_mode=separate_async {ROLLOUT}.nnodes=1 {ROLLOUT}.checkpoint_engine.backend=patchswarm_fleet
     +{ROLLOUT}.engine_kwargs.patchswarm.blocking=False trainer.v1.separate_async.parameter_sync_step=2
     trainer.v1.sampler.max_off_policy_threshold={STALENESS_LIMIT} trainer.v1.separate_async.num_warmup_batches=2
-    data.train_batch_size=4 data.max_response_length=80 actor_rollout_ref.actor.optim.lr=1e-4
+    data.train_batch_size=4 data.max_response_length=80 actor_rollout_ref.actor.optim.lr=1e-5
     {ROLLOUT}.enable_rollout_routing_replay=True {ROLLOUT}.moe_load_balance_metrics_interval=1
     {ROLLOUT}.agent.default_agent_loop=tool_agent {ROLLOUT}.multi_turn.enable=True {ROLLOUT}.multi_turn.format=always
     {ROLLOUT}.multi_turn.function_tool_path={HERE}/verl_tool.py {ROLLOUT}.multi_turn.max_assistant_turns=2
@@ -142,8 +143,8 @@ class _Run:
                 self._reported_s = time.monotonic()
                 while job.poll() is None and self._error is None:
                     server.handle_request()
-                    if time.monotonic() > self._reported_s + TIMEOUT_S:
-                        raise CommandError(f"verl has made no progress for {TIMEOUT_S:g} s; see {log}")
+                    if time.monotonic() > self._reported_s + _SILENCE_S:
+                        raise CommandError(f"verl has made no progress for {_SILENCE_S:g} s; see {log}")
             finally:
                 with contextlib.suppress(ProcessLookupError):
                     os.killpg(job.pid, signal.SIGKILL)
