@@ -203,7 +203,7 @@ class Node:
         self._lifecycle = StreamLifecycle(self, context, pins)
         self.service.history, self.service.lifecycle = self._history, self._lifecycle
         self.service.hosts = hosts
-        self._routing = hosts.routing
+        self._routing, self._gateway_problems = hosts.routing, hosts.problems
         # The trainer waits for its nodes to encode, so they use as many cores as a head does.
         encoding = replace(context, threads=config.limits.threads_of(len(os.sched_getaffinity(0)), is_head=True))
         self._trainer = TrainerNode(encoding, config, chunks.with_name("shares"), self.replica, self._make_way)
@@ -342,10 +342,10 @@ class Node:
             await self._anchors[stream].before_publish()
 
     def _problems(self) -> list[str]:
-        """Return what is wrong with the mirror, the streams' bases and the tunnels."""
+        """Return what is wrong with the mirror, the streams' bases, the gateways and the tunnels."""
         retained = self.config.storage.retain_versions
         bases = [f"stream {name}: {what}" for name, each in self._anchors.items() if (what := each.problem(retained))]
-        return (self._mirroring.problems() if self._mirroring is not None else []) + bases + self._routing.problems()
+        return (self._mirroring.problems() if self._mirroring is not None else []) + bases + self._gateway_problems()
 
     def _take(self, effect: LocalEffect) -> None:
         """Handle an effect of the swarm that concerns this host."""

@@ -118,9 +118,10 @@ def serve(
     """
     from ..config.schema import Config, Gateway
     from ..gateway.main import configured
+    from ..runtime._ports import require_free
     from ..serve import _base, _main
     from ..serve._engine import EngineSettings
-    from ..serve._engine_command import EngineCommand
+    from ..serve._engine_command import HOST, EngineCommand
     from ..telemetry import logs
 
     if not gateway_listen:
@@ -140,9 +141,11 @@ def serve(
 
     # All that can be refused comes before the join, which may spend a token's only use.
     config = connect.config_of(home) if home.is_initialised() else Config()
-    adapters = bool(gateway_config(config, home.root).adapters)
-    command = EngineCommand.of(engine, engine_env, arguments, name=stream, adapters=adapters)
+    early = gateway_config(config, home.root)
+    command = EngineCommand.of(engine, engine_env, arguments, name=stream, adapters=bool(early.adapters))
     source = _base.parse(base, command.program.parent) if base else None
+    require_free(*early.listen, "--gateway-listen")
+    require_free(HOST, engine_port, "--engine-port")
     logs.configure(config.log.level, "json" if as_json else config.log.format)
 
     if home.is_initialised():

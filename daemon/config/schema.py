@@ -270,7 +270,9 @@ class Gateway(Section, frozen=True):
     drain_s: Annotated[Seconds, _doc("Seconds that running requests may delay an update before they are aborted.")] = (
         120.0
     )
-    load_timeout_s: Annotated[Seconds, _doc("Longest time that the engine may take to load a version.")] = 600.0
+    load_timeout_s: Annotated[
+        Seconds, _doc("Longest time that the engine may take to load a version, and under 'serve' may hang.")
+    ] = 600.0
     read_timeout_s: Annotated[
         Seconds, _doc("Seconds that the engine may send nothing for a request, which then gets 504 and is aborted.")
     ] = 14400.0

@@ -16,6 +16,7 @@ _MAX_REPLY_BYTES: Final = 64 * 1024
 _STATUS: Final = re.compile(rb"HTTP/1\.\d +(\d{3})\b")
 _ADVICE: Final = {
     403: "; it may allow CONNECT only to some hosts or ports, such as 443",
+    401: "; put a valid user and password into the proxy's URL",
     407: "; put a valid user and password into the proxy's URL",
 }
 

@@ -317,7 +317,9 @@ async def _enroll_anywhere(
             failures.append(error)
     if all(isinstance(each, UnreachableError) for each in failures):
         remedy = _SEE
-        if not node.proxy and (variable := environment_variable()):
+        if node.proxy:
+            remedy = "check --proxy, and that the proxy can reach the head's port"
+        elif variable := environment_variable():
             remedy = f'if the way out is a proxy, pass --proxy "${variable}"; otherwise {_SEE}'
         raise UnreachableError("; ".join(each.args[0] for each in failures), remedy=remedy)
     remedy = next(each.remedy for each in failures if isinstance(each, RefusedError))

@@ -100,7 +100,9 @@ class LocalBase:
             self._tried.discard(transition.attempt)  # the base was not compared, so try again
             raise
         except StorageError as error:
-            _log.info("local base does not match", stream=self._stream, version=transition.version, reason=str(error))
+            _log.info(
+                "local base is not an exact copy", stream=self._stream, version=transition.version, reason=str(error)
+            )
             return False
         _log.info("local base matches", stream=self._stream, version=transition.version, base=str(path))
         return True

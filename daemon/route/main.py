@@ -16,6 +16,7 @@ from ..client.aio_client import AsyncClient
 from ..client.errors import ForbiddenError, LocalError, UnknownRouteError
 from ..client.fleet import RouterRegistration, Tunnels
 from ..gateway._router_stop import tag_of
+from ..runtime._ports import require_free
 from ..runtime._signals import on_stop
 from ._api import FleetApi, Target
 from ._identity import identify
@@ -159,6 +160,8 @@ async def route(
         if not can_drain:
             task.cancel()
 
+    if admin_socket is None:
+        require_free(*config.listen, "--listen")
     on_stop(stop, task.cancel)
     haproxy = contextlib.nullcontext(Haproxy(admin_socket, config.ca_file)) if admin_socket else run_haproxy(config)
     with contextlib.suppress(asyncio.CancelledError):

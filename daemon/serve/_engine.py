@@ -72,6 +72,7 @@ class _End:
     why: str
     planned: bool = False
     hopeless: bool = False
+    remedy: str = EngineStartError.remedy
 
 
 @contextlib.contextmanager
@@ -119,7 +120,9 @@ class EngineSupervisor:
                 raise EngineStartError(f"{self._settings.command.kind} cannot start: {end.why}")
             if failed_starts >= self._settings.max_starts:
                 times = "" if failed_starts == 1 else f" {failed_starts} times in a row"
-                raise EngineStartError(f"{self._settings.command.kind} failed to start{times}: {end.why}")
+                raise EngineStartError(
+                    f"{self._settings.command.kind} failed to start{times}: {end.why}", remedy=end.remedy
+                )
             if not end.planned:
                 failures = 1 if since_s is not None and time.monotonic() - since_s > _STABLE_S else failures + 1
                 delay_s = doubled(_RESTART_S, failures - 1, _MAX_RESTART_S)
@@ -157,7 +160,10 @@ class EngineSupervisor:
                 await self._wait_until_healthy()
                 await self._updater.engine_started(lease, files, holds)
         except TimeoutError:
-            return _End(f"it was not ready within {format_duration(self._settings.start_timeout_s)} (--start-timeout)")
+            return _End(
+                f"it was not ready within {format_duration(self._settings.start_timeout_s)}",
+                remedy="raise --start-timeout",
+            )
         except EngineGoneError as error:
             return _End(error.args[0])
         except VersionRefusedError as error:

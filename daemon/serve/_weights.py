@@ -45,7 +45,7 @@ async def lease_current(
                 if goal.is_reached(status):
                     return await holds.enter_async_context(client.lease(stream, attached=True))
             except UnknownStreamError:
-                tell(f"waiting for the first version of stream {stream}", False)
+                tell(f"waiting for the first version of stream {stream}{await _other_streams(client, stream)}", False)
             except NotRunningError:
                 tell("waiting for the daemon", False)
             except LocalError as error:
@@ -56,6 +56,14 @@ async def lease_current(
                     show(status.progress.stage, status.progress.done_bytes, status.progress.total_bytes)
                 tell(_describe(status), status.progress is not None)
             await asyncio.sleep(_POLL_S)
+
+
+async def _other_streams(client: AsyncClient, stream: str) -> str:
+    """Name the streams that exist, in case this one is misspelled."""
+    with contextlib.suppress(LocalError):
+        if names := [each.stream for each in await client.streams() if each.stream != stream]:
+            return f"; so far the cluster has only {', '.join(names[:8])}"
+    return ""
 
 
 class _Goal:

@@ -93,6 +93,10 @@ class FleetService:
             return Tunnels()
         return await self.routing.put(name, router)
 
+    def problems(self) -> list[str]:
+        """Return what is wrong with this host's gateways and tunnels."""
+        return [*self._gateways.problems(), *self.routing.problems()]
+
     def _tunneled(self) -> dict[str, LocalGateway]:
         return {gateway_id(self._driver.node, url).hex(): each for url, each in self._gateways.local().items()}
 
@@ -175,7 +179,11 @@ class FleetService:
         )
         if count.met:
             return result
-        raise BarrierTimeoutError(timeout_message(result, latest[1] if latest else None), **msgspec.to_builtins(result))
+        known = self._streams()
+        others = f"; the cluster has only {', '.join(known)}" if known and result.stream not in known else ""
+        raise BarrierTimeoutError(
+            timeout_message(result, latest[1] if latest else None) + others, **msgspec.to_builtins(result)
+        )
 
     def owned(self) -> list[FleetStatus]:
         """List the hosts of the streams published here, without waiting.

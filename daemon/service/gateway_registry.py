@@ -84,6 +84,11 @@ class GatewayRegistry:
         """Return why a gateway refused the stream's newest version, or ""."""
         return next((each.refusals[stream] for each in self._live().values() if stream in each.refusals), "")
 
+    def problems(self) -> list[str]:
+        """Return what is wrong with each gateway or its engine."""
+        reports = (report for each in self._live().values() for report in each.streams.values())
+        return sorted({f"gateway {report.url}: {report.problem}" for report in reports if report.problem})
+
     def has_worker(self) -> bool:
         """Return whether this host is part of an engine whose gateway runs elsewhere."""
         return any(each.worker for each in self._live().values())

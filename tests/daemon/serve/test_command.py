@@ -46,7 +46,14 @@ async def generated(serve):
 
 @pytest.fixture
 def common(root):
-    return "--stream", "qwen", "--engine-env", stand_in_engine.install(root / "env"), "--home", root / "host"
+    return (
+        "--stream",
+        "qwen",
+        "--engine-env",
+        stand_in_engine.install(root / "env"),
+        "--home",
+        root / "host",
+    )
 
 
 @pytest.fixture
@@ -128,6 +135,7 @@ async def test_a_new_config_restarts_the_engine_and_a_version_during_the_start_i
         await publish(head, root, 3, {"rope_theta": 2})
         status, answer = await serve.ask("/v1/completions", REQUEST)
         assert (status, "starting sglang on version 2" in answer["error"]["message"]) == (503, True)
+        await serve.until(lambda: any(each.startswith("gateway http") for each in head.node._problems()))
         hold.unlink()
         moves = (await serve.serving(3, starts=2))["moves"]
         assert [(move["method"], move["version"]) for move in moves] == [("start", 1), ("start", 2), ("full", 3)]
@@ -183,6 +191,27 @@ def test_bad_input_is_refused_before_the_token_is_spent(root, common, monkeypatc
     line = ["serve", *map(str, common), "--join", "unread", "--site", "b", "--engine", "vllm", *more]
     result = CliRunner().invoke(main, line)
     assert (result.exit_code, said in result.output) == (Exit.BAD_INPUT, True), result.output
+
+
+@pytest.mark.parametrize("option", ["--gateway-listen", "--engine-port"])
+def test_a_port_that_is_in_use_is_refused_before_the_token_is_spent(common, option):
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        value = ("" if option == "--engine-port" else "127.0.0.1:") + str(taken.getsockname()[1])
+        line = ["serve", *map(str, common), "--join", "unread", "--site", "b", "--engine", "vllm"]
+        line += ["--gateway-listen", "127.0.0.1:0", option, value]
+        result = CliRunner().invoke(main, line)
+    assert (result.exit_code, f"choose another {option}" in result.output) == (Exit.IN_USE, True), result.output
+
+
+async def test_a_start_that_takes_too_long_names_the_limit_and_a_misspelled_stream_names_the_others(head, root, beside):
+    (root / "hold").touch()
+    await publish(head, root, 1)
+    async with beside("--engine", "vllm", "--stream", "qwem") as serve:
+        await serve.until(lambda: "first version of stream qwem; so far the cluster has only qwen" in serve.log)
+    limits = "--start-timeout", "1s", "--max-starts", "1"
+    async with beside("--engine", "vllm", *limits, "--", "--hold", root / "hold") as serve:
+        assert await serve.ended() == Exit.ENGINE
+    assert "not ready within 1 s; raise --start-timeout" in serve.log
 
 
 async def test_joining_needs_a_token_of_the_homes_own_cluster_and_a_site(head, root, common):
