@@ -22,7 +22,6 @@ from typing import Any
 
 import aiohttp
 import numpy as np
-import uvloop
 from local_fleet import COMMAND, CommandError, LocalFleet, Node, clean_environment, free_port, termination_as_exit
 from safetensors.numpy import save_file
 from targets import Target, close
@@ -338,7 +337,8 @@ def main() -> int:
     with termination_as_exit(), tempfile.TemporaryDirectory(prefix="ps-soak-") as scratch:
         root = (options.keep or Path(scratch)).absolute()
         root.mkdir(exist_ok=True, parents=True)
-        soak = uvloop.run(bench(load, root))
+        # Not uvloop: it accepts one connection per turn of the loop, so the engines would lag whenever a turn is long.
+        soak = asyncio.run(bench(load, root))
     return close(*report(soak), options.json)
 
 
