@@ -100,7 +100,8 @@ SHELL = {
     },
     "docs/frameworks/verl.md": {
         "patchswarm route": Read("runs until stopped", ("tests/daemon/route/test_haproxy.py",)),
-        "export PATCHSWARM_GATEWAY_TOKEN": Read("needs vLLM or verl", ("scripts/lib/demo_rl/verl_run.py",)),
+        "export PATCHSWARM_GATEWAY_TOKEN=SECRET\npatchswarm": Read("needs vLLM", ("scripts/lib/demo_rl/cluster.py",)),
+        "export PATCHSWARM_GATEWAY_TOKEN=SECRET\npython3": Read("needs verl", ("scripts/lib/demo_rl/verl_run.py",)),
         "python3 -m verl": Read("needs verl", ("tests/daemon/integrations/test_on_ray.py",)),
     },
     "docs/gateway.md": {

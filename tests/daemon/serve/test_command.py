@@ -46,14 +46,7 @@ async def generated(serve):
 
 @pytest.fixture
 def common(root):
-    return (
-        "--stream",
-        "qwen",
-        "--engine-env",
-        stand_in_engine.install(root / "env"),
-        "--home",
-        root / "host",
-    )
+    return ("--stream", "qwen", "--engine-env", stand_in_engine.install(root / "env"), "--home", root / "host")
 
 
 @pytest.fixture
