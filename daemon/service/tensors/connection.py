@@ -4,18 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import fcntl
-import os
 import socket
 from typing import Final, TypeVar
 
 import msgspec
 
 from ....protocol.errors import MessageError
-from ....protocol.sharding.records import BATCH_BYTES
-from ....storage.memory_map import map_array
 from ...client.errors import UnavailableError
 from ...trainer.transport.messages import LENGTH_BYTES, MAX_MESSAGE_BYTES, REVISION, Message, Request, frame
+from ._shared_memory import SharedMemory
 
 M = TypeVar("M", bound=Message)
 
@@ -23,27 +20,28 @@ _DECODER: Final = msgspec.msgpack.Decoder(Request)
 
 
 class Connection:
-    """Shares `buffers` buffers with the client. Raises OSError if the client has gone."""
+    """Shares `memory`, or else `buffers` new buffers, with the client. Raises OSError if the client has gone."""
 
-    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, buffers: int) -> None:
+    def __init__(
+        self,
+        reader: asyncio.StreamReader,
+        writer: asyncio.StreamWriter,
+        buffers: int,
+        memory: SharedMemory | None = None,
+    ) -> None:
         self.timeout_s: float | None = None
         self._reader = reader
         self._writer = writer
         self._frames: asyncio.Queue[bytes] = asyncio.Queue()
-        descriptor = os.memfd_create("patchswarm-tensors", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
-        try:
-            os.ftruncate(descriptor, buffers * BATCH_BYTES)
-            fcntl.fcntl(descriptor, fcntl.F_ADD_SEALS, fcntl.F_SEAL_SHRINK | fcntl.F_SEAL_GROW | fcntl.F_SEAL_SEAL)
-            self.buffers = list(map_array(descriptor, buffers * BATCH_BYTES, writable=True).reshape(buffers, -1))
-            with socket.fromfd(writer.get_extra_info("socket").fileno(), socket.AF_UNIX, socket.SOCK_STREAM) as raw:
-                self.side, theirs = socket.socketpair()
-                """Carries the sockets on which kernels request blocks, for a client that asks for them."""
-                with theirs, contextlib.ExitStack() as on_failure:
-                    on_failure.enter_context(self.side).setblocking(False)
-                    socket.send_fds(raw, [REVISION], [descriptor, theirs.fileno()])
-                    on_failure.pop_all()
-        finally:
-            os.close(descriptor)
+        self.memory = memory or SharedMemory(buffers)
+        self.buffers = self.memory.buffers
+        with socket.fromfd(writer.get_extra_info("socket").fileno(), socket.AF_UNIX, socket.SOCK_STREAM) as raw:
+            self.side, theirs = socket.socketpair()
+            """Carries the sockets on which kernels request blocks, for a client that asks for them."""
+            with theirs, contextlib.ExitStack() as on_failure:
+                on_failure.enter_context(self.side).setblocking(False)
+                socket.send_fds(raw, [REVISION], [self.memory.descriptor, theirs.fileno()])
+                on_failure.pop_all()
 
     async def read_until_closed(self, limit_bytes: int = MAX_MESSAGE_BYTES) -> None:
         """Queue incoming messages until the client disconnects or sends more than the protocol allows."""

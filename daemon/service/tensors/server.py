@@ -31,6 +31,7 @@ from ...client.schemas import PublishProgress
 from ...errors import ConfigError, ConflictError, InUseError, NotRisingError
 from ...trainer.transport import messages
 from ..views import publish_result
+from ._shared_memory import SpareMemory
 from .connection import Connection
 from .memory_source import MemorySource
 from .sharded_session import BATCHES_AT_ONCE, ShardedSessions
@@ -54,6 +55,7 @@ class TensorServer:
         self._buffers = max(
             2, min(BATCHES_AT_ONCE * max(context.threads, 2), MAX_BUFFERS, context.memory_limit // (2 * BATCH_BYTES))
         )
+        self._spare = SpareMemory(self._buffers)
         self._clients: set[asyncio.Task[None]] = set()
 
     @contextlib.asynccontextmanager
@@ -61,6 +63,7 @@ class TensorServer:
         """Listen while the context lasts. If the socket cannot be created, trainers stage files instead."""
         path = messages.socket_path(self._local.socket)
         async with contextlib.AsyncExitStack() as stack:
+            stack.callback(self._spare.close)
             stack.push_async_callback(self._disconnect_all)
             try:
                 await stack.enter_async_context(serving_unix(path, self._local.mode_bits, self._accepting))
@@ -85,11 +88,13 @@ class TensorServer:
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Serve one client. Its disconnection cancels the work."""
-        with contextlib.closing(writer):
+        with contextlib.closing(writer), contextlib.ExitStack() as stack:
             if writer.is_closing():
                 return
             try:
-                allowed, connection = self._may_publish(writer), Connection(reader, writer, self._buffers)
+                client, allowed = _credentials(writer), self._may_publish(writer)
+                stack.callback(self._spare.give_back, client, memory := self._spare.take(client))
+                connection = Connection(reader, writer, self._buffers, memory)
             except OSError as error:
                 _log.info("could not share memory with a trainer", reason=str(error))
                 return
@@ -165,8 +170,13 @@ class TensorServer:
 
 
 def _user(writer: asyncio.StreamWriter) -> int:
+    return _credentials(writer)[1]
+
+
+def _credentials(writer: asyncio.StreamWriter) -> tuple[int, ...]:
+    """Return the client's process, user and group. The process is 0 if it is in another PID namespace."""
     peer = writer.get_extra_info("socket").getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
-    return int(_CREDENTIALS.unpack(peer)[1])
+    return _CREDENTIALS.unpack(peer)
 
 
 def _as_local(error: Exception) -> LocalError:

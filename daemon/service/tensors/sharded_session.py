@@ -86,6 +86,7 @@ class ShardedSessions:
             if assembly is not None and start.numberings:
                 await assembly.announce(start.mode, start.numberings)
             await _encode(connection, part, batches)
+            connection.memory.is_worth_keeping = True
             connection.send(messages.Encoded(await part.chunk_counts()))
             seal = await connection.receive(messages.Seal)
             connection.send(messages.Sealed(await part.seal(seal.firsts, self.node_key, streamed=seal.streamed)))

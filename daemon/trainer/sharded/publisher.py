@@ -8,6 +8,7 @@ the background from a copy of what each rank has to read.
 from __future__ import annotations
 
 import contextlib
+import mmap
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -104,6 +105,7 @@ class ShardedPublisher:
         self._socket = socket
         self._group: RankGroup | None = None
         self._had_daemon = False
+        self._mappings: dict[tuple[int, int], mmap.mmap] = {}
 
     def publish(self, job: Job) -> PublishResult:
         """Publish one version. Raises ShardedPublishError or BadInputError, on every rank."""
@@ -131,10 +133,10 @@ class ShardedPublisher:
     def connect(self, timeout_s: float, *, wait: bool = True) -> Channel:
         """Connect to the daemon, and with `wait` outlast a restart. Raises LocalError."""
         if not wait:
-            return Channel(self._socket, self.stream, timeout_s)
+            return Channel(self._socket, self.stream, timeout_s, self._mappings)
         wait_s = min(self.retry_s, timeout_s) if self._had_daemon else 0.0
         self._had_daemon = False
-        channel = retrying(lambda: Channel(self._socket, self.stream, timeout_s), wait_s)
+        channel = retrying(lambda: Channel(self._socket, self.stream, timeout_s, self._mappings), wait_s)
         self._had_daemon = True
         return channel
 

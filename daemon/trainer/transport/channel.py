@@ -33,10 +33,17 @@ class Channel:
     """One connection. Closing it abandons a publish that is not committed.
 
     `timeout_s` bounds each wait for the daemon. Every method raises LocalError: the daemon's own, or
-    ConnectionLostError. The constructor also raises NoChannelError.
+    ConnectionLostError. The constructor also raises NoChannelError. `mappings` keeps the last mapping, by its file's
+    identity, for the next channel: the daemon may offer the same memory again.
     """
 
-    def __init__(self, api_socket: Path | None, stream: str, timeout_s: float | None) -> None:
+    def __init__(
+        self,
+        api_socket: Path | None,
+        stream: str,
+        timeout_s: float | None,
+        mappings: dict[tuple[int, int], mmap.mmap] | None = None,
+    ) -> None:
         if api_socket is None:
             raise NoChannelError("shared memory needs the daemon's unix socket", remedy="use the daemon's Unix socket")
         self._path = socket_path(api_socket.resolve())
@@ -46,7 +53,7 @@ class Channel:
             self._socket = stack.enter_context(socket.socket(socket.AF_UNIX))
             self._socket.settimeout(timeout_s)
             self._side: socket.socket | None = None
-            self.memory = memory = self._connect(stack)
+            self.memory = memory = self._connect(stack, {} if mappings is None else mappings)
             """All buffers, one after another."""
             self.buffers = [memory[at : at + BATCH_BYTES] for at in range(0, len(memory), BATCH_BYTES)]
             self.welcome = self.call(Hello(stream, timeout_s and 3 * timeout_s), Welcome)
@@ -134,7 +141,7 @@ class Channel:
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def _connect(self, stack: contextlib.ExitStack) -> memoryview:
+    def _connect(self, stack: contextlib.ExitStack, mappings: dict[tuple[int, int], mmap.mmap]) -> memoryview:
         try:
             self._socket.connect(os.fspath(self._path))
         except OSError as error:
@@ -146,7 +153,11 @@ class Channel:
                 raise NoChannelError(f"the daemon at {self._path} offers no shared memory to this release")
             if len(descriptors) > 1:
                 self._side = stack.enter_context(socket.socket(fileno=descriptors.pop()))
-            return memoryview(mmap.mmap(descriptors[0], 0))
+            status = os.fstat(descriptors[0])
+            if (identity := (status.st_dev, status.st_ino)) not in mappings:
+                mappings.clear()
+                mappings[identity] = mmap.mmap(descriptors[0], 0)
+            return memoryview(mappings[identity])
         finally:
             for descriptor in descriptors:
                 os.close(descriptor)
