@@ -144,7 +144,7 @@ def serve(
     early = gateway_config(config, home.root)
     command = EngineCommand.of(engine, engine_env, arguments, name=stream, adapters=bool(early.adapters))
     source = _base.parse(base, command.program.parent) if base else None
-    require_free(*early.listen, "--gateway-listen")
+    require_free(early.listen[0], early.listen[1], "--gateway-listen")
     require_free(HOST, engine_port, "--engine-port")
     logs.configure(config.log.level, "json" if as_json else config.log.format)
 

@@ -102,7 +102,8 @@ SHELL = {
         "patchswarm route": Read("runs until stopped", ("tests/daemon/route/test_haproxy.py",)),
         "export PATCHSWARM_GATEWAY_TOKEN=SECRET\npatchswarm": Read("needs vLLM", ("scripts/lib/demo_rl/cluster.py",)),
         "export PATCHSWARM_GATEWAY_TOKEN=SECRET\npython3": Read("needs verl", ("scripts/lib/demo_rl/verl_run.py",)),
-        "python3 -m verl": Read("needs verl", ("tests/daemon/integrations/test_on_ray.py",)),
+        "python3 -m verl.trainer.main_ppo ...": Read("needs verl", ("scripts/lib/demo_rl/verl_run.py",)),
+        "python3 -m verl.trainer.main_ppo \\": Read("needs verl", ("tests/daemon/integrations/test_on_ray.py",)),
     },
     "docs/gateway.md": {
         "patchswarm gateway --engine sglang": Run(),
