@@ -97,12 +97,12 @@ async def hold(head: Node, host: Node, endpoint: int, requests: int, size_bytes:
     return failures.total()
 
 
-async def tokens(head: Node, host: Node, endpoint: int, load: Load) -> dict[str, float]:
+async def tokens(head: Node, direct: Node, tunneled: Node, endpoint: int, load: Load) -> dict[str, float]:
     """Return the tokens' median age in ms on both paths, and each daemon's CPU time per token in the tunnel."""
     engine, figures = TokenEngine(load.rate, together=True), {}
     server = await asyncio.get_running_loop().create_server(engine.connection, "127.0.0.1", 0, backlog=1024)
     clock = asyncio.create_task(engine.run())
-    for path in ("direct", "tunnel"):
+    for path, host in (("direct", direct), ("tunnel", tunneled)):
         async with registered(head, host, server.sockets[0].getsockname()[1], tunnel=path == "tunnel"):
             before_s = cpu_of(host.pid)
             result = await round_of(endpoint, head.pid, load)
@@ -117,6 +117,11 @@ async def bench(root: Path, requests: int, load: Load) -> dict[str, float]:
     """Start everything, measure, stop everything."""
     with LocalFleet(root) as fleet:
         head, host, port = fleet.add_head(), fleet.add("host", "eu-west/b"), free_port()
+        # The stand-ins do not identify themselves, so the router would prefer a tunnel to them.
+        direct = fleet.add("direct", "eu-west/b", start=False)
+        config = direct.home / "config.toml"
+        config.write_text(config.read_text().replace("[node]\n", "[node]\ntunnel = false\n"))
+        direct.start()
         (root / "checkpoint").mkdir()
         save_file({"w": np.zeros(1024, np.float32)}, root / "checkpoint" / "model.safetensors")
         head.publish(root / "checkpoint", STREAM)
@@ -124,7 +129,7 @@ async def bench(root: Path, requests: int, load: Load) -> dict[str, float]:
         arguments = ("route", "--stream", STREAM, "--listen", f"127.0.0.1:{port}", "--home", head.home)
         with running("prlimit", limit, COMMAND, *arguments) as route:
             await asyncio.to_thread(first_line, route, "router ready")
-            figures = {"idle_mib": haproxy_mib(route.pid)} | await tokens(head, host, port, load)
+            figures = {"idle_mib": haproxy_mib(route.pid)} | await tokens(head, direct, host, port, load)
             figures["failed"] = await hold(head, host, port, requests, 100)
             figures["small_mib"] = haproxy_mib(route.pid)
             figures["failed"] += await hold(head, host, port, LARGE_REQUESTS, LARGE_BYTES)
