@@ -101,14 +101,16 @@ class BlockTransferDriver:
         self._sending_each: WeakKeyDictionary[Peer, asyncio.Semaphore] = WeakKeyDictionary()
         self._download_locks: WeakValueDictionary[bytes, asyncio.Lock] = WeakValueDictionary()
 
-    async def fetch(self, manifest: bytes, numbers: Iterable[int], digests: bytes) -> dict[int, bytes]:
+    async def fetch(
+        self, manifest: bytes, numbers: Iterable[int], digests: bytes, *, pin: bool = False
+    ) -> dict[int, bytes]:
         """Return verified blocks of a version, leaving out those that no peer serves."""
         got: dict[int, bytes] = {}
 
         async def keep(block: int, data: Body) -> None:
             got[block] = bytes(data)
 
-        await self.download(manifest, numbers, digests, keep, pin=False)
+        await self.download(manifest, numbers, digests, keep, pin=pin)
         return got
 
     async def download(

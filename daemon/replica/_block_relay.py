@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from ...storage.verify import DIGEST_BYTES
-from ..net.block_transfer import Body, ReadBlock
+from ..net.block_transfer import ReadBlock
 from ..net.driver import SwarmDriver
 from .replica import Replica
 
@@ -26,13 +26,7 @@ class BlockRelay:
         digests = await self._digests_to_relay(manifest)
         if digests is None or block >= len(digests) // DIGEST_BYTES:
             return None
-        fetched: list[bytes] = []
-
-        async def keep(_block: int, body: Body) -> None:
-            fetched.append(bytes(body))
-
-        await self._driver.peers.blocks.download(manifest, [block], digests, keep, pin=pin)
-        return next(iter(fetched), None)
+        return (await self._driver.peers.blocks.fetch(manifest, [block], digests, pin=pin)).get(block)
 
     async def _digests_to_relay(self, manifest: bytes) -> bytes | None:
         """Return the digest table of a version that this node relays. Only the head does, so requests cannot circle."""
