@@ -1,8 +1,12 @@
 """Describe the public interface of the importable patchswarm as JSON.
 
-`interfaces/` holds this program's output for each released commit. The files are frozen. To add a release, run:
+`interfaces/` holds this program's output for each released commit. The files are frozen. b788435 and 907d539 offered
+every importable name. Later releases offer only the names in their docs, so their internal modules can move.
+To add a release, run:
 
-    PYTHONPATH=CHECKOUT/.tooling python -P tests/compat/interface.py > tests/compat/interfaces/COMMIT.json
+    git archive --prefix patchswarm/ COMMIT | tar -xC FOLDER
+    ln -s daemon/integrations/_public FOLDER/patchswarm/integrations
+    PYTHONPATH=FOLDER python -P tests/compat/interface.py > tests/compat/interfaces/COMMIT.json
 """
 
 import ast
@@ -25,9 +29,14 @@ from unittest import mock
 
 import click
 import msgspec
-from aiohttp import web
+from aiohttp import ClientSession, web
+from aiohttp.test_utils import TestClient, TestServer
 
 NEED_AN_ENGINE = (".vllm_transfer", ".vllm_worker", ".sglang_worker")
+PROGRAM = (sys.executable, "-P", "-m", "patchswarm.daemon")
+PROTOCOLS = re.compile(r"__(a?enter|a?exit|a?iter|call|contains|getitem|len)__")
+BY_CLASS_NAME = ("config", "gateway fields")
+"""Sections that name internal classes. Only the first two releases have them."""
 
 
 def parameters(function):
@@ -53,14 +62,20 @@ def signature(value):
     return None
 
 
-def defined_names(body):
-    for node in body:
-        if isinstance(node, ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef):
-            yield node.name, node
-        elif isinstance(node, ast.AnnAssign) and node.value:
-            yield node.target.id, node
-        elif isinstance(node, ast.Assign):
-            yield from ((each.id, node) for each in node.targets if isinstance(each, ast.Name))
+def is_ours(kind):
+    return kind.__module__.startswith("patchswarm")
+
+
+def members(kind):
+    """Return the public members that our code gives a class, including the attributes that only instances have."""
+    names = set()
+    for base in filter(is_ours, kind.__mro__):
+        names |= {*vars(base), *vars(base).get("__annotations__", ())}
+        for node in ast.walk(ast.parse(inspect.getsource(base))):
+            match node:
+                case ast.Attribute(value=ast.Name(id="self"), ctx=ast.Store()):
+                    names.add(node.attr)
+    return sorted(name for name in names if not name.startswith("_") or PROTOCOLS.fullmatch(name))
 
 
 def package_root():
@@ -68,44 +83,62 @@ def package_root():
 
 
 def sources():
-    """Return the path of each module in the three layers, by module name."""
+    """Return the path of each module in the three layers."""
+    return sorted(
+        path for layer in ("daemon", "protocol", "storage") for path in (package_root() / layer).rglob("*.py")
+    )
+
+
+def manual():
+    """Return the text of the docs and the deployment files."""
     root = package_root()
-    paths = sorted(path for layer in ("daemon", "protocol", "storage") for path in (root / layer).rglob("*.py"))
-    return {
-        ".".join(("patchswarm", *path.relative_to(root).with_suffix("").parts)).removesuffix(".__init__"): path
-        for path in paths
-    }
+    paths = [root / "README.md", *root.glob("docs/**/*.md"), *root.glob("scripts/deploy/**/*")]
+    return "\n".join(path.read_text() for path in sorted(paths) if path.is_file())
 
 
-def public_names(name, path):
-    """Return the signature of each name that a module defines or lists in `__all__`, and of its classes' members."""
-    module = importlib.import_module(name)
-    names = {each: signature(getattr(module, each)) for each in vars(module).get("__all__", ())}
-    for top, node in defined_names(ast.parse(path.read_text()).body):
-        if top.startswith("_"):
-            continue
-        value = getattr(module, top)
-        names[top] = signature(value)
-        for member, _ in defined_names(node.body if isinstance(node, ast.ClassDef) else ()):
-            if not member.startswith("_") and hasattr(value, member):
-                names[f"{top}.{member}"] = signature(getattr(value, member))
-    return names
+def offered_names():
+    """Return the names that the manual and the entry points offer, by module."""
+    text, page = manual(), (package_root() / "docs/python-api.md").read_text()
+    names, hooks = page.partition("## Public names")[2].split("### Framework hooks")
+    offered = {"patchswarm": {"__version__"}}
+    for cell in re.findall(r"^\| (`.*?) \|", names, re.MULTILINE):
+        offered["patchswarm"] |= set(re.findall(r"`(\w+)`", cell))
+    for module, cell in re.findall(r"^\| `(\S+)` \| (.*)", hooks, re.MULTILINE):
+        offered[module] = set(re.findall(r"`(\w+)`", cell))
+    targets = [target for group in entry_points().values() for target in group.values()]
+    for path in targets + re.findall(r"patchswarm\.(?:daemon|storage|protocol)(?:\.\w+)+", text):
+        try:
+            module, name = importlib.import_module(path).__name__, None
+        except ModuleNotFoundError:
+            module, name = re.fullmatch(r"(.*)[.:](\w+)", path).groups()
+        calls = re.findall(rf"\b{module.rpartition('.')[2]}\.(\w+)\(", text)  # such as sglang_loader.request(
+        offered.setdefault(module, set()).update(filter(None, [name, *calls]))
+    return offered
 
 
 def python_api():
-    """Return the names of each importable path. Modules that import an engine are listed without names."""
-    api = {"patchswarm": public_names("patchswarm", package_root() / "__init__.py")}
-    for name, path in sources().items():
-        if "._" not in name:
-            api[name] = {} if name.endswith(NEED_AN_ENGINE) else public_names(name, path)
-    for path, alias in importlib.import_module("patchswarm._aliases").ALIASES.items():
-        name = f"patchswarm.{path}"
-        names = api.setdefault(name, {})
-        if path.startswith("integrations."):
-            for target in alias.modules:
-                names |= api[f"patchswarm.{target}"]
-        names |= {old: signature(getattr(importlib.import_module(name), old)) for old in alias.renamed}
+    """Return the signature of each offered name, and of its classes' members."""
+    api = {}
+    for path, offered in sorted(offered_names().items()):
+        module, names = importlib.import_module(path), api.setdefault(path, {})
+        for name in sorted(offered):
+            value = getattr(module, name)
+            names[name] = signature(value)
+            for member in members(value) if inspect.isclass(value) else ():
+                names[f"{name}.{member}"] = signature(getattr(value, member, None))
     return api
+
+
+def error_classes():
+    """Return the public and built-in classes that catch each public error, and its problem type."""
+    package = importlib.import_module("patchswarm")
+    public = {value: name for name in package.__all__ if inspect.isclass(value := getattr(package, name))}
+    return {
+        name: [public.get(base, base.__name__) for base in kind.__mro__[1:-2] if base in public or not is_ours(base)]
+        + ([f"slug={kind.slug}"] if hasattr(kind, "slug") else [])
+        for kind, name in public.items()
+        if issubclass(kind, Exception)
+    }
 
 
 def entry_points():
@@ -114,78 +147,157 @@ def entry_points():
 
 
 def spelled_names():
-    """Return the environment variables and HTTP headers that the source spells out, and the exit codes."""
-    text = "".join(path.read_text() for path in sources().values())
+    """Return the environment variables, HTTP headers and metrics that the source spells out, and the exit codes."""
+    strings = []
+    for path in sources():
+        nodes = list(ast.walk(ast.parse(path.read_text())))
+        docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
+        strings += [str(node.value) for node in nodes if isinstance(node, ast.Constant) and node not in docstrings]
+    text = "\n".join(strings)
     exits = importlib.import_module("patchswarm.daemon.errors").Exit
     return {
-        "variables": sorted(set(re.findall(r'"(PATCHSWARM_[A-Z_]+)"', text))),
-        "headers": sorted(set(re.findall(r'"((?:X-Weight|X-Patchswarm|Patchswarm)-[A-Za-z-]+)"', text))),
+        "variables": sorted(set(re.findall(r"^PATCHSWARM_[A-Z_]+$", text, re.MULTILINE))),
+        "headers": sorted(set(re.findall(r"\b(?:X|Patchswarm)(?:-[A-Z][A-Za-z]*)+\b", text))),
+        "metrics": sorted(set(re.findall(r"^patchswarm_\w*[a-z]$", text, re.MULTILINE))),
         "exit codes": [f"{each.name}={each.value}" for each in exits],
     }
 
 
-def commands(command=None, name="patchswarm"):
-    """Return every command's flags and arguments; required ones end in `!`."""
+def walk_commands(command=None, name="patchswarm"):
     command = command or importlib.import_module("patchswarm.daemon.cli").main
-    found = {name: [flag + "!" * each.required for each in command.params for flag in each.opts + each.secondary_opts]}
+    yield name, command.params
     if isinstance(command, click.Group):
         context = click.Context(command)
         for sub in command.list_commands(context):
-            found |= commands(command.get_command(context, sub), f"{name} {sub}")
-    return found
+            yield from walk_commands(command.get_command(context, sub), f"{name} {sub}")
 
 
-def struct_fields(*types):
-    """Return the encoded field names of these structs and of every struct inside them."""
-    found = {}
-    for kind in types:
-        if inspect.isclass(kind) and issubclass(kind, msgspec.Struct):
-            fields = msgspec.structs.fields(kind)
-            found[kind.__name__] = [field.encode_name for field in fields]
-            found |= struct_fields(*(field.type for field in fields))
-        else:
-            found |= struct_fields(*typing.get_args(kind))
-    return found
+def commands():
+    """Return every command's flags and arguments; required ones end in `!`."""
+    return {
+        name: [flag + "!" * each.required for each in params for flag in each.opts + each.secondary_opts]
+        for name, params in walk_commands()
+    }
+
+
+def option_values():
+    """Return the choices of every command's options, as `--flag=choice`, and their variables, as `--flag=$NAME`."""
+
+    def values(option):
+        variables = [option.envvar] if isinstance(option.envvar, str) else option.envvar or ()
+        return [*getattr(option.type, "choices", ()), *(f"${each}" for each in variables)]
+
+    return {
+        name: [f"{flag}={value}" for each in params for flag in each.opts for value in values(each)]
+        for name, params in walk_commands()
+    }
+
+
+def module_commands(modules):
+    """Return the flags and choices in the help of each module that `python -m` runs."""
+    return {
+        module: sorted(set(re.findall(r"--[\w-]+|(?<=[{,])\w+(?=[,}])", output("-m", module, "--help"))))
+        for module in modules
+    }
+
+
+def output(*arguments):
+    return subprocess.run([sys.executable, "-P", *arguments], check=True, stdout=subprocess.PIPE, text=True).stdout
+
+
+def walk_structs(kind, path):
+    """Yield the path, the class name and the encoded field names of a struct and of every struct inside it."""
+    if inspect.isclass(kind) and issubclass(kind, msgspec.Struct):
+        fields = msgspec.structs.fields(kind)
+        yield path, kind.__name__, [field.encode_name for field in fields]
+        for field in fields:
+            yield from walk_structs(field.type, f"{path}.{field.encode_name}")
+    else:
+        for each in typing.get_args(kind):
+            yield from walk_structs(each, path)
+
+
+def struct_fields(**roots):
+    """Return the fields of these structs and of those inside them: by class name, and by path."""
+    found = [each for path, kind in roots.items() for each in walk_structs(kind, path)]
+    return {name: fields for _, name, fields in found}, {path: fields for path, _, fields in found}
 
 
 def config_keys():
-    return struct_fields(importlib.import_module("patchswarm.daemon.config").Config)
+    by_class, by_path = struct_fields(config=importlib.import_module("patchswarm.daemon.config.schema").Config)
+    return {"config": by_class, "config keys": by_path}
+
+
+def routes_of(app):
+    return sorted(f"{each.method} {each.resource.canonical}" for each in app.router.routes())
+
+
+def metric_types(text):
+    return {line.split()[2]: line.split()[3:] for line in text.splitlines() if line.startswith("# TYPE")}
+
+
+def subclasses(kind):
+    return [kind, *(each for child in kind.__subclasses__() for each in subclasses(child))]
 
 
 def gateway_api():
-    """Start a gateway of each role and return their routes, their JSON fields and their error responses."""
+    """Start a gateway of each role and return their routes, JSON fields, metrics and error responses."""
     server, status, constraint, group, errors = (
         importlib.import_module(f"patchswarm.daemon.gateway.{name}")
         for name in ("server", "status", "constraint", "group_lease", "errors")
     )
+    routes, metrics = {}, {}
+    by_class, by_path = struct_fields(
+        status=status.Status, constraint=constraint.Constraint, hold=group.Hold, renewal=group.Renewal, held=group.Held
+    )
 
-    async def routes(**settings):
+    async def describe(role, **settings):
+        config = server.GatewayConfig(listen=("127.0.0.1", 0), **settings)
         with mock.patch.object(web, "AppRunner", wraps=web.AppRunner) as runner:
-            async with server.serve_gateway(server.GatewayConfig(listen=("127.0.0.1", 0), **settings)):
-                app = runner.call_args.args[0]
-                return sorted(f"{each.method} {each.resource.canonical}" for each in app.router.routes())
+            async with server.serve_gateway(config) as gateway, ClientSession() as session:
+                routes[role], url = routes_of(runner.call_args.args[0]), "http://{}:{}".format(*gateway.address)
+                by_path["health"] = list(await (await session.get(f"{url}/health")).json())
+                metrics.update(metric_types(await (await session.get(f"{url}/patchswarm/metrics")).text()))
 
     with tempfile.TemporaryDirectory(dir="/tmp") as folder, socket.socket() as no_engine:
         no_engine.bind(("127.0.0.1", 0))
         no_daemon, url = Path(folder) / "patchswarm.sock", f"http://127.0.0.1:{no_engine.getsockname()[1]}"
-        leader = routes(engine="sglang", engine_url=url, socket=no_daemon, stream="a", wait_on_update_calls=True)
-        found = {"leader": asyncio.run(leader)}
-        found["member"] = asyncio.run(routes(engine="none", socket=no_daemon, token="t" * 16))
+        leader = {"engine_url": url, "socket": no_daemon, "stream": "a", "wait_on_update_calls": True}
+        asyncio.run(describe("leader", engine="sglang", **leader))
+        asyncio.run(describe("leader of vllm", engine="vllm", **leader))
+        asyncio.run(describe("member", engine="none", socket=no_daemon, token="t" * 16))
     return {
-        "gateway routes": found,
-        "gateway fields": struct_fields(status.Status, constraint.Constraint, group.Hold, group.Renewal, group.Held),
+        "gateway routes": routes,
+        "gateway fields": by_class,
+        "gateway json": by_path,
+        "gateway metrics": metrics,
         "gateway errors": {
-            name: [kind.status]
-            for name, kind in vars(errors).items()
-            if inspect.isclass(kind) and issubclass(kind, errors.GatewayError)
+            kind.__name__: [kind.status] for kind in subclasses(errors.GatewayError) if ".gateway." in kind.__module__
         },
     }
+
+
+def router_api():
+    """Return the routes that `route` serves itself, their JSON fields, and the errors that HAProxy answers with."""
+    api = importlib.import_module("patchswarm.daemon.route._api").FleetApi(dict, mock.AsyncMock(), stream="a")
+
+    async def describe(app):
+        async with TestClient(TestServer(app)) as client:
+            bodies = {
+                path: await (await client.get(path)).json()
+                for path in ("/workers", "/workers/patchswarm", "/list_workers")
+            }
+            bodies["/add_worker"] = await (await client.post("/add_worker", json=bodies["/workers/patchswarm"])).json()
+        return {"routes": routes_of(app)} | {f"fields of {path}": list(body) for path, body in bodies.items()}
+
+    config = output("-m", "patchswarm.daemon", "route", "--stream", "a", "--print-config")
+    errors = {f"{kind}={status}" for kind, status in re.findall(r'"type":"(\w+)".*?"code":(\d+)', config)}
+    return {"router": asyncio.run(describe(api.application())) | {"errors": sorted(errors)}}
 
 
 def http_api():
     """Start a head and return its routes with their parameters, its JSON fields and its metrics."""
     connection = importlib.import_module("patchswarm.daemon.local.probe")._Connection
-    program = [sys.executable, "-P", "-m", "patchswarm.daemon"]
     with tempfile.TemporaryDirectory(dir="/tmp") as folder:
         home = Path(folder) / "home"
 
@@ -200,8 +312,8 @@ def http_api():
                 client.close()
 
         init = ["init", "--home", home, "--site", "a", "--listen", f"127.0.0.1:{free_port()}"]
-        subprocess.run([*program, *init], check=True, capture_output=True)
-        with subprocess.Popen([*program, "daemon", "--home", home], stdout=sys.__stderr__) as daemon:
+        subprocess.run([*PROGRAM, *init], check=True, capture_output=True)
+        with subprocess.Popen([*PROGRAM, "daemon", "--home", home], stdout=sys.__stderr__) as daemon:
             try:
                 while not ((spec := get("/openapi.json")) and (metrics := get("/metrics"))):
                     assert daemon.poll() is None, "the daemon exited"
@@ -219,7 +331,7 @@ def http_api():
             name: list(schema.get("properties") or schema.get("enum", ()))
             for name, schema in spec["components"]["schemas"].items()
         },
-        "metrics": {line.split()[2]: line.split()[3:] for line in metrics.splitlines() if line.startswith("# TYPE")},
+        "metrics": metric_types(metrics),
     }
 
 
@@ -228,17 +340,32 @@ def free_port():
         return server.getsockname()[1]
 
 
+def offered_interface():
+    text, names = manual(), spelled_names()
+    # The other headers are an engine's, or internal to the router.
+    names["headers"] = [each for each in names["headers"] if each in text or each.startswith(("X-Weight", "Patch"))]
+    names["metrics"] = [
+        each for each in names["metrics"] if each.startswith("patchswarm_gateway_")
+    ]  # some need an engine
+    interface = {
+        "commands": commands(),
+        "option values": option_values(),
+        "module commands": module_commands(sorted(set(re.findall(r"python -m (patchswarm[\w.]*\w)", text)))),
+        **config_keys(),
+        "entry points": entry_points(),
+        "names": names,
+        **http_api(),
+        **gateway_api(),
+        **router_api(),
+        "error classes": error_classes(),
+        "python": python_api(),
+    }
+    return {section: entries for section, entries in interface.items() if section not in BY_CLASS_NAME}
+
+
 if __name__ == "__main__":
     with contextlib.redirect_stdout(sys.stderr):
-        interface = {
-            "commands": commands(),
-            "config": config_keys(),
-            "entry points": entry_points(),
-            "names": spelled_names(),
-            **http_api(),
-            **gateway_api(),
-            "python": python_api(),
-        }
+        interface = offered_interface()
     sections = (
         f'"{section}": {{\n' + ",\n".join(f"{json.dumps(k)}: {json.dumps(v)}" for k, v in entries.items()) + "\n}"
         for section, entries in interface.items()

@@ -1,6 +1,7 @@
 """A program written against a released commit keeps working: the interface may only grow."""
 
 import importlib.util
+import inspect
 import json
 import pkgutil
 from operator import attrgetter
@@ -8,6 +9,8 @@ from pathlib import Path
 
 import pytest
 from compat import interface
+
+import patchswarm
 
 RELEASES = {path.stem: json.loads(path.read_text()) for path in Path(__file__).with_name("interfaces").glob("*.json")}
 
@@ -65,6 +68,8 @@ def breaks(path, names):
         if path.endswith(interface.NEED_AN_ENGINE) and importlib.util.find_spec(path):
             return
         module = importlib.import_module(path)
+        if path.endswith(".trl_async") and not importlib.util.find_spec("trl"):
+            return
     except ImportError as error:
         yield f"{path} does not import: {error}"
         return
@@ -72,7 +77,10 @@ def breaks(path, names):
         try:
             new = interface.signature(attrgetter(name)(module))
         except AttributeError:
-            yield f"{path}.{name} is gone"
+            owner, _, member = name.rpartition(".")
+            kind = getattr(module, owner, None)
+            if old is not None or not inspect.isclass(kind) or member not in interface.members(kind):
+                yield f"{path}.{name} is gone"
             continue
         if old is not None and (new is None or not accepts_the_same_calls(old, new)):
             yield f"{path}.{name}({old}) became ({new})"
@@ -82,6 +90,21 @@ def test_a_lost_module_name_or_parameter_is_reported():
     assert not list(breaks("json", {"loads": "s"}))
     assert len(list(breaks("json", {"no_such_name": None, "loads": "text"}))) == 2
     assert len(list(breaks("patchswarm.no_such_module", {}))) == 1
+
+
+def test_a_lost_method_or_instance_attribute_is_reported(monkeypatch):
+    names = RELEASES["636e4a4"]["python"]["patchswarm"]
+    monkeypatch.delattr(patchswarm.Client, "pin")
+    monkeypatch.setattr(patchswarm.Client, "unpin", lambda self, stream: None)
+    gone, changed, attribute = breaks("patchswarm", names | {"Publisher.first": names["Publisher.last"]})
+    assert (gone, attribute) == ("patchswarm.Client.pin is gone", "patchswarm.Publisher.first is gone")
+    assert changed.startswith("patchswarm.Client.unpin(")
+
+
+def test_no_private_module_is_frozen_since_the_docs_say_what_is_public():
+    for commit in RELEASES.keys() - {"b788435", "907d539"}:
+        assert not [path for path in RELEASES[commit]["python"] if "._" in path]
+        assert not RELEASES[commit].keys() & set(interface.BY_CLASS_NAME)
 
 
 @pytest.mark.parametrize("commit", sorted(RELEASES))
@@ -97,14 +120,6 @@ def test_released_commands_keep_their_flags_and_require_no_new_ones():
         assert {flag for flag in current[command] if flag.endswith("!")} <= set(flags), command
 
 
-def test_released_config_keys_remain():
-    assert missing("config", interface.config_keys()) == []
-
-
-def test_released_variables_headers_and_exit_codes_remain():
-    assert missing("names", interface.spelled_names()) == []
-
-
 def test_released_entry_points_remain_and_lead_to_the_same_functions():
     current = interface.entry_points()
     for _, group, targets in released("entry points"):
@@ -112,7 +127,22 @@ def test_released_entry_points_remain_and_lead_to_the_same_functions():
             assert pkgutil.resolve_name(target) is pkgutil.resolve_name(current[group][name])
 
 
-@pytest.mark.parametrize("describe", [interface.http_api, interface.gateway_api])
-def test_released_routes_fields_and_metrics_remain(describe):
-    for section, current in describe().items():
+DESCRIPTIONS = {
+    "config keys": interface.config_keys,
+    "variables, headers and exit codes": lambda: {"names": interface.spelled_names()},
+    "choices and variables of options": lambda: {"option values": interface.option_values()},
+    "probe": lambda: {"module commands": interface.module_commands({row[1] for row in released("module commands")})},
+    "error classes": lambda: {"error classes": interface.error_classes()},
+    "daemon": interface.http_api,
+    "gateway": interface.gateway_api,
+    "router": interface.router_api,
+}
+
+
+@pytest.mark.parametrize("part", DESCRIPTIONS)
+def test_released_keys_routes_fields_and_metrics_remain_and_a_loss_is_reported(part):
+    for section, current in DESCRIPTIONS[part]().items():
         assert missing(section, current) == []
+        commit, name, (lost, *_) = next(row for row in released(section) if row[2])
+        assert (commit, name, lost) in missing(section, current | {name: [x for x in current[name] if x != lost]})
+        assert (commit, name) in missing(section, {key: value for key, value in current.items() if key != name})
