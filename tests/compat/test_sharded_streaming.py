@@ -1,4 +1,4 @@
-"""Hosts of both releases download a sharded patch while it is being encoded, and commit it."""
+"""Hosts of every release download a sharded patch while it is being encoded, and commit it."""
 
 import pytest
 from compat.test_rolling_upgrade import CURRENT, add

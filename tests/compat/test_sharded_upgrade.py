@@ -1,4 +1,4 @@
-"""A sharded stream that commit 907d539 began goes on while its trainer nodes, hosts and library are upgraded."""
+"""A sharded stream that a release began goes on while its trainer nodes, hosts and library are upgraded."""
 
 import sys
 from importlib.util import find_spec
@@ -9,7 +9,7 @@ from daemon.conftest import WAIT_S, Fleet
 from daemon.mirror.test_end_to_end import said
 from daemon.sharded.conftest import Cluster, tensors
 from support.plain_job import job
-from support.released import SECOND, released_command, released_python
+from support.released import SECOND, THIRD, released_command, released_python
 
 pytestmark = [
     pytest.mark.extended,
@@ -24,9 +24,10 @@ def check(host, version, folder):
         assert tensors(lease.path) == tensors(folder) != {}
 
 
+@pytest.mark.parametrize("release", [SECOND, pytest.param(THIRD, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("order", [("trainer", "head"), pytest.param(("head", "trainer"), marks=pytest.mark.slow)])
-def test_a_sharded_stream_keeps_its_small_patches_throughout_a_rolling_upgrade(root, tmp_path, order):
-    released, steps = released_command(SECOND), checkpoints(tmp_path)
+def test_a_sharded_stream_keeps_its_small_patches_throughout_a_rolling_upgrade(root, tmp_path, order, release):
+    released, steps = released_command(release), checkpoints(tmp_path)
     (root / "mirror").mkdir()
     mirror = {"url": f"file://{root}/mirror", "poll_s": 0.2}
     with Fleet(root) as fleet:
@@ -42,7 +43,7 @@ def test_a_sharded_stream_keeps_its_small_patches_throughout_a_rolling_upgrade(r
                 check(host, version, folder)
             return version, folder
 
-        with job(released_python(SECOND), sockets, "qwen") as publish:
+        with job(released_python(release), sockets, "qwen") as publish:
             step(publish)
             step(publish)
             assert [node.client.status("qwen").state for node in (head, trainer)] == ["seeding"] * 2

@@ -9,10 +9,11 @@ from pathlib import Path
 
 
 @contextlib.contextmanager
-def job(python, sockets, stream):
+def job(python, sockets, stream, side_files=""):
     """Run one rank beside each daemon.
 
     Yields a function that publishes a folder's tensors, and returns the version and the patch's share of the model.
+    The folder's name becomes the version's label.
     """
 
     def publish(folder):
@@ -24,7 +25,7 @@ def job(python, sockets, stream):
     with contextlib.ExitStack() as stack:
         store, ranks = stack.enter_context(tempfile.TemporaryDirectory()), []
         for number, socket in enumerate(sockets):
-            command = [*python, __file__, stream, f"{store}/store", str(number), str(len(sockets))]
+            command = [*python, __file__, stream, f"{store}/store", str(number), str(len(sockets)), side_files]
             environment = os.environ | {"PATCHSWARM_SOCKET": str(socket), "GLOO_SOCKET_IFNAME": "lo"}
             pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
             ranks.append(stack.enter_context(subprocess.Popen(command, env=environment, **pipes)))
@@ -32,7 +33,7 @@ def job(python, sockets, stream):
         yield publish
 
 
-def run_rank(stream, store, rank, world):
+def run_rank(stream, store, rank, world, side_files):
     import torch
     from safetensors.torch import load_file
 
@@ -40,14 +41,14 @@ def run_rank(stream, store, rank, world):
 
     torch.set_num_threads(1)
     torch.distributed.init_process_group("gloo", init_method=f"file://{store}", rank=rank, world_size=world)
-    publisher = Publisher(stream)
+    publisher = Publisher(stream, side_files=side_files or None)
     for line in sys.stdin:
-        tensors = {}
-        for path in Path(line.strip()).glob("*.safetensors"):
+        folder, tensors = Path(line.strip()), {}
+        for path in folder.glob("*.safetensors"):
             tensors |= load_file(path)
-        version = publisher.publish_model(dict(sorted(tensors.items())[rank::world]), timeout_s=120)
+        version = publisher.publish_model(dict(sorted(tensors.items())[rank::world]), label=folder.name, timeout_s=120)
         print(version, publisher.last.patch_bytes / publisher.last.full_bytes, flush=True)
 
 
 if __name__ == "__main__":
-    run_rank(sys.argv[1], sys.argv[2], int(sys.argv[3]), int(sys.argv[4]))
+    run_rank(sys.argv[1], sys.argv[2], int(sys.argv[3]), int(sys.argv[4]), sys.argv[5])

@@ -5,7 +5,7 @@ from functools import cache
 import pytest
 from releases import UnknownCommitError, python_of
 
-FIRST, SECOND = RELEASES = ("b788435", "907d539")
+FIRST, SECOND, THIRD = RELEASES = ("b788435", "907d539", "636e4a4")
 
 
 @cache
