@@ -8,10 +8,17 @@ requests through a second process with large ones, which hands each attempt back
                  |               ^
                  v               |
               retry buffer -> frontend attempts
+
+A virtual host needs its own name as Host, in every attempt. Rules run before a server is chosen, and from version 3.3
+`http-send-name-header` cannot set Host. So a gateway with a host name is then reached through the *relay*, a proxy in
+the same process that has a server of the same name:
+
+    backend patchswarm -> listen patchswarm-relay -> gateway
 """
 
 from __future__ import annotations
 
+import hashlib
 import re
 import resource
 import shlex
@@ -28,6 +35,9 @@ from .workers import is_host
 ATTEMPTS: Final = 10
 BACKEND: Final = "patchswarm"
 API_BACKEND: Final = f"{BACKEND}-api"
+RELAY: Final = f"{BACKEND}-relay"
+RELAY_VARIABLE: Final = "proc.relay"
+"""Holds the relay's address, if the configuration has a relay."""
 FRONTEND: Final = "endpoint"
 SMALL_BUFFER_BYTES: Final = 64 * 1024
 
@@ -37,6 +47,8 @@ _MAX_FILES: Final = 262144
 _MAX_TIMEOUT_S: Final = 20 * 86400
 """Stands for no limit. HAProxy's timers end at 24 days."""
 _ATTEMPT_HEADER: Final = "X-Patchswarm-Attempt"
+_SERVER_HEADER: Final = "X-Patchswarm-Server"
+_CHECK_TIMEOUT_S: Final = 30
 _MEASURE: Final = """\
     http-request set-var(req.size) req.hdrs,length
     http-request set-var(req.size) url,length,add(req.size)
@@ -46,6 +58,12 @@ _RETRY: Final = f"""\
     retries {ATTEMPTS - 1}
     retry-on conn-failure empty-response junk-response 502 503
     option redispatch 1"""
+_KEEPALIVE: Final = """\
+    # Notice a host that vanishes during a long generation.
+    option srvtcpka
+    srvtcpka-idle 10s
+    srvtcpka-intvl 5s
+    srvtcpka-cnt 3"""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -54,6 +72,7 @@ class RouterConfig:
 
     A request is retried only if connecting fails when it is larger than `retry_buffer_bytes`, or when large requests
     already fill `retry_memory_bytes`. `read_timeout_s` is the longest silence of a gateway; 0 sets no limit.
+    Without a `haproxy_version`, the configuration suits every supported version.
     """
 
     listen: tuple[str, int]
@@ -67,6 +86,7 @@ class RouterConfig:
     max_connections: int = 16384
     read_timeout_s: float = 0.0
     grace_s: float = 25.0
+    haproxy_version: tuple[int, int] | None = None
 
     def __post_init__(self) -> None:
         host, port = self.listen
@@ -92,9 +112,15 @@ class RouterConfig:
         """Whether requests that the endpoint's own buffers cannot hold are to be retried."""
         return self.retry_buffer_bytes > SMALL_BUFFER_BYTES
 
+    @property
+    def needs_relay(self) -> bool:
+        """Whether HAProxy may refuse to send a server's name as Host."""
+        return self.haproxy_version is None or self.haproxy_version >= (3, 3)
+
     def connection_limit(self) -> int:
         """Return how many clients are served at once: `max_connections`, unless the limit on files allows fewer."""
-        return min(self.max_connections, _connection_budget() - self._large_limit())
+        connections_per_client = 2 if self.needs_relay else 1
+        return min(self.max_connections, (_connection_budget() - self._large_limit()) // connections_per_client)
 
     def _large_limit(self) -> int:
         """A large request takes two buffers: one as it arrives, and one for the copy."""
@@ -125,9 +151,25 @@ frontend attempts
     bind {_address(retry_buffer / "attempts.sock")} mode 600
     default_backend {BACKEND}
 """
+        name_header, settings, relay_section = "Host", [], ""
+        if self.needs_relay:
+            # An abstract socket stays reachable if HAProxy changes its user or its root directory.
+            relay = f"abns@{RELAY}-{hashlib.sha256(repr((socket, self.listen)).encode()).hexdigest()[:16]}"
+            name_header, settings = _SERVER_HEADER, [f"set-var {RELAY_VARIABLE} str({relay})"]
+            relay_section = f"""
+listen {RELAY}
+    bind {relay}
+    backlog 65535
+    retries 0
+    http-request set-header Host %[req.fhdr({_SERVER_HEADER})]
+    http-request set-timeout server {_CHECK_TIMEOUT_S}s if {{ path /health }}
+    use-server %[req.fhdr(Host)] if TRUE
+{_KEEPALIVE}
+    http-response set-header X-Patchswarm-Gateway %si:%sp
+"""
         session = f"req.fhdr({self.session_header})"
         return f"""\
-{self._preamble(socket, size)}
+{self._preamble(socket, size, *settings)}
 frontend {FRONTEND}
     bind {self.listen[0]}:{self.listen[1]:d}{tls}
     maxconn {self.connection_limit():d}
@@ -166,17 +208,13 @@ backend {BACKEND}
 {_RETRY}
     http-request disable-l7-retry unless {{ var(txn.retried) -m found }}
     # A server is named after its URL's authority, which a virtual host needs in requests and in checks.
-    http-send-name-header Host
+    http-send-name-header {name_header}
     option httpchk
     http-check send meth GET uri /health?held=ok ver HTTP/1.1 hdr Host %[srv_name]
-    # Notice a host that vanishes during a long generation.
-    option srvtcpka
-    srvtcpka-idle 10s
-    srvtcpka-intvl 5s
-    srvtcpka-cnt 3
-    http-response set-header X-Patchswarm-Gateway %si:%sp
+{_KEEPALIVE}
+    http-response set-header X-Patchswarm-Gateway %si:%sp if {{ bc_dst -m found }}
     http-response set-header X-Patchswarm-Gateway %s unless {{ srv_name -m sub : }}
-
+{relay_section}
 backend {API_BACKEND}
     balance roundrobin
     retries 0
@@ -220,7 +258,7 @@ defaults
     option http-no-delay
     timeout connect 3s
     # A gateway is slow in a burst of requests. One that hangs stops registering, which takes it off the list.
-    timeout check 30s
+    timeout check {_CHECK_TIMEOUT_S}s
     timeout client {_MAX_TIMEOUT_S}s
     timeout server {max(round((self.read_timeout_s or _MAX_TIMEOUT_S) * 1000), 1):d}ms
     timeout http-request 5m

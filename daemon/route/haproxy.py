@@ -24,7 +24,7 @@ from typing import Final
 import structlog
 
 from ..errors import ConfigError, DaemonError, Exit
-from ._config import API_BACKEND, ATTEMPTS, BACKEND, FRONTEND, RouterConfig, trust
+from ._config import API_BACKEND, ATTEMPTS, BACKEND, FRONTEND, RELAY, RELAY_VARIABLE, RouterConfig, trust
 from .workers import Worker
 
 __all__ = ["ATTEMPTS", "BACKEND", "Haproxy", "RouterConfig", "RouterError", "find_haproxy", "run_haproxy"]
@@ -35,6 +35,9 @@ _FIRST_ID: Final = 1_000_000
 """Servers with this ID or a higher one are managed here. Others in the backend are left alone."""
 _PREFIX: Final = "ps-"
 """Marks the servers that an earlier release managed."""
+_OLDEST: Final = (2, 6)
+_INSTALL: Final = "install 2.6 or later, for example 'apt install haproxy'"
+_CHECK: Final = "check inter 2s fastinter 500ms downinter 500ms rise 1 fall 2"
 _TIMEOUT_S: Final = 30.0
 _PR_SET_PDEATHSIG: Final = 1
 
@@ -52,6 +55,7 @@ class _Server:
     tls: bool
     is_enabled: bool
     is_up: bool
+    is_relayed: bool = False
 
     def is_at(self, worker: Worker) -> bool:
         ip, port = self.address
@@ -87,7 +91,7 @@ class Haproxy:
 
     async def up(self, workers: Collection[Worker]) -> set[Worker]:
         """Return those of `workers` that get requests now. Raises RouterError."""
-        present = await self._state(BACKEND)
+        present, _ = await self._gateways(await self._relay())
         found = ((worker, present.get(_name(worker))) for worker in workers)
         return {
             each for each, server in found if server and server.is_up and server.tls == each.tls and server.is_at(each)
@@ -100,19 +104,19 @@ class Haproxy:
         because HAProxy does not retry after a certificate name mismatch.
         """
         wanted = {_name(worker): worker for worker in sorted(workers, key=lambda each: (each.tls, each.url))}
-        present = await self._state(BACKEND)
-        self._last_id = max([self._last_id, *(each.id for each in present.values())])
+        relay = await self._relay()
+        present, unused = await self._gateways(relay)
+        self._last_id = max([self._last_id, *(each.id for each in (*present.values(), *unused.values()))])
         # The address of a server can be edited, but it must be deleted before it can switch to or from TLS.
         outdated = {name for name, each in present.items() if name not in wanted or each.tls != wanted[name].tls}
         refused = None
         for name, worker in wanted.items():
             server = present.get(name)
-            if name in outdated or (server and server.is_enabled and server.is_at(worker)):
+            if name in outdated or name in unused or (server and server.is_enabled and server.is_at(worker)):
                 continue
+            check_first = worker.tls if unproven is None else worker in unproven
             try:
-                await self._enable(
-                    name, worker, server, check_first=worker.tls if unproven is None else worker in unproven
-                )
+                await self._enable(name, worker, server, relay, check_first=check_first)
             except RouterError as error:  # raised last, so that one server does not hold up the others
                 refused = error
         for name in outdated:
@@ -121,6 +125,8 @@ class Haproxy:
                 _log.info("gateway removed", server=name)
             else:
                 await self._send(f"del server {BACKEND}/{name}")  # refused until its last request has ended
+        for name in unused:
+            await self._send(f"disable server {RELAY}/{name}; del server {RELAY}/{name}")
         if refused is not None:
             raise refused
 
@@ -155,7 +161,24 @@ class Haproxy:
     async def running_requests(self) -> int:
         """Return the number of requests in the backends. Raises RouterError."""
         rows = csv.DictReader((await self._run("show stat -1 2 -1", "scur")).splitlines())
-        return sum(int(row["scur"]) for row in rows)
+        return sum(int(row["scur"]) for row in rows if row["# pxname"] != RELAY)  # health checks pass the relay too
+
+    async def version(self) -> tuple[int, int]:
+        """Return the major and minor version. Raises ConfigError if it is too old, or RouterError."""
+        return _supported_version(await self._run("show info", "Version"), self._socket)
+
+    async def _relay(self) -> str:
+        """Return the relay's address, or "" if the configuration has none."""
+        found = re.search(r"value=<(.+)>", await self._send(f"get var {RELAY_VARIABLE}"))
+        return found[1] if found else ""
+
+    async def _gateways(self, relay: str) -> tuple[dict[str, _Server], dict[str, _Server]]:
+        """Return the backend's servers with their gateways' addresses, and the relay's servers that none leads to."""
+        present, relayed = await self._state(BACKEND), await self._state(RELAY) if relay else {}
+        for name in present.keys() & relayed.keys():
+            last = relayed.pop(name)
+            present[name] = replace(present[name], address=last.address, tls=last.tls, is_relayed=True)
+        return present, relayed
 
     async def _state(self, backend: str) -> dict[str, _Server]:
         _, header, *lines = (await self._run(f"show servers state {backend}", "1\n")).splitlines()
@@ -172,20 +195,29 @@ class Haproxy:
                 )
         return servers
 
-    async def _enable(self, name: str, worker: Worker, present: _Server | None, *, check_first: bool) -> None:
+    async def _enable(
+        self, name: str, worker: Worker, present: _Server | None, relay: str, *, check_first: bool
+    ) -> None:
         server = f"{BACKEND}/{name}"
         changes = ["state drain", "health down"] if check_first else []
         commands = [f"enable health {server}", *(f"set server {server} {each}" for each in (*changes, "state ready"))]
         if present is None:
             self._last_id += 1
-            commands.insert(0, f"add server {server} {self._options(worker)} id {self._last_id}")
+            options = await self._options(worker)
+            if relay and worker.is_named and not worker.tunnel:
+                # With no weight, it never gets a request that names another host.
+                add = f"add server {RELAY}/{name} {options} weight 0 id {self._last_id}"
+                await self._run(f"{add}; enable server {RELAY}/{name}", "New server registered")
+                options = relay
+            commands.insert(0, f"add server {server} {options} {_CHECK} id {self._last_id}")
         elif not present.is_at(worker):
-            await self._run(f"set server {server} addr {worker.ip} port {worker.port:d}", "changed")
+            last = f"{RELAY}/{name}" if present.is_relayed else server
+            await self._run(f"set server {last} addr {worker.ip} port {worker.port:d}", "changed")
         # In one go, so that the first check is not skipped.
         await self._run("; ".join(commands), "" if present else "New server registered")
 
-    def _options(self, worker: Worker) -> str:
-        options = f"{worker.ip}:{worker.port:d} check inter 2s fastinter 500ms downinter 500ms rise 1 fall 2"
+    async def _options(self, worker: Worker) -> str:
+        options = f"{worker.ip}:{worker.port:d}"
         if worker.tunnel:
             options += " pool-max-conn 0"  # a daemon that stops can then take every open stream for a request
         if worker.tls:
@@ -195,6 +227,8 @@ class Haproxy:
                 options += f" verifyhost {worker.host}"
             if worker.is_named:
                 options += f" sni str({worker.host}) check-sni {worker.host}"
+            elif await self.version() >= (3, 3):  # it would send Host as SNI, and expect that name in the certificate
+                options += " no-sni-auto no-check-sni-auto"
         return options
 
     async def _run(self, command: str, success: str = "") -> str:
@@ -232,13 +266,34 @@ def find_haproxy() -> str:
     """Return the path of the program. Raises ConfigError."""
     program = shutil.which("haproxy") or shutil.which("haproxy", path="/usr/local/sbin:/usr/sbin")
     if program is None:
-        raise ConfigError("haproxy is not on PATH", remedy="install 2.6 or later, for example 'apt install haproxy'")
+        raise ConfigError("haproxy is not on PATH", remedy=_INSTALL)
     return program
+
+
+async def _installed_version() -> tuple[int, int]:
+    program = find_haproxy()
+    process = await asyncio.create_subprocess_exec(
+        program, "-v", stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.STDOUT
+    )
+    return _supported_version((await process.communicate())[0].decode(errors="replace"), program)
+
+
+def _supported_version(text: str, source: str | Path) -> tuple[int, int]:
+    """Read the version from the output of `haproxy -v` or `show info`. Raises ConfigError."""
+    found = re.search(r"version:? (\d+)\.(\d+)", text, re.IGNORECASE)
+    if found is None:
+        raise ConfigError(f"{source}: HAProxy did not report its version: {text.strip()[:200]!r}", remedy=_INSTALL)
+    if (version := (int(found[1]), int(found[2]))) < _OLDEST:
+        raise ConfigError(f"{source}: HAProxy {found[1]}.{found[2]} is too old", remedy=_INSTALL)
+    return version
 
 
 @contextlib.asynccontextmanager
 async def run_haproxy(config: RouterConfig) -> AsyncIterator[Haproxy]:
     """Run HAProxy for the duration of the context. Raises BadInputError, ConfigError or RouterError."""
+    config = replace(config, haproxy_version=config.haproxy_version or await _installed_version())
+    if config.connection_limit() < config.max_connections:
+        _log.warning("the hard limit on open files lowers --max-connections", to=config.connection_limit())
     async with contextlib.AsyncExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="patchswarm-")))
         config, retry_buffer = _link_key(config, folder), None

@@ -176,11 +176,10 @@ async def route(
             await syncer.sync()  # barriers wait for this router before it can answer 503
             api_port = await stack.enter_async_context(_serve_api(syncer.api))
             router = await stack.enter_async_context(haproxy)
+            await router.version()
             await router.servers()
             if not admin_socket:
                 await router.tag_requests(tag_of(syncer.secret))
-            if not admin_socket and config.connection_limit() < config.max_connections:
-                _log.warning("the hard limit on open files lowers --max-connections", to=config.connection_limit())
             _log.info("router ready", stream=stream)
             can_drain = not admin_socket
             try:

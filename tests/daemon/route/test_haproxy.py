@@ -1,12 +1,18 @@
-"""Real HAProxy in front of real gateways. scripts/demo_rl adds real engines."""
+"""Real HAProxy in front of real gateways. scripts/demo_rl adds real engines.
+
+The configuration for 3.3 and later is valid in earlier versions too, so the relay is tested with any of them.
+To test another version, put its folder first on PATH.
+"""
 
 import asyncio
 import contextlib
 import io
 import json
+import os
 import re
 import shutil
 import ssl
+import subprocess
 import time
 from dataclasses import replace
 from pathlib import Path
@@ -26,6 +32,7 @@ from daemon.gateway import host
 from patchswarm.daemon.cli import main
 from patchswarm.daemon.errors import BadInputError, ConfigError
 from patchswarm.daemon.gateway.access import ATTEMPTS_HEADER, STATUS_HEADER, Access, server_tls
+from patchswarm.daemon.route._config import RELAY
 from patchswarm.daemon.route.haproxy import Haproxy, RouterConfig, RouterError, find_haproxy, run_haproxy
 from patchswarm.daemon.route.workers import Worker
 
@@ -35,6 +42,8 @@ except ConfigError:
     pytest.skip("haproxy is not installed", allow_module_level=True)
 
 TOKEN = "a-token-of-sixteen-characters"
+RELAYED = (3, 3)
+with_and_without_relay = pytest.mark.parametrize("haproxy_version", [None, RELAYED], ids=["installed", "relayed"])
 
 
 @pytest.fixture
@@ -79,13 +88,15 @@ async def site(root):
 
 
 @pytest.fixture
-async def stub():
+async def stub(request):
     """A router with memory for two large requests, and a server that records each attempt's share and size."""
     seen, release = [], asyncio.Event()
 
     async def answer(request):
         if request.path != "/health":
             seen.append((request.headers.get(ATTEMPTS_HEADER, "1"), len(await request.read())))
+        if request.path == "/echo":
+            return web.Response(text=request.host)
         if request.path == "/hold":
             await release.wait()
         if request.path == "/lagging":
@@ -98,7 +109,9 @@ async def stub():
 
     app = web.Application(client_max_size=2**22)
     app.router.add_route("*", "/{path}", answer)
-    config = RouterConfig(listen=("127.0.0.1", free_port()), retry_memory_bytes=4 * 2**20)
+    config = RouterConfig(
+        listen=("127.0.0.1", free_port()), retry_memory_bytes=4 * 2**20, haproxy_version=getattr(request, "param", None)
+    )
     url, connector = f"http://127.0.0.1:{config.listen[1]}", aiohttp.TCPConnector(limit=0)
     async with (
         test_utils.TestServer(app) as server,
@@ -106,7 +119,9 @@ async def stub():
         aiohttp.ClientSession(connector=connector) as session,
     ):
         await haproxy.sync([Worker("", "127.0.0.1", "127.0.0.1", server.port, tls=False)])
-        yield SimpleNamespace(url=url, session=session, haproxy=haproxy, seen=seen, release=release, post=post)
+        yield SimpleNamespace(
+            url=url, session=session, haproxy=haproxy, seen=seen, release=release, post=post, port=server.port
+        )
 
 
 async def complete(client, headers=None, path="/v1/completions", **body):
@@ -148,10 +163,11 @@ async def test_sessions_stay_when_a_host_joins_and_move_when_theirs_dies(site):
     assert await places() == moved
 
 
+@pytest.mark.parametrize(("name", "haproxy_version"), [("127.0.0.1", None), ("localhost", RELAYED)])
 @pytest.mark.parametrize("fault", ["removed", "engine dies"])
-async def test_a_running_request_survives(site, fault):
-    a, b = await site.gateway(1), await site.gateway(1)
-    haproxy, client = await site.router([a])
+async def test_a_running_request_survives(site, fault, name, haproxy_version):
+    a, b = await site.gateway(1, name), await site.gateway(1)
+    haproxy, client = await site.router([a], haproxy_version=haproxy_version)
     await a.engine.allow(0)
     request = asyncio.create_task(served_by(client))
     await a.engine.until(lambda: a.engine.running)
@@ -164,14 +180,19 @@ async def test_a_running_request_survives(site, fault):
     assert (await complete(client)).json()["error"]["type"] == "NoGateway"
 
 
-async def test_tokens_and_certificates_are_checked(site, tmp_path):
+@with_and_without_relay
+async def test_tokens_and_certificates_are_checked(site, tmp_path, haproxy_version):
     good, untrusted = write_certificate(tmp_path / "good"), write_certificate(tmp_path / "untrusted")
     misnamed, trusted = write_certificate(tmp_path / "misnamed", "other"), tmp_path / "our ca.pem"
     trusted.write_text("".join((tmp_path / name).read_text() for name in ("good.crt", "misnamed.crt")))
     cases = [("localhost", good), ("127.0.0.1", good), ("localhost", misnamed), ("127.0.0.1", untrusted)]
     gateways = [await site.gateway(1, name, token=TOKEN, tls=server_tls(*files)) for name, files in cases]
-    _, client = await site.router(gateways, ca_file=trusted, tls_cert=Path(good[0]), tls_key=Path(good[1]))
-    authorized, used = {"Authorization": f"Bearer {TOKEN}"}, set()
+    _, client = await site.router(
+        gateways, ca_file=trusted, tls_cert=Path(good[0]), tls_key=Path(good[1]), haproxy_version=haproxy_version
+    )
+    # A client's name for the router is in no gateway's certificate.
+    authorized, used = {"Authorization": f"Bearer {TOKEN}", "Host": "localhost.example.test"}, set()
+    client.session.connector._ssl.check_hostname = False
     while len(used) < 2:  # until the health checks have passed
         used.update((await complete(client, authorized)).headers.getall("X-Patchswarm-Gateway", ()))
     used |= {await served_by(client, authorized) for _ in range(8)}
@@ -179,8 +200,9 @@ async def test_tokens_and_certificates_are_checked(site, tmp_path):
     assert (await complete(client)).status == 401
 
 
-async def test_an_haproxy_started_from_the_printed_configuration_is_managed(site, root):
-    address, socket, gateway = f"127.0.0.1:{free_port()}", root / "admin", await site.gateway(1)
+@pytest.mark.parametrize("name", ["127.0.0.1", "localhost"])
+async def test_an_haproxy_started_from_the_printed_configuration_is_managed(site, root, name):
+    address, socket, gateway = f"127.0.0.1:{free_port()}", root / "admin", await site.gateway(1, name)
     line = ["route", "--stream", "qwen", "--listen", address, "--haproxy-socket", str(socket)]
     assert "--print-config" in CliRunner().invoke(main, line).stderr  # --listen is not silently ignored
     (root / "cfg").write_text(CliRunner().invoke(main, [*line, "--print-config"]).stdout)
@@ -239,10 +261,16 @@ async def test_a_timeout_at_the_gateway_is_not_retried(stub, size):
     assert len(stub.seen) == 1
 
 
-@pytest.mark.parametrize("prompt", ["hi", "long " * 40_000], ids=["small", "large"])
-async def test_a_generation_beyond_the_read_timeout_runs_once_and_marks_nothing_down(site, prompt):
-    gateway = await site.gateway(1)
-    haproxy, client = await site.router([gateway], read_timeout_s=1.0)
+@pytest.mark.parametrize(
+    ("prompt", "name", "haproxy_version"),
+    [("hi", "127.0.0.1", None), ("long " * 40_000, "127.0.0.1", None), ("hi", "localhost", RELAYED)],
+    ids=["small", "large", "relayed"],
+)
+async def test_a_generation_beyond_the_read_timeout_runs_once_and_marks_nothing_down(
+    site, prompt, name, haproxy_version
+):
+    gateway = await site.gateway(1, name)
+    haproxy, client = await site.router([gateway], read_timeout_s=1.0, haproxy_version=haproxy_version)
     await gateway.engine.allow(0)
     answer = await complete(client, prompt=prompt)
     assert (answer.status, answer.json()["error"]["type"]) == (504, "RouterTimeout")
@@ -274,9 +302,10 @@ async def test_a_session_keeps_its_gateway_as_its_prompts_grow_until_that_one_la
         assert (answer.status, answer.headers["X-Patchswarm-Gateway"]) == (200, gateway.address)
 
 
-async def test_a_server_follows_its_name_to_a_new_address_only_after_a_check(site):
+@with_and_without_relay
+async def test_a_server_follows_its_name_to_a_new_address_only_after_a_check(site, haproxy_version):
     gateway = await site.gateway(1, "localhost")
-    haproxy, client = await site.router([])
+    haproxy, client = await site.router([], haproxy_version=haproxy_version)
     wrong = replace(gateway.worker, ip="127.0.0.2")
     await haproxy.sync([wrong], unproven=[wrong])
     assert await haproxy.up([wrong, gateway.worker]) == set()
@@ -287,7 +316,8 @@ async def test_a_server_follows_its_name_to_a_new_address_only_after_a_check(sit
 
 
 @pytest.mark.skipif(shutil.which("nginx") is None, reason="nginx is not installed")
-async def test_gateways_behind_virtual_hosts_at_one_address_get_their_own_requests(site, root):
+@with_and_without_relay
+async def test_gateways_behind_virtual_hosts_at_one_address_get_their_own_requests(site, root, haproxy_version):
     port, gateways = free_port(), {f"v{version}.example.test": await site.gateway(version) for version in (1, 2)}
     hosts = trusted = ""
     for name, gateway in gateways.items():
@@ -304,17 +334,86 @@ async def test_gateways_behind_virtual_hosts_at_one_address_get_their_own_reques
     nginx = await asyncio.create_subprocess_exec("nginx", "-e", "stderr", "-c", root / "nginx.conf")
     try:
         workers = {Worker(f"https://{name}:{port}", name, "127.0.0.1", port, tls=True) for name in gateways}
-        haproxy, client = await site.router([], ca_file=root / "ca.pem")
+        haproxy, client = await site.router([], ca_file=root / "ca.pem", haproxy_version=haproxy_version)
         await haproxy.sync(workers)
         async with asyncio.timeout(30):
             while await haproxy.up(workers) != workers:  # noqa: ASYNC110
                 await asyncio.sleep(0.02)
-        for version in "1122":  # one of each pair is retried on the other virtual host
-            answer = await complete(client, {"X-Weight-Version-Exact": version, "X-Weight-Version-Wait": "0"})
-            assert (answer.status, answer.headers["X-Weight-Version"]) == (200, version)
+        for prompt in ("hi", "long " * 40_000):
+            for version in "1122":  # one of each pair is retried on the other virtual host
+                exact = {"X-Weight-Version-Exact": version, "X-Weight-Version-Wait": "0"}
+                answer = await complete(client, exact, prompt=prompt)
+                assert (answer.status, answer.headers["X-Weight-Version"]) == (200, version)
     finally:
         nginx.terminate()
         await nginx.wait()
+
+
+@pytest.mark.parametrize("stub", [None, RELAYED], ids=["installed", "relayed"], indirect=True)
+async def test_a_client_cannot_choose_a_gateways_host_header(stub):
+    await stub.haproxy.sync([Worker("", "a.example.test", "127.0.0.1", stub.port, tls=False)])
+    async with stub.session.get(f"{stub.url}/echo", headers={"Host": "b", "X-Patchswarm-Server": "c"}) as response:
+        assert await response.text() == f"a.example.test:{stub.port}"
+        assert response.headers["X-Patchswarm-Gateway"] == f"127.0.0.1:{stub.port}"
+
+
+@pytest.mark.parametrize("stub", [RELAYED], indirect=True)
+async def test_a_relayed_request_counts_once_and_a_removed_gateway_leaves_no_server_behind(stub):
+    named = Worker("", "a.example.test", "127.0.0.1", stub.port, tls=False)
+    for _ in range(2):  # the name can be used again
+        await stub.haproxy.sync([named])
+        stub.seen.clear()
+        stub.release.clear()
+        held = asyncio.create_task(stub.post("/hold", 100))
+        await until(lambda: stub.seen)
+        assert await stub.haproxy.running_requests() == 1
+        for _ in range(3):
+            await stub.haproxy.sync([])
+        stub.release.set()
+        assert await held == 200
+        while await stub.haproxy._state(RELAY):
+            await stub.haproxy.sync([])
+        assert await stub.haproxy.servers() == {}
+
+
+@pytest.mark.parametrize("version", [(2, 6), (3, 2), (3, 3), (3, 4), (4, 0), None])
+def test_each_version_gets_a_configuration_that_it_accepts(root, version):
+    config = RouterConfig(listen=("127.0.0.1", 8100), haproxy_version=version)
+    texts = [config.render(root / "a"), config.render(root / "a", root), config.render_retry_buffer(root / "a", root)]
+    is_old = version in {(2, 6), (3, 2)}
+    assert ["http-send-name-header Host" in text for text in texts] == [is_old, is_old, False]
+    assert [f"listen {RELAY}" in text for text in texts] == [not is_old, not is_old, False]
+    is_refused_here = subprocess.run([find_haproxy(), "-cc", "version_atleast(3.3)"], check=False).returncode == 0
+    for text in texts[2:] if is_old and is_refused_here else texts:
+        (root / "cfg").write_text(text)
+        checked = subprocess.run(
+            [find_haproxy(), "-c", "-f", root / "cfg"], capture_output=True, text=True, check=False
+        )
+        assert checked.returncode == 0, checked.stderr
+        assert "deprecated" not in checked.stderr
+
+
+@pytest.mark.parametrize(
+    ("output", "message"),
+    [
+        ("HA-Proxy version 2.2.9-2+deb11u6 2023/12/23 - https://haproxy.org/", "HAProxy 2.2 is too old"),
+        ("HAProxy version 2.4.24-0ubuntu0.22.04.1 2023/10/31 - https://haproxy.org/", "HAProxy 2.4 is too old"),
+        ("libssl.so.3: cannot open shared object file", "did not report its version.*libssl"),
+    ],
+)
+async def test_an_unusable_haproxy_is_named_before_it_is_started(root, monkeypatch, output, message):
+    (root / "haproxy").write_text(f"#!/bin/sh\necho '{output}'\n")
+    (root / "haproxy").chmod(0o755)
+    monkeypatch.setenv("PATH", f"{root}:{os.environ['PATH']}")
+    with pytest.raises(ConfigError, match=message):
+        async with run_haproxy(RouterConfig(listen=("127.0.0.1", free_port()))):
+            pass
+
+
+def test_the_relay_always_has_files_for_the_clients_that_were_accepted(monkeypatch):
+    monkeypatch.setattr("resource.getrlimit", lambda _: (1024, 4096))
+    direct, relayed = (RouterConfig(listen=("*", 1), haproxy_version=each) for each in ((3, 2), (3, 3)))
+    assert relayed.connection_limit() == direct.connection_limit() // 2
 
 
 @pytest.mark.parametrize(
