@@ -10,6 +10,7 @@ import sys
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
+_LAYERS = ("daemon", "protocol", "storage")
 
 
 class UnknownCommitError(Exception):
@@ -28,7 +29,7 @@ def python_of(commit: str, *, lend_kernels: bool = True) -> tuple[str, ...]:
     with (folder / "lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not (folder / "complete").exists():
-            git = ["git", "-C", str(ROOT), "archive", commit, ":(glob)*.py", "daemon", "protocol", "storage"]
+            git = ["git", "-C", str(ROOT), "archive", commit, ":(glob)*.py", *_LAYERS]
             archive = subprocess.run(git, capture_output=True, check=False)
             if archive.returncode:
                 raise UnknownCommitError(f"needs commit {commit} in the git history: {archive.stderr.decode().strip()}")
@@ -38,6 +39,8 @@ def python_of(commit: str, *, lend_kernels: bool = True) -> tuple[str, ...]:
                 _lend_kernels(package)
             compile_kernels(python)
             (folder / "complete").touch()
+        elif lend_kernels:  # some are compiled only at their first use
+            _lend_kernels(package)
     return python
 
 
@@ -53,7 +56,8 @@ def compile_kernels(python: tuple[str, ...]) -> None:
 
 def _lend_kernels(package: Path) -> None:
     """Copy our compiled kernels. Their names hold a hash of their source, so the commit loads only its own code."""
-    for kernel in ROOT.glob("protocol/*/__pycache__/*.nb[ci]"):
-        folder = package / kernel.parent.relative_to(ROOT)
-        if folder.is_dir():
-            shutil.copy(kernel, folder)
+    pattern = f"**/__pycache__/*-{'[0-9a-f]' * 24}*.nb[ci]"
+    for kernel in (each for layer in _LAYERS for each in (ROOT / layer).glob(pattern)):
+        copy = package / kernel.relative_to(ROOT)
+        if copy.parent.is_dir() and not copy.exists():
+            shutil.copy(kernel, copy)
