@@ -7,7 +7,6 @@ that is dialed directly and one behind a tunnel, and the host `serve` has one be
 import asyncio
 import contextlib
 import itertools
-import json
 import shutil
 import socket
 import subprocess
@@ -20,6 +19,7 @@ from compat import engine
 from compat.test_rolling_upgrade import CURRENT, add, checkpoints, switch
 from compat.test_sharded_upgrade import check
 from daemon.conftest import WAIT_S, Fleet
+from daemon.mirror.test_end_to_end import said
 from local_fleet import Node, clean_environment, free_port
 from support.plain_job import job
 from support.released import THIRD, released_command, released_python
@@ -38,10 +38,10 @@ class Service:
     """A process that can be replaced by the same command line of another program."""
 
     def __init__(self, log, *arguments):
-        self._log, self._arguments, self._process = log, list(map(str, arguments)), None
+        self.log, self._arguments, self._process = log, list(map(str, arguments)), None
 
     def start(self, program):
-        with self._log.open("ab") as log:
+        with self.log.open("ab") as log:
             streams = {"stdin": subprocess.DEVNULL, "stdout": log, "stderr": log}
             self._process = subprocess.Popen([*program, *self._arguments], env=clean_environment(), **streams)
 
@@ -88,9 +88,8 @@ class ServingFleet:
         self._services["serve"] = [
             self._service("serve", "serve", *joining, *common, *own, "--engine-env", root / "env")
         ]
-        self._services["route"] = [
-            self._service("route", "route", "--home", fleet.head.home, "--stream", "qwen", "--listen", route)
-        ]
+        self.router = self._service("route", "route", "--home", fleet.head.home, "--stream", "qwen", "--listen", route)
+        self._services["route"] = [self.router]
         for service in itertools.chain(*self._services.values()):
             service.start(program)
 
@@ -133,10 +132,15 @@ class Trainer:
     async def call(self, path, **body):
         """Make a control call, which every gateway must accept."""
         async with self._session.post(path, json=body) as response:
-            text = await response.text()
             accepted = response.status, response.headers.get("X-Patchswarm-Gateways")
-            assert accepted == (200, f"{GATEWAYS}/{GATEWAYS}"), f"{path}: {text}"
-            return text
+            assert accepted == (200, f"{GATEWAYS}/{GATEWAYS}"), f"{path}: {await response.text()}"
+
+    async def wait_for_update(self, step):
+        """Return the version. The router need not wait for a gateway that reports it, but none may refuse the call."""
+        async with self._session.post("/update_weights_from_disk", json={"weight_version": step}) as response:
+            assert response.status == 200, await response.text()
+            assert not any(each["refused"] for each in said(self._fleet.router, "not every gateway confirmed a call"))
+            return (await response.json())["version"]
 
     async def generate(self, *, may_fail=False):
         """Require an answer with the latest weights and their label, and return the gateway that gave it."""
@@ -178,9 +182,9 @@ class Trainer:
             await self.abort_running_requests()
             await self.call("/pause_generation")
             held = [tasks.create_task(self.generate()) for _ in range(GATEWAYS)]
-            update = tasks.create_task(self.call("/update_weights_from_disk", weight_version=self.version + 101))
+            update = tasks.create_task(self.wait_for_update(self.version + 101))
             await self.publish(publish)
-            assert json.loads(await update)["version"] == self.version
+            assert await update == self.version
             assert not any(each.done() for each in held)
             await self.call("/continue_generation")
             names = set(await asyncio.gather(*held))
