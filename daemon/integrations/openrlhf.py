@@ -97,7 +97,7 @@ class PublishingSetup:
             publisher.use_base_of(model)
             pairs = _gathered(model, tensor_parallel=settings.tensor_parallel_size > 1)
             publish = partial(publisher.publish, pairs, label=label, dtype=self._dtype)
-            version = collective.on_head(publisher, publish, pairs)
+            version = collective.on_head(publisher, publish, pairs, label)
         else:
             version = publisher.publish_model(model, label=label, dtype=self._dtype)
         setattr(trainer.strategy, ATTRIBUTE, version)

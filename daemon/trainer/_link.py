@@ -111,7 +111,7 @@ class Link:
                 raise ShardedPublishError(
                     f"not every rank called publish_model within {timeout.total_seconds():g} s: "
                     f"{named_ranks(missing)} did not",
-                    remedy="call it on every rank, or raise timeout_s",
+                    remedy="call it on every rank, next time with a new label, or raise timeout_s",
                 ) from error
         for answer in job.multi_get(keys):
             if answer[1:]:

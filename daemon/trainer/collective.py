@@ -13,6 +13,7 @@ from typing import Any, Final, TypeVar
 from ..client.errors import LocalError
 from ..errors import BadInputError, DaemonError
 from ._link import Link
+from .calls import calls_of
 from .errors import LeaderLostError, ShardedPublishError
 from .transport.channel import Channel
 
@@ -42,7 +43,7 @@ def from_all_ranks(value: T) -> list[T]:
     return [value] if world_size() == 1 else _from_all_ranks(_link(), value)
 
 
-def _from_all_ranks(link: Link, value: T) -> list[T]:
+def _from_all_ranks(link: Link, value: T, check: Callable[[], None] = lambda: None) -> list[T]:
     deadline = time.monotonic() + _JOIN_S
     try:
         if link.rank:
@@ -51,7 +52,12 @@ def _from_all_ranks(link: Link, value: T) -> list[T]:
     except RuntimeError as error:
         link.close()
         raise ShardedPublishError(f"a rank died or did not answer within {_JOIN_S:g} s") from error
-    return _on_rank(0, lambda: [value, *others], ())
+
+    def checked() -> list[T]:
+        check()
+        return [value, *others]
+
+    return _on_rank(0, checked, ())
 
 
 def check_same_stream(streams: Sequence[str]) -> None:
@@ -74,16 +80,24 @@ def on_rank_zero(step: Callable[[], T], gathers: Iterable[object] = ()) -> T:
     return _on_rank(0, step, gathers)
 
 
-def on_head(publisher: Any, step: Callable[[], T], gathers: Iterable[object] = ()) -> T:
-    """Do as `on_rank_zero`, but on the first rank whose `Publisher` talks to its stream's head, if there is one."""
-    is_head = False
-    if world_size() > 1:
-        with (
-            contextlib.suppress(LocalError),
-            Channel(publisher.client.socket, publisher.stream, _JOIN_S / 2) as channel,
-        ):
-            is_head = channel.welcome.is_head
-    heads = from_all_ranks(is_head)
+def on_head(publisher: Any, step: Callable[[], T], gathers: Iterable[object] = (), label: str = "") -> T:
+    """Do as `on_rank_zero`, but on the first rank whose `Publisher` talks to its stream's head, if there is one.
+
+    With `gathers`, every rank raises instead unless all are in the same call, which `label` names.
+    """
+    if world_size() == 1:
+        return step()
+    calls, is_head = calls_of(distributed(), publisher.stream), False
+    if gathers:
+        calls.enter(label)
+    with contextlib.suppress(LocalError), Channel(publisher.client.socket, publisher.stream, _JOIN_S / 2) as channel:
+        is_head = channel.welcome.is_head
+    if gathers:
+        calls.announce()
+        heads = _from_all_ranks(_link(), is_head, calls.check)
+        calls.settle()
+    else:
+        heads = from_all_ranks(is_head)
     return _on_rank(heads.index(True) if any(heads) else 0, step, gathers)
 
 

@@ -42,3 +42,7 @@ class DaemonUnavailableError(ShardedPublishError):
 
 class LeaderLostError(ShardedPublishError):
     """The rank that coordinates the publish died, timed out, or gave up waiting for another rank."""
+
+
+class OutOfStepError(ShardedPublishError):
+    """The ranks are in different calls, as after one of them was late, so they may hold different steps."""

@@ -29,6 +29,7 @@ from ..client.schemas import PublishProgress, PublishResult
 from ..errors import BadInputError
 from . import collective, ranks, staging
 from .arrays import PIECE_BYTES, Cast, Reader, Spec
+from .calls import calls_of
 from .errors import BadTensorError, LayoutChangedError
 from .export import METADATA, Export, export_tensors, gathered, untied
 from .file_filter import DEFAULT_EXCLUDES, copy_side_files, is_delta, side_files_in
@@ -206,14 +207,16 @@ class Publisher:
         Tensors of the base checkpoint that the model's class does not load are carried over. The model may be compiled
         or wrapped for data parallelism. A PEFT model publishes its active adapter, its `get_base_model()` the merged
         weights, and any other torch module its state dict. Under torch.distributed every rank makes this call and gets
-        the same number, or an error if another rank does not respond within `timeout_s`. A rank may also pass a mapping
-        of its tensors, in which a `Shard` or a list of them stands for a part of a tensor. `gather` sends a sharded
-        model to one rank on the head for an ordinary publish, after which a saved checkpoint is a small patch.
+        the same number, or an error if another rank does not respond within `timeout_s`. Ranks that have other labels,
+        or have made a different number of calls with this one, are refused. A rank may also pass a mapping of its
+        tensors, in which a `Shard` or a list of them stands for a part of a tensor. `gather` sends a sharded model to
+        one rank on the head for an ordinary publish, after which a saved checkpoint is a small patch.
 
         `tokenizer` (or a processor) replaces the base checkpoint's. With `fp8_block`, usually 128, linear layers are
         published as FP8 with one scale per square block of that side. `fp8_power_of_two` makes the scales powers of
         two, which engines with DeepGEMM need for deltas. See `publish` for the rest, and for errors.
         """
+        self._count_call(label)
         _check_timeout(timeout_s)
         export = self._planner(model, tokenizer, dtype, keep, fp8_block, fp8_power_of_two=fp8_power_of_two)
         request = _Request(
@@ -271,6 +274,7 @@ class Publisher:
         Under torch.distributed every rank makes this call, and copies only its own shards. Rank 0 gets the future and
         the others get None, but `flush` works on all. Every rank must stay alive until the publish has finished.
         """
+        self._count_call(label)
         _check_timeout(timeout_s)
         plan = self._planner(model, tokenizer, dtype, keep, fp8_block, fp8_power_of_two=fp8_power_of_two)
         request = _Request(label, None, dtype, layout_change, timeout_s=timeout_s, allow_incomplete=allow_incomplete)
@@ -332,18 +336,20 @@ class Publisher:
         """
         _check_rank(rank, world)
         wait([self._pending] if self._pending else [])  # a background publish of shards uses the reader
-        known = self._known() if is_auto(dtype) and self._side_files is None else None
-        cast = self._cast(_Request(label, known, dtype), keep)
+        _check_label(label)
         attempt = ranks.default_attempt() if attempt is None else attempt
         folder = staging.ranks_folder(self._staging(), self.stream, label, attempt)
+        turn = ranks.begin_turn(folder, self.stream, rank, label)
         mine = staging.rank_folder(folder, rank)
         try:
+            known = self._known() if is_auto(dtype) and self._side_files is None else None
+            cast = self._cast(_Request(label, known, dtype), keep)
             if isinstance(tensors, Mapping):
                 export = export_tensors(tensors, cast)
                 written = self._writer(mine, cast).write_planned(export.specs, export.tensors(), export.metadata)
             else:
                 written = self._writer(mine, cast).write_stream(tensors, METADATA)
-            ranks.mark_done(mine, world, written)
+            ranks.mark_done(turn, world, written)
         except BaseException:
             shutil.rmtree(mine, ignore_errors=True)
             raise
@@ -361,9 +367,9 @@ class Publisher:
     ) -> int:
         """Publish what `world` ranks have staged under `label`, and return the version's number.
 
-        One rank calls this, after a barrier. Without a barrier it waits up to `timeout_s`, and the label must not be
-        that of an earlier, failed attempt. Raises RankMissingError and the errors of `publish`. The staged files are
-        removed in any case.
+        One rank calls this, after a barrier. Without a barrier it waits up to `timeout_s`, and a restarted job needs
+        another label or attempt. If the label is empty or has been committed before, all ranks must have staged it
+        equally often. Raises RankMissingError and the errors of `publish`. The staged files are removed in any case.
         """
         _check_label(label)
         self.flush()
@@ -372,7 +378,7 @@ class Publisher:
         folder = staging.ranks_folder(root, self.stream, label, attempt)
         staging.remove_older_ranks(root, self.stream, folder)
         try:
-            written = ranks.gather([folder / f"rank-{rank:05}" for rank in range(world)], timeout_s)
+            written = ranks.gather(folder, world, timeout_s)
             request = _Request(
                 label, self._known(), layout_change=layout_change, progress=progress, allow_incomplete=allow_incomplete
             )
@@ -402,6 +408,10 @@ class Publisher:
         result = publish_once(self.client, self.stream, request.label, publish, self._retry_s)
         self._last = Last(result.manifest, known_of(export.specs))
         return msgspec.structs.replace(result, warnings=[*warnings, *result.warnings])
+
+    def _count_call(self, label: str) -> None:
+        if collective.world_size() > 1:
+            calls_of(collective.distributed(), self.stream).enter(label)
 
     def _planner(
         self,

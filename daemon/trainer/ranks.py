@@ -1,21 +1,26 @@
 """Assemble a checkpoint from the files that several ranks stage in a shared directory.
 
 Each rank writes a marker last, which lists its files. The commit waits for all markers, so a dead rank causes an error
-that names it, and no version.
+that names it, and no version. The marker also says which call it is from, because a label that is empty or used again
+does not name one step.
 """
 
 from __future__ import annotations
 
 import json
 import os
+import shutil
 import time
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
 from .arrays import Spec
-from .errors import BadTensorError, RankMissingError, StagingError
+from .calls import Call, common_call
+from .errors import BadTensorError, OutOfStepError, RankMissingError, StagingError
 from .shard_writer import Written
+from .staging import reporting
 
 DONE_NAME: Final = "done.json"
 INDEX_NAME: Final = "model.safetensors.index.json"
@@ -30,34 +35,70 @@ def default_attempt() -> str:
     return f"{run}/{restart}" if run else ""
 
 
-def mark_done(folder: Path, world: int, written: Sequence[Written]) -> None:
+@dataclass
+class Turn:
+    """A rank's run of calls with one label and attempt."""
+
+    folder: Path
+    """The rank's own."""
+    label: str
+    number: int = 0
+    is_staged: bool = False
+    is_reused: bool = False
+    """Whether a commit has taken an earlier part, so that a later call is not just another try at it."""
+
+
+_TURNS: Final[dict[tuple[Path, str, int], Turn]] = {}
+"""By staging root, stream and rank. They outlive a `Publisher`, which a program may make anew at each step."""
+
+
+def begin_turn(folder: Path, stream: str, rank: int, label: str) -> Turn:
+    """Count a call in which a rank stages its part of the version in `folder`."""
+    key, own = (folder.parent, stream, rank), _rank_folder(folder, rank)
+    if key not in _TURNS or _TURNS[key].folder != own:
+        _TURNS[key] = Turn(own, label)
+    turn = _TURNS[key]
+    turn.is_reused |= turn.is_staged and not (own / DONE_NAME).exists()
+    turn.number, turn.is_staged = turn.number + 1, False
+    return turn
+
+
+def mark_done(turn: Turn, world: int, written: Sequence[Written]) -> None:
     """Write the marker that says a rank's files are complete."""
     files = {each.path.name: {name: _encoded(spec) for name, spec in each.specs.items()} for each in written}
-    text = json.dumps({"format": FORMAT, "world": world, "files": files})
-    making = folder / f".{DONE_NAME}"
+    call = {"label": turn.label, "number": turn.number, "names_step": bool(turn.label) and not turn.is_reused}
+    text = json.dumps({"format": FORMAT, "world": world, "files": files, "call": call})
+    making = turn.folder / f".{DONE_NAME}"
     making.write_text(text, encoding="utf-8")
-    making.replace(folder / DONE_NAME)
+    making.replace(turn.folder / DONE_NAME)
+    turn.is_staged = True
 
 
-def gather(folders: Sequence[Path], timeout_s: float) -> list[Written]:
+def gather(folder: Path, world: int, timeout_s: float) -> list[Written]:
     """What all ranks have written, in the order of ranks, as soon as all have.
 
     Raises RankMissingError naming those that have not within `timeout_s`, StagingError for ranks that disagree on how
-    many they are, and BadTensorError for a tensor that two ranks have written.
+    many they are, OutOfStepError for parts from different calls, and BadTensorError for a tensor that two ranks have
+    written.
     """
+    folders = [_rank_folder(folder, rank) for rank in range(world)]
     deadline = time.monotonic() + timeout_s
-    while missing := [rank for rank, folder in enumerate(folders) if not (folder / DONE_NAME).exists()]:
+    while missing := [rank for rank, own in enumerate(folders) if not (own / DONE_NAME).exists()]:
         if time.monotonic() >= deadline:
             named = ", ".join(map(str, missing[:8])) + (", …" if len(missing) > 8 else "")
             raise RankMissingError(
                 f"rank {named} of {len(folders)} has not staged its part after {timeout_s:g} s: nothing is published; "
-                "did it die, or use another label or staging folder?"
+                "did it die, or use another label or staging folder? Stage on all ranks again, with a new label"
             )
         time.sleep(_LOOK_AGAIN_S)
+    taken = [_take(own, rank) for rank, own in enumerate(folders)]
+    calls = {rank: marker["call"] for rank, (_, marker) in enumerate(taken) if "call" in marker}  # 0.2.0 writes none
+    if not all(each["names_step"] for each in calls.values()):
+        common_call({rank: Call(each["label"], each["number"], 0) for rank, each in calls.items()})
     written: list[Written] = []
     owner: dict[str, int] = {}
-    for rank, folder in enumerate(folders):
-        for each in _read_done(folder, rank, len(folders)):
+    for rank, (own, marker) in enumerate(taken):
+        for each in _files_of(own, marker, rank, world):
             for name in each.specs:
                 if owner.setdefault(name, rank) != rank:
                     raise BadTensorError(
@@ -96,8 +137,25 @@ def specs_of(written: Sequence[Written]) -> dict[str, Spec]:
     return {name: spec for each in written for name, spec in each.specs.items()}
 
 
-def _read_done(folder: Path, rank: int, world: int) -> Iterator[Written]:
-    document: Mapping[str, Any] = json.loads((folder / DONE_NAME).read_text(encoding="utf-8"))
+def _rank_folder(folder: Path, rank: int) -> Path:
+    return folder / f"rank-{rank:05}"
+
+
+def _take(own: Path, rank: int) -> tuple[Path, Mapping[str, Any]]:
+    """Move a rank's part to where its next call cannot replace it. Return that folder and the marker."""
+    taken = own.with_name(f"{own.name}.taken")
+    shutil.rmtree(taken, ignore_errors=True)  # left by a commit that was killed
+    with reporting(own):
+        try:
+            return own.rename(taken), json.loads((taken / DONE_NAME).read_text(encoding="utf-8"))
+        except FileNotFoundError:
+            raise OutOfStepError(
+                f"nothing was published: rank {rank} began to stage again during the commit",
+                remedy="give each step a label of its own",
+            ) from None
+
+
+def _files_of(folder: Path, document: Mapping[str, Any], rank: int, world: int) -> Iterator[Written]:
     if document["format"] != FORMAT:
         raise StagingError(f"rank {rank} staged with another version of patchswarm: use the same one on all ranks")
     if document["world"] != world:

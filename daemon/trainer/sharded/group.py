@@ -46,6 +46,10 @@ class RankGroup:
         """Whether the group has neither failed nor outlived the job's process group."""
         return self._link.usable
 
+    def close(self) -> None:
+        """Leave the group, which fails the phase that the other ranks are in."""
+        self._link.close()
+
     def phase(self, doing: str, work: Callable[[], T], decide: Callable[[list[T]], R]) -> R:
         """Call `work` on every rank, then `decide` on the root with the results. Every rank returns the decision.
 
@@ -128,7 +132,8 @@ class RankGroup:
 
     def _lost(self, rank: int, doing: str) -> ShardedPublishError:
         return ShardedPublishError(
-            f"nothing was published: {self._silent(rank, doing)}", remedy="check that rank, then publish again"
+            f"nothing was published: {self._silent(rank, doing)}",
+            remedy="check that rank, then publish with a new label",
         )
 
     def _silent(self, rank: int, doing: str) -> str:

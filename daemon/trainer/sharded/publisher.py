@@ -24,7 +24,8 @@ from ...client.errors import ConnectionLostError, LocalError, UnknownVersionErro
 from ...client.schemas import PublishProgress, PublishResult
 from ...errors import BadInputError, DaemonError
 from ..arrays import Reader, Spec
-from ..collective import check_same_stream
+from ..calls import calls_of
+from ..collective import check_same_stream, distributed
 from ..export import Export
 from ..layout_check import Known, known_of
 from ..retry import retrying
@@ -115,7 +116,7 @@ class ShardedPublisher:
         """Do the first half of a publish, and return the second, which must be called. Both raise as `publish` does."""
         if self._group is None or not self._group.usable:
             self._group, self.plan, self.latest = RankGroup(job.timeout_s), None, (b"", None)
-        publish = _Publish(self, self._group, job)
+        group, publish = self._group, _Publish(self, self._group, job)
         retries = iter(range(_ATTEMPTS - 1 if self.retry_s else 0))  # counted, so that all ranks give up together
 
         def attempt(half: Callable[[], T]) -> T:
@@ -125,6 +126,10 @@ class ShardedPublisher:
                 except DaemonUnavailableError:
                     if next(retries, None) is None:
                         raise
+                except BaseException as error:
+                    if not isinstance(error, DaemonError):  # unknown to the others, who would read on in the next call
+                        group.close()
+                    raise
                 self._had_daemon = True
 
         attempt(publish.begin)
@@ -165,7 +170,7 @@ class _Publish:
         self._group.root, self._group.timeout_s = 0, self._job.timeout_s
         with contextlib.ExitStack() as stack:
             stack.callback(self._disconnect)
-            self._meet(self._introduce)
+            self._meet_in_one_call()
             self._group.root = next((rank for rank, daemon in self._daemons.items() if daemon.is_head), 0)
             self._latest = self._share_latest()
             self._plan = plan = self._agree_on_plan()
@@ -229,9 +234,20 @@ class _Publish:
         found = self._connect(wait=False)  # the trainer need not wait for a restart: the second half will
         return msgspec.structs.replace(published[0], layout=_AWAY) if isinstance(found, str) else found
 
-    def _meet(self, connect: Callable[[], messages.Welcome | str]) -> None:
+    def _meet_in_one_call(self) -> None:
+        calls = calls_of(distributed(), self._publisher.stream)
+
+        def introduce() -> messages.Welcome | str:
+            calls.announce()
+            return self._introduce()
+
+        self._meet(introduce, calls.check)
+        calls.settle()
+
+    def _meet(self, connect: Callable[[], messages.Welcome | str], check: Callable[[], None] = lambda: None) -> None:
         def compare(ranks: list[tuple[str, messages.Welcome | str]]) -> list[messages.Welcome | str]:
             check_same_stream([stream for stream, _ in ranks])
+            check()
             return [daemon for _, daemon in ranks]
 
         found = self._group.phase("connecting", lambda: (self._publisher.stream, connect()), compare)

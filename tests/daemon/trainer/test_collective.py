@@ -84,11 +84,71 @@ with mock.patch.dict(os.environ, {"GLOO_SOCKET_IFNAME": "absent0"} if rank else 
     with pytest.raises(ShardedPublishError, match="rank 1 on .* cannot use gloo: .*absent0.*GLOO_SOCKET_IFNAME"):
         publisher.publish_model(model)
 assert collective.on_rank_zero(lambda: "outcome") == "outcome"
-assert publisher.publish_model(model) == 1
+with pytest.raises(ShardedPublishError, match="rank 0 is in its call 3 without a label, but rank 1 in its call 2"):
+    publisher.publish_model(model)
+assert publisher.publish_model(model, label="step 1") == 1
 publisher.publish_model_async(model, label="outlives the training group")
 local.zero_()
 dist.destroy_process_group()
 assert publisher.flush() == 2
+"""
+
+LATE = """
+import os, sys, pytest, torch, torch.distributed as dist
+from unittest import mock
+from patchswarm import Publisher, ShardedPublishError
+from patchswarm.daemon.errors import BadInputError, DaemonError
+from patchswarm.daemon.trainer import collective
+from patchswarm.daemon.trainer.sharded.publisher import _Publish
+
+rank = int(sys.argv[1])
+dist.init_process_group("gloo", init_method=f"file://{sys.argv[2]}.store", rank=rank, world_size=2)
+kept = Publisher("qwen")
+
+def part(step):
+    return {f"half{rank}": torch.full((4, 4), float(step))}
+
+def refused(publish, *arguments, **options):
+    with pytest.raises(DaemonError, match="may hold different steps.*new label"):
+        publish(*arguments, **options)
+
+def fall_behind(late, publish, label):
+    if rank != late:
+        with pytest.raises(ShardedPublishError, match="within 0.1 s"):
+            publish(part(1), label=label, timeout_s=0.1)
+    dist.barrier()
+
+def anew(*arguments, **options):
+    return Publisher("qwen").publish_model(*arguments, **options)
+
+assert kept.publish_model(part(0), label="" if rank else "only on rank 0") == 1
+cases = [(1, kept.publish_model, ""), (0, kept.publish_model_async, "latest"), (1, anew, "")]
+for number, (late, publish, label) in enumerate(cases):
+    fall_behind(late, Publisher("qwen").publish_model, label)
+    for step in (1, 2):  # the late rank stays one step behind
+        refused(publish, part(step + (rank != late)), label=label)
+    assert kept.publish_model(part(4), label=f"step {number}") == 2 * number + 2
+    assert kept.publish_model(part(5), label=label) == 2 * number + 3
+
+refused(kept.publish_model, part(6 + rank), label=f"step {6 + rank}")  # rank 1 has skipped a call
+assert kept.publish_model(part(8), label="step 8") == 8
+
+if rank:
+    with pytest.raises(BadInputError, match="timeout_s"):
+        kept.publish_model(part(9), label="failed alone", timeout_s=0)
+refused(kept.publish_model, part(9 + rank), label="failed alone")
+pairs = iter(part(9).items())
+refused(collective.on_head, kept, lambda: kept.publish(pairs), pairs, "failed alone")
+
+if rank:  # interrupted between two phases, while the connection stays up
+    with mock.patch.object(_Publish, "_share_latest", side_effect=KeyboardInterrupt), pytest.raises(KeyboardInterrupt):
+        kept.publish_model(part(10), label="step 10")
+else:
+    with pytest.raises(ShardedPublishError, match="rank 1 died"):
+        kept.publish_model(part(10), label="step 10")
+assert kept.publish_model(part(11), label="step 11") == 9
+dist.barrier()
+os._exit(0)
 """
 
 
@@ -108,6 +168,12 @@ def run_ranks(script, head, staging, base):
 
 def test_ranks_that_name_different_streams_all_get_an_error(head, staging, tmp_path):
     run_ranks(DISAGREE, head, staging, tmp_path / "ranks")
+
+
+def test_ranks_in_different_calls_are_all_refused_until_a_new_label_joins_them(head, staging, tmp_path):
+    run_ranks(LATE, head, staging, tmp_path / "ranks")
+    assert head.labels()[::8] == ["only on rank 0", "step 11"]
+    assert {float(half[0, 0]) for half in load_file(head.path() / "model.safetensors").values()} == {11}
 
 
 def test_offloaded_shards_need_no_backend_for_the_cpu_and_faults_of_gloo_are_named(head, staging, tmp_path):

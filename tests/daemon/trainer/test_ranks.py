@@ -185,6 +185,47 @@ def test_ranks_ahead_of_a_commit_are_left_alone(ranks, state, head, staging):
     assert ranks[0].commit(world=WORLD, label="next") == 2
 
 
+def stage_half(head, staging, rank, step, label):
+    publisher = Publisher(STREAM, client=head.client, staging=staging)
+    publisher.stage({f"half{rank}": np.full(2, step)}, rank=rank, world=2, label=label)
+
+
+@pytest.mark.parametrize("label", ["", "latest"])
+def test_a_late_part_is_not_joined_with_the_next_step(ranks, head, staging, label):
+    stage_half(head, staging, 0, 1, label)
+    with pytest.raises(RankMissingError, match="rank 1 of 2"):
+        ranks[0].commit(world=2, label=label, timeout_s=0)
+    for step in (1, 2):  # rank 1 stays one step behind
+        stage_half(head, staging, 1, step, label)
+        stage_half(head, staging, 0, step + 1, label)
+        with pytest.raises(RankMissingError, match=rf"call {step + 1} .* rank 1 in its call {step} .*new label"):
+            ranks[0].commit(world=2, label=label)
+    for each in ("step 4", label, label):
+        for rank in (0, 1):
+            stage_half(head, staging, rank, 4, each)
+        ranks[0].commit(world=2, label=each)
+    assert head.labels() == ["step 4", label, label]
+
+
+def test_a_rank_that_runs_ahead_without_a_label_is_refused(ranks, head, staging):
+    for rank, step in ((0, 1), (1, 1), (1, 2)):
+        stage_half(head, staging, rank, step, "")
+    with pytest.raises(RankMissingError, match="different steps"):
+        ranks[0].commit(world=2, label="")
+    assert head.labels() == []
+
+
+def test_a_rank_cannot_replace_its_part_during_the_commit(ranks, head, staging, monkeypatch):
+    def stage_next_step():
+        stage_half(head, staging, 1, 2, "")
+
+    for rank in (0, 1):
+        stage_half(head, staging, rank, 1, "")
+    monkeypatch.setattr(ranks[0], "_known", stage_next_step)  # called once the markers have been read
+    ranks[0].commit(world=2, label="")
+    assert {data for _, _, data in tensors_of(head.path()).values()} == {np.full(2, 1).tobytes()}
+
+
 def test_a_tensor_of_two_ranks_is_an_error_that_names_both(ranks, head):
     for rank in (0, 1):
         ranks[rank].stage({"same": np.ones(2), f"own{rank}": np.ones(2)}, rank=rank, world=2, label="x")
