@@ -45,19 +45,26 @@ class Maintenance:
         self._room = room
         self._retention = retention
         self._storage = storage
+        self._maintaining_slots = asyncio.Lock()
 
     def set_limits(self, storage: Storage) -> None:
         """Go on with other limits."""
         self._storage = storage
         self._retention.set_limits(storage)
 
+    async def let_go(self) -> None:
+        """Return once no thread maintains a replica that has left `replicas`. It would make its folder again."""
+        async with self._maintaining_slots:
+            pass
+
     async def expiring(self) -> None:
         """Each second: end leases that ran out, notice slots that vanished, make room for what waits for it."""
         while True:
             await asyncio.sleep(LEASE_CHECK_S)
-            for replica, gone in await asyncio.to_thread(_look_after_slots, list(self._replicas.values())):
-                with going_on("slot maintenance failed"):
-                    replica.slots_maintained(gone)
+            async with self._maintaining_slots:
+                for replica, gone in await asyncio.to_thread(_look_after_slots, list(self._replicas.values())):
+                    with going_on("slot maintenance failed"):
+                        replica.slots_maintained(gone)
             with going_on("chunk store not checked"):
                 await self._replace_lost_chunks()
             with going_on("freeing disk space failed"):

@@ -15,8 +15,10 @@ from typing import Final
 import structlog
 
 from ..protocol.codec.chunk import CodecOptions, warm_up
+from ..protocol.errors import SealError
 from ..protocol.ids import short
 from ..protocol.swarm.effects import Dropped, HeadMoved, IndexHere, RouteReady, StreamKnown
+from ..protocol.wire.encryption import index_entries
 from ..protocol.wire.layout import Layout
 from ..protocol.wire.manifest import Header, IndexPage, Manifest, Opening, StreamRecord, Transition
 from ..protocol.wire.serialization import expect
@@ -53,6 +55,7 @@ from .publish.snapshots import Snapshots
 from .replica._block_relay import BlockRelay
 from .replica.block_reader import BlockReader
 from .replica.bootstrap import Bootstrap
+from .replica.patch_reader import read_blob
 from .replica.replica import Replica
 from .replica.reservations import Reservations
 from .replica.retention import Retention
@@ -325,6 +328,7 @@ class Node:
         for task in tasks:
             task.cancel()
         await asyncio.wait(tasks)
+        await self._chores.let_go()
         replica.changes().set()  # whoever waits for a version learns that none will come
         self.driver.unfollow(stream)
         self.service.stream_removed(stream)
@@ -364,25 +368,30 @@ class Node:
             case IndexHere():
                 for replica in self.replicas.values():
                     replica.metadata_arrived()
-            case Dropped(_, names):
-                self._remove_soon(names)
+            case Dropped():
+                self._remove_soon(effect)
 
     def _report(self, stream: str, what: str) -> None:
         """Put what went wrong with a stream where the operator sees it."""
         if stream in self.replicas:
             self.replicas[stream].report(what)
 
-    def _remove_soon(self, names: tuple[bytes, ...]) -> None:
-        work = asyncio.to_thread(self._remove, names)
+    def _remove_soon(self, dropped: Dropped) -> None:
+        work = asyncio.to_thread(self._remove, dropped)
         try:
             self._tasks.create_task(work)
         except RuntimeError:  # the node is stopping, in the middle of a publish: no task is begun any more
             work.close()
-            self._remove(names)
+            self._remove(dropped)
 
-    def _remove(self, names: tuple[bytes, ...]) -> None:
+    def _remove(self, dropped: Dropped) -> None:
+        listed: list[bytes] = []
+        for index in dropped.indexes:
+            with contextlib.suppress(StorageError, SealError, OSError):  # usually it was never downloaded
+                listed += [name for name, _ in index_entries(read_blob(self._store, index))]
+        is_shared = self.driver.swarm.downloader.inventory.is_named
         with going_on("chunks not deleted"):
-            for name in names:
+            for name in (*(each for each in listed if self._store.has(each) and not is_shared(each)), *dropped.names):
                 self._store.remove(name)
 
     def follow(self, stream: str) -> None:

@@ -65,7 +65,9 @@ class StreamLifecycle:
         """Carry out deletions, also after a restart, and retry streams that could not be opened, until cancelled."""
         while True:
             for stream, epoch in list(self._gossip.deleted.items()):
-                if self._freed.get(stream) != epoch:
+                # Work that began before the deletion, such as a sharded publish, can start the replica again.
+                is_back = self._gossip.is_deleted(stream) and stream in self._host.replicas
+                if is_back or self._freed.get(stream) != epoch:
                     await self._carry_out(stream, epoch)
             for stream in list(self._host.unusable):
                 self._freed.pop(stream, None)
@@ -130,6 +132,7 @@ class StreamLifecycle:
             raise UnavailableError(f"stream {stream} cannot be freed: {cause}", remedy="try again later")
 
     async def _carry_out(self, stream: str, epoch: int) -> None:
+        self._freed.pop(stream, None)
         if stream not in self._host.replicas and self._is_stored(stream):
             self._host.follow(stream)  # readers from before a restart renew their leases through the replica
         try:

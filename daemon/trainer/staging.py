@@ -54,7 +54,7 @@ def own_folder(root: Path, stream: str) -> Iterator[Path]:
         folder.mkdir()
         share_with_group(folder)
         holder = os.open(folder / _LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-        fcntl.flock(holder, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        fcntl.flock(holder, fcntl.LOCK_EX)  # `is_held` may have it for a moment
     try:
         yield folder
     finally:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import msgspec
 
-from ..wire.manifest import Transition
+from ..wire.manifest import BlobRef, Transition
 from ..wire.messages import Message, ObjectKind
 
 
@@ -106,11 +106,13 @@ class SiteFound(msgspec.Struct, frozen=True):
 class Dropped(msgspec.Struct, frozen=True):
     """A patch was abandoned or has expired, so its chunks can be deleted.
 
-    `attempt` is empty for a chunk that arrived after its patch was dropped.
+    `attempt` is empty for a chunk that arrived after its patch was dropped. `indexes` were not loaded, so the chunks
+    that they list are missing from `names`.
     """
 
     attempt: bytes
     names: tuple[bytes, ...]
+    indexes: tuple[BlobRef, ...] = ()
 
 
 class Rival(msgspec.Struct, frozen=True):

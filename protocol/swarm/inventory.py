@@ -252,7 +252,9 @@ class ChunkInventory:
         patch = self.forget(attempt)
         if patch is not None:
             named = dict.fromkeys(name for name, _ in [*patch.meta, *patch.chunks.values()])
-            self._emit(Dropped(attempt, tuple(name for name in named if name not in self._chunk_map)))
+            unloaded = patch.transition.parts if patch.transition and patch.named != patch.expected() else ()
+            names = tuple(name for name in named if name not in self._chunk_map)
+            self._emit(Dropped(attempt, names, tuple(part.index for part in unloaded)))
 
     # -- advertising ----------------------------------------------------------------------------------------
 

@@ -1,14 +1,17 @@
 """`leave`, `stream free`, `stream delete` and `backup` account for every kind of state, and spare the only copy."""
 
 import asyncio
+import fcntl
 import re
+import threading
 
 import pytest
-from support.homes import STREAM, Cluster
+from support.homes import STREAM, WAIT_S, Cluster
 from support.streams import model, write_tree
 
 from patchswarm.daemon import backup, decommission
 from patchswarm.daemon.errors import Exit, RefusedError
+from patchswarm.daemon.net.driver import SwarmDriver
 from patchswarm.daemon.trainer import staging
 
 
@@ -103,6 +106,79 @@ async def test_a_deletion_spares_only_what_a_running_process_has_staged(cluster)
         leave_litter(home)
         assert (await cluster.command("head", "stream", "delete", STREAM, "--yes")).exit_code == 0
         await cluster.until(lambda: cluster.of_stream("head") == [in_use] and not cluster.of_stream("trainer"))
+
+
+async def test_slot_maintenance_that_runs_during_a_deletion_leaves_no_folder(cluster, monkeypatch):
+    await cluster.publish(model(1))
+    node, entered, resume = cluster.head.node, threading.Event(), threading.Event()
+    replica, resumed = node.replicas[STREAM], threading.Event()
+    maintain, stop_replica = replica.maintain_slots, node.stop_replica
+
+    def stalled():
+        entered.set()
+        resume.wait(WAIT_S)
+        try:
+            return maintain()
+        finally:
+            resumed.set()
+
+    async def stop_then_resume(stream):
+        """Hold the thread back for as long as the deletion goes on without it."""
+        stopping = asyncio.create_task(stop_replica(stream))
+        await asyncio.wait(node._stream_tasks[stream])
+        for _ in range(10):
+            await asyncio.sleep(0)
+        if not stopping.done():
+            resume.set()
+        await stopping
+
+    monkeypatch.setattr(replica, "maintain_slots", stalled)
+    monkeypatch.setattr(node, "stop_replica", stop_then_resume)
+    try:
+        await cluster.until(entered.is_set)
+        assert (await cluster.command("head", "stream", "delete", STREAM, "--yes")).exit_code == 0
+        await cluster.freed("head")
+    finally:
+        resume.set()
+    await cluster.until(resumed.is_set)
+    assert cluster.of_stream("head") == []
+
+
+async def test_a_replica_that_late_work_starts_after_a_deletion_is_removed_too(cluster):
+    await cluster.publish_sharded(model(1))
+    assert (await cluster.command("head", "stream", "delete", STREAM, "--yes")).exit_code == 0
+    await cluster.freed("head")
+    cluster.head.node.replica(STREAM)
+    assert cluster.of_stream("head")
+    await cluster.until(lambda: not cluster.of_stream("head"))
+
+
+async def test_a_deletion_frees_the_chunks_of_a_patch_whose_index_is_not_loaded_yet(cluster, monkeypatch):
+    await cluster.publish(model(1))
+    await cluster.served("trainer", 1)
+    await cluster.stop("trainer")
+    monkeypatch.setattr(SwarmDriver, "_open_index", lambda *_: asyncio.sleep(0))
+    assert (await cluster.command("head", "stream", "delete", STREAM, "--yes")).exit_code == 0
+    await cluster.start("trainer")
+    await cluster.freed("trainer")
+
+
+def test_staging_begins_though_the_daemon_looks_at_the_new_folder(root, monkeypatch):
+    flock = fcntl.flock
+
+    def probed(handle, operation):
+        """Hold the folder's lock as `is_held` does, until its owner is willing to wait."""
+        for path in root.glob("*/lock") if operation & fcntl.LOCK_NB else ():
+            with path.open("rb") as probe:
+                flock(probe, fcntl.LOCK_SH)
+                return flock(handle, operation)
+        return flock(handle, operation)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(fcntl, "flock", probed)
+        with staging.own_folder(root, STREAM) as folder:
+            patch.undo()
+            assert staging.is_held(folder)
 
 
 async def test_a_trainer_node_that_missed_a_deletion_drops_its_share_though_the_name_is_in_use_again(cluster):
