@@ -193,8 +193,9 @@ async def test_tokens_and_certificates_are_checked(site, tmp_path, haproxy_versi
     # A client's name for the router is in no gateway's certificate.
     authorized, used = {"Authorization": f"Bearer {TOKEN}", "Host": "localhost.example.test"}, set()
     client.session.connector._ssl.check_hostname = False
-    while len(used) < 2:  # until the health checks have passed
-        used.update((await complete(client, authorized)).headers.getall("X-Patchswarm-Gateway", ()))
+    async with asyncio.timeout(60):
+        while len(used) < 2:  # until the health checks have passed
+            used.update((await complete(client, authorized)).headers.getall("X-Patchswarm-Gateway", ()))
     used |= {await served_by(client, authorized) for _ in range(8)}
     assert used == {each.address for each in gateways[:2]}
     assert (await complete(client)).status == 401
