@@ -148,7 +148,7 @@ def check_against_base(shards: Mapping[str, Any], base: Known, *, stays_quantize
                 f"the base checkpoint is quantized, but megatron-bridge gives tensor {name!r} in {tensor.dtype}",
                 remedy="pass fp8_block, or an unquantized checkpoint as side_files",
             )
-        if is_plain and dtype in FLOAT_BYTES and tuple(shape) != tuple(expected):
+        if is_plain and dtype in (*FLOAT_BYTES, "F8_E4M3") and tuple(shape) != tuple(expected):
             raise BadTensorError(
                 f"tensor {name!r} has the shape {list(shape)}, but {list(expected)} in the base checkpoint",
                 remedy="pass the checkpoint of this model as side_files; older bridges do not trim a padded vocabulary",

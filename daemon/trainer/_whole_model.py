@@ -33,8 +33,9 @@ def whole_model(
         if model is not None:
             return export, model
         raise BadInputError(
-            f"fp8_block needs transformers to build the model in the config.json of side_files: {error!r}",
-            remedy="install a transformers release that has this model",
+            f"fp8_block cannot tell which layers to quantize, because transformers cannot build the model in the "
+            f"config.json of side_files: {error!r}",
+            remedy="pass as side_files a checkpoint with weights in FP8 blocks of this size, or upgrade transformers",
         ) from error
     empty._weight_conversions = getattr(model, "_weight_conversions", None)  # noqa: SLF001
     for name in getattr(empty, "all_tied_weights_keys", None) or ():  # without data, a tie cannot be detected later
@@ -53,6 +54,14 @@ def whole_model(
 def _from_config(settings: dict[str, Any]) -> Any:
     transformers = importlib.import_module("transformers")
     settings.pop("quantization_config", None)  # it describes the base's files, and the trainer has 16 bits or more
-    config = transformers.CONFIG_MAPPING[settings["model_type"]].from_dict(settings)
-    classes = [getattr(transformers, name) for name in config.architectures or () if hasattr(transformers, name)]
+    classes = [
+        getattr(transformers, each) for each in settings.get("architectures") or () if hasattr(transformers, each)
+    ]
+    kind = settings.pop("model_type", "")
+    if kind in transformers.CONFIG_MAPPING:
+        config = transformers.CONFIG_MAPPING[kind].from_dict(settings | {"model_type": kind})
+    elif classes:  # Kimi K2 has a type of its own for DeepSeek's class
+        config = classes[0].config_class.from_dict(settings)
+    else:
+        raise LookupError(f"it knows neither the type {kind!r} nor the architecture")
     return classes[0](config) if classes else transformers.AutoModelForCausalLM.from_config(config)

@@ -83,6 +83,8 @@ class Cast:
     per_tensor: Mapping[str, str] | None = None
     """Safetensors dtypes by tensor name. If given, `dtype` applies only to the matrices that it does not list, and
     no tensor is converted to another dtype of the same width."""
+    widens: bool = True
+    """Whether `per_tensor` may make a tensor wider."""
 
     @property
     def name(self) -> str | None:
@@ -111,6 +113,8 @@ class Cast:
             target = self.per_tensor.get(name, target if dimensions >= 2 else None)
             if target is not None and FLOAT_BYTES[target] == FLOAT_BYTES[dtype]:
                 return None  # F16 and BF16 each hold values that the other lacks, and neither is a master
+            if target is not None and FLOAT_BYTES[target] > FLOAT_BYTES[dtype] and not self.widens:
+                return None
         return None if target == dtype else target
 
 

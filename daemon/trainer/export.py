@@ -78,6 +78,8 @@ class Quantization:
     """The weights of the whole model that are quantized, including those of other pipeline stages."""
     source: Export
     """The export before quantization, whose groups are in the same order."""
+    optional: frozenset[str] = frozenset()
+    """Those of `names` that a version may lack."""
 
 
 @dataclass(frozen=True)

@@ -32,6 +32,8 @@ from .export import SCALE, Export, Group, Quantization
 ENCODER: Final = re.compile(r"vision|visual|image|video|audio|speech")
 """Matches the names in an encoder of something other than text."""
 
+FP8: Final = "F8_E4M3"
+
 _LARGEST: Final = 448.0
 _ROUNDS_TO_LARGEST: Final = 464.0
 _SMALLEST_PEAK: Final = 1e-4
@@ -43,12 +45,18 @@ _LAYER: Final = re.compile(r"\.[0-9]+\.")
 _ROUTER: Final = re.compile(r"\.(gate|router|shared_expert_gate)\.")
 
 
+def grid_of(shape: Sequence[int], block: int) -> tuple[int, ...]:
+    """Return the shape of a matrix's scales. Blocks start at the first row and column, so the last may be partial."""
+    return tuple(-(-side // block) for side in shape)
+
+
 def quantize(weight: torch.Tensor, block: int, *, power_of_two: bool = False) -> tuple[torch.Tensor, torch.Tensor]:
-    """Return the FP8 values and block scales of a matrix whose sides are multiples of `block`."""
-    tiles = weight.float().reshape(weight.shape[0] // block, block, -1, block)
+    """Return the FP8 values and block scales of a matrix."""
+    box = Box.whole(weight.shape)
+    tiles = _in_blocks(_in_blocks(weight.float(), box, block, 1).flatten(1), box, block, 0).unflatten(2, (-1, block))
     gain = gains(tiles.abs().amax(dim=(1, 3), keepdim=True), power_of_two=power_of_two)
     values = (tiles * gain).clamp_(-_LARGEST, _LARGEST).to(torch.float8_e4m3fn)
-    return values.reshape(weight.shape), gain.reciprocal()[:, 0, :, 0]
+    return values.flatten(2).flatten(0, 1)[: box.stop[0], : box.stop[1]].contiguous(), gain.reciprocal()[:, 0, :, 0]
 
 
 def gains(peak: torch.Tensor, *, power_of_two: bool) -> torch.Tensor:
@@ -113,6 +121,7 @@ class Choice:
     names: frozenset[str]
     config: dict[str, Any]
     warnings: list[str]
+    optional: frozenset[str] = frozenset()
 
     def applied_to(self, export: Export) -> Export:
         """Return the FP8 view of an export of the model, or of a part of it. Raises BadInputError."""
@@ -131,7 +140,7 @@ class Choice:
             specs=specs,
             cast=replace(export.cast, keep=(*export.cast.keep, f"*{SCALE}")),
             warnings=[*export.warnings, *self.warnings],
-            quantization=Quantization(self.block, self.power_of_two, self.names, export),
+            quantization=Quantization(self.block, self.power_of_two, self.names, export, self.optional),
         )
 
 
@@ -141,15 +150,20 @@ def quantized(export: Export, model: Any, block: int, *, power_of_two: bool = Fa
     return choice.applied_to(export), choice.config
 
 
+def check_request(model: Any, block: int) -> None:
+    """Raise BadInputError for a bad block size or a model that is quantized already. None stands for a mapping."""
+    if isinstance(block, bool) or block < 1:
+        raise BadInputError(f"fp8_block={block!r} is not a block size", remedy="pass a number such as 128, or None")
+    if model is not None and getattr(model.config, "quantization_config", None):
+        raise BadInputError("fp8_block needs a model that is not quantized", remedy="publish it without fp8_block")
+
+
 def choose(export: Export, model: Any, block: int, *, power_of_two: bool = False) -> Choice:
     """Decide what to quantize in the export of a whole model, which needs no weights.
 
     Raises BadInputError if the model is quantized already, or no layer can be quantized with this block size.
     """
-    if isinstance(block, bool) or block < 1:
-        raise BadInputError(f"fp8_block={block!r} is not a block size", remedy="pass a number such as 128, or None")
-    if getattr(model.config, "quantization_config", None):
-        raise BadInputError("fp8_block needs a model that is not quantized", remedy="publish it without fp8_block")
+    check_request(model, block)
     chosen, reasons = _choose(export, model, block)
     if not chosen:
         details = "".join(f"; {counted(names)}: {why}" for why, names in reasons.items())
@@ -268,13 +282,13 @@ def _parent(name: str) -> str:
 def _specs(export: Export, name: str, chosen: frozenset[str], block: int) -> Iterator[tuple[str, Spec]]:
     spec = export.specs[name]
     if name in chosen:
-        if spec.dtype not in FLOAT_BYTES or len(spec.shape) != 2 or any(side % block for side in spec.shape):
+        if spec.dtype not in FLOAT_BYTES or len(spec.shape) != 2:
             raise BadInputError(
                 f"fp8_block={block} cannot quantize tensor {name!r}, which is {spec}",
                 remedy="pass it unquantized, in the shape that the model's configuration gives it",
             )
-        grid = tuple(side // block for side in spec.shape)
-        yield name, Spec("F8_E4M3", spec.shape, prod(spec.shape), 1)
+        grid = grid_of(spec.shape, block)
+        yield name, Spec(FP8, spec.shape, prod(spec.shape), 1)
         yield name + SCALE, Spec("F32", grid, 4 * prod(grid), 4)
     else:
         yield name, spec

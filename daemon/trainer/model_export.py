@@ -25,12 +25,13 @@ from .arrays import DTYPES, planned_spec, problem_of
 from .errors import BadTensorError
 from .export import METADATA, Export, Group, untied
 from .layout_check import Known, known_of
-from .precision import HALVES, choose_cast, is_auto, main_dtype, served_layout, tensors_in, tensors_of
+from .precision import HALVES, choose_cast, is_auto, main_dtype, may_widen, served_layout, tensors_in, tensors_of
 from .ranks import INDEX_NAME
 
 if TYPE_CHECKING:
     from ._carried import Carried
     from .fp8 import Choice
+    from .fp8_base import Fp8Base
 
 _TOKENIZER: Final = "tokenizer.json"
 
@@ -60,6 +61,7 @@ class ModelExporter:
         self._tokenizer: tuple[object, dict[str, bytes]] | None = None
         self._carried: tuple[object, Carried] | None = None
         self._choice: tuple[object, Choice] | None = None
+        self._fp8_base: tuple[int, Fp8Base | None] | None = None
         self._megatron: tuple[object, MegatronModel] | None = None
 
     def base(self, model: Any = None) -> Base:
@@ -74,7 +76,7 @@ class ModelExporter:
                     f"cannot read {error.filename}: {error.strerror}",
                     remedy="check the base checkpoint's path and permissions",
                 ) from None
-            self._tokenizer = self._carried = self._choice = None
+            self._tokenizer = self._carried = self._choice = self._fp8_base = None
         return self._base[1]
 
     def export(
@@ -87,6 +89,7 @@ class ModelExporter:
         fp8_block: int | None = None,
         fp8_power_of_two: bool = False,
         latest: Known | None = None,
+        layout_change: bool = False,
     ) -> Export:
         """Plan a checkpoint; see `Publisher.publish_model`. `latest` holds the tensors of the stream's latest version.
 
@@ -115,7 +118,8 @@ class ModelExporter:
             state = _adapters.without_wrappers(state)
             state, aliases = _without_ties(model, _adapters.merged_state(model, state) if merged else state)
         _check_values(state)
-        plan = partial(_planned, dtype=dtype, keep=keep, served=served_layout(base.tensors, latest))
+        served = served_layout(base.tensors, latest)
+        plan = partial(_planned, dtype=dtype, keep=keep, served=served, widens=may_widen(served, latest))
         export = plan(model if pretrained else None, state)
         if adapter is not None:
             warnings = _adapters.adapter_warnings(model, adapter, state) + self._tokenizer_unused(base, tokenizer)
@@ -129,15 +133,15 @@ class ModelExporter:
         if pretrained and base.paths.keys() - export.specs.keys():
             export = self._carry(model, export, base).added_to(export, fp8_block, power_of_two=fp8_power_of_two)
         if fp8_block is not None:
-            choice = self._choose_fp8(model, export, plan, fp8_block, power_of_two=fp8_power_of_two)
+            fixed = None if layout_change else latest
+            choice = self._choose_fp8(model, export, plan, fp8_block, fixed, power_of_two=fp8_power_of_two)
             export, fields["quantization_config"] = choice.applied_to(export), choice.config
         if not pretrained:
-            edited = (
-                {side_files.CONFIG: side_files.edited_config(files[side_files.CONFIG], main, **fields)}
-                if fields
-                else {}
-            )
-            return replace(export, side_files=files | edited)
+            if fields:
+                files[side_files.CONFIG] = side_files.edited_config(files[side_files.CONFIG], main, **fields)
+            elif side_files.CONFIG in files:
+                files[side_files.CONFIG] = side_files.narrowed_config(files[side_files.CONFIG], main)
+            return replace(export, side_files=files)
         # modules_to_save trains a copy of the head or the embeddings, which ends their tie.
         configs = side_files.config_files(model, untie=merged and not aliases)
         files = configs | files if self._given else files | configs
@@ -157,26 +161,49 @@ class ModelExporter:
         return shards
 
     def _choose_fp8(
-        self, model: Any, export: Export, plan: Callable[[Any, Any], Export], block: int, *, power_of_two: bool
+        self,
+        model: Any,
+        export: Export,
+        plan: Callable[[Any, Any], Export],
+        block: int,
+        latest: Known | None,
+        *,
+        power_of_two: bool,
     ) -> Choice:
-        """Decide for the whole model. For a mapping or a pipeline stage, that is built without weights."""
-        from ._whole_model import whole_model
-        from .fp8 import choose
+        """Decide for the whole model: as an FP8 base does, or else from its layers. `latest` is a layout to keep.
 
-        if model is not None and collective.world_size() == 1:
-            return choose(export, model, block, power_of_two=power_of_two)
-        key = type(model), export.specs, repr(block), power_of_two, export.cast.keep
-        if self._choice is None or self._choice[0] != key:
-            base = self.base()
-            others = {name: base.tensors[name] for name in base.paths}
-            whole = whole_model(
-                model,
-                export,
-                lambda empty: plan(empty, _without_ties(empty, empty.state_dict())[0]),
-                base.files.get(side_files.CONFIG, b""),
-                others,
-            )
-            self._choice = key, choose(*whole, block, power_of_two=power_of_two)
+        For a mapping or a pipeline stage, those layers are built without weights.
+        """
+        from ._whole_model import whole_model
+        from .fp8 import check_request, choose
+        from .fp8_base import Fp8Base
+
+        check_request(model, block)
+        base = self.base()
+        config, stored = base.files.get(side_files.CONFIG, b""), {name: base.tensors[name] for name in base.paths}
+        if self._fp8_base is None or self._fp8_base[0] != block:
+            self._fp8_base = block, Fp8Base.read(stored, config, block)
+        fp8_base = self._fp8_base[1]
+        conflict = fp8_base.conflict(export.cast.keep, latest) if fp8_base else None
+        is_whole = model is not None and collective.world_size() == 1
+
+        def plan_empty(empty: Any) -> Export:
+            return plan(empty, _without_ties(empty, empty.state_dict())[0])
+
+        def decide() -> Choice:
+            if fp8_base and not conflict and model is None:
+                return fp8_base.choice(block, {}, power_of_two=power_of_two)
+            whole, layers = (export, model) if is_whole else whole_model(model, export, plan_empty, config, stored)
+            if fp8_base and not conflict and fp8_base.describes(whole.specs):
+                return fp8_base.choice(block, export.specs, power_of_two=power_of_two)
+            choice = choose(whole, layers, block, power_of_two=power_of_two)
+            why = conflict or "the model has other layers or tensor names"
+            warnings = [f"fp8_block does not follow the FP8 base: {why}"] if fp8_base else []
+            return replace(choice, warnings=[*warnings, *choice.warnings])
+
+        key = type(model), export.specs, block, power_of_two, export.cast.keep, conflict
+        if is_whole or self._choice is None or self._choice[0] != key:
+            self._choice = key, decide()
         return self._choice[1]
 
     def _carry(self, model: Any, export: Export, base: Base) -> Carried:
@@ -253,7 +280,9 @@ def _check_values(state: Mapping[str, Any]) -> None:
             tensor.check_whole()
 
 
-def _planned(pretrained: Any, state: Mapping[str, Any], dtype: Any, keep: Sequence[str], served: Known) -> Export:
+def _planned(
+    pretrained: Any, state: Mapping[str, Any], dtype: Any, keep: Sequence[str], served: Known, *, widens: bool
+) -> Export:
     """Plan the tensors of a checkpoint. With a transformers model, they get the names that it saves them under."""
     if pretrained is not None:
         from .conversion import checkpoint_groups, named, oriented
@@ -267,7 +296,7 @@ def _planned(pretrained: Any, state: Mapping[str, Any], dtype: Any, keep: Sequen
     if (own := main_dtype(live)) in HALVES and own != (usual := main_dtype(served)) and usual in HALVES:
         # The FP32 tensors of a 16-bit model follow the model's dtype, so that a version has only one.
         served = {name: (own if each == usual else each, shape) for name, (each, shape) in served.items()}
-    cast = choose_cast(dtype, keep, served)
+    cast = choose_cast(dtype, keep, served, widens=widens)
     specs = {name: planned_spec(name, output, cast) for name, output in outputs.items()}
     strict = (getattr(pretrained, "_keep_in_fp32_modules_strict", None) or ()) if is_auto(dtype) else ()
     rounded = [

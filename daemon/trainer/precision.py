@@ -19,6 +19,7 @@ from ...storage.checkpoint.safetensors import LENGTH_BYTES, file_regions, header
 from ...storage.errors import StorageError
 from ..errors import BadInputError, reason
 from .arrays import FLOAT_BYTES, FLOAT_NAMES, Cast, Spec
+from .export import SCALE
 from .layout_check import Known
 
 HALVES: Final = frozenset({"BF16", "F16"})
@@ -65,20 +66,30 @@ def served_layout(base: Known, latest: Known | None) -> Known:
 
 
 def main_dtype(tensors: Known) -> str | None:
-    """Return the most common float dtype of 16 bits or more, by number of elements."""
+    """Return the most common float dtype of 16 bits or more, by number of elements. FP8 scales do not count."""
     elements: Counter[str] = Counter()
-    for dtype, shape in tensors.values():
-        if dtype in FLOAT_BYTES:
+    for name, (dtype, shape) in tensors.items():
+        if dtype in FLOAT_BYTES and not name.endswith(SCALE):
             elements[dtype] += prod(shape)
     return max(elements, key=elements.__getitem__, default=None)
 
 
-def choose_cast(dtype: Any, keep: Sequence[str], served: Known) -> Cast:
+def may_widen(served: Known, latest: Known | None) -> bool:
+    """Return whether "auto" gives a 16-bit tensor the FP32 that it has in `served`.
+
+    A 16-bit checkpoint has its FP32 tensors for a reason, and a stream in FP32 has engines that run in it. An FP32 base
+    alone says nothing: widening a 16-bit model would only double its size.
+    """
+    return main_dtype(served) in HALVES or main_dtype(latest or {}) in ("F32", "F64")
+
+
+def choose_cast(dtype: Any, keep: Sequence[str], served: Known, *, widens: bool = True) -> Cast:
     """Resolve a `dtype` argument. With "auto", a tensor that `served` lacks gets its main dtype if it is a matrix."""
     patterns = (keep,) if isinstance(keep, str) else tuple(keep)
     if not is_auto(dtype):
         return Cast(dtype, patterns)
-    return Cast(main_dtype(served), patterns, {name: each for name, (each, _) in served.items() if each in FLOAT_BYTES})
+    per_tensor = {name: each for name, (each, _) in served.items() if each in FLOAT_BYTES}
+    return Cast(main_dtype(served), patterns, per_tensor, widens)
 
 
 def other_halves(specs: Mapping[str, Spec], served: Known) -> list[str]:
@@ -99,4 +110,8 @@ def master_warnings(specs: Mapping[str, Spec], served: Known, dtype: Any) -> lis
         return [f'publishing FP32 master weights of a {usual} model makes patches far larger: pass dtype="auto"']
     if is_auto(dtype) and usual is None:
         return ['dtype="auto" found no base checkpoint and kept FP32: if engines serve BF16, pass dtype="bfloat16"']
+    if is_auto(dtype) and usual == "F32":
+        problem = 'dtype="auto" publishes FP32, as in the base checkpoint or the latest version, at twice the size'
+        remedy = 'publish once with layout_change=True and dtype="bfloat16", or dtype=None if the model has 16 bits'
+        return [f"{problem}: for engines that serve 16 bits, {remedy}"]
     return []

@@ -35,11 +35,12 @@ from .export import METADATA, Export, export_tensors, gathered, untied
 from .file_filter import DEFAULT_EXCLUDES, copy_side_files, is_delta, side_files_in
 from .layout_check import Known, Last, check_layout, known_of, last_layout
 from .model_export import ModelExporter, unwrap
-from .precision import HALVES, choose_cast, is_auto, master_warnings, other_halves, served_layout
+from .precision import HALVES, choose_cast, is_auto, main_dtype, master_warnings, may_widen, other_halves, served_layout
 from .retry import TRANSIENT, publish_once, retrying
 from .saved import Prepared, SavedCheckpoint
 from .shard_writer import SHARD_BYTES, Writer, Written
 from .sharded.publisher import Job, ShardedPublisher
+from .side_files import CONFIG, narrowed_config
 from .transport.channel import Channel, NoChannelError
 from .transport.direct import DirectCheckpoint
 
@@ -156,8 +157,8 @@ class Publisher:
                 a mapping are written once, under the first name.
             label: Free text for the version, such as the training step.
             dtype: What floats of 16 bits or more are cast to. "auto" gives each tensor its dtype in the base
-                checkpoint or the latest version, whichever is narrower, but never casts between F16 and BF16. None
-                casts nothing.
+                checkpoint or the latest version, whichever is narrower, but never casts between F16 and BF16, and
+                an FP32 base alone widens nothing. None casts nothing.
             keep: Globs of tensor names that are not cast.
             layout_change: Allow tensors whose names, shapes or dtypes differ from the latest version's.
             base: Only register the version, because the hosts already have these bytes.
@@ -213,12 +214,15 @@ class Publisher:
         one rank on the head for an ordinary publish, after which a saved checkpoint is a small patch.
 
         `tokenizer` (or a processor) replaces the base checkpoint's. With `fp8_block`, usually 128, linear layers are
-        published as FP8 with one scale per square block of that side. `fp8_power_of_two` makes the scales powers of
-        two, which engines with DeepGEMM need for deltas. See `publish` for the rest, and for errors.
+        published as FP8 with one scale per square block of that side. A base in this format decides which layers.
+        `fp8_power_of_two` makes the scales powers of two, which engines with DeepGEMM need for deltas. See `publish`
+        for the rest, and for errors.
         """
         self._count_call(label)
         _check_timeout(timeout_s)
-        export = self._planner(model, tokenizer, dtype, keep, fp8_block, fp8_power_of_two=fp8_power_of_two)
+        export = self._planner(
+            model, tokenizer, dtype, keep, fp8_block, fp8_power_of_two=fp8_power_of_two, layout_change=layout_change
+        )
         request = _Request(
             label, None, dtype, layout_change, progress=progress, timeout_s=timeout_s, allow_incomplete=allow_incomplete
         )
@@ -276,7 +280,9 @@ class Publisher:
         """
         self._count_call(label)
         _check_timeout(timeout_s)
-        plan = self._planner(model, tokenizer, dtype, keep, fp8_block, fp8_power_of_two=fp8_power_of_two)
+        plan = self._planner(
+            model, tokenizer, dtype, keep, fp8_block, fp8_power_of_two=fp8_power_of_two, layout_change=layout_change
+        )
         request = _Request(label, None, dtype, layout_change, timeout_s=timeout_s, allow_incomplete=allow_incomplete)
         if collective.world_size() > 1:
             future = self._start(self._begin_distributed(plan, request, background=True), label)
@@ -343,13 +349,15 @@ class Publisher:
         mine = staging.rank_folder(folder, rank)
         try:
             known = self._known() if is_auto(dtype) and self._side_files is None else None
-            cast = self._cast(_Request(label, known, dtype), keep)
+            # With `side_files`, a rank does not know whether the stream is in FP32, so it follows an FP32 base.
+            request = _Request(label, known, dtype)
+            cast = replace(self._cast(request, keep), widens=True)
             if isinstance(tensors, Mapping):
                 export = export_tensors(tensors, cast)
                 written = self._writer(mine, cast).write_planned(export.specs, export.tensors(), export.metadata)
             else:
                 written = self._writer(mine, cast).write_stream(tensors, METADATA)
-            ranks.mark_done(turn, world, written)
+            ranks.mark_done(turn, world, written, is_auto=is_auto(dtype))
         except BaseException:
             shutil.rmtree(mine, ignore_errors=True)
             raise
@@ -378,12 +386,13 @@ class Publisher:
         folder = staging.ranks_folder(root, self.stream, label, attempt)
         staging.remove_older_ranks(root, self.stream, folder)
         try:
-            written = ranks.gather(folder, world, timeout_s)
+            written, was_auto = ranks.gather(folder, world, timeout_s)
             request = _Request(
                 label, self._known(), layout_change=layout_change, progress=progress, allow_incomplete=allow_incomplete
             )
             self._check(ranks.specs_of(written), request)
-            return self._record(self._send_staged(self._assemble(written, folder, request), request))
+            staged = self._assemble(written, folder, replace(request, dtype="auto" if was_auto else None))
+            return self._record(self._send_staged(staged, request))
         finally:
             shutil.rmtree(folder, ignore_errors=True)
 
@@ -422,6 +431,7 @@ class Publisher:
         fp8_block: int | None,
         *,
         fp8_power_of_two: bool,
+        layout_change: bool,
     ) -> Callable[[Known | None], Export]:
         return lambda latest: self._exporter.export(
             model,
@@ -431,6 +441,7 @@ class Publisher:
             fp8_block=fp8_block,
             fp8_power_of_two=fp8_power_of_two,
             latest=latest,
+            layout_change=layout_change,
         )
 
     def _begin_distributed(
@@ -484,11 +495,14 @@ class Publisher:
         if base is None or export.side_files:
             return export
         try:
-            return replace(export, side_files={path: (base / path).read_bytes() for path in side_files_in(base)})
+            files = {path: (base / path).read_bytes() for path in side_files_in(base)}
         except OSError as error:
             raise BadInputError(
                 f"cannot read {error.filename}: {error.strerror}", remedy="check the path and its permissions"
             ) from None
+        if CONFIG in files:
+            files[CONFIG] = narrowed_config(files[CONFIG], main_dtype(known_of(export.specs)))
+        return replace(export, side_files=files)
 
     def _take(self, snapshot: AbstractContextManager[Prepared], request: _Request) -> Callable[[], PublishResult]:
         """Take a snapshot, and return the function that publishes and removes it."""
@@ -548,7 +562,8 @@ class Publisher:
         if is_delta(path):
             raise BadInputError(f"{path} is a slime delta, not a checkpoint: use 'patchswarm publish --slime-delta'")
         served = self._served(request)
-        return SavedCheckpoint(path, self.client, self.stream, self._staging(), exclude, request.dtype, keep, served)
+        saved = SavedCheckpoint(path, self.client, self.stream, self._staging(), exclude, request.dtype, keep, served)
+        return replace(saved, widens=may_widen(served, request.latest))
 
     @contextlib.contextmanager
     def _stage_export(self, export: Export, tensors: Iterable[tuple[str, Any]], request: _Request) -> Iterator[_Staged]:
@@ -579,6 +594,8 @@ class Publisher:
                 (files / "model.safetensors").rename(files / f"{export.stem}.safetensors")
             if self._side_files is not None and not (export and export.side_files):
                 copy_side_files(self._side_files, files)
+                if (config := files / CONFIG).exists():
+                    config.write_bytes(narrowed_config(config.read_bytes(), main_dtype(known_of(specs))))
             staging.share_with_group(folder)
         return _Staged(files, self._warnings(specs, request, export), specs=specs)
 
@@ -609,7 +626,8 @@ class Publisher:
         return served_layout(self._exporter.base().tensors, request.latest)
 
     def _cast(self, request: _Request, keep: Sequence[str]) -> Cast:
-        return choose_cast(request.dtype, keep, self._served(request) if is_auto(request.dtype) else {})
+        served = self._served(request) if is_auto(request.dtype) else {}
+        return choose_cast(request.dtype, keep, served, widens=may_widen(served, request.latest))
 
     def _warnings(self, specs: Mapping[str, Spec], request: _Request, export: Export | None) -> list[str]:
         warnings = [*master_warnings(specs, self._served(request), request.dtype), *(export.warnings if export else ())]
@@ -622,7 +640,8 @@ class Publisher:
     def _check(self, specs: Mapping[str, Spec], request: _Request, export: Export | None = None) -> None:
         if not specs:
             raise BadTensorError(f"there is no tensor to publish in stream {self.stream!r}")
-        if export and export.quantization and (absent := sorted(export.quantization.names - specs.keys())):
+        fp8 = export.quantization if export else None
+        if fp8 and (absent := sorted(fp8.names - fp8.optional - specs.keys())):
             raise BadTensorError(
                 f"fp8_block lacks {counted(absent)} of the layers that the configuration describes",
                 remedy="pass every layer on some rank, under its name in the checkpoint",

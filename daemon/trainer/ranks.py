@@ -63,19 +63,19 @@ def begin_turn(folder: Path, stream: str, rank: int, label: str) -> Turn:
     return turn
 
 
-def mark_done(turn: Turn, world: int, written: Sequence[Written]) -> None:
-    """Write the marker that says a rank's files are complete."""
+def mark_done(turn: Turn, world: int, written: Sequence[Written], *, is_auto: bool) -> None:
+    """Write the marker that says a rank's files are complete, and whether they were cast with dtype="auto"."""
     files = {each.path.name: {name: _encoded(spec) for name, spec in each.specs.items()} for each in written}
     call = {"label": turn.label, "number": turn.number, "names_step": bool(turn.label) and not turn.is_reused}
-    text = json.dumps({"format": FORMAT, "world": world, "files": files, "call": call})
+    text = json.dumps({"format": FORMAT, "world": world, "files": files, "call": call, "auto": is_auto})
     making = turn.folder / f".{DONE_NAME}"
     making.write_text(text, encoding="utf-8")
     making.replace(turn.folder / DONE_NAME)
     turn.is_staged = True
 
 
-def gather(folder: Path, world: int, timeout_s: float) -> list[Written]:
-    """What all ranks have written, in the order of ranks, as soon as all have.
+def gather(folder: Path, world: int, timeout_s: float) -> tuple[list[Written], bool]:
+    """Wait for all ranks. Return what they have written, in the order of ranks, and whether with dtype="auto".
 
     Raises RankMissingError naming those that have not within `timeout_s`, StagingError for ranks that disagree on how
     many they are, OutOfStepError for parts from different calls, and BadTensorError for a tensor that two ranks have
@@ -105,7 +105,7 @@ def gather(folder: Path, world: int, timeout_s: float) -> list[Written]:
                         f"tensor {name!r} was staged by rank {owner[name]} and by rank {rank}: only one may write it"
                     )
             written.append(each)
-    return written
+    return written, all(marker.get("auto") for _, marker in taken)
 
 
 def assemble(written: Sequence[Written], folder: Path) -> None:

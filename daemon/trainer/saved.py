@@ -53,6 +53,8 @@ class SavedCheckpoint:
     served: Known = field(default_factory=dict)
     side_files: Path | None = None
     """A checkpoint whose configuration and tokenizer are added where the directory lacks them."""
+    widens: bool = True
+    """See `precision.may_widen`."""
 
     def with_dtype(self, dtype: str | None, keep: Sequence[str]) -> SavedCheckpoint:
         """Return this checkpoint with a cast, in which "auto" follows the stream's latest version."""
@@ -128,7 +130,7 @@ class SavedCheckpoint:
             return {}, set(), []
         from .file_cast import cast_specs  # imports numpy
 
-        cast = choose_cast(self.dtype, self.keep, self.served)
+        cast = choose_cast(self.dtype, self.keep, self.served, widens=self.widens)
         try:
             saved = {path: cast_specs(directory / path, Cast()) for path in paths if path.endswith(".safetensors")}
         except BadInputError as error:

@@ -18,6 +18,7 @@ from ..errors import BadInputError
 from . import _chat_templates
 from .arrays import FLOAT_NAMES
 from .file_filter import DEFAULT_EXCLUDES, chosen_files
+from .precision import HALVES
 
 CONFIG: Final = "config.json"
 _TOKENIZER: Final = "tokenizer.json"
@@ -146,6 +147,17 @@ def edited_config(data: bytes, dtype: str | None, **fields: Any) -> bytes:
     if name and not config.get("dtype") and not config.get("torch_dtype"):
         config["dtype"] = name
     return data if config == json.loads(data) else _dumped(config)
+
+
+def narrowed_config(data: bytes, dtype: str | None) -> bytes:
+    """Correct the config.json of an FP32 base for weights whose main dtype has 16 bits. Any other is left as it is."""
+    try:
+        config = json.loads(data)
+        tables = config, config.get("text_config") or {}
+        is_fp32 = any(table.get(key) == "float32" for table in tables for key in ("dtype", "torch_dtype"))
+    except (ValueError, AttributeError):
+        return data
+    return edited_config(data, dtype) if is_fp32 and dtype in HALVES else data
 
 
 def _dumped(config: Mapping[str, Any]) -> bytes:

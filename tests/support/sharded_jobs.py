@@ -141,10 +141,10 @@ def start_stages(job, stream):
     fully_shard(job.model, mesh=init_device_mesh("cpu", (2, job.world // 2), mesh_dim_names=("stage", "data"))["data"])
 
 
-def start_shards(job, stream, base):
-    """Two pipeline stages with two tensor-parallel ranks each, which pass the base's tensors as a mapping of shards."""
+def start_shards(job, stream, base, tensors=None):
+    """Two pipeline stages with two tensor-parallel ranks each, which pass `tensors` or the base's as shards."""
     job.model, job.publisher, (stage, half) = {}, Publisher(stream, side_files=base), divmod(job.rank, 2)
-    for name, whole in load_file(base / "model.safetensors").items():
+    for name, whole in load_file((tensors or base) / "model.safetensors").items():
         if stage != (".layers.1." in name or name.startswith(("lm_head", "model.norm"))):
             continue
         dim = int(name.endswith(("o_proj.weight", "down_proj.weight")))
@@ -155,6 +155,11 @@ def start_shards(job, stream, base):
             for each, start in zip(chunks, starts, strict=True)
         ]
         job.model[name] = shards[half::2] if whole.ndim == 2 else whole
+
+
+def start_built(job, stream, base, build):
+    job.model, job.publisher = build(), Publisher(stream, side_files=base)
+    fully_shard(job.model.float(), mesh=init_device_mesh("cpu", (job.world,)))
 
 
 def publish_with_fault(job, rank, message, pid=None, number=signal.SIGKILL, **options):

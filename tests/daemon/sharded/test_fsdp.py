@@ -23,6 +23,7 @@ from patchswarm.daemon.trainer.errors import BadTensorError, LayoutChangedError
 
 transformers = pytest.importorskip("transformers")
 
+from support import fp8_bases  # noqa: E402
 from support import sharded_jobs as jobs  # noqa: E402
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(600)]
@@ -149,6 +150,18 @@ def test_blocking_and_background_publishes_from_any_shards_equal_that_of_one_pro
         ours, theirs = (json.loads((each / "config.json").read_text()) for each in (lease.path, reference))
     assert ours.get("quantization_config") == theirs.get("quantization_config")
     assert max(stored_bytes(node, stream) for node in cluster.trainers) < 0.3 * second.full_bytes
+
+
+@pytest.mark.parametrize("start", ["start_built", "start_shards"])
+def test_shards_beside_an_fp8_base_give_that_base_with_its_partial_blocks(cluster, four, start):
+    base, plain = cluster.folder(), cluster.folder()
+    fp8_bases.save_fp8_base(base, draft=start == "start_built")
+    fp8_bases.deepseek().save_pretrained(plain)
+    four.run(getattr(jobs, start), f"kimi-{start[6:]}", base, plain if start == "start_shards" else fp8_bases.deepseek)
+    for publish in (jobs.publish_async, jobs.publish):
+        result = four.run(publish, dtype="auto", fp8_block=fp8_bases.BLOCK)[0]
+        assert result.warnings == []
+        cluster.check(result, reference=base)
 
 
 def test_a_sharded_model_with_a_tied_head_gets_the_fp8_configuration_of_one_process(cluster, two):

@@ -201,12 +201,13 @@ def test_the_unloaded_tensors_of_an_fp8_base_take_the_format_of_the_version(
         assert settings is None
         assert found.keys() == tensors_of(base).keys() | {MTP}
     else:
-        assert (MTP.removesuffix(".weight") in settings["modules_to_not_convert"]) == (fp8_block != 16 or rounded)
-    if fp8_block == 16 and not rounded:
+        assert (MTP.removesuffix(".weight") in settings["modules_to_not_convert"]) == (fp8_block != 16)
+    if fp8_block == 16:
+        assert (found[f"{MTP}_scale_inv"].frexp().mantissa == 0.5).all() == rounded
         found[MTP] = dequantize(found[MTP], found[f"{MTP}_scale_inv"], (16, 16))
     else:
         assert f"{MTP}_scale_inv" not in found
-    torch.testing.assert_close(found[MTP].float(), weight, rtol=0.07, atol=1e-3)
+    torch.testing.assert_close(found[MTP].float(), weight, rtol=0.07 * (1 + rounded), atol=1e-3)
 
 
 # -- side files --
