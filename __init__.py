@@ -30,6 +30,7 @@ __all__ = [
     "ConnectionLostError",
     "DaemonUnavailableError",
     "Delta",
+    "Doubt",
     "FleetGateway",
     "FleetHost",
     "FleetStatus",
@@ -161,6 +162,7 @@ if TYPE_CHECKING:
     from .daemon.client.schemas import (
         ClusterStream,
         ClusterStreams,
+        Doubt,
         HeadInfo,
         LastError,
         LeaseInfo,

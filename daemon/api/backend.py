@@ -165,18 +165,22 @@ class LocalService(AdminBackend, EventBackend, Protocol):
         """Hold a version open, the current one for None, as long as the context lasts. Raises UnknownVersionError."""
         ...
 
-    async def next_delta(self, stream: str, start: int, end: int | None, timeout_s: float) -> NextDelta | None:
+    async def next_delta(
+        self, stream: str, start: int, end: int | None, timeout_s: float, *after_doubts: str
+    ) -> NextDelta | None:
         """Make the delta to `end`, or to the newest version after `start`, as soon as that is possible.
 
         Returns None after `timeout_s`. Raises as `open_delta` does.
         """
         ...
 
-    def open_delta(self, stream: str, start: int, end: int | None) -> AbstractAsyncContextManager[OpenDelta]:
+    def open_delta(
+        self, stream: str, start: int, end: int | None, *after_doubts: str
+    ) -> AbstractAsyncContextManager[OpenDelta]:
         """What changes from one version to another, the current one for None, as long as the context lasts.
 
         Raises UnknownVersionError when `start` is not held here or `end` is not to be had from it, and storage's
-        LoadInFullError.
+        LoadInFullError, also if a doubt other than `after_doubts` covers `start`.
         """
         ...
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final, Generic, TypeVar
@@ -96,14 +96,17 @@ def tensors(stream: str, number: int | None) -> ApiCall[TensorList]:
     return ApiCall("GET", stream_path(stream, "versions", version, "tensors"), TensorList)
 
 
-def delta(stream: str, start: int, end: int | None) -> ApiCall[bytes]:
+def delta(stream: str, start: int, end: int | None, after_doubts: Collection[str] = ()) -> ApiCall[bytes]:
     """What changes from one version to another, the current one for None; making it takes a while."""
-    return ApiCall("GET", stream_path(stream, "delta"), bytes, {"from": start, "to": end}, wait_s=None)
+    query = {"from": start, "to": end, "after_doubts": ",".join(after_doubts) or None}
+    return ApiCall("GET", stream_path(stream, "delta"), bytes, query, wait_s=None)
 
 
-def next_delta(stream: str, start: int, end: int | None, wait_s: float) -> ApiCall[NextDelta]:
+def next_delta(
+    stream: str, start: int, end: int | None, wait_s: float, after_doubts: Collection[str] = ()
+) -> ApiCall[NextDelta]:
     """Wait for a delta. Making it may take longer than `wait_s`."""
-    query = {"from": start, "to": end, "wait": wait_s}
+    query = {"from": start, "to": end, "wait": wait_s, "after_doubts": ",".join(after_doubts) or None}
     return ApiCall("GET", stream_path(stream, "next-delta"), NextDelta, query, wait_s=None)
 
 

@@ -154,6 +154,21 @@ class LastError(msgspec.Struct, frozen=True, kw_only=True):
     detail: str
 
 
+class Doubt(msgspec.Struct, frozen=True, kw_only=True):
+    """Weights of the versions `first` to `last` that a reader took from this node before `at` may be wrong."""
+
+    id: str
+    first: tuple[int, int]
+    """(epoch, version)."""
+    last: tuple[int, int]
+    at: float
+    reason: str
+
+    def covers(self, epoch: int, version: int) -> bool:
+        """Whether a version is in the range."""
+        return self.first <= (epoch, version) <= self.last
+
+
 class StreamStatus(msgspec.Struct, frozen=True, kw_only=True):
     """One stream as this node sees it."""
 
@@ -173,6 +188,8 @@ class StreamStatus(msgspec.Struct, frozen=True, kw_only=True):
     last_error: LastError | None = None
     head_age_s: float | None = None
     """Seconds since the publisher last said which version is the newest; None while it has not been heard."""
+    doubts: list[Doubt] | None = None
+    """The latest findings of wrong bytes that readers may have got. Null if the daemon is too old to say."""
 
 
 class StreamList(msgspec.Struct, frozen=True):

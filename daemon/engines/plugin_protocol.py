@@ -60,6 +60,8 @@ class Stage(msgspec.Struct, frozen=True, tag=True, kw_only=True):
     path: str
     """The version's folder, or "" while the daemon has only its delta."""
     max_bytes: int | None = None
+    after_doubts: tuple[str, ...] = ()
+    """The daemons' doubts about `start` that came before the engine loaded it. Any other makes them refuse."""
 
 
 class Commit(msgspec.Struct, frozen=True, tag=True):

@@ -79,6 +79,7 @@ class SupervisedUpdater(Updater):
                 lease.check()
                 await self.loader.adopt(Load(held.stream, held.path, applied, None))
                 path = (await self._engine.running()).path
+                doubts = await self._latest_doubts(self._model())
                 await holds.aclose()  # only a successful release proves that the files did not change meanwhile
             except (VersionRefusedError, EngineGoneError):
                 raise
@@ -86,7 +87,7 @@ class SupervisedUpdater(Updater):
                 self._lose(f"the engine's own load of version {held.version} is not confirmed: {error.args[0]}")
             else:
                 self._lost = ""
-                self._applied(msgspec.convert(held, VersionInfo, from_attributes=True), path, proven=lease.proven)
+                self._applied(self._model(), msgspec.convert(held, VersionInfo, from_attributes=True), path, doubts)
                 self._record(
                     UpdateReport(
                         held.stream,
@@ -115,8 +116,7 @@ class SupervisedUpdater(Updater):
     @property
     def served(self) -> Applied | None:
         """The version of the model that requests get now."""
-        models = (each.target.stream for each in self.followers if not each.target.adapter)
-        return None if self._gate.blocked else self._gate.applied(next(models))
+        return None if self._gate.blocked else self._gate.applied(self._model().target.stream)
 
     @property
     def trouble(self) -> str:

@@ -12,8 +12,9 @@ import msgspec
 
 from ..client.aio_client import AsyncClient
 from ..client.errors import LocalError
-from ..client.schemas import StreamStatus, VersionInfo
+from ..client.schemas import NextDelta, StreamStatus, VersionInfo
 from ._startup_files import is_read_at_start
+from .doubt_tracker import DoubtTracker
 from .version_policy import Applied, Order
 
 LOOK_S: Final = 1.0
@@ -44,7 +45,9 @@ class Follower:
         """A version whose delta is ready, although it may not be committed yet."""
         self.failure = "the daemon has not been contacted yet"
         """Why the daemon's word is missing or old, or ""."""
+        self.doubts = DoubtTracker()
         self._client = client
+        self._looking = asyncio.Lock()  # or an older answer could replace a newer one
         self._changed = changed
         self._since_s = 0.0
 
@@ -79,11 +82,13 @@ class Follower:
 
     async def look(self) -> None:
         """Ask the daemon now. Raises LocalError."""
-        status = await self._client.status(self.target.stream)
-        news = self.status is None or self.failure or _seen(status) != _seen(self.status)
-        if news:
-            self.known = await self._client.versions(self.target.stream)
-            self.held = [each for each in self.known if each.path]
+        async with self._looking:
+            status = await self._client.status(self.target.stream)
+            news = self.status is None or self.failure or _seen(status) != _seen(self.status)
+            if news:
+                self.known = await self._client.versions(self.target.stream)
+                self.held = [each for each in self.known if each.path]
+        self.doubts.observe(status)
         before, self.status, self.failure = self.current, status, ""
         if self.current != before:
             self._since_s = time.monotonic()
@@ -93,7 +98,7 @@ class Follower:
     async def await_delta(self, applied: Applied) -> bool:
         """Wait for the delta from `applied` to a later version, and set `ahead`. Returns False if it takes long."""
         try:
-            ready = await self._client.next_delta(self.target.stream, applied.version, _DELTA_WAIT_S)
+            ready = await self._next_delta(applied, _DELTA_WAIT_S)
         except LocalError:
             return True  # there is no such delta, or the daemon is older: the commit tells of the version
         if ready is not None:
@@ -112,12 +117,16 @@ class Follower:
     async def delta_suffices(self, applied: Applied, version: VersionInfo) -> bool:
         """Return whether a delta leads to `version`, and the engine's config and tokenizer stay as they are."""
         try:
-            ready = await self._client.next_delta(self.target.stream, applied.version, 0.0, end=version.version)
+            ready = await self._next_delta(applied, 0.0, version.version)
         except LocalError:
             return False
         if ready is None or (ready.start_manifest, ready.manifest) != (applied.manifest, version.manifest):
             return False
         return ready.changed_files is not None and not any(map(is_read_at_start, ready.changed_files))
+
+    async def _next_delta(self, applied: Applied, wait_s: float, end: int | None = None) -> NextDelta | None:
+        cleared = self.doubts.cleared(applied)
+        return await self._client.next_delta(self.target.stream, applied.version, wait_s, end=end, after_doubts=cleared)
 
     async def await_commit(self, applied: Applied, timeout_s: float) -> None:
         """Give the daemon time to commit a version that the engine took ahead of it. Raises LocalError."""
@@ -143,7 +152,7 @@ class Follower:
         return {"version": status.head.version, "state": str(status.state), "progress": progress}
 
     def withdrew(self, applied: Applied) -> bool:
-        """Whether the daemon took back what the engine has loaded: committed versions go backwards in no other way."""
+        """Whether the daemon's version is older than the engine's. Unused; kept for programs that call it."""
         return not self.failure and self.status is not None and (self.current is None or self.current < applied.order)
 
 
@@ -151,6 +160,7 @@ def _seen(status: StreamStatus) -> tuple[object, ...]:
     current, head = status.current, status.head
     return (
         status.state,
+        status.doubts,
         None if current is None else (current.epoch, current.version, current.manifest, current.path, current.proven),
         None if head is None else (head.epoch, head.version, head.manifest),
     )

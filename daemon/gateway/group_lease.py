@@ -7,6 +7,7 @@ the version from its own daemon on request:
     PUT    /patchswarm/holds/{hold}    Renewal -> Held
     POST   /patchswarm/holds/{hold}/attach              never answered
     DELETE /patchswarm/holds/{hold}
+    POST   /patchswarm/slots           SlotQuery -> the doubts that its daemon lists
 
 Requests carry the group's bearer token. A hold expires unless it is renewed, and soon after the connection of its
 `attach` request closes, as when the leader is killed.
@@ -18,7 +19,7 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Sequence
 from types import TracebackType
-from typing import Annotated, Any, Final, Self
+from typing import Annotated, Any, Final, Self, TypeVar
 
 import aiohttp
 import msgspec
@@ -26,19 +27,23 @@ import msgspec
 from ..client.aio_client import AsyncClient, AsyncLease
 from ..client.errors import ConnectionLostError, LeaseGoneError, LocalError, NotRunningError
 from ..client.lease import REATTACH_S
-from ..client.schemas import VersionInfo
+from ..client.schemas import Doubt, VersionInfo
 from .errors import GroupNotReadyError
 
 PATH: Final = "/patchswarm/holds"
+SLOTS_PATH: Final = "/patchswarm/slots"
 TTL_S: Final = 60.0
 HOLD_WAIT_S: Final = 20.0
 """How long a host may take to commit a version that the leader has."""
 ANSWER_S: Final = 10.0
+REPAIR_S: Final = 4 * 3600.0
+"""How long a host may take to hash two copies of a large model on a slow disk."""
 DETACHED_S: Final = 2.0
 """How long the leader has to replace a broken connection."""
 DAEMON_DOWN: Final = (NotRunningError, ConnectionLostError)
 
 Name = Annotated[str, msgspec.Meta(min_length=1, max_length=256)]
+T = TypeVar("T")
 
 
 class Hold(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -56,6 +61,13 @@ class Renewal(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Body of PUT."""
 
     ttl_s: Annotated[float, msgspec.Meta(gt=0, le=3600)] = TTL_S
+
+
+class SlotQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """Body of POST /patchswarm/slots. With `repair`, the stream's slots are hashed and repaired first."""
+
+    stream: Name
+    repair: bool = False
 
 
 class Held(msgspec.Struct, frozen=True):
@@ -158,7 +170,31 @@ class Group:
             yield lease
 
     async def repair(self, version: VersionInfo) -> None:
-        """Have this host's daemon hash and repair its slots. Raises LocalError if the version's stays damaged."""
+        """Have every host hash and repair its slots. Raises LocalError or GroupNotReadyError if one cannot."""
+        query = SlotQuery(version.stream, repair=True)
+        await _all([self._repair_here(version), *(self._ask(member, query, REPAIR_S) for member in self._members)])
+
+    async def doubts(self, stream: str) -> dict[str, list[Doubt]]:
+        """Return the doubts about a stream on each other host that answers now."""
+        found = {}
+
+        async def ask(member: str) -> None:
+            with contextlib.suppress(GroupNotReadyError):  # its doubts are kept, and it is asked again
+                found[member] = await self._ask(member, SlotQuery(stream), ANSWER_S)
+
+        await _all(map(ask, self._members))
+        return found
+
+    @property
+    def has_members(self) -> bool:
+        """Whether the engine has other hosts."""
+        return bool(self._members)
+
+    async def _ask(self, member: str, query: SlotQuery, timeout_s: float) -> list[Doubt]:
+        refusal = "cannot check its slots"
+        return await _call(self._open_session, member, "POST", SLOTS_PATH, query, timeout_s, list[Doubt], refusal) or []
+
+    async def _repair_here(self, version: VersionInfo) -> None:
         for slot in await self._client.verify(version.stream, repair=True):
             if slot.left and not slot.twin and (slot.epoch, slot.version) == (version.epoch, version.version):
                 raise LocalError(f"{slot.path} has {slot.left} damaged blocks", remedy="wait for the daemon's repair")
@@ -169,7 +205,7 @@ class Group:
         return self._session
 
 
-async def _all(works: Iterable[Coroutine[Any, Any, None]]) -> None:
+async def _all(works: Iterable[Coroutine[Any, Any, object]]) -> None:
     """Await coroutines together; the first failure ends the others and is raised as it is."""
     try:
         async with asyncio.TaskGroup() as tasks:
@@ -245,24 +281,41 @@ class RemoteHold:
                 self._lost = None
 
     async def _call(self, method: str, path: str, body: msgspec.Struct | None, timeout_s: float) -> Held:
-        what = f"{self._member}, a host of the group"
-        data = None if body is None else msgspec.json.encode(body)
-        try:
-            async with (
-                asyncio.timeout(timeout_s),
-                self._session.request(method, f"http://{self._member}{path}", data=data) as response,
-            ):
-                answer = await response.content.read(65536)
-                if response.status >= 300:
-                    said = " ".join(answer.decode(errors="replace").split())[:300]
-                    raise GroupNotReadyError(f"{what}, does not hold the version: {said or response.status}")
-                return msgspec.json.decode(answer, type=Held)
-        except TimeoutError:
-            raise GroupNotReadyError(f"{what}, did not answer within {timeout_s:g} s") from None
-        except (aiohttp.ClientError, OSError) as error:
-            raise GroupNotReadyError(f"{what}, is unreachable ({error})") from None
-        except msgspec.DecodeError as error:
-            raise GroupNotReadyError(f"{what}, sent an invalid response ({error})") from None
+        held = await _call(
+            self._session, self._member, method, path, body, timeout_s, Held, "does not hold the version"
+        )
+        assert held is not None
+        return held
+
+
+async def _call(
+    session: aiohttp.ClientSession,
+    member: str,
+    method: str,
+    path: str,
+    body: msgspec.Struct | None,
+    timeout_s: float,
+    kind: type[T],
+    refusal: str,
+) -> T | None:
+    """Return a member's answer, or None if its release has no route SLOTS_PATH. Raises GroupNotReadyError."""
+    what = f"{member}, a host of the group"
+    data = None if body is None else msgspec.json.encode(body)
+    try:
+        async with asyncio.timeout(timeout_s), session.request(method, f"http://{member}{path}", data=data) as response:
+            answer = await response.content.read(65536)
+            if response.status == 404 and path == SLOTS_PATH:
+                return None
+            if response.status >= 300:
+                said = " ".join(answer.decode(errors="replace").split())[:300]
+                raise GroupNotReadyError(f"{what}, {refusal}: {said or response.status}")
+            return msgspec.json.decode(answer, type=kind)
+    except TimeoutError:
+        raise GroupNotReadyError(f"{what}, did not answer within {timeout_s:g} s") from None
+    except (aiohttp.ClientError, OSError) as error:
+        raise GroupNotReadyError(f"{what}, is unreachable ({error})") from None
+    except msgspec.DecodeError as error:
+        raise GroupNotReadyError(f"{what}, sent an invalid response ({error})") from None
 
 
 class HoldBook:
@@ -293,6 +346,12 @@ class HoldBook:
             self._holds[held.hold], self._held[held.hold] = stack.pop_all(), held
         self._until(held.hold, ask.ttl_s)
         return held
+
+    async def doubts(self, query: SlotQuery) -> list[Doubt]:
+        """Return the doubts that this host's daemon lists. Raises LocalError."""
+        if query.repair:
+            await self._client.verify(query.stream, repair=True)
+        return (await self._client.status(query.stream)).doubts or []
 
     def renew(self, hold: str, ttl_s: float) -> Held | None:
         """Keep a hold longer; None when there is none (any more)."""

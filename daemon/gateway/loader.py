@@ -109,8 +109,11 @@ class Loader:
         """Why the engine's plugin cannot be used, or ""."""
         return self._no_plugin
 
-    async def plan(self, load: Load, size_bytes: int) -> Plan:
-        """Do all that is possible before the pause. Raises VersionRefusedError for a version that must not load."""
+    async def plan(self, load: Load, size_bytes: int, after_doubts: tuple[str, ...] = ()) -> Plan:
+        """Do all that is possible before the pause. Raises VersionRefusedError for a version that must not load.
+
+        `after_doubts` are the doubts about the engine's present version that its weights are clear of.
+        """
         if load.adapter:
             await self._check_adapter(load)
             return Plan("adapter")
@@ -122,19 +125,19 @@ class Loader:
         if self._engine.name != "openai" and (change := model_config.find_change(settings, self._settings)):
             refused = f"version {load.applied.version} cannot be loaded"
             raise VersionRefusedError(f"{refused}: {change}", remedy=_restart_on(load))
-        plan = await self._choose(load, size_bytes)
+        plan = await self._choose(load, size_bytes, after_doubts)
         self._settings = self._settings or settings
         return plan
 
-    async def plan_without_files(self, load: Load, size_bytes: int) -> Plan | None:
+    async def plan_without_files(self, load: Load, size_bytes: int, after_doubts: tuple[str, ...] = ()) -> Plan | None:
         """Stage a delta for a `load` that has no path. Returns None if the update needs the version's files."""
         try:
-            plan = await self._stage(load, size_bytes)
+            plan = await self._stage(load, size_bytes, after_doubts)
         except (EngineAnswerError, EngineRefusedError):
             return None  # `plan` meets the same failure, and gives its reason
         return None if plan.reload or plan.check else plan
 
-    async def _choose(self, load: Load, size_bytes: int) -> Plan:
+    async def _choose(self, load: Load, size_bytes: int, after_doubts: tuple[str, ...]) -> Plan:
         if self._no_plugin and self.mode == "delta":
             remedy = "install patchswarm in the engine's environment, or use --update auto"
             raise VersionRefusedError(f"--update delta is not possible: {self._no_plugin}", remedy=remedy)
@@ -146,7 +149,7 @@ class Loader:
             reason = "the engine holds no known version"
         else:
             try:
-                return await self._stage(load, size_bytes)
+                return await self._stage(load, size_bytes, after_doubts)
             except (EngineAnswerError, EngineRefusedError) as error:
                 reason = f"the delta is not available: {error.args[0]}"
         await self._check(load)
@@ -209,7 +212,7 @@ class Loader:
                 self._base, dtypes = await asyncio.to_thread(_tensors, folder)
                 self._dtypes = dtypes or self._dtypes
 
-    async def _stage(self, load: Load, size_bytes: int) -> Plan:
+    async def _stage(self, load: Load, size_bytes: int, after_doubts: tuple[str, ...]) -> Plan:
         assert load.before is not None
         command = Stage(
             attempt=uuid.uuid4().hex,
@@ -221,6 +224,7 @@ class Loader:
             manifest=load.applied.manifest,
             path=load.path,
             max_bytes=None if self.mode == "delta" else max(_SMALL_DELTA_BYTES, int(size_bytes * _MAX_DELTA_SHARE)),
+            after_doubts=after_doubts,
         )
         began_s = time.monotonic()
         while True:

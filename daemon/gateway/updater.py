@@ -5,6 +5,7 @@ checks and resumes. The served version changes only after the check. A failed de
 reload, then by one that also aborts requests. If that fails too, requests are refused until a later retry succeeds.
 
 A delta that needs no files takes no lease, so it does not wait until the daemon has written and hashed the version.
+If a daemon later finds wrong bytes that the weights may descend from, they are reloaded (see `doubt_tracker`).
 """
 
 from __future__ import annotations
@@ -126,7 +127,6 @@ class Updater:
         """The path that the engine should report: that of its last full load."""
         self._refused: dict[str, str] = {}
         """Manifests that the engine cannot load, with the cause. They are tried again after it restarts."""
-        self._unproven: set[str] = set()
         self._retry_at_s = 0.0
         self._retry_s = RETRY_S
         self._inherited = False
@@ -136,6 +136,7 @@ class Updater:
 
     def wake(self) -> None:
         """There is news of versions."""
+        self._check_doubts()
         self._news.set()
         self._gate.changed()  # heads decide how long requests wait
 
@@ -183,6 +184,8 @@ class Updater:
             tasks.create_task(self._watch())
             tasks.create_task(self._drive())
             for follower in self.followers:
+                if self._group.has_members:
+                    tasks.create_task(self._watch_group(follower))
                 if not follower.target.adapter:
                     tasks.create_task(self.verifier.run(follower))
                     tasks.create_task(self._await_deltas(follower))
@@ -207,7 +210,6 @@ class Updater:
         while True:
             if not self._gate.all_applied():
                 await self.look()  # it may have the weights already
-            self._check_proofs()
             await self._step()
             await self._rest()
 
@@ -354,7 +356,8 @@ class Updater:
             if confirmed or (confirmed is None and known.path is not None and known.path == running.path):
                 await self._engine.resume()  # that gateway may have been killed during the pause
                 await self._flush_inherited()
-                self._applied(known, (await self._engine.running()).path, proven=known.proven or not known.path)
+                await self._ask_group(follower)
+                self._applied(follower, known, (await self._engine.running()).path, frozenset())
                 return
         if not self._inherited and (running.label or "").isdecimal():
             await self._engine.resume()  # or the reload would wait for requests that cannot end
@@ -384,28 +387,46 @@ class Updater:
 
     def _mismatch(self, why: str) -> None:
         self._doubts_slot = True
-        self._lose(why)
-        self._news.set()
+        self._distrust(self._model().target, why)
+
+    def _model(self) -> Follower:
+        return next(each for each in self.followers if not each.target.adapter)
 
     def _voided(self, stream: str, version: int) -> None:
         """Forget a version whose lease turns out to have been voided while the daemon could not be asked."""
         for follower in self.followers:
             if follower.target.stream == stream and self._gate.applied(stream):
-                self._forget(follower.target, f"the files of version {version} changed while they were read")
-                self._news.set()
+                self._distrust(follower.target, f"the files of version {version} changed while they were read")
 
-    def _check_proofs(self) -> None:
-        """Forget a version that the daemon took back before it was proven: a block of it was wrong."""
+    def _check_doubts(self) -> None:
+        """Forget weights that may descend from bytes that a daemon has found wrong."""
         for follower in self.followers:
-            stream = follower.target.stream
-            applied = self._gate.applied(stream)
-            if applied is None or stream not in self._unproven:
-                continue
-            current = follower.status.current if follower.status else None
-            if current is not None and current.manifest == applied.manifest and current.proven:
-                self._unproven.discard(stream)
-            elif follower.withdrew(applied):
-                self._forget(follower.target, f"version {applied.version} of {stream} was withdrawn")
+            applied = self._gate.applied(follower.target.stream)
+            if applied is not None and (doubt := follower.doubts.against(applied)):
+                self._distrust(follower.target, f"version {applied.version} is in doubt: {doubt.reason}")
+
+    async def _watch_group(self, follower: Follower) -> None:
+        while True:
+            await self._ask_group(follower)
+            await asyncio.sleep(self._watch_s)
+
+    async def _ask_group(self, follower: Follower) -> None:
+        for member, doubts in (await self._group.doubts(follower.target.stream)).items():
+            follower.doubts.heard(member, doubts)
+        self._check_doubts()
+
+    async def _latest_doubts(self, follower: Follower) -> frozenset[str]:
+        """Return all doubts so far. If a lease that is held now is released in good order, they do not concern it."""
+        with contextlib.suppress(LocalError):  # a doubt that is missed here costs another reload
+            await follower.look()
+        await self._ask_group(follower)
+        return follower.doubts.known()
+
+    def _distrust(self, target: Target, why: str) -> None:
+        """Forget weights that may be wrong, and have the prefixes flushed that were cached under their version."""
+        self._gate.unsalted = True
+        self._forget(target, why)
+        self._news.set()
 
     def mistrust(self, why: str) -> None:
         """Refuse requests until the engine has been checked again, after a wrong label or a broken connection."""
@@ -414,11 +435,12 @@ class Updater:
             self._settle()
             self._suspicion.set()
 
-    def _applied(self, version: VersionInfo, path: str | None, *, proven: bool) -> None:
-        """The engine has these weights: the label moves."""
+    def _applied(self, follower: Follower, version: VersionInfo, path: str | None, doubts: frozenset[str]) -> None:
+        """Move the label, because the engine has these weights. They were loaded after the `doubts` with these IDs."""
         self._paths[version.stream] = path
-        (self._unproven.discard if proven else self._unproven.add)(version.stream)
+        follower.doubts.clear(doubts)
         self._gate.apply(version.stream, _identity(version))
+        self._check_doubts()
         self._moved.set()
 
     def _forget(self, target: Target, why: str) -> None:
@@ -426,6 +448,8 @@ class Updater:
         if target.adapter:
             _log.warning("adapter unknown", adapter=target.adapter, reason=why)
             self._gate.forget(target.stream)
+            running = [each for each in self._gate.running if each.stream == target.stream]
+            self._gate.cut(running, EngineUnavailableError(why))
         else:
             self._lose(why)
 
@@ -459,7 +483,7 @@ class Updater:
                     follower.ahead = None  # its commit brings it up again
                     return
                 async with self.verifier.after_update(follower, version):
-                    await self._move(follower.target, version)
+                    await self._move(follower, version)
         except GatewayStoppingError:
             self.machine.take(Event.ABANDONED)
         except EngineAsleepError as error:
@@ -489,12 +513,10 @@ class Updater:
             return False
         if not self.loader.may_skip_files or self.verifier.starved:
             return False
-        return await follower.delta_suffices(applied, version) and await self._move(
-            follower.target, version, leased=False
-        )
+        return await follower.delta_suffices(applied, version) and await self._move(follower, version, leased=False)
 
-    async def _move(self, target: Target, version: VersionInfo, *, leased: bool = True) -> bool:
-        began_s = time.monotonic()
+    async def _move(self, follower: Follower, version: VersionInfo, *, leased: bool = True) -> bool:
+        began_s, target = time.monotonic(), follower.target
         async with contextlib.AsyncExitStack() as holds:
             lease = await holds.enter_async_context(self._group.holding(version)) if leased else None
             async with self._busy:
@@ -505,9 +527,10 @@ class Updater:
                 )
                 if lease is None and before is None:
                     return False
+                doubts, cleared = follower.doubts.known(), follower.doubts.cleared(before) if before else ()
                 try:
                     plan = await (self.loader.plan if lease else self.loader.plan_without_files)(
-                        load, version.size_bytes
+                        load, version.size_bytes, cleared
                     )
                 except VersionRefusedError:
                     await self._check_condition()  # a sleeping engine refuses every version
@@ -526,10 +549,10 @@ class Updater:
                     long_drain = drained_s - prepared_s > WATCH_S
                     idle = drain is Drain.ALL or self._gate.unsalted
                     await self._pause(idle=idle, keep_cache=plan.keep_cache, look=long_drain)
-                    plan, loads, lease = await self._load(target, version, load, plan, lease, holds)
+                    plan, loads, lease, later = await self._load(follower, version, load, plan, lease, holds)
                     self._lost = self._lost if target.adapter else ""
                     path = str(lease.path) if lease and plan.method != "delta" else self._paths[version.stream]
-                    self._applied(version, path, proven=lease is None or lease.proven)
+                    self._applied(follower, version, path, doubts | later)
                     await self._resume(version)
                     self._settle()
                 report = UpdateReport(
@@ -603,16 +626,17 @@ class Updater:
 
     async def _load(
         self,
-        target: Target,
+        follower: Follower,
         version: VersionInfo,
         load: Load,
         plan: Plan,
         lease: AsyncLease | None,
         holds: contextlib.AsyncExitStack,
-    ) -> tuple[Plan, int, AsyncLease | None]:
-        """Load until the engine confirms, then release the leases. Return the final plan, attempts and lease.
+    ) -> tuple[Plan, int, AsyncLease | None, frozenset[str]]:
+        """Load until the engine confirms, then release the leases.
 
-        Only a successful release proves that the files did not change during the load.
+        Returns the final plan, the attempts, the lease, and the doubts that a reload has cleared. Only a successful
+        release proves that the files did not change during the load.
         """
         failure: DaemonError = EngineAnswerError("never tried")
         for attempt, full in enumerate(LOADS, start=1):
@@ -631,7 +655,7 @@ class Updater:
                 if plan.method != "delta":
                     await self.loader.reload(load, reset=full)
                 elif attempt == 1:
-                    await self.loader.apply_delta(load, plan)
+                    await self._apply_delta(load, plan)
                 else:  # some ranks may have applied it, so the engine stays paused until all have reloaded
                     plan = Plan("full", f"the delta failed: {failure}")
                     await self._engine.pause(idle=False)
@@ -646,15 +670,21 @@ class Updater:
             except (EngineError, GroupNotReadyError, LocalError) as error:
                 failure = error
             else:
+                doubts = frozenset() if plan.method == "delta" else await self._latest_doubts(follower)
                 try:
                     await holds.aclose()
                 except (LocalError, GroupNotReadyError) as error:
                     failure = error
                     break  # the bytes may have changed while they were read
                 self.machine.take(Event.CONFIRMED)
-                return plan, attempt, lease
-        await self._give_up(target, load, failure)
+                return plan, attempt, lease, doubts
+        await self._give_up(follower.target, load, failure)
         raise failure
+
+    async def _apply_delta(self, load: Load, plan: Plan) -> None:
+        await self.loader.apply_delta(load, plan)
+        if self._gate.applied(load.stream) is None:
+            raise EngineAnswerError("the weights that it was applied to are no longer known")
 
     async def _give_up(self, target: Target, load: Load, failure: DaemonError) -> None:
         self.machine.take(Event.FAILED)

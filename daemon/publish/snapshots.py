@@ -314,6 +314,7 @@ class Snapshots:
             self._replica.slot_freed()
         if digest(found.checks) != into.checksums if into.checksums else bytes(found.digests) != digests:
             await asyncio.to_thread(self._discard, [made.name for made in found.chunks])
+            self._replica.slots.suspect(target, "some of its blocks were wrong when a snapshot was encoded")
             raise StorageError(f"{target.path} has a corrupt block and must be repaired first")
         self._remember_checks(anchor, target, parent, found)
         self._announcer.announce(await asyncio.to_thread(self._describe, anchor, target, into, opening, found))

@@ -252,6 +252,10 @@ class VersionEncoder:
             raise
         if found.distrusted_blocks:
             _log.error("blocks of the parent were damaged and sent in full", blocks=found.distrusted_blocks)
+            if building.keep_old:
+                building.mismatched = True
+            elif draft.parent is not None:
+                self._replica.slots.suspect(draft.parent, "some of its blocks were wrong when a patch was encoded")
         if found.mended_jobs:
             _log.error("the standby slot was damaged and restored from the parent", runs=found.mended_jobs)
         return building, found

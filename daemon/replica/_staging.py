@@ -16,7 +16,7 @@ import structlog
 
 from ...protocol.bitmap import bits_of
 from ...protocol.codec._batches import decode_chunk
-from ...protocol.errors import ProtocolError
+from ...protocol.errors import BaseMismatchError, ProtocolError
 from ...protocol.wire.manifest import Opening, Transition
 from ...storage.chunk_store import ChunkStore
 from ...storage.errors import StorageError
@@ -105,12 +105,16 @@ class Staging:
                 for_each(decode, chunks(self._begun.decoded), self._threads)
         except (StorageError, ProtocolError, OSError) as error:
             _log.debug("patch not staged", stream=of.stream, version=of.version, reason=str(error))
+            if isinstance(error, BaseMismatchError):  # the step may still succeed, in the standby slot
+                self._slots.suspect(source, f"it does not fit the patch to version {of.version}")
             self._refused = of.attempt
             self.clear()
             return False
         return True
 
     def _begin(self, of: Opening | Transition, source: Slot) -> ChangeLog:
+        if self._slots.doubts.covering((of.epoch, of.version)):
+            raise _NotStagedError("its version is in doubt")
         if read_layout(self._store, of) != source.layout or needs_slot(source.layout):
             raise _NotStagedError("it changes the layout, or has packed tensors")
         return ChangeLog(source.layout, self._folder, budget_bytes(source.layout))

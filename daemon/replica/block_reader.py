@@ -120,6 +120,9 @@ def _read(reading: _Reading, slot: Slot, block: int) -> bytes | None:
         os.close(descriptor)
     if digest(data) == expected:
         return data
+    if slot in reading.replica.slots.slots():  # no update is writing to it
+        reading.replica.slots.suspect(slot, f"block {block} was wrong when a peer asked for it")
+        return None
     undo = reading.undo = reading.undo or UndoReader(slot.path, Files())
     data = undo.restore(file, offset, data)
     if digest(data) == expected:

@@ -177,6 +177,7 @@ class VersionBuilder:
         ChunkMissingError, ChunkCorruptError or StorageError. Nothing is committed then.
         """
         hashing = self._hashes(self._slots.find(route[0].source)) or not all(patch.source for patch in route)
+        hashing = hashing or any(self._slots.doubts.covering((patch.epoch, patch.version)) for patch in route)
         started = self.early.take(route[0])
         if started is None:
             started = self._slots.begin(read_layout(self._store, route[0]), self._source(route[0].source, base)), 0
@@ -275,6 +276,7 @@ class VersionBuilder:
         if patch.kind is Route.STEP:
             self._step_hash = cheapest_hash(patch, self._step_hash)
         if not self._matches(patch, writer.hashes):
+            writer.mismatched = True
             raise ProofFailedError(
                 f"{patch.stream} version {patch.version} does not match its signed hashes after patching: not committed"
             )

@@ -10,6 +10,7 @@ class Readers:
 
     def __init__(self) -> None:
         self._events: dict[bytes, set[threading.Event]] = {}
+        self.withdrawals = 0
 
     def watch(self, manifest: bytes) -> threading.Event:
         """Return an event that is set when a version is withdrawn. Release it with `unwatch`."""
@@ -26,5 +27,6 @@ class Readers:
 
     def cut_off(self, manifest: bytes) -> None:
         """Set the events of a version that was withdrawn."""
+        self.withdrawals += 1
         for event in self._events.get(manifest, ()):
             event.set()

@@ -34,6 +34,7 @@ from ...storage.errors import (
     StorageError,
 )
 from ...storage.slots.change_log import Changes
+from ...storage.slots.doubts import Order
 from ...storage.slots.manager import Lease, Slot, StreamSlots
 from ..net.driver import SwarmDriver
 from ..runtime.threads import finish, hand_over
@@ -115,6 +116,7 @@ class Replica:
         self._builder = VersionBuilder(slots, store, threads=threads, verify_first=verify_first)
         self._staging = Staging(slots, store, Path(store.root).parent, threads)
         self._stage_until_s = 0.0
+        self._handed_out: dict[bytes, Order] = {}  # by publish ID: patches in deltas that no build has checked yet
         self._prepare_delta: Callable[[], Awaitable[object]] | None = None
         self._min_interval_s = min_interval_s
         self._next_build_s = 0.0  # monotonic: when the next version may be built
@@ -157,8 +159,10 @@ class Replica:
 
     @property
     def staged(self) -> Changes | None:
-        """The changes to a signed version that is not committed yet."""
-        return self._staging.staged
+        """The changes to a signed version that is not committed yet, unless that version is in doubt."""
+        staged = self._staging.staged
+        patch = staged.logs[-1].target if staged else None
+        return None if patch is None or self.slots.doubts.covering(_order(patch)) else staged
 
     def logged(self, start: int, target: bytes) -> Changes | None:
         """Return the changes from a version to the manifest `target`, which may be staged, if all are logged."""
@@ -175,6 +179,12 @@ class Replica:
         self._stage_until_s = max(self._stage_until_s, time.monotonic() + wait_s + _FOLLOW_S)
         self._prepare_delta = prepare
         self.in_use()
+
+    def trust_until_built(self, patches: Sequence[Transition]) -> None:
+        """Note that a delta is made from these patches before a build has shown that they give the signed version."""
+        for patch in patches:
+            if _order(patch) > self.slots.highest():
+                self._handed_out[patch.attempt] = _order(patch)
 
     def changes(self) -> asyncio.Event:
         """Return an event that is set when a version is next staged, committed, verified or withdrawn.
@@ -374,6 +384,8 @@ class Replica:
 
     def start(self) -> None:
         """Tell the swarm which versions this host holds, so that it plans a chain to the latest one."""
+        if self._held() and (head := self._driver.swarm.gossip.head_header(self.stream)) is not None:
+            self.slots.handing_out((head.epoch, head.version))  # as far as an earlier process can have got
         self._hold()
         current = self.current()
         if current is not None:
@@ -589,7 +601,9 @@ class Replica:
         except SlotsBusyError:
             is_postponed = True
             raise
-        except (BaseMismatchError, ProofFailedError):
+        except (BaseMismatchError, ProofFailedError) as error:
+            unchecked = [_order(patch) for patch in route if _order(patch) > self.slots.highest()]
+            self.slots.doubt_deltas(unchecked, f"version {manifest.version} could not be built: {error}")
             await self._fault_check.judge(route[0].source, self._builder.applying)
             raise
         except SlotDamagedError:
@@ -603,10 +617,15 @@ class Replica:
         self.failure = None
         _log.info("committed", stream=self.stream, version=slot.version, manifest=short(slot.manifest))
         self._standby_chain = tuple(route)
+        for patch in route:
+            self._handed_out.pop(patch.attempt, None)
         self.committed(slot)
 
     def committed(self, slot: Slot) -> None:
         """Record and advertise that a version is committed here."""
+        bypassed = [attempt for attempt, order in self._handed_out.items() if order <= slot.order]
+        why = f"version {slot.version} was built without the patch that an earlier delta came from"
+        self.slots.doubt_deltas([self._handed_out.pop(attempt) for attempt in bypassed], why)
         self._committed_at.setdefault(slot.manifest, time.time())
         held = {each.manifest for each in self.slots.slots()}
         self._committed_at = {manifest: at for manifest, at in self._committed_at.items() if manifest in held}
@@ -670,6 +689,10 @@ async def _wait_briefly(event: asyncio.Event) -> None:
     with suppress(TimeoutError):
         async with asyncio.timeout(BUSY_RETRY_S):
             await event.wait()
+
+
+def _order(patch: Transition) -> Order:
+    return patch.epoch, patch.version
 
 
 def _head(slot: Slot) -> Head:

@@ -1,7 +1,8 @@
 """Produce engine deltas from change logs, from two slots, or from one slot and the patches that follow it.
 
 Each stream's latest delta is kept as an unlinked file, because all workers of an engine request the same one. It is
-dropped when another is requested or one of its versions is withdrawn.
+dropped when another is requested or wrong bytes are found. A version in doubt (see `storage.slots.doubts`) starts no
+delta for a reader that loaded it before the finding, and ends one only once it is committed.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ import contextlib
 import os
 import threading
 import time
-from collections.abc import AsyncIterator, Iterable, Iterator
+from collections.abc import AsyncIterator, Collection, Iterable, Iterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from functools import partial
@@ -68,25 +69,14 @@ class _End:
         return self.slot is not None and self.slot.proven
 
 
+@dataclass(frozen=True)
 class _Kept:
-    """A delta that was made, and the events that tell when its bytes must not be used any more."""
+    """A delta that was made. Whoever is reading it has a descriptor of their own."""
 
-    def __init__(self, replica: Replica, start: Slot, end: _End, file: IO[bytes]) -> None:
-        self.manifests = (start.manifest, end.manifest)
-        self.file = file
-        self._replica = replica
-        self._voided = [(manifest, replica.readers.watch(manifest)) for manifest in self.manifests]
-
-    @property
-    def good(self) -> bool:
-        """Whether neither version was withdrawn since."""
-        return not any(event.is_set() for _, event in self._voided)
-
-    def close(self) -> None:
-        """Forget it. Whoever is reading it has a descriptor of their own."""
-        self.file.close()
-        for manifest, event in self._voided:
-            self._replica.readers.unwatch(manifest, event)
+    manifests: tuple[bytes, bytes]
+    findings: object
+    """What `_findings` returned before it was made."""
+    file: IO[bytes]
 
 
 class DeltaCache:
@@ -98,7 +88,9 @@ class DeltaCache:
         self._kept: dict[str, _Kept] = {}
         self._turns: dict[str, asyncio.Lock] = {}
 
-    async def wait(self, replica: Replica, start: int, end: int | None, timeout_s: float) -> NextDelta | None:
+    async def wait(
+        self, replica: Replica, start: int, end: int | None, timeout_s: float, after_doubts: Collection[str] = ()
+    ) -> NextDelta | None:
         """Make the delta from `start` to `end`, or to the newest later version, as soon as that is possible.
 
         That is before the commit if the step can be staged. Returns None after `timeout_s`. Raises as `open` does.
@@ -114,7 +106,7 @@ class DeltaCache:
                     await changed.wait()
             except TimeoutError:
                 return None
-        begin, finish, descriptor = await self._file(replica, start, newest if end is None else end)
+        begin, finish, descriptor = await self._file(replica, start, newest if end is None else end, after_doubts)
         size_bytes = os.fstat(descriptor).st_size
         os.close(descriptor)
         return NextDelta(
@@ -140,27 +132,35 @@ class DeltaCache:
         staged, version = replica.staged, self._newest(replica)
         if staged is not None and version is not None:
             with contextlib.suppress(StorageError, LocalError, OSError):
-                os.close((await self._file(replica, staged.source.version, version, may_hash=False))[2])
+                known = [doubt.id for doubt in replica.slots.doubts.all]  # each reader is asked for its own
+                os.close((await self._file(replica, staged.source.version, version, known, may_hash=False))[2])
 
     async def _file(
-        self, replica: Replica, start: int, end: int | None, *, may_hash: bool = True
+        self, replica: Replica, start: int, end: int | None, after_doubts: Collection[str], *, may_hash: bool = True
     ) -> tuple[Slot, _End, int]:
         """Return the two versions and a descriptor of their delta, which the caller closes."""
         for left in reversed(range(_HASHINGS if may_hash else 1)):
             async with self._turns.setdefault(replica.stream, asyncio.Lock()):
                 replica.in_use()
                 await self._threads.do(replica.slots.audit)
+                findings = _findings(replica)
                 begin = self._start(replica, start, end)
                 finish = self._end(replica, begin, end)
-                kept = self._kept.get(replica.stream)
-                if kept is not None and kept.manifests == (begin.manifest, finish.manifest) and kept.good:
+                manifests, kept = (begin.manifest, finish.manifest), self._kept.get(replica.stream)
+                doubt = replica.slots.doubts.covering(begin.order, after_doubts)
+                if doubt is not None and begin.manifest != finish.manifest:
+                    raise LoadInFullError(f"weights of version {start} from this host may be wrong: {doubt.reason}")
+                if kept is not None and (kept.manifests, kept.findings) == (manifests, findings):
                     return begin, finish, os.dup(kept.file.fileno())
                 changes = replica.logged(begin.version, finish.manifest)
                 changes = changes if changes and changes.source.manifest == begin.manifest else None
                 read = _slots_read(begin, finish, changes)
                 if not replica.slots.hash_on_read or all(slot.proven for slot in read):
                     self.forget(replica.stream)
-                    kept = self._kept[replica.stream] = await self._make(replica, begin, finish, changes)
+                    kept = _Kept(manifests, findings, await self._make(replica, begin, finish, changes))
+                    self._kept[replica.stream] = kept
+                    if findings != _findings(replica):
+                        raise UnavailableError(f"wrong bytes were found in {replica.stream}", remedy="try again")
                     return begin, finish, os.dup(kept.file.fileno())
             try:  # outside the turn, which a staged step takes while it holds the build lock
                 await replica.proven(read if left else ())
@@ -169,12 +169,14 @@ class DeltaCache:
         raise UnavailableError(f"{replica.stream} moved on while it was hashed for a delta", remedy="try again")
 
     @asynccontextmanager
-    async def open(self, replica: Replica, start: int, end: int | None) -> AsyncIterator[OpenDelta]:
+    async def open(
+        self, replica: Replica, start: int, end: int | None, after_doubts: Collection[str] = ()
+    ) -> AsyncIterator[OpenDelta]:
         """The delta between two versions, the current one for an `end` of None, as long as the context lasts.
 
         Raises UnknownVersionError when the first is not held here or the second not to be had; LoadInFullError.
         """
-        begin, finish, descriptor = await self._file(replica, start, end)
+        begin, finish, descriptor = await self._file(replica, start, end, after_doubts)
         voided = replica.readers.watch(finish.manifest)
         try:
             size = os.fstat(descriptor).st_size
@@ -202,7 +204,7 @@ class DeltaCache:
         """Drop a stream's cached delta."""
         kept = self._kept.pop(stream, None)
         if kept is not None:
-            kept.close()
+            kept.file.close()
 
     def _start(self, replica: Replica, version: int, end: int | None) -> Slot:
         """Return the first version as its slot holds it, or held it before the logged steps up to `end`."""
@@ -228,6 +230,7 @@ class DeltaCache:
             if replica.logged(begin.version, name) and not needs_slot(begin.layout):
                 return _End(name, manifest.epoch, manifest.version, manifest.label, None)
             steps = [leg for leg in self._driver.view.complete(replica.stream) if leg.source]
+            steps = [leg for leg in steps if not replica.slots.doubts.covering((leg.epoch, leg.version))]
             route = plan_route({begin.manifest}, name, steps, lambda _: 0)
             if route is not None:
                 return _End(name, manifest.epoch, manifest.version, manifest.label, None, route)
@@ -242,16 +245,15 @@ class DeltaCache:
         found = [(name, each) for name, each in known if each.version == version and each.stream == replica.stream]
         return sorted(found, key=_epoch, reverse=True)
 
-    async def _make(self, replica: Replica, begin: Slot, end: _End, changes: Changes | None) -> _Kept:
+    async def _make(self, replica: Replica, begin: Slot, end: _End, changes: Changes | None) -> IO[bytes]:
         stop = threading.Event()
-        voided = [(name, replica.readers.watch(name)) for name in (begin.manifest, end.manifest)]
+        replica.slots.handing_out((end.epoch, end.version))
+        if end.slot is None:
+            logged = [log.target for log in changes.logs if log.target] if changes else []
+            replica.trust_until_built(end.route or logged)
         making = self._threads.do(_write, replica, begin, end, changes, stop)
         try:
-            file = await asyncio.shield(making)
-            if any(event.is_set() for _, event in voided):
-                file.close()
-                raise UnavailableError(f"a version of {replica.stream} was withdrawn meanwhile", remedy="try again")
-            return _Kept(replica, begin, end, file)
+            return await asyncio.shield(making)
         except (ChunkMissingError, ChunkCorruptError) as error:
             raise UnavailableError(
                 f"chunks needed for version {end.version} are gone ({error})", remedy="try again"
@@ -265,8 +267,11 @@ class DeltaCache:
             raise
         finally:
             replica.slot_freed()
-            for name, event in voided:
-                replica.readers.unwatch(name, event)
+
+
+def _findings(replica: Replica) -> object:
+    """Return a value that changes whenever wrong bytes are found in a stream."""
+    return replica.slots.doubts.all, replica.readers.withdrawals
 
 
 def _is_logged(begin: Slot, end: _End, changes: Changes | None) -> bool:
@@ -299,21 +304,19 @@ def _write_in(
         "to_manifest": end.manifest.hex(),
         "label": end.label,
     }
-    threads = replica.threads
+    threads, hold = replica.threads, partial(replica.slots.hold, expose=True)
     with contextlib.ExitStack() as stack:
         if changes is not None and _is_logged(begin, end, changes):
-            last = next(
-                (stack.enter_context(replica.slots.hold(each)) for each in _slots_read(begin, end, changes)), None
-            )
+            last = next((stack.enter_context(hold(each)) for each in _slots_read(begin, end, changes)), None)
             first = None
             if _slot(replica, begin.version) == begin and replica.slots.is_leased(begin):
                 with contextlib.suppress(SlotGoneError):
-                    first = stack.enter_context(replica.slots.hold(begin))
+                    first = stack.enter_context(hold(begin))
             made = LoggedDelta(changes, first, last, threads).write(folder, words, partial(_check, stop))
             return _unless_cut_short(made, *filter(None, (first, last)))
-        old = stack.enter_context(replica.slots.hold(begin))
+        old = stack.enter_context(hold(begin))
         if end.slot is not None:
-            new = stack.enter_context(replica.slots.hold(end.slot))
+            new = stack.enter_context(hold(end.slot))
             tensors = common_tensors(old.layout, new.layout)
             made = write_delta(tensors, _until(compare(tensors, old, new), stop), folder, words, threads)
             return _unless_cut_short(made, old, new)

@@ -35,6 +35,7 @@ from ..client.errors import (
     VersionNotRisingError,
 )
 from ..client.schemas import (
+    Doubt,
     HeadInfo,
     LastError,
     LeaseInfo,
@@ -149,6 +150,7 @@ class NodeService:
             progress=self._progress(stream),
             last_error=LastError(at=failure.at, detail=failure.detail) if failure else None,
             head_age_s=self._watch.head_age_s(stream),
+            doubts=msgspec.convert(replica.slots.doubts.all, list[Doubt], from_attributes=True),
         )
 
     def _state(self, replica: Replica, current: Slot | None) -> StreamState:
@@ -323,6 +325,7 @@ class NodeService:
     async def verify(self, stream: str, *, repair: bool) -> list[SlotCheck]:
         """Hold every slot against its digest table."""
         self._replica(stream)
+        self._deltas.forget(stream)  # it cannot be verified, but it can be made again
         return [slot_check(found) for found in await self._upkeeps[stream].check_all(repair=repair)]
 
     @asynccontextmanager
@@ -344,14 +347,18 @@ class NodeService:
             await self._let_go(replica, lease)
 
     @asynccontextmanager
-    async def open_delta(self, stream: str, start: int, end: int | None) -> AsyncIterator[OpenDelta]:
+    async def open_delta(
+        self, stream: str, start: int, end: int | None, *after_doubts: str
+    ) -> AsyncIterator[OpenDelta]:
         """What changes from one version to another."""
-        async with self._deltas.open(self._replica(stream), start, end) as opened:
+        async with self._deltas.open(self._replica(stream), start, end, after_doubts) as opened:
             yield opened
 
-    async def next_delta(self, stream: str, start: int, end: int | None, timeout_s: float) -> NextDelta | None:
+    async def next_delta(
+        self, stream: str, start: int, end: int | None, timeout_s: float, *after_doubts: str
+    ) -> NextDelta | None:
         """Make a delta as soon as that is possible, or return None after `timeout_s`."""
-        return await self._deltas.wait(self._replica(stream), start, end, timeout_s)
+        return await self._deltas.wait(self._replica(stream), start, end, timeout_s, after_doubts)
 
     async def _let_go(self, replica: Replica, lease: Lease) -> None:
         """End a reader's lease; it may be over already, by its time or with a withdrawn version."""

@@ -245,6 +245,7 @@ class PatchEncoder:
                 return
             if repaired or self._building is None or self._building.keep_old:
                 break
+            self._building.mismatched = True
             for region, offset, old in self._pass.old_pieces(blocks):
                 into.fill(region, offset, old)
             with self._lock:

@@ -68,6 +68,8 @@ class Directory:
     mapped: MappedFiles
     verified: bytes = b""
     """The fingerprint at the start of the latest verification."""
+    exposed: bool = False
+    """A reader may have bytes from it that no commit has hashed since, so damage that is found in it casts a doubt."""
 
     @property
     def path(self) -> Path:
@@ -161,7 +163,8 @@ class Directories:
         except (SlotStateError, PermissionError):
             self._to_trash(path)
             return None
-        return Directory(state, state.boot != self.boot, self._mapped(path, layout))
+        same_boot = state.boot == self.boot  # readers outlive the daemon, but not the machine
+        return Directory(state, not same_boot, self._mapped(path, layout), exposed=same_boot)
 
     def _restore_names(self) -> None:
         """Rename slots back that another process renamed or swapped, and drop duplicates."""

@@ -69,7 +69,7 @@ class StreamSlots(RepairableSlots):
         return folder / f".undo-{self.stream}"
 
     def withdraw(self, slot: Slot) -> Slot:
-        """Stop serving a damaged slot and void its leases. Engines that loaded it get no delta from it."""
+        """Stop serving a damaged slot and void its leases. The logs of recent steps go with it."""
         with self._lock:
             if not slot.twin:
                 self.history.clear()
@@ -385,7 +385,10 @@ class StreamSlots(RepairableSlots):
             proven=proven,
             withdrawn=False,
         )
+        self._judge(building, found)
         self._directories.settle(found, state, building.mapped)
+        if proven and not (building.keep_old and self._exclusive):
+            found.exposed = False
         self._building = self._under = None
         if self._watch.stop():
             self._restate(shown(found), fingerprint=b"")
@@ -397,6 +400,8 @@ class StreamSlots(RepairableSlots):
             if self._building is not building or self._under is None:
                 return
             found = self._under
+            if not building.keep_old:  # an undo journal restores the damage too, for a verification to find
+                self._judge(building, found)
         try:
             self._give_back(found)
         except BaseException:
@@ -404,6 +409,11 @@ class StreamSlots(RepairableSlots):
             raise
         finally:
             self._building = self._under = None
+
+    def _judge(self, building: SlotWriter, found: Directory) -> None:
+        """Cast a doubt for a mismatch in the slot that is being written, before new bytes cover up its cause."""
+        if building.mismatched and found.exposed:
+            self._doubt(found, f"a slot of {self.stream} did not have the bytes that a patch expected")
 
     def recover(self) -> None:
         """Bring back the spare that was being written when the process ended. `begin` does it where nobody did.
@@ -448,7 +458,7 @@ class StreamSlots(RepairableSlots):
     def _check_newer(self, epoch: int, version: int, manifest: bytes) -> None:
         newest = self._directories.newest()
         mark = self._mark
-        highest = max(newest.order if newest else (0, -1), (mark.epoch, mark.version) if mark else (0, -1))
+        highest = self.highest()
         again = mark is not None and mark == (epoch, version, manifest) and (newest is None or newest.order < highest)
         if (epoch, version) <= highest and not again:
             raise NotNewerError(

@@ -6,7 +6,7 @@ import os
 import stat
 import threading
 from collections import Counter as Tally
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -30,6 +30,7 @@ from ..errors import (
 from ..files import Files, make_folders, mode_of
 from ..verify import RUN_BLOCKS, checked_blocks, compare_blocks, hashers
 from .directories import Directories, Directory
+from .doubts import DoubtLog, Order
 from .leases import Held, LeaseBook
 from .state import Phase, write_layout
 
@@ -109,10 +110,12 @@ class SlotTable:
         self._mark: Mark | None = None
         self._deleted_epoch = -1
         self._flagged: set[Directory] = set()  # see `_flag_unsaved_leases`
+        self.doubts = DoubtLog(stream, catalog)
+        self._ahead: Order = (0, 0)  # the highest version that a delta may have led to
         self.hash_on_read = False
         """Whether only proven slots can be leased. `prove` makes a slot so."""
         self.on_modified: Callable[[str], object] = lambda _detail: None
-        """Called from any thread, with the lock held, when a change by another process is found."""
+        """Called from any thread, with the lock held, when a slot is found to have changed."""
 
     def open(self) -> None:
         """Read what is there and finish, undo or drop what a crash left half-done.
@@ -167,7 +170,36 @@ class SlotTable:
         if removed:
             self.on_modified(f"removed {len(removed)} unpublished entries from {found.path}, such as {removed[0]!r}")
 
+    def suspect(self, slot: Slot, reason: str) -> None:
+        """Have a slot verified that gave unexpected bytes, if a reader may have got them too."""
+        with self._lock, suppress(SlotGoneError):
+            if (found := self._get(slot)).exposed and found.is_whole:
+                found.suspect = True
+                self.on_modified(f"{found.path} is being verified: {reason}")
+
+    # doubts
+
+    def handing_out(self, order: Order) -> None:
+        """Note that readers may get a delta to a version, so that later doubts reach that far."""
+        self._ahead = max(self._ahead, order)
+
+    def doubt_deltas(self, orders: Collection[Order], reason: str) -> None:
+        """Cast a doubt on the deltas to these versions, and on those that followed them."""
+        if new := [order for order in orders if not self.doubts.covering(order)]:
+            self.doubts.add(min(new), max(*new, self._ahead), reason)
+
+    def _doubt(self, found: Directory, reason: str) -> None:
+        """Cast a doubt on everything that was handed out, since any of it may descend from a damaged directory."""
+        found.exposed = False
+        self.doubts.add((0, 0), max(self.highest(), self._ahead), reason)
+
     # looking
+
+    def highest(self) -> Order:
+        """Return the highest version that was ever committed here."""
+        with self._lock:
+            newest, mark = self._directories.newest(), self._mark
+            return max(newest.order if newest else (0, -1), (mark.epoch, mark.version) if mark else (0, -1))
 
     def current(self) -> Slot | None:
         """The newest committed version, if it may be served.
@@ -190,10 +222,16 @@ class SlotTable:
             return shown(found[0]) if found else None
 
     @contextmanager
-    def hold(self, slot: Slot) -> Iterator[MappedFiles]:
-        """Keep a slot from being written or removed while its bytes are read. Raises SlotGoneError."""
+    def hold(self, slot: Slot, *, expose: bool = False) -> Iterator[MappedFiles]:
+        """Keep a slot from being written or removed while its bytes are read. Raises SlotGoneError.
+
+        With `expose`, something that is made from them goes to a reader without being hashed.
+        """
         with self._lock:
             found = self._get(slot)
+            if expose and not found.is_whole:
+                raise SlotGoneError(f"version {slot.version} of {slot.stream} is being verified or repaired")
+            found.exposed |= expose
             self._pins[found] += 1
         try:
             yield found.mapped
@@ -307,6 +345,11 @@ class SlotTable:
     def withdraw(self, slot: Slot) -> Slot:
         """Stop serving a slot in which a wrong block was found, and void the leases on it."""
         with self._lock:
+            found = self._get(slot)
+            # A version that was never hashed may be wrong through its patches, and then so were their deltas.
+            unhashed = found.is_ready and not (found.state.proven or found.state.withdrawn)
+            if found.exposed or (unhashed and self._ahead > (0, 0)):
+                self._doubt(found, f"{found.path} had wrong bytes")
             try:
                 return self._restate(slot, proven=False, withdrawn=True)
             finally:
@@ -412,6 +455,7 @@ class SlotTable:
                 if self._servable(each) and self.hash_on_read and not each.state.proven:
                     raise SlotUnhashedError(f"version {each.state.version} of {self.stream} has not been hashed yet")
                 if self._servable(each):
+                    each.exposed = True
                     held = self._book.grant(*each.order, each.state.manifest, now + ttl_s, durable=durable)
                     self._flag_unsaved_leases()
                     return _lease(held, each)
@@ -492,6 +536,7 @@ class SlotTable:
             with suppress(NoSpaceError):
                 self._raise_mark_if_due()
             self._book.expire(now)
+            self.doubts.save()
             self._flag_unsaved_leases()
             self._collect()
         self._directories.empty_trash()
@@ -519,6 +564,8 @@ class SlotTable:
             self._drop(min(free, key=lambda each: (each.is_whole, each.order, each.is_ready)))
 
     def _drop(self, found: Directory) -> None:
+        if found.suspect and found.exposed and found not in self._directories.vanished():
+            self._doubt(found, f"{found.path} had changed, and was dropped before it was verified")
         if found.is_ready:
             self._book.slot_gone(*found.order)
         self._directories.drop(found)

@@ -130,6 +130,8 @@ class SlotWriter:
         self.keep_old = keep_old
         self.scanned = False
         """Whether some positions depended on all old values, so that only a hash shows that they were right."""
+        self.mismatched = False
+        """Whether the slot's old bytes, or the result, were not what a patch expected."""
         self.journal = Journal(mapped.directory / JOURNAL_NAME, files)
         self.undo = UndoLog(self.journal, mapped.layout, files)
         self.recorder = ChangeRecorder()
@@ -172,6 +174,7 @@ class SlotWriter:
                 self._apply(mapped, contents)
             except BaseMismatchError:
                 self.recorder.discard()
+                self.mismatched = True
                 return False
             return True
 
@@ -357,6 +360,7 @@ class SlotWriter:
             yield mapped
         except BaseException as error:
             self._broken = f"a chunk failed: {error}"
+            self.mismatched |= isinstance(error, BaseMismatchError)
             raise
         finally:
             with self._idle:

@@ -34,6 +34,13 @@ class DeltaQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     start: _Number = msgspec.field(name="from")
     to: _Number | None = None
+    after_doubts: Annotated[str, msgspec.Meta(max_length=4096)] = ""
+    """The IDs, joined by commas, of the stream's doubts from before the reader loaded the version `from`."""
+
+    @property
+    def doubts(self) -> list[str]:
+        """The IDs in `after_doubts`."""
+        return self.after_doubts.replace(",", " ").split()
 
 
 class NextDeltaQuery(DeltaQuery, frozen=True, forbid_unknown_fields=True):
@@ -94,7 +101,7 @@ class DeltaEndpoint:
     async def next_delta(self, call: Call[NextDeltaQuery, Nothing]) -> NextDelta:
         """GET …/next-delta."""
         query = call.query
-        found = await self._service.next_delta(call.stream, query.start, query.to, query.wait)
+        found = await self._service.next_delta(call.stream, query.start, query.to, query.wait, *query.doubts)
         if found is None:
             wanted = f"no version after {query.start}" if query.to is None else f"no delta to version {query.to}"
             raise VersionNotReadyError(
@@ -104,7 +111,8 @@ class DeltaEndpoint:
 
     async def delta(self, call: Call[DeltaQuery, Nothing]) -> web.StreamResponse:
         """GET …/delta. The answer begins when the delta is made."""
-        async with self._service.open_delta(call.stream, call.query.start, call.query.to) as opened:
+        query = call.query
+        async with self._service.open_delta(call.stream, query.start, query.to, *query.doubts) as opened:
             headers = {
                 "Patchswarm-From": str(opened.start),
                 "Patchswarm-Epoch": str(opened.epoch),

@@ -229,12 +229,14 @@ async def test_a_version_that_is_withdrawn_before_it_was_proven_is_not_served_on
     await gateway.at(2)
 
 
-async def test_a_proven_version_is_served_on_whatever_becomes_of_the_daemons_copy(gateway, node):
+async def test_a_proven_version_that_a_daemon_without_doubts_withdraws_is_not_served_on_either(gateway, node, sglang):
     await node.commit(2)
     await gateway.at(2)
     await node.withdraw()
-    await gateway.until(lambda s: s.streams[0].held == [1])
-    assert (await gateway.generate()).json()["meta_info"]["weight_version_end"] == 2
+    assert (await gateway.at(1)).moves[-1].method == "full"
+    assert (await gateway.generate()).json()["meta_info"]["weight_version_end"] == 1
+    await node.commit(2)
+    assert len((await gateway.at(2)).moves) == 4
 
 
 async def test_without_the_daemon_what_is_applied_is_served_on(tmp_path, sglang):

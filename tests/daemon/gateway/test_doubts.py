@@ -1,0 +1,397 @@
+"""Whichever stage between the signed chunk and the engine is damaged, a finding takes the label back.
+
+The daemons and the plugin's workers are real. On tmpfs, a write through a mapping changes no timestamp.
+"""
+
+import asyncio
+import contextlib
+import os
+import tempfile
+from pathlib import Path
+
+import msgspec
+import pytest
+
+torch = pytest.importorskip("torch")
+
+# ruff: noqa: E402, F811
+from daemon.engines.sharded_model import Model, ModelWorker, checkpoint, save
+from daemon.gateway.test_group import both, leader, member, second  # noqa: F401
+from daemon.single import Single, head_of, member_of, until
+
+from daemon.gateway import host
+from patchswarm import AsyncClient, Doubt, LoadInFullError, UnknownVersionError
+from patchswarm.daemon.config.schema import Stream
+from patchswarm.daemon.gateway.loader import Loader
+from patchswarm.daemon.replica import bootstrap, replica
+from patchswarm.daemon.replica.block_reader import BlockReader
+from patchswarm.daemon.replica.builder import VersionBuilder
+from patchswarm.daemon.service.delta_cache import DeltaCache
+from patchswarm.storage.errors import NoSpaceError
+from patchswarm.storage.patch.encoder import PatchEncoder
+
+STREAM = host.STREAM
+UNTOUCHED, IN_STEP_2 = 500, 2
+"""Elements of the tensor `experts`: one that no step changes, and the one that version 2 changes."""
+
+
+def weights(version):
+    tensors = checkpoint(0)
+    tensors["experts"].view(-1)[: version + 1] += 1
+    return tensors
+
+
+class Fleet:
+    """A head, and an engine beside `node`."""
+
+    def __init__(self, root, head, node, vllm, stack):
+        self.root, self.head, self.node, self.vllm, self.stack = root, head, node, vllm, stack
+        self.gateway = None
+
+    @property
+    def replica(self):
+        return self.node.node.replicas[STREAM]
+
+    @property
+    def doubts(self):
+        return self.node.node.service.status(STREAM).doubts
+
+    async def publish(self, version):
+        await self.head.publish(STREAM, save(self.root / str(version), weights(version)))
+
+    async def commit(self, version):
+        await self.publish(version)
+        await self.settled(version)
+
+    async def settled(self, version):
+        await self.node.committed(STREAM, version)
+        await until(lambda: not self.replica._standby_chain and not self.replica.building_lock.locked())
+
+    async def serve(self):
+        socket = self.node.config.local.socket
+        self.gateway = await self.stack.enter_async_context(
+            host.gateway(socket, engine="vllm", engine_url=self.vllm.url, delta_check=False)
+        )
+
+    async def step(self, version):
+        """Return how the engine got to a version, which must be exact."""
+        await self.commit(version)
+        status = await self.gateway.at(version)
+        assert self.holds(version)
+        return status.moves[-1].method
+
+    def holds(self, version):
+        return [worker.model.bits() for worker in self.vllm.workers] == [
+            Model(rank, weights(version)).bits() for rank in (0, 1)
+        ]
+
+    async def repaired(self, version):
+        await self.gateway.until(lambda status: status.ready and status.state == "idle" and self.holds(version))
+        await self.gateway.at(version)
+
+    def damage(self, element=UNTOUCHED, *, twin=False):
+        slot = [each for each in self.replica.slots.slots() if each.twin == twin][-1]
+        regions = [region for file in slot.layout.files for region in file.regions]
+        with self.replica.slots.hold(slot) as files:
+            files.resolve([region.name for region in regions].index("experts"), 2 * element, 2)[0] ^= 4
+
+    async def load_damaged(self, element=UNTOUCHED):
+        await self.commit(1)
+        self.damage(element)
+        await self.serve()
+        await self.gateway.at(1)
+        assert not self.holds(1)
+
+    async def verify(self):
+        return await self.node.node.service.verify(STREAM, repair=True)
+
+
+@pytest.fixture
+def fleet_of(vllm, monkeypatch):
+    monkeypatch.setattr(replica, "FAILURE_RETRY_S", 0.05)
+    monkeypatch.setattr(bootstrap, "LOOK_S", 0.01)
+    vllm.workers = [ModelWorker(Model(rank, checkpoint(9))) for rank in (0, 1)]
+
+    @contextlib.asynccontextmanager
+    async def make(*, on_head=False, **storage):
+        with tempfile.TemporaryDirectory(dir="/dev/shm") as folder:
+            root = Path(folder)
+            async with (
+                head_of(root, min_interval_s=0.0, **storage) as head,
+                member_of(head, root) as rollout,
+                contextlib.AsyncExitStack() as stack,
+            ):
+                head.config.stream[STREAM] = Stream(bands=1)
+                yield Fleet(root, head, head if on_head else rollout, vllm, stack)
+
+    return make
+
+
+async def follow_by_deltas(fleet):
+    await fleet.commit(1)
+    await fleet.serve()
+    await fleet.gateway.at(1)
+    assert await fleet.step(2) == "delta"
+    await until(lambda: fleet.replica._stage_until_s)
+
+
+@contextlib.contextmanager
+def losing_chunks():
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(PatchEncoder, "_keep", lambda *_: None)
+        yield
+
+
+@contextlib.asynccontextmanager
+async def commits_held(monkeypatch):
+    go, loop, rebuild = asyncio.Event(), asyncio.get_running_loop(), VersionBuilder.rebuild
+
+    def held(*given):
+        asyncio.run_coroutine_threadsafe(go.wait(), loop).result()
+        return rebuild(*given)
+
+    monkeypatch.setattr(VersionBuilder, "rebuild", held)
+    try:
+        yield
+    finally:
+        go.set()
+
+
+# a slot that was damaged before the engine loaded it
+
+
+@pytest.mark.parametrize("storage", [{"slots": 1}, {"slots": 2}, {"verify": "on_read"}], ids=str)
+async def test_a_repair_reloads_the_engine_once_and_deltas_go_on(fleet_of, storage):
+    async with fleet_of(**storage) as fleet:
+        await fleet.load_damaged()
+        fleet.vllm.calls.clear()
+        assert sum(slot.bad for slot in await fleet.verify()) == 1
+        await fleet.repaired(1)
+        paths = [path for path, _ in fleet.vllm.calls]
+        assert paths.index("/reset_prefix_cache") < paths.index("/pause")  # its prefixes have the same version
+        assert [await fleet.step(version) for version in (2, 3)] == ["delta", "delta"]
+        assert len(fleet.gateway.status.moves) == 4
+
+
+@pytest.mark.parametrize("on_head", [False, True])
+@pytest.mark.parametrize("slots", [1, 2])
+async def test_a_later_step_that_finds_the_damage_reloads_the_engine(fleet_of, slots, on_head):
+    """With two slots, the damaged one has become the standby of another version by then."""
+    async with fleet_of(slots=slots, on_head=on_head) as fleet:
+        await fleet.load_damaged()
+        for version in (2, 3):
+            await fleet.commit(version)
+        await fleet.repaired(3)
+        assert await fleet.step(4) == "delta"
+
+
+async def test_damage_that_staging_meets_is_not_covered_up_by_a_step_in_the_standby_slot(fleet_of):
+    async with fleet_of() as fleet:
+        await fleet.commit(1)
+        for element in (UNTOUCHED, IN_STEP_2):
+            fleet.damage(element)
+        await fleet.serve()
+        await fleet.gateway.at(1)
+        async with AsyncClient(fleet.node.config.local.socket) as client:
+            await client.next_delta(STREAM, 1, 0.0)
+        await fleet.commit(2)
+        await fleet.repaired(2)
+
+
+async def test_damage_that_a_peers_request_meets_reloads_the_engine(fleet_of):
+    async with fleet_of() as fleet:
+        await fleet.load_damaged()
+        assert await BlockReader(fleet.node.node.replicas).read(fleet.replica.current().manifest, 0) is None
+        await fleet.repaired(1)
+
+
+async def test_a_finding_outlasts_the_daemon_and_a_new_gateway_does_not_adopt_the_engine(fleet_of):
+    async with fleet_of() as fleet:
+        await fleet.load_damaged()
+        await fleet.stack.aclose()
+        await fleet.verify()
+        await fleet.node.stop()
+        fleet.node = await fleet.stack.enter_async_context(Single(fleet.node.home, fleet.node.config).running())
+        await fleet.serve()
+        await fleet.repaired(1)
+
+
+async def test_a_finding_between_staging_and_the_pause_turns_the_delta_into_a_reload(fleet_of, monkeypatch):
+    apply_delta = Loader.apply_delta
+
+    async def late(loader, *given):
+        fleet.replica.slots._doubt(fleet.replica.slots._directories.newest(), "found meanwhile")
+        await fleet.gateway.until(lambda status: status.applied is None)
+        await apply_delta(loader, *given)
+
+    async with fleet_of() as fleet:
+        await fleet.load_damaged()
+        monkeypatch.setattr(Loader, "apply_delta", late)
+        assert await fleet.step(2) == "full"
+        assert [move.loads for move in fleet.gateway.status.moves] == [1, 2]
+
+
+async def test_a_program_gets_no_delta_for_weights_that_it_loaded_before_a_finding(fleet_of):
+    async with fleet_of() as fleet, AsyncClient(fleet.node.config.local.socket) as client:
+        await fleet.commit(1)
+        fleet.damage()
+        async with client.lease(STREAM):
+            pass
+        await fleet.verify()
+        assert not await client.delta(STREAM, 1)  # or a program that polls would reload without end
+        await fleet.commit(2)
+        for ask in (client.delta(STREAM, 1), client.next_delta(STREAM, 1), client.delta(STREAM, 1, after_doubts=["x"])):
+            with pytest.raises(LoadInFullError, match="version 1 from this host may be wrong"):
+                await ask
+        known = [doubt.id for doubt in (await client.status(STREAM)).doubts]
+        assert list(await client.delta(STREAM, 1, wait_s=1, after_doubts=known)) == ["experts"]
+        await fleet.commit(3)
+        assert list(await client.delta(STREAM, 2)) == ["experts"]
+
+
+# a patch that does not give the signed version
+
+
+@pytest.mark.parametrize("slots", [1, 2])
+async def test_a_delta_whose_commit_fails_is_taken_back_and_never_offered_again(fleet_of, slots, monkeypatch):
+    async with fleet_of(slots=slots) as fleet, AsyncClient(fleet.node.config.local.socket) as client:
+        await follow_by_deltas(fleet)
+        with monkeypatch.context() as patch:
+            patch.setattr(bootstrap.Bootstrap, "_can_join", lambda _: False)
+            async with commits_held(patch):
+                with losing_chunks():
+                    await fleet.publish(3)
+                await fleet.gateway.at(3)
+                assert not fleet.holds(3)
+            await fleet.repaired(2)
+            with pytest.raises(UnknownVersionError, match="neither held here nor reached"):
+                await client.delta(STREAM, 2, 3, after_doubts=[doubt.id for doubt in fleet.doubts])
+        await fleet.repaired(3)
+        await fleet.step(4)
+
+
+async def test_a_bad_patch_that_was_committed_unhashed_is_taken_back_with_its_successors(fleet_of):
+    async with fleet_of(verify="on_read") as fleet:
+        await follow_by_deltas(fleet)
+        with losing_chunks():
+            await fleet.commit(3)
+        await fleet.gateway.at(3)
+        await fleet.commit(4)
+        await fleet.gateway.at(4)
+        assert not fleet.holds(4)
+        await fleet.verify()
+        await fleet.repaired(4)
+
+
+async def test_a_delta_whose_patch_no_build_has_checked_is_taken_back(fleet_of, monkeypatch):
+    def full(*_):
+        raise NoSpaceError("the disk is full")
+
+    async with fleet_of() as fleet:
+        await follow_by_deltas(fleet)
+        monkeypatch.setattr(VersionBuilder, "rebuild", full)
+        async with commits_held(monkeypatch):
+            with losing_chunks():
+                await fleet.publish(3)
+            await fleet.gateway.at(3)
+        fleet.node.driver.mark_bad(STREAM, next(iter(fleet.replica._handed_out)))
+        await fleet.repaired(3)
+
+
+async def test_a_damaged_delta_is_found_in_the_engine_and_made_anew(fleet_of, monkeypatch):
+    make = DeltaCache._make
+
+    async def damaged(*given):
+        file = await make(*given)
+        with open(f"/proc/self/fd/{file.fileno()}", "r+b") as writable:  # noqa: ASYNC230, PTH123
+            os.pwrite(writable.fileno(), b"\1", os.fstat(file.fileno()).st_size - 1)
+        return file
+
+    async with fleet_of() as fleet, AsyncClient(fleet.node.config.local.socket) as client:
+        await follow_by_deltas(fleet)
+        with monkeypatch.context() as patch:
+            patch.setattr(DeltaCache, "_make", damaged)
+            async with commits_held(monkeypatch):
+                await fleet.publish(3)
+                await fleet.gateway.at(3)
+        assert not fleet.holds(3)
+        await fleet.gateway.ask("/patchswarm/verify", method="POST")
+        await fleet.repaired(3)
+        changed = (await client.delta(STREAM, 2, 3))["experts"]
+        assert changed.values.tolist() == weights(3)["experts"].view(torch.uint16).view(-1)[3:4].tolist()
+
+
+# what costs no reload
+
+
+async def test_damage_in_a_slot_that_was_hashed_after_its_last_reader_costs_no_reload(fleet_of, monkeypatch):
+    async with fleet_of() as fleet:
+        await follow_by_deltas(fleet)
+        for version in (3, 4):
+            async with commits_held(monkeypatch):  # so that the gateway takes no lease
+                await fleet.publish(version)
+                await fleet.gateway.at(version)
+            await fleet.settled(version)
+        fleet.damage()
+        fleet.damage(UNTOUCHED + 1, twin=True)
+        assert sum(slot.bad for slot in await fleet.verify()) == 2
+        assert fleet.doubts == []
+        await fleet.step(5)
+        assert [move.method for move in fleet.gateway.status.moves] == ["full"] + ["delta"] * 4
+
+
+async def test_a_bad_patch_leaves_an_engine_alone_that_did_not_take_its_delta(fleet_of):
+    async with fleet_of(slots=1) as fleet:
+        await fleet.commit(1)
+        await fleet.serve()
+        await fleet.gateway.at(1)
+        with losing_chunks():
+            await fleet.commit(2)
+        await fleet.repaired(2)
+        assert [(doubt.first[1], doubt.last[1]) for doubt in fleet.doubts] == [(2, 2)]
+        assert [move.version for move in fleet.gateway.status.moves] == [1, 2]
+
+
+# adapters and other hosts, with a daemon in memory
+
+
+def cast_doubt(node, version, stream=STREAM):
+    status, doubt = node.status, Doubt(id="1", first=(0, 0), last=(1, version), at=0.0, reason="wrong bytes")
+    node.status = lambda name: msgspec.structs.replace(status(name), doubts=[doubt] if name == stream else [])
+
+
+async def test_a_doubt_about_an_adapter_ends_its_requests_and_reloads_it_alone(open_gateway, node, vllm):
+    await node.commit(1)
+    await node.commit(11, stream="poet")
+    gateway = await open_gateway(vllm, adapters={"poet": "poet"})
+    await gateway.until(lambda status: status.ready and status.state == "idle")
+    await vllm.allow(0)
+    running = asyncio.create_task(gateway.generate("/v1/completions", model="poet"))
+    await vllm.until(lambda: vllm.running)
+    cast_doubt(node, 11, "poet")
+    assert (await running).status == 503
+    status = await gateway.until(lambda status: len(status.moves) == 3)
+    assert [move.stream for move in status.moves] == [STREAM, "poet", "poet"]
+
+
+async def test_a_doubt_on_another_host_of_the_engine_reloads_it_once(leader, node, second):
+    await both(node, second, 1)
+    await leader.at(1)
+    cast_doubt(second[0], 1)
+    await leader.until(lambda status: len(status.moves) == 2)
+    await both(node, second, 2)
+    assert [move.version for move in (await leader.at(2)).moves] == [1, 1, 2]
+
+
+async def test_after_a_mismatch_every_host_hashes_its_slots_before_the_reload(leader, node, second):
+    async def verify(_stream, *, repair):
+        hashed.append((repair, len(leader.status.moves)))
+        return []
+
+    hashed = []
+    node.verify = second[0].verify = verify
+    await both(node, second, 1)
+    await leader.at(1)
+    leader.updater._mismatch("a tensor differs")
+    await leader.until(lambda status: len(status.moves) == 2)
+    assert hashed == [(True, 1)] * 2

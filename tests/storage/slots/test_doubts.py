@@ -1,0 +1,47 @@
+"""The doubts of a stream are bounded and durable, and none is lost."""
+
+import contextlib
+
+import pytest
+
+from patchswarm.storage.catalog.database import Catalog
+from patchswarm.storage.errors import NoSpaceError
+from patchswarm.storage.slots.doubts import MAX_DOUBTS, DoubtLog
+
+
+@pytest.fixture
+def catalog(tmp_path):
+    with contextlib.closing(Catalog(tmp_path / "catalog.sqlite")) as opened:
+        yield opened
+
+
+def test_a_doubt_covers_its_range_for_readers_that_do_not_name_it(catalog):
+    log = DoubtLog("qwen", catalog)
+    log.add((1, 3), (2, 1), "wrong")
+    assert [bool(log.covering(order)) for order in [(1, 2), (1, 3), (1, 900), (2, 1), (2, 2)]] == [0, 1, 1, 1, 0]
+    assert log.covering((1, 3), [log.all[0].id]) is None
+    assert DoubtLog("other", catalog).all == ()
+
+
+def test_old_doubts_are_merged_instead_of_forgotten(catalog):
+    log = DoubtLog("qwen", catalog)
+    for version in range(3 * MAX_DOUBTS):
+        known = [doubt.id for doubt in log.all]
+        log.add((1, version), (1, version), "wrong")
+        assert not any(log.covering((1, older), known) for older in range(version))
+    assert len(log.all) == MAX_DOUBTS
+    assert all(DoubtLog("qwen", catalog).covering((1, version)) for version in range(3 * MAX_DOUBTS))
+
+
+def test_a_doubt_holds_on_a_full_disk_and_is_saved_later(catalog, monkeypatch):
+    def full(*_):
+        raise NoSpaceError("the disk is full")
+
+    log = DoubtLog("qwen", catalog)
+    with monkeypatch.context() as patch:
+        patch.setattr(catalog, "put", full)
+        log.add((0, 0), (1, 5), "wrong")
+    assert log.covering((1, 5))
+    assert DoubtLog("qwen", catalog).all == ()
+    log.save()
+    assert DoubtLog("qwen", catalog).all == log.all
