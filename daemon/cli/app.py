@@ -20,6 +20,7 @@ from . import backup, fleet, inspect, keys, publish, pull, rollback, setup, stat
 from .compile import compile_kernels
 from .completion import completion
 from .console import printable
+from .control import control
 from .gateway import gateway
 from .options import ENVIRONMENT_PREFIX, name_environment_variables, require_utf8
 from .route import route
@@ -95,6 +96,7 @@ for _command in (
     keys.revoke,
     keys.issuer,
     keys.publisher,
+    control,
     publish.publish,
     watch,
     pull.pull,

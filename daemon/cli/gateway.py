@@ -50,6 +50,12 @@ _ENGINES = ("sglang", "vllm", "openai", "none")
 )
 @click.option("--advertise", metavar="URL", help="Where routers reach this gateway. Default: from --listen.")
 @click.option("--token-file", metavar="FILE", help="Token that clients must send. Default: $PATCHSWARM_GATEWAY_TOKEN.")
+@click.option(
+    "--control-from",
+    multiple=True,
+    metavar="NETWORK",
+    help="An IP address or network that may pause and abort without a router; repeatable.",
+)
 @click.option("--tls-cert", metavar="FILE", help="PEM certificate chain: serve over TLS.")
 @click.option("--tls-key", metavar="FILE", help="Its key, if that is a separate file.")
 @click.option("--not-ready-status", type=int, metavar="CODE", help="Status for an unmet constraint. Default: 409.")

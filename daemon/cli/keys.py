@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Final, Literal
 
@@ -37,7 +38,7 @@ def revoke(*, node: str, home: Home, ca_dir: Path | None, as_json: bool) -> None
 
     home.check()
     own = Identity.load(home)
-    name = _node(home, node)
+    name = node_id(node, revocation.known_nodes(home))
     if name == own.node_id:
         raise BadInputError("this is the node itself: run the command on another one with an issuing key")
     data = revocation.revocation(own, name, ca_dir)
@@ -141,16 +142,14 @@ def rotate(*, home: Home, ca_dir: Path | None, as_json: bool) -> None:
     click.echo("the publisher key is new; start the daemon")
 
 
-def _node(home: Home, text: str) -> bytes:
-    """The id that `text` begins. Raises BadInputError unless it is one id."""
-    from ..pki import revocation
-
+def node_id(text: str, known: Iterable[bytes]) -> bytes:
+    """Return a full ID, or the one in `known` that `text` begins. Raises BadInputError."""
     digits = text.lower()
     if len(digits) > 64 or len(digits) < _MIN_PREFIX or set(digits) - set("0123456789abcdef"):
         raise BadInputError(f"{text!r} is not a node ID: give its 64 hex digits, or the first {_MIN_PREFIX} at least")
     if len(digits) == 64:
         return bytes.fromhex(digits)
-    found = [name for name in revocation.known_nodes(home) if name.hex().startswith(digits)]
+    found = [name for name in set(known) if name.hex().startswith(digits)]
     if len(found) != 1:
         state = f"{len(found)} node IDs have this prefix" if found else "no known node ID has this prefix"
         raise BadInputError(f"{text}: {state}; give all 64 digits, 'patchswarm peers --json' shows them")

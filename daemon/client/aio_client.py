@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import threading
 import time
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
 from types import TracebackType
@@ -36,11 +36,13 @@ from .errors import (
 from .fleet import (
     BarrierCall,
     BarrierResult,
+    Controllers,
     FleetStatus,
     Registration,
     RouterRegistration,
     Tunnels,
     Until,
+    controllers_call,
     fleet_call,
     register_call,
     router_call,
@@ -358,21 +360,35 @@ class AsyncClient:
             pass
 
     async def next_delta(
-        self, stream: str, start: int, wait_s: float = 60.0, *, end: int | None = None
+        self,
+        stream: str,
+        start: int,
+        wait_s: float = 60.0,
+        *,
+        end: int | None = None,
+        after_doubts: Collection[str] = (),
     ) -> NextDelta | None:
         """Wait until the delta from `start` to a later version is ready, as `Client.next_delta`."""
         try:
-            return await self._connection.ask(calls.next_delta(stream, start, end, wait_s))
+            return await self._connection.ask(calls.next_delta(stream, start, end, wait_s, after_doubts))
         except VersionNotReadyError:
             return None
 
-    async def delta(self, stream: str, start: int, end: int | None = None, *, wait_s: float = 0.0) -> Delta:
+    async def delta(
+        self,
+        stream: str,
+        start: int,
+        end: int | None = None,
+        *,
+        wait_s: float = 0.0,
+        after_doubts: Collection[str] = (),
+    ) -> Delta:
         """What changes from one version to another, as `Client.delta`."""
         from .delta import buffer_for, whole  # brings numpy
 
         if wait_s:
-            end = (await self._connection.ask(calls.next_delta(stream, start, end, wait_s))).version
-        async with self._connection.exchange(calls.delta(stream, start, end)) as response:
+            end = (await self._connection.ask(calls.next_delta(stream, start, end, wait_s, after_doubts))).version
+        async with self._connection.exchange(calls.delta(stream, start, end, after_doubts)) as response:
             buffer = buffer_for(response.content_length)
             rest = buffer.data
             async for chunk in response.content.iter_any():
@@ -413,6 +429,10 @@ class AsyncClient:
     async def _register_router(self, name: str, router: RouterRegistration | None) -> Tunnels:
         """Report what a router on this host reaches, or remove it with None. Needs the publish right."""
         return await self._connection.ask(router_call(name, router))
+
+    async def _controllers(self) -> Controllers:
+        """List the nodes that may control generation."""
+        return await self._connection.ask(controllers_call())
 
     async def peers(self) -> list[PeerStatus]:
         """The other nodes, as this one sees them."""

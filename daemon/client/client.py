@@ -12,7 +12,7 @@ is imported with the first `tensors`, torch with the first tensor asked for as o
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import AbstractContextManager
 from http.client import HTTPResponse
 from pathlib import Path
@@ -23,7 +23,18 @@ from ._reading import not_arrived, open_tensors
 from .calls import ApiCall
 from .connection import DaemonAddress, read_json
 from .errors import BarrierTimeoutError, LocalError, NotReadyError, UnknownVersionError, VersionNotReadyError
-from .fleet import BarrierCall, BarrierResult, FleetStatus, Registration, Until, fleet_call, register_call
+from .fleet import (
+    BarrierCall,
+    BarrierResult,
+    Controllers,
+    FleetStatus,
+    Registration,
+    Until,
+    controllers_call,
+    fleet_call,
+    grant_call,
+    register_call,
+)
 from .lease import Lease
 from .schemas import (
     ClusterStreams,
@@ -138,29 +149,47 @@ class Client:
         ):
             yield tensors
 
-    def next_delta(self, stream: str, start: int, wait_s: float = 60.0, *, end: int | None = None) -> NextDelta | None:
+    def next_delta(
+        self,
+        stream: str,
+        start: int,
+        wait_s: float = 60.0,
+        *,
+        end: int | None = None,
+        after_doubts: Collection[str] = (),
+    ) -> NextDelta | None:
         """Wait until the delta from `start` to `end`, or to any later version, is ready, and describe it.
 
         A step that somebody waits for in this way is ready before the daemon has written or hashed its files. Returns
         None after `wait_s`, and raises as `delta` does.
         """
         try:
-            return self._ask(calls.next_delta(stream, start, end, wait_s))
+            return self._ask(calls.next_delta(stream, start, end, wait_s, after_doubts))
         except VersionNotReadyError:
             return None
 
-    def delta(self, stream: str, start: int, end: int | None = None, *, wait_s: float = 0.0) -> Delta:
+    def delta(
+        self,
+        stream: str,
+        start: int,
+        end: int | None = None,
+        *,
+        wait_s: float = 0.0,
+        after_doubts: Collection[str] = (),
+    ) -> Delta:
         """What changes from version `start`, which must be held here, to `end`, the current one for None; see `Delta`.
 
         A recent `start` needs no lease, because the daemon logs its last steps. With `wait_s`, this first waits as
         `next_delta` does, and an `end` of None means any later version. Processes on the daemon's host share the
         delta's memory. Raises UnknownVersionError, VersionNotReadyError, or LoadInFullError when no delta leads there.
+        That includes a `start` that is in doubt, unless `after_doubts` has the IDs of the stream's `doubts` from before
+        the caller loaded it.
         """
         from ._delta_source import fetch_delta  # brings numpy
 
         if wait_s:
-            end = self._ask(calls.next_delta(stream, start, end, wait_s)).version
-        ask = calls.delta(stream, start, end)
+            end = self._ask(calls.next_delta(stream, start, end, wait_s, after_doubts)).version
+        ask = calls.delta(stream, start, end, after_doubts)
         return fetch_delta(self._address, ask, ask.timeout_s(self._timeout_s))
 
     def tensor_list(self, stream: str, version: int | None = None) -> TensorList:
@@ -315,6 +344,14 @@ class Client:
     def register_gateway(self, name: str, registration: Registration | None) -> None:
         """Report what an engine on this host serves, or remove it with None. Needs the publish right."""
         self._ask(register_call(name, registration))
+
+    def _controllers(self) -> Controllers:
+        """List the nodes that may control generation."""
+        return self._ask(controllers_call())
+
+    def _set_controller(self, node: str, *, granted: bool) -> None:
+        """Grant the right to control generation, or withdraw it. Needs the admin right."""
+        self._ask(grant_call(node, granted=granted))
 
     def peers(self) -> list[PeerStatus]:
         """Return the other nodes that this one knows."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Set as AbstractSet
 from typing import Annotated, Any, Literal
 from urllib.parse import quote
 
@@ -103,6 +104,8 @@ class Registration(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     ttl_s: Annotated[float, msgspec.Meta(gt=0, le=3600)] = 10.0
     listen: Annotated[str, msgspec.Meta(max_length=128)] = ""
     """IP:PORT at which this host's daemon reaches it, for tunnels. By default that of a wildcard or loopback `url`."""
+    guest_port: Annotated[int, msgspec.Meta(ge=0, le=65535)] = 0
+    """Replaces that port for the tunnels of nodes that may not control generation; 0 for none."""
 
 
 class GatewayName(msgspec.Struct, frozen=True, kw_only=True):
@@ -123,6 +126,8 @@ class RouterRegistration(msgspec.Struct, frozen=True, kw_only=True):
     """IDs of the gateways to which the router can send requests."""
     tunnels: Annotated[list[GatewayName], msgspec.Meta(max_length=MAX_REACHED)] = []
     """The gateways for which it wants a port."""
+    key: Annotated[str, msgspec.Meta(pattern="^([0-9a-f]{64})?$", max_length=64)] = ""
+    """The Ed25519 public key with which it signs control calls."""
 
 
 class Tunnels(msgspec.Struct, frozen=True, kw_only=True):
@@ -132,6 +137,40 @@ class Tunnels(msgspec.Struct, frozen=True, kw_only=True):
     """The nodes that have a tunnel to this one."""
     ports: dict[str, int] = {}
     """By gateway ID, the port on 127.0.0.1 that leads to it."""
+    cluster: str = ""
+    """The cluster's ID, which the router names in its requests."""
+    signed_key: bytes = b""
+    """The router's `key`, signed by this node. Each registration renews it."""
+
+
+class Controller(msgspec.Struct, frozen=True, kw_only=True):
+    """A node that may pause, resume and abort generation, and why."""
+
+    node: str
+    issuer: bool
+    """It can enroll nodes, as the head can."""
+    granted_by: list[str]
+    publishes: list[str]
+    """It has the right for these streams in any case."""
+    key: bytes
+    serial: int
+    """Of its latest record."""
+    addresses: list[str]
+
+    def controls(self, streams: AbstractSet[str]) -> bool:
+        """Return whether it has the right for a gateway that follows these streams."""
+        return self.issuer or bool(self.granted_by) or not streams.isdisjoint(self.publishes)
+
+
+class Controllers(msgspec.Struct, frozen=True, kw_only=True):
+    """Response of GET /v1/controllers."""
+
+    cluster: str
+    node: str
+    """The node that answers."""
+    controllers: list[Controller]
+    grants: list[str] = []
+    """The nodes to which it has granted the right, including those that have been away for too long to be listed."""
 
 
 def fleet_call(stream: str) -> ApiCall[FleetStatus]:
@@ -149,6 +188,16 @@ def router_call(name: str, registration: RouterRegistration | None) -> ApiCall[T
     """Register a router, or remove it with None."""
     method = "DELETE" if registration is None else "PUT"
     return ApiCall(method, f"/v1/routers/{quote(name, safe='')}", Tunnels, body=registration)
+
+
+def controllers_call() -> ApiCall[Controllers]:
+    """List the nodes that may control generation."""
+    return ApiCall("GET", "/v1/controllers", Controllers)
+
+
+def grant_call(node: str, *, granted: bool) -> ApiCall[dict[str, Any]]:
+    """Grant the right to control generation, or withdraw it."""
+    return ApiCall("PUT" if granted else "DELETE", f"/v1/controllers/{quote(node, safe='')}", dict)
 
 
 class BarrierCall:

@@ -320,6 +320,11 @@ class Gateway(Section, frozen=True):
         Seconds, _doc("Seconds within which every element in the engine is compared with its version; 0 for never.")
     ] = 3600.0
     grace_s: Annotated[Seconds, _doc("Seconds that running requests get to finish after SIGTERM.")] = 25.0
+    control_from: Annotated[
+        tuple[str, ...],
+        msgspec.Meta(max_length=64),
+        _doc("Further IP addresses or networks that may pause and abort without a router, such as '10.1.0.0/24'."),
+    ] = ()
 
     def __post_init__(self) -> None:
         if self.listen and not self.listen.endswith(":0"):
@@ -329,6 +334,8 @@ class Gateway(Section, frozen=True):
                 raise ValueError(f"{key} is 0, so every request would fail; write a large value for no limit")
         if not self.pause_timeout_s:
             raise ValueError("pause_timeout_s is 0, so no pause would hold; write a large value for no limit")
+        for network in self.control_from:
+            ipaddress.ip_network(network)
         for address in self.group:
             parse_address(address)
         if self.stream:

@@ -1,7 +1,6 @@
 """Serve the calls that abort, pause and resume generation.
 
-The gateway makes these calls itself, with its own key. It does so only for callers that may generate: those with the
-gateway's token or, if it has none, those whose credentials the engine accepts.
+The gateway makes these calls itself, with its own key. `guard` has checked the caller before.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ from aiohttp.typedefs import Handler
 from .admission import AdmissionGate
 from .drivers.base import Engine, EngineError
 from .drivers.routes import PAUSES, RESUMES, Kind
-from .errors import EngineUnavailableError, GatewayError, GatewayStoppingError, InvalidRequestError, UnauthorizedError
+from .errors import EngineUnavailableError, GatewayError, GatewayStoppingError, InvalidRequestError
 from .proxy import Proxy
 from .request_body import find_constraint
 from .updater import Updater
@@ -101,14 +100,13 @@ class GenerationControl:
     """
 
     def __init__(
-        self, engine: Engine, gate: AdmissionGate, updater: Updater, proxy: Proxy, *, timeout_s: float, has_token: bool
+        self, engine: Engine, gate: AdmissionGate, updater: Updater, proxy: Proxy, *, timeout_s: float
     ) -> None:
         self._engine = engine
         self._gate = gate
         self._updater = updater
         self._proxy = proxy
         self._timeout_s = timeout_s
-        self._has_token = has_token
         self._generations: dict[asyncio.Task[Any], _Generation] = {}
         self._hold = contextlib.ExitStack()
         self._paused = asyncio.Event()
@@ -125,22 +123,7 @@ class GenerationControl:
                 routes |= dict.fromkeys(("/abort_requests", "/inference/v1/abort_requests"), self._abort_vllm)
                 router.add_get("/is_paused", self._is_paused)
         for path, handler in routes.items():
-            router.add_post(path, self._guarded(handler))
-
-    def _guarded(self, handler: Handler) -> Handler:
-        async def guarded(request: web.Request) -> web.StreamResponse:
-            if not self._has_token and not await self._proxy.accepts(request):
-                if request.path == "/abort_request":  # SGLang takes its admin key here, but not for generation
-                    return await self._proxy.handle(request)
-                raise UnauthorizedError(
-                    f"{request.path} needs the same key as generation", remedy="send the engine's API key"
-                )
-            try:
-                return await handler(request)
-            except EngineError as error:
-                raise EngineUnavailableError(str(error)) from None
-
-        return guarded
+            router.add_post(path, _reporting(handler))
 
     # -- requests that wait -----------------------------------------------------------------------------------
 
@@ -280,6 +263,16 @@ class GenerationControl:
                 except EngineError as error:
                     _log.warning("engine not resumed", reason=str(error))
                     await asyncio.sleep(1)
+
+
+def _reporting(handler: Handler) -> Handler:
+    async def reporting(request: web.Request) -> web.StreamResponse:
+        try:
+            return await handler(request)
+        except EngineError as error:
+            raise EngineUnavailableError(str(error)) from None
+
+    return reporting
 
 
 async def _pause_mode(request: web.Request) -> str:

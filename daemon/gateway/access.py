@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hmac
+import ipaddress
 import os
 import ssl
 from dataclasses import dataclass, field
@@ -24,6 +25,13 @@ STATUS_HEADER: Final = "X-Patchswarm-Status"
 """The status that a retryable one replaced."""
 ID_HEADER: Final = "X-Patchswarm-Gateway-Id"
 """In the answer to /health: the ID under which the fleet lists this gateway."""
+STREAM_HEADER: Final = "X-Patchswarm-Stream"
+CLUSTER_HEADER: Final = "X-Patchswarm-Cluster"
+NODE_HEADER: Final = "X-Patchswarm-Node"
+"""A router names its stream, its cluster and its node in every request."""
+CALL_HEADER: Final = "X-Patchswarm-Call"
+"""A router's signature on a control call."""
+CREDENTIALS: Final = ("Authorization", "X-Api-Key")
 
 _MIN_TOKEN: Final = 16
 
@@ -36,6 +44,12 @@ class Access:
     token: str = field(default="", repr=False)
     tls: ssl.SSLContext | None = None
     not_ready_status: int = 409
+    control_from: tuple[ipaddress.IPv4Network | ipaddress.IPv6Network, ...] = ()
+
+    @property
+    def is_proxied(self) -> bool:
+        """Whether a platform ends TLS in front of this gateway."""
+        return self.advertise.startswith("https:") and self.tls is None
 
     @classmethod
     def of(cls, section: Gateway) -> Self:
@@ -49,6 +63,7 @@ class Access:
             token=read_token(section.token_file),
             tls=server_tls(section.tls_cert, section.tls_key),
             not_ready_status=section.not_ready_status,
+            control_from=tuple(map(ipaddress.ip_network, section.control_from)),
         )
 
     def url(self, host: str, port: int) -> str:

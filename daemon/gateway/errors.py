@@ -72,9 +72,23 @@ class RouteBlockedError(GatewayError):
 
 
 class UnauthorizedError(GatewayError):
-    """A host of the group must show the group's token."""
+    """The caller lacks the gateway's token, the group's token or the engine's key."""
 
     status = 401
+
+
+class ControlForbiddenError(GatewayError):
+    """The caller may send requests, but has no right to control generation."""
+
+    status = 403
+
+
+class WrongGatewayError(GatewayError):
+    """A router meant the request for another stream or cluster. Routers retry 503 elsewhere."""
+
+    remedy = "send the request again"
+    status = 503
+    retry_after_s = 1
 
 
 class WeightVersionNotReadyError(GatewayError):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import errno
+import secrets
 import time
 from collections.abc import Callable, Coroutine
 from typing import Any, Final, Self
@@ -19,10 +20,10 @@ from multidict import CIMultiDict
 
 from ..client.errors import LocalError
 from ._trainer_numbers import REPORTING_ROUTES, TrainerNumbers
-from .access import attempts
+from .access import CREDENTIALS, attempts
 from .admission import Admission, AdmissionGate
 from .constraint import Constraint
-from .drivers.base import Engine, EngineError
+from .drivers.base import Engine, EngineError, member
 from .drivers.routes import GENERATION, PAUSES, RESUMES, UPDATES, Kind
 from .errors import (
     EngineTimeoutError,
@@ -37,7 +38,7 @@ from .errors import (
 from .follower import Follower
 from .request import HOP_HEADERS, ProxiedRequest
 from .request_body import find_constraint, form_model, is_upload, parse_body
-from .response_stamp import Mark, Members, StreamStamper, assemble, members, stamp
+from .response_stamp import Mark, Members, StreamStamper, assemble, encode, members, stamp
 from .updater import Updater
 from .version_policy import Applied, has_passed, patience_s
 
@@ -54,6 +55,15 @@ closing is one that failed for no reason."""
 _CONNECT_S: Final = 5.0
 _SAFE: Final = frozenset({"GET", "HEAD", "OPTIONS"})
 _RUNS_MODEL: Final = frozenset({Kind.SALTED, Kind.UNSALTED})
+_UNGUESSABLE: Final = 32
+"""The length of a UUID."""
+
+
+def _unique(name: object) -> object:
+    """Lengthen a short request ID. If a client disconnects, SGLang aborts every request whose ID starts with it."""
+    if isinstance(name, list):
+        return [_unique(each) if isinstance(each, str) else each for each in name]
+    return f"{name}-{secrets.token_hex(16)}" if isinstance(name, str) and 0 < len(name) < _UNGUESSABLE else name
 
 
 class Proxy:
@@ -71,7 +81,9 @@ class Proxy:
         patience_s: float,
         read_timeout_s: float,
         numbers: TrainerNumbers | None = None,
+        may_control: Callable[[web.Request], bool] = lambda _request: True,
     ) -> None:
+        self._may_control = may_control
         self._numbers = numbers
         self._url = url.rstrip("/")
         self._engine = engine
@@ -188,7 +200,7 @@ class Proxy:
     async def accepts(self, request: web.Request) -> bool:
         """Return whether the engine takes the client's own credentials. Raises EngineUnavailableError."""
         assert self._session is not None
-        headers = {"Authorization": key} if (key := request.headers.get("Authorization")) else {}
+        headers = {name: request.headers[name] for name in CREDENTIALS if name in request.headers}
         try:
             async with asyncio.timeout(_INFO_S), self._session.get(f"{self._url}/v1/models", headers=headers) as reply:
                 if reply.status >= 500:
@@ -207,6 +219,10 @@ class Proxy:
             body |= changes
             if kind is Kind.SALTED:
                 path = exchange.request.path.rstrip("/")
+                if self._engine.name == "sglang" and not self._may_control(exchange.request):
+                    body |= {
+                        name: encode(_unique(member(body, name))) for name in ("rid", "request_id") if name in body
+                    }
                 exchange.sent = self._engine.prepare(body, weights if exchange.stream else [], path)
                 exchange.body = assemble(exchange.sent)
                 # /invocations also serves embeddings, which take no cache key.

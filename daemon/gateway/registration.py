@@ -34,14 +34,25 @@ def registration(status: Status, last: Registration, *, blocked: bool) -> Regist
                 streams[each.stream] = last.streams.get(each.stream)
     problem = "; ".join(status.faults)[:1000]
     refusals = {each.stream: each.refusal[:1000] for each in status.streams if each.refusal}
-    return Registration(
-        url=last.url,
-        listen=last.listen,
+    return msgspec.structs.replace(
+        last,
         streams=streams,
         problem=problem,
         refusals=refusals,
         worker=status.engine == "none",
     )
+
+
+async def _register(client: AsyncClient, name: str, current: Registration) -> None:
+    """A daemon of an earlier release refuses the fields that it does not know, and names them."""
+    for field, unset in ("guest_port", 0), ("listen", ""):
+        try:
+            return await client.register_gateway(name, current)
+        except InvalidRequestError as error:
+            if "unknown field" not in str(error):
+                raise
+            current = msgspec.structs.replace(current, **{field: unset})
+    return await client.register_gateway(name, current)
 
 
 async def keep_registered(
@@ -51,17 +62,18 @@ async def keep_registered(
     gate: AdmissionGate,
     listen: str = "",
     *,
+    guest_port: int = 0,
     early: bool = False,
     identified: Callable[[str], None] | None = None,
 ) -> None:
     """Register after every change and once a second; deregister when cancelled.
 
-    Tunnels lead to `listen`, an IP:PORT. A failure is logged once and never stops the gateway. If the gateway is
-    started `early`, before its daemon, then it is no failure that the daemon does not run at first.
+    Tunnels lead to `listen`, an IP:PORT, or to `guest_port` there. A failure is logged once and never stops the
+    gateway. If it is started `early`, before its daemon, then it is no failure that the daemon does not run at first.
     `identified` gets the gateway's ID before the fleet does.
     """
     name, failure = url.partition("://")[2].replace("/", "_"), NotRunningError.slug if early else ""
-    current = Registration(url=url, listen=listen)
+    current = Registration(url=url, listen=listen, guest_port=guest_port)
     try:
         while True:
             changed = gate.changes()
@@ -71,10 +83,7 @@ async def keep_registered(
                     identified(gateway_id(bytes.fromhex((await client.node()).node), url).hex())
                     identified = None
             try:
-                try:
-                    await client.register_gateway(name, current)
-                except InvalidRequestError:  # a daemon of an earlier release refuses the field
-                    await client.register_gateway(name, msgspec.structs.replace(current, listen=""))
+                await _register(client, name, current)
                 failure = ""
             except LocalError as error:
                 if failure != error.slug:

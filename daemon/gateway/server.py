@@ -18,7 +18,7 @@ from aiohttp import web
 
 from ..client.aio_client import AsyncClient
 from ..client.errors import LocalError
-from ..config.units import format_address, parse_address
+from ..config.units import format_address, is_wildcard, parse_address
 from ..errors import BadInputError, ConfigError, InUseError, reason
 from ._generation_control import GenerationControl
 from ._metrics import render_metrics
@@ -26,6 +26,7 @@ from ._router_stop import router_stop
 from ._trainer_numbers import TrainerNumbers
 from .access import ID_HEADER, Access
 from .admission import AdmissionGate
+from .control_right import ControlRight
 from .drivers.base import Engine, EngineError
 from .drivers.openai import OpenAiEngine
 from .drivers.sglang import SglangEngine
@@ -39,7 +40,8 @@ from .errors import (
     WeightVersionNotReadyError,
 )
 from .follower import Follower, Target
-from .group_lease import PATH, Group, Hold, HoldBook, Renewal
+from .group_lease import PATH, SLOTS_PATH, Group, Hold, HoldBook, Renewal, SlotQuery
+from .guard import EngineKey, addressed_to, guard
 from .loader import Loader, UpdateMode
 from .proxy import Proxy
 from .registration import keep_registered
@@ -110,6 +112,11 @@ class GatewayConfig:
     early: bool = False
     """The daemon is started after the gateway."""
 
+    @property
+    def streams(self) -> list[str]:
+        """The adapters' streams and the model's."""
+        return [*self.adapters.values(), *([self.stream] if self.stream else [])]
+
     def check(self) -> None:
         """Raise ConfigError for what cannot be."""
         if self.engine != "none" and not self.engine_url.startswith(("http://", "https://")):
@@ -120,8 +127,7 @@ class GatewayConfig:
             raise ConfigError(
                 f"a group needs a token file with at least {_MIN_TOKEN} characters, the same on each host: make one"
             )
-        streams = [*self.adapters.values(), *([self.stream] if self.stream else [])]
-        if len(set(streams)) != len(streams):
+        if len(set(self.streams)) != len(self.streams):
             raise ConfigError("give each stream once: it is either the model's weights or one adapter")
         if self.engine == "openai" and self.update == "delta":
             raise ConfigError("--update delta needs vllm or sglang: use --update auto")
@@ -163,18 +169,22 @@ async def serve_gateway(
     async with contextlib.AsyncExitStack() as stack:
         listener = stack.enter_context(_listen(*config.listen))
         client = await stack.enter_async_context(AsyncClient(config.socket))
-        gate = AdmissionGate()
+        gate, listeners, guest_port = AdmissionGate(), [listener], 0
         if config.engine == "none":
             book = HoldBook(client)
             stack.push_async_callback(book.close)
             role = _member(config, book, gate)
         else:
-            role = await _leader(config, client, gate, stack, updater_type)
+            listeners.append(stack.enter_context(_listen(_tunnel_host(listener), 0)))
+            guest_port = listeners[1].getsockname()[1]
+            right = ControlRight(client, config.streams, config.access, guest_port)
+            role = await _leader(config, client, gate, right, stack, updater_type)
         runner = web.AppRunner(role.app, handler_cancellation=True, access_log=None, shutdown_timeout=_SHUTDOWN_S)
         await runner.setup()
         stack.push_async_callback(runner.cleanup)
         stack.push_async_callback(_end_requests, gate, gate.until_empty, _HURRY_S)
-        await web.SockSite(runner, listener, backlog=_BACKLOG, ssl_context=config.access.tls).start()
+        for each in listeners:
+            await web.SockSite(runner, each, backlog=_BACKLOG, ssl_context=config.access.tls).start()
         url = config.access.url(*listener.getsockname()[:2])
         tasks = await stack.enter_async_context(_tasks())
         # If a platform ends TLS for this gateway, a router would speak TLS to the plain port through a tunnel.
@@ -182,7 +192,9 @@ async def serve_gateway(
         local = format_address(*listener.getsockname()[:2]) if is_as_advertised else ""
         identified = partial(role.app[_HEALTH_HEADERS].__setitem__, ID_HEADER)
         registered = tasks.create_task(
-            keep_registered(client, url, role.status, gate, local, early=config.early, identified=identified)
+            keep_registered(
+                client, url, role.status, gate, local, guest_port=guest_port, early=config.early, identified=identified
+            )
         )
 
         async def stop() -> None:
@@ -212,6 +224,7 @@ async def _leader(
     config: GatewayConfig,
     client: AsyncClient,
     gate: AdmissionGate,
+    right: ControlRight,
     stack: contextlib.AsyncExitStack,
     updater_type: type[Updater],
 ) -> _Role:
@@ -244,11 +257,13 @@ async def _leader(
             patience_s=config.patience_s,
             read_timeout_s=config.read_timeout_s,
             numbers=TrainerNumbers(gate, config.stream) if config.wait_on_update_calls else None,
+            may_control=right.trusts,
         )
     )
     for follower in followers.values():
         tasks.create_task(follower.run())
     tasks.create_task(mover.run())
+    tasks.create_task(right.run())
 
     def status() -> Status:
         return Status.of(config.engine, config.engine_url, config.quiesce, gate, mover, config.staleness)
@@ -264,12 +279,12 @@ async def _leader(
         await proxy.until_answered()
         await gate.until_empty(updates=True)
 
-    app = _app(config)
+    app = _app(config, right)
     _add_status(app, status, proxy)
-    app.middlewares.append(router_stop(gate))
+    key = None if config.access.token else EngineKey(config.engine_keys, proxy.accepts)
+    app.middlewares.extend((guard(engine.routes, key, right), router_stop(gate)))
     app.router.add_post("/patchswarm/verify", verify)
-    has_token = bool(config.access.token)
-    control = GenerationControl(engine, gate, mover, proxy, timeout_s=config.pause_timeout_s, has_token=has_token)
+    control = GenerationControl(engine, gate, mover, proxy, timeout_s=config.pause_timeout_s)
     control.add_routes(app.router, pausing=config.wait_on_update_calls)
     if config.wait_on_update_calls:
         tasks.create_task(control.run())
@@ -340,12 +355,19 @@ def _member(config: GatewayConfig, book: HoldBook, gate: AdmissionGate) -> _Role
             raise EngineUnavailableError(f"the hold was lost: {error}") from None
         return _json(held) if held else web.json_response({"error": {"message": "no such hold"}}, status=404)
 
+    async def slots(request: web.Request) -> web.StreamResponse:
+        try:
+            return web.json_response(msgspec.to_builtins(await book.doubts(await _read(request, SlotQuery))))
+        except LocalError as error:
+            raise EngineUnavailableError(str(error)) from None
+
     app = _app(config)
-    guard = _guard(config.token)
-    app.router.add_post(PATH, guard(take))
-    app.router.add_put(PATH + "/{hold}", guard(renew))
-    app.router.add_post(PATH + "/{hold}/attach", guard(attach))
-    app.router.add_delete(PATH + "/{hold}", guard(release))
+    guarded = _guard(config.token)
+    app.router.add_post(SLOTS_PATH, guarded(slots))
+    app.router.add_post(PATH, guarded(take))
+    app.router.add_put(PATH + "/{hold}", guarded(renew))
+    app.router.add_post(PATH + "/{hold}/attach", guarded(attach))
+    app.router.add_delete(PATH + "/{hold}", guarded(release))
     _add_status(app, status)
     return _Role(app, status, book.until_empty)
 
@@ -376,9 +398,11 @@ async def _read(request: web.Request, kind: type[T]) -> T:
 # -- answering ------------------------------------------------------------------------------------------------
 
 
-def _app(config: GatewayConfig) -> web.Application:
+def _app(config: GatewayConfig, right: ControlRight | None = None) -> web.Application:
+    # Before the token, because a router retries a wrong address but not a 401.
+    addressed = addressed_to(config.streams, right) if right else addressed_to((), None)
     return web.Application(
-        middlewares=[_answer_errors, config.access.middleware()], client_max_size=config.body_limit_bytes
+        middlewares=[_answer_errors, addressed, config.access.middleware()], client_max_size=config.body_limit_bytes
     )
 
 
@@ -439,6 +463,15 @@ def _listen(host: str, port: int) -> Iterator[socket.socket]:
         except OSError as error:
             raise InUseError(f"{host}:{port}: cannot listen here: {error.strerror}; choose another --listen") from None
         yield listener
+
+
+def _tunnel_host(listener: socket.socket) -> str:
+    """Return the address at which the daemon dials this listener: loopback for a wildcard, if the host has it."""
+    host: str = listener.getsockname()[0]
+    if is_wildcard(host):
+        with contextlib.suppress(InUseError), _listen("::1" if ":" in host else "127.0.0.1", 0) as probe:
+            host = probe.getsockname()[0]
+    return host
 
 
 def listen_address(text: str) -> tuple[str, int]:

@@ -53,7 +53,7 @@ from .control_connection import Handshaker
 from .dial_policy import DialPolicy
 from .gossip_store import GossipStore
 from .listener import Listener
-from .node_record import OwnRecord, remembered
+from .node_record import GRANTS, OwnRecord, remembered
 from .peers import LEAVE_S, Peers
 from .receiver import ChunkStored
 from .view import View
@@ -287,6 +287,17 @@ class SwarmDriver:
         if streams != self._record.routing:
             self._record.routing = streams
             self._announce_record()
+
+    @property
+    def grants(self) -> tuple[bytes, ...]:
+        """The nodes to which this one grants the right to control generation."""
+        return self._record.controllers
+
+    async def set_grants(self, nodes: tuple[bytes, ...]) -> None:
+        """Store and advertise `grants`. Raises StorageError."""
+        await asyncio.to_thread(self._catalog.put, GRANTS, b"".join(nodes))
+        self._record.controllers = nodes
+        self._announce_record()
 
     def _announce_record(self) -> None:
         self._record.follow = tuple(self.swarm.settings.follow)

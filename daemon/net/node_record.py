@@ -18,6 +18,8 @@ from ..pki.identity import Identity
 from ..pki.issuers import proof_of
 
 _SERIAL: Final = "node serial"
+GRANTS: Final = "control grants"
+"""The catalog's key for the concatenated IDs in the record's `controllers`."""
 _SERIALS_PER_START: Final = 1 << SERIAL_BITS
 SUPERSEDE_S: Final = 10
 """The lead in seconds over another incarnation's serial. It covers records of that one that are still in transit."""
@@ -53,6 +55,8 @@ class OwnRecord:
         self.follow: tuple[str, ...] = ("*",)
         self.seeding: tuple[str, ...] = ()
         self.routing: tuple[str, ...] = ()
+        granted = catalog.get(GRANTS) or b""
+        self.controllers = tuple(granted[at : at + 32] for at in range(0, len(granted), 32))
         self.membership = identity.membership
         """Replaced when the certificate is renewed."""
         last = int.from_bytes(catalog.get(_SERIAL) or b"", "big")
@@ -101,6 +105,7 @@ class OwnRecord:
             else ("*",),
             seeding=self.seeding,
             routing=self.routing,
+            controllers=self.controllers,
         )
         return sign(record, own.node_key)
 

@@ -23,6 +23,7 @@ from ..gateway.update_calls import PREVIOUS_HEADER
 from ..gateway.version_policy import Order
 from ._engine_metrics import merge_metrics
 from ._fan_out import FanOut, Replies, Target
+from .caller import Caller
 
 __all__ = ["PATHS", "FleetApi", "Target"]
 
@@ -76,12 +77,13 @@ class FleetApi:
         stream: str,
         ca_file: Path | None = None,
         tls: bool = False,
+        caller: Caller | None = None,
     ) -> None:
         self._gateways = gateways
         self._resync = resync
         self._stream = stream
         self._scheme = "https" if tls else "http"
-        self._fan_out = FanOut(gateways, ca_file)
+        self._fan_out = FanOut(gateways, ca_file, caller or Caller(stream))
         self._floor: Order | None = None
         """The version that the trainer's last update call waited for."""
         self._updated: frozenset[str] = frozenset()
@@ -238,11 +240,12 @@ class FleetApi:
         """Wait for the listed gateways. One that the fleet reports at a peer's confirmed version need not answer."""
         self._expire_pause()
         self._updating += 1
+        replies = Replies(request.path)
         try:
             replies = await self._fan_out.update(request, self._previous, self._confirmed)
         finally:
             self._updating -= 1
-            if self._unresumed:
+            if self._unresumed and not replies.is_denied:  # the gateways have not renewed their pause then
                 self._expires_s = time.monotonic() + self._pause_s
         if (floor := self._confirmed(replies)) is not None:
             self._floor, self._updated = floor, frozenset(replies.accepted)

@@ -17,9 +17,12 @@ import structlog
 import yarl
 from aiohttp import web
 
+from ...protocol.wire.control import request_digest
 from ..config.units import format_address
+from ..gateway.access import CREDENTIALS
 from ..gateway.errors import GatewayError
 from ..gateway.version_policy import Order
+from .caller import Caller
 from .workers import Worker
 
 _log: Final = structlog.get_logger(__name__)
@@ -33,7 +36,6 @@ _REPORT_S: Final = 3.0
 _CONNECT_S: Final = 3.0
 _POLL_S: Final = 0.25
 _MAX_REPLY_BYTES: Final = 4 * 1024 * 1024
-_CREDENTIALS: Final = ("Authorization", "X-Api-Key")
 
 T = TypeVar("T")
 
@@ -53,6 +55,7 @@ class Target:
     worker: Worker
     listed: bool
     serving: Order | None
+    node: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,9 +93,15 @@ class Replies:
     silent: set[str] = field(default_factory=set)
     """The gateways that have not answered. The call may have reached them."""
 
+    @property
+    def is_denied(self) -> bool:
+        """Whether the caller lacked a key or a right, and no gateway accepted the call."""
+        return not self.accepted and any(each.status in {401, 403} for each in self.refused.values())
+
     def response(self) -> web.Response:
         """Pass on an acceptance if there is one, or else a refusal. Raises NoGatewayError."""
-        reply = next(iter((self.accepted or self.refused).values()), None)
+        refusals = sorted(self.refused.values(), key=lambda each: each.status)  # the caller's own mistake comes first
+        reply = next(iter(self.accepted.values() or refusals), None)
         if reply is None:
             raise NoGatewayError(f"none of {len(self.silent)} gateways answered {self.path}")
         response = reply.response()
@@ -104,7 +113,8 @@ class Replies:
 class FanOut:
     """Sends a caller's request, with the caller's own credentials, to every reachable gateway."""
 
-    def __init__(self, gateways: Callable[[], Mapping[str, Target]], ca_file: Path | None) -> None:
+    def __init__(self, gateways: Callable[[], Mapping[str, Target]], ca_file: Path | None, caller: Caller) -> None:
+        self._caller = caller
         self._gateways = gateways
         self._session: aiohttp.ClientSession | None = None
         self._by_name = ssl.create_default_context(cafile=ca_file)
@@ -127,7 +137,7 @@ class FanOut:
         targets = sorted(self._gateways().values(), key=lambda each: not each.listed)
         for target in targets:
             try:
-                reply = await asyncio.wait_for(self._send(target.worker, request, request.raw_path, {}), STRAGGLER_S)
+                reply = await asyncio.wait_for(self._send(target, request, request.raw_path, {}), STRAGGLER_S)
             except TimeoutError:
                 continue
             if reply is not None and reply.status < 500:
@@ -166,7 +176,7 @@ class FanOut:
         pending = set(targets)
 
         async def ask(name: str) -> None:
-            if (reply := await self._send(targets[name].worker, request, path, headers)) is not None:
+            if (reply := await self._send(targets[name], request, path, headers)) is not None:
                 (replies.accepted if reply.ok else replies.refused)[name] = reply
                 replies.silent.discard(name)
             pending.discard(name)
@@ -200,9 +210,11 @@ class FanOut:
         workers = [each.worker for each in self._gateways().values()]
         await asyncio.gather(*(self._exchange(worker, "GET", "/health", headers, b"") for worker in workers))
 
-    async def _send(self, worker: Worker, request: web.Request, path: str, added: Mapping[str, str]) -> Reply | None:
-        headers = {name: request.headers[name] for name in (*_CREDENTIALS, "Content-Type") if name in request.headers}
-        return await self._exchange(worker, request.method, path, {**headers, **added}, await request.read())
+    async def _send(self, target: Target, request: web.Request, path: str, added: Mapping[str, str]) -> Reply | None:
+        headers = {name: request.headers[name] for name in (*CREDENTIALS, "Content-Type") if name in request.headers}
+        body = await request.read()
+        headers |= self._caller.sign(target.node, request_digest(request.method, path, body))
+        return await self._exchange(target.worker, request.method, path, {**headers, **added}, body)
 
     async def _exchange(
         self, worker: Worker, method: str, path: str, headers: Mapping[str, str], data: bytes
@@ -215,7 +227,7 @@ class FanOut:
                 method,
                 yarl.URL(url, encoded=True),
                 data=data or None,
-                headers={**headers, "Host": worker.url.partition("://")[2].rstrip("/")},
+                headers={**headers, **self._caller.headers, "Host": worker.url.partition("://")[2].rstrip("/")},
                 allow_redirects=False,
                 ssl=self._by_name if worker.is_named else self._by_address,
                 server_hostname=worker.host if worker.tls else None,

@@ -1,4 +1,4 @@
-"""Ask who answers at a gateway's private address, which may belong to another server in the router's network."""
+"""Ask who answers at a gateway's address, which another server may have taken, or may have in the router's network."""
 
 from __future__ import annotations
 

@@ -20,6 +20,7 @@ from ..runtime._ports import require_free
 from ..runtime._signals import on_stop
 from ._api import FleetApi, Target
 from ._identity import identify
+from .caller import Caller
 from .haproxy import Haproxy, RouterConfig, RouterError, run_haproxy
 from .workers import AddressFilter, Worker, WorkerSelector
 
@@ -46,8 +47,9 @@ class _Syncer:
         self._syncing = asyncio.Lock()
         self.secret = secrets.token_hex(16)
         self.router: Haproxy | None = None
+        self._caller = Caller(stream, selector.me)
         ca_file, tls = (config.ca_file, config.tls_cert is not None) if config else (None, False)
-        self.api = FleetApi(self._targets, self.sync, stream=stream, ca_file=ca_file, tls=tls)
+        self.api = FleetApi(self._targets, self.sync, stream=stream, ca_file=ca_file, tls=tls, caller=self._caller)
 
     async def run(self, router: Haproxy, api_port: int = 0) -> None:
         """Sync until cancelled. Raises RouterError if HAProxy exits."""
@@ -72,7 +74,10 @@ class _Syncer:
                     self._workers = await self._selector.select(fleet, self._tunnels, up, self.api.admits)
                     await self.router.sync(self._workers, self._selector.unproven())
             router = RouterRegistration(
-                stream=self._stream, reached=self._selector.reached(), tunnels=self._selector.wanted_tunnels()
+                stream=self._stream,
+                reached=self._selector.reached(),
+                tunnels=self._selector.wanted_tunnels(),
+                key=self._caller.public_key,
             )
             with self._warning("cannot register this router, so it has no tunnels and barriers do not wait for it"):
                 try:
@@ -80,6 +85,7 @@ class _Syncer:
                 except (ForbiddenError, UnknownRouteError):
                     self._tunnels = Tunnels()
                     raise
+                self._caller.cluster, self._caller.signed_key = self._tunnels.cluster, self._tunnels.signed_key
 
     async def deregister(self) -> None:
         """Tell the daemon that this router is gone. Otherwise its registration expires."""
@@ -89,7 +95,9 @@ class _Syncer:
 
     def _targets(self) -> dict[str, Target]:
         return {
-            each.id: Target(worker=worker, listed=each.listed and bool(each.working), serving=each.serving)
+            each.id: Target(
+                worker=worker, listed=each.listed and bool(each.working), serving=each.serving, node=each.node
+            )
             for each in self._selector.gateways
             if (worker := each.worker)
         }

@@ -31,6 +31,8 @@ _RESOLVE_WAIT_S: Final = 0.5
 """How long one selection waits for names. A slower lookup goes on in the background."""
 _FALLBACK_S: Final = 0.6
 """How long a gateway's own address may fail its check before the tunnel is tried as well."""
+_SUSPECT_S: Final = 0.5
+"""How often an address is identified while another server may be taking it over."""
 _WARN_S: Final = 5.0
 _VANISHED_S: Final = 60.0
 """How long a gateway whose daemon is gone may fail its check before it is forgotten."""
@@ -103,8 +105,19 @@ class Gateway:
     is_doubtful: bool = False
     """Whether its address is private, and has not been seen to lead to it."""
     answered_as: str | None = None
+    was_identified: bool = False
+    """Whether its address has led to it. Any other answer from there then comes from another server."""
+    is_displaced: bool = False
+    """Whether it must be identified at its address before it gets requests there."""
+    looked_up_s: float = 0.0
     lookup: asyncio.Task[None] | None = None
     lookup_due_s: float = 0.0
+
+    @property
+    def is_identified(self) -> bool:
+        """Whether its address last led to it. If it listens on a wildcard, only its daemon knows the URL's host."""
+        urls = (self.url, *(re.sub(r"(?<=://).*(?=:\d+$)", each, self.url) for each in ("0.0.0.0", "[::]")))  # noqa: S104
+        return any(self.answered_as == gateway_id(bytes.fromhex(self.node.zfill(64)), url).hex() for url in urls)
 
     @property
     def worker(self) -> Worker | None:
@@ -130,7 +143,7 @@ class WorkerSelector:
         identify: Callable[[Worker], Awaitable[str | None]] | None = None,
     ) -> None:
         self._identify = identify
-        self._me = me
+        self.me = me
         self._allows = allows
         self._max_lag = max_lag
         self._require_tls = require_tls
@@ -151,12 +164,14 @@ class WorkerSelector:
         """Return the workers. `up` holds those of the last selection that pass their checks; None stands for all."""
         now_s = time.monotonic()
         self._update(fleet, now_s)
-        await self._resolve(now_s)
+        urls = Counter(each.url for host in fleet.hosts if host.online for each in host.gateways)
+        await self._resolve(now_s, urls)
         tunnels = tunnels or Tunnels()
         connected = set(tunnels.connected)
-        urls = Counter(each.url for host in fleet.hosts if host.online for each in host.gateways)
         for gateway in self._gateways.values():
             if gateway.listed and up is not None:
+                has_failed = gateway.direct in gateway.working and gateway.direct not in up
+                gateway.is_displaced |= has_failed and gateway.was_identified
                 gateway.working = {each for each in gateway.paths if each in up}
             port = tunnels.ports.get(gateway.id, 0) if gateway.node in connected else None
             self._choose_paths(gateway, port, now_s, is_ambiguous=urls[gateway.url] > 1)
@@ -221,7 +236,7 @@ class WorkerSelector:
         tunnel = Worker(gateway.url, host, "127.0.0.1", port, tls, gateway.id) if port else None
         # Several hosts with one URL have a private or loopback address, which leads to at most one of them.
         is_unsafe = (is_ambiguous or gateway.is_doubtful) and port is not None
-        direct = None if is_unsafe or gateway.answered_as not in {None, "", gateway.id} else gateway.direct
+        direct = None if is_unsafe or gateway.is_displaced else gateway.direct
         if direct in gateway.working:
             gateway.wants_tunnel, gateway.direct_ok_s = False, now_s
         elif direct is None or (gateway.listed and now_s - gateway.direct_ok_s > _FALLBACK_S):
@@ -245,17 +260,20 @@ class WorkerSelector:
                 tunnel="fails the health check" if gateway.wants_tunnel else "none",
             )
 
-    async def _resolve(self, now_s: float) -> None:
+    async def _resolve(self, now_s: float, urls: Counter[str]) -> None:
+        """A gateway of an earlier release takes any stream's requests, so only its ID gives it away."""
         started = []
         for gateway in self._gateways.values():
-            if now_s >= gateway.lookup_due_s:
-                gateway.lookup_due_s = math.inf
-                gateway.lookup = asyncio.create_task(self._look_up(gateway))
-                started.append(gateway.lookup)
+            is_suspect = gateway.was_identified and (gateway.is_displaced or gateway.vanished_s > -math.inf)
+            is_due = now_s >= gateway.lookup_due_s
+            if is_due or (is_suspect and now_s >= gateway.looked_up_s + _SUSPECT_S):
+                gateway.lookup_due_s = gateway.looked_up_s = math.inf
+                gateway.lookup = asyncio.create_task(self._look_up(gateway, is_shared=urls[gateway.url] > 1))
+                started += [gateway.lookup] if is_due else []
         if started:
             await asyncio.wait(started, timeout=_RESOLVE_WAIT_S)
 
-    async def _look_up(self, gateway: Gateway) -> None:
+    async def _look_up(self, gateway: Gateway, *, is_shared: bool) -> None:
         again_s = _RESOLVE_EVERY_S
         try:
             gateway.direct, gateway.problem = await self._check(gateway.node, gateway.url), ""
@@ -263,16 +281,25 @@ class WorkerSelector:
             gateway.direct, gateway.problem = None, str(error)
         except OSError as error:  # the last address stays
             gateway.problem, again_s = f"cannot resolve its name: {error}", _RESOLVE_AGAIN_S
-        if self._identify and (direct := gateway.direct) and not ipaddress.ip_address(direct.ip).is_global:
-            gateway.is_doubtful = gateway.answered_as != gateway.id
+        is_private = gateway.direct is not None and not ipaddress.ip_address(gateway.direct.ip).is_global
+        # Several hosts with one public URL are behind a load balancer, where any of them may answer.
+        if self._identify and (direct := gateway.direct) and (is_private or not is_shared):
+            gateway.is_doubtful = is_private and not gateway.is_identified
             if (answer := await self._identify(direct)) is not None:  # a busy gateway stays what it was
-                gateway.answered_as, gateway.is_doubtful = answer, answer != gateway.id
-            if gateway.is_doubtful:
+                gateway.answered_as = answer
+                gateway.was_identified |= gateway.is_identified
+                gateway.is_doubtful = is_private and not gateway.is_identified
+                gateway.is_displaced = not gateway.is_identified and (
+                    gateway.was_identified or (is_private and bool(answer))
+                )
+            if gateway.is_doubtful or gateway.is_displaced:
                 again_s = _RESOLVE_AGAIN_S
                 gateway.problem = "another gateway answers at its address" if answer else gateway.problem
         else:
-            gateway.is_doubtful, gateway.answered_as = False, None
-        gateway.lookup_due_s = time.monotonic() + again_s
+            gateway.is_doubtful = gateway.is_displaced = gateway.was_identified = False
+            gateway.answered_as = None
+        gateway.looked_up_s = time.monotonic()
+        gateway.lookup_due_s = gateway.looked_up_s + again_s
 
     def _parse(self, url: str) -> tuple[bool, str, int]:
         """Return whether a URL is https, its host and its port. Raises ValueError."""
@@ -294,7 +321,7 @@ class WorkerSelector:
             with contextlib.suppress(ValueError):
                 ip = ipaddress.ip_address(address)
                 ip = getattr(ip, "ipv4_mapped", None) or getattr(ip, "sixtofour", None) or ip
-                if self._allows(ip) or (node == self._me and ip.is_loopback):
+                if self._allows(ip) or (node == self.me and ip.is_loopback):
                     return Worker(url, host, address, port, tls)
         raise ValueError(
             "its address is loopback, link-local or reserved: set its --listen, or node.dial_networks here"

@@ -17,6 +17,7 @@ from ..errors import reason
 from ..net.driver import SwarmDriver
 from ..tunnel._acceptor import TunnelAcceptor
 from ..tunnel._dialer import LocalGateway, TunnelDialer
+from .control_rights import controllers
 
 _POLL_S: Final = 0.25
 _TTL_S: Final = 10.0
@@ -31,7 +32,7 @@ class Routing:
         self._driver = driver
         self._gateways = gateways
         self._changed = changed
-        self._dialer = TunnelDialer(driver, lambda: {} if self._is_stopping else gateways())
+        self._dialer = TunnelDialer(driver, lambda: {} if self._is_stopping else gateways(), controllers)
         self._acceptor = TunnelAcceptor(driver.swarm.gossip)
         self._routers: dict[str, RouterRegistration] = {}
         self._expires_s: dict[str, float] = {}

@@ -19,7 +19,7 @@ from ...protocol.ids import check_stream_name
 from ...protocol.wire.manifest import Subject
 from ...protocol.wire.reports import Order, Role, StreamReport, gateway_id
 from ..client.errors import BarrierTimeoutError, InvalidRequestError, UnknownStreamError
-from ..client.fleet import BarrierResult, FleetStatus, Registration, RouterRegistration, Tunnels, Until
+from ..client.fleet import BarrierResult, Controllers, FleetStatus, Registration, RouterRegistration, Tunnels, Until
 from ..config.schema import Node
 from ..net.driver import SwarmDriver
 from ..pki.identity import Identity
@@ -27,6 +27,7 @@ from ..replica.replica import Replica
 from ..telemetry.timeline import Timelines
 from ..tunnel._dialer import LocalGateway
 from ._routing import Routing
+from .control_rights import ControlRights
 from .fleet_views import fleet_hosts, shortened, timeout_message
 from .gateway_registry import GatewayRegistry
 
@@ -63,6 +64,7 @@ class FleetService:
         self._publishes: dict[str, tuple[Order, int]] = {}
         self._updated = asyncio.Event()
         self._subscribed_s = 0.0
+        self._rights = ControlRights(driver, identity)
         self.routing = Routing(driver, self._tunneled if config.tunnel else dict, self.changed)
         name = config.name or socket.gethostname()
         self._tree.local = LocalHost(identity.node_key, name, self._describe, self._wake, self.routing.reached)
@@ -91,7 +93,17 @@ class FleetService:
         if router is None:
             self.routing.remove(name)
             return Tunnels()
-        return await self.routing.put(name, router)
+        tunnels = await self.routing.put(name, router)
+        signed_key = self._rights.vouch(bytes.fromhex(router.key)) if router.key else b""
+        return msgspec.structs.replace(tunnels, cluster=self._rights.cluster, signed_key=signed_key)
+
+    def controllers(self) -> Controllers:
+        """List the nodes that may control generation."""
+        return self._rights.status()
+
+    async def set_controller(self, node: str, *, granted: bool) -> None:
+        """Grant the right to control generation, or withdraw it. Raises InvalidRequestError or ForbiddenError."""
+        await self._rights.change(node, granted=granted)
 
     def problems(self) -> list[str]:
         """Return what is wrong with this host's gateways and tunnels."""

@@ -112,4 +112,4 @@ def _local(registration: Registration) -> LocalGateway | None:
         host = "127.0.0.1" if ip.version == 4 else "::1"
     elif not (registration.listen or ip.is_loopback):
         return None
-    return LocalGateway((host, port), frozenset(registration.streams), ip.is_loopback)
+    return LocalGateway((host, port), frozenset(registration.streams), ip.is_loopback, registration.guest_port)

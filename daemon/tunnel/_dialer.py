@@ -12,7 +12,9 @@ from typing import Final
 import structlog
 
 from ...protocol.backoff import doubled
+from ...protocol.gossip.state import Gossip
 from ...protocol.ids import digest, short
+from ..client.fleet import Controller
 from ..net.driver import SwarmDriver
 from ..pki import _tls as tls
 from ._multiplexer import Tunnel
@@ -31,15 +33,26 @@ class LocalGateway:
     address: tuple[str, int]
     streams: frozenset[str]
     is_loopback_only: bool
+    guest_port: int = 0
+    """Where it takes the tunnels of nodes that may not control generation; 0 if it makes no difference."""
 
 
 class TunnelDialer:
     """The host's ends of its tunnels. `gateways` returns those that routers may reach, by gateway ID."""
 
-    def __init__(self, driver: SwarmDriver, gateways: Callable[[], Mapping[str, LocalGateway]]) -> None:
+    def __init__(
+        self,
+        driver: SwarmDriver,
+        gateways: Callable[[], Mapping[str, LocalGateway]],
+        controllers: Callable[[Gossip], Mapping[bytes, Controller]],
+    ) -> None:
         self._driver = driver
         self._gossip = driver.swarm.gossip
         self._gateways = gateways
+        self._controllers = controllers
+        self._entitled: Mapping[bytes, Controller] = {}
+        self._trusted: dict[bytes, set[frozenset[str]]] = {}
+        """By router, the streams of each gateway to whose own port its tunnel has led."""
         self._tasks: dict[bytes, asyncio.Task[None]] = {}
         self.tunnels: dict[bytes, Tunnel] = {}
         self.failures: dict[bytes, str] = {}
@@ -51,12 +64,16 @@ class TunnelDialer:
         nodes = self._gossip.lively() if streams else {}
         routers = (node for node, record in nodes.items() if not streams.isdisjoint(record.routing))
         wanted = {node for node in routers if node != self._driver.node}
+        self._entitled = self._controllers(self._gossip) if wanted or self._tasks else {}
         for node in list(self._tasks):
             tunnel = self.tunnels.get(node)
+            if tunnel and not all(self._has_right(node, each) for each in self._trusted.get(node, ())):
+                tunnel.close("its right to control generation ended")  # open connections would keep it
             if not self._gossip.is_member(node) or (node not in wanted and (tunnel is None or tunnel.is_idle)):
                 self._tasks.pop(node).cancel()
                 self.failures.pop(node, None)
-        for node in sorted(wanted - self._tasks.keys())[: MAX_ROUTERS - len(self._tasks)]:
+        new = sorted(wanted - self._tasks.keys(), key=lambda node: (node not in self._entitled, node))
+        for node in new[: MAX_ROUTERS - len(self._tasks)]:
             self._tasks[node] = tasks.create_task(self._keep(node))
         return bool(streams or self._tasks)
 
@@ -82,6 +99,7 @@ class TunnelDialer:
                         _log.info("tunnel closed", router=short(node), reason=reason)
                 finally:
                     del self.tunnels[node]
+                    self._trusted.pop(node, None)
             await asyncio.sleep(doubled(_FIRST_RETRY_S, failures, _LAST_RETRY_S) * random.uniform(0.5, 1))  # noqa: S311
             failures += 1
 
@@ -112,4 +130,12 @@ class TunnelDialer:
 
     def _locate(self, node: bytes, gateway: str) -> tuple[str, int] | None:
         local, record = self._gateways().get(gateway), self._gossip.nodes.get(node)
-        return local.address if local and record and not local.streams.isdisjoint(record.routing) else None
+        if local is None or record is None or local.streams.isdisjoint(record.routing):
+            return None
+        if not self._has_right(node, local.streams):
+            return local.address[0], local.guest_port or local.address[1]
+        self._trusted.setdefault(node, set()).add(local.streams)
+        return local.address
+
+    def _has_right(self, node: bytes, streams: frozenset[str]) -> bool:
+        return node in self._entitled and self._entitled[node].controls(streams)

@@ -14,6 +14,7 @@ import msgspec
 from ..ids import Attempt, ChunkSize, Counter, Digest, Key, MaybeDigest, Ordinal, StreamName
 
 MAX_ROUTING: Final = 32
+MAX_CONTROLLERS: Final = 256
 MAX_LABEL: Final = 256
 PAGE_ENTRIES: Final = 64
 """Most chunks that one index page lists; the head flushes a page at that many, or after 50 ms."""
@@ -131,6 +132,8 @@ class NodeRecord(msgspec.Struct, frozen=True, array_like=True, omit_defaults=Tru
     """Globs of the streams that the node downloads; the default also stands for a list that is too long."""
     routing: Annotated[tuple[StreamName, ...], msgspec.Meta(max_length=MAX_ROUTING)] = ()
     """The streams that have a router on this node. Hosts with a gateway for one of them open a tunnel to it."""
+    controllers: Annotated[tuple[Digest, ...], msgspec.Meta(max_length=MAX_CONTROLLERS)] = ()
+    """The nodes to which this one grants the right to control generation. It counts only in an issuer's record."""
 
     @property
     def all_heads(self) -> tuple[Head, ...]:

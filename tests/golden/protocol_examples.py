@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from patchswarm.protocol.dtypes import Kind
 from patchswarm.protocol.ids import digest
 from patchswarm.protocol.wire import enrollment
+from patchswarm.protocol.wire.control import ControlCall, RouterKey, request_digest
 from patchswarm.protocol.wire.data_frames import HEADER_BYTES, DataFrameCodec, encode_preamble, preamble_lane
 from patchswarm.protocol.wire.encryption import INDEX_ENTRY, ChunkSealer, index_entries
 from patchswarm.protocol.wire.framing import FrameDecoder, encode_frame
@@ -233,6 +234,7 @@ RECORD = NodeRecord(
     heads=(Head("qwen3-8b-run17", 1, 42, named("manifest 42")),),
     membership=sign(MEMBERSHIP, CA),
 )
+ROUTER_KEY = RouterKey(digest(public(NODE)), public(PUBLISHER), 7)
 MIRROR = MirrorRecord("qwen3-8b-run17", 1, 2, ATTEMPT, CHUNK_KEY)
 POSSESSION = enrollment.Possession(bytes(32), named("authority"), public(CA), bytes(8), public(NODE))
 TOKEN = enrollment.Token(named("authority"), public(CA), bytes(range(8)), CHUNK_KEY, ("192.0.2.1:7700",))
@@ -258,6 +260,11 @@ EXAMPLES: dict[str, Example] = {
     "signed-beacon": signed(BEACON, PUBLISHER),
     "signed-revocation": signed(REVOCATION, CA),
     "signed-node": signed(RECORD, NODE),
+    "signed-node-grants": signed(replace(RECORD, controllers=(named("node"),)), NODE),
+    "signed-router-key": signed(ROUTER_KEY, NODE),
+    "signed-control-call": signed(
+        ControlCall(sign(ROUTER_KEY, NODE), named("host"), request_digest("POST", "/pause", b"{}"), ATTEMPT), PUBLISHER
+    ),
     "signed-opening": signed(OPENING, PUBLISHER),
     "signed-page": signed(PAGE, PUBLISHER),
     "signed-manifest": signed(MANIFEST, PUBLISHER),

@@ -11,7 +11,7 @@ from patchswarm.daemon.pki import ca
 from patchswarm.daemon.telemetry import alerts
 from patchswarm.protocol.gossip import anti_entropy, membership, node_table, state
 from patchswarm.protocol.swarm import availability, core, message_limit, patch_state, peer_score
-from patchswarm.protocol.wire import encryption, enrollment, framing, layout, signatures
+from patchswarm.protocol.wire import encryption, enrollment, framing, layout, manifest, signatures
 
 ROOT = Path(__file__).parents[2]
 PAGE = (ROOT / "docs" / "security.md").read_text()
@@ -66,6 +66,7 @@ def test_every_test_that_the_page_names_exists_where_it_says():
         ("Decompressed", (f"{encryption.MAX_BLOB_BYTES >> 20} MiB",)),
         ("Files, regions", (f"{layout.MAX_FILES // 1000} 000, {layout.MAX_REGIONS // 10**6} 000 000",)),
         ("Dials", (f"{dial_policy.BURST}, then one in {dial_policy.EVERY_S:.0f} s",)),
+        ("Grants of", (str(manifest.MAX_CONTROLLERS),)),
         ("API request", (f"{router.MAX_BODY_BYTES // 1024} KiB",)),
     ],
 )

@@ -1,4 +1,4 @@
-"""Serve the fleet's host list, the barrier, and the registration of gateways and routers."""
+"""Serve the fleet's host list, the barrier, the registration of gateways and routers, and who may control them."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from ...client.errors import (
     UnavailableError,
     UnknownStreamError,
 )
-from ...client.fleet import BarrierResult, FleetStatus, Registration, RouterRegistration, Tunnels, Until
+from ...client.fleet import BarrierResult, Controllers, FleetStatus, Registration, RouterRegistration, Tunnels, Until
 from ...client.schemas import MAX_WAIT_S
 from ..auth import Right
 from ..router import MAX_VERSION, Call, Endpoint, Nothing
@@ -52,6 +52,14 @@ class FleetBackend(Protocol):
 
     async def register_router(self, name: str, router: RouterRegistration | None) -> Tunnels:
         """Register a local router, or remove it with None."""
+        ...
+
+    def controllers(self) -> Controllers:
+        """List the nodes that may control generation."""
+        ...
+
+    async def set_controller(self, node: str, *, granted: bool) -> None:
+        """Grant the right to control generation, or withdraw it. Raises InvalidRequestError or ForbiddenError."""
         ...
 
 
@@ -133,7 +141,39 @@ class FleetEndpoints:
                 problems=(ForbiddenError,),
                 right=Right.PUBLISH,
             ),
+            Endpoint(
+                "GET",
+                "/v1/controllers",
+                "List the nodes that may pause, resume and abort generation",
+                self._controllers,
+                Nothing,
+                Nothing,
+                Controllers,
+            ),
+            *(
+                Endpoint(
+                    method,
+                    "/v1/controllers/{name}",
+                    summary,
+                    self._set_controller,
+                    Nothing,
+                    Nothing,
+                    status=204,
+                    problems=(InvalidRequestError, ForbiddenError),
+                    right=Right.ADMIN,
+                )
+                for method, summary in (
+                    ("PUT", "Grant a node the right to control generation"),
+                    ("DELETE", "Withdraw this node's grant"),
+                )
+            ),
         )
+
+    async def _controllers(self, _call: Call[Nothing, Nothing]) -> Controllers:
+        return self._node.hosts.controllers()
+
+    async def _set_controller(self, call: Call[Nothing, Nothing]) -> None:
+        await self._node.hosts.set_controller(call.name, granted=call.request.method == "PUT")
 
     async def _status(self, call: Call[Nothing, Nothing]) -> FleetStatus:
         return await self._node.hosts.status(call.stream)

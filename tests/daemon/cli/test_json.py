@@ -64,6 +64,9 @@ LIVE = {
     "pin": "--stream qwen --version 1",
     "unpin": "--stream qwen --version 1",
     "backup": "{directory}/backup.tar.gz",
+    "control grant": "{member}",
+    "control list": "",
+    "control withdraw": "{member}",
     "stream list": "",
     "stream free": "other --yes",
     "stream delete": "qwen --yes",
@@ -139,7 +142,7 @@ async def test_commands_that_need_a_fleet_speak_json(daemons, root, tmp_path):
     await asyncio.to_thread(lambda: leaving.join(Node(root, "head", "a").invite()))
     for name, arguments in LIVE.items():
         node = leaving if name == "leave" else Node(root, "restored" if name == "restore" else "head", "a")
-        line = f"{name} {arguments} --json".format(directory=tmp_path).split()
+        line = f"{name} {arguments} --json".format(directory=tmp_path, member=member.identity.node_id.hex()).split()
         assert isinstance(json.loads((await asyncio.to_thread(node.command, *line)).stdout), dict), name
 
 

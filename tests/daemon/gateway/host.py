@@ -14,7 +14,16 @@ from daemon.gateway.drivers.contract_engine import write_weights
 
 from patchswarm.daemon.api.server import LocalConfig, serve_local
 from patchswarm.daemon.client.errors import LeaseGoneError, UnknownLeaseError, UnknownStreamError, UnknownVersionError
-from patchswarm.daemon.client.schemas import HeadInfo, LeaseInfo, Readiness, StreamState, StreamStatus, VersionInfo
+from patchswarm.daemon.client.fleet import Controllers
+from patchswarm.daemon.client.schemas import (
+    HeadInfo,
+    LeaseInfo,
+    NodeStatus,
+    Readiness,
+    StreamState,
+    StreamStatus,
+    VersionInfo,
+)
 from patchswarm.daemon.gateway.server import GatewayConfig, serve_gateway
 from patchswarm.daemon.gateway.status import Status
 from patchswarm.protocol.ids import digest
@@ -38,7 +47,8 @@ class MemoryDaemon:
     def __init__(self, slots: Path) -> None:
         self.slots = slots
         self.registered = {}
-        self.hosts = SimpleNamespace(register=self.registered.__setitem__)
+        self.hosts = SimpleNamespace(register=self.registered.__setitem__, controllers=lambda: self.controllers)
+        self.controllers = Controllers(cluster="c" * 32, node="d" * 64, controllers=[])
         self.books: dict[str, Book] = {}
         self.leases: dict[str, LeaseInfo] = {}
         self.ended: set[str] = set()
@@ -202,6 +212,9 @@ class MemoryDaemon:
         async with self.changed:
             self.log.append(what)
             self.changed.notify_all()
+
+    def node(self):
+        return NodeStatus(node=self.controllers.node, site="", certificate_ends_at=0)
 
     def peers(self):
         return []

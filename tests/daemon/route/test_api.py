@@ -165,6 +165,19 @@ async def test_calls_carry_only_the_callers_token_and_go_only_to_trusted_hosts(f
     assert (trusted.engine.count("/abort_request"), other.engine.count("/abort_request")) == (1, 0)
 
 
+async def test_no_call_without_the_token_changes_the_routers_state_or_renews_its_pause(fleet):
+    only = await fleet.join("only", token=TOKEN)
+    assert (await fleet.router.ask("/pause", {}, headers={"X-Api-Key": TOKEN})).status == 200
+    before, calls = dict(vars(fleet.api)), len(only.engine.calls)
+    local = ("/workers", "/list_workers", "/add_worker", "/remove_worker")  # these report or ignore the one worker
+    for route in fleet.api.application().router.routes():
+        if not (path := route.resource.canonical).startswith(local):
+            method = route.method.replace("*", "POST")
+            answer = await fleet.router.ask(path, {"weight_dir": "step_0"} if method == "POST" else None, method=method)
+            assert answer.status == 401, path
+    assert (vars(fleet.api), len(only.engine.calls)) == (before, calls)
+
+
 async def test_slime_steps_through_haproxy_while_dial_out_hosts_come_and_go(root):
     try:
         find_haproxy()

@@ -1,3 +1,4 @@
+import asyncio
 from types import SimpleNamespace
 
 import pytest
@@ -6,6 +7,7 @@ from msgspec.structs import replace
 from patchswarm.daemon.client.fleet import FleetGateway, FleetHost, FleetStatus, Tunnels
 from patchswarm.daemon.route import workers
 from patchswarm.daemon.route.workers import WorkerSelector
+from patchswarm.protocol.wire.reports import gateway_id
 
 
 def host(port, lag=0, *, ready=True, url="", source="report"):
@@ -59,6 +61,7 @@ async def settle(chooser, clock, *hosts, works=lambda _: True, tunnels=(), round
         opened = {each.id: 1000 + int(each.node) for each in known if each.wants_tunnel}
         up = {worker for each in known if each.listed for worker in each.paths if works(worker)}
         chosen = await chooser.select(fleet, Tunnels(connected=list(map(str, tunnels)), ports=opened), up)
+        await asyncio.sleep(0)  # lookups run in the background
         clock.s += 1
     return {each.port for each in chosen if works(each)}
 
@@ -96,3 +99,41 @@ async def test_a_gateway_outlives_its_daemon_but_not_its_checks_or_its_membershi
     restarted = replace(host(2), gateways=[])
     assert await settle(chooser, clock, restarted, rounds=1) == {2}
     assert await settle(chooser, clock, restarted) == set()
+
+
+def identifying(answers):
+    """Return a selector that gets the first of `answers` when it asks who is at an address. It dials nothing."""
+
+    async def identify(_worker):
+        return answers[0]
+
+    return WorkerSelector("1", lambda _: True, max_lag=1, require_tls=False, identify=identify)
+
+
+def id_of(node, url):
+    return gateway_id(bytes.fromhex(str(node).zfill(64)), url).hex()
+
+
+@pytest.mark.parametrize("ip", ["192.168.1.2", "1.2.3.4"], ids=["private", "public"])
+@pytest.mark.parametrize("stranger", ["ab" * 8, ""], ids=["with an ID", "without one"])
+@pytest.mark.parametrize("sign", ["its host goes offline", "it fails a check"])
+async def test_a_server_that_takes_over_an_address_is_dropped_although_it_passes_checks(clock, ip, stranger, sign):
+    owner = host(2, url=f"http://{ip}:9000")
+    answers = [id_of(2, owner.gateways[0].url)]
+    chooser = identifying(answers)
+    assert await settle(chooser, clock, owner) == {9000}
+    answers.insert(0, stranger)
+    if "check" in sign:
+        await settle(chooser, clock, owner, works=lambda _: False, rounds=1)
+        assert await settle(chooser, clock, owner, rounds=1) == set()
+    else:
+        owner = replace(owner, online=False)
+    assert await settle(chooser, clock, owner, rounds=2) == set()
+    answers.pop(0)
+    assert await settle(chooser, clock, owner) == {9000}
+
+
+@pytest.mark.parametrize("wildcard", ["0.0.0.0", "[::]"])
+async def test_a_gateway_that_listens_on_a_wildcard_is_recognized_at_its_hosts_address(clock, wildcard):
+    chooser = identifying([id_of(2, f"http://{wildcard}:9000")])
+    assert await settle(chooser, clock, host(2, url="http://192.168.1.2:9000"), tunnels=[2]) == {9000}

@@ -7,14 +7,14 @@ from typing import get_args
 import pytest
 from golden.protocol_examples import EXAMPLES
 
-from patchswarm.protocol.wire import enrollment, manifest
+from patchswarm.protocol.wire import control, enrollment, manifest
 from patchswarm.protocol.wire.messages import Message
 
 PAGE = (Path(__file__).parents[3] / "docs" / "formats.md").read_text()
 MESSAGES = [*get_args(Message), *get_args(enrollment.JoinMessage)]
 OBJECTS = [
     each
-    for each in (*vars(manifest).values(), *vars(enrollment).values())
+    for each in (*vars(manifest).values(), *vars(enrollment).values(), *vars(control).values())
     if isinstance(each, type) and hasattr(each, "domain")
 ]
 

@@ -6,7 +6,7 @@ import pytest
 from golden.protocol_examples import CA, EXAMPLES, FOLDER, HEADER, MIRROR, PUBLISHER, STREAM
 
 from patchswarm.protocol.ids import digest
-from patchswarm.protocol.wire import enrollment, manifest
+from patchswarm.protocol.wire import control, enrollment, manifest
 from patchswarm.protocol.wire.encryption import open_blob
 from patchswarm.protocol.wire.manifest import BlobRef
 from patchswarm.protocol.wire.messages import Message, ObjectKind
@@ -32,7 +32,7 @@ def test_frozen_bytes_decode_to_the_example(name):
 def test_every_message_and_every_signed_object_has_an_example():
     shown = {type(example.value) for example in EXAMPLES.values()}
     assert shown >= {*get_args(Message), *get_args(enrollment.JoinMessage), enrollment.Token}
-    names = [*vars(manifest).values(), *vars(enrollment).values()]
+    names = [*vars(manifest).values(), *vars(enrollment).values(), *vars(control).values()]
     assert shown >= {each for each in names if isinstance(each, type) and hasattr(each, "domain")}
 
 
