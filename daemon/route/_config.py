@@ -210,6 +210,8 @@ backend {BACKEND}
     # A server is named after its URL's authority, which a virtual host needs in requests and in checks.
     http-send-name-header {name_header}
     option httpchk
+    # Without this rule, 3.3 and later would also send Host as SNI.
+    http-check connect default
     http-check send meth GET uri /health?held=ok ver HTTP/1.1 hdr Host %[srv_name]
 {_KEEPALIVE}
     http-response set-header X-Patchswarm-Gateway %si:%sp if {{ bc_dst -m found }}

@@ -203,7 +203,7 @@ class Haproxy:
         commands = [f"enable health {server}", *(f"set server {server} {each}" for each in (*changes, "state ready"))]
         if present is None:
             self._last_id += 1
-            options = await self._options(worker)
+            options = self._options(worker)
             if relay and worker.is_named and not worker.tunnel:
                 # With no weight, it never gets a request that names another host.
                 add = f"add server {RELAY}/{name} {options} weight 0 id {self._last_id}"
@@ -216,7 +216,7 @@ class Haproxy:
         # In one go, so that the first check is not skipped.
         await self._run("; ".join(commands), "" if present else "New server registered")
 
-    async def _options(self, worker: Worker) -> str:
+    def _options(self, worker: Worker) -> str:
         options = f"{worker.ip}:{worker.port:d}"
         if worker.tunnel:
             options += " pool-max-conn 0"  # a daemon that stops can then take every open stream for a request
@@ -227,8 +227,10 @@ class Haproxy:
                 options += f" verifyhost {worker.host}"
             if worker.is_named:
                 options += f" sni str({worker.host}) check-sni {worker.host}"
-            elif await self.version() >= (3, 3):  # it would send Host as SNI, and expect that name in the certificate
-                options += " no-sni-auto no-check-sni-auto"
+            else:
+                # From 3.3, HAProxy would send Host as SNI and expect that name in the certificate. An unset variable
+                # sends none in every version, while 3.3.0 refuses `no-sni-auto` in `add server`.
+                options += " sni var(proc.no_sni)"
         return options
 
     async def _run(self, command: str, success: str = "") -> str:
