@@ -22,6 +22,7 @@ from vllm.model_executor.model_loader.weight_utils import finalize_model_weights
 from ..errors import BadInputError
 from ._module_state import fixed_addresses
 from .in_place import Move, move_in_place
+from .refused_options import refusal
 from .vllm_plugin import BACKEND
 
 __all__ = ["BACKEND", "DeltaTransferEngine", "InitInfo", "UpdateInfo"]
@@ -52,6 +53,12 @@ class DeltaTransferEngine(WeightTransferEngine[InitInfo, UpdateInfo]):
     init_info_cls = InitInfo
     update_info_cls = UpdateInfo
     _init: InitInfo | None = None
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        """Raise BadInputError, which stops the engine's start, if its options rule out updates."""
+        super().__init__(*args, **kwargs)
+        if problem := refusal(lambda name: getattr(self.parallel_config, name, None)):
+            raise BadInputError(problem, remedy="start it without that option")
 
     def init_transfer_engine(self, init_info: InitInfo) -> None:
         """Remember what to follow: there is no rendezvous."""

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
+from ..engines.refused_options import REFUSED
 from ..errors import BadInputError, reason
 from ._processes import child_environment
 
@@ -31,6 +32,7 @@ _CONFLICTS: Final = {
 }
 _OTHER_SOURCES: Final = frozenset({"dummy", "ipc_cache", "remote", "remote_instance"})
 """Values of --load-format with which the engine does not read the folder."""
+_OFF: Final = frozenset({"false", "no", "off", "none", "null"})
 _YAML_KEY: Final = re.compile(r"""^["']?([\w-]+)["']?\s*:[ \t]*["']?([^\s"'#]*)""", re.MULTILINE)
 
 
@@ -110,18 +112,22 @@ def _options(arguments: Sequence[str]) -> dict[str, list[str]]:
         except OSError as error:
             raise BadInputError(f"the engine's --config {file}: {reason(error)}") from None
         stored = {name.replace("_", "-"): [value] if value else [] for name, value in entries}
-        _check({name: values for name, values in stored.items() if values != ["false"]}, f" in {file}")
+        _check(stored, f" in {file}")
         given = stored | given
-    _check({name: values for name, values in given.items() if values != ["false"]}, "")
+    _check(given, "")
     return given
 
 
 def _check(given: dict[str, list[str]], where: str) -> None:
     for name, values in given.items():
+        if len(values) == 1 and values[0].lower() in _OFF and (values == ["false"] or name in REFUSED):
+            continue
         why = _CONFLICTS.get(name, "")
         if name == "load-format" and not _OTHER_SOURCES.isdisjoint(map(str.lower, values)):
             why = "the engine must load the version's own files"
         elif name == "nnodes" and values != ["1"]:
             why = _HOSTS
+        elif "-" in name and (option := next((each for each in REFUSED if each.startswith(name)), "")):  # or cut short
+            why = f"leave it out: --{option} {REFUSED[option]}"
         if why:
             raise BadInputError(f"the engine's option --{name}{where} cannot be used", remedy=why)

@@ -15,6 +15,7 @@ import aiohttp
 import msgspec
 
 from ...engines.plugin_protocol import Command, Describe, Reply
+from ...engines.refused_options import refusal
 from ...errors import DaemonError, Exit, UnreachableError
 from ..errors import InvalidRequestError
 from ..response_stamp import Members
@@ -297,11 +298,11 @@ class HttpEngine:
             except EngineRefusedError as error:
                 if not error.unauthorized:
                     raise
-                refusal = error
+                refused = error
             else:
                 self._accepted[path] = key
                 return answer
-        raise EngineRefusedError(f"{refusal}; {self.key_hint}", refusal.status)
+        raise EngineRefusedError(f"{refused}; {self.key_hint}", refused.status)
 
     async def optional_table(self, method: str, path: str, body: object = None) -> dict[str, Any]:
         """Like `table`, but return {} if this engine does not support the call."""
@@ -370,6 +371,15 @@ class HttpEngine:
 class PluginEngine(HttpEngine, ABC):
     """Base class of the drivers whose engines may have the plugin."""
 
+    def __init__(self, url: str, *, load_timeout_s: float, keys: tuple[str, ...] = (), model: bool = True) -> None:
+        """Without `model`, the gateway updates only adapters, and no option of the engine is refused."""
+        super().__init__(url, load_timeout_s=load_timeout_s, keys=keys)
+        self._updates_model = model
+
+    async def _settings(self) -> Mapping[str, Any]:
+        """Return the start-up settings that the engine reveals."""
+        return {}
+
     @abstractmethod
     async def call_plugin(self, command: Command) -> list[Reply]:
         """Run a command on every worker. Raises EngineAnswerError if one of them fails."""
@@ -394,6 +404,8 @@ class PluginEngine(HttpEngine, ABC):
 
     async def _probe(self) -> tuple[str, list[Reply]]:
         self._has_plugin, workers = None, []
+        if self._updates_model and (problem := refusal((await self._settings()).get)):
+            raise EngineError(problem, remedy="restart it without that option")
         if not (problem := await self._plugin_problem()):
             try:
                 workers = await self.call_plugin(Describe())

@@ -6,7 +6,7 @@ import contextlib
 import re
 import uuid
 from collections.abc import Mapping
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 
@@ -103,9 +103,12 @@ class SglangEngine(PluginEngine):
 
     async def base_model(self) -> str:
         """Read the launch arguments, and remember the served model name from them."""
-        arguments = await self.optional_table("GET", "/server_info")
+        arguments = await self._settings()
         self._served_name = str(arguments.get("served_model_name") or "")
         return str(arguments.get("model_path") or "")
+
+    async def _settings(self) -> Mapping[str, Any]:
+        return await self.optional_table("GET", "/server_info")
 
     async def call_plugin(self, command: Command) -> list[Reply]:
         """Send the command through /weights_checker; see `sglang_plugin`."""

@@ -76,6 +76,8 @@ class VllmEngine(PluginEngine):
                 body["load_inplace"] = True  # a gateway before this one had loaded it
                 await self.call("POST", "/v1/load_lora_adapter", body, timeout_s=self._load_timeout_s)
             return
+        if self._has_plugin is None:  # a connection has failed, and a reload must not pass the plugin's checks by
+            await self.probe_plugin()
         if self._has_plugin:
             await self.call_plugin(Reload(load.path))
         else:
@@ -169,7 +171,7 @@ class VllmEngine(PluginEngine):
         replica = (await self.optional_table("GET", "/get_world_size?include_dp=false")).get("world_size")
         if world == replica or not isinstance(replica, int):
             return world
-        parallel = (await self._config()).get("parallel_config") or {}
+        parallel = await self._parallel_config()
         if not (parallel.get("data_parallel_external_lb") or parallel.get("data_parallel_hybrid_lb")):
             return world
         if parallel.get("is_moe_model") is not False:  # its ranks compute each other's tokens, and pause only together
@@ -180,9 +182,14 @@ class VllmEngine(PluginEngine):
             )
         return replica * (parallel.get("data_parallel_size_local") or 1)
 
-    async def _config(self) -> dict[str, Any]:
+    async def _settings(self) -> Mapping[str, Any]:
+        """Spare a single rank the call, whose first answer takes seconds. It has nowhere to move experts to."""
+        world = (await self.optional_table("GET", "/get_world_size")).get("world_size")
+        return {} if world == 1 else await self._parallel_config()
+
+    async def _parallel_config(self) -> dict[str, Any]:
         config = (await self.optional_table("GET", "/server_info?config_format=json")).get("vllm_config")
-        return config if isinstance(config, dict) else {}
+        return (config.get("parallel_config") or {}) if isinstance(config, dict) else {}
 
     async def call_plugin(self, command: Command) -> list[Reply]:
         """Send the command through /collective_rpc."""

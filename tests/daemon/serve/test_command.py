@@ -171,6 +171,11 @@ async def test_an_engine_that_can_never_start_ends_the_command(head, root, besid
         (["--", "--admin-api-key", "k"], "serve generates this key"),
         (["--", "--load-format", "dummy"], "must load the version's own files"),
         (["--", "--nnodes", "2"], "one host"),
+        (["--", "-ep", "--enable_eplb"], "--enable-eplb moves experts"),
+        (["--", "--enable-elastic"], "--enable-elastic-ep moves experts"),
+        (["--", "--elastic-ep-backend=nixl"], "--elastic-ep-backend moves experts"),
+        (["--", "--kt-weight-path", "/experts"], "no update reaches"),
+        (["--", "--config", "experts.yaml"], "--enable-eplb in experts.yaml"),
         (["--", "--config", "engine.yaml"], "--load-format in engine.yaml"),
         (["--base", "/no/such/folder"], "neither a folder nor"),
         (["--engine-env", "/no/such/env"], "there is no program /no/such/env/bin/vllm"),
@@ -181,6 +186,7 @@ async def test_an_engine_that_can_never_start_ends_the_command(head, root, besid
 def test_bad_input_is_refused_before_the_token_is_spent(root, common, monkeypatch, more, said):
     monkeypatch.chdir(root)
     (root / "engine.yaml").write_text("headless: false\nload_format: 'dummy'  # fast\n")
+    (root / "experts.yaml").write_text("enable-elastic-ep: False\nelastic-ep-backend: none\nenable-eplb: true\n")
     line = ["serve", *map(str, common), "--join", "unread", "--site", "b", "--engine", "vllm", *more]
     result = CliRunner().invoke(main, line)
     assert (result.exit_code, said in result.output) == (Exit.BAD_INPUT, True), result.output

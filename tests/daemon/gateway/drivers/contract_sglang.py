@@ -12,6 +12,8 @@ LOGPROB = "-0.12345678901234567"
 
 class ContractSglang(ContractEngine):
     kind = "sglang"
+    options = None
+    """More start-up settings."""
     adapters_listed = True
     retracted = False
     ends_with_connection = False  # it looks for that now and then; /abort_request is what is sure
@@ -44,7 +46,9 @@ class ContractSglang(ContractEngine):
         return any(word in path for word in ("_generation", "weight", "lora", "abort", "flush"))
 
     async def server_info(self, _request: web.Request) -> web.StreamResponse:
-        return web.json_response({"model_path": str(self.model), "served_model_name": "model", "tp_size": 1})
+        return web.json_response(
+            {"model_path": str(self.model), "served_model_name": "model", "tp_size": 1} | (self.options or {})
+        )
 
     async def loads(self, _request: web.Request) -> web.StreamResponse:
         return web.json_response({"loads": [{"num_running_reqs": len(self.running), "num_waiting_reqs": 0}]})

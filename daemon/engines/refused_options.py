@@ -1,0 +1,27 @@
+"""List the options of vLLM and SGLang under which an update would leave other weights than the version's.
+
+The plugin, the gateway's drivers and `serve` all refuse them, each as soon as it can see them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+_MOVES: Final = "moves experts while the engine runs, so an update could write them to the wrong slots"
+REFUSED: Final = {
+    # vLLM's loader follows the initial expert map. SGLang's follows the current one for some checkpoint layouts only.
+    "enable-elastic-ep": _MOVES,
+    "elastic-ep-backend": _MOVES,
+    "enable-eplb": _MOVES,
+    "kt-weight-path": "loads experts from another folder, which no update reaches",
+}
+"""What each option does. Those that need another come first."""
+
+
+def refusal(setting: Callable[[str], object]) -> str:
+    """Return why an engine cannot be updated, or "". `setting` gives a value by its name, such as `enable_eplb`."""
+    for option, effect in REFUSED.items():
+        if setting(option.replace("-", "_")):
+            return f"the engine was started with --{option}, which {effect}"
+    return ""
