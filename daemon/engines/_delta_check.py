@@ -10,20 +10,24 @@ from __future__ import annotations
 import contextlib
 import logging
 import os
+import re
 import tempfile
 from collections.abc import Collection, Iterator
 from pathlib import Path
+from typing import Final
 
 import msgspec
 import torch
 from blake3 import blake3
 
-from ._module_state import held_tensors
+from ._module_state import reachable_tensors
 from ._slices import aside, breathe
 from .parameter_patcher import WeightMap
-from .placement import model_tensors, pattern
+from .placement import model_tensors, pattern, storage_id
 
 _log = logging.getLogger(__name__)
+_CODE: Final = blake3(b"".join(map(Path.read_bytes, sorted(Path(__file__).parent.glob("*.py"))))).hexdigest()
+"""Read at import, because an upgrade replaces the files under a running engine."""
 
 
 class _Findings(msgspec.Struct):
@@ -33,13 +37,27 @@ class _Findings(msgspec.Struct):
     """Modules that a delta left different."""
     reloaded: set[str] = set()
     """Modules whose weights are reloaded, so that those in `stale` follow."""
+    derived: set[tuple[str, str]] = set()
+    """The derived tensors that were there when a comparison passed."""
+
+
+def derived_tensors(model: torch.nn.Module, weights: WeightMap) -> set[tuple[str, str]]:
+    """Return the module and path of each tensor that the checkpoint does not feed, without a cache's changing keys."""
+    parameters, found = model_tensors(model), set()
+    fed = {storage_id(parameters[name]) for name in parameters.keys() & weights.trace.sources.keys()}
+    for key, tensor in reachable_tensors(model):
+        breathe()
+        if tensor.numel() > 1 and storage_id(tensor) not in fed:
+            found.add((key.module, re.sub(r"\d+", "", key.attribute)))
+    return found
 
 
 class DeltaCheck:
     """One rank's findings for one checkpoint layout. They are kept on disk if the engine has an `identity`."""
 
-    def __init__(self, model: torch.nn.Module, weights: WeightMap, identity: str) -> None:
-        self._weights = weights
+    def __init__(self, model: torch.nn.Module, weights: WeightMap, identity: str, warm: set[tuple[str, str]]) -> None:
+        """`warm` are the derived tensors before the first reload, which may drop those that a forward pass makes."""
+        self._model, self._weights, self._warm = model, weights, warm
         with aside():
             self._file = _cache_file(model, weights, identity) if identity else None
         self._findings = _Findings()
@@ -47,18 +65,15 @@ class DeltaCheck:
             with contextlib.suppress(OSError, msgspec.DecodeError):  # the comparison then runs again
                 self._findings = msgspec.json.decode(self._file.read_bytes(), type=_Findings)
         weights.always_reload(self._findings.reloaded)
-        # Vectors such as norms change rarely, so each kind could cost another comparison. It is only worth it where
-        # their own module, or one above it, holds a tensor that the checkpoint does not feed.
-        deriving = {
-            key.module
-            for key, tensor in held_tensors(model, 1).items()
-            if tensor.numel() > 1 and ".".join(filter(None, key)) not in weights.trace.sources
-        }
         self._kinds = dict.fromkeys(weights.trace.opaque, "repacked")
+        self._vectors: dict[str, list[str]] = {}
+        """The parameters of each tensor that is no matrix."""
         for each in weights.trace.placements:
             breathe()
-            risky = len(each.axes) > 1 or not deriving.isdisjoint(_enclosing(each.parameter))
-            self._kinds[each.tensor] = pattern(each.tensor) if risky else ""
+            if len(each.axes) > 1:
+                self._kinds[each.tensor] = pattern(each.tensor)
+            else:
+                self._vectors.setdefault(each.tensor, []).append(each.parameter)
 
     @property
     def stale(self) -> list[str]:
@@ -67,11 +82,23 @@ class DeltaCheck:
 
     def uncompared(self, tensors: Collection[str], *, reload: bool) -> set[str]:
         """Return the kinds of change in a delta that no comparison has covered. The first delta always has one."""
+        # Vectors such as norms change rarely, so each kind could cost another comparison. It is only worth it where
+        # their own module, or one above it, may derive a tensor.
+        deriving = {module for module, _ in self._warm | self._findings.derived}
         kinds = {"", *(self._kinds.get(name, "") for name in tensors)}
-        return {f"{'reload' if reload else 'patch'} {kind}" for kind in kinds} - self._findings.compared
+        for name in self._vectors.keys() & tensors:
+            if any(not deriving.isdisjoint(_enclosing(parameter)) for parameter in self._vectors[name]):
+                kinds.add(pattern(name))
+        kinds = {f"{'reload' if reload else 'patch'} {kind}" for kind in kinds}
+        return kinds - self._findings.compared or (kinds if self.has_new_caches() else set())
 
-    def record(self, kinds: Collection[str], differing: Collection[str]) -> None:
-        """Record a comparison, given the modules that differed."""
+    def has_new_caches(self) -> bool:
+        """Return whether requests have filled caches that were empty in every comparison. Usually none was empty."""
+        unseen = self._warm - self._findings.derived
+        return bool(unseen and unseen & derived_tensors(self._model, self._weights))
+
+    def record(self, kinds: Collection[str], differing: Collection[str], derived: set[tuple[str, str]]) -> None:
+        """Record a comparison, given the modules that differed and the derived tensors before the delta."""
         if differing:
             _log.warning("patchswarm: a delta left %s different from a full reload", ", ".join(sorted(differing)[:5]))
             patched = {
@@ -81,13 +108,17 @@ class DeltaCheck:
                 for module in _enclosing(each.parameter)
             }
             self._findings.compared.clear()
+            self._findings.derived.clear()
             self._findings.stale.update(differing)
             self._findings.reloaded |= {
                 next((module for module in _enclosing(f"{name}.") if module in patched), "") for name in differing
             }
             self._weights.always_reload(self._findings.reloaded)
         else:
+            if (derived & self._warm) - self._findings.derived:
+                self._findings.compared.clear()
             self._findings.compared.update(kinds)
+            self._findings.derived |= derived
         if self._file:
             self._save(self._file)
 
@@ -110,9 +141,7 @@ def _enclosing(parameter: str) -> Iterator[str]:
 
 def _cache_file(model: torch.nn.Module, weights: WeightMap, identity: str) -> Path:
     """Name the file by the engine, this plugin's code, the model's structure and what the loaders do on this rank."""
-    digest = blake3(f"{identity} {torch.__version__}".encode())
-    for source in sorted(Path(__file__).parent.glob("*.py")):
-        digest.update(source.read_bytes())
+    digest = blake3(f"{identity} {torch.__version__} {_CODE}".encode())
     for name, module in model.named_modules():
         digest.update(f"{name} {type(module)} {type(getattr(module, 'quant_method', None))}".encode())
     for name, tensor in model_tensors(model).items():

@@ -19,7 +19,7 @@ import torch
 from ._checkpoint import MappedCheckpoint
 from ._slices import SLICE_S, Job
 from .placement import model_tensors, storage_id, trace
-from .plugin_protocol import Command, Continue, Describe, Inspect, Loaded, Reload, Reply
+from .plugin_protocol import Command, Commit, Continue, Describe, Inspect, Loaded, Reload, Reply
 from .tensor_names import model_folder
 from .worker import Worker
 
@@ -109,6 +109,8 @@ class Drafts:
                 return draft.worker.handle(msgspec.json.encode(command).decode())
         except Exception as error:  # the engine must survive whatever a loader raises
             _log.exception("patchswarm: command failed")
+            if isinstance(command, Reload | Loaded | Commit):  # the target goes on without it
+                draft.worker.forget()
             return Reply(error=f"{type(error).__name__}: {error}"[:500])
 
 

@@ -7,66 +7,39 @@ import functools
 import itertools
 import operator
 from collections.abc import Iterator
-from types import FunctionType, ModuleType
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 import numpy as np
 import torch
 
 from .placement import Indices, extent
+from .tensor_search import Key, attributes, has_data, search
 
 _WORDS: Final = 1 << 20
-_HELPER_DEPTH: Final = 3
+_HELPER_DEPTH: Final = 8
 """Kernels keep tensors in helper objects, as in `quant_method.moe_kernel.fused_experts`."""
-
-
-class Key(NamedTuple):
-    """Where a tensor is held: a module's name, and the attribute's path inside it."""
-
-    module: str
-    attribute: str
 
 
 def held_tensors(model: torch.nn.Module, depth: int = 0) -> dict[Key, torch.Tensor]:
     """Return parameters, buffers and tensor attributes, through `depth` levels of containers and helper objects."""
-    return {
-        Key(name, path): tensor
-        for name, module in model.named_modules()
-        for path, tensor in _tensors(_members(module), depth)
-    }
+    found: dict[Key, torch.Tensor] = {}
+    for key, tensor in search(model, depth):
+        found[key._replace(attribute=f"{key.attribute}{len(found)}") if key in found else key] = tensor
+    return found
 
 
-def _members(module: torch.nn.Module) -> dict[str, Any]:
-    members = dict(vars(module))
-    tensors: dict[str, Any] = members.pop("_parameters") | members.pop("_buffers")
-    return members | tensors
-
-
-def _tensors(members: dict[Any, Any], depth: int) -> Iterator[tuple[str, torch.Tensor]]:
-    for name, value in members.items():
-        if "kv_cache" in str(name):  # it belongs to requests, and fills most of the device
-            continue
-        if isinstance(value, torch.Tensor):
-            if _has_data(value):
-                yield str(name), value
-        elif depth and not isinstance(value, torch.nn.Module | type | ModuleType | FunctionType):
-            inner = dict(enumerate(value)) if isinstance(value, list | tuple) else value
-            inner = inner if isinstance(inner, dict) else getattr(inner, "__dict__", {})
-            yield from ((f"{name}.{path}", tensor) for path, tensor in _tensors(inner, depth - 1))
-
-
-def _has_data(tensor: torch.Tensor) -> bool:
-    with contextlib.suppress(RuntimeError, ValueError):  # quantized subclasses and lazy parameters have no storage
-        return bool(tensor.numel() and tensor.data_ptr())
-    return False
+def reachable_tensors(model: torch.nn.Module) -> Iterator[tuple[Key, torch.Tensor]]:
+    """Yield every tensor that the delta check compares. Keys can repeat."""
+    return search(model, _HELPER_DEPTH, shared=True)
 
 
 def fingerprints(model: torch.nn.Module) -> dict[Key, int]:
-    """Return a checksum of every held tensor's bytes, computed on the tensor's device in bounded memory."""
-    views, sums = {}, {}
+    """Return a checksum of every reachable tensor's bytes, computed on the tensor's device in bounded memory."""
+    views, sums = [], {}
     with torch.no_grad():
-        for key, tensor in held_tensors(model, _HELPER_DEPTH).items():
-            views[key] = view = tensor.device, tensor.data_ptr(), tensor.dtype, tensor.shape, tensor.stride()
+        for key, tensor in reachable_tensors(model):
+            view = tensor.device, tensor.data_ptr(), tensor.dtype, tensor.shape, tensor.stride()
+            views.append((key, view))
             if view not in sums:
                 sums[view] = _checksum(tensor.data)
     known: dict[tuple[Any, ...], int] = {}
@@ -74,7 +47,10 @@ def fingerprints(model: torch.nn.Module) -> dict[Key, int]:
         here = [view for view in sums if view[0] == device]
         numbers = iter(torch.cat([sums[view] for view in here]).tolist())
         known |= {view: hash(tuple(itertools.islice(numbers, len(sums[view])))) for view in here}
-    return {key: known[view] for key, view in views.items()}
+    totals: dict[Key, int] = {}
+    for key, view in views:  # a sum does not depend on the order of a set
+        totals[key] = totals.get(key, 0) + known[view]
+    return totals
 
 
 def _checksum(tensor: torch.Tensor) -> torch.Tensor:
@@ -103,9 +79,8 @@ class Addresses:
     """Where the tensors that a model's modules hold are. Making this costs Python per tensor, and using it does not."""
 
     def __init__(self, model: torch.nn.Module) -> None:
-        self._places = [
-            (module, name, tensor) for module in model.modules() for name, tensor in _tensors(_members(module), 0)
-        ]
+        modules = dict(model.named_modules())
+        self._places = [(modules[key.module], key.attribute, tensor) for key, tensor in search(model, 0)]
         self._tables = [_table(module, name) for module, name, _ in self._places]
         self._names = [name for _, name, _ in self._places]
         self._tensors = [tensor for _, _, tensor in self._places]
@@ -132,13 +107,13 @@ class Addresses:
         others = np.fromiter(map(operator.is_not, map(dict.get, self._tables, self._names), self._tensors), bool)
         for number in np.flatnonzero(others | (_addresses(self._tensors) != self._addresses)).tolist():
             module, name, _ = self._places[number]
-            if isinstance(new := _members(module).get(name), torch.Tensor) and _has_data(new):
+            if isinstance(new := attributes(module).get(name), torch.Tensor) and has_data(new):
                 yield number, new
 
 
 def _table(module: torch.nn.Module, name: str) -> dict[str, Any]:
     members = vars(module)
-    return next(table for table in (members["_buffers"], members["_parameters"], members) if name in table)
+    return next((table for table in (members["_buffers"], members["_parameters"]) if name in table), members)
 
 
 def _addresses(tensors: list[torch.Tensor]) -> Indices:

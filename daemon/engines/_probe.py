@@ -19,11 +19,12 @@ from typing import Any, Final, NamedTuple
 import numpy as np
 import torch
 
-from ._module_state import Key, held_tensors
+from ._module_state import held_tensors
 from ._rearrangement import IrregularError, Rearrangement
 from ._repacker import Repacker, like, process_copy
 from ._slices import breathe
 from .placement import Axis, Field, Indices, Placement, as_integers, encode, extent, storage_id, tensor_format
+from .tensor_search import Key
 
 _log = logging.getLogger(__name__)
 _BASE: Final = 14

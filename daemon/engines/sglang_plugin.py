@@ -32,6 +32,8 @@ def register() -> None:
     HookRegistry.register(f"{_MANAGER}.check_weights", _handle, HookType.AROUND)
     HookRegistry.register(f"{_MANAGER}.update_weights_from_disk", _check_reload, HookType.AROUND)
     HookRegistry.register(f"{_MANAGER}.release_memory_occupation", _note_release, HookType.AROUND)
+    for name in ("begin_weight_update", "end_weight_update", "update_weights_from_ipc"):
+        HookRegistry.register(f"{_MANAGER}.{name}", _forget, HookType.BEFORE)
     HookRegistry.register(_LOAD, _guard_loader, HookType.AROUND)
     HookRegistry.register("sglang.srt.model_loader.loader._initialize_model", _record_parameters, HookType.AROUND)
     HookRegistry.register(f"{_SCHEDULER}.process_input_requests", _poll_stages, HookType.BEFORE)
@@ -48,6 +50,8 @@ def _record_parameters(original: Callable[..., Any], *args: Any, **kwargs: Any) 
 
 def _handle(original: Callable[..., Any], manager: Any, request: Any) -> Any:
     if request.action != METHOD:
+        if request.action == "reset_tensors":
+            _forget(manager)
         return original(manager, request)
     from sglang.srt.managers.io_struct import CheckWeightsReqOutput
 
@@ -71,6 +75,7 @@ def _handle(original: Callable[..., Any], manager: Any, request: Any) -> Any:
 def _check_reload(original: Callable[..., Any], manager: Any, request: Any) -> Any:
     """Check a full reload on every rank, once a gateway has spoken to the plugin."""
     if not hasattr(manager.tp_worker, "patchswarm_spoken") or manager.offload_tags:
+        _forget(manager)
         return original(manager, request)
     from sglang.srt.managers.io_struct import UpdateWeightFromDiskReqOutput
 
@@ -91,9 +96,15 @@ def _check_reload(original: Callable[..., Any], manager: Any, request: Any) -> A
 def _note_release(original: Callable[..., Any], manager: Any, request: Any) -> Any:
     """Forget the version when the weights' memory is released. It comes back with arbitrary contents."""
     reply = original(manager, request)
-    if "weights" in manager.offload_tags and hasattr(manager.tp_worker, "patchswarm_worker"):
-        manager.tp_worker.patchswarm_worker.forget(discarded=True)
+    if "weights" in manager.offload_tags:
+        _forget(manager)
     return reply
+
+
+def _forget(manager: Any, *_: Any, **__: Any) -> None:
+    """Note that the weights change in a way that the plugin does not check."""
+    if hasattr(manager.tp_worker, "patchswarm_worker"):
+        manager.tp_worker.patchswarm_worker.forget(discarded=True)
 
 
 def _answer(manager: Any, request: Any, reply: Reply, output: Callable[[list[Reply]], Any]) -> Any:

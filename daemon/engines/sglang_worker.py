@@ -18,6 +18,7 @@ from ._drafts import Draft, Drafts
 from ._module_state import addresses, fixed_addresses
 from ._sglang_reload import SglangRepacker
 from .plugin_protocol import Reload, Reply
+from .refused_options import refusal
 from .worker import UpdateRefusedError, Worker
 
 _log = logging.getLogger(__name__)
@@ -46,10 +47,8 @@ class SglangWorker(Worker):
         self._scheduler = manager.scheduler
         self._updater = runner.weight_updater
         self.text_only = not runner.model_config.is_multimodal
-        if getattr(runner, "eplb_manager", None) is not None:
-            self.unsupported = "expert load balancing moves weights between ranks"
-        else:
-            self.unsupported = self._updater.load_rejection("a delta update") or ""
+        self.refusal = "" if draft else refusal(lambda name: getattr(arguments, name, None))
+        self.unsupported = self._updater.load_rejection("a delta update") or ""
 
     def handle(self, message: str) -> Reply:
         """Run a command after any overlapped forward pass has finished."""

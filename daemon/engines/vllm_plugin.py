@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterable
+import functools
+from collections.abc import Collection, Iterable
 from typing import Any, Final
 
 import msgspec
@@ -12,6 +13,8 @@ from .plugin_protocol import METHOD, Reply
 
 BACKEND: Final = "patchswarm"
 """The backend's name in vLLM's --weight-transfer-config."""
+_WRITING: Final = ("reload_weights", "reset_weights", "start_weight_update", "update_weights")
+"""A worker's calls that change its weights. The plugin's own reloads do not go through the wrapper."""
 
 
 def register() -> None:
@@ -22,6 +25,8 @@ def register() -> None:
         # The wrapper forwards these calls to its worker, unless it defines them itself.
         for name, method in {METHOD: _handle, "sleep": _sleep, "discard": _discard, "wake_up": _wake_up}.items():
             setattr(WorkerWrapperBase, name, method)
+        for name in _WRITING:
+            setattr(WorkerWrapperBase, name, functools.partialmethod(_write, name))
     with contextlib.suppress(ImportError):
         from vllm.v1.engine.core_client import DPLBAsyncMPClient
 
@@ -64,6 +69,11 @@ def _handle(wrapper: Any, message: str) -> Any:
     return msgspec.to_builtins(wrapper.patchswarm_worker.handle(message))
 
 
+def _write(wrapper: Any, method: str, /, *args: Any, **kwargs: Any) -> Any:
+    wrapper.patchswarm_discarded = True
+    return getattr(wrapper.worker, method)(*args, **kwargs)
+
+
 def _sleep(wrapper: Any, level: int = 1, **options: Any) -> Any:
     wrapper.patchswarm_released = {"weights", "kv_cache"}
     if level > 1:
@@ -71,8 +81,10 @@ def _sleep(wrapper: Any, level: int = 1, **options: Any) -> Any:
     return wrapper.worker.sleep(level, **options)
 
 
-def _discard(wrapper: Any, tags: Iterable[str]) -> Any:
+def _discard(wrapper: Any, tags: Collection[str]) -> Any:
     vars(wrapper).setdefault("patchswarm_released", set()).update(tags)
+    if "weights" in tags:
+        wrapper.patchswarm_discarded = True
     return wrapper.worker.discard(tags)
 
 

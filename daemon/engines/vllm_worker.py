@@ -21,6 +21,7 @@ from ._drafts import Draft, Drafts
 from ._module_state import Addresses, fixed_addresses
 from ._vllm_reload import VllmRepacker, corrected_reload
 from .plugin_protocol import Reply
+from .refused_options import refusal
 from .worker import Worker
 
 
@@ -40,8 +41,7 @@ class VllmWorker(Worker):
         with contextlib.suppress(AttributeError):  # another release of vLLM then repeats the delta check at each start
             settings = json.dumps([config.compile_factors(), vllm.envs.compile_factors()], sort_keys=True, default=str)
             self.identity = f"vllm {vllm.__version__} {device} {settings}"
-        if worker.parallel_config.enable_eplb:
-            self.unsupported = "expert load balancing moves weights between ranks"
+        self.refusal = refusal(lambda name: getattr(worker.parallel_config, name, None))
 
     def handle(self, message: str) -> Reply:
         """Run a command with vLLM's configuration set, as its loaders expect."""

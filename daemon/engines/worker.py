@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import logging
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import partial
@@ -20,7 +20,7 @@ from ..client.connection import DaemonAddress
 from ..client.delta import Delta
 from ._checkpoint import MappedCheckpoint
 from ._comparison import Comparison
-from ._delta_check import DeltaCheck
+from ._delta_check import DeltaCheck, derived_tensors
 from ._module_state import fingerprints
 from ._reload_check import Destination, Marks, Origin, destinations
 from ._repacker import Repacker
@@ -54,6 +54,8 @@ class Worker(ABC):
     text_only = False
     unsupported = ""
     """Why this engine configuration cannot take deltas, or ""."""
+    refusal = ""
+    """Why it cannot take any update, or ""."""
     asleep = False
     """Whether the engine has released its memory."""
     identity = ""
@@ -71,6 +73,8 @@ class Worker(ABC):
         self._map: WeightMap | None = None
         self._check: DeltaCheck | None = None
         self._inspected: WeightMap | None = None
+        self._warm: set[tuple[str, str]] = set()
+        """The derived tensors when the layout was traced. The engine's warm-up has filled its caches by then."""
         self._staging: tuple[Stage, Future[_Staged]] | None = None
         self._job: Job[Reply] | None = None
         self._spent: _Staged | None = None
@@ -109,7 +113,7 @@ class Worker(ABC):
         return refresh
 
     def forget(self, *, discarded: bool = False) -> None:
-        """Note that the weights are no longer a known version. `discarded`: their memory was released."""
+        """Note that the weights are no longer a known version. `discarded`: they were released or overwritten."""
         self._abandon()
         self._manifest, self._staging = "", None
         if discarded:
@@ -165,6 +169,8 @@ class Worker(ABC):
         self._spent = None
         if self.asleep and not isinstance(command, Describe):
             raise UpdateRefusedError("the engine is asleep")
+        if self.refusal and not isinstance(command, Describe):  # a gateway would go on without a silent plugin
+            raise UpdateRefusedError(f"{self.refusal}; restart it without that option")
         if not isinstance(command, Describe | Continue):
             self._abandon()
         match command:
@@ -175,8 +181,8 @@ class Worker(ABC):
             case Inspect(path):
                 return self._start(partial(self._report, path), sliced=command.sliced)
             case Reload(path):
-                self._inspect(self.open(path))
                 self.forget()
+                self._inspect(self.open(path))
                 with self.changing(), self.reloading(path):
                     self.reload(path, None)
             case Loaded():
@@ -223,7 +229,8 @@ class Worker(ABC):
 
     def _inspect(self, checkpoint: Checkpoint) -> WeightMap:
         if self._inspected is None or not self._inspected.fits(checkpoint):
-            self._inspected = WeightMap(self.model, checkpoint, self.repacker)
+            weights = WeightMap(self.model, checkpoint, self.repacker)
+            self._warm, self._inspected = derived_tensors(self.model, weights), weights
         found = self._inspected.trace
         if checkpoint and not (found.placements or found.opaque):
             raise UpdateRefusedError(f"the model loads none of these tensors, such as {next(iter(checkpoint))!r}")
@@ -246,7 +253,7 @@ class Worker(ABC):
     def _calibrate(
         self, weights: WeightMap, checkpoint: Checkpoint, manifest: str, then: Callable[[], None], *, sliced: bool
     ) -> Reply:
-        """Calibrate after a full load, and hold `manifest` unless that fails.
+        """Calibrate after a full load, and hold `manifest` unless that fails or is abandoned.
 
         With a mismatch in a first sample, the engine stays paused to the end: only the calibration can tell a failed
         load from a requantized layer.
@@ -256,13 +263,13 @@ class Worker(ABC):
             try:
                 if failed := weights.calibrate(checkpoint):
                     raise UpdateRefusedError(f"tensor {failed[0]!r} differs from the checkpoint after a full reload")  # noqa: TRY301
-                self._check = self._check or DeltaCheck(self.model, weights, self.identity)
+                self._check = self._check or DeltaCheck(self.model, weights, self.identity, self._warm)
                 then()
-            except Exception:
+                with aside():
+                    weights.compile()
+            except BaseException:
                 self._manifest = ""
                 raise
-            with aside():
-                weights.compile()
             self._manifest, self._calibrated = manifest, True
             return self._describe()
 
@@ -291,8 +298,6 @@ class Worker(ABC):
             raise UpdateRefusedError(self.unsupported)
         if self._map is None or self._check is None or self._manifest != command.start_manifest:
             raise UpdateRefusedError(f"the worker does not hold version {command.start}")
-        if not self._calibrated:
-            raise UpdateRefusedError("the calibration after the last full reload was interrupted")
         if not self._map.direct:
             raise UpdateRefusedError("the engine holds no tensor as the checkpoint stores it")
         if self._staging is None or self._staging[0] != command:
@@ -309,58 +314,67 @@ class Worker(ABC):
             raise UpdateRefusedError("this delta is not staged")
         staged, path = staging[1].result(), staging[0].path
         self._manifest = ""
+        if not command.check:
+            self._apply(self._map, staged, path, reload=command.reload)
+            if not staged.uncompared and self._check.has_new_caches():
+                raise UpdateRefusedError("since the delta was staged, the engine has cached tensors that it may miss")
+            self._manifest, self._spent = command.manifest, None if command.reload else staged
+            return self._describe()
+        try:
+            derived = derived_tensors(self.model, self._map)
+            self._apply(self._map, staged, path, reload=command.reload)
+            # A wrong delta, base or file would differ from the reload too, and be remembered as a stale module.
+            _refuse(Comparison("").advance(self._map, self.open(path), sliced=False).mismatched)
+            patched = fingerprints(self.model)
+        finally:  # also after a failure, because the other ranks reload, and loaders may use collectives
+            with self.changing(), self.reloading(path, None, staged.changed - self._map.direct.keys()):
+                self.reload(path, None)
+        differing = {key.module for key, _ in patched.items() ^ fingerprints(self.model).items()}
+        record = partial(self._check.record, staged.uncompared, differing, derived)
+        return self._calibrate(self._map, self.open(path), command.manifest, record, sliced=command.sliced)
+
+    def _apply(self, weights: WeightMap, staged: _Staged, path: str, *, reload: bool) -> None:
         with torch.inference_mode():
             for elements in staged.writes:
                 elements.write()
         sample = staged.sample
-        if command.reload:
+        if reload:
             with self.changing(), self.reloading(path, staged.reloaded, staged.changed):
                 self.reload(path, staged.reloaded)
-            sample = self._map.sample(self.open(path))  # a reload may move parameters
+            sample = weights.sample(self.open(path))  # a reload may move parameters
         else:
             staged.refresh()
-            self._spent = None if command.check else staged
-        wrong = _first_mismatch(sample)
-        if command.check:  # before any refusal, because the other ranks reload too
-            patched = fingerprints(self.model)
-            with self.changing(), self.reloading(path, None, staged.changed - self._map.direct.keys()):
-                self.reload(path, None)
-            if not wrong:
-                differing = {key.module for key, _ in patched.items() ^ fingerprints(self.model).items()}
-                record = partial(self._check.record, staged.uncompared, differing)
-                return self._calibrate(self._map, self.open(path), command.manifest, record, sliced=command.sliced)
-        if wrong:
-            raise UpdateRefusedError(f"tensor {wrong!r} differs from the checkpoint after the delta")
-        self._manifest = command.manifest
-        return self._describe()
+        _refuse(map(Elements.mismatch, sample))
 
     def _compare(self, comparison: Comparison, path: str, *, sliced: bool) -> Reply:
         if self._map is None or not self._calibrated:
             raise UpdateRefusedError("the gateway has not loaded a version into this worker")
         reply = comparison.advance(self._map, self.open(path), sliced=sliced)
-        if reply.mismatched:
-            self._manifest = ""
+        if reply.mismatched:  # a staged delta would build on these weights, and the rest of the pass would look clean
+            self.forget()
+            self._comparison = Comparison("")
         return reply
 
 
 def _looks_loaded(weights: WeightMap, checkpoint: Checkpoint) -> bool:
     try:
-        return _first_mismatch(weights.sample(checkpoint)) is None
+        return all(map(Elements.match, weights.sample(checkpoint)))
     except ValueError:  # the reload gave a parameter another layout
         return False
 
 
-def _first_mismatch(sample: list[Elements]) -> str | None:
-    return next(filter(None, map(Elements.mismatch, sample)), None)
+def _refuse(mismatches: Iterable[str | None]) -> None:
+    if wrong := next(filter(None, mismatches), None):
+        raise UpdateRefusedError(f"tensor {wrong!r} differs from the checkpoint after the delta")
 
 
 def _fetch(command: Stage) -> Delta:
     daemon = DaemonAddress(find_daemon(hint=command.socket), "")
     if not command.path:  # on the other hosts of a large engine, nothing else has waited for it
-        ready = calls.next_delta(command.stream, command.start, command.end, _DELTA_WAIT_S)
+        ready = calls.next_delta(command.stream, command.start, command.end, _DELTA_WAIT_S, command.after_doubts)
         with daemon.exchange(ready.method, ready.path, query=ready.query, timeout_s=_DAEMON_TIMEOUT_S) as answer:
             answer.read()
-    call = calls.delta(command.stream, command.start, command.end)
+    call = calls.delta(command.stream, command.start, command.end, command.after_doubts)
     try:
         return fetch_delta(daemon, call, _DAEMON_TIMEOUT_S, command.max_bytes)
     except TooDenseError as error:

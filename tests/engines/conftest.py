@@ -48,6 +48,8 @@ ARGUMENTS = {
     "sglang-noplugin": "",
     "sglang-lora": "--enable-lora --max-lora-rank 8 --lora-target-modules o_proj",
     "sglang-moe": "",
+    "sglang-placed-moe": "--ep-num-redundant-experts 2 "
+    '--init-expert-location {"physical_to_logical_map":[[2,0,3,1,0,3],[1,3,3,2,0,2]]}',
     "sglang-moe-routing": "--enable-return-routed-experts",
     "sglang-tp2": "--tp-size 2",
     "vllm-requantizing": "",

@@ -11,6 +11,7 @@ from engines.test_contract import generation_requests, result_of
 from real_engines import models
 
 from patchswarm.daemon.engines import sglang_loader
+from patchswarm.daemon.engines.refused_options import REFUSED
 from patchswarm.daemon.gateway.drivers import routes
 
 
@@ -26,7 +27,14 @@ async def sglang_update(rig, body):
 
 
 async def corrupt(rig):
-    """Change the engine's weights without changing its label."""
+    """Change the engine's weights so that neither its label nor the plugin shows it."""
+    call = {"vllm": ("/collective_rpc", {"method": "damage"}), "sglang": ("/weights_checker", {"action": "damage"})}
+    answer = await rig.ask_engine(*call[rig.engine.kind])
+    assert answer.status == 200, answer.body
+
+
+async def overwrite(rig):
+    """Give the engine other weights through its own routes, without changing its label."""
     if rig.engine.kind == "vllm":
         body = {"method": "reload_weights", "kwargs": {"weights_path": str(rig.checkpoints.other)}}
         answer = await rig.ask_engine("/collective_rpc", body)
@@ -122,6 +130,20 @@ class TestPlugin:
         table = routes.VLLM if rig.engine.kind == "vllm" else routes.SGLANG
         assert "/update_weight_version" in paths
         assert [path for path in paths if table.kind(path) is None] == []
+
+    async def test_the_engine_reveals_the_options_that_are_refused(self, rig):
+        info = (await rig.ask_engine("/server_info?config_format=json")).json()
+        settings = info["vllm_config"]["parallel_config"] if rig.engine.kind == "vllm" else info
+        known = {option: settings[name] for option in REFUSED if (name := option.replace("-", "_")) in settings}
+        own = {"vllm": {"enable-elastic-ep": False}, "sglang": {"elastic-ep-backend": None, "kt-weight-path": None}}
+        assert known == own[rig.engine.kind] | {"enable-eplb": False}
+
+    async def test_weights_that_somebody_else_has_loaded_are_replaced(self, rig):
+        before = await rig.output(1)
+        await overwrite(rig)
+        await rig.until(lambda status: len(status.moves) == 2)
+        assert rig.gateway.status.verification.mismatches == 0
+        assert await rig.output(1) == before
 
     async def test_a_delta_onto_wrong_weights_ends_in_a_full_reload(self, rig):
         await corrupt(rig)

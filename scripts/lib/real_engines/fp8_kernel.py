@@ -3,13 +3,15 @@
 Only the multiplication is replaced. vLLM still reads the quantization config, and creates and loads the parameters.
 
 $FP8_TEST_KERNEL adds a habit of GPU kernels. With "requantizing", the weights pass through vLLM's own conversion to
-DeepGEMM's power-of-two scales. With "caching", the kernel copies them at its first call, until the next reload.
+DeepGEMM's power-of-two scales. With "caching", the kernel copies them into a closure at its first call, until
+the next reload.
 """
 
 from __future__ import annotations
 
 import importlib
 import os
+from collections.abc import Callable
 from typing import Any
 
 import torch
@@ -31,14 +33,15 @@ def register() -> None:
 
         def process_weights_after_loading(self, layer: Any) -> None:
             super().process_weights_after_loading(layer)
-            self.copy: torch.Tensor | None = None
+            self.copy: Callable[[], torch.Tensor] | None = None
             if habit == "requantizing":
                 utilities.requant_weight_ue8m0_inplace(layer.weight.data, layer.weight_scale_inv.data)
 
         def apply_block_scaled_mm(self, **operands: torch.Tensor) -> torch.Tensor:
             if habit == "caching" and self.copy is None:
-                self.copy = operands["B"].data.clone()
-            weight = operands["B"] if self.copy is None else self.copy
+                copy = operands["B"].data.clone()
+                self.copy = lambda: copy
+            weight = operands["B"] if self.copy is None else self.copy()
             rows, columns = self.weight_group_shape
             scales = operands["Bs"].repeat_interleave(rows, 0).repeat_interleave(columns, 1)
             return operands["A"].float() @ (weight.float() * scales).T

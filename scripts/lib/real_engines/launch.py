@@ -198,13 +198,11 @@ def _write_entry_points(folder: Path) -> Path:
     info = folder / f"patchswarm-{project['version']}.dist-info"
     info.mkdir(parents=True, exist_ok=True)
     (info / "METADATA").write_text(f"Metadata-Version: 2.1\nName: patchswarm\nVersion: {project['version']}\n")
-    for name in ("mtp_draft", "fp8_kernel", "cpu_parallel", "cpu_routing") if device() == "cpu" else ("mtp_draft",):
+    for name in ("damage", "mtp_draft", *(("fp8_kernel", "cpu_parallel", "cpu_routing") if device() == "cpu" else ())):
         shutil.copy(Path(__file__).with_name(f"{name}.py"), folder)
         project["entry-points"]["vllm.general_plugins"][name] = f"{name}:register"
-    if device() == "cpu":
-        project["entry-points"]["sglang.srt.plugins"] |= {
-            name: f"{name}:register_sglang" for name in ("mtp_draft", "cpu_parallel", "cpu_routing")
-        }
+    for name in ("damage", *(("mtp_draft", "cpu_parallel", "cpu_routing") if device() == "cpu" else ())):
+        project["entry-points"]["sglang.srt.plugins"][name] = f"{name}:register_sglang"
     lines = []
     for group, points in project["entry-points"].items():
         lines += [f"[{group}]", *(f"{name} = {target}" for name, target in points.items())]

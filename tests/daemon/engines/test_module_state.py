@@ -1,12 +1,23 @@
 """Fingerprints see every change of every held tensor, and moved tensors get their addresses back."""
 
-from types import SimpleNamespace
+import collections
+import functools
+import weakref
+from types import MappingProxyType, SimpleNamespace
+from typing import NamedTuple
 
 import pytest
 
 torch = pytest.importorskip("torch")
 
-from patchswarm.daemon.engines._module_state import Addresses, addresses, fingerprints, fixed_addresses  # noqa: E402
+from patchswarm.daemon.engines import tensor_search  # noqa: E402
+from patchswarm.daemon.engines._module_state import (  # noqa: E402
+    Addresses,
+    addresses,
+    fingerprints,
+    fixed_addresses,
+    reachable_tensors,
+)
 from patchswarm.daemon.engines._reload_check import destinations  # noqa: E402
 from patchswarm.daemon.engines.placement import trace  # noqa: E402
 
@@ -77,3 +88,119 @@ def test_a_tensor_whose_loader_cannot_be_traced_is_assigned_to_its_module_by_nam
         f"layers.{index}.mlp": ({f"layers.{index}.mlp.weight"}, {f"language.layers.{index}.mlp.up.weight"})
         for index in (0, 1)
     }
+
+
+class Pair(NamedTuple):
+    scale: int
+    packed: object
+
+
+class Slotted:
+    __slots__ = ("__packed", "unset")
+
+    def __init__(self, tensor):
+        self.__packed = tensor
+
+    def run(self):
+        return self.__packed
+
+
+class Hostile(dict):
+    """A helper whose own code must not run."""
+
+    def __getattr__(self, name):
+        raise AssertionError(name)
+
+    __iter__ = items = values = __len__ = None
+
+
+def having(holder, tensor):
+    holder.packed = tensor
+    return holder
+
+
+def closing(value):
+    return lambda: value
+
+
+def cached(tensor, size):
+    made = [tensor]
+    function = functools.lru_cache(size)(lambda _: made.pop())
+    function(0)
+    return function
+
+
+HOLDERS = {
+    "closure": closing,
+    "nested closure": lambda t: closing(closing(t)),
+    "partial argument": lambda t: functools.partial(torch.mm, t),
+    "partial keyword": lambda t: functools.partial(torch.mm, mat2=t),
+    "bound method": lambda t: Slotted(t).run,
+    "tensor's method": lambda t: t.matmul,
+    "default": lambda t: lambda _x, weight=t: weight,
+    "keyword default": lambda t: lambda *, weight=t: weight,
+    "function attribute": lambda t: having(lambda: None, t),
+    "tensor attribute": lambda t: having(torch.ones(2), t),
+    "module outside the model": lambda t: [having(torch.nn.Module(), t)],
+    "slots": Slotted,
+    "set": lambda t: {t, torch.ones(2)},
+    "frozenset": lambda t: frozenset({Slotted(t), Slotted(torch.ones(2))}),
+    "deque": lambda t: collections.deque([t]),
+    "namedtuple": lambda t: Pair(1, t),
+    "read-only mapping": lambda t: MappingProxyType({(1, 2): t}),
+    "dict subclass": lambda t: Hostile(packed=t),
+    "nested helpers": lambda t: functools.reduce(lambda inner, _: SimpleNamespace(inner=inner), range(8), t),
+    "bounded lru_cache": lambda t: cached(t, 2),
+    "unbounded lru_cache": lambda t: cached(t, None),
+    "cache of a method": lambda t: type("Kernel", (), {"packed": cached(t, 2)})(),
+    "class attribute": lambda t: type("Kernel", (), {"packed": t})(),
+    "weak reference": weakref.ref,
+    "weak proxy": weakref.proxy,
+    "weak values": lambda t: weakref.WeakValueDictionary(packed=t),
+}
+
+
+@pytest.mark.parametrize("holder", HOLDERS)
+def test_a_tensor_is_found_wherever_a_module_keeps_it(holder):
+    model = torch.nn.Sequential(torch.nn.Linear(2, 2), torch.nn.Linear(2, 2))
+    old, same = torch.zeros(3), torch.zeros(3)
+    model[1].kernel = HOLDERS[holder](old)
+    before = fingerprints(model)
+    model[1].kernel = HOLDERS[holder](same)
+    assert fingerprints(model) == before
+    same[2] = 1
+    assert {key.module for key, _ in before.items() ^ fingerprints(model).items()} == {"1"}
+
+
+def test_a_tensor_in_a_forward_hook_is_found():
+    model, bias = torch.nn.Module(), torch.zeros(3)
+    hook = model.register_forward_hook(lambda _module, _inputs, output: output + bias)
+    before = fingerprints(model)
+    bias[0] = 1
+    assert differing(before, model) == {f"_forward_hooks.{hook.id}.bias"}
+
+
+def test_the_search_stays_out_of_kv_caches_and_the_engine():
+    model, cache = torch.nn.Sequential(torch.nn.Module(), torch.nn.Module()), torch.zeros(2, 4)
+    runner = type("Runner", (), {"__module__": "vllm.v1.worker.gpu.model_runner"})
+    keys, token_to_kv_pool, own = cache[0], SimpleNamespace(buffer=torch.ones(2)), torch.ones(2)
+    model[0].attend = lambda: (keys, token_to_kv_pool, own, model, torch)
+    model[0].runner = having(type("Patched", (runner,), {})(), torch.ones(2))
+    model[0].gone = [weakref.proxy(torch.ones(2))]
+    model[1].kv_cache = [cache]
+    assert list(fingerprints(model)) == [("0", "attend.own")]
+
+
+def test_a_shared_table_of_all_tensors_is_searched_once():
+    table = dict.fromkeys(range(150_000), torch.ones(2))
+    table[0] = table
+    model = torch.nn.Sequential(*(having(torch.nn.Module(), table) for _ in range(100)))
+    assert sum(1 for _ in reachable_tensors(model)) == 149_999
+
+
+@pytest.mark.parametrize("limit", ["_MAX_REFERENCES", "_MAX_OBJECTS"])
+def test_a_search_that_reaches_its_limit_has_found_the_nearest_tensors_and_says_so(monkeypatch, caplog, limit):
+    monkeypatch.setattr(tensor_search, limit, 50)
+    model = torch.nn.Sequential(having(torch.nn.Module(), [[torch.ones(2)] for _ in range(99)]), torch.nn.Linear(2, 2))
+    assert list(fingerprints(model)) == [("1", "weight"), ("1", "bias")]
+    assert "the rest is not checked" in caplog.text

@@ -14,7 +14,7 @@ torch = pytest.importorskip("torch")
 from daemon.engines.sharded_model import Model, checkpoint, save  # noqa: E402
 
 from patchswarm.daemon.engines import _sglang_pipeline, sglang_plugin  # noqa: E402
-from patchswarm.daemon.engines.plugin_protocol import METHOD, Inspect, Reply  # noqa: E402
+from patchswarm.daemon.engines.plugin_protocol import METHOD, Describe, Inspect, Loaded, Reply  # noqa: E402
 
 WORKER = "patchswarm.daemon.engines.sglang_worker"
 
@@ -84,6 +84,30 @@ def test_a_reload_that_skips_a_module_fails_and_leaves_it_as_it_was(manager, tmp
     assert not reply.success
     assert "'embed'" in reply.message
     assert manager.tp_worker.model_runner.model.bits()["embed.weight"] == Model(0, checkpoint(0)).bits()["embed.weight"]
+
+
+def send(manager, command):
+    request = SimpleNamespace(action=METHOD, names=[msgspec.json.encode(command).decode()])
+    return msgspec.json.decode(sglang_plugin._handle(None, manager, request)["message"], type=list[Reply])[0]
+
+
+@pytest.mark.parametrize("how", ["reset", "reload without a KV cache"])
+def test_weights_that_change_unchecked_are_no_known_version(manager, tmp_path, how):
+    assert reload(manager, tmp_path / "new", lambda model: model.reload(checkpoint(1))).success
+    assert send(manager, Loaded(str(tmp_path / "new"), "one")).manifest == "one"
+    if how == "reset":
+        sglang_plugin._handle(Mock(), manager, SimpleNamespace(action="reset_tensors"))
+    else:
+        manager.offload_tags = {"kv_cache"}
+        reload(manager, tmp_path / "other", lambda model: model.reload(checkpoint(2)))
+    assert send(manager, Describe()).manifest == ""
+
+
+def test_with_load_balancing_the_plugin_answers_and_refuses_every_version(manager, tmp_path):
+    del manager.tp_worker.patchswarm_worker
+    manager.tp_worker.model_runner.server_args.enable_eplb = True
+    assert not send(manager, Describe()).error
+    assert "--enable-eplb" in send(manager, Inspect(str(tmp_path / "new"))).error
 
 
 def test_the_first_stage_answers_once_all_have_replied_and_names_one_that_never_does(monkeypatch):

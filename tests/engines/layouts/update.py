@@ -53,6 +53,7 @@ def run(engine, folder, stream, socket):
         result["differing"] += [".".join(key) for key in fresh[end] if held.get(key) != fresh[end][key]]
         result["mismatched"] += verified.mismatched
         result |= {"unchecked": verified.repacked, "scales_changed": any("scale" in name for name in delta)}
+    result["searches_each_delta"] = sorted(worker._warm - worker._check._findings.derived)
     result["moved"] = [".".join(key) for key, address in addresses(worker.model).items() if before[key] != address]
     return result
 
