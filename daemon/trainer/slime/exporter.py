@@ -5,8 +5,8 @@
     OUT/.making-...           an unfinished folder, removed at the next start
 
 A folder takes its number from a label of the form `weight_vNNNNNN`, otherwise from the version. It is a delta if it
-directly follows the last folder and that version is still on this host. Otherwise it is a full checkpoint, as every
-folder is on a host with one slot.
+directly follows the last folder, and that version is still on this host and not in doubt. Otherwise it is a full
+checkpoint, as every folder is on a host with one slot.
 """
 
 from __future__ import annotations
@@ -221,6 +221,10 @@ class Exporter:
 
     def _hold_last(self, last: Folder | None) -> Path | None:
         """Where the last folder's version is, held here; None when it is gone and no delta can be made from it."""
+        if last and any(
+            each.covers(last.epoch, last.version) for each in self._client.status(self._stream).doubts or ()
+        ):
+            return None  # the engines may hold other bytes than the repaired slot
         if self._held is None and last is not None:
             with contextlib.ExitStack() as stack:
                 try:

@@ -20,13 +20,14 @@ from daemon.gateway.test_group import both, leader, member, second  # noqa: F401
 from daemon.single import Single, head_of, member_of, until
 
 from daemon.gateway import host
-from patchswarm import AsyncClient, Doubt, LoadInFullError, UnknownVersionError
+from patchswarm import AsyncClient, Client, Doubt, LoadInFullError, UnknownVersionError
 from patchswarm.daemon.config.schema import Stream
 from patchswarm.daemon.gateway.loader import Loader
 from patchswarm.daemon.replica import bootstrap, replica
 from patchswarm.daemon.replica.block_reader import BlockReader
 from patchswarm.daemon.replica.builder import VersionBuilder
 from patchswarm.daemon.service.delta_cache import DeltaCache
+from patchswarm.daemon.trainer.slime.exporter import Exporter, Options
 from patchswarm.storage.errors import NoSpaceError
 from patchswarm.storage.patch.encoder import PatchEncoder
 
@@ -247,6 +248,24 @@ async def test_a_program_gets_no_delta_for_weights_that_it_loaded_before_a_findi
         assert list(await client.delta(STREAM, 1, wait_s=1, after_doubts=known)) == ["experts"]
         await fleet.commit(3)
         assert list(await client.delta(STREAM, 2)) == ["experts"]
+
+
+async def test_the_export_after_a_finding_is_a_full_checkpoint(fleet_of):
+    def export():
+        with Exporter(Client(fleet.node.config.local.socket), STREAM, fleet.root / "out", Options()) as exporter:
+            return exporter.step(20).full
+
+    async with fleet_of(slots=4) as fleet:
+        await fleet.commit(1)
+        fleet.damage()
+        assert await asyncio.to_thread(export)
+        await fleet.verify()
+        async with AsyncClient(fleet.node.config.local.socket) as client:
+            for version, full in [(2, True), (3, False)]:
+                async with client.lease(STREAM):  # it keeps the slot that a delta needs
+                    await fleet.publish(version)
+                    await fleet.node.committed(STREAM, version)
+                    assert await asyncio.to_thread(export) is full
 
 
 # a patch that does not give the signed version
