@@ -31,7 +31,7 @@ from . import collective, ranks, staging
 from .arrays import PIECE_BYTES, Cast, Reader, Spec
 from .calls import calls_of
 from .errors import BadTensorError, LayoutChangedError
-from .export import METADATA, Export, export_tensors, gathered, untied
+from .export import METADATA, SCALE, Export, export_tensors, gathered, untied
 from .file_filter import DEFAULT_EXCLUDES, copy_side_files, is_delta, side_files_in
 from .layout_check import Known, Last, check_layout, known_of, last_layout
 from .model_export import ModelExporter, unwrap
@@ -633,6 +633,8 @@ class Publisher:
         warnings = [*master_warnings(specs, self._served(request), request.dtype), *(export.warnings if export else ())]
         omitted = export.omitted if export else ()
         absent = [name for name in self._exporter.base().paths if name not in specs and name not in omitted]
+        if export and export.quantization:  # its configuration says which weights have no scales
+            absent = [name for name in absent if name.removesuffix(SCALE) not in specs]
         if absent and (export is None or export.stem == "model"):
             warnings.append(f"this version lacks {counted(absent)} of the base checkpoint, which engines may need")
         return warnings

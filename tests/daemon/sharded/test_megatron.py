@@ -77,6 +77,15 @@ def test_hosts_get_the_hugging_face_checkpoint_without_a_gather(cluster, ranks, 
     assert not any(report.values())
 
 
+def test_an_fp32_base_does_not_widen_a_bf16_model(cluster, ranks, bases):
+    model = transformers.AutoModelForCausalLM.from_pretrained(bases / "dense", dtype=torch.float32)
+    model.save_pretrained(fp32 := cluster.folder())
+    ranks.run(jobs.start, "fp32", bases / "dense", tp=2, pp=2)
+    assert step(cluster, ranks, jobs.publish_with_base, base=fp32)[0].warnings == []
+    with cluster.host.client.lease("fp32") as lease:
+        assert json.loads((lease.path / "config.json").read_text())["dtype"] == "bfloat16"
+
+
 def test_grouped_experts(cluster, ranks, bases):
     ranks.run(jobs.start, "grouped", bases / "moe", tp=2, ep=2, etp=2)
     assert step(cluster, ranks, jobs.publish_grouped)[1] == 0

@@ -76,6 +76,7 @@ def test_a_stream_with_attention_in_bf16_stays_so_until_its_layout_may_change(pu
     assert tensors_of(head.path(2)) == tensors_of(head.path(1))
     assert config_of(head.path(2)) == config_of(head.path(1))
     assert "layout_change=True once" in publisher.last.warnings[0]
+    assert publisher.last.warnings[1:] == earlier.last.warnings
     for layout_change in (True, False):
         publisher.publish_model(plain, fp8_block=BLOCK, layout_change=layout_change)
         assert tensors_of(head.path()) == tensors_of(base)

@@ -1,0 +1,87 @@
+"""Trainers of 0.2.0 share a job with current ones, and the streams that they began go on after an upgrade."""
+
+import os
+import subprocess
+import sys
+
+import pytest
+from support.hf_models import load, save_base, torch
+from support.released import THIRD, released_python
+from support.trainer_head import tensors_of
+
+from patchswarm import Publisher
+
+from support.fp8_bases import BLOCK, PARTIAL, deepseek, save_fp8_base  # isort: skip
+
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(600)]
+
+RANK = """
+import os, sys, torch, torch.distributed as dist
+from patchswarm import Publisher
+
+rank = int(sys.argv[1])
+dist.init_process_group("gloo", init_method=f"file://{sys.argv[2]}", rank=rank, world_size=2)
+publisher, part = Publisher("qwen"), {f"half{rank}": torch.ones(4, 4)}
+assert [publisher.publish_model(part, label=label) for label in ("step 1", "", "")] == [1, 2, 3]
+publisher.stage(part, rank=rank, world=2, label="")
+assert rank or publisher.commit(world=2, label="") == 4
+dist.barrier()
+os._exit(0)
+"""
+
+STREAMS = """
+import sys, torch, transformers
+from safetensors.torch import load_file
+from patchswarm import Publisher
+
+fp32, fp8, plain = sys.argv[1:]
+publisher = Publisher("qwen")
+publisher.publish_model(transformers.AutoModelForCausalLM.from_pretrained(fp32, dtype=torch.bfloat16))
+print(flush=True)
+input()
+publisher = Publisher("qwen", side_files=fp8)
+publisher.publish_model(load_file(plain), dtype="bf16", fp8_block=16, layout_change=True, allow_incomplete=True)
+"""
+
+
+@pytest.fixture
+def environment(head, staging):
+    return os.environ | {
+        "PATCHSWARM_SOCKET": str(head.socket),
+        "PATCHSWARM_STAGING": str(staging),
+        "GLOO_SOCKET_IFNAME": "lo",
+    }
+
+
+@pytest.mark.parametrize("released_rank", [0, 1])
+def test_ranks_of_both_releases_publish_together(head, environment, tmp_path, released_rank):
+    pythons = [released_python(THIRD) if rank == released_rank else (sys.executable, "-P") for rank in (0, 1)]
+    ranks = [
+        subprocess.Popen([*python, "-c", RANK, str(rank), tmp_path / "store"], env=environment)
+        for rank, python in enumerate(pythons)
+    ]
+    try:
+        assert [rank.wait() for rank in ranks] == [0, 0]
+    finally:
+        for rank in ranks:
+            rank.kill()
+    assert tensors_of(head.path()).keys() == {"half0", "half1"}
+
+
+def test_streams_keep_the_fp32_and_the_bf16_attention_that_they_began_with(publisher, head, environment, tmp_path):
+    def check(number, name, dtype):
+        assert tensors_of(head.path(number))[name][0] == dtype
+        assert tensors_of(head.path(number + 1)) == tensors_of(head.path(number))
+        assert len({(head.path(each) / "config.json").read_text() for each in (number, number + 1)}) == 1
+
+    load(save_base(tmp_path / "bf16")).save_pretrained(fp32 := tmp_path / "fp32")
+    plain = save_fp8_base(fp8 := tmp_path / "fp8", "deepseek_v3")
+    deepseek().save_pretrained(tmp_path / "plain")
+    command = [*released_python(THIRD), "-c", STREAMS, fp32, fp8, tmp_path / "plain" / "model.safetensors"]
+    with subprocess.Popen(command, env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as released:
+        released.stdout.readline()
+        publisher.publish_model(load(fp32, dtype=torch.bfloat16))
+        released.communicate(b"\n")
+    Publisher("qwen", client=head.client, staging=tmp_path, side_files=fp8).publish_model(plain, fp8_block=BLOCK)
+    check(1, "model.norm.weight", "F32")
+    check(3, PARTIAL, "BF16")
