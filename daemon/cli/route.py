@@ -49,6 +49,12 @@ _FILE: Final = click.Path(exists=True, dir_okay=False, resolve_path=True, path_t
 @click.option(
     "--grace", "grace_s", type=options.DURATION, default="25s", help="Time that running requests get after SIGTERM."
 )
+@click.option(
+    "--control-from",
+    multiple=True,
+    metavar="NETWORK",
+    help="Take pause, abort and update calls only from this IP address or network; repeatable. Default: from all.",
+)
 @click.option("--ca-file", type=_FILE, help="CA of the gateways' certificates. Gateways without TLS are then left out.")
 @click.option("--tls-cert", type=_FILE, help="PEM certificate chain: serve the endpoint over TLS.")
 @click.option("--tls-key", type=_FILE, help="Its key, if that is a separate file.")

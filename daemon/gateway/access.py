@@ -29,6 +29,8 @@ STREAM_HEADER: Final = "X-Patchswarm-Stream"
 CLUSTER_HEADER: Final = "X-Patchswarm-Cluster"
 NODE_HEADER: Final = "X-Patchswarm-Node"
 """A router names its stream, its cluster and its node in every request."""
+GUEST: Final = "guest"
+"""Replaces the node for a client outside the router's --control-from."""
 CALL_HEADER: Final = "X-Patchswarm-Call"
 """A router's signature on a control call."""
 CREDENTIALS: Final = ("Authorization", "X-Api-Key")

@@ -29,7 +29,7 @@ from ..client.aio_client import AsyncClient
 from ..client.errors import LocalError, UnknownRouteError
 from ..client.fleet import Controller, Controllers
 from ..config.units import parse_address
-from .access import CALL_HEADER, NODE_HEADER, Access
+from .access import CALL_HEADER, GUEST, NODE_HEADER, Access
 from .errors import ControlForbiddenError
 
 _log: Final = structlog.get_logger(__name__)
@@ -87,6 +87,7 @@ class ControlRight:
 
     async def check(self, request: web.Request) -> None:
         """Raise ControlForbiddenError unless the caller has the right."""
+        refuse_routers_guest(request)
         await self.refresh()
         node = request.headers.get(NODE_HEADER, "")
         node = node if re.fullmatch(r"[0-9a-f]{64}", node) else ""
@@ -129,7 +130,7 @@ class ControlRight:
     def _is_guest(self, request: web.Request) -> bool:
         """A router names its node. That proves nothing, so it can only count against it."""
         node = request.headers.get(NODE_HEADER)
-        is_unentitled = bool(node and self._known and node not in self._entitled)
+        is_unentitled = node == GUEST or bool(node and self._known and node not in self._entitled)
         return is_unentitled or request.get_extra_info("sockname", ("", self._guest_port))[1] == self._guest_port
 
     async def _check_signed(self, request: web.Request, host: str) -> None:
@@ -163,6 +164,15 @@ class ControlRight:
             return host, self._resolved.get(host, set())
 
         self._resolved = dict(await asyncio.gather(*map(look_up, self._hosts())))
+
+
+def refuse_routers_guest(request: web.Request) -> None:
+    """Raise ControlForbiddenError for a control call from a client to which its router does not lend its right."""
+    if request.headers.get(NODE_HEADER) == GUEST:
+        raise ControlForbiddenError(
+            f"this router takes {request.path[:200]} only from certain addresses",
+            remedy="add the caller's with 'patchswarm route --control-from NETWORK'",
+        )
 
 
 def _address(text: str) -> Address:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import hmac
+import time
 from collections.abc import Awaitable, Callable, Collection
 from enum import Enum, auto
 from typing import Final
@@ -19,7 +20,7 @@ from aiohttp.typedefs import Handler, Middleware
 from ...protocol.ids import digest
 from .access import CLUSTER_HEADER, CREDENTIALS, STREAM_HEADER
 from .control_right import ControlRight
-from .drivers.routes import SGLANG, VLLM, Kind, Routes
+from .drivers.routes import SGLANG, UPDATES, VLLM, Kind, Routes
 from .errors import EngineUnavailableError, UnauthorizedError, WrongGatewayError
 
 _STATUS: Final = frozenset(
@@ -38,6 +39,7 @@ _HARMLESS: Final = Routes(
 )
 """The routes that run no model, and change nothing for other callers."""
 _PROBE_S: Final = 5.0
+_RETRY_S: Final = 0.25
 _REMEMBERED_KEYS: Final = 256
 
 
@@ -70,36 +72,62 @@ def need_of(request: web.Request, routes: Routes) -> Need:
 
 
 class EngineKey:
-    """Checks a caller's credentials. `keys` are the gateway's own, and `accepts` asks the engine."""
+    """Checks a caller's credentials. `keys` are the gateway's own, and `accepts` asks the engine.
 
-    def __init__(self, keys: Collection[str], accepts: Callable[[web.Request], Awaitable[bool]]) -> None:
+    An update call waits up to `load_timeout_s` for an engine that is starting, as it does for its weights.
+    """
+
+    def __init__(
+        self, keys: Collection[str], accepts: Callable[[web.Request], Awaitable[bool]], load_timeout_s: float
+    ) -> None:
         self._keys = [f"Bearer {key}".encode() for key in keys]
         self._accepts = accepts
+        self._load_timeout_s = load_timeout_s
         self._accepted: set[bytes] = set()
         self._asking = asyncio.Lock()
 
     async def check(self, request: web.Request, need: Need) -> None:
-        """Raise UnauthorizedError. A control call raises EngineUnavailableError if the engine cannot be asked."""
+        """Raise UnauthorizedError. A control call raises EngineUnavailableError if its key cannot be checked."""
         given = request.headers.get("Authorization", "").encode(errors="replace")
         if any(hmac.compare_digest(given, key) for key in self._keys):  # SGLang's admin key fails the engine's check
             return
-        if not await (self._accepts(request) if need is Need.RIGHT else self._may_pass(request)):
+        name = digest("\n".join(request.headers.get(each, "") for each in CREDENTIALS).encode(errors="replace"))
+        if not await (self._may_control if need is Need.RIGHT else self._may_pass)(request, name):
             raise UnauthorizedError(
                 f"{request.path[:200]} needs the same key as generation", remedy="send the engine's API key"
             )
 
-    async def _may_pass(self, request: web.Request) -> bool:
+    async def _may_control(self, request: web.Request, name: bytes) -> bool:
+        deadline_s = time.monotonic() + (self._load_timeout_s if request.path in UPDATES else 0)
+        while True:
+            try:
+                return await self._ask(request, name)
+            except EngineUnavailableError:
+                if self._is_known(name):
+                    return True
+                if time.monotonic() >= deadline_s:
+                    raise
+            await asyncio.sleep(_RETRY_S)
+
+    async def _may_pass(self, request: web.Request, name: bytes) -> bool:
         """The engine checks these requests again, so it is asked only once for each key, and need not answer."""
-        name = digest("\n".join(request.headers.get(each, "") for each in CREDENTIALS).encode(errors="replace"))
-        if not self._keys or name in self._accepted:
-            return True
-        with contextlib.suppress(EngineUnavailableError, TimeoutError):
-            async with asyncio.timeout(_PROBE_S), self._asking:
-                if name not in self._accepted and not await self._accepts(request):
-                    return False
-                if len(self._accepted) >= _REMEMBERED_KEYS:
-                    self._accepted.pop()
-                self._accepted.add(name)
+        if not self._is_known(name):
+            with contextlib.suppress(EngineUnavailableError, TimeoutError):
+                async with asyncio.timeout(_PROBE_S), self._asking:
+                    return self._is_known(name) or await self._ask(request, name)
+        return True
+
+    def _is_known(self, name: bytes) -> bool:
+        """A gateway that works without a key has an engine without one."""
+        return not self._keys or name in self._accepted
+
+    async def _ask(self, request: web.Request, name: bytes) -> bool:
+        if not await self._accepts(request):
+            self._accepted.discard(name)
+            return False
+        if name not in self._accepted and len(self._accepted) >= _REMEMBERED_KEYS:
+            self._accepted.pop()
+        self._accepted.add(name)
         return True
 
 

@@ -281,7 +281,7 @@ async def _leader(
 
     app = _app(config, right)
     _add_status(app, status, proxy)
-    key = None if config.access.token else EngineKey(config.engine_keys, proxy.accepts)
+    key = None if config.access.token else EngineKey(config.engine_keys, proxy.accepts, config.load_timeout_s)
     app.middlewares.extend((guard(engine.routes, key, right), router_stop(gate)))
     app.router.add_post("/patchswarm/verify", verify)
     control = GenerationControl(engine, gate, mover, proxy, timeout_s=config.pause_timeout_s)

@@ -17,6 +17,7 @@ from aiohttp import web
 from aiohttp.typedefs import Handler
 
 from ..gateway._router_stop import SECRET_HEADER
+from ..gateway.control_right import refuse_routers_guest
 from ..gateway.drivers.routes import PAUSES, RESUMES, UPDATES
 from ..gateway.errors import GatewayError, InvalidRequestError
 from ..gateway.update_calls import PREVIOUS_HEADER
@@ -33,13 +34,11 @@ _BROADCASTS: Final = (
     *("/abort_request", "/abort_requests", "/inference/v1/abort_requests"),
     *("/flush_cache", "/start_profile", "/stop_profile"),
 )
+_CONTROL: Final = (*PAUSES, *RESUMES, *UPDATES, *_BROADCASTS)
 PATHS: Final = (
     *("/workers", "/list_workers", "/add_worker", "/remove_worker"),
     *("/get_server_info", "/v1/loads", "/metrics", "/engine_metrics"),
-    *PAUSES,
-    *RESUMES,
-    *UPDATES,
-    *_BROADCASTS,
+    *_CONTROL,
 )
 """The paths that are served here, besides those below /workers/."""
 
@@ -271,6 +270,8 @@ class FleetApi:
 @web.middleware
 async def _answer_errors(request: web.Request, handler: Handler) -> web.StreamResponse:
     try:
+        if request.path in _CONTROL:
+            refuse_routers_guest(request)
         return await handler(request)
     except GatewayError as error:
         return web.json_response(error.body, status=error.status, headers=error.headers)

@@ -19,6 +19,7 @@ the same process that has a server of the same name:
 from __future__ import annotations
 
 import hashlib
+import ipaddress
 import re
 import resource
 import shlex
@@ -28,7 +29,7 @@ from typing import Final
 
 from ..errors import BadInputError
 from ..gateway._router_stop import TAG_HEADER
-from ..gateway.access import ATTEMPTS_HEADER, STATUS_HEADER
+from ..gateway.access import ATTEMPTS_HEADER, CLUSTER_HEADER, GUEST, NODE_HEADER, STATUS_HEADER, STREAM_HEADER
 from ._api import PATHS
 from .workers import is_host
 
@@ -38,6 +39,8 @@ API_BACKEND: Final = f"{BACKEND}-api"
 RELAY: Final = f"{BACKEND}-relay"
 RELAY_VARIABLE: Final = "proc.relay"
 """Holds the relay's address, if the configuration has a relay."""
+VARIABLES: Final = {STREAM_HEADER: "proc.ps_stream", CLUSTER_HEADER: "proc.ps_cluster", NODE_HEADER: "proc.ps_node"}
+"""By header, the variable that holds its value in every request and health check."""
 FRONTEND: Final = "endpoint"
 SMALL_BUFFER_BYTES: Final = 64 * 1024
 
@@ -72,6 +75,7 @@ class RouterConfig:
 
     A request is retried only if connecting fails when it is larger than `retry_buffer_bytes`, or when large requests
     already fill `retry_memory_bytes`. `read_timeout_s` is the longest silence of a gateway; 0 sets no limit.
+    With `control_from`, clients outside these networks can make no control calls.
     Without a `haproxy_version`, the configuration suits every supported version.
     """
 
@@ -87,6 +91,7 @@ class RouterConfig:
     read_timeout_s: float = 0.0
     grace_s: float = 25.0
     haproxy_version: tuple[int, int] | None = None
+    control_from: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
         host, port = self.listen
@@ -104,6 +109,11 @@ class RouterConfig:
             raise BadInputError("--max-connections is out of range: give 1 to 100000")
         if not 0 <= self.read_timeout_s <= _MAX_TIMEOUT_S:
             raise BadInputError("--read-timeout is out of range: give at most 20 days, or 0 for no limit")
+        for network in self.control_from:
+            try:
+                ipaddress.ip_network(network.replace("%", "?"))  # a zone could hold any text
+            except ValueError as error:
+                raise BadInputError(f"--control-from: {error}", remedy="give an IP address, or 10.1.0.0/24") from None
         for path in (self.ca_file, self.tls_cert, self.tls_key):
             _quote(str(path))
 
@@ -167,6 +177,12 @@ listen {RELAY}
 {_KEEPALIVE}
     http-response set-header X-Patchswarm-Gateway %si:%sp
 """
+        naming = [f"http-request set-header {header} %[var({name})]" for header, name in VARIABLES.items()]
+        if self.control_from:
+            naming += [f"acl may_control src {ipaddress.ip_network(each)}" for each in self.control_from]
+            naming += [f"http-request set-header {NODE_HEADER} {GUEST} unless may_control"]
+        rules = "\n    ".join(naming)
+        checked = " ".join(f"hdr {header} %[var({name})]" for header, name in VARIABLES.items())
         session = f"req.fhdr({self.session_header})"
         return f"""\
 {self._preamble(socket, size, *settings)}
@@ -189,6 +205,8 @@ frontend {FRONTEND}
     http-request del-header {ATTEMPTS_HEADER}
     http-request del-header {_ATTEMPT_HEADER}
     http-request set-header {TAG_HEADER} %[var(proc.tag)]
+    # A gateway of another stream or cluster, which may have taken over a server's address, answers 503.
+    {rules}
 {_MEASURE}
     http-request set-var(txn.retried) bool(true) if !for_api {{ var(req.size) -m int le {size:d} }}{has_room}
     # Gateways then wait for a share of wait_s, and answer "version not ready" with 503. The client still sees 409.
@@ -212,7 +230,7 @@ backend {BACKEND}
     option httpchk
     # Without this rule, 3.3 and later would also send Host as SNI.
     http-check connect default
-    http-check send meth GET uri /health?held=ok ver HTTP/1.1 hdr Host %[srv_name]
+    http-check send meth GET uri /health?held=ok ver HTTP/1.1 hdr Host %[srv_name] {checked}
 {_KEEPALIVE}
     http-response set-header X-Patchswarm-Gateway %si:%sp if {{ bc_dst -m found }}
     http-response set-header X-Patchswarm-Gateway %s unless {{ srv_name -m sub : }}

@@ -16,7 +16,7 @@ import re
 import shutil
 import signal
 import tempfile
-from collections.abc import AsyncIterator, Collection
+from collections.abc import AsyncIterator, Collection, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
@@ -24,7 +24,7 @@ from typing import Final
 import structlog
 
 from ..errors import ConfigError, DaemonError, Exit
-from ._config import API_BACKEND, ATTEMPTS, BACKEND, FRONTEND, RELAY, RELAY_VARIABLE, RouterConfig, trust
+from ._config import API_BACKEND, ATTEMPTS, BACKEND, FRONTEND, RELAY, RELAY_VARIABLE, VARIABLES, RouterConfig, trust
 from .workers import Worker
 
 __all__ = ["ATTEMPTS", "BACKEND", "Haproxy", "RouterConfig", "RouterError", "find_haproxy", "run_haproxy"]
@@ -143,6 +143,13 @@ class Haproxy:
     async def tag_requests(self, tag: str) -> None:
         """Send gateways this hexadecimal tag with every request. Raises RouterError."""
         await self._run(f"experimental-mode on; set var proc.tag str({bytes.fromhex(tag).hex()})")
+
+    async def name_router(self, headers: Mapping[str, str]) -> None:
+        """Send gateways these values of the headers in VARIABLES, until HAProxy is reloaded. Raises RouterError."""
+        if unsafe := [each for each in headers.values() if not re.fullmatch(r"[\w.-]+", each, re.ASCII)]:
+            raise RouterError(f"{unsafe[0]!r} is not a stream's name or an ID")
+        commands = (f"set var {VARIABLES[header]} str({value})" for header, value in headers.items())
+        await self._run("; ".join(("experimental-mode on", *commands)))
 
     async def stop_accepting(self) -> None:
         """Release the endpoint's port, and refuse new requests on open connections. Raises RouterError.

@@ -67,6 +67,7 @@ class _Syncer:
         async with self._syncing:
             if self.router is not None:
                 with self._warning("server list not updated"):
+                    await self.router.name_router(self._caller.headers)
                     fleet, up = await self._client.fleet(self._stream), await self.router.up(self._workers)
                     for worker in up - self._up:
                         _log.info("gateway added", url=worker.url, path="tunnel" if worker.tunnel else "direct")

@@ -286,7 +286,9 @@ class WorkerSelector:
         if self._identify and (direct := gateway.direct) and (is_private or not is_shared):
             gateway.is_doubtful = is_private and not gateway.is_identified
             if (answer := await self._identify(direct)) is not None:  # a busy gateway stays what it was
-                gateway.answered_as = answer
+                is_new, gateway.answered_as = answer != gateway.answered_as, answer
+                if is_new and answer and gateway.was_identified and not gateway.is_identified:
+                    _log.warning("another gateway answers at its address", node=gateway.node[:10], url=gateway.url)
                 gateway.was_identified |= gateway.is_identified
                 gateway.is_doubtful = is_private and not gateway.is_identified
                 gateway.is_displaced = not gateway.is_identified and (

@@ -16,7 +16,7 @@ from ..client.fleet import RouterRegistration, Tunnels
 from ..errors import reason
 from ..net.driver import SwarmDriver
 from ..tunnel._acceptor import TunnelAcceptor
-from ..tunnel._dialer import LocalGateway, TunnelDialer
+from ..tunnel._dialer import LocalGateway, Rights, TunnelDialer
 from .control_rights import controllers
 
 _POLL_S: Final = 0.25
@@ -32,7 +32,7 @@ class Routing:
         self._driver = driver
         self._gateways = gateways
         self._changed = changed
-        self._dialer = TunnelDialer(driver, lambda: {} if self._is_stopping else gateways(), controllers)
+        self._dialer = TunnelDialer(driver, lambda: {} if self._is_stopping else gateways(), self._rights)
         self._acceptor = TunnelAcceptor(driver.swarm.gossip)
         self._routers: dict[str, RouterRegistration] = {}
         self._expires_s: dict[str, float] = {}
@@ -113,6 +113,9 @@ class Routing:
         if not each:
             return None
         return b"".join(bytes.fromhex(gateway)[:REACHED_ID_BYTES] for gateway in sorted(set.intersection(*each)))
+
+    def _rights(self) -> Rights:
+        return {node: each.controls for node, each in controllers(self._driver.swarm.gossip).items()}
 
     def _announce(self, streams: set[str]) -> None:
         self._driver.set_routing(tuple(sorted({each.stream for each in self._routers.values()})))

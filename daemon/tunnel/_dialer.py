@@ -12,9 +12,7 @@ from typing import Final
 import structlog
 
 from ...protocol.backoff import doubled
-from ...protocol.gossip.state import Gossip
 from ...protocol.ids import digest, short
-from ..client.fleet import Controller
 from ..net.driver import SwarmDriver
 from ..pki import _tls as tls
 from ._multiplexer import Tunnel
@@ -24,6 +22,9 @@ _log: Final = structlog.get_logger(__name__)
 MAX_ROUTERS: Final = 32
 _FIRST_RETRY_S: Final = 0.25
 _LAST_RETRY_S: Final = 8.0
+
+Rights = Mapping[bytes, Callable[[frozenset[str]], bool]]
+"""By node, whether it may control a gateway that follows these streams."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,13 +45,13 @@ class TunnelDialer:
         self,
         driver: SwarmDriver,
         gateways: Callable[[], Mapping[str, LocalGateway]],
-        controllers: Callable[[Gossip], Mapping[bytes, Controller]],
+        rights: Callable[[], Rights],
     ) -> None:
         self._driver = driver
         self._gossip = driver.swarm.gossip
         self._gateways = gateways
-        self._controllers = controllers
-        self._entitled: Mapping[bytes, Controller] = {}
+        self._rights = rights
+        self._entitled: Rights = {}
         self._trusted: dict[bytes, set[frozenset[str]]] = {}
         """By router, the streams of each gateway to whose own port its tunnel has led."""
         self._tasks: dict[bytes, asyncio.Task[None]] = {}
@@ -64,7 +65,7 @@ class TunnelDialer:
         nodes = self._gossip.lively() if streams else {}
         routers = (node for node, record in nodes.items() if not streams.isdisjoint(record.routing))
         wanted = {node for node in routers if node != self._driver.node}
-        self._entitled = self._controllers(self._gossip) if wanted or self._tasks else {}
+        self._entitled = self._rights() if wanted or self._tasks else {}
         for node in list(self._tasks):
             tunnel = self.tunnels.get(node)
             if tunnel and not all(self._has_right(node, each) for each in self._trusted.get(node, ())):
@@ -138,4 +139,4 @@ class TunnelDialer:
         return local.address
 
     def _has_right(self, node: bytes, streams: frozenset[str]) -> bool:
-        return node in self._entitled and self._entitled[node].controls(streams)
+        return node in self._entitled and self._entitled[node](streams)

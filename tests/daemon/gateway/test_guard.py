@@ -140,6 +140,17 @@ async def test_an_update_call_without_the_key_does_not_renew_a_pause(open_gatewa
             assert (await gateway.ask("/update_weights", {"weight_dir": "step_1"})).status == 401
 
 
+async def test_an_update_call_waits_for_an_engine_that_cannot_check_its_key_yet(open_gateway, node, sglang):
+    sglang.key = KEY  # an admin key, as under `serve`: generation needs none
+    await sglang.stop()
+    await node.commit(1, label="weight_v000001")
+    gateway = await open_gateway(sglang, engine_keys=(KEY,), wait_on_update_calls=True)
+    update = asyncio.create_task(gateway.ask("/pull_weights", {"target_version": 1}))
+    assert (await gateway.ask("/pause_generation", {})).json()["error"]["type"] == "EngineUnavailable"
+    await sglang.start()
+    assert (await update).status == 200
+
+
 @pytest.fixture
 async def guest(open_gateway, node, sglang):
     """The guest port of a gateway whose daemon lists the head."""

@@ -1,0 +1,207 @@
+"""A member's router may send requests, but controls generation only with the right. These use the real HAProxy."""
+
+import asyncio
+import contextlib
+import json
+import shutil
+from types import SimpleNamespace
+
+import aiohttp
+import pytest
+from click.testing import CliRunner
+from daemon.gateway.drivers.contract_engine import write_weights
+from daemon.gateway.drivers.contract_sglang import ContractSglang
+from daemon.single import Single, until
+from local_fleet import free_port
+
+from daemon.gateway import host
+from patchswarm.daemon.cli import app
+from patchswarm.daemon.client.aio_client import AsyncClient
+from patchswarm.daemon.errors import BadInputError
+from patchswarm.daemon.gateway._router_stop import tag_of
+from patchswarm.daemon.pki import rotation
+from patchswarm.daemon.pki.revocation import revocation
+from patchswarm.daemon.route._identity import identify
+from patchswarm.daemon.route.haproxy import RouterConfig, run_haproxy
+from patchswarm.daemon.route.main import _serve_api, _Syncer
+from patchswarm.daemon.route.workers import WorkerSelector
+from patchswarm.daemon.service.control_rights import controllers
+from patchswarm.protocol.wire.messages import ObjectKind
+
+needs_haproxy = pytest.mark.skipif(not shutil.which("haproxy"), reason="needs HAProxy")
+CALLS = ("/pause_generation", "/continue_generation", "/abort_request", "/flush_cache", "/pull_weights")
+BODY = {"abort_all": True, "target_version": 1}
+
+
+@pytest.fixture
+async def site(head, fleet, root):
+    """A head with version 1, a rollout host, and a rented member that can be dialed."""
+    write_weights(root / "v1", 1)
+    await head.publish(host.STREAM, root / "v1", label="weight_v000001")
+    rollout, rented = await fleet("rollout"), await fleet("rented", listen=f"127.0.0.1:{free_port()}")
+    async with contextlib.AsyncExitStack() as stack:
+        enter = stack.enter_async_context
+        session, engine = await enter(aiohttp.ClientSession()), await enter(ContractSglang())
+        gateway = await enter(
+            host.gateway(rollout.config.local.socket, engine_url=engine.url, wait_on_update_calls=True)
+        )
+
+        async def router(node, *, direct, **settings):
+            config, client = (
+                RouterConfig(listen=("127.0.0.1", free_port()), **settings),
+                await enter(AsyncClient(node.config.local.socket)),
+            )
+            selector = WorkerSelector(
+                node.identity.node_id.hex(), lambda _: direct, max_lag=1, require_tls=False, identify=identify
+            )
+            syncer = _Syncer(client, host.STREAM, selector, config)
+            task = asyncio.create_task(
+                syncer.run(await enter(run_haproxy(config)), await enter(_serve_api(syncer.api)))
+            )
+            stack.push_async_callback(asyncio.wait, [task])
+            stack.callback(task.cancel)
+            await until(
+                lambda: any(each.working and bool(each.worker.tunnel) != direct for each in selector.gateways), 60
+            )
+            return host.Gateway(f"http://127.0.0.1:{config.listen[1]}", session, None), syncer
+
+        yield SimpleNamespace(
+            rollout=rollout, rented=rented, engine=engine, gateway=gateway, router=router, session=session
+        )
+
+
+async def control(node, *arguments):
+    line = ["control", *arguments, "--socket", str(node.config.local.socket)]
+    return await asyncio.to_thread(CliRunner().invoke, app.main, line)
+
+
+def has_right(observer, node):
+    return node.identity.node_id in controllers(observer.driver.swarm.gossip)
+
+
+@needs_haproxy
+@pytest.mark.parametrize("direct", [False, True], ids=["tunnel", "direct"])
+async def test_a_members_router_controls_generation_only_while_the_head_grants_it(head, site, direct):
+    (theirs, _), (ours, _) = await site.router(site.rented, direct=direct), await site.router(head, direct=direct)
+    name = site.rented.identity.node_id.hex()
+
+    async def assert_refused():
+        await site.engine.allow(0)
+        running = asyncio.create_task(ours.generate())
+        await site.engine.until(lambda: site.engine.running)
+        for path in (*CALLS, "/patchswarm/verify", "/freeze_gc"):
+            answer = await theirs.ask(path, BODY)
+            assert answer.status == 403, path
+            assert f"'patchswarm control grant {name}'" in answer.json()["error"]["message"]
+        await site.engine.allow(None)
+        assert (await running).json()["meta_info"]["finish_reason"]["type"] == "length"
+        assert (await theirs.generate()).status == 200
+
+    await assert_refused()
+    assert [(await ours.ask(path, BODY)).status for path in CALLS] == [200] * len(CALLS)
+    assert (await control(head, "grant", name[:10])).exit_code == 0
+    dialer, node = site.rollout.node._routing._dialer, site.rented.identity.node_id
+    await until(lambda: node in dialer._entitled)
+    assert [(await theirs.ask(path, BODY)).status for path in CALLS] == [200] * len(CALLS)
+    assert (await control(head, "withdraw", name[:10])).exit_code == 0
+    await until(lambda: node not in dialer._entitled and node not in dialer._trusted)
+    async with asyncio.timeout(30):  # a tunnel that was used with the right is cut, and dialed again
+        while (await theirs.generate()).status != 200:  # noqa: ASYNC110
+            await asyncio.sleep(0.05)
+    await assert_refused()
+
+
+@needs_haproxy
+async def test_a_tunnel_is_not_local_and_loses_its_open_connections_with_the_right(head, site):
+    """Plain calls into a tunnel's port, which is what a router of an earlier release makes."""
+
+    async def plain(node):
+        _, syncer = await site.router(node, direct=False)
+        (port,) = syncer._tunnels.ports.values()
+        return host.Gateway(f"http://127.0.0.1:{port}", site.session, None)
+
+    assert (await (await plain(head)).ask("/abort_request", BODY)).status == 200
+    theirs, name = await plain(site.rented), site.rented.identity.node_id
+    assert (await theirs.generate()).status == 200
+    for headers in ({}, {"X-Patchswarm-Node": head.identity.node_id.hex()}):
+        assert (await theirs.ask("/abort_request", BODY, headers=headers | {"Connection": "close"})).status == 403
+    dialer = site.rollout.node._routing._dialer
+    await control(head, "grant", name.hex())
+    await until(lambda: name in dialer._entitled)
+    assert (await theirs.ask("/abort_request", BODY)).status == 200
+    tunnel = dialer.tunnels[name]
+    await control(head, "withdraw", name.hex())
+    await until(lambda: dialer.tunnels.get(name) is not tunnel)
+
+
+@needs_haproxy
+async def test_a_router_without_the_right_ends_only_its_own_requests_when_it_stops(site):
+    theirs, syncer = await site.router(site.rented, direct=False)
+    await syncer.router.tag_requests(tag_of(syncer.secret))
+    await site.engine.allow(1)
+    async with site.session.post(f"{theirs.url}/generate", json={"text": "hi", "stream": True}) as own:
+        await own.content.readline()
+        other = asyncio.create_task(site.gateway.generate())
+        await site.engine.until(lambda: len(site.engine.running) == 2)
+        await syncer.api.end_requests(syncer.secret)
+        assert b"the router stopped" in await own.read()
+    await site.engine.allow(None)
+    assert (await other).json()["meta_info"]["finish_reason"]["type"] == "length"
+
+
+async def test_only_an_issuer_grants_and_a_grant_outlives_a_restart_but_not_a_revocation(head, fleet):
+    first, second = await fleet("first"), await fleet("second")
+    name = second.identity.node_id
+    await until(lambda: name in first.driver.swarm.gossip.nodes)
+    refused = await control(first, "grant", name.hex())
+    assert (refused.exit_code != 0, "on the head" in refused.stderr) == (True, True)
+    await first.driver.set_grants((name, first.identity.node_id))  # as a modified daemon would
+    await until(lambda: head.driver.swarm.gossip.nodes[first.identity.node_id].controllers)
+    assert list(controllers(head.driver.swarm.gossip)) == [head.identity.node_id]
+    for arguments, text in (
+        (("grant", "ab" * 32), "not a known member"),
+        (("grant", "xyz"), "not a node ID"),
+        (("withdraw", name.hex()), "made no grant"),
+        (("withdraw", head.identity.node_id.hex()), "keeps the right (issuer)"),
+    ):
+        result = await control(head, *arguments)
+        assert (result.exit_code != 0, text in result.stderr) == (True, True), result.stderr
+    await control(head, "grant", name.hex())
+    await head.stop()
+    async with Single(head.home, head.config).running() as again:
+        listed = json.loads((await control(again, "list", "--json")).stdout)["controllers"]
+        assert {each["node"]: each["addresses"] for each in listed} == {
+            head.identity.node_id.hex(): [head.config.node.listen],
+            name.hex(): [],
+        }
+        again.driver.publish(ObjectKind.REVOCATION, revocation(head.identity, name, None))
+        assert not has_right(again, second)
+
+
+async def test_a_node_that_adopts_a_stream_has_the_right_for_that_stream(head, fleet, root):
+    member = await fleet()
+    await member.stop()
+    rotation.adopt(member.home, member.identity, head.identity.ca_key, "own")
+    async with Single(member.home, member.config).running() as publisher:
+        write_weights(root / "v1", 1)
+        await publisher.publish("own", root / "v1")
+        await head.committed("own", 1)
+        found = controllers(head.driver.swarm.gossip)[member.identity.node_id]
+        assert (found.controls({"own"}), found.controls({host.STREAM})) == (True, False)
+
+
+@needs_haproxy
+async def test_the_heads_router_lends_its_right_only_to_the_networks_that_it_is_given(head, site):
+    router, _ = await site.router(head, direct=False, control_from=("127.0.0.2", "2001:db8::/32"))
+    for path in (*CALLS, "/flush_cache/", "/patchswarm/verify"):
+        answer = await router.ask(path, BODY, headers={"X-Patchswarm-Node": head.identity.node_id.hex()})
+        assert (answer.status, b"route --control-from" in answer.body) == (403, True), path
+    assert ((await router.generate()).status, (await router.ask("/v1/loads")).status) == (200, 200)
+    async with aiohttp.ClientSession(connector=aiohttp.TCPConnector(local_addr=("127.0.0.2", 0))) as session:
+        assert (await host.Gateway(router.url, session, None).ask("/abort_request", BODY)).status == 200
+
+
+@pytest.mark.parametrize("network", ["head", "10.0.0.1/8", "fe80::1%a\nb"])
+def test_a_malformed_network_is_refused(network):
+    with pytest.raises(BadInputError, match="--control-from"):
+        RouterConfig(listen=("127.0.0.1", 1), control_from=(network,))
