@@ -39,9 +39,8 @@ class KernelCache:
     def __init__(self, function: Any) -> None:
         self._package, _, self._module = function.__module__.rpartition(".")
         self._name = f"{self._module}.{function.__name__}"
-        kinds = [_caching.UserProvidedCacheLocator] if _config.CACHE_DIR else []
-        kinds += [_caching.InTreeCacheLocator, _caching.UserWideCacheLocator]
-        self._locators = [kind(function, function.__code__.co_filename) for kind in kinds]
+        kinds = ["UserProvided", "InTree", "UserWide"] if _config.CACHE_DIR else ["InTree", "UserWide"]
+        self._locators = [_locator(kind)(function, function.__code__.co_filename) for kind in kinds]
 
     @property
     def cache_path(self) -> str | None:
@@ -85,6 +84,11 @@ def has_fast_pdep() -> bool:
     if _target_is_set():
         return "+bmi2" in (_config.CPU_FEATURES or "").split(",") and _config.CPU_NAME not in SLOW_PDEP
     return "bmi2" in _host_features() and binding.get_host_cpu_name() not in SLOW_PDEP
+
+
+def _locator(kind: str) -> Any:
+    """Return one of numba's classes that find a cache directory. They were private before numba 0.62."""
+    return getattr(_caching, f"{kind}CacheLocator", None) or getattr(_caching, f"_{kind}CacheLocator")
 
 
 def _target_is_set() -> bool:
