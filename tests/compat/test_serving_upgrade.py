@@ -45,6 +45,9 @@ class Service:
             streams = {"stdin": subprocess.DEVNULL, "stdout": log, "stderr": log}
             self._process = subprocess.Popen([*program, *self._arguments], env=clean_environment(), **streams)
 
+    def require_running(self):
+        assert self._process.poll() is None, self.log.read_text()[-2000:]
+
     def stop(self):
         """Send SIGTERM, and return the exit code."""
         process, self._process = self._process, None
@@ -159,6 +162,7 @@ class Trainer:
         async with AsyncClient(self._fleet.trainers[0].home / "patchswarm.sock") as head, asyncio.timeout(WAIT_S):
             await head.wait_fleet("qwen", self.version, hosts=len(self._fleet.hosts), timeout_s=WAIT_S)
             while True:
+                self._fleet.router.require_running()
                 with contextlib.suppress(aiohttp.ClientConnectorError):
                     names = {await self.generate(may_fail=True) for _ in range(GATEWAYS)} - {None}
                     if sorted(name.endswith(".tunnel") for name in names) == [False, True, True]:
