@@ -53,7 +53,8 @@ def grid_of(shape: Sequence[int], block: int) -> tuple[int, ...]:
 def quantize(weight: torch.Tensor, block: int, *, power_of_two: bool = False) -> tuple[torch.Tensor, torch.Tensor]:
     """Return the FP8 values and block scales of a matrix."""
     box = Box.whole(weight.shape)
-    tiles = _in_blocks(_in_blocks(weight.float(), box, block, 1).flatten(1), box, block, 0).unflatten(2, (-1, block))
+    tiles = _in_blocks(_in_blocks(weight.float(), box, block, 1).flatten(1), box, block, 0)
+    tiles = tiles.reshape(len(tiles), block, -1, block)
     gain = gains(tiles.abs().amax(dim=(1, 3), keepdim=True), power_of_two=power_of_two)
     values = (tiles * gain).clamp_(-_LARGEST, _LARGEST).to(torch.float8_e4m3fn)
     return values.flatten(2).flatten(0, 1)[: box.stop[0], : box.stop[1]].contiguous(), gain.reciprocal()[:, 0, :, 0]
