@@ -118,7 +118,8 @@ def _may_hold(value: Any) -> bool:
         return bool(value)
     if issubclass(kind, torch.Tensor):
         return bool(vars(value))
-    return not _is_engine(value if issubclass(kind, type) else kind)
+    described: type = value if issubclass(kind, type) else kind
+    return not _is_engine(described)
 
 
 @functools.lru_cache(4096)
