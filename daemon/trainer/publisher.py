@@ -357,7 +357,7 @@ class Publisher:
                 written = self._writer(mine, cast).write_planned(export.specs, export.tensors(), export.metadata)
             else:
                 written = self._writer(mine, cast).write_stream(tensors, METADATA)
-            ranks.mark_done(turn, world, written, is_auto=is_auto(dtype))
+            ranks.mark_done(mine, world, written, turn, is_auto=is_auto(dtype))
         except BaseException:
             shutil.rmtree(mine, ignore_errors=True)
             raise
@@ -386,7 +386,7 @@ class Publisher:
         folder = staging.ranks_folder(root, self.stream, label, attempt)
         staging.remove_older_ranks(root, self.stream, folder)
         try:
-            written, was_auto = ranks.gather(folder, world, timeout_s)
+            written, was_auto = ranks.take_parts(folder, world, timeout_s)
             request = _Request(
                 label, self._known(), layout_change=layout_change, progress=progress, allow_incomplete=allow_incomplete
             )

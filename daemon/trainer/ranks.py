@@ -63,25 +63,45 @@ def begin_turn(folder: Path, stream: str, rank: int, label: str) -> Turn:
     return turn
 
 
-def mark_done(turn: Turn, world: int, written: Sequence[Written], *, is_auto: bool) -> None:
+def mark_done(
+    folder: Path, world: int, written: Sequence[Written], turn: Turn | None = None, *, is_auto: bool = False
+) -> None:
     """Write the marker that says a rank's files are complete, and whether they were cast with dtype="auto"."""
     files = {each.path.name: {name: _encoded(spec) for name, spec in each.specs.items()} for each in written}
-    call = {"label": turn.label, "number": turn.number, "names_step": bool(turn.label) and not turn.is_reused}
-    text = json.dumps({"format": FORMAT, "world": world, "files": files, "call": call, "auto": is_auto})
-    making = turn.folder / f".{DONE_NAME}"
-    making.write_text(text, encoding="utf-8")
-    making.replace(turn.folder / DONE_NAME)
-    turn.is_staged = True
+    marker: dict[str, object] = {"format": FORMAT, "world": world, "files": files, "auto": is_auto}
+    if turn is not None:
+        names_step = bool(turn.label) and not turn.is_reused
+        marker["call"] = {"label": turn.label, "number": turn.number, "names_step": names_step}
+    making = folder / f".{DONE_NAME}"
+    making.write_text(json.dumps(marker), encoding="utf-8")
+    making.replace(folder / DONE_NAME)
+    if turn is not None:
+        turn.is_staged = True
 
 
-def gather(folder: Path, world: int, timeout_s: float) -> tuple[list[Written], bool]:
-    """Wait for all ranks. Return what they have written, in the order of ranks, and whether with dtype="auto".
+def take_parts(folder: Path, world: int, timeout_s: float) -> tuple[list[Written], bool]:
+    """Do `gather` on the ranks' parts after moving them to where a rank's next call cannot replace them.
+
+    Also returns whether all were cast with dtype="auto".
+    """
+    folders = [_rank_folder(folder, rank) for rank in range(world)]
+    _wait_for(folders, timeout_s)
+    taken = [_take(own, rank) for rank, own in enumerate(folders)]
+    return _joined(taken), all(marker.get("auto") for _, marker in taken)
+
+
+def gather(folders: Sequence[Path], timeout_s: float) -> list[Written]:
+    """What all ranks have written, in the order of ranks, as soon as all have.
 
     Raises RankMissingError naming those that have not within `timeout_s`, StagingError for ranks that disagree on how
     many they are, OutOfStepError for parts from different calls, and BadTensorError for a tensor that two ranks have
     written.
     """
-    folders = [_rank_folder(folder, rank) for rank in range(world)]
+    _wait_for(folders, timeout_s)
+    return _joined([(own, _marker(own)) for own in folders])
+
+
+def _wait_for(folders: Sequence[Path], timeout_s: float) -> None:
     deadline = time.monotonic() + timeout_s
     while missing := [rank for rank, own in enumerate(folders) if not (own / DONE_NAME).exists()]:
         if time.monotonic() >= deadline:
@@ -91,21 +111,23 @@ def gather(folder: Path, world: int, timeout_s: float) -> tuple[list[Written], b
                 "did it die, or use another label or staging folder? Stage on all ranks again, with a new label"
             )
         time.sleep(_LOOK_AGAIN_S)
-    taken = [_take(own, rank) for rank, own in enumerate(folders)]
-    calls = {rank: marker["call"] for rank, (_, marker) in enumerate(taken) if "call" in marker}  # 0.2.0 writes none
+
+
+def _joined(parts: Sequence[tuple[Path, Mapping[str, Any]]]) -> list[Written]:
+    calls = {rank: marker["call"] for rank, (_, marker) in enumerate(parts) if "call" in marker}  # 0.2.0 writes none
     if not all(each["names_step"] for each in calls.values()):
         common_call({rank: Call(each["label"], each["number"], 0) for rank, each in calls.items()})
     written: list[Written] = []
     owner: dict[str, int] = {}
-    for rank, (own, marker) in enumerate(taken):
-        for each in _files_of(own, marker, rank, world):
+    for rank, (own, marker) in enumerate(parts):
+        for each in _files_of(own, marker, rank, len(parts)):
             for name in each.specs:
                 if owner.setdefault(name, rank) != rank:
                     raise BadTensorError(
                         f"tensor {name!r} was staged by rank {owner[name]} and by rank {rank}: only one may write it"
                     )
             written.append(each)
-    return written, all(marker.get("auto") for _, marker in taken)
+    return written
 
 
 def assemble(written: Sequence[Written], folder: Path) -> None:
@@ -147,12 +169,17 @@ def _take(own: Path, rank: int) -> tuple[Path, Mapping[str, Any]]:
     shutil.rmtree(taken, ignore_errors=True)  # left by a commit that was killed
     with reporting(own):
         try:
-            return own.rename(taken), json.loads((taken / DONE_NAME).read_text(encoding="utf-8"))
+            return own.rename(taken), _marker(taken)
         except FileNotFoundError:
             raise OutOfStepError(
                 f"nothing was published: rank {rank} began to stage again during the commit",
                 remedy="give each step a label of its own",
             ) from None
+
+
+def _marker(own: Path) -> Mapping[str, Any]:
+    marker: Mapping[str, Any] = json.loads((own / DONE_NAME).read_text(encoding="utf-8"))
+    return marker
 
 
 def _files_of(folder: Path, document: Mapping[str, Any], rank: int, world: int) -> Iterator[Written]:
