@@ -141,7 +141,8 @@ class Group:
         self._session: aiohttp.ClientSession | None = None
 
     async def __aenter__(self) -> Self:
-        self._session = aiohttp.ClientSession(headers={"Authorization": f"Bearer {self._token}"})
+        headers = {"Authorization": f"Bearer {self._token}"}
+        self._session = aiohttp.ClientSession(headers=headers, timeout=aiohttp.ClientTimeout())  # each call has its own
         return self
 
     async def __aexit__(
@@ -265,7 +266,7 @@ class RemoteHold:
         url = f"http://{self._member}{PATH}/{held.hold}/attach"
         while True:
             with contextlib.suppress(aiohttp.ClientError, OSError):
-                async with self._session.post(url, timeout=aiohttp.ClientTimeout()):
+                async with self._session.post(url):
                     return  # the hold has ended, or the member is of an earlier release
             await asyncio.sleep(REATTACH_S)
 

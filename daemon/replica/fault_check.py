@@ -41,6 +41,7 @@ class FaultCheck:
         attempt, before = patch.attempt, self._suspect
         self._suspect = attempt
         if attempt == before:
+            self._slots.blame_patch()
             self._mark_bad(attempt)
 
     def _withdraw_damaged(self, manifest: bytes, digests: bytes) -> bool:

@@ -21,7 +21,7 @@ from ...protocol.bitmap import iterate
 from ...protocol.errors import BaseMismatchError, ProtocolError
 from ...protocol.ids import short
 from ...protocol.swarm.patch_state import PatchState
-from ...protocol.wire.manifest import Head, Transition
+from ...protocol.wire.manifest import Head, Route, Transition
 from ...storage.chunk_store import ChunkStore
 from ...storage.errors import (
     ChunkCorruptError,
@@ -182,9 +182,8 @@ class Replica:
 
     def trust_until_built(self, patches: Sequence[Transition]) -> None:
         """Note that a delta is made from these patches before a build has shown that they give the signed version."""
-        for patch in patches:
-            if _order(patch) > self.slots.highest():
-                self._handed_out[patch.attempt] = _order(patch)
+        highest = self.slots.highest()
+        self._handed_out |= {patch.attempt: _order(patch) for patch in patches if _order(patch) > highest}
 
     def changes(self) -> asyncio.Event:
         """Return an event that is set when a version is next staged, committed, verified or withdrawn.
@@ -384,8 +383,10 @@ class Replica:
 
     def start(self) -> None:
         """Tell the swarm which versions this host holds, so that it plans a chain to the latest one."""
-        if self._held() and (head := self._driver.swarm.gossip.head_header(self.stream)) is not None:
-            self.slots.handing_out((head.epoch, head.version))  # as far as an earlier process can have got
+        if self._held():  # an earlier process may have made a delta from any step that it knew
+            known = list(self._driver.swarm.gossip.routes(self.stream))
+            self.slots.handing_out(max(map(_order, known), default=(0, 0)))
+            self.trust_until_built([patch for patch in known if patch.kind is Route.STEP])
         self._hold()
         current = self.current()
         if current is not None:

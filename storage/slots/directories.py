@@ -70,6 +70,8 @@ class Directory:
     """The fingerprint at the start of the latest verification."""
     exposed: bool = False
     """A reader may have bytes from it that no commit has hashed since, so damage that is found in it casts a doubt."""
+    misread: bool = False
+    """What makes it suspect may have reached a reader, so only a verification can spare that reader a doubt."""
 
     @property
     def path(self) -> Path:
@@ -335,6 +337,7 @@ class Directories:
     def restate(self, found: Directory, state: SlotState) -> None:
         """Replace a directory's state in place. Raises NoSpaceError, and then it holds until the process ends."""
         found.state, found.suspect = state, state.boot != self.boot  # holds even where it cannot be written
+        found.misread = False
         if self._is_there(found):
             write_state(self._files, found.path, state)
 

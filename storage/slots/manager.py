@@ -50,6 +50,7 @@ class StreamSlots(RepairableSlots):
         self._building: SlotWriter | None = None
         self._under: Directory | None = None
         self._recovering = False
+        self._mismatch_unexplained = False
         self._exclusive = ""
         self._source: Slot | None = None  # the version that the writer started from
         self._scratch: Path | None = None
@@ -385,7 +386,9 @@ class StreamSlots(RepairableSlots):
             proven=proven,
             withdrawn=False,
         )
-        self._judge(building, found)
+        if self._mismatch_unexplained or (building.mismatched and found.exposed):
+            self._mismatch_unexplained = False
+            self._doubt(found, f"a slot of {self.stream} did not have the bytes that a patch expected")
         self._directories.settle(found, state, building.mapped)
         if proven and not (building.keep_old and self._exclusive):
             found.exposed = False
@@ -400,8 +403,8 @@ class StreamSlots(RepairableSlots):
             if self._building is not building or self._under is None:
                 return
             found = self._under
-            if not building.keep_old:  # an undo journal restores the damage too, for a verification to find
-                self._judge(building, found)
+            # Rolling a spare back may repair it. An undo journal restores the damage too, for a verification to find.
+            self._mismatch_unexplained |= building.mismatched and found.exposed and not building.keep_old
         try:
             self._give_back(found)
         except BaseException:
@@ -410,10 +413,10 @@ class StreamSlots(RepairableSlots):
         finally:
             self._building = self._under = None
 
-    def _judge(self, building: SlotWriter, found: Directory) -> None:
-        """Cast a doubt for a mismatch in the slot that is being written, before new bytes cover up its cause."""
-        if building.mismatched and found.exposed:
-            self._doubt(found, f"a slot of {self.stream} did not have the bytes that a patch expected")
+    def blame_patch(self) -> None:
+        """Note that the patch caused the last mismatch. Otherwise the next commit puts the spare's readers in doubt."""
+        with self._lock:
+            self._mismatch_unexplained = False
 
     def recover(self) -> None:
         """Bring back the spare that was being written when the process ended. `begin` does it where nobody did.

@@ -173,8 +173,8 @@ class SlotTable:
     def suspect(self, slot: Slot, reason: str) -> None:
         """Have a slot verified that gave unexpected bytes, if a reader may have got them too."""
         with self._lock, suppress(SlotGoneError):
-            if (found := self._get(slot)).exposed and found.is_whole:
-                found.suspect = True
+            if (found := self._get(slot)).is_whole and self._has_spread(found):
+                found.suspect = found.misread = True
                 self.on_modified(f"{found.path} is being verified: {reason}")
 
     # doubts
@@ -188,9 +188,23 @@ class SlotTable:
         if new := [order for order in orders if not self.doubts.covering(order)]:
             self.doubts.add(min(new), max(*new, self._ahead), reason)
 
+    def _has_spread(self, found: Directory) -> bool:
+        """Whether wrong bytes in a directory may have reached a reader.
+
+        A version that was never hashed may be wrong through its patches, and then so were their deltas.
+        """
+        unhashed = found.is_ready and not (found.state.proven or found.state.withdrawn)
+        return found.exposed or (unhashed and self._ahead > (0, 0))
+
+    def _end_reading(self, found: Directory) -> None:
+        """Note whether another process changed a directory while it was read. Later changes do not reach the reader."""
+        if found in self._directories.all:
+            self._audit(found)
+            found.misread |= found.suspect
+
     def _doubt(self, found: Directory, reason: str) -> None:
         """Cast a doubt on everything that was handed out, since any of it may descend from a damaged directory."""
-        found.exposed = False
+        found.exposed = found.misread = False
         self.doubts.add((0, 0), max(self.highest(), self._ahead), reason)
 
     # looking
@@ -236,6 +250,9 @@ class SlotTable:
         try:
             yield found.mapped
         finally:
+            if expose:
+                with self._lock:
+                    self._end_reading(found)
             self._unpin(found)
 
     def pin(self, slot: Slot) -> None:
@@ -345,10 +362,7 @@ class SlotTable:
     def withdraw(self, slot: Slot) -> Slot:
         """Stop serving a slot in which a wrong block was found, and void the leases on it."""
         with self._lock:
-            found = self._get(slot)
-            # A version that was never hashed may be wrong through its patches, and then so were their deltas.
-            unhashed = found.is_ready and not (found.state.proven or found.state.withdrawn)
-            if found.exposed or (unhashed and self._ahead > (0, 0)):
+            if self._has_spread(found := self._get(slot)):
                 self._doubt(found, f"{found.path} had wrong bytes")
             try:
                 return self._restate(slot, proven=False, withdrawn=True)
@@ -526,7 +540,11 @@ class SlotTable:
     def release(self, id: str) -> None:  # noqa: A002
         """End a lease. Raises UnknownLeaseError, LeaseGoneError."""
         with self._lock:
-            self._book.release(id)
+            held = self._book.release(id)
+            for each in self._directories.all:
+                is_quick = held.durable or len(each.layout.files) <= QUICK_AUDIT_FILES
+                if is_quick and each.is_ready and each.order == (held.epoch, held.version):
+                    self._end_reading(each)
             self._collect()
         self._directories.empty_trash()
 
@@ -564,8 +582,8 @@ class SlotTable:
             self._drop(min(free, key=lambda each: (each.is_whole, each.order, each.is_ready)))
 
     def _drop(self, found: Directory) -> None:
-        if found.suspect and found.exposed and found not in self._directories.vanished():
-            self._doubt(found, f"{found.path} had changed, and was dropped before it was verified")
+        if found.misread and found not in self._directories.vanished():
+            self._doubt(found, f"{found.path} may have had wrong bytes, and was dropped before it was verified")
         if found.is_ready:
             self._book.slot_gone(*found.order)
         self._directories.drop(found)

@@ -68,11 +68,16 @@ class Fleet:
         await self.node.committed(STREAM, version)
         await until(lambda: not self.replica._standby_chain and not self.replica.building_lock.locked())
 
-    async def serve(self):
+    async def serve(self, **settings):
         socket = self.node.config.local.socket
         self.gateway = await self.stack.enter_async_context(
-            host.gateway(socket, engine="vllm", engine_url=self.vllm.url, delta_check=False)
+            host.gateway(socket, engine="vllm", engine_url=self.vllm.url, delta_check=False, **settings)
         )
+
+    async def restart_daemon(self):
+        await self.node.stop()
+        self.node = await self.stack.enter_async_context(Single(self.node.home, self.node.config).running())
+        await until(lambda: STREAM in self.node.node.replicas)
 
     async def step(self, version):
         """Return how the engine got to a version, which must be exact."""
@@ -102,6 +107,9 @@ class Fleet:
         await self.serve()
         await self.gateway.at(1)
         assert not self.holds(1)
+
+    async def read_block(self):
+        return await BlockReader(self.node.node.replicas).read(self.replica.current().manifest, 0)
 
     async def verify(self):
         return await self.node.node.service.verify(STREAM, repair=True)
@@ -199,10 +207,22 @@ async def test_damage_that_staging_meets_is_not_covered_up_by_a_step_in_the_stan
         await fleet.repaired(2)
 
 
+async def test_damage_that_a_rollback_repairs_reloads_the_engine_when_the_patch_proves_good(fleet_of):
+    async with fleet_of() as fleet:
+        await fleet.commit(1)
+        fleet.damage()
+        await fleet.serve()
+        await fleet.gateway.at(1)
+        await fleet.stack.aclose()  # no delta is staged, so the failed build casts no doubt on one
+        for version in (2, 3):
+            await fleet.commit(version)
+        assert any(doubt.covers(1, 1) for doubt in fleet.doubts)
+
+
 async def test_damage_that_a_peers_request_meets_reloads_the_engine(fleet_of):
     async with fleet_of() as fleet:
         await fleet.load_damaged()
-        assert await BlockReader(fleet.node.node.replicas).read(fleet.replica.current().manifest, 0) is None
+        assert await fleet.read_block() is None
         await fleet.repaired(1)
 
 
@@ -211,8 +231,7 @@ async def test_a_finding_outlasts_the_daemon_and_a_new_gateway_does_not_adopt_th
         await fleet.load_damaged()
         await fleet.stack.aclose()
         await fleet.verify()
-        await fleet.node.stop()
-        fleet.node = await fleet.stack.enter_async_context(Single(fleet.node.home, fleet.node.config).running())
+        await fleet.restart_daemon()
         await fleet.serve()
         await fleet.repaired(1)
 
@@ -289,7 +308,8 @@ async def test_a_delta_whose_commit_fails_is_taken_back_and_never_offered_again(
         await fleet.step(4)
 
 
-async def test_a_bad_patch_that_was_committed_unhashed_is_taken_back_with_its_successors(fleet_of):
+@pytest.mark.parametrize("found_by", ["verify", "a peer"])
+async def test_a_bad_patch_that_was_committed_unhashed_is_taken_back_with_its_successors(fleet_of, found_by):
     async with fleet_of(verify="on_read") as fleet:
         await follow_by_deltas(fleet)
         with losing_chunks():
@@ -298,11 +318,14 @@ async def test_a_bad_patch_that_was_committed_unhashed_is_taken_back_with_its_su
         await fleet.commit(4)
         await fleet.gateway.at(4)
         assert not fleet.holds(4)
-        await fleet.verify()
+        for directory in fleet.replica.slots._directories.all:
+            directory.exposed = False  # as after the periodic hash
+        await (fleet.verify() if found_by == "verify" else fleet.read_block())
         await fleet.repaired(4)
 
 
-async def test_a_delta_whose_patch_no_build_has_checked_is_taken_back(fleet_of, monkeypatch):
+@pytest.mark.parametrize("restart", [False, True])
+async def test_a_delta_whose_patch_no_build_has_checked_is_taken_back(fleet_of, monkeypatch, restart):
     def full(*_):
         raise NoSpaceError("the disk is full")
 
@@ -313,6 +336,8 @@ async def test_a_delta_whose_patch_no_build_has_checked_is_taken_back(fleet_of, 
             with losing_chunks():
                 await fleet.publish(3)
             await fleet.gateway.at(3)
+        if restart:
+            await fleet.restart_daemon()
         fleet.node.driver.mark_bad(STREAM, next(iter(fleet.replica._handed_out)))
         await fleet.repaired(3)
 
@@ -359,16 +384,33 @@ async def test_damage_in_a_slot_that_was_hashed_after_its_last_reader_costs_no_r
         assert [move.method for move in fleet.gateway.status.moves] == ["full"] + ["delta"] * 4
 
 
-async def test_a_bad_patch_leaves_an_engine_alone_that_did_not_take_its_delta(fleet_of):
-    async with fleet_of(slots=1) as fleet:
-        await fleet.commit(1)
-        await fleet.serve()
-        await fleet.gateway.at(1)
+@pytest.mark.parametrize("slots", [1, 2])
+async def test_a_bad_patch_leaves_an_engine_alone_that_did_not_take_its_delta(fleet_of, slots):
+    async with fleet_of(slots=slots) as fleet:
+        await fleet.serve(update="full")
+        for version in (1, 2):
+            await fleet.step(version)
         with losing_chunks():
-            await fleet.commit(2)
-        await fleet.repaired(2)
-        assert [(doubt.first[1], doubt.last[1]) for doubt in fleet.doubts] == [(2, 2)]
-        assert [move.version for move in fleet.gateway.status.moves] == [1, 2]
+            await fleet.step(3)
+        assert [(doubt.first[1], doubt.last[1]) for doubt in fleet.doubts] == [(3, 3)]
+        assert [move.version for move in fleet.gateway.status.moves] == [1, 2, 3]
+
+
+@pytest.mark.parametrize("while_read", [False, True])
+async def test_a_touched_slot_that_is_replaced_casts_a_doubt_only_if_it_was_being_read(fleet_of, while_read):
+    async with fleet_of() as fleet, AsyncClient(fleet.node.config.local.socket) as client:
+        await fleet.commit(1)
+        async with fleet.node.node.upkeeps[STREAM]._lock:  # as if hashing took longer than a step
+            lease = await client.lease(STREAM).__aenter__()
+            await fleet.publish(2)
+            await fleet.node.committed(STREAM, 2)
+            async with fleet.replica.building_lock:
+                if while_read:
+                    os.utime(lease.path / "model.safetensors", (1, 1))
+                await lease.__aexit__(None, None, None)
+                os.utime(lease.path / "model.safetensors", (2, 2))
+            await fleet.commit(3)
+        assert len(fleet.doubts) == while_read
 
 
 # adapters and other hosts, with a daemon in memory
