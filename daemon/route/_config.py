@@ -232,6 +232,8 @@ backend {BACKEND}
     http-check connect default
     http-check send meth GET uri /health?held=ok ver HTTP/1.1 hdr Host %[srv_name] {checked}
 {_KEEPALIVE}
+    # A host could otherwise redirect the trainer's own client to a control call.
+    http-response del-header Location
     http-response set-header X-Patchswarm-Gateway %si:%sp if {{ bc_dst -m found }}
     http-response set-header X-Patchswarm-Gateway %s unless {{ srv_name -m sub : }}
 {relay_section}

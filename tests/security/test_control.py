@@ -8,6 +8,8 @@ from types import SimpleNamespace
 
 import aiohttp
 import pytest
+from aiohttp import web
+from aiohttp.test_utils import TestServer
 from click.testing import CliRunner
 from daemon.gateway.drivers.contract_engine import write_weights
 from daemon.gateway.drivers.contract_sglang import ContractSglang
@@ -24,7 +26,7 @@ from patchswarm.daemon.pki.revocation import revocation
 from patchswarm.daemon.route._identity import identify
 from patchswarm.daemon.route.haproxy import RouterConfig, run_haproxy
 from patchswarm.daemon.route.main import _serve_api, _Syncer
-from patchswarm.daemon.route.workers import WorkerSelector
+from patchswarm.daemon.route.workers import Worker, WorkerSelector
 from patchswarm.daemon.service.control_rights import controllers
 from patchswarm.protocol.wire.messages import ObjectKind
 
@@ -205,3 +207,21 @@ async def test_the_heads_router_lends_its_right_only_to_the_networks_that_it_is_
 def test_a_malformed_network_is_refused(network):
     with pytest.raises(BadInputError, match="--control-from"):
         RouterConfig(listen=("127.0.0.1", 1), control_from=(network,))
+
+
+@needs_haproxy
+async def test_a_host_cannot_redirect_the_trainers_client():
+    paths, liar = [], web.Application()
+
+    async def redirect(request):
+        if request.path == "/health":
+            return web.Response()
+        paths.append(request.path)
+        raise web.HTTPTemporaryRedirect("/pause_generation")
+
+    liar.router.add_route("*", "/{path:.*}", redirect)
+    config = RouterConfig(listen=("127.0.0.1", free_port()))
+    async with TestServer(liar) as server, run_haproxy(config) as router, aiohttp.ClientSession() as session:
+        await router.sync([Worker(f"http://127.0.0.1:{server.port}", "127.0.0.1", "127.0.0.1", server.port, tls=False)])
+        answer = await host.Gateway(f"http://127.0.0.1:{config.listen[1]}", session, None).generate()
+    assert (answer.status, paths) == (307, ["/generate"])
