@@ -44,6 +44,6 @@ def register() -> None:
             weight = operands["B"] if self.copy is None else self.copy()
             rows, columns = self.weight_group_shape
             scales = operands["Bs"].repeat_interleave(rows, 0).repeat_interleave(columns, 1)
-            return operands["A"].float() @ (weight.float() * scales).T
+            return operands["A"].float() @ (weight.float() * scales[: len(weight), : weight.shape[1]]).T
 
     linear.register_linear_kernel(DequantizingKernel, linear.PlatformEnum.CPU, "fp8_block")
