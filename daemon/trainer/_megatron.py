@@ -32,8 +32,8 @@ class MegatronModel:
     """
 
     def __init__(self, model: Any, bridge: Any) -> None:
-        self._chunks = chunks_of(model)
-        if not self._chunks:
+        self.chunks = chunks_of(model)
+        if not self.chunks:
             raise BadInputError(f"{type(model).__name__} is not a Megatron-Core model, or a list of its chunks")
         self._bridge = bridge
         self._tasks: Sequence[Any] = ()
@@ -44,7 +44,7 @@ class MegatronModel:
         """Return this rank's part of the checkpoint by tensor name. All ranks must make this call together."""
         from ._local_conversion import LocalConversion
 
-        for chunk in self._chunks:
+        for chunk in self.chunks:
             # With this setting, the other data-parallel ranks' updates arrive only during the next forward pass.
             if getattr(getattr(chunk, "ddp_config", None), "overlap_param_gather", False):
                 with sys.modules["torch"].no_grad():
@@ -80,7 +80,7 @@ class MegatronModel:
             )
 
     def _unwrapped(self) -> list[Any]:
-        return list(sys.modules["megatron.core.utils"].unwrap_model(self._chunks))
+        return list(sys.modules["megatron.core.utils"].unwrap_model(self.chunks))
 
 
 def _attribute(task: Any) -> Any:

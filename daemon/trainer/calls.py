@@ -2,17 +2,19 @@
 
 A rank that has given up on a late one goes on to its next step, and the late one then meets that. A rank that skips a
 call looks the same, so neither waiting nor counting can pair the ranks again. Only a new label can.
+A rank that tries the same weights again has not gone on, so that call is not counted.
 """
 
 from __future__ import annotations
 
+import contextlib
 import json
 import weakref
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final, NamedTuple
 
-from .errors import OutOfStepError
+from .errors import OutOfStepError, ShardedPublishError
 
 
 class Call(NamedTuple):
@@ -53,10 +55,31 @@ class Calls:
         self._prefix = f"patchswarm/calls/{stream}"
         self._numbers: Counter[str] = Counter()
         self._current = Call("", 0, 0)
+        self._settled = ""
+        """The label of the last call that all ranks were in."""
+        self._failed: tuple[str, bytes | None] | None = None
+        """The label and fingerprint of the previous call, if it may be tried again."""
 
-    def enter(self, label: object) -> None:
+    @contextlib.contextmanager
+    def counting(self, label: str, fingerprint: Callable[[], bytes | None]) -> Iterator[None]:
+        """Count the call in the block, unless it repeats the label and weights of one that the ranks did not meet in.
+
+        A step may leave the weights as they are, so only a label that can name a step allows this: not an empty one,
+        nor that of the last meeting. `fingerprint` hashes this rank's weights, and is called only around failures.
+        """
+        weights = fingerprint() if self._failed and self._failed[0] == label else None
+        self.enter(label, is_retry=weights is not None and self._failed == (label, weights))
+        try:
+            yield
+        except ShardedPublishError:
+            if label not in ("", self._settled):
+                self._failed = label, weights or fingerprint()
+            raise
+
+    def enter(self, label: object, *, is_retry: bool = False) -> None:
         """Count a call, before anything in it can fail."""
-        self._numbers[str(label)] += 1
+        self._failed = None
+        self._numbers[str(label)] += not is_retry
         self._current = Call(str(label), self._numbers[str(label)], self._current.total + 1)
 
     def announce(self) -> None:
@@ -78,6 +101,7 @@ class Calls:
         if store.check([key]):
             self._current = Call(*json.loads(store.get(key)))
         self._numbers = Counter({self._current.label: self._current.number})
+        self._settled = self._current.label
 
     def _store(self) -> Any:
         return self._dist.distributed_c10d._get_default_store()  # noqa: SLF001

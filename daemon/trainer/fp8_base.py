@@ -60,7 +60,7 @@ class Fp8Base:
     def describes(self, specs: Mapping[str, Spec]) -> bool:
         """Return whether a whole model has the base's layers, under the base's names."""
         matrices = (name for name, spec in specs.items() if len(spec.shape) >= 2 and _LAYER.search(name))
-        return self.names - self._draft_layers() <= specs.keys() and all(name in self.tensors for name in matrices)
+        return self.names - self.draft_layers() <= specs.keys() and all(name in self.tensors for name in matrices)
 
     def choice(self, block: int, carried: Mapping[str, Spec], *, power_of_two: bool) -> Choice:
         """Quantize what the base does, apart from the tensors in `carried` that are in FP8 already."""
@@ -73,9 +73,9 @@ class Fp8Base:
             warnings.append(
                 "the base's scales are powers of two, but this version's are not: pass fp8_power_of_two=True"
             )
-        return Choice(block, power_of_two, names, config, warnings, self._draft_layers())
+        return Choice(block, power_of_two, names, config, warnings, self.draft_layers())
 
-    def _draft_layers(self) -> frozenset[str]:
+    def draft_layers(self) -> frozenset[str]:
         """Return the weights for multi-token prediction, which a trainer need not have."""
         layers = (self.config.get("text_config") or self.config).get("num_hidden_layers")
 

@@ -192,7 +192,8 @@ class ModelExporter:
 
         def decide() -> Choice:
             if fp8_base and not conflict and model is None:
-                return fp8_base.choice(block, {}, power_of_two=power_of_two)
+                drafts = {name: export.specs[name] for name in fp8_base.draft_layers() & export.specs.keys()}
+                return fp8_base.choice(block, drafts, power_of_two=power_of_two)
             whole, layers = (export, model) if is_whole else whole_model(model, export, plan_empty, config, stored)
             if fp8_base and not conflict and fp8_base.describes(whole.specs):
                 return fp8_base.choice(block, export.specs, power_of_two=power_of_two)

@@ -33,6 +33,7 @@ from .calls import calls_of
 from .errors import BadTensorError, LayoutChangedError
 from .export import METADATA, SCALE, Export, export_tensors, gathered, untied
 from .file_filter import DEFAULT_EXCLUDES, copy_side_files, is_delta, side_files_in
+from .fingerprint import fingerprint
 from .layout_check import Known, Last, check_layout, known_of, last_layout
 from .model_export import ModelExporter, unwrap
 from .precision import HALVES, choose_cast, is_auto, main_dtype, master_warnings, may_widen, other_halves, served_layout
@@ -218,16 +219,22 @@ class Publisher:
         `fp8_power_of_two` makes the scales powers of two, which engines with DeepGEMM need for deltas. See `publish`
         for the rest, and for errors.
         """
-        self._count_call(label)
-        _check_timeout(timeout_s)
         export = self._planner(
             model, tokenizer, dtype, keep, fp8_block, fp8_power_of_two=fp8_power_of_two, layout_change=layout_change
         )
-        request = _Request(
-            label, None, dtype, layout_change, progress=progress, timeout_s=timeout_s, allow_incomplete=allow_incomplete
-        )
-        if collective.world_size() > 1:
-            return self._record(self._begin_distributed(export, request, gather=gather)())
+        with self._counting(model, label):
+            _check_timeout(timeout_s)
+            request = _Request(
+                label,
+                None,
+                dtype,
+                layout_change,
+                progress=progress,
+                timeout_s=timeout_s,
+                allow_incomplete=allow_incomplete,
+            )
+            if collective.world_size() > 1:
+                return self._record(self._begin_distributed(export, request, gather=gather)())
         self.flush()
         request = replace(request, latest=self._known())
         return self._record(self._publish_export(export(request.latest), request))
@@ -278,15 +285,17 @@ class Publisher:
         Under torch.distributed every rank makes this call, and copies only its own shards. Rank 0 gets the future and
         the others get None, but `flush` works on all. Every rank must stay alive until the publish has finished.
         """
-        self._count_call(label)
-        _check_timeout(timeout_s)
         plan = self._planner(
             model, tokenizer, dtype, keep, fp8_block, fp8_power_of_two=fp8_power_of_two, layout_change=layout_change
         )
-        request = _Request(label, None, dtype, layout_change, timeout_s=timeout_s, allow_incomplete=allow_incomplete)
-        if collective.world_size() > 1:
-            future = self._start(self._begin_distributed(plan, request, background=True), label)
-            return None if collective.distributed().get_rank() else future
+        with self._counting(model, label):
+            _check_timeout(timeout_s)
+            request = _Request(
+                label, None, dtype, layout_change, timeout_s=timeout_s, allow_incomplete=allow_incomplete
+            )
+            if collective.world_size() > 1:
+                future = self._start(self._begin_distributed(plan, request, background=True), label)
+                return None if collective.distributed().get_rank() else future
         self.flush()
         request = replace(request, latest=self._known())
         export = plan(request.latest)
@@ -418,9 +427,10 @@ class Publisher:
         self._last = Last(result.manifest, known_of(export.specs))
         return msgspec.structs.replace(result, warnings=[*warnings, *result.warnings])
 
-    def _count_call(self, label: str) -> None:
-        if collective.world_size() > 1:
-            calls_of(collective.distributed(), self.stream).enter(label)
+    def _counting(self, model: Any, label: str) -> AbstractContextManager[None]:
+        if collective.world_size() == 1:
+            return contextlib.nullcontext()
+        return calls_of(collective.distributed(), self.stream).counting(label, partial(fingerprint, model))
 
     def _planner(
         self,

@@ -10,6 +10,8 @@ from safetensors.numpy import load_file
 from support.hf_models import save_base
 from support.trainer_head import tensors_of
 
+from support.fp8_bases import save_file, save_fp8_base  # isort: skip
+
 RANK = """
 import os, sys, torch, torch.distributed as dist
 from torch.distributed.fsdp import FullyShardedDataParallel, fully_shard
@@ -151,6 +153,53 @@ dist.barrier()
 os._exit(0)
 """
 
+RETRY = """
+import os, sys, pytest, torch, torch.distributed as dist
+from patchswarm import Publisher, Shard, ShardedPublishError
+
+rank = int(sys.argv[1])
+dist.init_process_group("gloo", init_method=f"file://{sys.argv[2]}.store", rank=rank, world_size=2)
+torch.manual_seed(0)
+weight, model = torch.zeros(4, 4), torch.nn.Linear(4, 4)
+shards = {"w": Shard(weight, (8, 4), (4 * rank, 0))}
+
+def fall_behind(late, source, label):
+    for _ in range(2 * (rank != late)):
+        with pytest.raises(ShardedPublishError, match="within 0.1 s"):
+            Publisher("qwen").publish_model(source, label=label, timeout_s=0.1)
+    dist.barrier()
+
+for late in (0, 1):
+    weight += 1
+    fall_behind(late, shards, f"step {late}")
+    assert Publisher("qwen").publish_model(shards, label=f"step {late}") == late + 1
+
+for source, changing, label in ((shards, weight, "latest"), (model, model.bias.data, "newest")):
+    fall_behind(1, source, label)
+    changing += 1 - rank  # rank 0 goes on to its next step
+    for _ in range(3):
+        with pytest.raises(ShardedPublishError, match="may hold different steps"):
+            Publisher("qwen").publish_model(source, label=label)
+
+fall_behind(1, model, "step 4")
+assert Publisher("qwen").publish_model(model, label="step 4", layout_change=True) == 3
+dist.barrier()
+os._exit(0)
+"""
+
+STORED_DRAFT = """
+import os, sys, torch.distributed as dist
+from safetensors.torch import load_file
+from patchswarm import Publisher
+
+rank, base = int(sys.argv[1]), sys.argv[2]
+dist.init_process_group("gloo", init_method=f"file://{base}.store", rank=rank, world_size=2)
+draft = {name: each for name, each in load_file(f"{base}/model.safetensors").items() if ".layers.2." in name}
+Publisher("qwen", side_files=base).publish_model(draft if rank else load_file(f"{base}.plain"), fp8_block=16)
+dist.barrier()
+os._exit(0)
+"""
+
 
 def run_ranks(script, head, staging, base):
     env = os.environ | {
@@ -174,6 +223,17 @@ def test_ranks_in_different_calls_are_all_refused_until_a_new_label_joins_them(h
     run_ranks(LATE, head, staging, tmp_path / "ranks")
     assert head.labels()[::8] == ["only on rank 0", "step 11"]
     assert {float(half[0, 0]) for half in load_file(head.path() / "model.safetensors").values()} == {11}
+
+
+def test_a_rank_may_try_the_same_weights_again_until_a_late_one_comes(head, staging, tmp_path):
+    run_ranks(RETRY, head, staging, tmp_path / "ranks")
+    assert head.labels() == ["step 0", "step 1", "step 4"]
+
+
+def test_a_later_rank_may_hold_the_draft_layer_as_an_fp8_base_stores_it(head, staging, tmp_path):
+    save_file(save_fp8_base(tmp_path / "base", draft=True), tmp_path / "base.plain")
+    run_ranks(STORED_DRAFT, head, staging, tmp_path / "base")
+    assert tensors_of(head.path()) == tensors_of(tmp_path / "base")
 
 
 def test_offloaded_shards_need_no_backend_for_the_cpu_and_faults_of_gloo_are_named(head, staging, tmp_path):

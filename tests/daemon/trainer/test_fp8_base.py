@@ -106,3 +106,11 @@ def test_the_scale_format_describes_the_version(publisher, head, base):
     assert "pass fp8_power_of_two=True" in publisher.last.warnings[0]
     publisher.publish_model(plain, fp8_block=BLOCK, fp8_power_of_two=True)
     assert (config_of(head.path()), publisher.last.warnings) == (config_of(base), [])
+
+
+def test_a_mapping_may_hold_the_draft_layer_as_the_base_stores_it(publisher, head, base):
+    plain = save_fp8_base(base, "deepseek_v3", draft=True)
+    tensors = pytest.importorskip("safetensors.torch").load_file(base / "model.safetensors")
+    stored = {name: each for name, each in tensors.items() if name.startswith(DRAFT)}
+    publisher.publish_model(plain | stored, fp8_block=BLOCK)
+    assert tensors_of(head.path()) == tensors_of(base)
