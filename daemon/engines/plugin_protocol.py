@@ -8,6 +8,8 @@ import msgspec
 
 METHOD: Final = "patchswarm_v1"
 """The RPC's name. An incompatible change needs a new name, so that a gateway treats the other plugin as absent."""
+DIFFERS: Final = "differs from the checkpoint after the delta"
+"""How a worker's error says that the engine and the version's files disagree. Either may be the wrong one."""
 
 
 class Describe(msgspec.Struct, frozen=True, tag=True):

@@ -26,7 +26,20 @@ from ._reload_check import Destination, Marks, Origin, destinations
 from ._repacker import Repacker
 from ._slices import SLICE_S, Job, aside
 from .parameter_patcher import Checkpoint, Elements, WeightMap
-from .plugin_protocol import Command, Commit, Compare, Continue, Describe, Inspect, Loaded, Reload, Reply, Stage, Verify
+from .plugin_protocol import (
+    DIFFERS,
+    Command,
+    Commit,
+    Compare,
+    Continue,
+    Describe,
+    Inspect,
+    Loaded,
+    Reload,
+    Reply,
+    Stage,
+    Verify,
+)
 
 _log = logging.getLogger(__name__)
 _DAEMON_TIMEOUT_S = 600.0
@@ -365,7 +378,7 @@ def _looks_loaded(weights: WeightMap, checkpoint: Checkpoint) -> bool:
 
 def _refuse(mismatches: Iterable[str | None]) -> None:
     if wrong := next(filter(None, mismatches), None):
-        raise UpdateRefusedError(f"tensor {wrong!r} differs from the checkpoint after the delta")
+        raise UpdateRefusedError(f"tensor {wrong!r} {DIFFERS}")
 
 
 def _fetch(command: Stage) -> Delta:

@@ -295,10 +295,13 @@ async def _leader(
 
 def _engine(config: GatewayConfig) -> Engine:
     match config.engine:
-        case "sglang":
-            return SglangEngine(config.engine_url, load_timeout_s=config.load_timeout_s, keys=config.engine_keys)
-        case "vllm":
-            return VllmEngine(config.engine_url, load_timeout_s=config.load_timeout_s, keys=config.engine_keys)
+        case "sglang" | "vllm":
+            return (SglangEngine if config.engine == "sglang" else VllmEngine)(
+                config.engine_url,
+                load_timeout_s=config.load_timeout_s,
+                keys=config.engine_keys,
+                model=bool(config.stream),
+            )
         case _:
             return OpenAiEngine(
                 config.engine_url,

@@ -23,7 +23,7 @@ import structlog
 from ..client.aio_client import AsyncLease
 from ..client.errors import LocalError, UnknownVersionError
 from ..client.schemas import VersionInfo
-from ..engines.plugin_protocol import Reply
+from ..engines.plugin_protocol import DIFFERS, Reply
 from ..errors import DaemonError
 from ._verifier import Verifier
 from .admission import AdmissionGate, Drain
@@ -643,6 +643,8 @@ class Updater:
             if attempt > 1:
                 self.machine.take(Event.RETRY)
                 _log.warning("load failed", version=load.applied.version, attempt=attempt - 1, reason=str(failure))
+            if DIFFERS in str(failure) and await self._finds_damage(follower, version):
+                break  # the lease is void
             if full:  # it ends what is in the engine, and no half an answer goes out as a whole one
                 self._gate.cut_all(WeightVersionMovedError(f"loading version {load.applied.version} failed; retry"))
             try:
@@ -680,6 +682,15 @@ class Updater:
                 return plan, attempt, lease, doubts
         await self._give_up(follower.target, load, failure)
         raise failure
+
+    async def _finds_damage(self, follower: Follower, version: VersionInfo) -> bool:
+        """Have the slots hashed, so that a reload does not copy damage from them. Return whether there was any."""
+        before = follower.doubts.known()
+        try:
+            await self._group.repair(version)
+        except (GroupNotReadyError, LocalError) as error:
+            _log.warning("slots not hashed before the reload", version=version.version, reason=str(error))
+        return bool(await self._latest_doubts(follower) - before)
 
     async def _apply_delta(self, load: Load, plan: Plan) -> None:
         await self.loader.apply_delta(load, plan)

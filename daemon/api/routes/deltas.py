@@ -34,7 +34,7 @@ class DeltaQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     start: _Number = msgspec.field(name="from")
     to: _Number | None = None
-    after_doubts: Annotated[str, msgspec.Meta(max_length=4096)] = ""
+    after_doubts: str = ""
     """The IDs, joined by commas, of the stream's doubts from before the reader loaded the version `from`."""
 
     @property

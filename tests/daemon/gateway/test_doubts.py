@@ -71,7 +71,7 @@ class Fleet:
     async def serve(self, **settings):
         socket = self.node.config.local.socket
         self.gateway = await self.stack.enter_async_context(
-            host.gateway(socket, engine="vllm", engine_url=self.vllm.url, delta_check=False, **settings)
+            host.gateway(socket, engine="vllm", engine_url=self.vllm.url, **{"delta_check": False} | settings)
         )
 
     async def restart_daemon(self):
@@ -245,7 +245,8 @@ async def test_a_finding_between_staging_and_the_pause_turns_the_delta_into_a_re
         await apply_delta(loader, *given)
 
     async with fleet_of() as fleet:
-        await fleet.load_damaged()
+        await fleet.serve()
+        await fleet.step(1)
         monkeypatch.setattr(Loader, "apply_delta", late)
         assert await fleet.step(2) == "full"
         assert [move.loads for move in fleet.gateway.status.moves] == [1, 2]
@@ -285,6 +286,18 @@ async def test_the_export_after_a_finding_is_a_full_checkpoint(fleet_of):
                     await fleet.publish(version)
                     await fleet.node.committed(STREAM, version)
                     assert await asyncio.to_thread(export) is full
+
+
+async def test_a_slot_that_fails_the_delta_check_is_repaired_and_not_reloaded(fleet_of):
+    async with fleet_of() as fleet:
+        await fleet.serve()
+        await fleet.step(1)
+        await fleet.stack.aclose()
+        await fleet.commit(2)
+        fleet.damage()
+        await fleet.serve(delta_check=True)
+        await fleet.gateway.at(2)
+        assert fleet.holds(2)
 
 
 # a patch that does not give the signed version

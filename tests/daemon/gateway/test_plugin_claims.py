@@ -205,10 +205,12 @@ async def test_sglang_with_experts_that_updates_miss_is_refused(open_gateway, no
     assert sglang.count("/update_weights_from_disk") == 0
 
 
-async def test_moving_experts_are_allowed_if_only_adapters_are_updated(vllm):
-    vllm.parallel = {"enable_eplb": True}
-    async with VllmEngine(vllm.url, load_timeout_s=60, model=False) as engine:
-        assert not (await engine.condition()).asleep
+async def test_moving_experts_are_allowed_if_only_adapters_are_updated(open_gateway, node, sglang):
+    sglang.options = {"enable_eplb": True}
+    await node.commit(11, stream="poet")
+    gateway = await open_gateway(sglang, stream="", adapters={"poet": "poet"})
+    await gateway.until(lambda status: status.ready)
+    assert list(sglang.adapters) == ["poet"]
 
 
 async def test_the_plugin_refuses_what_the_engine_does_not_reveal(serve, head, root, vllm):
