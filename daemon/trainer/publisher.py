@@ -419,9 +419,9 @@ class Publisher:
                 with self._stage_export(export, export.tensors(), request) as staged:
                     return self._send_once(staged.path, request, version)
             with channel:
-                return DirectCheckpoint(self._with_side_files(export), self._reader, self._shard_bytes).publish(
-                    channel, label=request.label, version=version, base=request.base, progress=request.progress
-                )
+                return DirectCheckpoint(
+                    self._with_side_files(export, request), self._reader, self._shard_bytes
+                ).publish(channel, label=request.label, version=version, base=request.base, progress=request.progress)
 
         result = publish_once(self.client, self.stream, request.label, publish, self._retry_s)
         self._last = Last(result.manifest, known_of(export.specs))
@@ -492,7 +492,7 @@ class Publisher:
             request.progress,
             flush=self.flush,
             latest=self._known,
-            export=lambda latest: self._with_side_files(plan(latest)),
+            export=lambda latest: self._with_side_files(plan(latest), request),
             check=check,
             publish_alone=publish_alone,
             stage_alone=stage_alone if background else None,
@@ -500,7 +500,7 @@ class Publisher:
         )
         return self._sharded.begin(job)
 
-    def _with_side_files(self, export: Export) -> Export:
+    def _with_side_files(self, export: Export, request: _Request) -> Export:
         base = self._side_files
         if base is None or export.side_files:
             return export
@@ -510,7 +510,7 @@ class Publisher:
             raise BadInputError(
                 f"cannot read {error.filename}: {error.strerror}", remedy="check the path and its permissions"
             ) from None
-        if CONFIG in files:
+        if CONFIG in files and is_auto(request.dtype):
             files[CONFIG] = narrowed_config(files[CONFIG], main_dtype(known_of(export.specs)))
         return replace(export, side_files=files)
 
@@ -604,7 +604,7 @@ class Publisher:
                 (files / "model.safetensors").rename(files / f"{export.stem}.safetensors")
             if self._side_files is not None and not (export and export.side_files):
                 copy_side_files(self._side_files, files)
-                if (config := files / CONFIG).exists():
+                if is_auto(request.dtype) and (config := files / CONFIG).exists():
                     config.write_bytes(narrowed_config(config.read_bytes(), main_dtype(known_of(specs))))
             staging.share_with_group(folder)
         return _Staged(files, self._warnings(specs, request, export), specs=specs)

@@ -86,3 +86,12 @@ def test_masters_and_staged_parts_keep_the_fp32_of_the_base_with_a_warning(publi
         publish()
         assert (dtypes(head.path()), declared(head.path())) == ({"F32"}, "float32")
         assert "twice the size" in publisher.last.warnings[0]
+
+
+@pytest.mark.parametrize("dtype", [None, "bfloat16"])
+def test_publish_copies_the_configuration_unless_the_dtype_is_auto(publisher, head, base, dtype):
+    """0.2.0 did so too, and another dtype in a running stream's config.json would make its engines restart."""
+    model = trained(base)
+    for source in (model.state_dict(), model.named_parameters()):
+        publisher.publish(source, dtype=dtype)
+        assert (head.path() / "config.json").read_bytes() == (base / "config.json").read_bytes()
