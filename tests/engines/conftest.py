@@ -79,7 +79,7 @@ KERNELS = ("requantizing", "caching")
 """Variants of the block-FP8 test kernel that behave as some GPU kernels do."""
 
 NEED_ENGINES = ["test_real.py", "test_families.py", "test_data_parallel.py", "test_drafts.py", "test_layouts.py"]
-NEED_ENGINES += ["test_preemption.py", "test_verl_requests.py", "test_doubts.py"]
+NEED_ENGINES += ["test_preemption.py", "test_verl_requests.py", "test_doubts.py", "test_partial_blocks.py"]
 collect_ignore = [] if REAL else [*NEED_ENGINES, "test_serve.py"]
 
 

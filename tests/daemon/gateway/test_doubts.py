@@ -190,6 +190,7 @@ async def test_a_later_step_that_finds_the_damage_reloads_the_engine(fleet_of, s
         await fleet.load_damaged()
         for version in (2, 3):
             await fleet.commit(version)
+            await fleet.gateway.at(version)  # a lease on a head's only slot would postpone the next publish
         await fleet.repaired(3)
         assert await fleet.step(4) == "delta"
 
