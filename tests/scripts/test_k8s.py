@@ -231,6 +231,17 @@ def test_route_takes_its_settings_and_its_daemon_outlives_its_grace_period(monke
     assert re.search(r"apt-get install .* haproxy ", CONTAINERFILE.rpartition("\nFROM ")[2])
 
 
+def test_no_rollout_pod_may_call_the_heads_router():
+    """The router lends its right to control generation to whoever connects."""
+    (policy,) = (
+        each for each in DOCUMENTS if (each["kind"], each["metadata"]["name"]) == ("NetworkPolicy", "patchswarm-route")
+    )
+    ((source,),) = (rule["from"] for rule in policy["spec"]["ingress"])
+    (rule,) = source["podSelector"]["matchExpressions"]
+    assert rule["operator"] == "NotIn"
+    assert SERVE["spec"]["template"]["metadata"]["labels"][rule["key"]] in rule["values"]
+
+
 def test_the_engines_image_is_built_from_the_same_files():
     engine = (ROOT / "scripts/deploy/container/Containerfile.engine").read_text()
     copies = [set(re.findall(r"^COPY (?!--from).+$", text, re.MULTILINE)) for text in (CONTAINERFILE, engine)]

@@ -20,7 +20,9 @@ spec:
     matchLabels: {app.kubernetes.io/name: patchswarm, app.kubernetes.io/component: head}
   policyTypes: [Ingress]
   ingress:
-    - from: # every pod of this namespace; narrow it to the trainer's
-        - podSelector: {}
+    - from: # whoever connects can pause the fleet, so narrow this to the trainer's pods
+        - podSelector:
+            matchExpressions:
+              - {key: app.kubernetes.io/component, operator: NotIn, values: [serve]}
       ports:
         - {protocol: TCP, port: 8100}
