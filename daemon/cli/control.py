@@ -64,7 +64,8 @@ def withdraw(*, node: str, as_json: bool, home: Home, socket: Path | None) -> No
     """Take back this node's grant to NODE. Its routers can still send requests."""
     client = client_of(home, socket)
     before = client._controllers()  # noqa: SLF001
-    name = keys.node_id(node, [bytes.fromhex(each) for each in before.grants + [e.node for e in before.controllers]])
+    known = [*before.grants, *(each.node for each in before.controllers), *(each.node for each in client.peers())]
+    name = keys.node_id(node, map(bytes.fromhex, known))
     if name.hex() in before.grants:
         client._set_controller(name.hex(), granted=False)  # noqa: SLF001
     for each in client._controllers().controllers:  # noqa: SLF001

@@ -162,7 +162,8 @@ class GenerationControl:
             await self._abort_all()
         elif rid := call.rid:
             self._dismiss(_aborted(), lambda name: name.startswith(rid) if call.prefix else name == rid)
-            await self._engine.call("POST", "/abort_request", call)
+            for each in (rid, *self._proxy.lengthened(rid)):  # SGLang ignores an ID that no request has exactly
+                await self._engine.call("POST", "/abort_request", msgspec.structs.replace(call, rid=each))
         return _ok("aborted")
 
     async def _abort_vllm(self, request: web.Request) -> web.Response:

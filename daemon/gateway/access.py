@@ -98,6 +98,11 @@ class Access:
         return guard
 
 
+def is_preflight(request: web.Request) -> bool:
+    """Return whether a request may be a browser's CORS preflight, which has no credentials and runs no model."""
+    return request.method == "OPTIONS" and not request.body_exists
+
+
 def attempts(request: web.Request) -> int:
     """Return how many times a router tries this request; 1 without a router."""
     text = request.headers.get(ATTEMPTS_HEADER, "")

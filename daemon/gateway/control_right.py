@@ -91,14 +91,15 @@ class ControlRight:
         await self.refresh()
         node = request.headers.get(NODE_HEADER, "")
         node = node if re.fullmatch(r"[0-9a-f]{64}", node) else ""
-        remedy = f"run 'patchswarm control grant {node or 'NODE'}' on the head"
+        is_entitled, remedy = node in self._entitled, f"run 'patchswarm control grant {node or 'NODE'}' on the head"
         what = f"{request.path[:200]} needs the right to control generation"
         if CALL_HEADER in request.headers and self._known and not self._is_daemon_old:
             try:
                 await self._check_signed(request, self._known.node)
             except ProtocolError as error:
                 raise ControlForbiddenError(
-                    f"{what}, and the router's signature is refused: {error}", remedy=remedy
+                    f"{what}, and the router's signature is refused: {error}",
+                    remedy="check that the router's daemon runs, and send the call again" if is_entitled else remedy,
                 ) from None
             return
         if not self.trusts(request):
@@ -108,9 +109,15 @@ class ControlRight:
         if self._is_guest(request) or not request.remote:
             raise ControlForbiddenError(f"{what}, which this router's node does not have", remedy=remedy)
         peer = _address(request.remote)
+        if self._is_forwarded(request):  # with --control-from, the proxy's address would admit all of its clients
+            raise ControlForbiddenError(
+                f"{what}, and a call through a reverse proxy does not show it",
+                remedy="call the gateway from its own machine, or pause, abort and update with 'patchswarm route'",
+            )
+        allow = f"start the gateway with --control-from {peer}"
         raise ControlForbiddenError(
             f"{what}, and a call from {peer} does not show it",
-            remedy=f"{remedy}, or start the gateway with --control-from {peer}",
+            remedy=allow if is_entitled else f"{remedy} if that node advertises {peer}, or {allow}",
         )
 
     def trusts(self, request: web.Request) -> bool:
@@ -123,9 +130,11 @@ class ControlRight:
         if any(peer in network for network in self._access.control_from):
             return True
         if peer.is_loopback or peer == _address(request.get_extra_info("sockname", ("::",))[0]):
-            # A reverse proxy on this host makes every caller look local.
-            return not (self._access.is_proxied or any(name in request.headers for name in _FORWARDED))
+            return not self._is_forwarded(request)  # a reverse proxy on this host makes every caller look local
         return any(peer in self._resolved.get(host, ()) for host in self._hosts())
+
+    def _is_forwarded(self, request: web.Request) -> bool:
+        return self._access.is_proxied or any(name in request.headers for name in _FORWARDED)
 
     def _is_guest(self, request: web.Request) -> bool:
         """A router names its node. That proves nothing, so it can only count against it."""

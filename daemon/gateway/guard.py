@@ -18,7 +18,7 @@ from aiohttp import web
 from aiohttp.typedefs import Handler, Middleware
 
 from ...protocol.ids import digest
-from .access import CLUSTER_HEADER, CREDENTIALS, STREAM_HEADER
+from .access import CLUSTER_HEADER, CREDENTIALS, STREAM_HEADER, is_preflight
 from .control_right import ControlRight
 from .drivers.routes import SGLANG, UPDATES, VLLM, Kind, Routes
 from .errors import EngineUnavailableError, UnauthorizedError, WrongGatewayError
@@ -66,7 +66,8 @@ def need_of(request: web.Request, routes: Routes) -> Need:
     kinds = {each.kind(path) for each in (routes, VLLM, SGLANG)}
     if (is_own or kinds & {Kind.PASSIVE, Kind.BLOCKED}) and _HARMLESS.kind(path) is None:
         return Need.RIGHT
-    enters_gate = kinds & {Kind.SALTED, Kind.UNSALTED} or not is_read or request.body_exists
+    runs_model = kinds & {Kind.SALTED, Kind.UNSALTED} and not is_preflight(request)
+    enters_gate = runs_model or not is_read or request.body_exists
     is_constrained = any(name.lower().startswith("x-weight-version") for name in request.headers)
     return Need.KEY if enters_gate or is_constrained else Need.NOTHING
 
@@ -94,7 +95,7 @@ class EngineKey:
         name = digest("\n".join(request.headers.get(each, "") for each in CREDENTIALS).encode(errors="replace"))
         if not await (self._may_control if need is Need.RIGHT else self._may_pass)(request, name):
             raise UnauthorizedError(
-                f"{request.path[:200]} needs the same key as generation", remedy="send the engine's API key"
+                f"{request.path[:200]} needs the engine's API key", remedy="send it as 'Authorization: Bearer KEY'"
             )
 
     async def _may_control(self, request: web.Request, name: bytes) -> bool:

@@ -20,7 +20,7 @@ from multidict import CIMultiDict
 
 from ..client.errors import LocalError
 from ._trainer_numbers import REPORTING_ROUTES, TrainerNumbers
-from .access import CREDENTIALS, attempts
+from .access import CREDENTIALS, attempts, is_preflight
 from .admission import Admission, AdmissionGate
 from .constraint import Constraint
 from .drivers.base import Engine, EngineError, member
@@ -59,11 +59,26 @@ _UNGUESSABLE: Final = 32
 """The length of a UUID."""
 
 
-def _unique(name: object) -> object:
-    """Lengthen a short request ID. If a client disconnects, SGLang aborts every request whose ID starts with it."""
-    if isinstance(name, list):
-        return [_unique(each) if isinstance(each, str) else each for each in name]
-    return f"{name}-{secrets.token_hex(16)}" if isinstance(name, str) and 0 < len(name) < _UNGUESSABLE else name
+def _longer_ids(body: Members, path: str, chosen: dict[str, str]) -> Members:
+    """Return the members that replace short request IDs, and note in `chosen` which ID each new one stands for.
+
+    If a client disconnects, SGLang aborts every request whose ID starts with that client's.
+    """
+
+    def lengthen(name: object) -> object:
+        if not isinstance(name, str) or len(name) >= _UNGUESSABLE:
+            return name
+        longer = f"{name}-{secrets.token_hex(16)}"
+        chosen[longer] = name
+        return longer
+
+    changes: Members = {}
+    for field in ("rid", "request_id"):
+        if names := member(body, field):
+            changes[field] = encode(list(map(lengthen, names)) if isinstance(names, list) else lengthen(names))
+    if path == "/vertex_generate" and (nested := members(body.get("parameters", b""))):
+        changes["parameters"] = msgspec.Raw(assemble(nested | _longer_ids(nested, "", chosen)))
+    return changes
 
 
 class Proxy:
@@ -94,7 +109,8 @@ class Proxy:
         self._patience_s = patience_s
         self._read_timeout_s = read_timeout_s
         self._session: aiohttp.ClientSession | None = None
-        self._handlers: set[asyncio.Task[Any]] = set()
+        self._handlers: dict[asyncio.Task[Any], dict[str, str]] = {}
+        """For each request, its caller's IDs by the longer ones that the engine got."""
 
     async def __aenter__(self) -> Self:
         self._session = aiohttp.ClientSession(
@@ -115,18 +131,23 @@ class Proxy:
         if self._handlers:
             await asyncio.wait(self._handlers)
 
+    def lengthened(self, rid: str) -> list[str]:
+        """Return the IDs that the engine has for running requests whose callers chose this short one."""
+        return [longer for chosen in self._handlers.values() for longer, own in chosen.items() if own == rid]
+
     async def handle(self, request: web.Request) -> web.StreamResponse:
         """Answer one request. Raises GatewayError for what is answered here."""
+        chosen: dict[str, str] = {}
         if task := asyncio.current_task():  # aiohttp writes the returned response in the same task
-            self._handlers.add(task)
-            task.add_done_callback(self._handlers.discard)
+            self._handlers[task] = chosen
+            task.add_done_callback(lambda done: self._handlers.pop(done, None))
         kind = self._engine.routes.kind(request.path)
         if kind is Kind.BLOCKED:
             why = f"{request.path[:200]} controls the engine: only the gateway may call it"
             if self._numbers is None and request.path in (*PAUSES, *RESUMES, *UPDATES):
                 why += "; for slime, miles or prime-rl, start the gateway with --update-calls wait"
             raise RouteBlockedError(why)
-        runs_model = kind in _RUNS_MODEL
+        runs_model = kind in _RUNS_MODEL and not is_preflight(request)
         body: Members | None = None
         fields: Members = {}
         if not request.body_exists or (is_upload(request) and not runs_model):
@@ -161,6 +182,8 @@ class Proxy:
         except TimeoutError:
             raise await self._refusal(constraint, follower) from None
         try:
+            if runs_model and body and self._engine.name == "sglang" and not self._may_control(request):
+                changes = changes | _longer_ids(body | changes, path, chosen)
             self._rewrite(exchange, body, changes, kind)
             self._gate.unsalted |= len(named) > 1  # admitted under one stream, it must end before any is updated
             return await self._forward(exchange)
@@ -219,10 +242,6 @@ class Proxy:
             body |= changes
             if kind is Kind.SALTED:
                 path = exchange.request.path.rstrip("/")
-                if self._engine.name == "sglang" and not self._may_control(exchange.request):
-                    body |= {
-                        name: encode(_unique(member(body, name))) for name in ("rid", "request_id") if name in body
-                    }
                 exchange.sent = self._engine.prepare(body, weights if exchange.stream else [], path)
                 exchange.body = assemble(exchange.sent)
                 # /invocations also serves embeddings, which take no cache key.

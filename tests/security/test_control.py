@@ -164,6 +164,7 @@ async def test_only_an_issuer_grants_and_a_grant_outlives_a_restart_but_not_a_re
         (("grant", "ab" * 32), "not a known member"),
         (("grant", "xyz"), "not a node ID"),
         (("withdraw", name.hex()), "made no grant"),
+        (("withdraw", name.hex()[:10]), "made no grant"),
         (("withdraw", head.identity.node_id.hex()), "keeps the right (issuer)"),
     ):
         result = await control(head, *arguments)

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import ipaddress
+import json
 import re
 from unittest import mock
 
@@ -19,6 +20,7 @@ from daemon.gateway import host
 from patchswarm.daemon.client.fleet import Controller
 from patchswarm.daemon.gateway.access import CALL_HEADER, CLUSTER_HEADER, NODE_HEADER, STREAM_HEADER, Access
 from patchswarm.daemon.gateway.drivers.routes import SGLANG, VLLM, Kind
+from patchswarm.daemon.gateway.proxy import Proxy
 from patchswarm.daemon.route.caller import Caller
 from patchswarm.protocol.ids import digest
 from patchswarm.protocol.wire.control import MAX_AGE_S, RouterKey, request_digest
@@ -264,3 +266,66 @@ async def test_a_request_for_another_stream_or_cluster_is_refused_as_retryable(o
     for stream, named in (host.STREAM, cluster), ("poet", cluster), ("", ""):
         headers = BEARER | {STREAM_HEADER: stream, CLUSTER_HEADER: named}
         assert (await gateway.ask("/v1/completions", body, headers=headers)).status == 200
+
+
+async def test_a_guests_id_is_lengthened_on_every_route_that_takes_one(guest, sglang):
+    seen = []
+
+    def record(proxy, exchange):
+        seen.append(json.loads(exchange.body))
+        return forward(proxy, exchange)
+
+    forward = Proxy._forward
+    with mock.patch.object(Proxy, "_forward", record):
+        assert (await guest.ask("/v1/embeddings", {"input": ["x", "y"], "rid": ["a", ""]})).status == 200
+        parameters = {"rid": ["a"], "sampling_params": {"temperature": 0}}
+        assert (await guest.ask("/vertex_generate", {"instances": [], "parameters": parameters})).status == 200
+    first, empty, nested = *seen[0]["rid"], *seen[1]["parameters"]["rid"]
+    assert (first[:2], nested[:2]) == ("a-", "a-")
+    assert min(map(len, (first, empty, nested))) > 32
+    assert seen[1]["parameters"]["sampling_params"] == {"temperature": 0}
+
+
+async def test_an_abort_finds_a_request_by_the_id_that_its_caller_chose(guest, node, sglang):
+    """SGLang ignores an abort unless a request has exactly that ID. The head behind NAT is such a guest."""
+    await sglang.allow(0)
+    running, other = (asyncio.create_task(guest.generate(rid=rid)) for rid in ("a", "b"))
+    await sglang.until(lambda: len(sglang.running) == 2)
+    (name,) = (each for each in sglang.running if each.startswith("a-"))
+    body = b'{"rid":"a"}'
+    answer = await guest.ask("/abort_request", data=body, headers=signature(node.controllers.node, body=body))
+    assert answer.status == 200
+    assert [call["rid"] for path, call in sglang.calls if path == "/abort_request"] == ["a", name]
+    await sglang.allow(None)
+    reasons = [(await each).json()["meta_info"]["finish_reason"]["type"] for each in (running, other)]
+    assert reasons == ["abort", "length"]
+
+
+async def test_a_preflight_needs_no_key_and_has_no_effect(open_gateway, node, engine):
+    """A browser sends no credentials with OPTIONS, and neither engine asks for them."""
+    engine.key = KEY
+    engine.needs_key = lambda path: path == "/v1/models"
+    await node.commit(1)
+    gateway = await open_gateway(engine, engine_keys=(KEY,))
+    await gateway.at(1)
+    calls = len(engine.calls)
+    assert (await gateway.ask("/v1/completions", method="OPTIONS")).status == 405  # the stand-in's own answer
+    assert (await gateway.ask("/v1/completions", BODY, method="OPTIONS")).status == 401
+    await assert_untouched(gateway, engine, calls)
+
+
+async def test_a_refusal_suggests_only_what_would_help(guest, open_gateway, node, sglang):
+    async def refusal(gateway, headers):
+        answer = await gateway.ask("/abort_request", {}, headers=headers)
+        assert answer.status == 403
+        return answer.json()["error"]["message"]
+
+    # --control-from with a reverse proxy's address would admit everybody.
+    proxied = await open_gateway(sglang, access=Access(advertise="https://gpu"))
+    assert "--control-from" not in await refusal(proxied, {})
+    assert "patchswarm route" in await refusal(proxied, {})
+    # The head's router signs only the calls that it repeats on every gateway.
+    assert "control grant" not in await refusal(proxied, {NODE_HEADER: HEAD.hex()})
+    node.controllers = replace(node.controllers, controllers=[head_entry(serial=(MAX_AGE_S + 1) << SERIAL_BITS)])
+    expired = await refusal(guest, signature(node.controllers.node))
+    assert ("expired" in expired, "control grant" in expired) == (True, False)
