@@ -26,6 +26,7 @@ from ..errors import ConflictError, RefusedError
 from ..maintenance import going_on
 from ..publish.context import PublishContext
 from ..replica.replica import Replica
+from ..replica.retention import delete_chunks
 from ..runtime.threads import finish
 from .part import Part
 
@@ -61,6 +62,7 @@ class TrainerNode:
         self._baselines: dict[str, Baseline] = {}
         self._layouts: dict[str, BatchLayout] = {}
         self._parts: dict[str, Part] = {}
+        self._unnamed: dict[tuple[str, int], set[bytes]] = {}  # by stream and epoch
         self._locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
         for path in folder.glob("*/"):
             self._baseline(path.name)
@@ -74,6 +76,7 @@ class TrainerNode:
             for stream in list(self._baselines):
                 async with self._locks[stream]:
                     await self._tidy(stream)
+            await self._free_unnamed()
 
     async def layout(self, stream: str, encoded: bytes) -> BatchLayout:
         """Decode a layout, unless it is the one that was used last. Raises LayoutError."""
@@ -96,7 +99,7 @@ class TrainerNode:
             part = self._parts.get(stream)
             if part is None or part.grant != grant:
                 if part is not None:
-                    await self._parts.pop(stream).close()
+                    await self._close(stream)
                 part = self._parts[stream] = await self._open(grant, layout)
             part.ranks += 1
         try:
@@ -188,8 +191,24 @@ class TrainerNode:
         async with self._locks[stream]:
             part.ranks -= 1
             if not part.ranks and self._parts.get(stream) is part:
-                await self._parts.pop(stream).close()
+                await self._close(stream)
                 await self._tidy(stream)
+
+    async def _close(self, stream: str) -> None:
+        part = self._parts.pop(stream)
+        await part.close()
+        self._unnamed.setdefault((stream, part.grant.epoch), set()).update(self._baseline(stream).pending.chunks)
+
+    async def _free_unnamed(self) -> None:
+        """Delete this node's chunks of a deleted stream. The swarm knows them only once it has their patch's index."""
+        store, inventory = self._context.store, self._driver.swarm.downloader.inventory
+        for (stream, epoch), names in list(self._unnamed.items()):
+            names.difference_update([name for name in names if inventory.is_named(name) or not store.has(name)])
+            if names and epoch <= self._gossip.deleted.get(stream, 0):
+                with going_on("chunks not deleted"):
+                    await finish(asyncio.to_thread(delete_chunks, store, (), (), list(names)))
+            elif not names:
+                del self._unnamed[stream, epoch]
 
     async def _tidy(self, stream: str) -> None:
         # A conflict means that the replica of a deleted stream is still being removed.

@@ -224,6 +224,7 @@ class StreamSlots(RepairableSlots):
             remove_file(self._files, self._building.directory / STATE_NAME)  # so that the abort restores nothing
             self._building.abort()
         with self._lock:
+            self._is_destroyed = True
             for each in list(self._directories.all):
                 self._drop(each)
             self._directories.pending.clear()

@@ -109,6 +109,7 @@ class SlotTable:
         self._calm = threading.Condition(self._lock)
         self._mark: Mark | None = None
         self._deleted_epoch = -1
+        self._is_destroyed = False
         self._flagged: set[Directory] = set()  # see `_flag_unsaved_leases`
         self.doubts = DoubtLog(stream, catalog)
         self._ahead: Order = (0, 0)  # the highest version that a delta may have led to
@@ -400,6 +401,8 @@ class SlotTable:
         Afterwards there is a place for new ones.
         """
         with self._lock:
+            if self._is_destroyed:  # an audit's thread can outlive its task
+                return []
             gone = self._directories.vanished()
             for each in gone:
                 self._drop(each)

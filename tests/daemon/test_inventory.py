@@ -144,6 +144,14 @@ async def test_slot_maintenance_that_runs_during_a_deletion_leaves_no_folder(clu
     assert cluster.of_stream("head") == []
 
 
+async def test_an_audit_that_ends_after_a_deletion_leaves_no_folder(cluster):
+    await cluster.publish(model(1))
+    slots = cluster.head.node.replicas[STREAM].slots
+    assert (await cluster.command("head", "stream", "delete", STREAM, "--yes")).exit_code == 0
+    await cluster.freed("head")
+    assert (slots.forget_vanished(), cluster.of_stream("head")) == ([], [])
+
+
 async def test_a_replica_that_late_work_starts_after_a_deletion_is_removed_too(cluster):
     await cluster.publish_sharded(model(1))
     assert (await cluster.command("head", "stream", "delete", STREAM, "--yes")).exit_code == 0
@@ -160,6 +168,14 @@ async def test_a_deletion_frees_the_chunks_of_a_patch_whose_index_is_not_loaded_
     monkeypatch.setattr(SwarmDriver, "_open_index", lambda *_: asyncio.sleep(0))
     assert (await cluster.command("head", "stream", "delete", STREAM, "--yes")).exit_code == 0
     await cluster.start("trainer")
+    await cluster.freed("trainer")
+
+
+async def test_a_trainer_node_frees_its_part_though_the_deletion_came_before_the_index(cluster, monkeypatch):
+    for name in ("request", "request_from"):
+        monkeypatch.setattr(cluster.nodes["trainer"].driver.swarm.downloader, name, lambda *_: None)
+    await cluster.publish_sharded(model(1))
+    assert (await cluster.command("head", "stream", "delete", STREAM, "--yes")).exit_code == 0
     await cluster.freed("trainer")
 
 
