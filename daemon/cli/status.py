@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -13,6 +14,8 @@ from .connect import client_of
 
 if TYPE_CHECKING:
     from ..client.schemas import PeerStatus, StreamStatus
+
+_DOUBTS_SHOWN_S = 24 * 3600
 
 
 @click.command()
@@ -77,8 +80,6 @@ def versions(*, stream: str, label: str | None, as_json: bool, home: Home, socke
 
     With --label, exit code 7 when there is none.
     """
-    import time
-
     from ..client.errors import UnknownVersionError
     from ..config.units import format_size
 
@@ -125,6 +126,12 @@ def _print_streams(streams: list[StreamStatus]) -> None:
     for s in streams:
         if s.last_error:
             click.echo(f"{s.stream}: last error: {console.printable(s.last_error.detail)}")
+        for doubt in (each for each in s.doubts or () if each.at > time.time() - _DOUBTS_SHOWN_S):
+            when = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(doubt.at))
+            click.echo(
+                f"{s.stream}: weights of versions {doubt.first[1]} to {doubt.last[1]} from before {when} are in doubt: "
+                f"{console.printable(doubt.reason)}"
+            )
 
 
 def _print_problems(problems: list[str]) -> None:

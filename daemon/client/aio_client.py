@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import threading
 import time
-from collections.abc import AsyncIterator, Callable, Collection, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
 from types import TracebackType
@@ -366,7 +366,7 @@ class AsyncClient:
         wait_s: float = 60.0,
         *,
         end: int | None = None,
-        after_doubts: Collection[str] = (),
+        after_doubts: calls.Doubts = (),
     ) -> NextDelta | None:
         """Wait until the delta from `start` to a later version is ready, as `Client.next_delta`."""
         try:
@@ -381,7 +381,7 @@ class AsyncClient:
         end: int | None = None,
         *,
         wait_s: float = 0.0,
-        after_doubts: Collection[str] = (),
+        after_doubts: calls.Doubts = (),
     ) -> Delta:
         """What changes from one version to another, as `Client.delta`."""
         from .delta import buffer_for, whole  # brings numpy

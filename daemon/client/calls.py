@@ -16,6 +16,7 @@ from .connection import decode, stream_path
 from .errors import ConnectionLostError, LocalError, NotReadyError
 from .schemas import (
     ClusterStreams,
+    Doubt,
     LeaseInfo,
     LeaseRequest,
     LifeList,
@@ -96,17 +97,26 @@ def tensors(stream: str, number: int | None) -> ApiCall[TensorList]:
     return ApiCall("GET", stream_path(stream, "versions", version, "tensors"), TensorList)
 
 
-def delta(stream: str, start: int, end: int | None, after_doubts: Collection[str] = ()) -> ApiCall[bytes]:
+Doubts = Collection[Doubt | str] | None
+"""A status's `doubts`, or their IDs."""
+
+
+def _ids(doubts: Doubts) -> str | None:
+    listed = [doubts] if isinstance(doubts, str) else doubts or ()
+    return ",".join(each if isinstance(each, str) else each.id for each in listed) or None
+
+
+def delta(stream: str, start: int, end: int | None, after_doubts: Doubts = ()) -> ApiCall[bytes]:
     """What changes from one version to another, the current one for None; making it takes a while."""
-    query = {"from": start, "to": end, "after_doubts": ",".join(after_doubts) or None}
+    query = {"from": start, "to": end, "after_doubts": _ids(after_doubts)}
     return ApiCall("GET", stream_path(stream, "delta"), bytes, query, wait_s=None)
 
 
 def next_delta(
-    stream: str, start: int, end: int | None, wait_s: float, after_doubts: Collection[str] = ()
+    stream: str, start: int, end: int | None, wait_s: float, after_doubts: Doubts = ()
 ) -> ApiCall[NextDelta]:
     """Wait for a delta. Making it may take longer than `wait_s`."""
-    query = {"from": start, "to": end, "wait": wait_s, "after_doubts": ",".join(after_doubts) or None}
+    query = {"from": start, "to": end, "wait": wait_s, "after_doubts": _ids(after_doubts)}
     return ApiCall("GET", stream_path(stream, "next-delta"), NextDelta, query, wait_s=None)
 
 

@@ -12,7 +12,7 @@ is imported with the first `tensors`, torch with the first tensor asked for as o
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from http.client import HTTPResponse
 from pathlib import Path
@@ -156,7 +156,7 @@ class Client:
         wait_s: float = 60.0,
         *,
         end: int | None = None,
-        after_doubts: Collection[str] = (),
+        after_doubts: calls.Doubts = (),
     ) -> NextDelta | None:
         """Wait until the delta from `start` to `end`, or to any later version, is ready, and describe it.
 
@@ -175,14 +175,14 @@ class Client:
         end: int | None = None,
         *,
         wait_s: float = 0.0,
-        after_doubts: Collection[str] = (),
+        after_doubts: calls.Doubts = (),
     ) -> Delta:
         """What changes from version `start`, which must be held here, to `end`, the current one for None; see `Delta`.
 
         A recent `start` needs no lease, because the daemon logs its last steps. With `wait_s`, this first waits as
         `next_delta` does, and an `end` of None means any later version. Processes on the daemon's host share the
         delta's memory. Raises UnknownVersionError, VersionNotReadyError, or LoadInFullError when no delta leads there.
-        That includes a `start` that is in doubt, unless `after_doubts` has the IDs of the stream's `doubts` from before
+        That includes a `start` that is in doubt, unless `after_doubts` has the stream's `doubts` from before
         the caller loaded it.
         """
         from ._delta_source import fetch_delta  # brings numpy

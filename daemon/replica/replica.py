@@ -34,7 +34,7 @@ from ...storage.errors import (
     StorageError,
 )
 from ...storage.slots.change_log import Changes
-from ...storage.slots.doubts import Order
+from ...storage.slots.doubts import Doubt, Order
 from ...storage.slots.manager import Lease, Slot, StreamSlots
 from ..net.driver import SwarmDriver
 from ..runtime.threads import finish, hand_over
@@ -140,6 +140,7 @@ class Replica:
         self._lease_problem = ""
         slots.use_scratch(Path(store.root).parent)
         slots.on_modified = partial(hand_over, self._loop, self._modified)
+        slots.doubts.on_added = partial(hand_over, self._loop, self._doubted)
 
     @property
     def store(self) -> ChunkStore:
@@ -229,6 +230,11 @@ class Replica:
         _log.warning("slot modified by another process", stream=self.stream, reason=detail)
         self.report(detail)
         self.lost()
+
+    def _doubted(self, doubt: Doubt) -> None:
+        _log.warning(
+            "weights in doubt", stream=self.stream, first=doubt.first[1], last=doubt.last[1], reason=doubt.reason
+        )
 
     async def lease_when_served(
         self, take: Callable[[], Awaitable[Lease]], *, latest: bool = False, version: int | None = None
@@ -602,9 +608,9 @@ class Replica:
         except SlotsBusyError:
             is_postponed = True
             raise
-        except (BaseMismatchError, ProofFailedError) as error:
+        except (BaseMismatchError, ProofFailedError):
             unchecked = [_order(patch) for patch in route if _order(patch) > self.slots.highest()]
-            self.slots.doubt_deltas(unchecked, f"version {manifest.version} could not be built: {error}")
+            self.slots.doubt_deltas(unchecked, f"an attempt to build version {manifest.version} failed its check")
             await self._fault_check.judge(route[0].source, self._builder.applying)
             raise
         except SlotDamagedError:

@@ -11,7 +11,7 @@ from __future__ import annotations
 import secrets
 import threading
 import time
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from typing import Final
 
@@ -51,6 +51,8 @@ class DoubtLog:
         self._unsaved = False
         self.all = msgspec.json.decode(catalog.get(self._key) or b"[]", type=tuple[Doubt, ...])
         """Replaced by another tuple at each new doubt."""
+        self.on_added: Callable[[Doubt], object] = lambda _doubt: None
+        """Called from any thread."""
 
     def add(self, first: Order, last: Order, reason: str) -> None:
         """Record a finding. It holds in memory if the catalog cannot be written."""
@@ -63,6 +65,7 @@ class DoubtLog:
                 ]
             self.all, self._unsaved = tuple(doubts), True
         self.save()
+        self.on_added(doubts[-1])
 
     def save(self) -> None:
         """Write the doubts to the catalog if it lacks any, and if it can be written."""

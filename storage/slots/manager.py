@@ -389,7 +389,7 @@ class StreamSlots(RepairableSlots):
         )
         if self._mismatch_unexplained or (building.mismatched and found.exposed):
             self._mismatch_unexplained = False
-            self._doubt(found, f"a slot of {self.stream} did not have the bytes that a patch expected")
+            self._doubt(found, f"the slot in which version {version} was built had wrong bytes before")
         self._directories.settle(found, state, building.mapped)
         if proven and not (building.keep_old and self._exclusive):
             found.exposed = False

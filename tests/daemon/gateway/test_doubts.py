@@ -265,8 +265,9 @@ async def test_a_program_gets_no_delta_for_weights_that_it_loaded_before_a_findi
         for ask in (client.delta(STREAM, 1), client.next_delta(STREAM, 1), client.delta(STREAM, 1, after_doubts=["x"])):
             with pytest.raises(LoadInFullError, match="version 1 from this host may be wrong"):
                 await ask
-        known = [doubt.id for doubt in (await client.status(STREAM)).doubts]
-        assert list(await client.delta(STREAM, 1, wait_s=1, after_doubts=known)) == ["experts"]
+        doubts = (await client.status(STREAM)).doubts
+        for known in (doubts, [doubts[0].id], doubts[0].id):
+            assert list(await client.delta(STREAM, 1, wait_s=1, after_doubts=known)) == ["experts"]
         await fleet.commit(3)
         assert list(await client.delta(STREAM, 2)) == ["experts"]
 
