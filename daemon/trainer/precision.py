@@ -69,7 +69,7 @@ def main_dtype(tensors: Known) -> str | None:
     """Return the most common float dtype of 16 bits or more, by number of elements. FP8 scales do not count."""
     elements: Counter[str] = Counter()
     for name, (dtype, shape) in tensors.items():
-        if dtype in FLOAT_BYTES and not name.endswith(SCALE):
+        if dtype in FLOAT_BYTES and not str(name).endswith(SCALE):  # a wrong name is refused later
             elements[dtype] += prod(shape)
     return max(elements, key=elements.__getitem__, default=None)
 

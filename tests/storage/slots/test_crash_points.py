@@ -469,11 +469,12 @@ def test_killed_at_any_call_of_a_repair(root, beginnings, every):
             found = True
             assert slots.repair(slot, bad, digests) == []
             slots.mark_proven(slot)
-        files.end()
         world.close()
+        files.end()
         again = World(world.path)
         slots = again.stream.slots
         if found:
+            assert slots.doubts.covering((1, 2))
             again.check_served()
         slot = slots.slots()[-1]
         bad = slots.verify_slot(slot, digests)
