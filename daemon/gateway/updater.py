@@ -21,7 +21,7 @@ from typing import Final
 import structlog
 
 from ..client.aio_client import AsyncLease
-from ..client.errors import LocalError, UnknownVersionError
+from ..client.errors import ForbiddenError, LocalError, UnknownVersionError
 from ..client.schemas import VersionInfo
 from ..engines.plugin_protocol import DIFFERS, Reply
 from ..errors import DaemonError
@@ -644,7 +644,7 @@ class Updater:
                 self.machine.take(Event.RETRY)
                 _log.warning("load failed", version=load.applied.version, attempt=attempt - 1, reason=str(failure))
             if DIFFERS in str(failure) and await self._finds_damage(follower, version):
-                break  # the lease is void
+                break  # the leased files are damaged or unchecked
             if full:  # it ends what is in the engine, and no half an answer goes out as a whole one
                 self._gate.cut_all(WeightVersionMovedError(f"loading version {load.applied.version} failed; retry"))
             try:
@@ -684,12 +684,15 @@ class Updater:
         raise failure
 
     async def _finds_damage(self, follower: Follower, version: VersionInfo) -> bool:
-        """Have the slots hashed, so that a reload does not copy damage from them. Return whether there was any."""
+        """Have the slots hashed, so that a reload does not copy damage from them. Return whether it still might."""
         before = follower.doubts.known()
         try:
             await self._group.repair(version)
         except (GroupNotReadyError, LocalError) as error:
             _log.warning("slots not hashed before the reload", version=version.version, reason=str(error))
+            if not isinstance(error, ForbiddenError):  # without the permission, no later try would do better
+                self._doubts_slot = True
+                return True
         return bool(await self._latest_doubts(follower) - before)
 
     async def _apply_delta(self, load: Load, plan: Plan) -> None:

@@ -50,7 +50,6 @@ class StreamSlots(RepairableSlots):
         self._building: SlotWriter | None = None
         self._under: Directory | None = None
         self._recovering = False
-        self._mismatch_unexplained = False
         self._exclusive = ""
         self._source: Slot | None = None  # the version that the writer started from
         self._scratch: Path | None = None
@@ -388,7 +387,6 @@ class StreamSlots(RepairableSlots):
             withdrawn=False,
         )
         if self._mismatch_unexplained or (building.mismatched and found.exposed):
-            self._mismatch_unexplained = False
             self._doubt(found, f"the slot in which version {version} was built had wrong bytes before")
         self._directories.settle(found, state, building.mapped)
         if proven and not (building.keep_old and self._exclusive):

@@ -112,6 +112,7 @@ class SlotTable:
         self._is_destroyed = False
         self._flagged: set[Directory] = set()  # see `_flag_unsaved_leases`
         self.doubts = DoubtLog(stream, catalog)
+        self._mismatch_unexplained = False  # a build failed in an exposed spare, and its patch may not be the cause
         self._ahead: Order = (0, 0)  # the highest version that a delta may have led to
         self.hash_on_read = False
         """Whether only proven slots can be leased. `prove` makes a slot so."""
@@ -133,6 +134,7 @@ class SlotTable:
                 if mode_of(self._files, each.path) & stat.S_ISVTX:
                     self._book.taint(*each.order, each.state.manifest)
                     self._flagged.add(each)
+                each.misread = each.suspect and each.is_ready and each.order in self._book.orders()
             present = {each.order for each in self._directories.all if each.is_ready}
             for order in self._book.orders() - present:
                 self._book.slot_gone(*order)
@@ -152,6 +154,7 @@ class SlotTable:
 
     def _audit(self, found: Directory) -> None:
         if self._directories.audit(found):
+            found.misread = found.is_ready and self._book.is_held(*found.order)
             self.on_modified(f"{found.path} was modified by another process")
 
     def _inspect(self, found: Directory) -> None:
@@ -205,7 +208,7 @@ class SlotTable:
 
     def _doubt(self, found: Directory, reason: str) -> None:
         """Cast a doubt on everything that was handed out, since any of it may descend from a damaged directory."""
-        found.exposed = found.misread = False
+        found.exposed = found.misread = self._mismatch_unexplained = False
         self.doubts.add((0, 0), max(self.highest(), self._ahead), reason)
 
     # looking

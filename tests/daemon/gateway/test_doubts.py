@@ -20,16 +20,19 @@ from daemon.gateway.test_group import both, leader, member, second  # noqa: F401
 from daemon.single import Single, head_of, member_of, until
 
 from daemon.gateway import host
-from patchswarm import AsyncClient, Client, Doubt, LoadInFullError, UnknownVersionError
+from patchswarm import AsyncClient, Client, Doubt, LoadInFullError, LocalError, UnknownVersionError
 from patchswarm.daemon.config.schema import Stream
+from patchswarm.daemon.gateway.group_lease import Group
 from patchswarm.daemon.gateway.loader import Loader
 from patchswarm.daemon.replica import bootstrap, replica
 from patchswarm.daemon.replica.block_reader import BlockReader
 from patchswarm.daemon.replica.builder import VersionBuilder
 from patchswarm.daemon.service.delta_cache import DeltaCache
 from patchswarm.daemon.trainer.slime.exporter import Exporter, Options
+from patchswarm.storage.catalog.database import Catalog
 from patchswarm.storage.errors import NoSpaceError
 from patchswarm.storage.patch.encoder import PatchEncoder
+from patchswarm.storage.slots.manager import StreamSlots
 
 STREAM = host.STREAM
 UNTOUCHED, IN_STEP_2 = 500, 2
@@ -290,7 +293,16 @@ async def test_the_export_after_a_finding_is_a_full_checkpoint(fleet_of):
                     assert await asyncio.to_thread(export) is full
 
 
-async def test_a_slot_that_fails_the_delta_check_is_repaired_and_not_reloaded(fleet_of):
+@pytest.mark.parametrize("failed_hashes", [0, 1])
+async def test_a_slot_that_fails_the_delta_check_is_repaired_and_not_reloaded(fleet_of, monkeypatch, failed_hashes):
+    errors, repair = [LocalError("the daemon is restarting")] * failed_hashes, Group.repair
+
+    async def failing(*given):
+        if errors:
+            raise errors.pop()
+        await repair(*given)
+
+    monkeypatch.setattr(Group, "repair", failing)
     async with fleet_of() as fleet:
         await fleet.serve()
         await fleet.step(1)
@@ -300,6 +312,25 @@ async def test_a_slot_that_fails_the_delta_check_is_repaired_and_not_reloaded(fl
         await fleet.serve(delta_check=True)
         await fleet.gateway.at(2)
         assert fleet.holds(2)
+        assert (len(fleet.doubts), errors) == (1, [])
+
+
+@pytest.mark.parametrize("restart", [False, True])
+async def test_a_slot_that_changed_under_a_lease_that_expired_casts_a_doubt(fleet_of, restart):
+    async with fleet_of() as fleet:
+        await fleet.commit(1)
+        await fleet.node.stop()
+        with contextlib.closing(Catalog(fleet.node.home.catalog)) as catalog:
+            slots = StreamSlots(fleet.replica.slots.directory, STREAM, catalog)
+            slots.open()
+            os.utime(slots.lease(None, 1, now=0).path / "model.safetensors", (1, 1))
+            if restart:
+                slots = StreamSlots(slots.directory, STREAM, catalog)
+                slots.open()
+            slots.audit()
+            slots.expire(now=2)
+            slots.drop(next(slot for slot in slots.slots() if not slot.twin))
+            assert slots.doubts.covering((1, 1))
 
 
 # a patch that does not give the signed version
