@@ -7,7 +7,8 @@ Everything else is internal. The names load on first use, so importing the packa
 from importlib import import_module
 from typing import TYPE_CHECKING
 
-from patchswarm import _aliases, _renamed
+from .daemon.compat import aliases as _aliases
+from .daemon.compat import renamed as _renamed
 
 __version__ = "0.2.0"
 
@@ -101,11 +102,11 @@ _MODULE_OF = {
     "Client": "daemon.client.client",
     "Delta": "daemon.client.delta",
     "Lease": "daemon.client.lease",
-    "MegatronModel": "daemon.trainer._megatron",
+    "MegatronModel": "daemon.trainer.export.megatron",
     "Publisher": "daemon.trainer.publisher",
-    "Raw": "daemon.trainer.arrays",
+    "Raw": "daemon.trainer.tensors.arrays",
     "RolloutError": "daemon.integrations.trl_rollout",
-    "Shard": "daemon.trainer._shard",
+    "Shard": "daemon.trainer.tensors.shard",
     "Tensors": "daemon.client.tensors",
     "apply_delta": "daemon.client.applying",
     "share": "daemon.trainer.publisher",
@@ -186,12 +187,12 @@ if TYPE_CHECKING:
     from .daemon.client.tensors import Tensors
     from .daemon.errors import BadInputError
     from .daemon.integrations.trl_rollout import RolloutError
-    from .daemon.trainer._megatron import MegatronModel
-    from .daemon.trainer._shard import Shard
-    from .daemon.trainer.arrays import Raw
     from .daemon.trainer.errors import BadTensorError, LayoutChangedError, RankMissingError, StagingError
+    from .daemon.trainer.export.megatron import MegatronModel
     from .daemon.trainer.publisher import Publisher, share
     from .daemon.trainer.sharded.errors import DaemonUnavailableError, LeaderLostError, ShardedPublishError
+    from .daemon.trainer.tensors.arrays import Raw
+    from .daemon.trainer.tensors.shard import Shard
     from .protocol.errors import BaseMismatchError, CodecError
 else:  # hidden from type checkers, so that they still report a misspelled name
 

@@ -15,8 +15,8 @@ from typing import Any, Final
 import numpy as np
 from numpy.typing import NDArray
 
-from .codec.bits import helper, kernel
-from .codec.ulp import frozen, order_of, unpack_nibbles
+from .codec.format.ulp import frozen, order_of, unpack_nibbles
+from .codec.kernels.bits import helper, kernel
 from .dtypes import BITS, FLOAT_FIELDS, Kind
 
 STEP_LIMIT: Final = 20

@@ -14,15 +14,15 @@ import numpy as np
 import numpy.typing as npt
 import xxhash
 
-from ..protocol.codec._blake3 import values_bytes
-from ..protocol.codec._hashing import CHECKSUM_BYTES, hash_each
-from ..protocol.codec._leaf_sum import block_sums
-from ..protocol.codec._memory import address_of
+from ..protocol.codec.hashing.blake3 import values_bytes
+from ..protocol.codec.hashing.leaf_sum import block_sums
+from ..protocol.codec.hashing.ranges import CHECKSUM_BYTES, hash_each
+from ..protocol.codec.kernels.memory import address_of
 from ..protocol.ids import digest
 from ..protocol.wire.layout import Layout
-from ._block_table import block_table
-from ._file_hashing import file_digests
+from .block_table import block_table
 from .errors import StorageError
+from .file_hashing import file_digests
 from .parallel import for_each
 
 DIGEST_BYTES: Final = 32

@@ -11,8 +11,8 @@ import msgspec
 import structlog
 from aiohttp import web
 
-from ..client._text import check_text
 from ..client.errors import InvalidRequestError, LocalError, MethodNotAllowedError, UnknownRouteError
+from ..client.text import check_text
 from ..config.units import parse_duration_s
 from .auth import Right, check_right
 from .problems import problem_response, told_of

@@ -14,19 +14,21 @@ import click
 
 from ... import __version__
 from ..errors import DaemonError, Exit, reason, table
-from ..runtime._signals import unwinding
 from ..runtime.descriptors import raise_open_file_limit
-from . import backup, fleet, inspect, keys, publish, pull, rollback, setup, status, streams, verify
+from ..runtime.signals import unwinding
+from .cluster import backup, keys, setup, streams
+from .cluster.control import control
 from .compile import compile_kernels
 from .completion import completion
 from .console import printable
-from .control import control
-from .gateway import gateway
+from .monitoring import fleet, status
 from .options import ENVIRONMENT_PREFIX, name_environment_variables, require_utf8
-from .route import route
-from .serve import serve
-from .watch import watch
-from .write_deltas import write_deltas
+from .serving.gateway import gateway
+from .serving.route import route
+from .serving.serve import serve
+from .weights import inspect, publish, pull, rollback, verify
+from .weights.watch import watch
+from .weights.write_deltas import write_deltas
 
 
 class _Commands(click.Group):

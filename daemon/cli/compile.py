@@ -11,7 +11,7 @@ from typing import Final
 
 import click
 
-from ...protocol.codec.targets import TARGETS
+from ...protocol.codec.kernels.targets import TARGETS
 from ..errors import DaemonError
 from . import console, options
 
@@ -74,7 +74,7 @@ def _compile_here() -> None:
     """Compile without running any kernel: the target may have instructions that this CPU lacks."""
     from ...protocol.codec.precompile import store_kernels
     from ...protocol.sharding.blake3_tree import signatures
-    from ...storage._file_hashing import signatures as file_signatures
+    from ...storage.file_hashing import signatures as file_signatures
 
     try:
         click.echo(store_kernels([*signatures(), *file_signatures()]))

@@ -19,7 +19,7 @@ from .console import printable
 
 if TYPE_CHECKING:
     from ..client.client import Client
-    from ..home import Home
+    from ..config.home import Home
 
 T = TypeVar("T")
 
@@ -110,7 +110,7 @@ def _client(ctx: click.Context) -> Client:
 
 
 def _home(ctx: click.Context) -> Home:
-    from ..home import Home
+    from ..config.home import Home
 
     home = ctx.params["home"]
     return home if isinstance(home, Home) else Home.at(home)

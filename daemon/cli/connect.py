@@ -6,8 +6,8 @@ import os
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from ..client._discovery import find_daemon
-from ..home import Home
+from ..client.discovery import find_daemon
+from ..config.home import Home
 
 if TYPE_CHECKING:
     from ..client.client import Client

@@ -8,9 +8,9 @@ from typing import Any, Final
 
 import click
 
+from ..config.home import Home
 from ..config.units import Rate, Size, is_ambiguous_rate, listen_address, parse_address, parse_duration_s
 from ..errors import BadInputError
-from ..home import Home
 from . import completers
 
 ENVIRONMENT_PREFIX: Final = "PATCHSWARM"

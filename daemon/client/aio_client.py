@@ -18,11 +18,10 @@ import yarl
 from ..errors import BadInputError
 from ..runtime.threads import finish
 from . import calls
-from ._discovery import find_daemon
-from ._reading import not_arrived, open_tensors
 from .calls import ApiCall
 from .client import Client
 from .connection import DaemonAddress, decode, error_of
+from .discovery import find_daemon
 from .errors import (
     BarrierTimeoutError,
     ConnectionLostError,
@@ -48,6 +47,7 @@ from .fleet import (
     router_call,
 )
 from .lease import REATTACH_S, RENEWALS_PER_TTL, Hold
+from .reading import not_arrived, open_tensors
 from .schemas import (
     ClusterStreams,
     NextDelta,

@@ -246,7 +246,7 @@ def _put(write: _Write, part: slice) -> int:
 @functools.cache
 def _compiled_scatter() -> Any:
     """Import numba on first use, so that importing `apply_delta` stays fast."""
-    from ...protocol.codec.bits import kernel
+    from ...protocol.codec.kernels.bits import kernel
 
     return kernel(_scatter)
 

@@ -11,7 +11,6 @@ from typing import Any, Final, Generic, TypeVar
 
 import msgspec
 
-from ._text import check_text
 from .connection import decode, stream_path
 from .errors import ConnectionLostError, LocalError, NotReadyError
 from .schemas import (
@@ -38,6 +37,7 @@ from .schemas import (
     VersionInfo,
     VersionList,
 )
+from .text import check_text
 
 LONG_POLL_S: Final = 60.0
 """Longest single wait; longer ones are asked again, so that a dead connection is noticed."""

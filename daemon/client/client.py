@@ -19,7 +19,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from . import calls
-from ._reading import not_arrived, open_tensors
 from .calls import ApiCall
 from .connection import DaemonAddress, read_json
 from .errors import BarrierTimeoutError, LocalError, NotReadyError, UnknownVersionError, VersionNotReadyError
@@ -36,6 +35,7 @@ from .fleet import (
     register_call,
 )
 from .lease import Lease
+from .reading import not_arrived, open_tensors
 from .schemas import (
     ClusterStreams,
     NextDelta,
@@ -185,7 +185,7 @@ class Client:
         That includes a `start` that is in doubt, unless `after_doubts` has the stream's `doubts` from before
         the caller loaded it.
         """
-        from ._delta_source import fetch_delta  # brings numpy
+        from .delta_source import fetch_delta  # brings numpy
 
         if wait_s:
             end = self._ask(calls.next_delta(stream, start, end, wait_s, after_doubts)).version

@@ -14,12 +14,12 @@ from typing import Any, Final, TypeVar
 import msgspec
 
 from ..errors import BadInputError
-from . import _discovery
-from ._text import check_text
+from . import discovery
 from .errors import ConnectionLostError, LocalError, NotRunningError, UnauthorizedError
 from .schemas import Problem
+from .text import check_text
 
-SOCKET_NAME: Final = _discovery.SOCKET_NAME
+SOCKET_NAME: Final = discovery.SOCKET_NAME
 DESCRIPTOR: Final = "Patchswarm-Descriptor"
 """In a request, this header asks for a file's descriptor instead of its bytes. In a response, it announces one."""
 _CONNECT_S: Final = 5.0
@@ -29,7 +29,7 @@ T = TypeVar("T")
 
 def default_socket() -> Path:
     """Return the socket that `Client()` uses."""
-    return Path(_discovery.find_daemon())
+    return Path(discovery.find_daemon())
 
 
 def stream_path(stream: str, *parts: str | int) -> str:
@@ -64,7 +64,7 @@ class DaemonAddress:
     """Where a daemon answers: a unix socket's path, or "http://HOST:PORT" with a bearer token. None finds it."""
 
     def __init__(self, address: Path | str | None, token: str) -> None:
-        address, token = _discovery.find_daemon(address), token.strip()  # a token file ends with a newline
+        address, token = discovery.find_daemon(address), token.strip()  # a token file ends with a newline
         if not (token.isascii() and token.isprintable()):
             raise BadInputError("the token is not one line of ASCII text; pass the contents of the home's file 'token'")
         self.path: Path | None = Path(address)

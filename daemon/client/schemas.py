@@ -11,8 +11,8 @@ from typing import Annotated, Final
 
 import msgspec
 
-from .._problem import PROBLEM_PREFIX as PROBLEM_PREFIX  # noqa: PLC0414 -- exported from here too
-from .._problem import Problem as Problem  # noqa: PLC0414
+from ..errors.problem import PROBLEM_PREFIX as PROBLEM_PREFIX  # noqa: PLC0414 -- exported from here too
+from ..errors.problem import Problem as Problem  # noqa: PLC0414
 
 MAX_WAIT_S: Final = 3600.0
 MAX_TTL_S: Final = 86400.0

@@ -16,9 +16,9 @@ import msgspec
 from ...protocol.errors import MessageError
 from ...protocol.ids import check_stream_name, check_stream_pattern, matches_stream
 from ..errors import BadInputError, ConfigError
-from ..home import WATCH, Home, write_private
-from ._proxy import Proxy, check_exception, is_excepted
+from .home import WATCH, Home, write_private
 from .mirror_url import check_url
+from .proxy import Proxy, check_exception, is_excepted
 from .toml import convert, keys_of, load_tables, read_text, refuse_unknown, to_toml
 from .units import Rate, Size, is_wildcard, parse_address, with_port
 

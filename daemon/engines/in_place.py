@@ -13,7 +13,7 @@ from ..client.client import Client
 from ..client.delta import Delta
 from ..errors import BadInputError
 from .checkpoint_views import checkpoint_views
-from .parameter_patcher import Checkpoint, WeightMap
+from .placement.parameter_patcher import Checkpoint, WeightMap
 
 
 class Move(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

@@ -12,8 +12,8 @@ from typing import Any, Final
 
 import msgspec
 
-from ._sglang_pipeline import StageReplies
 from .plugin_protocol import METHOD, Reply
+from .sglang.pipeline import StageReplies
 
 _SCHEDULER: Final = "sglang.srt.managers.scheduler.Scheduler"
 _STAGES: Final = "patchswarm_stages"
@@ -41,7 +41,7 @@ def register() -> None:
 
 
 def _record_parameters(original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-    from ._sglang_reload import record_parameters
+    from .sglang.reload import record_parameters
 
     model = original(*args, **kwargs)
     record_parameters(model)
@@ -61,7 +61,7 @@ def _handle(original: Callable[..., Any], manager: Any, request: Any) -> Any:
         return CheckWeightsReqOutput(success=True, message=message)
 
     try:
-        from .sglang_worker import SglangWorker
+        from .sglang.worker import SglangWorker
 
         if not hasattr(manager.tp_worker, "patchswarm_worker"):
             manager.tp_worker.patchswarm_worker = SglangWorker(manager)

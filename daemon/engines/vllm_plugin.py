@@ -10,9 +10,8 @@ from typing import Any, Final
 import msgspec
 
 from .plugin_protocol import METHOD, Reply
+from .vllm import BACKEND
 
-BACKEND: Final = "patchswarm"
-"""The backend's name in vLLM's --weight-transfer-config."""
 _WRITING: Final = ("reload_weights", "reset_weights", "start_weight_update", "update_weights")
 """A worker's calls that change its weights. The plugin's own reloads do not go through the wrapper."""
 
@@ -35,7 +34,7 @@ def register() -> None:
     with contextlib.suppress(ImportError, ValueError):  # ValueError: already registered
         from vllm.distributed.weight_transfer.factory import WeightTransferEngineFactory
 
-        WeightTransferEngineFactory.register_engine(BACKEND, f"{__package__}.vllm_transfer", "DeltaTransferEngine")
+        WeightTransferEngineFactory.register_engine(BACKEND, f"{__package__}.vllm.transfer", "DeltaTransferEngine")
 
 
 async def _call_replicas(
@@ -57,7 +56,7 @@ async def _call_replicas(
 def _handle(wrapper: Any, message: str) -> Any:
     if not hasattr(wrapper, "patchswarm_worker"):
         try:
-            from .vllm_worker import VllmWorker
+            from .vllm.worker import VllmWorker
 
             wrapper.patchswarm_worker = VllmWorker(wrapper.worker)
         except (ImportError, AttributeError) as error:

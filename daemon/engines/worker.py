@@ -14,18 +14,17 @@ import msgspec
 import torch
 
 from ..client import calls
-from ..client._delta_source import TooDenseError, fetch_delta
-from ..client._discovery import find_daemon
 from ..client.connection import DaemonAddress
 from ..client.delta import Delta
-from ._checkpoint import MappedCheckpoint
-from ._comparison import Comparison
-from ._delta_check import DeltaCheck, derived_tensors
-from ._module_state import fingerprints
-from ._reload_check import Destination, Marks, Origin, destinations
-from ._repacker import Repacker
-from ._slices import SLICE_S, Job, aside
-from .parameter_patcher import Checkpoint, Elements, WeightMap
+from ..client.delta_source import TooDenseError, fetch_delta
+from ..client.discovery import find_daemon
+from .checkpoint import MappedCheckpoint
+from .checks.comparison import Comparison
+from .checks.delta_check import DeltaCheck, derived_tensors
+from .checks.reload_check import Destination, Marks, Origin, destinations
+from .placement.module_state import fingerprints
+from .placement.parameter_patcher import Checkpoint, Elements, WeightMap
+from .placement.repacker import Repacker
 from .plugin_protocol import (
     DIFFERS,
     Command,
@@ -40,6 +39,7 @@ from .plugin_protocol import (
     Stage,
     Verify,
 )
+from .slices import SLICE_S, Job, aside
 
 _log = logging.getLogger(__name__)
 _DAEMON_TIMEOUT_S = 600.0

@@ -12,8 +12,8 @@ from ..config.schema import Gateway, Log
 from ..config.units import format_address
 from ..errors import ConfigError, reason
 from ..runtime import allocator
-from ..runtime._signals import on_stop
 from ..runtime.descriptors import raise_open_file_limit
+from ..runtime.signals import on_stop
 from ..telemetry import logs
 from .access import Access
 from .server import GatewayConfig, listen_address, serve_gateway

@@ -20,13 +20,8 @@ from ..client.aio_client import AsyncClient
 from ..client.errors import LocalError
 from ..config.units import format_address, is_wildcard, parse_address
 from ..errors import BadInputError, ConfigError, InUseError, reason
-from ._generation_control import GenerationControl
-from ._metrics import render_metrics
-from ._router_stop import router_stop
-from ._trainer_numbers import TrainerNumbers
 from .access import ID_HEADER, Access
 from .admission import AdmissionGate
-from .control_right import ControlRight
 from .drivers.base import Engine, EngineError
 from .drivers.openai import OpenAiEngine
 from .drivers.sglang import SglangEngine
@@ -39,16 +34,21 @@ from .errors import (
     UnauthorizedError,
     WeightVersionNotReadyError,
 )
-from .follower import Follower, Target
-from .group_lease import PATH, SLOTS_PATH, Group, Hold, HoldBook, Renewal, SlotQuery
-from .guard import EngineKey, addressed_to, guard
-from .loader import Loader, UpdateMode
-from .proxy import Proxy
+from .metrics import render_metrics
+from .proxy.control_right import ControlRight
+from .proxy.generation_control import GenerationControl
+from .proxy.guard import EngineKey, addressed_to, guard
+from .proxy.proxy import Proxy
+from .proxy.router_stop import router_stop
+from .proxy.trainer_numbers import TrainerNumbers
+from .proxy.update_calls import UpdateCalls
 from .registration import keep_registered
 from .response_stamp import assemble, encode, members
 from .status import Status
-from .update_calls import UpdateCalls
-from .updater import WATCH_S, Updater
+from .update.follower import Follower, Target
+from .update.group_lease import PATH, SLOTS_PATH, Group, Hold, HoldBook, Renewal, SlotQuery
+from .update.loader import Loader, UpdateMode
+from .update.updater import WATCH_S, Updater
 from .version_policy import Staleness
 
 _log: Final = structlog.get_logger(__name__)

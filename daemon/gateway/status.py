@@ -8,10 +8,10 @@ from typing import Any, Final, Self
 
 import msgspec
 
-from ._verification import VerificationInfo
 from .admission import AdmissionGate, Drain
-from .follower import Follower
-from .updater import Updater
+from .update.follower import Follower
+from .update.updater import Updater
+from .update.verification import VerificationInfo
 from .version_policy import Applied, Staleness
 
 _STOPPING: Final = "the gateway is stopping"

@@ -21,7 +21,7 @@ from ...storage.slots.manager import Slot, StreamSlots
 from ...storage.space import Space
 from ..client.errors import UnknownVersionError
 from ..config.schema import Config, Stream
-from ..publish._bases import Bases
+from ..publish.bases import Bases
 from ..publish.context import PublishContext
 from ..replica.builder import VersionBuilder
 from ..replica.patch_reader import read_digests

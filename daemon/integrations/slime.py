@@ -18,8 +18,8 @@ from ..trainer.publisher import Publisher
 from ..trainer.slime.exporter import why_not_current
 from ..trainer.slime.format import folder_name, number_of
 from ..trainer.slime.reader import applied
-from ._shard_updater import Framework, install
 from .settings import Settings, global_rank, settings_of, wait_s
+from .shard_updater import Framework, install
 
 _POLL_S: Final = 0.05
 _SLIME: Final = Framework("slime", "update_weight_from_disk_delta", ("update_weight_mode", "delta"), False)

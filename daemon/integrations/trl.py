@@ -13,8 +13,8 @@ from typing import Any
 
 from ..errors import BadInputError, DaemonError
 from ..trainer import collective
+from ..trainer.export.side_files import base_directory
 from ..trainer.publisher import Publisher
-from ..trainer.side_files import base_directory
 from .settings import publisher_for
 from .trl_rollout import FleetRollout, RolloutError
 

@@ -17,8 +17,8 @@ import msgspec
 from ..errors import BadInputError
 from ..trainer import collective
 from ..trainer.publisher import Publisher
-from ._endpoint import Connection, Endpoint, RolloutError, Turn, columns, run_blocking
-from ._patching import replaced
+from .endpoint import Connection, Endpoint, RolloutError, Turn, columns, run_blocking
+from .patching import replaced
 
 __all__ = ["FleetRollout", "RolloutError"]
 

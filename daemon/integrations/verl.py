@@ -1,7 +1,7 @@
 """Register patchswarm with verl, if that is installed. docs/frameworks/verl.md has the commands.
 
-The rollout backend "patchswarm", in `_verl`, generates on a fleet outside Ray. The checkpoint engine "patchswarm", in
-this module, carries weight updates to verl's own rollout replicas through their hosts' daemons.
+The rollout backend "patchswarm", in `verl_backend`, generates on a fleet outside Ray. The checkpoint engine
+"patchswarm", in this module, carries weight updates to verl's own rollout replicas through their hosts' daemons.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ from typing import Any, Final, TypeVar
 from ..client.client import Client
 from ..client.errors import LocalError, UnknownStreamError, VersionNotReadyError
 from ..client.schemas import VersionInfo
-from ..trainer.arrays import PIECE_BYTES
-from ..trainer.precision import is_auto, tensors_in
+from ..trainer.export.precision import is_auto, tensors_in
+from ..trainer.export.side_files import CONFIG, local_copy
 from ..trainer.publisher import Publisher
 from ..trainer.retry import retrying
-from ..trainer.side_files import CONFIG, local_copy
-from ._verl.actor import metrics_of
+from ..trainer.tensors.arrays import PIECE_BYTES
 from .settings import settings_of, wait_s
+from .verl_backend.actor import metrics_of
 
 BACKEND: Final = "patchswarm"
 
@@ -219,7 +219,7 @@ def register() -> bool:
         return False
     engines.CheckpointEngineRegistry.register(BACKEND)(PatchswarmCheckpointEngine)
     if (replicas := _verl_module("workers.rollout.replica")) is not None:
-        backend = f"{__package__}._verl.backend"
+        backend = f"{__package__}.verl_backend.backend"
         replicas.RolloutReplicaRegistry.register(BACKEND, lambda: importlib.import_module(backend).install())
         _verl_module("workers.rollout.base")._ROLLOUT_REGISTRY[BACKEND, "async"] = f"{backend}.FleetAdapter"  # noqa: SLF001
         # separate_async refuses the name "naive", though with a fleet it never calls the checkpoint engine.

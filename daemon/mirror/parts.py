@@ -14,7 +14,7 @@ from ...protocol.wire.manifest import MirrorRecord, Transition, TransitionPart
 from ...protocol.wire.mirror_index import chunk_path
 from ...storage.errors import StorageError
 from ..net.driver import SwarmDriver
-from . import _audit
+from . import audit
 from .bucket import AccessDeniedError, Bucket, BucketError
 
 POLL_S: Final = 0.5
@@ -81,11 +81,11 @@ class PartUploader:
         present: dict[bytes, int] = {}
         if time.monotonic() >= self._audit_at_s[record.place] and self._own_parts(record.stream):
             with contextlib.suppress(AccessDeniedError):  # then each chunk is looked up by itself
-                present = (await _audit.list_contents(self._bucket, record)).chunks
+                present = (await audit.list_contents(self._bucket, record)).chunks
             patches = list(_sharded(driver, record.stream))
             self._done -= {(record.place, patch.attempt) for patch in _current(driver, record.stream, patches)}
             count = sum(part.count for patch in patches for part in patch.parts)
-            self._audit_at_s[record.place] = time.monotonic() + _audit.interval_s(count)
+            self._audit_at_s[record.place] = time.monotonic() + audit.interval_s(count)
         due = [
             (patch.attempt, [(name, size) for name, size in _chunks(driver, patch, part) if present.get(name) != size])
             for patch, part in self._own_parts(record.stream)

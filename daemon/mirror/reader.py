@@ -22,7 +22,7 @@ from ...protocol.wire.manifest import MirrorRecord, Transition
 from ...protocol.wire.messages import ObjectKind
 from ...protocol.wire.mirror_index import MAX_LIST_BYTES, chunk_path, list_path, open_list
 from ...protocol.wire.signatures import object_digest
-from ..net.chunk_io import Kept
+from ..net.data.chunk_io import Kept
 from ..net.driver import SwarmDriver
 from .bucket import AccessDeniedError, Bucket, BucketError, NotThereError, TooLongError
 

@@ -28,7 +28,7 @@ from ...protocol.wire.mirror_index import NONCE_BYTES, LaterKeyError, chunk_path
 from ...storage.errors import StorageError
 from ..publish.context import PublishContext, signed
 from ..runtime.threads import finish
-from . import _audit
+from . import audit
 from .bucket import Bucket, BucketError
 from .parts import RemoteParts
 
@@ -166,7 +166,7 @@ class Writer:
             if self._writing != stream:  # an upload in progress would outlive the deletion
                 await self._delete(stream)
         elif place := self._places.get(stream):
-            if time.monotonic() - place.listed_s >= _audit.interval_s(len(place.sizes)):
+            if time.monotonic() - place.listed_s >= audit.interval_s(len(place.sizes)):
                 await self._compare(place)
             await self._delete_stale(place)
 
@@ -179,7 +179,7 @@ class Writer:
         record = self._written[stream]
         self._places.pop(stream, None)
         await self._bucket.delete([list_path(record)])
-        names = (await _audit.list_contents(self._bucket, record)).chunks
+        names = (await audit.list_contents(self._bucket, record)).chunks
         await self._bucket.delete(chunk_path(record, name) for name in names)
         await self._remember(stream, None)
         _log.info("deleted stream removed from the mirror", stream=stream, chunks=len(names))
@@ -248,7 +248,7 @@ class Writer:
         await self._remember(stream, record)
         place = self._places.get(stream)
         if place is None:
-            found = await _audit.list_contents(self._bucket, record)
+            found = await audit.list_contents(self._bucket, record)
             try:
                 if found.index_bytes is not None:
                     # A head that was restored from a backup learns here what it had published since.
@@ -340,7 +340,7 @@ class Writer:
     async def _compare(self, place: _Place) -> None:
         """List the mirror and correct what `place` says of it. Uploads and deletes may run meanwhile."""
         expected, stale, index = dict(place.sizes), set(place.unnamed), place.index_bytes
-        found = await _audit.list_contents(self._bucket, place.record)
+        found = await audit.list_contents(self._bucket, place.record)
         place.listed_s = time.monotonic()
         changed = [name for name, size in expected.items() if found.chunks.get(name) != size and name in place.sizes]
         lost = sum(name not in place.unnamed for name in changed)

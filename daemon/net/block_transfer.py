@@ -21,14 +21,14 @@ from ...protocol.swarm.core import Swarm
 from ...protocol.wire.layout import BLOCK_BYTES
 from ...protocol.wire.messages import PIECE_BYTES, BlockPiece, BlockReject, BlockRequest, Reason
 from ...storage.verify import DIGEST_BYTES
-from ._sealed_blocks import KEY_BYTES, Awaited, BlockKeys, frame_name, open_block, seal_block
-from .priority import BLOCK_RATE
+from .data.priority import BLOCK_RATE
+from .data.sealed_blocks import KEY_BYTES, Awaited, BlockKeys, frame_name, open_block, seal_block
 
 if TYPE_CHECKING:
-    from .chunk_io import ChunkIo
-    from .data_connection import DataConnection
+    from .data.chunk_io import ChunkIo
+    from .data.data_connection import DataConnection
+    from .data.priority import TrafficPriority
     from .peer import Peer
-    from .priority import TrafficPriority
 
 LOOK_S: Final = 0.5
 """Interval at which a download checks whether any peer is left to ask."""

@@ -16,12 +16,12 @@ import structlog
 from ...protocol.errors import FrameError
 from ...protocol.wire.data_frames import DataFrameCodec, check_preamble, encode_preamble, preamble_lane
 from ...protocol.wire.messages import Lane as LaneOffer
-from ..config._proxy import Proxy
+from ..config.proxy import Proxy
 from ..config.units import parse_address
-from ..pki import _http_connect
-from .data_connection import DataConnection
+from ..pki import http_connect
+from .data.data_connection import DataConnection
+from .data.priority import TrafficPriority
 from .peer import Peer
-from .priority import TrafficPriority
 
 _log: Final = structlog.get_logger(__name__)
 
@@ -92,7 +92,7 @@ class ConnectionPool:
                 if (proxy := self._proxy_for(peer.address)) is None:
                     transport, data_connection = await loop.create_connection(create, *peer.remote)
                 else:
-                    opened = await _http_connect.connect(proxy, *parse_address(peer.address))
+                    opened = await http_connect.connect(proxy, *parse_address(peer.address))
                     transport, data_connection = await loop.create_connection(create, sock=opened)
         except (OSError, TimeoutError) as error:
             _log.info(

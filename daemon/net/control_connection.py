@@ -13,10 +13,10 @@ from typing import Final
 import structlog
 
 from ...protocol.swarm.core import Swarm
-from ..config._proxy import environment_variable
-from ..pki import _tls as tls
-from ..pki._tls import Streams
+from ..config.proxy import environment_variable
+from ..pki import tls
 from ..pki.enrollment import Issuer, serve_join
+from ..pki.tls import Streams
 from .bans import BanList
 from .dial_policy import DIAL_TIMEOUT_S, DialPolicy
 from .listener import PendingHandshakes

@@ -18,7 +18,7 @@ from typing import Final
 
 from ..config.schema import Node
 from ..config.units import parse_address
-from ..pki import _tls as tls
+from ..pki import tls
 
 BURST: Final = 32
 """Dials allowed to one host in a burst, followed by one every EVERY_S. Several nodes may share an address."""

@@ -42,20 +42,20 @@ from ...storage.catalog.database import Catalog
 from ...storage.chunk_store import ChunkStore
 from ...storage.errors import ChunkCorruptError, ChunkMissingError, StorageError
 from ..config.schema import Config
-from ..pki._known_peers import stored_peers
-from ..pki._tls import ALPN_TUNNEL
 from ..pki.enrollment import Issuer
 from ..pki.identity import Identity
 from ..pki.issuers import ClusterView
+from ..pki.known_peers import stored_peers
 from ..pki.renewal import CertificateRenewal
-from .chunk_io import Kept
+from ..pki.tls import ALPN_TUNNEL
 from .control_connection import Handshaker
+from .data.chunk_io import Kept
+from .data.receiver import ChunkStored
 from .dial_policy import DialPolicy
 from .gossip_store import GossipStore
 from .listener import Listener
 from .node_record import GRANTS, OwnRecord, remembered
 from .peers import LEAVE_S, Peers
-from .receiver import ChunkStored
 from .view import View
 
 _log: Final = structlog.get_logger(__name__)

@@ -21,7 +21,7 @@ import structlog
 from ...protocol.wire.data_frames import MAGIC, PREAMBLE_BYTES
 from ..config.units import parse_address
 from ..errors import InUseError, reason
-from ..pki import _tls as tls_setup
+from ..pki import tls as tls_setup
 
 _log: Final = structlog.get_logger(__name__)
 

@@ -27,11 +27,11 @@ from ...protocol.wire.messages import (
     encode_message,
 )
 from ...protocol.wire.messages import Lane as LaneOffer
-from .congestion import Reading, read, unshared
-from .data_connection import DataConnection
-from .pool_size import PoolSizer
-from .stats import Meter
-from .uploader import PeerUploader, Source
+from .data.congestion import Reading, read, unshared
+from .data.data_connection import DataConnection
+from .data.pool_size import PoolSizer
+from .data.stats import Meter
+from .data.uploader import PeerUploader, Source
 
 _log: Final = structlog.get_logger(__name__)
 

@@ -18,17 +18,17 @@ from ...protocol.wire.messages import BlockPiece, BlockReject, BlockRequest, Bye
 from ...protocol.wire.messages import Lane as LaneOffer
 from ...storage.chunk_store import ChunkFile, ChunkStore
 from ..config.schema import Config
-from ..pki._tls import Streams
+from ..pki.tls import Streams
 from .block_transfer import BlockTransferDriver
-from .chunk_io import ChunkIo
-from .congestion import Uplink
 from .connection_pool import ConnectionMonitor, ConnectionPool
-from .data_connection import DataConnection
+from .data.chunk_io import ChunkIo
+from .data.congestion import Uplink
+from .data.data_connection import DataConnection
+from .data.priority import TrafficPriority
+from .data.receiver import ChunkStored, Receiver
+from .data.stats import Scope, TransferStats
+from .data.uploader import Recipient
 from .peer import Peer
-from .priority import TrafficPriority
-from .receiver import ChunkStored, Receiver
-from .stats import Scope, TransferStats
-from .uploader import Recipient
 
 LEAVE_S: Final = 2.0
 """On shutdown, the time that a peer gets to receive the uploads in progress. It requests the rest elsewhere."""

@@ -50,16 +50,15 @@ from ...protocol.wire.signatures import Signable, object_digest, peek, sign, ver
 from ...storage.catalog.database import Catalog
 from ...storage.errors import StorageError
 from ..config import schema as configuration
-from ..config._proxy import Proxy, environment_variable
+from ..config.home import Home
+from ..config.proxy import Proxy, environment_variable
 from ..config.schema import Config, Node
 from ..config.units import format_host, parse_address
 from ..errors import BadInputError, DaemonError, RefusedError, UnreachableError
-from ..home import Home
-from . import _tls as tls
-from . import ca, identity, invites, issuers
-from ._known_peers import store_peers
+from . import ca, identity, invites, issuers, tls
 from .identity import Identity
 from .issuers import ClusterView
+from .known_peers import store_peers
 from .stored import read_gossip
 
 EXCHANGE_TIMEOUT_S: Final = 10.0

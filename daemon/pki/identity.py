@@ -20,11 +20,10 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from ...protocol.errors import ProtocolError
 from ...protocol.gossip.membership import verify_issuer, verify_membership
 from ..config import schema as configuration
+from ..config.home import TOKENS, Home, write_private
 from ..config.schema import Config
 from ..errors import HomeError, RefusedError
-from ..home import TOKENS, Home, write_private
-from . import _tls as tls
-from . import ca, offline_ca
+from . import ca, offline_ca, tls
 from .keyfiles import read_certificate, read_certificates, read_file, read_key, write_key
 from .offline_ca import CA_CERTIFICATE, CA_KEY
 

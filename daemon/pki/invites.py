@@ -18,8 +18,8 @@ import msgspec
 
 from ...protocol.ids import digest
 from ...protocol.wire.enrollment import Grant, Reason
+from ..config.home import sync_folder, write_private
 from ..errors import HomeError, reason
-from ..home import sync_folder, write_private
 
 _KEEP_S = 7 * 86400.0  # a dead invite is kept so long, to tell "expired" from "unknown"
 _KEEP_USES_S = 366 * 86400.0  # for an invite whose expiry this node never saw

@@ -9,8 +9,8 @@ from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, load_pem_private_key
 
+from ..config.home import write_private
 from ..errors import HomeError, reason
-from ..home import write_private
 
 
 def write_key(path: Path, key: Ed25519PrivateKey) -> None:

@@ -8,8 +8,8 @@ from typing import Final
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
+from ..config.home import write_private
 from ..errors import BadInputError, HomeError, RefusedError, reason
-from ..home import write_private
 from . import ca
 from .keyfiles import read_certificate, read_key, write_key
 

@@ -23,8 +23,7 @@ from ...protocol.ids import short
 from ...protocol.swarm.core import Swarm
 from ...protocol.wire.messages import Message, Renew, Renewed
 from ..errors import DaemonError
-from . import _tls as tls
-from . import ca, identity, issuers
+from . import ca, identity, issuers, tls
 from .enrollment import check_issued
 from .identity import Identity
 

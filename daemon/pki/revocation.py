@@ -9,7 +9,7 @@ from typing import Final
 from ...protocol.wire.manifest import Revocation, StreamRecord
 from ...protocol.wire.messages import ObjectKind
 from ...protocol.wire.signatures import Signable, object_digest, sign
-from ..home import Home
+from ..config.home import Home
 from .identity import Identity
 from .stored import open_catalog, read_gossip
 

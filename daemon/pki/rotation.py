@@ -11,8 +11,8 @@ from ...protocol.wire.manifest import StreamRecord
 from ...protocol.wire.messages import ObjectKind
 from ...protocol.wire.signatures import object_digest, sign
 from ...storage.catalog.database import Catalog
+from ..config.home import Home
 from ..errors import RefusedError
-from ..home import Home
 from .identity import PUBLISHER_KEY, Identity
 from .keyfiles import read_key, write_key
 from .stored import open_catalog, stored_gossip

@@ -12,8 +12,8 @@ from ...protocol.gossip.state import Gossip
 from ...protocol.wire.messages import ObjectKind
 from ...storage.catalog.database import Catalog
 from ...storage.errors import StorageError
+from ..config.home import Home
 from ..errors import HomeError
-from ..home import Home
 from .identity import Identity
 
 

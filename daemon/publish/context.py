@@ -18,10 +18,10 @@ from ...protocol.wire.signatures import Signable, object_digest, sign
 from ...storage.catalog.database import Catalog, Mark
 from ...storage.chunk_store import ChunkStore
 from ..config.schema import Config, Stream
-from ..net._link_rate import link_rate
 from ..net.driver import SwarmDriver
-from ._link_choice import is_cpu_bound
+from ..net.link_rate import link_rate
 from .chunk_sizing import few_chunks, plan_sizes
+from .link_choice import is_cpu_bound
 
 Signed = tuple[ObjectKind, bytes, bytes]
 """Kind, digest and signed bytes of an object."""

@@ -19,11 +19,11 @@ from ...protocol.wire.manifest import StreamRecord
 from ...protocol.wire.messages import ObjectKind
 from ...storage.checkpoint.reader import Source, scan
 from ...storage.slots.manager import Slot
+from ..config.home import TOKENS
 from ..errors import ConflictError, NotRisingError, RefusedError
-from ..home import TOKENS
 from ..pki.identity import Identity
 from ..replica.replica import Replica
-from ._bases import remember_base
+from .bases import remember_base
 from .context import PublishContext, signed
 from .restore_guard import wait_for_peers
 from .version_encoder import Draft, Published, VersionEncoder

@@ -12,8 +12,8 @@ import msgspec
 from ...protocol.gossip.dialer import LAST_RETRY_S
 from ...protocol.swarm.core import Swarm
 from ...storage.catalog.database import Catalog
+from ..config.home import RESTORED
 from ..errors import RefusedError
-from ..home import RESTORED
 
 SYNC_S: Final = 3.0
 """How long a peer must have been connected: several rounds of anti-entropy."""

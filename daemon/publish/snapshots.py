@@ -38,9 +38,9 @@ from ..config.schema import Stream
 from ..replica.patch_reader import read_digests, read_layout
 from ..replica.replica import Replica
 from ..runtime.threads import finish
-from ._announcement import Announcer
-from ._bases import Bases
-from ._bases import base_setting as base_setting  # noqa: PLC0414 -- released under this path
+from .announcement import Announcer
+from .bases import Bases
+from .bases import base_setting as base_setting  # noqa: PLC0414 -- released under this path
 from .chunk_sizing import plan_sizes
 from .context import PublishContext
 from .lost_metadata import LostMetadata

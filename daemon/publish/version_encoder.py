@@ -51,7 +51,7 @@ from ...storage.verify import block_digests
 from ..replica.patch_reader import read_digests
 from ..replica.replica import Replica
 from ..runtime.threads import finish, hand_over, owned
-from ._announcement import Announcer
+from .announcement import Announcer
 from .chunk_sizing import MAX_SNAPSHOT_BYTES, MIN_CHUNK_BYTES, plan_sizes
 from .context import PublishContext, Signed
 from .index_pages import IndexPages

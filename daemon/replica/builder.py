@@ -36,8 +36,8 @@ from ...storage.slots.change_log import ChangeLog, Changes
 from ...storage.slots.manager import Slot, StreamSlots
 from ...storage.slots.writer import SlotWriter
 from ...storage.verify import BlockHash, ByteSource, block_checksum, block_digest, block_digests
-from ._signed_checksums import cheapest_hash, confirms
 from .patch_reader import chunk_openers, chunk_readers, read_digests, read_layout
+from .signed_checksums import cheapest_hash, confirms
 
 AT_A_TIME: Final = 4
 """Up to this many chunks are applied in one thread, since starting more threads would cost more than the work."""

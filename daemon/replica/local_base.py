@@ -12,8 +12,8 @@ import structlog
 
 from ...protocol.chain.snapshot_policy import size_of
 from ...protocol.wire.manifest import Route, Transition
-from ...storage.checkpoint._base_blocks import BaseBlocks
 from ...storage.checkpoint.base import BaseSource, verify_base
+from ...storage.checkpoint.base_blocks import BaseBlocks
 from ...storage.chunk_store import ChunkStore
 from ...storage.errors import ChunkCorruptError, ChunkMissingError, StorageError
 from ..net.view import View

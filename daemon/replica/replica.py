@@ -38,12 +38,12 @@ from ...storage.slots.doubts import Doubt, Order
 from ...storage.slots.manager import Lease, Slot, StreamSlots
 from ..net.driver import SwarmDriver
 from ..runtime.threads import finish, hand_over
-from ._staging import Staging
 from .builder import AT_A_TIME, VersionBuilder
 from .fault_check import FaultCheck
 from .local_base import LocalBase, PartialBase
 from .patch_reader import MetadataReader
 from .readers import Readers
+from .staging import Staging
 
 _log: Final = structlog.get_logger(__name__)
 

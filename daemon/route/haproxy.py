@@ -24,7 +24,7 @@ from typing import Final
 import structlog
 
 from ..errors import ConfigError, DaemonError, Exit
-from ._config import API_BACKEND, ATTEMPTS, BACKEND, FRONTEND, RELAY, RELAY_VARIABLE, VARIABLES, RouterConfig, trust
+from .config import API_BACKEND, ATTEMPTS, BACKEND, FRONTEND, RELAY, RELAY_VARIABLE, VARIABLES, RouterConfig, trust
 from .workers import Worker
 
 __all__ = ["ATTEMPTS", "BACKEND", "Haproxy", "RouterConfig", "RouterError", "find_haproxy", "run_haproxy"]

@@ -15,13 +15,13 @@ from aiohttp import web
 from ..client.aio_client import AsyncClient
 from ..client.errors import ForbiddenError, LocalError, UnknownRouteError
 from ..client.fleet import RouterRegistration, Tunnels
-from ..gateway._router_stop import tag_of
-from ..runtime._ports import require_free
-from ..runtime._signals import on_stop
-from ._api import FleetApi, Target
-from ._identity import identify
+from ..gateway.proxy.router_stop import tag_of
+from ..runtime.ports import require_free
+from ..runtime.signals import on_stop
+from .api import FleetApi, Target
 from .caller import Caller
 from .haproxy import Haproxy, RouterConfig, RouterError, run_haproxy
+from .identity import identify
 from .workers import AddressFilter, Worker, WorkerSelector
 
 _log: Final = structlog.get_logger(__name__)

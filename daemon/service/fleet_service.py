@@ -25,11 +25,11 @@ from ..net.driver import SwarmDriver
 from ..pki.identity import Identity
 from ..replica.replica import Replica
 from ..telemetry.timeline import Timelines
-from ..tunnel._dialer import LocalGateway
-from ._routing import Routing
+from ..tunnel.dialer import LocalGateway
 from .control_rights import ControlRights
 from .fleet_views import fleet_hosts, shortened, timeout_message
 from .gateway_registry import GatewayRegistry
+from .routing import Routing
 
 _FIRST_ROUND_S: Final = 2.0
 """How long the first query of a stream waits for all hosts to answer."""

@@ -12,7 +12,7 @@ from ...protocol.wire.reports import MAX_GATEWAYS, MAX_TEXT, GatewayReport, Orde
 from ..client.errors import InvalidRequestError
 from ..client.fleet import Registration
 from ..config.units import parse_address
-from ..tunnel._dialer import LocalGateway
+from ..tunnel.dialer import LocalGateway
 from .fleet_views import shortened
 
 

@@ -8,7 +8,7 @@ from collections import Counter, OrderedDict
 from typing import Final
 
 from ...protocol.bitmap import to_ranges
-from ...protocol.codec.record import SPARSE, Reader, Record
+from ...protocol.codec.format.record import SPARSE, Reader, Record
 from ...protocol.dtypes import BITS
 from ...protocol.wire.layout import Layout, Role
 from ...protocol.wire.manifest import Route, Transition

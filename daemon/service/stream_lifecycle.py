@@ -13,8 +13,8 @@ from ...protocol.gossip.state import MAX_STREAMS
 from ...storage.errors import StorageError
 from ...storage.pins import PinStore
 from ...storage.slots.manager import StreamSlots
-from .._copies import Copies
-from .._inventory import Inventory, delete
+from ..admin.copies import Copies
+from ..admin.inventory import Inventory, delete
 from ..client.errors import InvalidRequestError, UnavailableError, UnknownStreamError
 from ..client.schemas import ClusterStream, ClusterStreams
 from ..config.schema import Config

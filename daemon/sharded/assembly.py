@@ -49,7 +49,7 @@ from ...storage.catalog.database import Mark
 from ...storage.errors import StorageError
 from ...storage.shares.batches import BatchLayout
 from ..errors import RefusedError
-from ..publish._announcement import Announcer
+from ..publish.announcement import Announcer
 from ..publish.chunk_sizing import MIN_CHUNK_BYTES
 from ..publish.context import PublishContext, Signed
 from ..publish.publisher import Reservation

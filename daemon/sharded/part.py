@@ -28,7 +28,7 @@ from ...storage.shares.encoder import ShareEncoder, SlotParent, chunk_bytes_for
 from ..errors import ConflictError
 from ..publish.context import PublishContext
 from ..runtime.threads import finish
-from ._streaming import ChunkStream, sealer_of
+from .streaming import ChunkStream, sealer_of
 
 T = TypeVar("T")
 

@@ -23,8 +23,8 @@ from ...storage.shares.batches import BatchLayout
 from ...storage.shares.encoder import SlotParent
 from ..config.schema import Config, Stream
 from ..errors import ConflictError, RefusedError
-from ..maintenance import going_on
 from ..publish.context import PublishContext
+from ..replica.maintenance import going_on
 from ..replica.replica import Replica
 from ..replica.retention import delete_chunks
 from ..runtime.threads import finish

@@ -7,8 +7,8 @@ from typing import Final
 
 from ...protocol.swarm.effects import HeadMoved, RouteReady
 from ...protocol.wire.manifest import Manifest
+from ..net.data.receiver import ChunkStored
 from ..net.driver import LocalEffect, SwarmDriver
-from ..net.receiver import ChunkStored
 from ..replica.replica import Replica
 from .timeline import TimelineEvent, Timelines
 

@@ -12,9 +12,9 @@ from typing import Any, Final, TypeVar
 
 from ..client.errors import LocalError
 from ..errors import BadInputError, DaemonError
-from ._link import Link
 from .calls import calls_of
 from .errors import LeaderLostError, ShardedPublishError
+from .link import Link
 from .transport.channel import Channel
 
 T = TypeVar("T")

@@ -14,9 +14,9 @@ from numpy.typing import NDArray
 
 from ...protocol.wire.layout import Region, Role
 from ...storage.checkpoint.safetensors import LENGTH_BYTES
-from .arrays import FLOAT_BYTES, Cast, Spec, overflow
-from .precision import regions_in
-from .shard_writer import File, header_bytes
+from .export.precision import regions_in
+from .tensors.arrays import FLOAT_BYTES, Cast, Spec, overflow
+from .tensors.shard_writer import File, header_bytes
 
 _NUMPY: Final = {"F64": "<f8", "F32": "<f4", "F16": "<f2", "BF16": "<u2"}
 _PIECE_BYTES: Final = 512 * 1024

@@ -8,9 +8,9 @@ from typing import Any
 import xxhash
 
 from ..errors import BadInputError
-from ._megatron import MegatronModel
-from ._shard import Shard
-from .arrays import Cast, Reader, problem_of
+from .export.megatron import MegatronModel
+from .tensors.arrays import Cast, Reader, problem_of
+from .tensors.shard import Shard
 
 
 def fingerprint(model: Any) -> bytes | None:

@@ -8,8 +8,8 @@ from typing import Final
 
 from ..client.client import Client
 from ..client.errors import UnknownStreamError, UnknownVersionError, VersionNotReadyError
-from .arrays import Spec
 from .errors import LayoutChangedError
+from .tensors.arrays import Spec
 from .transport.channel import Channel, NoChannelError
 from .transport.messages import Describe, Described
 

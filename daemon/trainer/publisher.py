@@ -21,27 +21,36 @@ from typing import Any, Final
 
 import msgspec
 
-from ...storage.checkpoint._lost_tensors import counted, lost_data
-from ..client._text import check_label
+from ...storage.checkpoint.lost_tensors import counted, lost_data
 from ..client.client import Client
 from ..client.fleet import BarrierResult, FleetStatus, Until
 from ..client.schemas import PublishProgress, PublishResult
+from ..client.text import check_label
 from ..errors import BadInputError
 from . import collective, ranks, staging
-from .arrays import PIECE_BYTES, Cast, Reader, Spec
 from .calls import calls_of
 from .errors import BadTensorError, LayoutChangedError
-from .export import METADATA, SCALE, Export, export_tensors, gathered, untied
+from .export.model_export import ModelExporter, unwrap
+from .export.precision import (
+    HALVES,
+    choose_cast,
+    is_auto,
+    main_dtype,
+    master_warnings,
+    may_widen,
+    other_halves,
+    served_layout,
+)
+from .export.side_files import CONFIG, narrowed_config
 from .file_filter import DEFAULT_EXCLUDES, copy_side_files, is_delta, side_files_in
 from .fingerprint import fingerprint
 from .layout_check import Known, Last, check_layout, known_of, last_layout
-from .model_export import ModelExporter, unwrap
-from .precision import HALVES, choose_cast, is_auto, main_dtype, master_warnings, may_widen, other_halves, served_layout
 from .retry import TRANSIENT, publish_once, retrying
 from .saved import Prepared, SavedCheckpoint
-from .shard_writer import SHARD_BYTES, Writer, Written
 from .sharded.publisher import Job, ShardedPublisher
-from .side_files import CONFIG, narrowed_config
+from .tensors.arrays import PIECE_BYTES, Cast, Reader, Spec
+from .tensors.description import METADATA, SCALE, Export, export_tensors, gathered, untied
+from .tensors.shard_writer import SHARD_BYTES, Writer, Written
 from .transport.channel import Channel, NoChannelError
 from .transport.direct import DirectCheckpoint
 

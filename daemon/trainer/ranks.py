@@ -16,11 +16,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from .arrays import Spec
 from .calls import Call, common_call
 from .errors import BadTensorError, OutOfStepError, RankMissingError, StagingError
-from .shard_writer import Written
 from .staging import reporting
+from .tensors.arrays import Spec
+from .tensors.shard_writer import Written
 
 DONE_NAME: Final = "done.json"
 INDEX_NAME: Final = "model.safetensors.index.json"

@@ -20,11 +20,11 @@ from ..client.errors import BadSourceError
 from ..client.schemas import PublishResult
 from ..errors import BadInputError, reason
 from . import staging
-from .arrays import Cast, Spec
+from .export.precision import choose_cast, is_auto, main_dtype, master_warnings
+from .export.side_files import CONFIG, edited_config
 from .file_filter import INDEX_SUFFIX, chosen_files, copy_side_files, files_below, link_side_files
 from .layout_check import Known, known_of, last_layout
-from .precision import choose_cast, is_auto, main_dtype, master_warnings
-from .side_files import CONFIG, edited_config
+from .tensors.arrays import Cast, Spec
 
 
 @dataclass(frozen=True)

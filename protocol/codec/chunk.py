@@ -1,17 +1,18 @@
 """The codec's public API: encode spans into chunks, and decode or apply chunks.
 
-A chunk is self-contained: it carries its code tables and names the ranges that it writes. See docs/chunk-format.md.
+A chunk is self-contained: it carries its code tables and names the ranges that it writes.
+See docs/internals/chunk-format.md.
 """
 
 from __future__ import annotations
 
-from .builder import ChunkBuilder
-from .changes import RecordChanges, decode_records
-from .compose import RegionEvents, chunk_events, compose
-from .decode import AppliedChunk, Resolve, apply_chunk, covered_ranges
-from .encode import encode_spans
+from .decode.apply import AppliedChunk, Resolve, apply_chunk, covered_ranges
+from .decode.changes import RecordChanges, decode_records
+from .decode.compose import RegionEvents, chunk_events, compose
+from .encode.builder import ChunkBuilder
+from .encode.records import encode_spans
+from .format.spans import CodecOptions, EncodedChunk, Span
 from .precompile import warm_up
-from .spans import CodecOptions, EncodedChunk, Span
 
 __all__ = [
     "AppliedChunk",

@@ -5,24 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Any
 
-import numba
 import numpy as np
-from numba import types
 
-from . import _batches, _chunk_index, _merge, bands, bitstream, dense, huffman, locate, planes, scan, ulp
-from ._differences import list_differences
-from ._events import Events
-from ._hashing import hash_each
-from ._job import Pass, Window, encode_blocks
-from ._joining import copy_parts
-from ._leaf_sum import sum_each
-from ._plane_coder import code_planes, decode_planes
-from ._sparse import OpenChunk, encode_ranges, write_records
-from .kernel_cache import KernelCache
-
-_numba: Any = numba
-_I64 = types.int64
-_WIDTHS = (types.uint8, types.uint16, types.uint32, types.uint64)
+from .format import ulp
+from .kernels.kernel_cache import KernelCache
+from .signatures import signatures
 
 
 def warm_up(compiling: Callable[[], None] = lambda: None) -> None:
@@ -31,7 +18,7 @@ def warm_up(compiling: Callable[[], None] = lambda: None) -> None:
     `compiling` is called when the first is not on disk: the others will not be there either.
     """
     told = False
-    for kernel, signature in _signatures():
+    for kernel, signature in signatures():
         kernel.compile(signature)
         if kernel.stats.cache_misses and not told:
             told = True
@@ -45,84 +32,10 @@ def store_kernels(more: Iterable[tuple[Any, tuple[Any, ...]]] = ()) -> str:
     Returns a summary. Raises OSError if a kernel could not be stored.
     """
     compiled = False
-    for kernel, signature in (*_signatures(), *more):
+    for kernel, signature in (*signatures(), *more):
         kernel.compile(signature)
         if kernel.stats.cache_misses:
             compiled = True
             if KernelCache(kernel.py_func).load_overload(signature, kernel.targetctx) is None:
                 raise OSError("the kernel cache is read-only or full: set NUMBA_CACHE_DIR to a writable directory")
     return f"compiled into {ulp.spread_nibbles.stats.cache_path}" if compiled else "already compiled"
-
-
-def _signatures() -> list[tuple[Any, tuple[Any, ...]]]:
-    def given(dtype: Any, ndim: int = 1) -> Any:
-        return types.Array(dtype, ndim, "C", readonly=True)
-
-    def scratch(dtype: Any, ndim: int = 1) -> Any:
-        return types.Array(dtype, ndim, "C")
-
-    u8, _, u32, _ = (scratch(w) for w in _WIDTHS)
-    i64 = scratch(_I64)
-    rows = scratch(types.uint32, 2)
-    pairs = scratch(_I64, 2)
-    out: list[tuple[Any, tuple[Any, ...]]] = [
-        (hash_each, (i64, i64, _I64, _I64)),
-        (sum_each, (i64, i64, scratch(types.uint64), scratch(types.uint64, 2))),
-        (ulp.spread_nibbles, (given(types.uint8), u8)),
-        (ulp.join_nibbles, (given(types.uint8), u8)),
-        (huffman.quantise, (i64, u8)),
-        (huffman.build_encoder, (u8, u8, u32)),
-        (huffman.build_decoder, (u8, u8, u32)),
-        (planes.count_bytes, (given(types.uint8), u32, i64)),
-        (planes.assign_lengths, (i64, u8)),
-        (planes.assign_codes, (u8, u32)),
-        (planes.pair_codes, (u32, u32)),
-        (planes.write_plane, (given(types.uint8), u32, u32, i64, u8, i64)),
-        (planes.read_body, (u8, u8)),
-        (code_planes, (_I64, _I64, _I64, _I64, u8, scratch(types.uint8, 2), i64)),
-        (decode_planes, (i64, i64, _I64, _I64, scratch(types.uint8, 2), u8)),
-        (copy_parts, (pairs, _I64)),
-        (list_differences, (pairs, _I64, _I64, _I64)),
-        (bands.best_cuts, (scratch(types.float64), scratch(types.float64), _I64, i64)),
-        (bands.symbol_costs, (pairs, pairs, scratch(types.float64))),
-        (bands.cheapest_table, (pairs, pairs, scratch(types.float64, 2), _I64)),
-        (_chunk_index.read_framing, (given(types.uint8), pairs, pairs, u8, rows)),
-        (_batches.take_segments, (pairs, pairs, pairs)),
-        (_batches.place_segments, (pairs, i64, i64, i64, pairs)),
-        (_merge.list_changes, (pairs, pairs, pairs, pairs, i64)),
-        (locate.shift_places, (u32, i64, i64, _I64)),
-    ]
-    typeof, named = _numba.typeof, _numba.types.NamedTuple
-    chunk, events, hashes = typeof(OpenChunk.allocate(1, 1)), typeof(Events.allocate(1, 1)), scratch(types.uint8, 2)
-    shared = named((pairs, pairs, scratch(types.int8), hashes, hashes, hashes, hashes), Pass)
-    out += [
-        (write_records, (chunk, events)),
-        (encode_ranges, (chunk, events, pairs, _I64, _I64)),
-        (encode_blocks, (shared, named((pairs, pairs, u8, u8), Window), chunk, events, *[_I64] * 5)),
-    ]
-    for w in _WIDTHS:
-        old, own, table = given(w), scratch(w), scratch(w, 2)
-        out += [
-            (bands.sample_levels, (old, old, w, w, w, _I64, _I64, i64, i64)),
-            (scan.scan_plain, (old, old, pairs, u32, table, _I64)),
-            (scan.scan_bands, (old, old, w, w, w, u8, pairs, u32, table, _I64)),
-            (scan.arrange, (u32, table, w, _I64, i64, u32, own, own, own, pairs, pairs)),
-            (bitstream.write_events, (i64, u32, own, rows, _I64, u8)),
-            (bitstream.read_events, (u8, _I64, _I64, i64, rows, _I64, _I64, u32, own)),
-            (locate.locate_plain, (old, own, w, _I64, i64, i64, u32, own, own)),
-            (
-                locate.locate_bands,
-                (old, own, w, w, w, u8, w, _I64, i64, i64, i64, u32, own, own),
-            ),
-            (
-                _batches.decode_events,
-                (given(types.uint8), pairs, pairs, i64, u8, rows, _I64, w, w, w, w, u8, u32, own, own),
-            ),
-            (_batches.write_events, (pairs, i64, _I64, given(types.uint32), old)),
-            (locate.put_values, (own, u32, own, _I64, _I64)),
-            (locate.scatter, (own, _I64, given(types.uint32), old)),
-            (locate.sort_events, (given(types.uint32), old, old, _I64, u32, own, own)),
-            (dense.zigzag_steps, (old, old, w, _I64, own)),
-            (dense.unzigzag_steps, (old, own, w, _I64, own)),
-        ]
-    return out

@@ -34,10 +34,10 @@ from ..wire.messages import (
     Relay,
     Request,
 )
-from ._head_relay import HeadRelay
 from .chunk_picker import Requester
 from .endgame import RequestRebalancer
 from .failover import Failover
+from .head_relay import HeadRelay
 from .plans import REFUSED_S, Plans
 from .prefetch import Prefetcher
 from .timeouts import RequestTimeouts

@@ -11,9 +11,9 @@ from ..swarm.patch_state import ChunkSet, PatchState
 from ..swarm.peer import PeerState, PendingRequest
 from ..swarm.uploader import Uploader
 from ..wire.messages import META_ORDINAL, RELEASED, Claim
-from ._plan_parts import CLAIM_S
 from .chunk_picker import Requester
 from .endgame import RequestRebalancer, relieve
+from .plan_parts import CLAIM_S
 from .plans import BLOB_PATIENCE_S, HORIZON, Plan, Plans
 
 

@@ -18,7 +18,7 @@ from ..swarm.effects import Effect, Send
 from ..swarm.patch_state import PatchState
 from ..swarm.peer import FORWARD_WAIT_S, PeerState
 from ..wire.messages import Reach, Reaches
-from ._plan_parts import LEAST_PATIENCE_S, ChunkTimers, Origin, Progress, RelayHealth, Takeovers
+from .plan_parts import LEAST_PATIENCE_S, ChunkTimers, Origin, Progress, RelayHealth, Takeovers
 from .relay_assignment import Assignment
 
 HORIZON: Final = 2048

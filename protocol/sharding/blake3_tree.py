@@ -12,9 +12,9 @@ import numpy as np
 from numba import types
 from numpy.typing import NDArray
 
-from ..codec._blake3 import LEAF_BYTES, VALUE_BYTES, blake3_leaves, blake3_parents
-from ..codec.bits import leaf_kernel
-from ._leaf_runs import hash_each_run
+from ..codec.hashing.blake3 import LEAF_BYTES, VALUE_BYTES, blake3_leaves, blake3_parents
+from ..codec.kernels.bits import leaf_kernel
+from .leaf_runs import hash_each_run
 
 __all__ = ["LEAF_BYTES", "Values", "hash_leaves", "hash_parents", "join_siblings", "signatures"]
 

@@ -15,13 +15,13 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
-from ..codec._leaf_sum import SUM_BYTES
-from ..codec._memory import address_of
+from ..codec.hashing.leaf_sum import SUM_BYTES
+from ..codec.kernels.memory import address_of
 from ..errors import MessageError
 from ..ids import digest
 from ..wire.layout import BLOCK_BYTES
-from ._leaf_runs import SUBTREE, hash_runs
 from .blake3_tree import LEAF_BYTES, Values, hash_parents, join_siblings
+from .leaf_runs import SUBTREE, hash_runs
 
 _LEAVES: Final = BLOCK_BYTES // LEAF_BYTES
 _NOT_COVERED: Final = "the parts do not cover every byte of the checkpoint exactly once"

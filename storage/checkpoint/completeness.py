@@ -22,9 +22,9 @@ from ...protocol.ids import digest
 from ...protocol.wire.layout import File, Layout, Region, Role
 from ..errors import NotACheckpointError
 from . import gguf, torch_zip
-from ._lost_tensors import Shapes, counted, listed, lost_data
 from .extents import tile
 from .file_kinds import PROCESSOR_FOLDERS, is_index, is_weights, matches
+from .lost_tensors import Shapes, counted, listed, lost_data
 from .match_keys import UNNAMED
 from .reader import Source
 

@@ -17,8 +17,8 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
-from ...protocol.codec._batches import place_segments
-from ...protocol.codec._memory import address_of
+from ...protocol.codec.decode.batches import place_segments
+from ...protocol.codec.kernels.memory import address_of
 from ...protocol.errors import CodecError
 from ...protocol.wire.layout import Layout
 from ..errors import SlotDamagedError

@@ -16,7 +16,7 @@ import numba
 from llvmlite import binding, ir  # type: ignore[import-untyped]
 from numba import types as numba_types
 
-from ...protocol.codec.bits import intrinsic
+from ...protocol.codec.kernels.bits import intrinsic
 from ..memory_map import FAULTS
 
 _PAGE: Final = mmap.PAGESIZE

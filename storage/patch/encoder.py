@@ -21,18 +21,18 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Final
 
-from ...protocol.codec._job import STRADDLE as STRADDLE  # noqa: PLC0414 -- released under this path
-from ...protocol.codec._memory import address_of
 from ...protocol.codec.chunk import ChunkBuilder, CodecOptions, EncodedChunk, Span, encode_spans
-from ...protocol.codec.record import MAX_RECORD_BYTES
+from ...protocol.codec.encode.job import STRADDLE as STRADDLE  # noqa: PLC0414 -- released under this path
+from ...protocol.codec.format.record import MAX_RECORD_BYTES
+from ...protocol.codec.kernels.memory import address_of
 from ...protocol.swarm.patch_state import MAX_CHUNKS
 from ...protocol.wire.layout import BLOCK_BYTES
 from ..checkpoint.mapped_files import Bytes
 from ..chunk_store import ChunkStore
 from ..errors import StorageError
 from ..slots.writer import SlotWriter
-from ._blocks import BlockPass, BlockReader, Run
-from ._scratch import Scratch as Scratch  # noqa: PLC0414 -- released under this path
+from .blocks import BlockPass, BlockReader, Run
+from .scratch import Scratch as Scratch  # noqa: PLC0414 -- released under this path
 from .sources import NewBytes as NewBytes  # noqa: PLC0414 -- released under this path
 from .sources import Parent, c_function
 

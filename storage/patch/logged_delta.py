@@ -11,16 +11,16 @@ from typing import IO, Final
 import numpy as np
 from numpy.typing import NDArray
 
-from ...protocol.codec import _merge
-from ...protocol.codec._batches import Batch
-from ...protocol.codec._memory import address_of
+from ...protocol.codec.decode import merge
+from ...protocol.codec.decode.batches import Batch
+from ...protocol.codec.kernels.memory import address_of
 from ...protocol.dtypes import BITS
 from ...protocol.wire.layout import Layout
 from ..checkpoint.mapped_files import MappedFiles
 from ..files import Files, write_at
 from ..parallel import for_each
 from ..slots.change_log import ChangeLog, Changes
-from ._delta_file import TensorTable, delta_file
+from .delta_file import TensorTable, delta_file
 from .tensor_delta import Change, Tensor, Work, common_tensors
 
 WORK_BYTES: Final = 1 << 30
@@ -46,11 +46,11 @@ class _Tiles:
         self.regions = np.array([tensor.old for tensor in tensors], np.int64)
         bits = np.array([BITS[region.kind] for file in layout.files for region in file.regions], np.int64)
         self.partial = bits[self.regions] != 8 * self.table.widths[1]
-        counts = -(-self.table.sizes // _merge.TILE_BYTES)
+        counts = -(-self.table.sizes // merge.TILE_BYTES)
         self.firsts = np.concatenate(([0], np.cumsum(counts)))
         owners = np.repeat(np.arange(len(counts)), counts)
-        starts = (np.arange(len(owners)) - self.firsts[owners]) * _merge.TILE_BYTES
-        self.rows = np.column_stack((owners, starts, np.minimum(starts + _merge.TILE_BYTES, self.table.sizes[owners])))
+        starts = (np.arange(len(owners)) - self.firsts[owners]) * merge.TILE_BYTES
+        self.rows = np.column_stack((owners, starts, np.minimum(starts + merge.TILE_BYTES, self.table.sizes[owners])))
 
 
 class LoggedDelta:
@@ -109,7 +109,7 @@ class LoggedDelta:
         return runs[runs[:, 1].argsort(kind="stable")]
 
     def _list(self, tiles: slice, targets: _Ints, counts: _Ints) -> None:
-        _merge.list_changes(self._tiles.rows[tiles], self._tensors, self._runs, targets, counts)
+        merge.list_changes(self._tiles.rows[tiles], self._tensors, self._runs, targets, counts)
 
     def _spread(self, work: Callable[[slice], None], weights: _Ints, check: Callable[[], None]) -> None:
         """Call `work` in threads, for runs of tiles that weigh up to about WORK_BYTES."""
@@ -165,5 +165,5 @@ class LoggedDelta:
 def from_logs(tensors: Sequence[Tensor], changes: Changes, old: MappedFiles | None, new: MappedFiles) -> Iterator[Work]:
     """Yield a `LoggedDelta` as work for `write_delta`. `tensors` are those that both versions have."""
     delta = LoggedDelta(changes, old, new)
-    for tile in range(sum(-(-tensor.size_bytes // _merge.TILE_BYTES) for tensor in tensors)):
+    for tile in range(sum(-(-tensor.size_bytes // merge.TILE_BYTES) for tensor in tensors)):
         yield partial(delta.changes, tile)

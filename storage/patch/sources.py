@@ -18,7 +18,7 @@ from typing import Final, NamedTuple, Protocol
 import numpy as np
 import xxhash
 
-from ...protocol.codec._job import DAMAGED, SOUND, UNKNOWN
+from ...protocol.codec.encode.job import DAMAGED, SOUND, UNKNOWN
 from ...protocol.wire.layout import BLOCK_BYTES, Layout
 from ..checkpoint.mapped_files import Bytes, MappedFiles, RegionTable
 from ..checkpoint.reader import Source
@@ -45,7 +45,7 @@ class NewBytes(Protocol):
 
 
 class Tap(NamedTuple):
-    """How the encoder's kernel gets a file's bytes without Python. `protocol/codec/_job.py` explains the fields."""
+    """How the encoder's kernel gets a file's bytes without Python. `codec.encode.job` explains the fields."""
 
     read: int
     handle: int

@@ -23,12 +23,12 @@ from typing import IO, Any, Final
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
-from ...protocol.codec._differences import COLUMNS, COUNT, NEW, OLD, SIZE, list_differences
-from ...protocol.codec._memory import address_of
+from ...protocol.codec.encode.differences import COLUMNS, COUNT, NEW, OLD, SIZE, list_differences
+from ...protocol.codec.kernels.memory import address_of
 from ...protocol.wire.layout import Layout, Role
 from ..checkpoint.mapped_files import MappedFiles
 from ..errors import LoadInFullError
-from ._delta_file import MAX_HEADER_BYTES, Tensor, TensorTable, delta_file, storing
+from .delta_file import MAX_HEADER_BYTES, Tensor, TensorTable, delta_file, storing
 
 __all__ = ["MAX_HEADER_BYTES", "Change", "Tensor", "Work", "changes_of", "common_tensors", "compare", "write_delta"]
 

@@ -17,10 +17,10 @@ import msgspec
 import numpy as np
 import xxhash
 
-from .._undo_record import Undo
 from ..checkpoint.mapped_files import Bytes
 from ..files import Files, named, write_file
 from ..memory_map import map_array
+from ..undo_record import Undo
 from .spool import Spool
 
 _KEPT_MAPPINGS: Final = 16384  # a quarter of Linux's default vm.max_map_count

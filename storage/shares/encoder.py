@@ -13,8 +13,8 @@ from typing import Final
 
 import numpy as np
 
-from ...protocol.codec._memory import address_of
 from ...protocol.codec.chunk import ChunkBuilder, CodecOptions, EncodedChunk, Span, apply_chunk
+from ...protocol.codec.kernels.memory import address_of
 from ...protocol.sharding.block_hashes import PartialHashes
 from ...protocol.sharding.records import Mode
 from ...protocol.wire.layout import Layout, match_regions
@@ -22,9 +22,9 @@ from ..checkpoint.mapped_files import Bytes
 from ..errors import StorageError
 from ..parallel import for_each
 from ..patch.sources import Parent, ParentVerifier
-from ._in_place import NOT_REPRODUCED, Compared, InPlaceChunk, checksums_at
 from .baseline import Baseline
 from .batches import BatchLayout, PlacedBatch
+from .in_place import NOT_REPRODUCED, Compared, InPlaceChunk, checksums_at
 from .spool import Spool
 
 _MIN_CHUNK_BYTES: Final = 32 * 1024

@@ -20,8 +20,8 @@ import numpy as np
 import xxhash
 from numpy.typing import NDArray
 
-from ...protocol.codec._batches import Batch
-from ...protocol.codec.changes import RecordChanges
+from ...protocol.codec.decode.batches import Batch
+from ...protocol.codec.decode.changes import RecordChanges
 from ...protocol.dtypes import Kind, width_bytes
 from ...protocol.wire.layout import Layout
 from ...protocol.wire.manifest import Transition

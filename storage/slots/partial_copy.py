@@ -15,9 +15,9 @@ from typing import Final
 
 import numpy as np
 
-from ...protocol.codec._memory import address_of
 from ...protocol.codec.chunk import apply_chunk
-from ...protocol.codec.record import Reader, Record
+from ...protocol.codec.format.record import Reader, Record
+from ...protocol.codec.kernels.memory import address_of
 from ...protocol.errors import BaseMismatchError
 from ...protocol.wire.layout import BLOCK_BYTES, Layout
 from ..checkpoint.mapped_files import MappedFiles

@@ -15,15 +15,15 @@ from typing import Final, Protocol
 import numpy as np
 from numpy.typing import NDArray
 
-from ...protocol.codec._batches import Batch, decode_chunk
-from ...protocol.codec._memory import address_of
-from ...protocol.codec.changes import RecordChanges
 from ...protocol.codec.chunk import AppliedChunk
-from ...protocol.codec.record import Segment
+from ...protocol.codec.decode.batches import Batch, decode_chunk
+from ...protocol.codec.decode.changes import RecordChanges
+from ...protocol.codec.format.record import Segment
+from ...protocol.codec.kernels.memory import address_of
 from ...protocol.dtypes import BITS, Kind
 from ...protocol.errors import BaseMismatchError
 from ...protocol.wire.layout import BLOCK_BYTES, Layout
-from .._block_table import block_table
+from ..block_table import block_table
 from ..checkpoint.mapped_files import Bytes, MappedFiles
 from ..errors import StorageError
 from ..files import Files, make_folders

@@ -5,7 +5,7 @@ every importable name. Later releases offer only the names in their docs, so the
 To add a release, run:
 
     git archive --prefix patchswarm/ COMMIT | tar -xC FOLDER
-    ln -s daemon/integrations/_public FOLDER/patchswarm/integrations
+    ln -s daemon/integrations/public FOLDER/patchswarm/integrations
     PYTHONPATH=FOLDER python -P tests/compat/interface.py > tests/compat/interfaces/COMMIT.json
 """
 
@@ -244,7 +244,7 @@ def gateway_api():
     """Start a gateway of each role and return their routes, JSON fields, metrics and error responses."""
     server, status, constraint, group, errors = (
         importlib.import_module(f"patchswarm.daemon.gateway.{name}")
-        for name in ("server", "status", "constraint", "group_lease", "errors")
+        for name in ("server", "status", "constraint", "update.group_lease", "errors")
     )
     routes, metrics = {}, {}
     by_class, by_path = struct_fields(
@@ -279,7 +279,7 @@ def gateway_api():
 
 def router_api():
     """Return the routes that `route` serves itself, their JSON fields, and the errors that HAProxy answers with."""
-    api = importlib.import_module("patchswarm.daemon.route._api").FleetApi(dict, mock.AsyncMock(), stream="a")
+    api = importlib.import_module("patchswarm.daemon.route.api").FleetApi(dict, mock.AsyncMock(), stream="a")
 
     async def describe(app):
         async with TestClient(TestServer(app)) as client:

@@ -11,7 +11,7 @@ from unittest import mock
 
 import pytest
 
-from patchswarm._aliases import ALIASES, DOCUMENTED
+from patchswarm.daemon.compat.aliases import ALIASES, DOCUMENTED
 from patchswarm.protocol.gossip import state
 from patchswarm.storage.slots.writer import SlotWriter
 

@@ -9,7 +9,7 @@ import types
 import pytest
 from support.plans import ALL, ORIGIN, RELAYS, ROSTER, peer_of
 
-from patchswarm import _renamed
+from patchswarm.daemon.compat import renamed
 from patchswarm.daemon.net.bans import BanList
 from patchswarm.daemon.publish.context import PublishContext
 from patchswarm.protocol.scheduler.plans import Plan
@@ -28,7 +28,7 @@ def new_swarm():
 
 
 def renamed_classes():
-    for path, entries in _renamed.RENAMED.items():
+    for path, entries in renamed.RENAMED.items():
         module = importlib.import_module(f"patchswarm.{path}")
         yield from ((vars(module)[name], old) for name, old in entries.items() if isinstance(vars(module)[name], type))
 
@@ -81,7 +81,7 @@ def test_a_plan_takes_its_released_constructor_and_keeps_its_fields():
     assert (plan.claimed, plan.claimed_by, plan.claims) == ({0: 5.0}, {0: other}, {0: 1.0})
     plan.exit = other
     assert plan.origin.is_exit(other)
-    for name in _renamed.RENAMED["protocol.scheduler.plans"]["Plan"].fields.split():
+    for name in renamed.RENAMED["protocol.scheduler.plans"]["Plan"].fields.split():
         marker = object()
         assert getattr(Plan(**{"dealing": None, "seeds": frozenset(), name: marker}), name) is marker
 
@@ -100,7 +100,7 @@ def test_only_constructors_and_rarely_called_methods_are_wrapped():
         name
         for owner, _ in renamed_classes()
         for name, value in vars(owner).items()
-        if isinstance(value, types.FunctionType) and value.__code__.co_filename == _renamed.__file__
+        if isinstance(value, types.FunctionType) and value.__code__.co_filename == renamed.__file__
     }
     assert wrapped == {"__init__", *WRAPPED_METHODS}
 

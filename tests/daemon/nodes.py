@@ -13,11 +13,10 @@ from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from local_fleet import free_port
 
+from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.config.schema import Config
-from patchswarm.daemon.home import Home
-from patchswarm.daemon.pki import _tls as tls
 from patchswarm.daemon.pki import ca as authority
-from patchswarm.daemon.pki import identity
+from patchswarm.daemon.pki import identity, tls
 from patchswarm.daemon.pki.identity import Identity
 
 UTC_NOW = dt.datetime.now(dt.UTC)

@@ -12,10 +12,10 @@ from pathlib import Path
 
 import msgspec
 
+from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.config.schema import Config
-from patchswarm.daemon.home import Home
 from patchswarm.daemon.net.listener import bind
-from patchswarm.daemon.node import Node
+from patchswarm.daemon.node.node import Node
 from patchswarm.daemon.pki.enrollment import Issuer
 from patchswarm.daemon.pki.identity import Identity
 from patchswarm.storage.catalog.database import Catalog

@@ -10,11 +10,11 @@ from daemon.single import Single, until
 from local_fleet import Node, free_port
 from support.checkpoints import model, write
 
-from patchswarm.daemon import backup
+from patchswarm.daemon.admin import backup
 from patchswarm.daemon.client.client import Client
+from patchswarm.daemon.config.home import RESTORED, Home
 from patchswarm.daemon.config.schema import Config
 from patchswarm.daemon.errors import BadInputError, Exit, HomeError, RefusedError
-from patchswarm.daemon.home import RESTORED, Home
 from patchswarm.daemon.pki.stored import read_gossip
 from patchswarm.daemon.publish import restore_guard
 

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from patchswarm.daemon.config.home import Home, write_private
 from patchswarm.daemon.errors import Exit, HomeError, InUseError
-from patchswarm.daemon.home import Home, write_private
 
 NOBODY = 65534
 
@@ -124,7 +124,7 @@ def test_an_empty_folder_of_the_users_stays_when_making_fails(home):
 
 def test_a_making_cut_short_by_a_crash_is_made_again(home):
     code = (
-        "import os, sys; from patchswarm.daemon.home import Home, write_private\n"
+        "import os, sys; from patchswarm.daemon.config.home import Home, write_private\n"
         "home = Home.at(sys.argv[1])\n"
         "with home.making():\n"
         "    write_private(home.keys / 'node.key', b'old')\n"
@@ -142,7 +142,7 @@ def test_a_making_cut_short_by_a_crash_is_made_again(home):
 def test_a_second_daemon_is_refused_naming_the_first(home):
     make(home)
     code = (
-        "import sys; from patchswarm.daemon.home import Home\n"
+        "import sys; from patchswarm.daemon.config.home import Home\n"
         "with Home.at(sys.argv[1]).lock():\n"
         "    print('locked', flush=True)\n"
         "    sys.stdin.read()\n"

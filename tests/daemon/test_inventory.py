@@ -9,7 +9,7 @@ import pytest
 from support.homes import STREAM, WAIT_S, Cluster
 from support.streams import model, write_tree
 
-from patchswarm.daemon import backup, decommission
+from patchswarm.daemon.admin import backup, decommission
 from patchswarm.daemon.errors import Exit, RefusedError
 from patchswarm.daemon.net.driver import SwarmDriver
 from patchswarm.daemon.trainer import staging

@@ -9,9 +9,9 @@ from types import SimpleNamespace
 import pytest
 from daemon.nodes import UTC_NOW, make_head
 
-from patchswarm.daemon import main, node
+from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.errors import ConfigError, Exit, HomeError, InUseError
-from patchswarm.daemon.home import Home
+from patchswarm.daemon.node import main, node
 from patchswarm.protocol.codec import precompile
 
 
@@ -110,7 +110,7 @@ def start_with(monkeypatch, *misses):
         SimpleNamespace(compile=lambda _: done.append("kernel"), stats=SimpleNamespace(cache_misses=each))
         for each in misses
     ]
-    monkeypatch.setattr(precompile, "_signatures", lambda: [(kernel, ()) for kernel in kernels])
+    monkeypatch.setattr(precompile, "signatures", lambda: [(kernel, ()) for kernel in kernels])
     monkeypatch.setattr(node, "_log", SimpleNamespace(info=done.append))
     node.warm_up(node._tell_of_compiling)
     return done

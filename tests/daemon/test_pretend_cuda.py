@@ -19,15 +19,15 @@ from support.pretend_cuda import pretend_cuda
 
 from daemon.engines import test_repacking as repacking
 from patchswarm import Client, Publisher, apply_delta
-from patchswarm.daemon.engines import _device_memory
-from patchswarm.daemon.engines.parameter_patcher import WeightMap
+from patchswarm.daemon.engines.placement import device_memory
+from patchswarm.daemon.engines.placement.parameter_patcher import WeightMap
 from patchswarm.daemon.engines.plugin_protocol import Commit, Inspect, Loaded, Reload, Stage, Verify
 from patchswarm.daemon.errors import BadInputError
-from patchswarm.daemon.trainer.arrays import Cast, Reader
 from patchswarm.daemon.trainer.errors import BadTensorError
-from patchswarm.daemon.trainer.export import export_tensors
 from patchswarm.daemon.trainer.sharded.holdings import holdings_of, samples
 from patchswarm.daemon.trainer.sharded.sender import Sender, SendPlan
+from patchswarm.daemon.trainer.tensors.arrays import Cast, Reader
+from patchswarm.daemon.trainer.tensors.description import export_tensors
 from patchswarm.daemon.trainer.transport.checkpoint import plan_checkpoint
 from patchswarm.protocol.sharding.records import BATCH_BYTES, Mode
 
@@ -205,7 +205,7 @@ class Rank:
 
 
 async def test_every_layout_is_patched_reloaded_and_verified_on_the_device(client, cuda, root, monkeypatch):
-    monkeypatch.setattr(_device_memory, "_DOWNLOAD_BYTES", 100)
+    monkeypatch.setattr(device_memory, "_DOWNLOAD_BYTES", 100)
 
     def update():
         rank, versions = Rank(Model(1, checkpoint(9)).cuda(), client, root, "s"), [checkpoint(n) for n in range(3)]

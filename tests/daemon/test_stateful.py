@@ -13,7 +13,7 @@ import pytest
 from support.homes import STREAM, Cluster
 from support.streams import model
 
-from patchswarm.daemon import decommission
+from patchswarm.daemon.admin import decommission
 from patchswarm.daemon.client.errors import UnknownVersionError
 from patchswarm.daemon.errors import RefusedError
 
@@ -179,7 +179,7 @@ class Run:
             assert await cluster.served("host", self.last_number) == self.versions[-1].files
             self.host_has = self.versions[-1]
         for name in cluster.nodes:
-            assert cluster.unclaimed(name) == [], "enter this kind of state in daemon/_inventory.py"
+            assert cluster.unclaimed(name) == [], "enter this kind of state in daemon/admin/inventory.py"
             assert "different contents" not in cluster.problems(name)
 
 

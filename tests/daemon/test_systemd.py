@@ -6,7 +6,7 @@ import socket
 
 import pytest
 
-from patchswarm.daemon.systemd import ServiceManager
+from patchswarm.daemon.node.systemd import ServiceManager
 
 
 @pytest.fixture

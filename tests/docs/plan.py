@@ -35,7 +35,7 @@ EXAMPLES = {
     "docs/http-api.md",
     "docs/python-api.md",
     "docs/sharded-publishing.md",
-    "docs/sparsity.md",
+    "docs/internals/sparsity.md",
     "docs/streams.md",
     "docs/trainers.md",
 }
@@ -134,12 +134,12 @@ SHELL = {
         ("patchswarm serve --join", "patchswarm serve --base"),
         Read("needs the engine", ("tests/engines/test_serve.py",)),
     ),
-    "docs/simulator.md": {
+    "docs/internals/simulator.md": {
         "scripts/simulate": Read("minutes", ("tests/simulation",)),
         "scripts/wan_lab": Read("needs root", ("tests/scripts/test_wan_lab.py",)),
     },
     "docs/streams.md": {"patchswarm rollback": Run(), "patchswarm pin": Run(), "patchswarm stream": Run()},
-    "docs/sparsity.md": {"patchswarm inspect": Run()},
+    "docs/internals/sparsity.md": {"patchswarm inspect": Run()},
     "docs/trainers.md": {"patchswarm watch": _WATCHED},
     "docs/upgrading.md": {"sudo scripts/install": Read("needs systemd", _INSTALL)},
 }

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.config.schema import Config
-from patchswarm.daemon.home import Home
 
 from .commands import CHECKS, FOREIGN, WrongError, check_line, check_mention, check_name, commands_of, lines_of
 from .markdown import ROOT, Block, Page, pages
@@ -174,7 +174,7 @@ def test_a_sentence_that_is_wrong_is_found(span):
 
 @pytest.mark.parametrize("language", ["sh", "python"])
 def test_a_block_that_nobody_planned_is_found(language):
-    (block,) = Page("docs/codec.md", f"```{language}\npatchswarm status\n```\n").blocks
-    assert block == Block("docs/codec.md", 1, language, "patchswarm status\n")
+    (block,) = Page("docs/internals/codec.md", f"```{language}\npatchswarm status\n```\n").blocks
+    assert block == Block("docs/internals/codec.md", 1, language, "patchswarm status\n")
     with pytest.raises(AssertionError):
         plan_of(block)

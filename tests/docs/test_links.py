@@ -35,6 +35,6 @@ def test_the_readme_leads_to_every_page(name):
 def test_a_link_that_leads_nowhere_is_found():
     page = Page(
         "README.md",
-        "# A heading, here\n[a](docs/none.md) [b](#a-heading-here) [c](#nope) [d](docs/codec.md#the-codec)\n",
+        "# A heading, here\n[a](docs/none.md) [b](#a-heading-here) [c](#nope) [d](docs/internals/codec.md#the-codec)\n",
     )
     assert list(broken(page)) == ["docs/none.md", "#nope"]

@@ -42,7 +42,7 @@ def test_the_page_lists_every_method_of_the_client():
 
 
 def test_the_page_lists_every_hook():
-    files = (ROOT / "daemon/integrations/_public").glob("[a-z]*.py")
+    files = (ROOT / "daemon/integrations/public").glob("[a-z]*.py")
     declared = {f"patchswarm.integrations.{file.stem}": runpy.run_path(file)["__all__"] for file in files}
     assert {row[0][0]: sorted(row[1]) for row in rows("### Framework hooks")} == declared
 

@@ -5,8 +5,8 @@ import re
 import pytest
 import reference_pages
 
+from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.config.schema import Config, render
-from patchswarm.daemon.home import Home
 
 from .markdown import ROOT
 

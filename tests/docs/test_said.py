@@ -34,7 +34,7 @@ def headline_figures():
 
 
 def test_every_headline_figure_stands_on_the_benchmarks_page():
-    figures, page = headline_figures(), (ROOT / "docs" / "benchmarks.md").read_text()
+    figures, page = headline_figures(), (ROOT / "docs/internals/benchmarks.md").read_text()
     assert len(figures) > 5
     assert [each for each in figures if not re.search(rf"(?<![\d.,]){re.escape(each)}\b", page)] == []
 

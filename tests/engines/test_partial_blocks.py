@@ -7,7 +7,7 @@ import pytest
 from engines.conftest import KEY, REAL, first_output
 from real_engines.launch import RealEngine
 
-from patchswarm.daemon.trainer.model_export import ModelExporter
+from patchswarm.daemon.trainer.export.model_export import ModelExporter
 
 SETUPS = ("blockfp8",)
 PARTIAL = "model.layers.0.self_attn.kv_a_proj_with_mqa.weight"

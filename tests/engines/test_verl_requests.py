@@ -4,9 +4,9 @@ import torch
 from engines.conftest import KEY
 from transformers import AutoModelForCausalLM
 
-from patchswarm.daemon.integrations._verl.generator import Generator, Policy
-from patchswarm.daemon.integrations._verl.ledger import Ledger
-from patchswarm.daemon.integrations._verl.options import Options
+from patchswarm.daemon.integrations.verl_backend.generator import Generator, Policy
+from patchswarm.daemon.integrations.verl_backend.ledger import Ledger
+from patchswarm.daemon.integrations.verl_backend.options import Options
 
 SETUPS = ("routing",)
 

@@ -1,6 +1,7 @@
 """Writes the frozen bytes of formats that have none yet: `python tests/golden/freeze.py`. Never overwrites.
 
-Bytes that differ from a frozen file are not a reason to delete the file but a format change; see docs/formats.md.
+Bytes that differ from a frozen file are not a reason to delete the file but a format change.
+See docs/internals/formats.md.
 """
 
 import sys

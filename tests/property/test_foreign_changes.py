@@ -16,10 +16,9 @@ from support import tampering
 from support.streams import model, resharded, write_tree
 from support.tampering import OPERATIONS, exact_tree
 
-from patchswarm.daemon import maintenance
 from patchswarm.daemon.client.client import Client
 from patchswarm.daemon.client.errors import LocalError, UnknownVersionError
-from patchswarm.daemon.replica import replica, scrubber
+from patchswarm.daemon.replica import maintenance, replica, scrubber
 from patchswarm.storage.errors import LeaseGoneError
 
 STREAM = "qwen"

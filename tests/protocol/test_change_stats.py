@@ -8,7 +8,7 @@ from support import stillness_reference as reference
 from support.codec import changed_copy, random_bytes
 
 from patchswarm.protocol.change_stats import STEP_LIMIT, Counts, Tally, bound_bytes, exponent_of
-from patchswarm.protocol.codec.ulp import pack_nibbles
+from patchswarm.protocol.codec.format.ulp import pack_nibbles
 from patchswarm.protocol.dtypes import BITS, Kind, width_bytes
 
 kinds = st.sampled_from(list(Kind))

@@ -13,11 +13,12 @@ yaml = pytest.importorskip("yaml", reason="PyYAML is not installed: pip install 
 kubernetes_validate = pytest.importorskip("kubernetes_validate", reason="not installed: pip install '.[dev]'")
 
 from patchswarm.daemon.cli.app import main  # noqa: E402
-from patchswarm.daemon.cli.setup import init, join  # noqa: E402
+from patchswarm.daemon.cli.cluster.setup import init, join  # noqa: E402
 from patchswarm.daemon.client.probe import QUESTIONS  # noqa: E402
 from patchswarm.daemon.config.schema import DEFAULT_PORT, Gateway  # noqa: E402
 from patchswarm.daemon.config.units import Size  # noqa: E402
-from patchswarm.daemon.serve import _daemon, _engine  # noqa: E402
+from patchswarm.daemon.serve.daemon import STOP_S as DAEMON_STOP_S  # noqa: E402
+from patchswarm.daemon.serve.engine import STOP_S as ENGINE_STOP_S  # noqa: E402
 
 ROOT = Path(__file__).parents[2]
 FILES = sorted((ROOT / "scripts/deploy/k8s").glob("*.yaml"))
@@ -207,7 +208,7 @@ def test_serve_takes_its_arguments_and_has_the_time_to_stop_in_order():
     assert given["gateway_listen"] == f"0.0.0.0:{container['ports'][-1]['containerPort']}"
     assert given["arguments"] == ("--tensor-parallel-size=1",)
     assert Size.parse(container["resources"]["requests"]["memory"]) > 2 * given["model_bytes"]
-    needed_s = Gateway().grace_s + 5 + _engine.STOP_S + _daemon.STOP_S
+    needed_s = Gateway().grace_s + 5 + ENGINE_STOP_S + DAEMON_STOP_S
     assert given["grace_s"] == Gateway().grace_s
     assert pod["terminationGracePeriodSeconds"] > needed_s
     unit = (ROOT / "scripts/deploy/systemd/patchswarm-serve.service").read_text()

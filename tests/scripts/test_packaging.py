@@ -17,7 +17,7 @@ import patchswarm
 ROOT = Path(__file__).parents[2]
 CONTAINERFILE = (ROOT / "scripts/deploy/container/Containerfile").read_text()
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
-PUBLIC = "daemon/integrations/_public"
+PUBLIC = "daemon/integrations/public"
 FLOORS = ("daemon", "protocol", "storage")
 
 

@@ -20,11 +20,11 @@ from daemon.gateway import host
 from patchswarm.daemon.cli import app
 from patchswarm.daemon.client.aio_client import AsyncClient
 from patchswarm.daemon.errors import BadInputError
-from patchswarm.daemon.gateway._router_stop import tag_of
+from patchswarm.daemon.gateway.proxy.router_stop import tag_of
 from patchswarm.daemon.pki import rotation
 from patchswarm.daemon.pki.revocation import revocation
-from patchswarm.daemon.route._identity import identify
 from patchswarm.daemon.route.haproxy import RouterConfig, run_haproxy
+from patchswarm.daemon.route.identity import identify
 from patchswarm.daemon.route.main import _serve_api, _Syncer
 from patchswarm.daemon.route.workers import Worker, WorkerSelector
 from patchswarm.daemon.service.control_rights import controllers

@@ -10,8 +10,8 @@ import pytest
 from daemon.nodes import free_port
 from daemon.single import Single, until
 
+from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.errors import RefusedError
-from patchswarm.daemon.home import Home
 from patchswarm.daemon.net import node_record
 from patchswarm.protocol.wire.messages import ObjectKind
 from patchswarm.storage.catalog.database import Catalog

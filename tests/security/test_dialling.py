@@ -7,9 +7,9 @@ import msgspec
 import pytest
 from daemon.single import until
 
+from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.config.schema import Config, Node
 from patchswarm.daemon.errors import ConfigError
-from patchswarm.daemon.home import Home
 from patchswarm.daemon.net import dial_policy as module
 from patchswarm.daemon.net.dial_policy import BURST, EVERY_S, DialPolicy, ReachError
 from patchswarm.protocol.wire.manifest import NodeRecord

@@ -18,8 +18,8 @@ from support.local_service import MemoryService
 from patchswarm.daemon.api import auth
 from patchswarm.daemon.api.auth import Right
 from patchswarm.daemon.api.server import LocalConfig, serve_local
+from patchswarm.daemon.config.home import TOKENS, read_token
 from patchswarm.daemon.errors import ConfigError, HomeError, RefusedError
-from patchswarm.daemon.home import TOKENS, read_token
 
 pytestmark = pytest.mark.timeout(60)
 READ, PUBLISH, ADMIN = "reading-and-leasing", "publishing-as-well", "all-that-there-is"

@@ -7,9 +7,9 @@ import pytest
 from daemon.nodes import Head, free_port
 from daemon.single import Single, until
 
+from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.config.schema import Config
 from patchswarm.daemon.errors import BadInputError, HomeError, RefusedError
-from patchswarm.daemon.home import Home
 from patchswarm.daemon.pki import ca, enrollment, identity, offline_ca, revocation, rotation
 from patchswarm.daemon.pki.identity import Identity
 from patchswarm.protocol.errors import SignatureError

@@ -11,12 +11,11 @@ import pytest
 from daemon.nodes import UTC_NOW, Head, make_head, make_member
 from daemon.single import until
 
+from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.errors import RefusedError
-from patchswarm.daemon.home import Home
 from patchswarm.daemon.net import listener
 from patchswarm.daemon.net.listener import PendingHandshakes
-from patchswarm.daemon.pki import _tls as tls
-from patchswarm.daemon.pki import enrollment
+from patchswarm.daemon.pki import enrollment, tls
 from patchswarm.daemon.pki.identity import Identity
 from patchswarm.protocol.wire.data_frames import encode_preamble
 from patchswarm.protocol.wire.enrollment import decode_token, encode_token

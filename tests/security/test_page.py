@@ -6,7 +6,8 @@ from pathlib import Path
 import pytest
 
 from patchswarm.daemon.api import router
-from patchswarm.daemon.net import connection_pool, control_connection, dial_policy, listener, peer, uploader
+from patchswarm.daemon.net import connection_pool, control_connection, dial_policy, listener, peer
+from patchswarm.daemon.net.data import uploader
 from patchswarm.daemon.pki import ca
 from patchswarm.daemon.telemetry import alerts
 from patchswarm.protocol.gossip import anti_entropy, membership, node_table, state

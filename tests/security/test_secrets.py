@@ -10,9 +10,8 @@ from daemon.single import until
 from local_fleet import LocalFleet
 from support.checkpoints import model, write
 
-from patchswarm.daemon.home import Home
-from patchswarm.daemon.pki import _tls as tls
-from patchswarm.daemon.pki import ca, identity
+from patchswarm.daemon.config.home import Home
+from patchswarm.daemon.pki import ca, identity, tls
 from patchswarm.daemon.pki.identity import Identity
 from patchswarm.daemon.pki.keyfiles import read_key
 

@@ -1,4 +1,4 @@
-"""The chunk format of docs/chunk-format.md read a second time, in plain Python: no kernel, no table look-up.
+"""The chunk format of docs/internals/chunk-format.md read a second time, in plain Python: no kernel, no table look-up.
 
 Slow and simple on purpose. Nothing is imported from the codec.
 """

@@ -16,7 +16,7 @@ import sys
 import tempfile
 import time
 
-PRELOAD = ["patchswarm.daemon.cli", "patchswarm.daemon.node", "rich.console", "uvloop"]
+PRELOAD = ["patchswarm.daemon.cli", "patchswarm.daemon.node.node", "rich.console", "uvloop"]
 MESSAGE_BYTES = 1 << 20
 
 

@@ -11,18 +11,18 @@ from daemon.single import Single, until
 from support.streams import read_tree, write_tree
 
 from patchswarm import Client
-from patchswarm.daemon import backup
-from patchswarm.daemon._inventory import Inventory
+from patchswarm.daemon.admin import backup
+from patchswarm.daemon.admin.inventory import Inventory
 from patchswarm.daemon.cli.app import main
 from patchswarm.daemon.client.aio_client import AsyncClient
 from patchswarm.daemon.config import schema
+from patchswarm.daemon.config.home import WATCH
 from patchswarm.daemon.config.schema import Config
-from patchswarm.daemon.home import WATCH
 from patchswarm.daemon.trainer.sharded.publisher import _choose_mode
 from patchswarm.daemon.trainer.transport import messages as m
 from patchswarm.daemon.trainer.transport.channel import Channel
-from patchswarm.daemon.trainer.watcher import Options, Watcher
-from patchswarm.daemon.trainer.watcher_state import open_record
+from patchswarm.daemon.trainer.watch.watcher import Options, Watcher
+from patchswarm.daemon.trainer.watch.watcher_state import open_record
 from patchswarm.storage.checkpoint.reader import scan
 
 STREAM = "qwen"

@@ -217,7 +217,7 @@ def unusual_mappings():
 
 
 def publish_untraced(job):
-    with mock.patch("patchswarm.daemon.trainer._local_conversion.trace", side_effect=NotImplementedError):
+    with mock.patch("patchswarm.daemon.trainer.export.local_conversion.trace", side_effect=NotImplementedError):
         return publish(job)
 
 

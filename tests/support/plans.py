@@ -1,7 +1,7 @@
 """Plans of one site's relays, in a fleet of an origin and two sites."""
 
 from patchswarm.protocol.ids import digest
-from patchswarm.protocol.scheduler._plan_parts import Origin
+from patchswarm.protocol.scheduler.plan_parts import Origin
 from patchswarm.protocol.scheduler.plans import Plan
 from patchswarm.protocol.scheduler.relay_assignment import Assignment, assign_relays
 from patchswarm.protocol.swarm.peer import PeerState

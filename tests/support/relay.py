@@ -4,9 +4,9 @@ import random
 from types import SimpleNamespace
 
 from patchswarm.protocol.ids import digest
-from patchswarm.protocol.scheduler._plan_parts import Origin
 from patchswarm.protocol.scheduler.chunk_picker import Requester
 from patchswarm.protocol.scheduler.endgame import RequestRebalancer
+from patchswarm.protocol.scheduler.plan_parts import Origin
 from patchswarm.protocol.scheduler.plans import Plan
 from patchswarm.protocol.scheduler.relay_assignment import Assignment, assign_relays
 from patchswarm.protocol.swarm.effects import Send

@@ -19,7 +19,7 @@ import patchswarm
 from patchswarm import Publisher
 from patchswarm.daemon.integrations.trl import PatchswarmCallback
 from patchswarm.daemon.trainer import collective
-from patchswarm.daemon.trainer._link import Link
+from patchswarm.daemon.trainer.link import Link
 from patchswarm.daemon.trainer.transport.channel import Channel
 
 

@@ -12,7 +12,7 @@ import msgspec
 from ....protocol.errors import MessageError
 from ...client.errors import UnavailableError
 from ...trainer.transport.messages import LENGTH_BYTES, MAX_MESSAGE_BYTES, REVISION, Message, Request, frame
-from ._shared_memory import SharedMemory
+from .shared_memory import SharedMemory
 
 M = TypeVar("M", bound=Message)
 

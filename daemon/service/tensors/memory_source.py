@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from ....protocol.codec._memory import address_of
+from ....protocol.codec.kernels.memory import address_of
 from ....protocol.errors import MessageError
 from ....protocol.sharding.records import BATCH_BYTES
 from ....protocol.wire.layout import Layout

@@ -1,4 +1,4 @@
-"""Accept trainers on the tensor socket and dispatch their requests. See `local.transport.messages`."""
+"""Accept trainers on the tensor socket and dispatch their requests. See `trainer.transport.messages`."""
 
 from __future__ import annotations
 
@@ -31,10 +31,10 @@ from ...client.schemas import PublishProgress
 from ...errors import ConfigError, ConflictError, InUseError, NotRisingError
 from ...trainer.transport import messages
 from ..views import publish_result
-from ._shared_memory import SpareMemory
 from .connection import Connection
 from .memory_source import MemorySource
 from .sharded_session import BATCHES_AT_ONCE, ShardedSessions
+from .shared_memory import SpareMemory
 
 _log: Final = structlog.get_logger(__name__)
 

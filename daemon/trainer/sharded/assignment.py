@@ -6,8 +6,8 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
-from ..arrays import Spec
 from ..errors import BadTensorError
+from ..tensors.arrays import Spec
 from .holdings import Piece
 
 

@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, NamedTuple, TypeVar
 
 from ...errors import BadInputError, DaemonError
-from .._link import Link
+from ..link import Link
 from ..retry import TRANSIENT
 from .errors import DaemonUnavailableError, LeaderLostError, ShardedPublishError
 

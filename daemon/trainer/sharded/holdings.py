@@ -1,6 +1,6 @@
 """Name the byte ranges of the checkpoint that a rank can supply without help.
 
-A publish uses `Piece`. `Holding` is the released form of a `Supply`, which gathers what `_exchange` now swaps.
+A publish uses `Piece`. `Holding` is the released form of a `Supply`, which gathers what `exchange` now swaps.
 """
 
 from __future__ import annotations
@@ -9,11 +9,11 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
-from .._boxes import flat_index
-from ..arrays import Reader
-from ..export import Export, Group, gathered
+from ..tensors.arrays import Reader
+from ..tensors.boxes import flat_index
+from ..tensors.description import Export, Group, gathered
 from ..transport.ranges import copy_range
-from ._parts import Parts, extent
+from .parts import Parts, extent
 
 _SAMPLE_BYTES: Final = 32
 

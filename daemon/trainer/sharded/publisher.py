@@ -23,20 +23,20 @@ from ....protocol.wire.layout import decode_layout
 from ...client.errors import ConnectionLostError, LocalError, UnknownVersionError
 from ...client.schemas import PublishProgress, PublishResult
 from ...errors import BadInputError, DaemonError
-from ..arrays import Reader, Spec
 from ..calls import calls_of
 from ..collective import check_same_stream, distributed
-from ..export import Export
 from ..layout_check import Known, known_of
 from ..retry import retrying
+from ..tensors.arrays import Reader, Spec
+from ..tensors.description import Export
 from ..transport import messages
 from ..transport.channel import Channel, NoChannelError
 from ..transport.checkpoint import plan_checkpoint
-from ._exchange import Buffer, Exchange, inventory_of, samples_of
-from ._parts import Parts
-from ._schedule import Inventory, Schedule, checkpoint_specs, schedules
 from .errors import DaemonUnavailableError, LeaderLostError, ShardedPublishError
+from .exchange import Buffer, Exchange, inventory_of, samples_of
 from .group import RankGroup
+from .parts import Parts
+from .schedule import Inventory, Schedule, checkpoint_specs, schedules
 from .sender import ALIGNMENT, Sender, SendPlan
 
 T = TypeVar("T")

@@ -8,7 +8,7 @@ from typing import Any, Final, NamedTuple, Protocol
 from ....protocol.sharding.records import BATCH_BYTES, Batch, Extent, Mode, Numbering, padded
 from ....protocol.wire.layout import Layout, Role
 from ...client.schemas import PublishProgress
-from ..arrays import Raw, Reader, Spec
+from ..tensors.arrays import Raw, Reader, Spec
 from ..transport.channel import Channel
 from ..transport.messages import Encoded, Filled, Freed, Start
 from ..transport.ranges import copy_range

@@ -22,7 +22,7 @@ from ...client.errors import UnknownStreamError, UnknownVersionError
 from ...client.schemas import LeaseInfo
 from .. import staging
 from ..errors import StagingError
-from ..shard_writer import write_at
+from ..tensors.shard_writer import write_at
 from .format import DeltaError, Index, Unpacker, folder_name, new_hasher, number_of, pieces, read_index
 
 THREADS: Final = min(8, os.cpu_count() or 1)

@@ -21,10 +21,10 @@ import numpy as np
 from ....protocol.wire.layout import Layout, Placed, Role
 from ....storage.checkpoint.reader import Source, scan
 from ....storage.errors import StorageError
-from ..arrays import Spec
 from ..errors import StagingError
 from ..file_filter import files_below
-from ..shard_writer import header_of
+from ..tensors.arrays import Spec
+from ..tensors.shard_writer import header_of
 from .format import (
     POSITION_LIMIT,
     ChecksumName,

@@ -8,10 +8,10 @@ from dataclasses import dataclass
 from ....protocol.dtypes import Kind
 from ....protocol.wire.layout import File, Layout, Region, Role
 from ....storage.checkpoint.safetensors import LENGTH_BYTES, file_regions
-from ..arrays import Spec
-from ..export import Export
 from ..ranks import INDEX_NAME, shard_index, shard_name
-from ..shard_writer import header_of, plan
+from ..tensors.arrays import Spec
+from ..tensors.description import Export
+from ..tensors.shard_writer import header_of, plan
 
 
 @dataclass(frozen=True)

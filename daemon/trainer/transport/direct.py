@@ -13,9 +13,9 @@ import numpy as np
 from ....protocol.sharding.records import BATCH_BYTES
 from ....protocol.wire.layout import Role
 from ...client.schemas import PublishProgress, PublishResult
-from .._shard import Shards
-from ..arrays import Raw, Reader
-from ..export import Export
+from ..tensors.arrays import Raw, Reader
+from ..tensors.description import Export
+from ..tensors.shard import Shards
 from .channel import Channel
 from .checkpoint import plan_checkpoint
 from .messages import Done, Progress, Publish

@@ -87,7 +87,7 @@ def make_worker(layers: int, experts: int, hidden: int, inner: int, *, swapped: 
     worker = Worker(Model((Experts(experts, hidden, inner // RANKS) for _ in range(layers)), hidden))
     with contextlib.suppress(ModuleNotFoundError):
 
-        class Repacker(plugin("_repacker").Repacker):  # type: ignore[misc]
+        class Repacker(plugin("placement.repacker").Repacker):  # type: ignore[misc]
             def as_loaded(self, layer: torch.nn.Module) -> dict[str, torch.Tensor]:
                 own = layer.named_parameters(recurse=False)
                 return {name: torch.nn.Parameter(each.to("meta"), requires_grad=False) for name, each in own}
@@ -96,7 +96,7 @@ def make_worker(layers: int, experts: int, hidden: int, inner: int, *, swapped: 
                 process(layer)
 
         worker.repacker = Repacker()
-        plugin("_slices").time = SimpleNamespace(monotonic=time.process_time)  # other load must not shorten a slice
+        plugin("slices").time = SimpleNamespace(monotonic=time.process_time)  # other load must not shorten a slice
     return worker
 
 

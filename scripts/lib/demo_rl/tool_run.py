@@ -22,8 +22,8 @@ from datasets import Dataset
 from trl import AsyncGRPOConfig, GRPOConfig, GRPOTrainer
 
 from patchswarm import Publisher
-from patchswarm.daemon.integrations._trl_async import FleetAsyncGRPOTrainer
 from patchswarm.daemon.integrations.trl import FleetRollout, PatchswarmCallback
+from patchswarm.daemon.integrations.trl_async import FleetAsyncGRPOTrainer
 
 from . import tool_task
 from .checks import TIMEOUT_S, Checks

@@ -11,8 +11,8 @@ import time
 import xmlrpc.client
 from typing import Any, Final
 
-from patchswarm.daemon.integrations._verl.backend import FleetReplica
-from patchswarm.daemon.integrations._verl.generator import Generator
+from patchswarm.daemon.integrations.verl_backend.backend import FleetReplica
+from patchswarm.daemon.integrations.verl_backend.generator import Generator
 
 TURN_TOKENS: Final = 16
 """A random model rarely ends its answer, and would spend a whole trajectory's budget on the first turn."""

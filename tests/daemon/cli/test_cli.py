@@ -23,9 +23,9 @@ from patchswarm.daemon import errors
 from patchswarm.daemon.cli import app, console
 from patchswarm.daemon.client.errors import UnknownStreamError
 from patchswarm.daemon.client.schemas import Progress
+from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.config.schema import Config
 from patchswarm.daemon.errors import BadInputError, DaemonError, Exit, InUseError, reason
-from patchswarm.daemon.home import Home
 from patchswarm.daemon.pki import enrollment
 from patchswarm.protocol.wire.enrollment import decode_token
 

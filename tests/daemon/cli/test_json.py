@@ -12,14 +12,14 @@ from local_fleet import Node
 from msgspec.structs import replace
 from support.checkpoints import model, write
 
-from patchswarm.daemon import main as daemon_run
 from patchswarm.daemon.cli import app
 from patchswarm.daemon.config.schema import Streams
 from patchswarm.daemon.gateway import main as gateway_run
+from patchswarm.daemon.node import main as daemon_run
 from patchswarm.daemon.pki import enrollment
-from patchswarm.daemon.trainer import watcher as trainer_run
 from patchswarm.daemon.trainer.slime import exporter
-from patchswarm.daemon.trainer.watcher import Event
+from patchswarm.daemon.trainer.watch import watcher as trainer_run
+from patchswarm.daemon.trainer.watch.watcher import Event
 from patchswarm.protocol.wire.manifest import StreamRecord
 from patchswarm.protocol.wire.messages import ObjectKind
 from patchswarm.protocol.wire.signatures import sign

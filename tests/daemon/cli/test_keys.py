@@ -8,8 +8,8 @@ from click.testing import CliRunner
 from daemon.nodes import make_head, make_member
 
 from patchswarm.daemon.cli import app
+from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.errors import Exit
-from patchswarm.daemon.home import Home
 from patchswarm.daemon.pki.identity import Identity
 from patchswarm.protocol.gossip.state import Gossip
 from patchswarm.protocol.wire.messages import ObjectKind

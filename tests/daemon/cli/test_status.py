@@ -9,7 +9,7 @@ from rich.console import Console
 from support.streams import model, write_tree
 
 from patchswarm.daemon.cli.app import main
-from patchswarm.daemon.cli.status_screen import picture
+from patchswarm.daemon.cli.monitoring.status_screen import picture
 
 TEXT = "[/b]é\x1b[2J\x9b\n\u202e"
 SHOWN = r"[/b]é\x1b[2J\x9b\n\u202e"

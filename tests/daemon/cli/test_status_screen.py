@@ -6,7 +6,7 @@ import click
 import pytest
 from rich.console import Console
 
-from patchswarm.daemon.cli.status_screen import _pictures, picture, watch
+from patchswarm.daemon.cli.monitoring.status_screen import _pictures, picture, watch
 from patchswarm.daemon.client.schemas import (
     HeadInfo,
     LastError,

@@ -9,9 +9,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from patchswarm.daemon.config import schema as configuration
+from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.config.schema import Config, Stream
 from patchswarm.daemon.errors import BadInputError, ConfigError, Exit
-from patchswarm.daemon.home import Home
 
 
 @pytest.fixture

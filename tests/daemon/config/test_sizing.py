@@ -4,9 +4,9 @@ import pytest
 from click.testing import CliRunner
 
 from patchswarm.daemon.cli.app import main
+from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.config.schema import Config
 from patchswarm.daemon.config.sizing import choose_slots
-from patchswarm.daemon.home import Home
 from patchswarm.storage import files
 
 MB = 10**6

@@ -5,10 +5,10 @@ from operator import attrgetter
 import pytest
 from local_fleet import Node
 
+from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.config.schema import Config
 from patchswarm.daemon.config.toml import suspicious_values
 from patchswarm.daemon.errors import ConfigError
-from patchswarm.daemon.home import Home
 
 
 def load(directory, text, encoding="utf-8"):

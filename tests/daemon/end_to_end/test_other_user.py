@@ -19,8 +19,8 @@ from pathlib import Path
 import numpy as np
 from patchswarm import AsyncClient, Client, LocalError, Publisher
 from patchswarm.daemon.cli import main
-from patchswarm.daemon.trainer.watcher import Options, Watcher
-from patchswarm.daemon.trainer.watcher_state import open_record
+from patchswarm.daemon.trainer.watch.watcher import Options, Watcher
+from patchswarm.daemon.trainer.watch.watcher_state import open_record
 
 async def watch(directory, stream):
     with open_record(Path.home(), stream, directory) as state:

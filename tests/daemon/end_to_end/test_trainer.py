@@ -16,9 +16,9 @@ from support.checkpoints import files_of, model, stepped, tensor, weights, write
 from support.slime_fleet import Host, Trainer
 
 from patchswarm.daemon.errors import Exit
-from patchswarm.daemon.trainer.arrays import Raw
 from patchswarm.daemon.trainer.errors import LayoutChangedError, RankMissingError
 from patchswarm.daemon.trainer.publisher import Publisher, share
+from patchswarm.daemon.trainer.tensors.arrays import Raw
 
 pytestmark = pytest.mark.timeout(300)  # a shared machine may be ten times slower than an idle one
 

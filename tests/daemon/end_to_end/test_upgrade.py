@@ -139,7 +139,7 @@ def test_a_signed_log_of_a_later_format_is_refused_and_not_taken_for_a_damaged_o
     log = home.root / "catalog.signed"
     data = log.read_bytes() if log.exists() else b""
     assert data, "a catalog has one from its first day"
-    at = 6  # the format's byte, see docs/formats.md
+    at = 6  # the format's byte, see docs/internals/formats.md
     log.write_bytes(data[:at] + b"\x63" + data[at + 1 :])
     assert "later format: upgrade patchswarm" in refused(home, "daemon")
 
@@ -158,7 +158,7 @@ def test_what_a_later_version_writes_by_itself_this_one_reads(tmp_path, later):
     subprocess.run(
         [later, "init", "--home", root, "--site", "a", "--listen", "127.0.0.1:7340"], check=True, timeout=120
     )
-    from patchswarm.daemon.home import Home
+    from patchswarm.daemon.config.home import Home
 
     assert "# colour = false" in (root / "config.toml").read_text()
     assert Config.load(Home.at(root)).node.site == "a"

@@ -9,9 +9,9 @@ torch = pytest.importorskip("torch")
 
 from support.deltas import delta_between  # noqa: E402
 
-from patchswarm.daemon.engines import _placement_table, _verification  # noqa: E402
-from patchswarm.daemon.engines.parameter_patcher import WeightMap  # noqa: E402
-from patchswarm.daemon.engines.placement import Axis, Field, Placement, as_integers, read_units  # noqa: E402
+from patchswarm.daemon.engines.placement import table, verification  # noqa: E402
+from patchswarm.daemon.engines.placement.parameter_patcher import WeightMap  # noqa: E402
+from patchswarm.daemon.engines.placement.tracing import Axis, Field, Placement, as_integers, read_units  # noqa: E402
 
 NAMES = {torch.bfloat16: "BF16", torch.float32: "F32", torch.uint8: "U8"}
 KINDS = {
@@ -82,15 +82,15 @@ def verified(weights, tensors, max_elements):
         slices.append(weights.verify(tensors, slices[-1].cursor, max_elements))
     size = sum(each.size for group in weights.direct.values() for each in group)
     assert sum(each.elements for each in slices) == slices[0].total == size
-    assert max(each.elements for each in slices) < max_elements + _verification._TILE_ELEMENTS
+    assert max(each.elements for each in slices) < max_elements + verification._TILE_ELEMENTS
     return {name for each in slices for name in each.mismatched}
 
 
 @pytest.fixture(autouse=True)
 def small_batches(monkeypatch):
-    monkeypatch.setattr(_placement_table, "_BATCH", 1)
+    monkeypatch.setattr(table, "_BATCH", 1)
     for name, value in {"_RUN_ELEMENTS": 100, "_TILE_ELEMENTS": 200, "_TILE_RUNS": 8, "_CAST_ELEMENTS": 200}.items():
-        monkeypatch.setattr(_verification, name, value)
+        monkeypatch.setattr(verification, name, value)
 
 
 @pytest.mark.parametrize("kind", KINDS)

@@ -9,7 +9,7 @@ torch = pytest.importorskip("torch")
 from daemon.engines.sharded_model import checkpoint, save  # noqa: E402
 from safetensors.torch import load_file  # noqa: E402
 
-from patchswarm.daemon.engines._checkpoint import MappedCheckpoint  # noqa: E402
+from patchswarm.daemon.engines.checkpoint import MappedCheckpoint  # noqa: E402
 from patchswarm.daemon.errors import BadInputError  # noqa: E402
 
 

@@ -274,9 +274,9 @@ def vllm(monkeypatch):
         "vllm.distributed.weight_transfer.factory": factory,
     }.items():
         monkeypatch.setitem(sys.modules, name, module)
-    monkeypatch.delitem(sys.modules, "patchswarm.daemon.engines.vllm_transfer", raising=False)
+    monkeypatch.delitem(sys.modules, "patchswarm.daemon.engines.vllm.transfer", raising=False)
     yield Factory
-    sys.modules.pop("patchswarm.daemon.engines.vllm_transfer", None)
+    sys.modules.pop("patchswarm.daemon.engines.vllm.transfer", None)
 
 
 async def test_vllms_backend_is_registered_and_updates_its_share(fleet, vllm):

@@ -10,16 +10,16 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
-from patchswarm.daemon.engines import tensor_search  # noqa: E402
-from patchswarm.daemon.engines._module_state import (  # noqa: E402
+from patchswarm.daemon.engines.checks.reload_check import destinations  # noqa: E402
+from patchswarm.daemon.engines.placement import tensor_search  # noqa: E402
+from patchswarm.daemon.engines.placement.module_state import (  # noqa: E402
     Addresses,
     addresses,
     fingerprints,
     fixed_addresses,
     reachable_tensors,
 )
-from patchswarm.daemon.engines._reload_check import destinations  # noqa: E402
-from patchswarm.daemon.engines.placement import trace  # noqa: E402
+from patchswarm.daemon.engines.placement.tracing import trace  # noqa: E402
 
 
 def differing(before, model):

@@ -7,7 +7,7 @@ torch = pytest.importorskip("torch")
 
 from daemon.engines.sharded_model import Model, checkpoint  # noqa: E402
 
-from patchswarm.daemon.engines.parameter_patcher import WeightMap  # noqa: E402
+from patchswarm.daemon.engines.placement.parameter_patcher import WeightMap  # noqa: E402
 
 
 def calibrated(model, tensors):

@@ -11,9 +11,9 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
-from patchswarm.daemon.engines import _slices  # noqa: E402
-from patchswarm.daemon.engines._repacker import Repacker  # noqa: E402
-from patchswarm.daemon.engines.parameter_patcher import WeightMap  # noqa: E402
+from patchswarm.daemon.engines import slices as _slices  # noqa: E402
+from patchswarm.daemon.engines.placement.parameter_patcher import WeightMap  # noqa: E402
+from patchswarm.daemon.engines.placement.repacker import Repacker  # noqa: E402
 
 ROWS, COLUMNS, EXPERTS, LAYERS = 24, 16, 3, 2
 FP8 = torch.float8_e4m3fn

@@ -13,10 +13,11 @@ torch = pytest.importorskip("torch")
 
 from daemon.engines.sharded_model import Model, checkpoint, save  # noqa: E402
 
-from patchswarm.daemon.engines import _sglang_pipeline, sglang_plugin  # noqa: E402
+from patchswarm.daemon.engines import sglang_plugin  # noqa: E402
 from patchswarm.daemon.engines.plugin_protocol import METHOD, Describe, Inspect, Loaded, Reply  # noqa: E402
+from patchswarm.daemon.engines.sglang import pipeline  # noqa: E402
 
-WORKER = "patchswarm.daemon.engines.sglang_worker"
+WORKER = "patchswarm.daemon.engines.sglang.worker"
 
 
 @pytest.fixture
@@ -112,14 +113,14 @@ def test_with_load_balancing_the_plugin_answers_and_refuses_every_version(manage
 
 def test_the_first_stage_answers_once_all_have_replied_and_names_one_that_never_does(monkeypatch):
     store, answers = torch.distributed.HashStore(), []
-    stages = [_sglang_pipeline.StageReplies(store, 0, stage, 3) for stage in range(3)]
+    stages = [pipeline.StageReplies(store, 0, stage, 3) for stage in range(3)]
     for number, stage in enumerate(stages):
         assert answers == []
         stage.submit([Reply(checked=number)], answers.append)
         stages[0].poll()
     assert [[reply.checked for reply in answer] for answer in answers] == [[0, 1, 2]]
     assert (store.num_keys(), stages[0].waiting) == (0, False)
-    monkeypatch.setattr(_sglang_pipeline, "PATIENCE_S", 0)
+    monkeypatch.setattr(pipeline, "PATIENCE_S", 0)
     for stage in stages[:2]:
         stage.submit([Reply()], answers.append)
     stages[0].poll()

@@ -7,7 +7,7 @@ import pytest
 
 pytest.importorskip("torch")
 
-from patchswarm.daemon.engines._slices import Job, aside, breathe, due
+from patchswarm.daemon.engines.slices import Job, aside, breathe, due
 
 
 def test_a_job_parks_when_its_slice_is_used_up():

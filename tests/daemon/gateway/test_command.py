@@ -17,10 +17,10 @@ from local_fleet import COMMAND, LocalFleet, clean_environment, free_port
 from safetensors.numpy import save_file
 
 from patchswarm.daemon.cli.app import main
+from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.config.schema import Config
 from patchswarm.daemon.errors import ConfigError, Exit
 from patchswarm.daemon.gateway.main import configured
-from patchswarm.daemon.home import Home
 
 STREAM = "qwen"
 

@@ -22,8 +22,8 @@ from daemon.single import Single, head_of, member_of, until
 from daemon.gateway import host
 from patchswarm import AsyncClient, Client, Doubt, LoadInFullError, LocalError, UnknownVersionError
 from patchswarm.daemon.config.schema import Stream
-from patchswarm.daemon.gateway.group_lease import Group
-from patchswarm.daemon.gateway.loader import Loader
+from patchswarm.daemon.gateway.update.group_lease import Group
+from patchswarm.daemon.gateway.update.loader import Loader
 from patchswarm.daemon.replica import bootstrap, replica
 from patchswarm.daemon.replica.block_reader import BlockReader
 from patchswarm.daemon.replica.builder import VersionBuilder

@@ -11,7 +11,7 @@ from daemon.engines.sharded_model import Model, ModelWorker, checkpoint, layer, 
 from daemon.gateway.test_loader import head, weights  # noqa: F401
 
 from daemon.gateway import host
-from patchswarm.daemon.engines._drafts import Draft, Drafts
+from patchswarm.daemon.engines.drafts import Draft, Drafts
 
 
 class DraftModel(torch.nn.Module):

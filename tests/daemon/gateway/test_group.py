@@ -181,7 +181,7 @@ async def test_a_renewed_hold_lasts(member, second):
 async def test_the_hold_of_a_killed_leader_expires_at_once_and_a_stopping_member_waits_for_it(
     member, second, monkeypatch
 ):
-    monkeypatch.setattr("patchswarm.daemon.gateway.group_lease.DETACHED_S", 0.01)
+    monkeypatch.setattr("patchswarm.daemon.gateway.update.group_lease.DETACHED_S", 0.01)
     await second[0].commit(1)
     ask = {"stream": "qwen", "epoch": 1, "version": 1, "manifest": second[0].books["qwen"].held[1, 1].manifest}
     headers = {"Authorization": f"Bearer {TOKEN}"}

@@ -14,7 +14,7 @@ from daemon.single import head_of
 from daemon.gateway import host
 from patchswarm import AsyncClient
 from patchswarm.daemon.client.errors import BarrierTimeoutError
-from patchswarm.daemon.gateway import loader
+from patchswarm.daemon.gateway.update import loader
 
 
 def weights(version):

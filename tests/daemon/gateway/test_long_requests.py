@@ -8,7 +8,8 @@ import socket
 import aiohttp
 import pytest
 
-from patchswarm.daemon.gateway import request, status
+from patchswarm.daemon.gateway import status
+from patchswarm.daemon.gateway.proxy import request
 
 ROUTED = {"X-Patchswarm-Attempts": "10"}
 NO_TOKENS = {"text": "hi", "sampling_params": {"max_new_tokens": 0}}

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 from safetensors.numpy import save_file
 
-from patchswarm.daemon.gateway.model_config import find_change, read_settings
+from patchswarm.daemon.gateway.update.model_config import find_change, read_settings
 
 OLD = {"rope_theta": 10000, "rope_scaling": None, "rms_norm_eps": 1e-6, "use_cache": True}
 

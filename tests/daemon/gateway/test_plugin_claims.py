@@ -14,9 +14,9 @@ from daemon.gateway.test_draft_models import Rank
 from daemon.gateway.test_loader import head, serve, step, weights
 
 from daemon.gateway import host
-from patchswarm.daemon.engines import _delta_check
 from patchswarm.daemon.engines import worker as worker_module
-from patchswarm.daemon.engines.parameter_patcher import WeightMap
+from patchswarm.daemon.engines.checks import delta_check
+from patchswarm.daemon.engines.placement.parameter_patcher import WeightMap
 from patchswarm.daemon.engines.plugin_protocol import Commit, Compare, Describe, Loaded, Reload, Stage, Verify
 from patchswarm.daemon.gateway.drivers.base import EngineGoneError, Load
 from patchswarm.daemon.gateway.drivers.vllm import VllmEngine
@@ -135,18 +135,18 @@ def norm(root, monkeypatch):
 
 def test_a_vector_gets_its_own_check_once_its_module_has_derived_a_tensor(norm):
     model, _ = norm
-    check = _delta_check.DeltaCheck(*norm, "build", _delta_check.derived_tensors(*norm))
+    check = delta_check.DeltaCheck(*norm, "build", delta_check.derived_tensors(*norm))
     assert check.uncompared(["norm"], reload=False) == {"patch "}
     model[0].kernel = functools.partial(torch.mul, 1 + model[0].weight)  # as a first forward pass would
-    check.record({"patch "}, (), _delta_check.derived_tensors(*norm))
-    assert _delta_check.DeltaCheck(*norm, "build", set()).uncompared(["norm"], reload=False) == {"patch norm"}
+    check.record({"patch "}, (), delta_check.derived_tensors(*norm))
+    assert delta_check.DeltaCheck(*norm, "build", set()).uncompared(["norm"], reload=False) == {"patch norm"}
 
 
 def test_a_pass_is_trusted_only_by_the_code_that_made_it(norm, monkeypatch):
-    _delta_check.DeltaCheck(*norm, "build", set()).record({"patch "}, (), set())
-    assert not _delta_check.DeltaCheck(*norm, "build", set()).uncompared([], reload=False)
-    monkeypatch.setattr(_delta_check, "_CODE", "another release")
-    assert _delta_check.DeltaCheck(*norm, "build", set()).uncompared([], reload=False)
+    delta_check.DeltaCheck(*norm, "build", set()).record({"patch "}, (), set())
+    assert not delta_check.DeltaCheck(*norm, "build", set()).uncompared([], reload=False)
+    monkeypatch.setattr(delta_check, "_CODE", "another release")
+    assert delta_check.DeltaCheck(*norm, "build", set()).uncompared([], reload=False)
 
 
 class Caching(Model):

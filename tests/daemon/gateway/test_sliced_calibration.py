@@ -10,9 +10,9 @@ from daemon.gateway.test_loader import head, serve, step, weights
 
 from daemon.gateway import host
 from patchswarm.daemon.engines import worker
-from patchswarm.daemon.engines._slices import breathe
-from patchswarm.daemon.engines.parameter_patcher import WeightMap
-from patchswarm.daemon.gateway import loader
+from patchswarm.daemon.engines.placement.parameter_patcher import WeightMap
+from patchswarm.daemon.engines.slices import breathe
+from patchswarm.daemon.gateway.update import loader
 
 
 @pytest.fixture

@@ -2,7 +2,7 @@
 
 import pytest
 
-from patchswarm.daemon.gateway.state_machine import MOVING, TRANSITIONS, Event, Machine, State
+from patchswarm.daemon.gateway.update.state_machine import MOVING, TRANSITIONS, Event, Machine, State
 
 
 def test_every_state_and_every_event_is_in_the_table():

@@ -11,10 +11,10 @@ from daemon.engines.sharded_model import Model, ModelWorker, checkpoint, save
 from daemon.single import head_of, member_of, until
 
 from patchswarm import AsyncClient
-from patchswarm.daemon.gateway._startup_files import StartupFiles
-from patchswarm.daemon.gateway._supervised import SupervisedUpdater
-from patchswarm.daemon.gateway.loader import VersionRefusedError
 from patchswarm.daemon.gateway.server import GatewayConfig, serve_gateway
+from patchswarm.daemon.gateway.update.loader import VersionRefusedError
+from patchswarm.daemon.gateway.update.startup_files import StartupFiles
+from patchswarm.daemon.gateway.update.supervised import SupervisedUpdater
 
 
 def weights(version):

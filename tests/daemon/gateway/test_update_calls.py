@@ -5,8 +5,8 @@ import json
 
 import pytest
 
-from patchswarm.daemon.gateway._trainer_numbers import TrainerNumbers
 from patchswarm.daemon.gateway.admission import AdmissionGate
+from patchswarm.daemon.gateway.proxy.trainer_numbers import TrainerNumbers
 from patchswarm.daemon.gateway.version_policy import Applied
 
 

@@ -12,16 +12,16 @@ from daemon.gateway.test_loader import head, serve, step, weights  # noqa: F401
 from prometheus_client.parser import text_string_to_metric_families
 
 from daemon.gateway import host
-from patchswarm.daemon.engines import _comparison
+from patchswarm.daemon.engines.checks import comparison
 from patchswarm.daemon.engines.plugin_protocol import Reply
-from patchswarm.daemon.gateway import _verifier
-from patchswarm.daemon.gateway._verification import Verification
+from patchswarm.daemon.gateway.update import verifier as _verifier
+from patchswarm.daemon.gateway.update.verification import Verification
 
 
 @pytest.fixture
 def short_slices(monkeypatch):
-    monkeypatch.setattr(_comparison, "SLICE_S", 0)
-    monkeypatch.setattr(_comparison, "STEP_ELEMENTS", 1)
+    monkeypatch.setattr(comparison, "SLICE_S", 0)
+    monkeypatch.setattr(comparison, "STEP_ELEMENTS", 1)
 
 
 def slices(vllm):

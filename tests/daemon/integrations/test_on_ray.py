@@ -34,7 +34,7 @@ from verl.utils.import_utils import import_external_libs
 from verl.workers.rollout.replica import get_rollout_replica_class
 
 from patchswarm import BadInputError, Publisher
-from patchswarm.daemon.integrations._verl import backend
+from patchswarm.daemon.integrations.verl_backend import backend
 from patchswarm.integrations.openrlhf import publish_updates
 
 pytestmark = pytest.mark.timeout(1200)

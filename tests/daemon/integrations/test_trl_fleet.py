@@ -27,7 +27,7 @@ from daemon.gateway import host
 from patchswarm import BadInputError, Client, Publisher
 from patchswarm.daemon.errors import ConfigError
 from patchswarm.daemon.gateway.access import Access
-from patchswarm.daemon.integrations._endpoint import Answer
+from patchswarm.daemon.integrations.endpoint import Answer
 from patchswarm.daemon.route.haproxy import find_haproxy
 from patchswarm.integrations import trl_async
 from patchswarm.integrations.trl import FleetRollout, PatchswarmCallback, RolloutError
@@ -365,7 +365,7 @@ def sync(trainer, step):
 
 @pytest.fixture
 def ready(monkeypatch):
-    monkeypatch.setattr("patchswarm.daemon.integrations._endpoint.Connection.wait_ready", lambda _: asyncio.sleep(0))
+    monkeypatch.setattr("patchswarm.daemon.integrations.endpoint.Connection.wait_ready", lambda _: asyncio.sleep(0))
 
 
 @pytest.mark.parametrize("blocking", [True, False])

@@ -8,7 +8,7 @@ from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
 from patchswarm.daemon.errors import BadInputError
-from patchswarm.daemon.integrations import _endpoint
+from patchswarm.daemon.integrations import endpoint
 from patchswarm.daemon.integrations.trl import FleetRollout, RolloutError
 
 SAMPLING = {"temperature": 0.7, "top_p": 1.0, "top_k": 0, "min_p": None, "repetition_penalty": 1.0}
@@ -21,7 +21,7 @@ TRAINER = SimpleNamespace(
 @pytest.fixture
 async def fleet(monkeypatch):
     """An endpoint that first returns the statuses in `faults`, and a publisher at version `latest`."""
-    monkeypatch.setattr(_endpoint, "_RETRY_S", 0.01)
+    monkeypatch.setattr(endpoint, "_RETRY_S", 0.01)
     state = SimpleNamespace(latest=5, served=5, faults=[], requests=[], waits=[])
 
     async def complete(request):

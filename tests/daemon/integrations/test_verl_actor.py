@@ -15,8 +15,8 @@ from local_fleet import free_port
 from real_engines.models import read_tensors, write_model
 
 from patchswarm.daemon.errors import BadInputError
-from patchswarm.daemon.integrations._verl import actor
-from patchswarm.daemon.integrations._verl.options import Options
+from patchswarm.daemon.integrations.verl_backend import actor
+from patchswarm.daemon.integrations.verl_backend.options import Options
 
 pytestmark = pytest.mark.timeout(1200)
 

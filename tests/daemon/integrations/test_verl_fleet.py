@@ -11,10 +11,10 @@ from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
 from patchswarm.daemon.errors import BadInputError
-from patchswarm.daemon.integrations._endpoint import RolloutError
-from patchswarm.daemon.integrations._verl.generator import Generator, Policy
-from patchswarm.daemon.integrations._verl.ledger import Ledger
-from patchswarm.daemon.integrations._verl.options import options_of
+from patchswarm.daemon.integrations.endpoint import RolloutError
+from patchswarm.daemon.integrations.verl_backend.generator import Generator, Policy
+from patchswarm.daemon.integrations.verl_backend.ledger import Ledger
+from patchswarm.daemon.integrations.verl_backend.options import options_of
 
 EXPERTS = np.arange(18, dtype=np.int32).reshape(3, 3, 2)
 

@@ -8,10 +8,10 @@ import threading
 import pytest
 from support.mirrors import S3_BUCKET, S3_ENVIRONMENT, web_server
 
+from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.config.mirror_url import check_url
 from patchswarm.daemon.config.schema import Config
 from patchswarm.daemon.errors import ConfigError
-from patchswarm.daemon.home import Home
 from patchswarm.daemon.mirror.bucket import AccessDeniedError, Bucket, BucketError, NotThereError, TooLongError
 
 

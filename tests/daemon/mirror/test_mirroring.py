@@ -19,15 +19,15 @@ from support.mirrors import S3_BUCKET, nginx, web_server
 from support.plain_job import job
 from support.streams import model, read_tree, write_tree
 
-from patchswarm.daemon import maintenance
+from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.config.schema import Config, Mirror
 from patchswarm.daemon.errors import BadInputError
-from patchswarm.daemon.home import Home
-from patchswarm.daemon.mirror import _audit, bucket, parts, reader, service, writer
-from patchswarm.daemon.net.chunk_io import Kept
+from patchswarm.daemon.mirror import audit, bucket, parts, reader, service, writer
+from patchswarm.daemon.net.data.chunk_io import Kept
 from patchswarm.daemon.pki import enrollment
 from patchswarm.daemon.pki.identity import Identity
 from patchswarm.daemon.publish import heartbeat
+from patchswarm.daemon.replica import maintenance
 from patchswarm.protocol.errors import SealError
 from patchswarm.protocol.swarm import mirror_fallback
 from patchswarm.protocol.wire.manifest import Revocation, StreamRecord
@@ -496,8 +496,8 @@ async def test_without_the_package_the_daemon_says_what_to_install(root, place, 
 
 @pytest.fixture
 def frequent_listings(monkeypatch):
-    monkeypatch.setattr(_audit, "MIN_INTERVAL_S", 0.05)
-    monkeypatch.setattr(_audit, "SECONDS_PER_CHUNK", 0)
+    monkeypatch.setattr(audit, "MIN_INTERVAL_S", 0.05)
+    monkeypatch.setattr(audit, "SECONDS_PER_CHUNK", 0)
 
 
 def sizes_in(place):
@@ -578,7 +578,7 @@ async def test_trainer_nodes_upload_their_lost_parts_again_with_or_without_list_
             await asyncio.to_thread(publish, write(root / "1", tensors_of()))
         await mirrored_up_to(head, 1)
         record = head.driver.swarm.gossip.mirrors[STREAM]
-        before = (await _audit.list_contents(store, record)).chunks
+        before = (await audit.list_contents(store, record)).chunks
         assert not all(map(head.store.has, before))
 
         async def denied_to_the_trainer(self, folder):
@@ -590,7 +590,7 @@ async def test_trainer_nodes_upload_their_lost_parts_again_with_or_without_list_
             monkeypatch.setattr(bucket.Bucket, "sizes", sizes)
             await store.delete([list_path(record), *(chunk_path(record, name) for name in before)])
             async with asyncio.timeout(60):
-                while (found := await _audit.list_contents(store, record)).chunks != before or not found.index_bytes:
+                while (found := await audit.list_contents(store, record)).chunks != before or not found.index_bytes:
                     pass
         await until(lambda: not head.node.service.node().problems and not trainer.node.service.node().problems)
 
@@ -649,7 +649,7 @@ async def test_a_403_for_a_missing_object_counts_as_missing(root, s3):
     async with Single(*head).running() as running:
         await mirrored_up_to(running, await published(running, root, 1))
         record = running.driver.swarm.gossip.mirrors[STREAM]
-    await store.delete(chunk_path(record, name) for name in (await _audit.list_contents(store, record)).chunks)
+    await store.delete(chunk_path(record, name) for name in (await audit.list_contents(store, record)).chunks)
     s3.may_list = False
     async with Single(*member).running() as cut_off:
         await until(lambda: "lacks a chunk" in str(cut_off.node.service.status(STREAM).last_error))

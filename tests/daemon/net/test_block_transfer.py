@@ -7,7 +7,7 @@ import pytest
 
 from patchswarm.daemon.net import block_transfer as module
 from patchswarm.daemon.net.block_transfer import SENT_AT_ONCE, SENT_EACH, BlockTransferDriver
-from patchswarm.daemon.net.priority import TrafficPriority
+from patchswarm.daemon.net.data.priority import TrafficPriority
 from patchswarm.protocol.wire.messages import PIECE_BYTES
 
 BLOCK = bytes(3 * PIECE_BYTES)

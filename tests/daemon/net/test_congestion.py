@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from patchswarm.daemon.net.congestion import LEAST_STRAY, LOSSY_S, STANDS_ROUNDS, Reading, Uplink, read
+from patchswarm.daemon.net.data.congestion import LEAST_STRAY, LOSSY_S, STANDS_ROUNDS, Reading, Uplink, read
 
 LEAST_S = 0.1
 

@@ -12,15 +12,15 @@ from daemon.single import member_of, until
 from support.chunk_files import chunk_file, contents
 from support.streams import model, read_tree, write_tree
 
-from patchswarm.daemon.net import congestion, uploader
 from patchswarm.daemon.net import connection_pool as pool_module
-from patchswarm.daemon.net import data_connection as connection_module
 from patchswarm.daemon.net import peer as peers
-from patchswarm.daemon.net.congestion import LEAST_UNSENT_BYTES, Reading
 from patchswarm.daemon.net.connection_pool import ConnectionMonitor, ConnectionPool
-from patchswarm.daemon.net.data_connection import FIRST_BUFFER_BYTES, DataConnection
+from patchswarm.daemon.net.data import congestion, uploader
+from patchswarm.daemon.net.data import data_connection as connection_module
+from patchswarm.daemon.net.data.congestion import LEAST_UNSENT_BYTES, Reading
+from patchswarm.daemon.net.data.data_connection import FIRST_BUFFER_BYTES, DataConnection
+from patchswarm.daemon.net.data.priority import TrafficPriority
 from patchswarm.daemon.net.peer import SECOND_CONNECTION_S
-from patchswarm.daemon.net.priority import TrafficPriority
 from patchswarm.protocol.ids import digest
 from patchswarm.protocol.wire.data_frames import DataFrameCodec, encode_preamble
 

@@ -5,7 +5,7 @@ import re
 import pytest
 from daemon.single import head_of, member_of, until
 
-from patchswarm.daemon.pki import _tls as tls
+from patchswarm.daemon.pki import tls
 
 
 async def test_a_node_that_reaches_nobody_names_whom_it_tried_and_why(root):

@@ -11,10 +11,10 @@ from daemon.single import until
 from support.chunk_files import chunk_file
 
 from patchswarm.daemon.config.schema import Limits
-from patchswarm.daemon.net import data_connection as module
-from patchswarm.daemon.net.chunk_io import ChunkIo
-from patchswarm.daemon.net.congestion import Reading, unshared
-from patchswarm.daemon.net.data_connection import MAX_GATHERED_BYTES, DataConnection
+from patchswarm.daemon.net.data import data_connection as module
+from patchswarm.daemon.net.data.chunk_io import ChunkIo
+from patchswarm.daemon.net.data.congestion import Reading, unshared
+from patchswarm.daemon.net.data.data_connection import MAX_GATHERED_BYTES, DataConnection
 from patchswarm.protocol.ids import digest
 from patchswarm.protocol.wire.data_frames import HEADER_BYTES, MAX_PADDING_BYTES, MAX_PROBES, DataFrameCodec
 from patchswarm.storage.chunk_store import ChunkStore

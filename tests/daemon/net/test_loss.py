@@ -3,7 +3,7 @@
 import pytest
 from daemon.single import head_of, member_of, short_path, until
 
-from patchswarm.daemon.net.congestion import LEAST_STRAY, Path
+from patchswarm.daemon.net.data.congestion import LEAST_STRAY, Path
 
 pytestmark = pytest.mark.timeout(60)
 

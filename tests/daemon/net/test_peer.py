@@ -9,7 +9,7 @@ import pytest
 from support.chunk_files import chunk_file, contents
 
 from patchswarm.daemon.net import peer as module
-from patchswarm.daemon.net import uploader
+from patchswarm.daemon.net.data import uploader
 from patchswarm.daemon.net.peer import Peer
 from patchswarm.protocol.errors import MessageError
 from patchswarm.protocol.ids import digest
@@ -395,7 +395,7 @@ async def test_a_peer_whose_data_connections_broke_is_offered_another(monkeypatc
 
 async def test_the_dialing_side_asks_for_connections_and_the_other_offers_them(monkeypatch):
     monkeypatch.setattr(module, "GROWTH_S", 0.01)
-    monkeypatch.setattr("patchswarm.daemon.net.pool_size.TRIAL_S", 0.03)
+    monkeypatch.setattr("patchswarm.daemon.net.data.pool_size.TRIAL_S", 0.03)
     wire = await Wire("host:1").open()
     connection = FakeConnection(wire.peer)
     connection.is_full = connection.path_is_full = True

@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from patchswarm.daemon.net.pool_size import CAPPED_GROWTH, PoolSizer
+from patchswarm.daemon.net.data.pool_size import CAPPED_GROWTH, PoolSizer
 
 LOOK_S = 0.25
 

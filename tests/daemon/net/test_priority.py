@@ -5,7 +5,7 @@ from unittest.mock import AsyncMock, call
 
 import pytest
 
-from patchswarm.daemon.net.priority import BLOCK_RATE, SLOW_S, TrafficPriority
+from patchswarm.daemon.net.data.priority import BLOCK_RATE, SLOW_S, TrafficPriority
 
 
 class Sender:

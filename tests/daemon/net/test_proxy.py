@@ -9,10 +9,10 @@ import pytest
 from local_fleet import CommandError, Node, free_port
 from support.checkpoints import files_of, model, write
 
-from patchswarm.daemon.config._proxy import Proxy
+from patchswarm.daemon.config.proxy import Proxy
 from patchswarm.daemon.config.schema import Node as NodeConfig
 from patchswarm.daemon.net.dial_policy import BURST, DialPolicy, ReachError
-from patchswarm.daemon.pki._http_connect import ProxyError, connect
+from patchswarm.daemon.pki.http_connect import ProxyError, connect
 
 
 @pytest.fixture

@@ -4,8 +4,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from patchswarm.daemon.net.rate_limit import RateLimiter
-from patchswarm.daemon.net.stats import Meter
+from patchswarm.daemon.net.data.rate_limit import RateLimiter
+from patchswarm.daemon.net.data.stats import Meter
 
 
 def test_without_a_limit_nothing_waits():

@@ -8,8 +8,8 @@ from daemon.single import head_of, member_of, short_path, until
 
 from patchswarm.daemon.config.schema import Limits
 from patchswarm.daemon.net import block_transfer
-from patchswarm.daemon.net._sealed_blocks import BlockKeys, frame_name
-from patchswarm.daemon.net.data_connection import DataConnection
+from patchswarm.daemon.net.data.data_connection import DataConnection
+from patchswarm.daemon.net.data.sealed_blocks import BlockKeys, frame_name
 from patchswarm.protocol.ids import digest
 from patchswarm.protocol.wire.layout import BLOCK_BYTES
 

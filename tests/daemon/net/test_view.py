@@ -6,7 +6,7 @@ from click.testing import CliRunner
 from daemon.nodes import free_port
 from daemon.single import member_of, until
 
-from patchswarm.daemon.cli.status import status
+from patchswarm.daemon.cli.monitoring.status import status
 
 
 async def test_status_warns_of_a_site_in_which_nobody_can_be_dialed(head, root):

@@ -17,11 +17,10 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from daemon.nodes import UTC_NOW, Head, free_port, listening, make_head, make_member
 from support.logs import logging_restored
 
+from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.config.schema import Config
 from patchswarm.daemon.errors import BadInputError, Exit, HomeError, RefusedError, UnreachableError
-from patchswarm.daemon.home import Home
-from patchswarm.daemon.pki import _tls as tls
-from patchswarm.daemon.pki import ca, enrollment, invites
+from patchswarm.daemon.pki import ca, enrollment, invites, tls
 from patchswarm.daemon.pki.enrollment import Issuer
 from patchswarm.daemon.pki.identity import Identity
 from patchswarm.protocol.ids import digest

@@ -15,9 +15,9 @@ from msgspec.structs import replace
 from support.released import released_command
 
 from patchswarm.daemon.cli.app import main
+from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.config.schema import Config
 from patchswarm.daemon.errors import Exit
-from patchswarm.daemon.home import Home
 from patchswarm.daemon.pki import ca, identity, invites, issuers, renewal
 from patchswarm.daemon.pki.stored import read_gossip
 from patchswarm.protocol.gossip import topology

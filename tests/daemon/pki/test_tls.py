@@ -14,7 +14,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from daemon.nodes import UTC_NOW, listening, make_head, make_member
 
 from patchswarm.daemon.errors import HomeError
-from patchswarm.daemon.pki import _tls as tls
+from patchswarm.daemon.pki import tls
 from patchswarm.daemon.pki.identity import Identity
 
 DAY = dt.timedelta(days=1)

@@ -7,7 +7,7 @@ import socket
 import pytest
 from daemon.nodes import make_head
 
-from patchswarm.daemon.pki import _tls as tls
+from patchswarm.daemon.pki import tls
 
 HELD_S = 5.0
 """Far less than asyncio's timeout for a TLS shutdown."""

@@ -8,11 +8,11 @@ from support.weight_formats import write_ranks
 
 from patchswarm.daemon.config.schema import Limits, Stream
 from patchswarm.daemon.config.units import Rate
-from patchswarm.daemon.net._link_rate import LAN_RATE, peer_rate
-from patchswarm.daemon.net.congestion import Reading
-from patchswarm.daemon.publish._link_choice import is_cpu_bound
+from patchswarm.daemon.net.data.congestion import Reading
+from patchswarm.daemon.net.link_rate import LAN_RATE, peer_rate
 from patchswarm.daemon.publish.chunk_sizing import MAX_CHUNK_BYTES, few_chunks, plan_sizes
-from patchswarm.protocol.codec.builder import ChunkBuilder
+from patchswarm.daemon.publish.link_choice import is_cpu_bound
+from patchswarm.protocol.codec.encode.builder import ChunkBuilder
 
 GIB = 1 << 30
 
@@ -63,7 +63,7 @@ async def test_the_choice_follows_the_peers_the_upload_limit_and_the_setting(hea
     async with member_of(head, root) as member:
         await head.publish("s", write_ranks(root / "0", 0, [0]))
         await member.committed("s", 1)
-        monkeypatch.setattr("patchswarm.daemon.net._link_rate.MEASURED_BYTES", GIB)
+        monkeypatch.setattr("patchswarm.daemon.net.link_rate.MEASURED_BYTES", GIB)
         assert bands() == 1
         configure(limits=Limits(upload=Rate(10_000_000)))
         assert bands() == 4

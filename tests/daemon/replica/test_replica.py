@@ -12,10 +12,9 @@ from daemon.single import Single, head_of, member_of, until
 from support.streams import model, read_tree, write_tree
 from support.versions import Publisher
 
-from patchswarm.daemon import maintenance
 from patchswarm.daemon.net.node_record import OwnRecord
 from patchswarm.daemon.publish import version_encoder
-from patchswarm.daemon.replica import builder, replica
+from patchswarm.daemon.replica import builder, maintenance, replica
 from patchswarm.protocol.swarm.effects import Dropped, StreamKnown
 from patchswarm.storage.errors import CatalogError, SlotsBusyError
 from patchswarm.storage.patch.sources import Parent

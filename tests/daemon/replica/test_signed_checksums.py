@@ -5,8 +5,8 @@ import pytest
 from golden.protocol_examples import TRANSITION
 from msgspec.structs import replace
 
-from patchswarm.daemon.replica._signed_checksums import cheapest_hash, confirms
-from patchswarm.protocol.codec._leaf_sum import version_sum
+from patchswarm.daemon.replica.signed_checksums import cheapest_hash, confirms
+from patchswarm.protocol.codec.hashing.leaf_sum import version_sum
 from patchswarm.storage.verify import block_checksum, block_sum
 
 

@@ -12,7 +12,7 @@ from local_fleet import free_port
 from msgspec.structs import replace
 
 from daemon.gateway import host
-from patchswarm.daemon.route._api import FleetApi, Target
+from patchswarm.daemon.route.api import FleetApi, Target
 from patchswarm.daemon.route.caller import Caller
 from patchswarm.daemon.route.haproxy import Haproxy, RouterConfig, _process, run_haproxy
 from patchswarm.daemon.route.main import _serve_api

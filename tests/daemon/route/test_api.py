@@ -17,9 +17,9 @@ from daemon.gateway import host
 from patchswarm.daemon.client.aio_client import AsyncClient
 from patchswarm.daemon.errors import ConfigError
 from patchswarm.daemon.gateway.access import Access, server_tls
-from patchswarm.daemon.route import _fan_out
-from patchswarm.daemon.route._api import FleetApi, Target
-from patchswarm.daemon.route._engine_metrics import merge_metrics
+from patchswarm.daemon.route import fan_out
+from patchswarm.daemon.route.api import FleetApi, Target
+from patchswarm.daemon.route.engine_metrics import merge_metrics
 from patchswarm.daemon.route.haproxy import RouterConfig, find_haproxy, run_haproxy
 from patchswarm.daemon.route.main import _serve_api, _Syncer
 from patchswarm.daemon.route.workers import Worker, WorkerSelector
@@ -95,7 +95,7 @@ async def test_the_router_is_its_only_worker_whatever_is_registered(fleet):
 
 async def test_an_abort_reaches_every_living_host_and_the_loads_add_up(fleet, monkeypatch):
     for limit in ("UNLISTED_S", "_REPORT_S"):
-        monkeypatch.setattr(_fan_out, limit, 60)
+        monkeypatch.setattr(fan_out, limit, 60)
     hosts = [await fleet.join(name) for name in "ab"]
     hosts[1].fresh = False  # it gets no new requests, but still runs one
     fleet.add_dead_host()
@@ -124,7 +124,7 @@ async def test_no_host_answers_with_old_weights_after_the_trainers_update(fleet,
     held = [asyncio.create_task(each.gateway.generate()) for each in (quick, slow)]
     update = asyncio.create_task(fleet.router.ask("/update_weights", {"weight_dir": "/run/step_1"}))
     assert not (await asyncio.wait([update, *held], timeout=0.2))[0]
-    monkeypatch.setattr(_fan_out, "STRAGGLER_S", 0.1)
+    monkeypatch.setattr(fan_out, "STRAGGLER_S", 0.1)
     await quick.node.commit(2, label="step_1")
     assert (await update).json()["version"] == 2
     monkeypatch.undo()
@@ -143,7 +143,7 @@ async def test_an_update_does_not_wait_for_a_host_that_has_left(fleet):
     await staying.node.commit(2, label="step_1")
     assert not (await asyncio.wait([update], timeout=0.2))[0]
     del fleet.hosts["leaving"]
-    assert (await asyncio.wait_for(update, _fan_out.STRAGGLER_S / 2)).status == 200
+    assert (await asyncio.wait_for(update, fan_out.STRAGGLER_S / 2)).status == 200
 
 
 async def test_a_new_host_that_is_ahead_of_prime_rls_call_answers_it(fleet):

@@ -32,7 +32,7 @@ from daemon.gateway import host
 from patchswarm.daemon.cli import main
 from patchswarm.daemon.errors import BadInputError, ConfigError
 from patchswarm.daemon.gateway.access import ATTEMPTS_HEADER, STATUS_HEADER, Access, server_tls
-from patchswarm.daemon.route._config import RELAY
+from patchswarm.daemon.route.config import RELAY
 from patchswarm.daemon.route.haproxy import Haproxy, RouterConfig, RouterError, find_haproxy, run_haproxy
 from patchswarm.daemon.route.workers import Worker
 

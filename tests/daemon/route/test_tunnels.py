@@ -25,8 +25,8 @@ from patchswarm.daemon.client.errors import BarrierTimeoutError
 from patchswarm.daemon.client.fleet import RouterRegistration
 from patchswarm.daemon.gateway.access import Access, server_tls
 from patchswarm.daemon.pki.revocation import revocation
-from patchswarm.daemon.route._identity import identify
 from patchswarm.daemon.route.haproxy import RouterConfig, run_haproxy
+from patchswarm.daemon.route.identity import identify
 from patchswarm.daemon.route.main import keep_synced
 from patchswarm.daemon.route.workers import WorkerSelector
 from patchswarm.protocol.wire.messages import ObjectKind

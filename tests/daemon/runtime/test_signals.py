@@ -23,7 +23,7 @@ main(["slow"])
 """
 LOOP = """
 import asyncio
-from patchswarm.daemon.runtime._signals import on_stop
+from patchswarm.daemon.runtime.signals import on_stop
 async def main():
     on_stop((stop := asyncio.Event()).set)
     print("working", flush=True)

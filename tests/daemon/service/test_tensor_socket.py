@@ -14,8 +14,8 @@ from patchswarm import Client, Publisher
 from patchswarm.daemon.client.errors import ForbiddenError, NotPublisherError
 from patchswarm.daemon.service.tensors import server
 from patchswarm.daemon.service.tensors.memory_source import MemorySource
-from patchswarm.daemon.trainer.arrays import Cast, Raw, Reader
-from patchswarm.daemon.trainer.export import export_tensors
+from patchswarm.daemon.trainer.tensors.arrays import Cast, Raw, Reader
+from patchswarm.daemon.trainer.tensors.description import export_tensors
 from patchswarm.daemon.trainer.transport.channel import Channel
 from patchswarm.daemon.trainer.transport.direct import DirectCheckpoint
 from patchswarm.daemon.trainer.transport.messages import socket_path

@@ -17,14 +17,14 @@ torch = pytest.importorskip("torch")
 from support.pretend_cuda import pretend_cuda
 
 from patchswarm import BadTensorError, Shard
-from patchswarm.daemon.trainer import fp8
-from patchswarm.daemon.trainer._shard import with_shards
-from patchswarm.daemon.trainer.arrays import Cast, Reader, planned_spec
-from patchswarm.daemon.trainer.export import Export, Group, View
-from patchswarm.daemon.trainer.sharded import _schedule
-from patchswarm.daemon.trainer.sharded._exchange import Buffer, Exchange, inventory_of, samples_of
-from patchswarm.daemon.trainer.sharded._parts import Parts
+from patchswarm.daemon.trainer.export import fp8
+from patchswarm.daemon.trainer.sharded import schedule
+from patchswarm.daemon.trainer.sharded.exchange import Buffer, Exchange, inventory_of, samples_of
 from patchswarm.daemon.trainer.sharded.group import PeerFailedError
+from patchswarm.daemon.trainer.sharded.parts import Parts
+from patchswarm.daemon.trainer.tensors.arrays import Cast, Reader, planned_spec
+from patchswarm.daemon.trainer.tensors.description import Export, Group, View
+from patchswarm.daemon.trainer.tensors.shard import with_shards
 from patchswarm.daemon.trainer.transport.ranges import copy_range
 
 
@@ -47,12 +47,12 @@ class Job:
         self._turn = threading.Lock()  # the pretend device has one stream, which is not thread-safe
         parts = list(map(Parts, exports))
         inventories = [
-            _schedule.Inventory(**vars(inventory_of(*each)) | {"samples": samples_of(each[1], Reader())})
+            schedule.Inventory(**vars(inventory_of(*each)) | {"samples": samples_of(each[1], Reader())})
             for each in zip(exports, parts, strict=True)
         ]
-        self.specs = _schedule.checkpoint_specs(inventories)
+        self.specs = schedule.checkpoint_specs(inventories)
         names = [bytes([node]) for node in self.nodes]
-        schedules = _schedule.schedules(inventories, self.specs, names, exports[0].quantization, gatherer)
+        schedules = schedule.schedules(inventories, self.specs, names, exports[0].quantization, gatherer)
         self._queues = {(a, b): queue.Queue() for a in range(len(exports)) for b in range(len(exports))}
         self.exchanges = [
             Exchange(self._group(rank), *each, Reader())
@@ -131,9 +131,9 @@ def scattered(whole, ranks, rng):
 @pytest.fixture(autouse=True)
 def small_slabs(monkeypatch):
     torch.manual_seed(0)
-    monkeypatch.setattr(_schedule, "_SLAB_BYTES", (64, 512))
+    monkeypatch.setattr(schedule, "_SLAB_BYTES", (64, 512))
     monkeypatch.setattr(fp8, "_CACHE_ELEMENTS", 100)
-    monkeypatch.setattr(_schedule, "ROUND_BYTES", 1024)
+    monkeypatch.setattr(schedule, "ROUND_BYTES", 1024)
 
 
 @pytest.mark.parametrize("seed", range(24))

@@ -8,12 +8,12 @@ from daemon.single import member_of, until
 from support.socket_ranks import Ranks, steps
 
 from patchswarm.daemon.replica import bootstrap
-from patchswarm.protocol.scheduler import _head_relay, plans
+from patchswarm.protocol.scheduler import head_relay, plans
 
 
 @pytest.fixture(autouse=True)
 def impatient(monkeypatch):
-    monkeypatch.setattr(_head_relay, "ISOLATED_S", 0)
+    monkeypatch.setattr(head_relay, "ISOLATED_S", 0)
     monkeypatch.setattr(plans, "CONNECT_GRACE_S", 0)
     monkeypatch.setattr(bootstrap, "LOOK_S", 0.02)
 
@@ -41,7 +41,7 @@ async def test_a_host_follows_a_trainer_node_that_nobody_can_dial(head, root, mo
         assert not head.driver.view.complete("s"), "the head downloads nothing unless it is asked"
         async with member_of(head, root, "host", site="c") as host:
             assert await weights(host, 1) == first
-            monkeypatch.setattr(_head_relay.HeadRelay, "tick", lambda *_: None)  # later steps need no request
+            monkeypatch.setattr(head_relay.HeadRelay, "tick", lambda *_: None)  # later steps need no request
             await publish(head, trainer, second := next(data))
             assert await weights(host, 2) == second
         await until(lambda: not following(head).relayed_for)

@@ -18,7 +18,7 @@ from rank_pool import RankPool
 from safetensors.torch import load_file, save_file
 from support import megatron_jobs as jobs
 
-from patchswarm.daemon.trainer.fp8 import quantize
+from patchswarm.daemon.trainer.export.fp8 import quantize
 
 pytestmark = pytest.mark.timeout(600)
 

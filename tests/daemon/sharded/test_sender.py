@@ -5,10 +5,10 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from patchswarm.daemon.trainer.arrays import Cast, Reader
-from patchswarm.daemon.trainer.export import export_tensors
 from patchswarm.daemon.trainer.sharded.holdings import holdings_of
 from patchswarm.daemon.trainer.sharded.sender import Sender, SendPlan
+from patchswarm.daemon.trainer.tensors.arrays import Cast, Reader
+from patchswarm.daemon.trainer.tensors.description import export_tensors
 from patchswarm.daemon.trainer.transport import messages as m
 from patchswarm.daemon.trainer.transport.checkpoint import plan_checkpoint
 from patchswarm.protocol.sharding.records import BATCH_BYTES, Mode

@@ -6,8 +6,8 @@ import os
 from daemon.single import member_of
 from support.socket_ranks import Ranks, steps
 
-from patchswarm.daemon.service.tensors import _shared_memory
-from patchswarm.daemon.service.tensors._shared_memory import SpareMemory
+from patchswarm.daemon.service.tensors import shared_memory
+from patchswarm.daemon.service.tensors.shared_memory import SpareMemory
 from patchswarm.daemon.trainer.transport.channel import Channel
 
 
@@ -38,7 +38,7 @@ async def test_spare_memory_is_displaced_by_another_client_and_expires(monkeypat
         return memory
 
     first = used_by("a")
-    monkeypatch.setattr(_shared_memory, "KEEP_S", 0)
+    monkeypatch.setattr(shared_memory, "KEEP_S", 0)
     second = used_by("b")
     assert (first.close.alive, os.fstat(second.descriptor).st_size) == (False, len(second.buffers[0]))
     await asyncio.sleep(0.01)

@@ -3,8 +3,8 @@
 import numpy as np
 import pytest
 
-from patchswarm.daemon.trainer.arrays import Cast, Raw, Reader, identity, spec_of
 from patchswarm.daemon.trainer.errors import BadTensorError
+from patchswarm.daemon.trainer.tensors.arrays import Cast, Raw, Reader, identity, spec_of
 
 
 @pytest.mark.parametrize("piece_bytes", [16, 1000, 4096, 1 << 20])

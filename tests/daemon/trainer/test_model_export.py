@@ -9,7 +9,7 @@ from support.local_service import STREAM
 from support.trainer_head import tensors_of
 
 from patchswarm import Publisher, share
-from patchswarm.daemon.trainer.model_export import ModelExporter
+from patchswarm.daemon.trainer.export.model_export import ModelExporter
 
 
 @pytest.fixture

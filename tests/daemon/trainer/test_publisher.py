@@ -16,10 +16,10 @@ from support.trainer_head import header, tensors_of
 from patchswarm.daemon.client.client import Client
 from patchswarm.daemon.client.errors import BadSourceError, NotRunningError
 from patchswarm.daemon.errors import BadInputError
-from patchswarm.daemon.trainer import shard_writer
-from patchswarm.daemon.trainer.arrays import Raw
 from patchswarm.daemon.trainer.errors import BadTensorError, LayoutChangedError, StagingError
 from patchswarm.daemon.trainer.publisher import Publisher, share
+from patchswarm.daemon.trainer.tensors import shard_writer
+from patchswarm.daemon.trainer.tensors.arrays import Raw
 
 
 def left(staging):

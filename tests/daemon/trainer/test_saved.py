@@ -8,9 +8,9 @@ from support.hf_models import load, save_base, save_bf16, step, torch
 from support.trainer_head import tensors_of
 
 from patchswarm.daemon.errors import BadInputError
-from patchswarm.daemon.trainer.arrays import FLOAT_NAMES
 from patchswarm.daemon.trainer.file_cast import convert
 from patchswarm.daemon.trainer.file_filter import DEFAULT_EXCLUDES, chosen_files
+from patchswarm.daemon.trainer.tensors.arrays import FLOAT_NAMES
 
 
 @pytest.mark.parametrize(("source", "target"), [("F32", "BF16"), ("F32", "F16"), ("BF16", "F16"), ("F16", "BF16")])

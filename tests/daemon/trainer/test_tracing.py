@@ -6,8 +6,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from patchswarm import BadTensorError
-from patchswarm.daemon.trainer._local_conversion import LocalConversion
-from patchswarm.daemon.trainer._tracing import trace
+from patchswarm.daemon.trainer.export.local_conversion import LocalConversion
+from patchswarm.daemon.trainer.export.tracing import trace
 
 
 def parameters():

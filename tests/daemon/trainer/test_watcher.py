@@ -15,9 +15,9 @@ from support.slime_fleet import Trainer
 from patchswarm.daemon.client.aio_client import AsyncClient
 from patchswarm.daemon.client.errors import BadSourceError, NotPublisherError, PublishBusyError, UnavailableError
 from patchswarm.daemon.errors import BadInputError, HomeError, InUseError
-from patchswarm.daemon.trainer.discovery import look
-from patchswarm.daemon.trainer.watcher import Options, Watcher
-from patchswarm.daemon.trainer.watcher_state import Intent, open_record
+from patchswarm.daemon.trainer.watch.discovery import look
+from patchswarm.daemon.trainer.watch.watcher import Options, Watcher
+from patchswarm.daemon.trainer.watch.watcher_state import Intent, open_record
 
 
 class Watch:
@@ -221,7 +221,7 @@ async def test_labels_are_made_from_names(watch, head):
 
 
 async def test_folders_that_the_trainer_removes_are_eventually_forgotten(watch, head, monkeypatch):
-    monkeypatch.setattr("patchswarm.daemon.trainer.watcher_state._GONE_KEPT", 1)
+    monkeypatch.setattr("patchswarm.daemon.trainer.watch.watcher_state._GONE_KEPT", 1)
     folders = [watch.checkpoint(f"step_{number}") for number in (1, 2)]
     await watch.run()
     for folder in folders:

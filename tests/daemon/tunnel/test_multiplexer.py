@@ -9,8 +9,8 @@ from types import SimpleNamespace
 import pytest
 from daemon.single import until
 
-from patchswarm.daemon.tunnel import _multiplexer
-from patchswarm.daemon.tunnel._multiplexer import Tunnel
+from patchswarm.daemon.tunnel import multiplexer
+from patchswarm.daemon.tunnel.multiplexer import Tunnel
 
 
 @pytest.fixture
@@ -67,15 +67,15 @@ async def test_a_client_that_does_not_read_stalls_only_its_own_stream(link):
     unsent = None
     while unsent != (unsent := flood.transport.get_write_buffer_size()):
         for _ in range(4):
-            gateway_out.write(bytes(_multiplexer.WINDOW_BYTES))
-            await client_in.readexactly(_multiplexer.WINDOW_BYTES)
+            gateway_out.write(bytes(multiplexer.WINDOW_BYTES))
+            await client_in.readexactly(multiplexer.WINDOW_BYTES)
     assert unsent > 0  # the pressure reached the sender
     held = [
         len(stream.outgoing) + stream.transport.get_write_buffer_size()
         for end in (link.host, link.router)
         for stream in end._streams
     ]
-    assert max(held) <= 2 * _multiplexer.WINDOW_BYTES
+    assert max(held) <= 2 * multiplexer.WINDOW_BYTES
     await slow_in.readexactly(total)
 
 
@@ -98,7 +98,7 @@ async def test_a_gateway_that_is_not_offered_or_does_not_listen_ends_only_that_c
 
 
 async def test_connections_beyond_the_limit_are_closed(link, monkeypatch):
-    monkeypatch.setattr(_multiplexer, "MAX_STREAMS", 1)
+    monkeypatch.setattr(multiplexer, "MAX_STREAMS", 1)
     await link.connect()
     reader, _ = await link.dial()
     assert await reader.read() == b""
@@ -106,7 +106,7 @@ async def test_connections_beyond_the_limit_are_closed(link, monkeypatch):
 
 @pytest.fixture
 def impatient(monkeypatch):
-    monkeypatch.setattr(_multiplexer, "PING_S", 0.02)
+    monkeypatch.setattr(multiplexer, "PING_S", 0.02)
 
 
 async def test_a_silent_tunnel_is_closed_with_its_connections(impatient, link, monkeypatch):
@@ -114,7 +114,7 @@ async def test_a_silent_tunnel_is_closed_with_its_connections(impatient, link, m
     monkeypatch.setattr(link.host, "_flush", lambda: None)
     monkeypatch.setattr(link.host, "_heard_s", float("inf"))
     link.raw.transport.pause_reading()
-    monkeypatch.setattr(_multiplexer, "SILENCE_S", 0.1)
+    monkeypatch.setattr(multiplexer, "SILENCE_S", 0.1)
     assert await link.runs[1] == "nothing received for 0.1 s"
     assert await client_in.read() == b""
 

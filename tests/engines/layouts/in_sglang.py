@@ -20,7 +20,7 @@ from sglang.srt.runtime_context import SpawnRanks, get_flags, publish
 from sglang.srt.server_args import PortArgs, ServerArgs
 
 from patchswarm.daemon.engines import sglang_plugin
-from patchswarm.daemon.engines.sglang_worker import SglangWorker
+from patchswarm.daemon.engines.sglang.worker import SglangWorker
 
 LAYERS = "sglang.srt.layers"
 

@@ -14,7 +14,7 @@ from vllm.model_executor.kernels import linear
 from vllm.model_executor.model_loader import get_model
 from vllm.model_executor.model_loader.reload.inplace import reload_weights
 
-from patchswarm.daemon.engines.vllm_worker import VllmWorker
+from patchswarm.daemon.engines.vllm.worker import VllmWorker
 
 from .gpu_libraries import pack_exponents
 

@@ -17,8 +17,8 @@ import torch
 
 from patchswarm.daemon.client.client import Client
 from patchswarm.daemon.engines import plugin_protocol as commands
-from patchswarm.daemon.engines._checkpoint import MappedCheckpoint
-from patchswarm.daemon.engines._module_state import addresses, held_tensors
+from patchswarm.daemon.engines.checkpoint import MappedCheckpoint
+from patchswarm.daemon.engines.placement.module_state import addresses, held_tensors
 
 from . import gpu_libraries
 from .cases import Case
@@ -78,7 +78,7 @@ def main(file):
     gpu_libraries.install(plan["flashinfer"])
     for fields, stream in plan["cases"]:
         case = Case(*fields)
-        log = logging.getLogger("patchswarm.daemon.engines._layout")
+        log = logging.getLogger("patchswarm.daemon.engines.placement.layout")
         try:
             with engine.layout(case), mock.patch.object(log, "warning") as warning:
                 results[case.name] = run(engine, file.parent / stream, stream, plan["socket"])

@@ -16,10 +16,10 @@ sys.path.insert(0, str(Path(__file__).parents[2]))
 
 from support.codec import changed_copy, random_bytes
 
-from patchswarm.protocol.codec import dense, record
 from patchswarm.protocol.codec.chunk import CodecOptions, Span, encode_spans
-from patchswarm.protocol.codec.pieces import elements_of
-from patchswarm.protocol.codec.ulp import order_of
+from patchswarm.protocol.codec.format import dense, record
+from patchswarm.protocol.codec.format.pieces import elements_of
+from patchswarm.protocol.codec.format.ulp import order_of
 from patchswarm.protocol.dtypes import Kind, width_bytes
 
 

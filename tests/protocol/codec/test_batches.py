@@ -4,9 +4,9 @@ import numpy as np
 import pytest
 from support.codec import changed_copy, random_bytes, spans_of
 
-from patchswarm.protocol.codec import _batches
-from patchswarm.protocol.codec._memory import address_of
 from patchswarm.protocol.codec.chunk import CodecOptions, apply_chunk, covered_ranges, decode_records, encode_spans
+from patchswarm.protocol.codec.decode import batches as _batches
+from patchswarm.protocol.codec.kernels.memory import address_of
 from patchswarm.protocol.dtypes import BITS, Kind, width_bytes
 from patchswarm.protocol.errors import BaseMismatchError, CodecError
 

@@ -7,7 +7,7 @@ import pytest
 from numba import njit
 from numpy.typing import NDArray
 
-from patchswarm.protocol.codec.bits import can_deposit, running_counts, select64_deposit, select64_portable
+from patchswarm.protocol.codec.kernels.bits import can_deposit, running_counts, select64_deposit, select64_portable
 
 rng = np.random.default_rng(7)
 WORDS = [1, 1 << 63, (1 << 64) - 1, 0x8000000000000001, *(int(w) for w in rng.integers(1, 1 << 63, 200, np.uint64))]

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 from blake3 import blake3
 
-from patchswarm.protocol.codec._blake3 import LEAF_BYTES, VALUE_BYTES, blake3_join, blake3_leaves
+from patchswarm.protocol.codec.hashing.blake3 import LEAF_BYTES, VALUE_BYTES, blake3_join, blake3_leaves
 
 DATA = np.random.default_rng(0).integers(0, 256, (4 << 20) + 8, np.uint8)
 GUARD = 0xA5

@@ -6,8 +6,8 @@ from support import codec_reference
 from support.codec import Slot, changed_copy, random_bytes
 
 from patchswarm.protocol.codec.chunk import ChunkBuilder, CodecOptions, Span, apply_chunk, encode_spans
-from patchswarm.protocol.codec.record import MAX_TABLES, Reader
-from patchswarm.protocol.codec.ulp import order_of
+from patchswarm.protocol.codec.format.record import MAX_TABLES, Reader
+from patchswarm.protocol.codec.format.ulp import order_of
 from patchswarm.protocol.dtypes import Kind
 
 

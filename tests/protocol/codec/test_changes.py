@@ -12,7 +12,7 @@ from patchswarm.protocol.codec.chunk import (
     decode_records,
     encode_spans,
 )
-from patchswarm.protocol.codec.record import Segment
+from patchswarm.protocol.codec.format.record import Segment
 from patchswarm.protocol.dtypes import Kind
 
 

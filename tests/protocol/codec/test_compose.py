@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from support.codec import Slot, changed_copy, random_bytes, spans_of
 
 from patchswarm.protocol.codec.chunk import CodecOptions, Span, apply_chunk, chunk_events, compose, encode_spans
-from patchswarm.protocol.codec.compose import RegionEvents, merge
+from patchswarm.protocol.codec.decode.compose import RegionEvents, merge
 from patchswarm.protocol.dtypes import Kind
 from patchswarm.protocol.errors import BaseMismatchError
 

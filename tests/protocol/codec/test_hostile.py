@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 from support.codec import Slot, changed_copy, random_bytes, spans_of
 
 from patchswarm.protocol.codec.chunk import CodecOptions, Span, apply_chunk, chunk_events, covered_ranges, encode_spans
-from patchswarm.protocol.codec.record import MAX_RECORD_BYTES, RAW, SPARSE, VALUES, varint
+from patchswarm.protocol.codec.format.record import MAX_RECORD_BYTES, RAW, SPARSE, VALUES, varint
 from patchswarm.protocol.dtypes import Kind
 from patchswarm.protocol.errors import CodecError
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 import patchswarm
-from patchswarm.protocol.codec.targets import TARGETS, usable_targets
+from patchswarm.protocol.codec.kernels.targets import TARGETS, usable_targets
 
 # Root ignores file modes, so a read-only file system is simulated where numba probes for it.
 READ_ONLY = """
@@ -18,7 +18,7 @@ def refuse(**_): raise OSError(30, "Read-only file system")
 tempfile.TemporaryFile = refuse
 """
 ONE_KERNEL = """
-from patchswarm.protocol.codec.huffman import expand
+from patchswarm.protocol.codec.format.huffman import expand
 assert expand(5) == 8
 print("compiled" if expand.stats.cache_misses else "loaded")
 """
@@ -43,7 +43,7 @@ def python(tmp_path):
 def test_portable_code_is_loaded_read_only_until_an_imported_module_changes(python, tmp_path):
     assert python("-c", ONE_KERNEL, NUMBA_CPU_NAME="generic", NUMBA_CPU_FEATURES="") == "compiled"
     assert python("-c", READ_ONLY + ONE_KERNEL) == "loaded"
-    with (tmp_path / "patchswarm/protocol/codec/bits.py").open("a") as file:
+    with (tmp_path / "patchswarm/protocol/codec/kernels/bits.py").open("a") as file:
         file.write("# changed\n")
     assert python("-c", READ_ONLY + ONE_KERNEL) == "compiled"
 

@@ -9,13 +9,13 @@ from hypothesis import strategies as st
 from support.codec_reference import apply as reference_apply
 from support.codec_reference import huffman as reference_huffman
 
-from patchswarm.protocol.codec import dense
-from patchswarm.protocol.codec._joining import gathered, joined
 from patchswarm.protocol.codec.chunk import CodecOptions, Span, apply_chunk, encode_spans
-from patchswarm.protocol.codec.pieces import elements_of
-from patchswarm.protocol.codec.planes import LONGEST, assign_lengths, expand_huffman, huffman_parts, plan_lengths
-from patchswarm.protocol.codec.record import ZSTD
-from patchswarm.protocol.codec.ulp import order_of
+from patchswarm.protocol.codec.encode.joining import gathered, joined
+from patchswarm.protocol.codec.format import dense
+from patchswarm.protocol.codec.format.pieces import elements_of
+from patchswarm.protocol.codec.format.planes import LONGEST, assign_lengths, expand_huffman, huffman_parts, plan_lengths
+from patchswarm.protocol.codec.format.record import ZSTD
+from patchswarm.protocol.codec.format.ulp import order_of
 from patchswarm.protocol.dtypes import Kind
 from patchswarm.protocol.errors import CodecError
 

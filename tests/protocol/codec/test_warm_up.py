@@ -8,7 +8,6 @@ import sys
 import numpy as np
 from support.codec import Slot, changed_copy, random_bytes
 
-from patchswarm.protocol.codec import bands, bitstream, dense, huffman, locate, planes, scan
 from patchswarm.protocol.codec.chunk import (
     ChunkBuilder,
     CodecOptions,
@@ -19,6 +18,9 @@ from patchswarm.protocol.codec.chunk import (
     encode_spans,
     warm_up,
 )
+from patchswarm.protocol.codec.decode import locate
+from patchswarm.protocol.codec.encode import bands
+from patchswarm.protocol.codec.format import bitstream, dense, huffman, planes, scan
 from patchswarm.protocol.dtypes import Kind
 
 

@@ -3,8 +3,8 @@
 import numpy as np
 import xxhash
 
-from patchswarm.protocol.codec import _xxh3
-from patchswarm.protocol.codec._memory import address_of
+from patchswarm.protocol.codec.hashing import xxh3
+from patchswarm.protocol.codec.kernels.memory import address_of
 
 DATA = np.random.default_rng(0).integers(0, 256, 70_000, np.uint8)
 
@@ -13,16 +13,16 @@ def test_every_length_has_the_digests_of_the_library():
     out = np.empty(16, np.uint8)
     for size in (*range(2200), 4095, 4096, 4097, 65_536, 69_001):
         data = DATA[size % 7 :][:size]
-        _xxh3.xxh3_128(address_of(data), size, address_of(out))
+        xxh3.xxh3_128(address_of(data), size, address_of(out))
         assert out.tobytes() == xxhash.xxh3_128_digest(data.data), size
-        assert _xxh3.xxh3_64(address_of(data), size) == xxhash.xxh3_64_intdigest(data.data), size
+        assert xxh3.xxh3_64(address_of(data), size) == xxhash.xxh3_64_intdigest(data.data), size
 
 
 def test_an_input_can_be_hashed_in_parts():
-    state, out = np.empty(_xxh3.STATE_WORDS, np.uint64), np.empty(16, np.uint8)
+    state, out = np.empty(xxh3.STATE_WORDS, np.uint64), np.empty(16, np.uint8)
     for rest in (1, 64, 1024, 5000):
-        _xxh3.begin(state)
+        xxh3.begin(state)
         for at in (0, 2048):
-            _xxh3.absorb(state, address_of(DATA) + at, 2048)
-        _xxh3.finish_128(state, address_of(DATA) + 4096, rest, 4096 + rest, address_of(out))
+            xxh3.absorb(state, address_of(DATA) + at, 2048)
+        xxh3.finish_128(state, address_of(DATA) + 4096, rest, 4096 + rest, address_of(out))
         assert out.tobytes() == xxhash.xxh3_128_digest(DATA[: 4096 + rest].data)

@@ -7,9 +7,9 @@ from support.relay import ATTEMPT, COUNT, ME, NEIGHBOR, NODES, ORIGIN, SIZE, Har
 
 from patchswarm.protocol.bitmap import bits_of, iterate
 from patchswarm.protocol.ids import digest
-from patchswarm.protocol.scheduler._plan_parts import Origin
 from patchswarm.protocol.scheduler.chunk_picker import BACKLOG_S, FEW, MOST_TURNS, SLOW_NEIGHBOR_S
 from patchswarm.protocol.scheduler.endgame import LAST_PART, WARM_UP_S
+from patchswarm.protocol.scheduler.plan_parts import Origin
 from patchswarm.protocol.scheduler.plans import Plan
 from patchswarm.protocol.swarm.patch_state import ChunkSet
 from patchswarm.protocol.swarm.peer import FORWARD_WAIT_S, PeerState

@@ -9,7 +9,6 @@ from support.plans import ALL, COUNT, ORIGIN, OTHER, RELAYS, peer_of, plan_of
 
 from patchswarm.protocol.bitmap import bits_of, iterate
 from patchswarm.protocol.ids import digest
-from patchswarm.protocol.scheduler._plan_parts import CLAIM_S, MAX_CLAIMS, Origin
 from patchswarm.protocol.scheduler.endgame import (
     ENDGAME_S,
     LAST_PART,
@@ -19,6 +18,7 @@ from patchswarm.protocol.scheduler.endgame import (
     relieve,
     steal,
 )
+from patchswarm.protocol.scheduler.plan_parts import CLAIM_S, MAX_CLAIMS, Origin
 from patchswarm.protocol.scheduler.plans import REFUSED_S, Plan
 
 

@@ -5,7 +5,7 @@ from support.plans import ALL, COUNT, NODES, ORIGIN, OTHER, RELAYS, node_of, pee
 
 from patchswarm.protocol.bitmap import bits_of, iterate
 from patchswarm.protocol.ids import digest
-from patchswarm.protocol.scheduler._plan_parts import (
+from patchswarm.protocol.scheduler.plan_parts import (
     CLAIM_S,
     FIRST_PATIENCE_S,
     LEAST_PATIENCE_S,

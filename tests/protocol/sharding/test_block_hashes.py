@@ -7,7 +7,7 @@ import pytest
 import xxhash
 from blake3 import blake3
 
-from patchswarm.protocol.codec._leaf_sum import version_sum
+from patchswarm.protocol.codec.hashing.leaf_sum import version_sum
 from patchswarm.protocol.errors import MessageError
 from patchswarm.protocol.sharding.block_hashes import BlockHasher, PartialHashes
 from patchswarm.protocol.wire.layout import BLOCK_BYTES
@@ -18,7 +18,7 @@ SIZES += [BLOCK_BYTES // 2, BLOCK_BYTES - 1, BLOCK_BYTES, BLOCK_BYTES + 1, BLOCK
 
 
 def specified_sum(blocks):
-    """The leaf sum as docs/formats.md defines it."""
+    """The leaf sum as docs/internals/formats.md defines it."""
     words = [0, 0]
     for number, block in enumerate(blocks):
         for leaf, at in enumerate(range(0, len(block), 1024)):

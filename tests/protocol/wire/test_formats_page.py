@@ -1,4 +1,4 @@
-"""docs/formats.md names every message and signed object as the code has them, with every field, in order."""
+"""docs/internals/formats.md names every message and signed object as the code has them, with every field, in order."""
 
 import re
 from pathlib import Path
@@ -10,7 +10,7 @@ from golden.protocol_examples import EXAMPLES
 from patchswarm.protocol.wire import control, enrollment, manifest
 from patchswarm.protocol.wire.messages import Message
 
-PAGE = (Path(__file__).parents[3] / "docs" / "formats.md").read_text()
+PAGE = (Path(__file__).parents[3] / "docs/internals/formats.md").read_text()
 MESSAGES = [*get_args(Message), *get_args(enrollment.JoinMessage)]
 OBJECTS = [
     each

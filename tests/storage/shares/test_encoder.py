@@ -7,11 +7,11 @@ from patchswarm.protocol.codec.chunk import ChunkBuilder, CodecOptions, apply_ch
 from patchswarm.protocol.dtypes import Kind
 from patchswarm.protocol.sharding.records import Mode
 from patchswarm.protocol.wire.layout import File, Layout, Region, Role
-from patchswarm.storage._undo_record import Undo
 from patchswarm.storage.errors import StorageError
 from patchswarm.storage.shares.baseline import Baseline, State
 from patchswarm.storage.shares.batches import BatchLayout
 from patchswarm.storage.shares.encoder import ShareEncoder
+from patchswarm.storage.undo_record import Undo
 
 SIZES = (200_000, 64, 800)
 

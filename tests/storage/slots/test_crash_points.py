@@ -19,7 +19,7 @@ from support.streams import Stream, manifest_of, model, read_tree, resharded
 from trainer import Trainer
 
 from patchswarm.protocol.codec import chunk as codec
-from patchswarm.protocol.codec._batches import decode_chunk
+from patchswarm.protocol.codec.decode.batches import decode_chunk
 from patchswarm.protocol.ids import digest
 from patchswarm.protocol.wire.messages import ObjectKind
 from patchswarm.storage.catalog.database import Mark

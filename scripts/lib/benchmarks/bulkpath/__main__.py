@@ -21,7 +21,7 @@ from typing import Any
 
 from targets import Target, exit_code, summary
 
-from patchswarm.daemon.home import Home
+from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.pki import identity
 from patchswarm.daemon.runtime import allocator
 from patchswarm.protocol.ids import digest

@@ -8,8 +8,8 @@ from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import asynccontextmanager
 from typing import Protocol
 
-from patchswarm.daemon.net.congestion import unshared
-from patchswarm.daemon.net.data_connection import DataConnection
+from patchswarm.daemon.net.data.congestion import unshared
+from patchswarm.daemon.net.data.data_connection import DataConnection
 from patchswarm.protocol.wire.data_frames import DataFrameCodec
 from patchswarm.protocol.wire.framing import FrameDecoder, encode_frame
 from patchswarm.protocol.wire.messages import PIECE_BYTES, Piece, decode_message, encode_message

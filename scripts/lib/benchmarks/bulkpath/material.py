@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 
-from patchswarm.daemon.net.chunk_io import WAITING_BYTES
+from patchswarm.daemon.net.data.chunk_io import WAITING_BYTES
 from patchswarm.protocol.wire.encryption import ChunkSealer
 from patchswarm.protocol.wire.manifest import BlobRef, Opening, OpeningPart
 

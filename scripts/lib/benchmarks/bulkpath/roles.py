@@ -22,9 +22,9 @@ from pathlib import Path
 
 import uvloop
 
+from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.config.schema import Limits
-from patchswarm.daemon.home import Home
-from patchswarm.daemon.net.chunk_io import ChunkIo, Kept
+from patchswarm.daemon.net.data.chunk_io import ChunkIo, Kept
 from patchswarm.daemon.pki.identity import Identity
 from patchswarm.daemon.runtime import allocator
 from patchswarm.daemon.runtime.threads import Workers

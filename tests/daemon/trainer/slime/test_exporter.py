@@ -10,7 +10,7 @@ from support.checkpoints import files_of
 from support.local_service import STREAM
 from support.slime_fleet import Host
 
-from patchswarm.daemon.cli.write_deltas import write_deltas
+from patchswarm.daemon.cli.weights.write_deltas import write_deltas
 from patchswarm.daemon.client.errors import LeaseGoneError
 from patchswarm.daemon.errors import BadInputError, InUseError
 from patchswarm.daemon.trainer.slime import exporter as following_module

@@ -1,0 +1,1 @@
+"""List, back up, restore and remove a node's state on disk."""

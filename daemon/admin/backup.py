@@ -1,0 +1,139 @@
+"""Back up and restore what peers cannot replace: keys, configuration, signed records and watcher state.
+
+A backup is a gzipped tar archive with paths relative to the home. It is not encrypted.
+"""
+
+from __future__ import annotations
+
+import datetime as dt
+import gzip
+import io
+import tarfile
+import time
+import zlib
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from ...protocol.wire.messages import ObjectKind
+from ..config import schema
+from ..config.home import FORMAT, RESTORED, TOKENS, WATCH, Home, write_private
+from ..config.schema import Config
+from ..config.toml import load_tables, read_text, to_toml
+from ..errors import BadInputError, reason
+from ..pki.identity import Identity, load_for_start, write_token
+from ..pki.known_peers import store_peers
+from ..pki.stored import open_catalog, read_gossip, stored_gossip
+from ..publish.restore_guard import Backup
+from .inventory import Inventory, is_saved
+
+MAX_BYTES: Final = 1 << 30
+_PEERS: Final = "peers.json"
+"""The addresses of each other node, which the signed log does not hold."""
+_MAX_PEERS: Final = 256
+_REQUIRED: Final = ("format", "config.toml", "keys/node.key", "keys/node.crt", "keys/ca.crt", "keys/membership")
+
+
+def create(home: Home) -> bytes:
+    """Return the backup of a home, whose daemon may be running. Raises HomeError if the home is damaged."""
+    home.check()
+    own = Identity.load(home)
+    # A watcher's state is read first, so that it names no version that the signed log lacks.
+    files = {str(path.relative_to(home.root)): path.read_bytes() for path in Inventory(home.root, None).saved()}
+    peers = [each for node, each in read_gossip(own, home).nodes.items() if node != own.node_id and not each.unlisted]
+    files[_PEERS] = msgspec.json.encode([each.addresses for each in sorted(peers, key=lambda each: each.stopped)])
+    buffer = io.BytesIO()
+    with tarfile.open(fileobj=buffer, mode="w:gz") as archive:
+        for name, data in files.items():
+            entry = tarfile.TarInfo(name)
+            entry.size, entry.mode, entry.mtime = len(data), 0o600, int(time.time())
+            archive.addfile(entry, io.BytesIO(data))
+    return buffer.getvalue()
+
+
+def omitted(home: Home) -> list[Path]:
+    """Return what a restored node would miss: pins, and the secrets that config.toml names outside a backup."""
+    config, inventory = Config.load(home), Inventory(home.root, None)
+    local, gateway = config.local, config.gateway
+    secrets = [local.token_file, local.publish_token_file, local.admin_token_file, gateway.group_token_file]
+    secrets += map(Path, filter(None, (gateway.engine_key_file, gateway.token_file, gateway.tls_cert, gateway.tls_key)))
+    saved, streams = inventory.saved(), read_gossip(Identity.load(home), home).streams
+    return [path for path in secrets if path.exists() and path not in saved] + inventory.irreplaceable(sorted(streams))
+
+
+def restore(source: Path, home: Home, changes: Mapping[str, Mapping[str, object]]) -> Identity:
+    """Create a home from a backup, with `changes` ({section: {key: value}}) applied to its configuration.
+
+    Raises DaemonError if the archive is invalid or the directory is in use, and then leaves no files.
+    """
+    files, made_at = _read(source)
+    if files.pop("format").strip() != f"patchswarm home {FORMAT}".encode():
+        raise BadInputError(f"{source}: the backup has another home format; use the patchswarm that wrote it")
+    peers = msgspec.json.decode(files.pop(_PEERS, b"[]"), type=list[list[str]])
+    # Hosts that joined after the backup cannot find a head that has moved, so silence proves nothing there.
+    marker = b"a peer must be reached before publishing\n" if peers or changes.get("node") else b""
+    # These are written after the checks: a failed restore removes only the files that `init` would write.
+    last = {name: files.pop(name) for name in list(files) if name.startswith(("group-token", "catalog.", WATCH))}
+    with home.making():
+        write_token(home.root / TOKENS[0])  # archives made by hand may have none
+        for name, data in files.items():
+            write_private(home.root / name, data)
+        if any(changes.values()):
+            _change_config(home, changes)
+        Config.load(home)
+        own = Identity.load(home)
+        if own.issuing is None:
+            own.check_valid(dt.datetime.now(dt.UTC))
+        for name, data in ((RESTORED, marker), *last.items()):
+            (home.root / name).parent.mkdir(mode=0o700, exist_ok=True)
+            write_private(home.root / name, data)
+    with home.lock(), open_catalog(home) as catalog:  # opening fills it from the signed log
+        store_peers(catalog, tuple(address for each in peers for address in each)[:_MAX_PEERS])
+        # Without these marks, the head would take its own versions for those of a stolen key.
+        gossip = stored_gossip(own, catalog, ObjectKind.HEADER)
+        publisher = own.publisher_key and own.publisher_key.public_key().public_bytes_raw()
+        known = {}
+        for stream, record in gossip.streams.items():
+            if record.publisher == publisher and (latest := gossip.head_header(stream)):
+                catalog.raise_mark(stream, latest.epoch, latest.version, latest.digest)
+                known[stream] = latest.epoch, latest.version
+        Backup(made_at, known).store(catalog)
+    return load_for_start(home, dt.datetime.now(dt.UTC))
+
+
+def _read(source: Path) -> tuple[dict[str, bytes], int]:
+    """Return the files of a backup, and the Unix time at which it was made."""
+    files, made_at = {}, 0
+    try:
+        with gzip.open(source) as compressed:
+            data = compressed.read(MAX_BYTES + 1)  # reading to the end verifies the checksum
+        if len(data) > MAX_BYTES:
+            raise BadInputError(f"{source}: too large for a backup; give a file from 'patchswarm backup'")
+        with tarfile.open(fileobj=io.BytesIO(data), mode="r:") as archive:
+            for entry in archive:
+                name = entry.name.removeprefix("./")
+                if entry.isfile() and not entry.issparse() and (name == _PEERS or is_saved(name)):
+                    files[name] = data[entry.offset_data : entry.offset_data + entry.size]
+                    made_at = max(made_at, int(min(time.time(), entry.mtime)))
+                elif not entry.isdir():
+                    raise BadInputError(f"{source}: unexpected entry {name!r}; give a file from 'patchswarm backup'")
+    except (gzip.BadGzipFile, tarfile.TarError, EOFError, zlib.error):
+        raise BadInputError(f"{source}: damaged, or not a backup; give a file from 'patchswarm backup'") from None
+    except OSError as error:
+        raise BadInputError(f"{source}: cannot read it: {reason(error)}") from None
+    if missing := [name for name in _REQUIRED if name not in files]:
+        raise BadInputError(f"{source}: the backup has no {missing[0]}; use another one")
+    return files, made_at
+
+
+def _change_config(home: Home, changes: Mapping[str, Mapping[str, object]]) -> None:
+    Config.load(home)
+    tables = load_tables(read_text(home.config), str(home.config))
+    for section, values in changes.items():
+        tables.setdefault(section, {}).update(values)
+    text = schema.render(tables)
+    for name, table in tables.get("stream", {}).items():
+        text += f"\n[stream.{to_toml(name)}]\n" + "".join(f"{key} = {to_toml(each)}\n" for key, each in table.items())
+    write_private(home.config, text.encode())

@@ -1,0 +1,134 @@
+"""Remove this host from its cluster: stop the daemon, tell the peers, and delete keys, state and weights.
+
+Leaving is not a revocation. Revocations are kept for ever and limited in number, while elastic hosts leave every day.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import select
+import signal
+import socket
+import struct
+import time
+from pathlib import Path
+from typing import Final
+
+from ...protocol.wire.messages import ObjectKind
+from ...storage.slots.root import HOME_KEY, home_of
+from ..client.client import Client
+from ..client.errors import LocalError
+from ..config.home import Home
+from ..config.schema import Config
+from ..errors import InUseError, RefusedError
+from ..net.offline_record import announce_left
+from ..pki.identity import Identity
+from ..pki.stored import open_catalog, query, read_gossip, stored_gossip
+from ..trainer.transport.messages import socket_path
+from .copies import Copies
+from .inventory import Inventory, delete
+
+STOP_TIMEOUT_S: Final = 60.0
+
+
+def check(home: Home, *, force: bool) -> None:
+    """Raise RefusedError, unless `force` is set, if leaving would destroy a cluster key or weights that are needed."""
+    home.check()
+    own = Identity.load(home)
+    if force:
+        return
+    _check_keys_and_leases(home, own)
+    config = Config.load(home)
+    causes = _reported_only_copies(own, config)
+    _refuse(_stored_only_copies(home, own, config) if causes is None else causes)
+
+
+def leave(home: Home, *, force: bool) -> tuple[bytes, bool]:
+    """Leave the cluster. Returns the node ID and whether a peer was told. Raises DaemonError or OSError."""
+    own, config = Identity.load(home), Config.load(home)
+    # A running daemon knows more than its catalog, such as what the mirror holds. Its answer settles these.
+    settled = set() if force else _stored_only_copies(home, own, config)
+    check(home, force=force)
+    try:
+        with home.lock():
+            pass  # no daemon runs here; one on the socket would belong to another home
+    except InUseError:
+        _stop_daemon(config.local.socket)
+    with home.lock():
+        if not force:  # a lease or a version may have arrived while the daemon stopped
+            _check_keys_and_leases(home, own)
+            _refuse(_stored_only_copies(home, own, config) - settled)
+        announced = asyncio.run(announce_left(home, own, config))
+        _delete_state(home, own, config)
+    return own.node_id, announced
+
+
+def _check_keys_and_leases(home: Home, own: Identity) -> None:
+    if own.ca_key or own.publisher_key:
+        key = "the CA's key" if own.ca_key else "a publisher key"
+        raise RefusedError(f"leaving would delete {key}; run 'patchswarm backup' first, then pass --force")
+    leased = query(home, "SELECT DISTINCT stream FROM leases WHERE expires_at > ?", time.time())
+    if streams := sorted(stream for (stream,) in leased):
+        raise RefusedError(f"a lease is held on {', '.join(streams)}; stop the engine first, or pass --force")
+
+
+def _refuse(only_copies: set[str]) -> None:
+    if only_copies:
+        raise RefusedError(f"{min(only_copies)}, or pass --force")
+
+
+def _reported_only_copies(own: Identity, config: Config) -> set[str] | None:
+    """Ask this home's daemon what exists only here. Return None if it is not running, or is too old to say."""
+    client = Client(config.local.socket)
+    try:
+        if client.node().node != own.node_id.hex():
+            return None
+        causes = [each.only_copy for each in client.cluster_streams().streams]
+    except LocalError:
+        return None
+    return None if None in causes else set(filter(None, causes))
+
+
+def _stored_only_copies(home: Home, own: Identity, config: Config) -> set[str]:
+    """Say what exists only here, according to what the daemon last heard."""
+    gossip = read_gossip(own, home, ObjectKind.HEADER, ObjectKind.MANIFEST, ObjectKind.TRANSITION)
+    online = {node for node, record in gossip.nodes.items() if not record.stopped}
+    copies = Copies(gossip, own.node_id, Inventory(home.root, config.storage.slot_dir), online, {})
+    marks = {row[0]: row[1:] for row in query(home, "SELECT stream, epoch, version FROM marks")}
+    return {copies.only_here(stream, marks.get(stream)) for stream in gossip.streams} - {""}
+
+
+def _stop_daemon(path: Path) -> None:
+    """Send SIGTERM to the process that listens on the socket, if any, and wait for it to exit."""
+    with socket.socket(socket.AF_UNIX) as connection:
+        try:
+            connection.connect(str(path))
+        except OSError:
+            return
+        pid, _, _ = struct.unpack("3i", connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
+    if pid <= 1:  # in another PID namespace, or its exit would end this process too
+        raise InUseError("the daemon runs in a container: stop it, then run 'patchswarm leave' on its volumes")
+    process = os.pidfd_open(pid)
+    try:
+        signal.pidfd_send_signal(process, signal.SIGTERM)
+        select.select([process], [], [], STOP_TIMEOUT_S)
+    finally:
+        os.close(process)
+
+
+def _delete_state(home: Home, own: Identity, config: Config) -> None:
+    """Delete all of the node's state. The home and the slot directory may hold other files too, which stay."""
+    slot_dir = config.storage.slot_dir
+    with open_catalog(home) as catalog:
+        gossip, home_id = stored_gossip(own, catalog), catalog.get(HOME_KEY)
+    is_ours, streams = home_id is not None and home_of(slot_dir) == home_id, {*gossip.streams, *gossip.deleted}
+    if config.local.socket.parent == home.root:
+        delete((config.local.socket, socket_path(config.local.socket)))
+    delete(Inventory(home.root, slot_dir if is_ours else None).everything(streams))
+    emptied = [slot_dir / stream for stream in streams] if is_ours else []
+    emptied += [folder for folder in (slot_dir, *slot_dir.parents) if home.root in folder.parents]
+    for folder in emptied:
+        with contextlib.suppress(OSError):
+            folder.rmdir()

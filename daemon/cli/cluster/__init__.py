@@ -1,0 +1,1 @@
+"""Commands that create, join, leave and administer a cluster."""

@@ -1,0 +1,176 @@
+"""Commands that need the CA's key or an issuing key: `revoke`, `issuer`, `publisher adopt` and `publisher rotate`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Final, Literal
+
+import click
+
+from ...config.home import Home
+from ...errors import BadInputError, RefusedError
+from .. import completers, console, options
+
+_MIN_PREFIX: Final = 8
+
+ca_dir = click.option(
+    "--ca-dir",
+    metavar="DIR",
+    type=click.Path(path_type=Path),
+    help="Directory with the CA's key, if it is not in the home.",
+)
+
+
+@click.command()
+@click.argument("node", shell_complete=completers.nodes)
+@options.home
+@ca_dir
+@options.json
+def revoke(*, node: str, home: Home, ca_dir: Path | None, as_json: bool) -> None:
+    """Revoke a node or an issuing key permanently.
+
+    NODE is a node ID, 8 or more leading digits of a known node's ID, or the full ID of an issuing key.
+    All nodes disconnect from it within seconds. Run this on an issuer, or pass --ca-dir.
+    """
+    from ...pki import revocation
+    from ...pki.identity import Identity
+
+    home.check()
+    own = Identity.load(home)
+    name = node_id(node, revocation.known_nodes(home))
+    if name == own.node_id:
+        raise BadInputError("this is the node itself: run the command on another one with an issuing key")
+    data = revocation.revocation(own, name, ca_dir)
+    told = distribute(home, "revocation", data)
+    if as_json:
+        console.print_json({"node": name.hex(), "daemon_told": told})
+        return
+    click.echo(f"node {name.hex()} is revoked")
+    if not told:
+        click.echo("no daemon runs on this home: it distributes the revocation when it starts", err=True)
+
+
+@click.command()
+@options.home
+@ca_dir
+@options.json
+def issuer(*, home: Home, ca_dir: Path | None, as_json: bool) -> None:
+    """Let this node enroll, renew and revoke other nodes.
+
+    Creates or replaces this home's issuing key. The node then accepts reusable tokens while the head is down.
+    Stop the daemon first.
+    """
+    import datetime as dt
+
+    from ...pki import ca, identity
+    from ...pki.identity import Identity
+
+    home.check()
+    with home.lock():
+        own = Identity.load(home)
+        issuing = ca.make_issuer(own.authority_key(ca_dir), own.ca_certificate, dt.datetime.now(dt.UTC))
+        identity.write_issuer(home, issuing)
+    key = ca.node_id(issuing.key.public_key().public_bytes_raw())
+    if as_json:
+        console.print_json({"issuing_key": key.hex(), "not_after": issuing.not_after.timestamp()})
+        return
+    click.echo(f"issuing key {key.hex()} is valid until {issuing.not_after:%Y-%m-%d}; start the daemon")
+
+
+@click.group()
+def publisher() -> None:
+    """Change a stream's publisher. Stop the daemon first."""
+
+
+@publisher.command()
+@click.argument("stream", callback=options.stream_argument, shell_complete=completers.streams)
+@options.home
+@ca_dir
+@options.json
+def adopt(*, stream: str, home: Home, ca_dir: Path | None, as_json: bool) -> None:
+    """Make this node the publisher of STREAM, in a new epoch.
+
+    Use it after losing the head, or to create a stream while the CA is offline.
+    Publishing continues from the latest version on this node.
+    """
+    import difflib
+
+    from ...pki import rotation
+    from ...pki.identity import Identity
+    from ...pki.stored import read_gossip
+
+    home.check()
+    with home.lock():
+        own = Identity.load(home)
+        known = read_gossip(own, home).streams
+        epoch = rotation.adopt(home, own, own.authority_key(ca_dir), stream)
+    if known and stream not in known:
+        nearest = difflib.get_close_matches(stream, known, cutoff=0)
+        click.echo(
+            f"warning: created {stream} as a new, empty stream; existing streams include {', '.join(nearest)}. "
+            f"If this was a typo, adopt the right one and run 'patchswarm stream delete {stream}'",
+            err=True,
+        )
+    if as_json:
+        console.print_json({"stream": stream, "epoch": epoch})
+        return
+    click.echo(f"this node publishes {stream} in epoch {epoch}; start the daemon, and wait until it is up to date")
+
+
+@publisher.command()
+@options.home
+@ca_dir
+@options.json
+def rotate(*, home: Home, ca_dir: Path | None, as_json: bool) -> None:
+    """Replace this node's publisher key.
+
+    Its streams continue in a new epoch, which supersedes everything signed with the old key.
+    """
+    from ...pki import rotation
+    from ...pki.identity import Identity
+
+    home.check()
+    with home.lock():
+        own = Identity.load(home)
+        streams = rotation.rotate(home, own, own.authority_key(ca_dir))
+    if as_json:
+        console.print_json({"streams": streams})
+        return
+    for stream, epoch in streams.items():
+        click.echo(f"stream {stream} continues in epoch {epoch}")
+    click.echo("the publisher key is new; start the daemon")
+
+
+def node_id(text: str, known: Iterable[bytes]) -> bytes:
+    """Return a full ID, or the one in `known` that `text` begins. Raises BadInputError."""
+    digits = text.lower()
+    if len(digits) > 64 or len(digits) < _MIN_PREFIX or set(digits) - set("0123456789abcdef"):
+        raise BadInputError(f"{text!r} is not a node ID: give its 64 hex digits, or the first {_MIN_PREFIX} at least")
+    if len(digits) == 64:
+        return bytes.fromhex(digits)
+    found = [name for name in set(known) if name.hex().startswith(digits)]
+    if len(found) != 1:
+        state = f"{len(found)} node IDs have this prefix" if found else "no known node ID has this prefix"
+        raise BadInputError(f"{text}: {state}; give all 64 digits, 'patchswarm peers --json' shows them")
+    return found[0]
+
+
+def distribute(home: Home, kind: Literal["stream", "revocation"], data: bytes) -> bool:
+    """Give a signed object to this home's daemon, or to its catalog when none runs. Whether one does."""
+    from ...api.routes import admin as local
+    from ...client.errors import NotRunningError
+    from ...config.schema import Config
+    from ...errors import InUseError
+    from ...pki import revocation
+
+    try:
+        local.spread(Config.load(home).local.socket, kind, data)
+    except NotRunningError:
+        try:
+            with home.lock():
+                revocation.keep(home, kind, data)
+        except InUseError:
+            raise RefusedError("this home's daemon is starting or stopping: try again") from None
+        return False
+    return True

@@ -1,0 +1,340 @@
+"""The `init`, `join`, `invite`, `leave` and `daemon` commands."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from ...config.home import Home
+from ...errors import BadInputError
+from .. import completers, console, options
+from . import keys
+
+if TYPE_CHECKING:
+    from ...config.schema import Config
+
+_socket = click.option(
+    "--socket",
+    metavar="PATH",
+    type=click.Path(path_type=Path),
+    help="Unix socket of the local API.  [default: in the home]",
+)
+
+
+@click.command()
+@options.home
+@click.option(
+    "--site", required=True, callback=options.site, help="This node's location, for example us-east/provider-a."
+)
+@click.option(
+    "--listen",
+    required=True,
+    type=options.LISTEN,
+    metavar="HOST:PORT",
+    callback=options.addresses,
+    help="Address for peer connections.",
+)
+@click.option(
+    "--advertise",
+    multiple=True,
+    metavar="HOST:PORT",
+    callback=options.addresses,
+    help="Address that peers dial, if it is not the listen address; repeatable.",
+)
+@click.option(
+    "--ca-dir",
+    metavar="DIR",
+    type=click.Path(path_type=Path),
+    help="Write the CA's key here instead of the home, to keep it offline.",
+)
+@_socket
+@options.slot_dir
+@options.model_size
+@options.json
+def init(
+    *,
+    home: Home,
+    site: str,
+    listen: str,
+    advertise: tuple[str, ...],
+    ca_dir: Path | None,
+    socket: Path | None,
+    slot_dir: Path | None,
+    model_bytes: int,
+    as_json: bool,
+) -> None:
+    """Create a cluster and its head node.
+
+    The head enrolls other nodes and publishes weights.
+    """
+    from ...pki import identity
+
+    storage = _storage(home, slot_dir, model_bytes, is_head=True)
+    config = identity.init(
+        home, site=site, listen=listen, advertise=advertise, storage=storage, local=_local(socket), ca_dir=ca_dir
+    )
+    _introduce(home, identity.Identity.load(home).node_id, config, as_json=as_json)
+
+
+@click.command()
+@click.argument("token", envvar=f"{options.ENVIRONMENT_PREFIX}_JOIN_TOKEN")
+@click.option(
+    "--address",
+    multiple=True,
+    metavar="HOST:PORT",
+    callback=options.addresses,
+    help="Enroll at this address first: a head that has moved, or another issuer; repeatable.",
+)
+@options.home
+@click.option(
+    "--site", required=True, callback=options.site, help="This node's location, for example eu-west/provider-b."
+)
+@click.option(
+    "--listen",
+    type=options.LISTEN,
+    metavar="HOST:PORT",
+    callback=options.addresses,
+    help="Address for peer connections; '' to only dial out.  [default: every interface, port 7340]",
+)
+@click.option(
+    "--advertise",
+    multiple=True,
+    metavar="HOST:PORT",
+    callback=options.addresses,
+    help="Address that peers dial; repeatable.  "
+    "[default: the listen address, or for every interface the one that reaches the head]",
+)
+@click.option(
+    "--proxy",
+    default="",
+    metavar="URL",
+    help="HTTP proxy for all connections to other nodes, as http://[USER:PASSWORD@]HOST:PORT. "
+    "The host then only dials out, unless --listen, --advertise or --no-proxy is given.",
+)
+@click.option(
+    "--no-proxy",
+    multiple=True,
+    metavar="NETWORK",
+    help="Network or domain that is dialed without the proxy; repeatable, or separated by commas.",
+)
+@_socket
+@options.slot_dir
+@options.model_size
+@options.json
+def join(*, token: str, home: Home, as_json: bool, **given: Any) -> None:
+    """Enroll this host in a cluster.
+
+    TOKEN is the output of 'patchswarm invite'; '-' reads it from standard input.
+    """
+    _introduce(home, *enroll(read_token(token), home, quiet=as_json, **given), as_json=as_json)
+
+
+def read_token(token: str) -> str:
+    """Return a join token, from standard input if it is '-'."""
+    return sys.stdin.read(65536) if token == "-" else token  # noqa: S105 -- the usual name of standard input
+
+
+def enroll(
+    token: str,
+    home: Home,
+    *,
+    address: tuple[str, ...],
+    site: str,
+    listen: str | None,
+    advertise: tuple[str, ...],
+    proxy: str,
+    no_proxy: tuple[str, ...],
+    socket: Path | None,
+    slot_dir: Path | None,
+    model_bytes: int,
+    quiet: bool,
+) -> tuple[bytes, Config]:
+    """Make a home with the options of `join`. Returns the node's ID and configuration."""
+    import asyncio
+
+    import uvloop
+
+    from ...net.offline_record import announce_enrolled
+    from ...pki import enrollment
+
+    storage = _storage(home, slot_dir, model_bytes, is_head=False)
+    with console.steps(quiet=quiet) as told:
+        joining = enrollment.join(
+            token,
+            home,
+            site=site,
+            listen=listen,
+            advertise=advertise,
+            storage=storage,
+            local=_local(socket),
+            addresses=address,
+            told=told,
+            proxy=proxy,
+            no_proxy=tuple(entry for each in no_proxy for entry in each.replace(",", " ").split()),
+        )
+        joined = uvloop.run(joining)  # in the loop of Python 3.11, Ctrl-C during a connect can print a traceback
+        asyncio.run(announce_enrolled(home, joined))
+    return joined.node_id, joined.config
+
+
+def _storage(home: Home, slot_dir: Path | None, model_bytes: int, *, is_head: bool) -> dict[str, object]:
+    """Return the storage settings of a new home. Raises BadInputError if the model does not fit."""
+    from ...config.schema import Storage
+    from ...config.sizing import choose_slots
+
+    directory = slot_dir.expanduser().absolute() if slot_dir else home.root / Storage().slot_dir
+    settings: dict[str, object] = {"slot_dir": directory} if slot_dir else {}
+    if model_bytes and choose_slots(directory, home.root, model_bytes, is_head=is_head) == 1:
+        settings["slots"] = 1
+    return settings
+
+
+def _local(socket: Path | None) -> dict[str, object]:
+    return {"socket": socket.expanduser().absolute()} if socket else {}
+
+
+def _introduce(home: Home, node_id: bytes, config: Config, *, as_json: bool) -> None:
+    """Say what a new home is, and what to do next."""
+    if as_json:
+        console.print_json(
+            {
+                "home": str(home.root),
+                "node": node_id.hex(),
+                "site": config.node.site,
+                "listen": config.node.listen,
+                "addresses": config.node.addresses,
+                "seeds": config.node.seeds,
+                "slots": config.storage.slots,
+            }
+        )
+        return
+    click.echo(f"node {node_id.hex()} of site {console.printable(config.node.site)} created in {home.root}")
+    if config.storage.slots == 1:
+        click.echo("set storage.slots = 1, because two slots do not fit; updates are applied in place")
+    if config.node.addresses:
+        click.echo(f"others reach it at {', '.join(config.node.addresses)}")
+    else:
+        click.echo("others cannot dial it; set node.advertise in its config.toml if they should")
+    click.echo(f"start it: patchswarm daemon --home {home.root}")
+
+
+@click.command()
+@options.home
+@click.option("--ttl", "ttl_s", default="24h", type=options.POSITIVE_DURATION, help="How long the token is valid.")
+@click.option("--uses", default=1, type=click.IntRange(1, 100_000), help="How many nodes may join with it.")
+@click.option("--list", "listing", is_flag=True, help="Show the invites instead of making one.")
+@click.option("--withdraw", metavar="ID", shell_complete=completers.invites, help="Withdraw an invite, by ID or token.")
+@options.json
+def invite(*, home: Home, ttl_s: float, uses: int, listing: bool, withdraw: str | None, as_json: bool) -> None:
+    """Print a token for new nodes to join with.
+
+    Run this on an issuer: the head, or a node where 'patchswarm issuer' was run. A single-use token needs this
+    node's daemon when the host joins. A reusable token (--uses 2 or more) works at any issuer.
+    """
+    import time
+
+    from ...config.schema import Config
+    from ...config.units import format_duration
+    from ...pki import enrollment, invites
+    from ...pki.identity import Identity
+    from ...pki.issuers import invite_key_id
+    from ...pki.stored import read_gossip
+
+    home.check()
+    if withdraw is not None:
+        withdraw = _withdraw(home, withdraw)
+        if as_json:
+            console.print_json({"withdrawn": withdraw})
+        else:
+            click.echo(f"invite {withdraw} is withdrawn")
+        return
+    if listing:
+        members, now_s = read_gossip(Identity.load(home), home).members, time.time()
+        held = [i for i in invites.listing(home.invites) if not members.is_revoked(invite_key_id(bytes.fromhex(i.id)))]
+        if as_json:
+            console.print_json(
+                {"invites": [{"id": i.id, "expires_s": i.expires_s, "uses_left": i.uses_left} for i in held]}
+            )
+            return
+        rows = [
+            (i.id, format_duration(i.expires_s - now_s) if i.expires_s > now_s else "expired", str(i.uses_left))
+            for i in held
+        ]
+        console.print_columns(("INVITE", "EXPIRES IN", "USES LEFT"), rows)
+        return
+    token = enrollment.invite(home, Identity.load(home), Config.load(home), ttl_s=ttl_s, uses=uses)
+    if as_json:
+        console.print_json({"token": token, "ttl_s": ttl_s, "uses": uses})
+        return
+    click.echo(token)
+    if sys.stderr.isatty():
+        click.echo(f"on the new host, within {format_duration(ttl_s)}: patchswarm join TOKEN --site SITE", err=True)
+
+
+def _withdraw(home: Home, text: str) -> str:
+    """Withdraw an invite here and, if it is reusable, at every issuer. Returns its ID."""
+    from ....protocol.wire.enrollment import TokenError, decode_token
+    from ...pki import invites, issuers, revocation
+    from ...pki.identity import Identity
+
+    held = next((each for each in invites.listing(home.invites) if each.id == text), None)
+    try:
+        invite_id = bytes.fromhex(held.id) if held else decode_token(text).invite
+    except TokenError:
+        raise BadInputError(f"no invite {text[:32]!r} here; 'patchswarm invite --list' shows them") from None
+    if held is None or held.uses_left + len(held.spent_by) > 1:
+        signed = revocation.revocation(Identity.load(home), issuers.invite_key_id(invite_id), None)
+        if not keys.distribute(home, "revocation", signed):
+            click.echo("warning: other issuers accept the token until this node's daemon runs again", err=True)
+    invites.withdraw(home.invites, invite_id.hex())
+    return invite_id.hex()
+
+
+@click.command()
+@options.home
+@click.option("--yes", "-y", is_flag=True, help="Do not ask for confirmation.")
+@click.option("--force", is_flag=True, help="Leave despite leases, a head's keys, or the only copy of a version.")
+@options.json
+def leave(*, home: Home, yes: bool, force: bool, as_json: bool) -> None:
+    """Remove this host from the cluster.
+
+    Stops the daemon, tells the other nodes, and deletes the node's keys, state and weights. The head need not be up.
+    """
+    from ...admin import decommission
+
+    decommission.check(home, force=force)
+    console.confirm(f"Leave the cluster and delete the keys and weights of {home.root}?", yes=yes)
+    node_id, announced = decommission.leave(home, force=force)
+    if not announced:
+        click.echo("warning: no other node could be told; they list this one as offline for a day", err=True)
+    if as_json:
+        console.print_json({"node": node_id.hex(), "announced": announced})
+    else:
+        click.echo(f"node {node_id.hex()} left the cluster; its keys and weights are deleted")
+
+
+def _bases(context: click.Context, parameter: click.Parameter, values: tuple[str, ...]) -> dict[str, Path]:
+    bases = {}
+    for stream, _, folder in (value.partition("=") for value in values):
+        if not folder:
+            raise click.BadParameter(f"{stream!r} is not STREAM=DIR")
+        bases[options.stream_argument(context, parameter, stream)] = Path(folder).expanduser().absolute()
+    return bases
+
+
+@click.command()
+@options.home
+@click.option(
+    "--json", "as_json", is_flag=True, help="Log in JSON on a terminal too, until SIGHUP reads config.toml again."
+)
+@click.option(
+    "--base", "bases", multiple=True, metavar="STREAM=DIR", callback=_bases, help="Set stream.NAME.base; repeatable."
+)
+def daemon(*, home: Home, as_json: bool, bases: dict[str, Path]) -> None:
+    """Run this node until SIGTERM or SIGINT."""
+    from ...node.main import run
+
+    run(home, log_format="json" if as_json else None, bases=bases)

@@ -1,0 +1,107 @@
+"""`patchswarm fleet` and `patchswarm wait`."""
+
+from __future__ import annotations
+
+import time
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+
+from ...config.home import Home
+from ...config.units import format_duration
+from .. import console, options
+from ..connect import client_of
+
+if TYPE_CHECKING:
+    from ...client.fleet import FleetHost, Until
+
+
+@click.command()
+@options.stream
+@options.home
+@options.socket
+@options.json
+def fleet(*, stream: str, home: Home, socket: Path | None, as_json: bool) -> None:
+    """List the version that each host has committed and serves."""
+    status = client_of(home, socket).fleet(stream)
+    if as_json:
+        console.print_json(status)
+    else:
+        headers = ("HOST", "NODE", "SITE", "COMMITTED", "SERVING", "GATEWAY", "CONTACT", "STATE")
+        console.print_columns(headers, [_row(host) for host in status.hosts])
+
+
+def _row(host: FleetHost) -> list[str]:
+    unknown = "-" if host.source == "report" else "?"
+    return [
+        host.name,
+        host.node[:10],
+        host.site or "-",
+        "-" if host.committed is None else str(host.committed),
+        unknown if host.serving is None else str(host.serving),
+        ",".join(each.url for each in host.gateways) or unknown,
+        f"{format_duration(host.last_contact_s)} ago",
+        _state(host),
+    ]
+
+
+def _state(host: FleetHost) -> str:
+    if not host.online:
+        return "offline"
+    if host.problem:
+        return host.problem
+    if host.source == "pending":
+        return "no report yet"
+    if host.role == "publisher" and not host.gateways:
+        return "publisher"
+    if host.lag != 0:
+        return "no version yet" if host.lag is None else f"{host.lag} behind"
+    return "loading" if any(each.lag != 0 for each in host.gateways) else "current"
+
+
+@click.command()
+@options.stream
+@click.option("--version", type=click.IntRange(min=0), metavar="N", help="This version or later.  [default: latest]")
+@click.option("--hosts", default="all", metavar="all|N%|COUNT", help="How many of the online rollout hosts.")
+@click.option(
+    "--until",
+    type=click.Choice(["committed", "serving"], case_sensitive=False),
+    default="serving",
+    help="committed: the host has the files. serving: its engines have loaded them.",
+)
+@click.option("--timeout", "timeout_s", type=options.DURATION, default="60s", help="When to give up; 0 checks once.")
+@options.home
+@options.socket
+@options.json
+def wait(
+    *,
+    stream: str,
+    version: int | None,
+    hosts: str,
+    until: Until,
+    timeout_s: float,
+    home: Home,
+    socket: Path | None,
+    as_json: bool,
+) -> None:
+    """Wait until enough hosts have committed or serve a version.
+
+    Offline hosts do not count, and an empty fleet never succeeds. A timeout names the stragglers.
+    """
+    from ...client.errors import BarrierTimeoutError
+
+    start_s = time.monotonic()
+    try:
+        result = client_of(home, socket).wait_fleet(stream, version, hosts=hosts, until=until, timeout_s=timeout_s)
+    except BarrierTimeoutError as error:
+        if as_json:
+            console.print_json(error.context)
+        raise
+    if as_json:
+        console.print_json(result)
+    else:
+        click.echo(
+            f"{stream} version {result.version}: {until} on {result.reached} of {result.total} hosts "
+            f"after {format_duration(time.monotonic() - start_s)}"
+        )

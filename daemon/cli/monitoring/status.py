@@ -1,0 +1,163 @@
+"""The `status`, `versions` and `peers` commands."""
+
+from __future__ import annotations
+
+import time
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+
+from ...config.home import Home
+from .. import completers, console, options
+from ..connect import client_of
+
+if TYPE_CHECKING:
+    from ...client.schemas import PeerStatus, StreamStatus
+
+_DOUBTS_SHOWN_S = 24 * 3600
+
+
+@click.command()
+@click.option("--watch", "-w", "watching", is_flag=True, help="Refresh every second until Ctrl-C.")
+@options.json
+@options.home
+@options.socket
+def status(*, watching: bool, as_json: bool, home: Home, socket: Path | None) -> None:
+    """Show the streams, how far behind they are, and the peers.
+
+    VERSION is the one on this node. PROVEN means that all its bytes matched the publisher's signed hashes.
+    """
+    client = client_of(home, socket)
+    if watching:
+        from .status_screen import watch
+
+        watch(client, as_json=as_json)
+    streams, peers, node = client.streams(), client.peers(), client.node()
+    if as_json:
+        console.print_json({"streams": streams, "peers": peers, "problems": node.problems, "warnings": node.warnings})
+        return
+    _print_problems(node.problems)
+    for warning in node.warnings:
+        click.echo(f"warning: {console.printable(warning)}")
+    if streams:
+        _print_streams(streams)
+    else:
+        click.echo("no streams yet; the head starts one with 'patchswarm publish DIR --stream NAME'")
+    click.echo()
+    _print_peers(peers)
+
+
+@click.command()
+@options.json
+@options.home
+@options.socket
+def peers(*, as_json: bool, home: Home, socket: Path | None) -> None:
+    """List the other nodes of the cluster.
+
+    CONNS counts data connections. STRIKES counts a peer's recent late, corrupt or missing chunks.
+    """
+    client = client_of(home, socket)
+    known = client.peers()
+    if as_json:
+        console.print_json({"peers": known})
+        return
+    if not any(peer.connected for peer in known):
+        _print_problems(client.node().problems)
+    _print_peers(known, with_strikes=True)
+
+
+@click.command()
+@options.stream
+@click.option(
+    "--label", metavar="LABEL", shell_complete=completers.labels, help="Only versions with exactly this label."
+)
+@options.json
+@options.home
+@options.socket
+def versions(*, stream: str, label: str | None, as_json: bool, home: Home, socket: Path | None) -> None:
+    """Show a stream's versions on this node, newest first.
+
+    With --label, exit code 7 when there is none.
+    """
+    from ...client.errors import UnknownVersionError
+    from ...config.units import format_size
+
+    known = client_of(home, socket).versions(stream)
+    if label is not None:
+        known = [version for version in known if version.label == label]
+        if not known:
+            raise UnknownVersionError(
+                f"no version of {stream!r} is labelled {label!r}", remedy="leave --label out to see all"
+            )
+    if as_json:
+        console.print_json({"versions": known})
+        return
+    pinned = ["PINNED"] if any(v.pinned for v in known) else []
+    rows = [
+        (
+            str(v.version),
+            v.label or "-",
+            format_size(v.size_bytes),
+            time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(v.committed_at)) if v.committed_at else "-",
+            ("proven" if v.proven else "unproven") if v.path else "pinned" if v.pinned else "not held",
+            v.manifest[:10],
+            *("yes" if v.pinned else "-" for _ in pinned),
+        )
+        for v in known
+    ]
+    console.print_columns(("VERSION", "LABEL", "SIZE", "COMMITTED", "STATE", "MANIFEST", *pinned), rows)
+
+
+def _print_streams(streams: list[StreamStatus]) -> None:
+    rows = [
+        (
+            s.stream,
+            s.state.value,
+            str(s.current.version) if s.current else "-",
+            str(s.head.version) if s.head else "-",
+            f"{s.lag} ({s.lag_s:.0f} s)" if s.lag else "0",
+            ("yes" if s.proven else "not yet") if s.current else "-",
+            f"{s.progress.stage} {s.progress.done_bytes / max(1, s.progress.total_bytes):.0%}" if s.progress else "-",
+        )
+        for s in streams
+    ]
+    console.print_columns(("STREAM", "STATE", "VERSION", "LATEST", "LAG", "PROVEN", "PROGRESS"), rows)
+    for s in streams:
+        if s.last_error:
+            click.echo(f"{s.stream}: last error: {console.printable(s.last_error.detail)}")
+        for doubt in (each for each in s.doubts or () if each.at > time.time() - _DOUBTS_SHOWN_S):
+            when = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(doubt.at))
+            click.echo(
+                f"{s.stream}: weights of versions {doubt.first[1]} to {doubt.last[1]} from before {when} are in doubt: "
+                f"{console.printable(doubt.reason)}"
+            )
+
+
+def _print_problems(problems: list[str]) -> None:
+    for problem in problems:
+        click.echo(f"problem: {console.printable(problem)}")
+
+
+def _print_peers(peers: list[PeerStatus], *, with_strikes: bool = False) -> None:
+    from ...config.units import format_size
+
+    if not peers:
+        click.echo("no peers yet; add some with 'patchswarm invite' on the head, and 'patchswarm join' on the new host")
+        return
+    rows = [
+        (
+            p.node[:10],
+            p.site or "-",
+            "yes" if p.connected else "no" if p.online else "offline",
+            f"{p.rtt_ms:.1f}" if p.rtt_ms is not None else "-",
+            f"{format_size(p.up_bytes_per_s)}/s",
+            f"{format_size(p.down_bytes_per_s)}/s",
+            str(p.lanes),
+            *([str(p.strikes)] if with_strikes else []),
+            ", ".join(f"{head.stream} {head.version}" for head in p.heads) or "-",
+        )
+        for p in sorted(peers, key=lambda peer: (peer.site, peer.node))
+    ]
+    strikes = ["STRIKES"] if with_strikes else []
+    console.print_columns(("PEER", "SITE", "CONNECTED", "RTT MS", "UP", "DOWN", "CONNS", *strikes, "VERSIONS"), rows)

@@ -1,0 +1,1 @@
+"""Commands that run engines, gateways and routers."""

@@ -1,0 +1,227 @@
+"""Define `patchswarm serve`. It takes its options from `join` and `gateway`."""
+
+from __future__ import annotations
+
+import copy
+import os
+import time
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+import click
+
+from ...config.home import Home
+from ...errors import BadInputError, HomeError, InUseError, RefusedError
+from .. import connect, console, options
+from ..cluster import setup
+from .gateway import gateway, section_of
+
+if TYPE_CHECKING:
+    from ...config.schema import Config
+
+_JOIN_WAIT_S: Final = 120.0
+
+
+def _borrowed(command: click.Command, *, without: set[str], prefixed: frozenset[str] = frozenset()) -> list[Any]:
+    """Return copies of a command's options. The flags of those in `prefixed` start with the command's name."""
+    found = [copy.copy(each) for each in command.params if isinstance(each, click.Option) and each.name not in without]
+    for option in found:
+        option.required = False
+        option.callback = partial(_unless_absent, option.callback) if option.callback else None
+        if option.name in prefixed:
+            option.name, option.opts = f"{command.name}_{option.name}", [f"--{command.name}-{option.name}"]
+    return found
+
+
+def _unless_absent(callback: Any, context: click.Context, parameter: click.Parameter, value: object) -> object:
+    return None if value is None and parameter.name == "site" else callback(context, parameter, value)
+
+
+_JOIN: Final = _borrowed(setup.join, without={"home", "socket", "as_json"})
+_GATEWAY: Final = _borrowed(
+    gateway,
+    without={"engine", "engine_urls", "engine_key_file", "stream", "listen", "home", "socket", "as_json"}
+    | {"group", "group_token_file", "reload_path"},
+    prefixed=frozenset({"advertise"}),
+)
+
+
+@click.command()
+@click.argument("arguments", nargs=-1, type=click.UNPROCESSED, metavar="[ENGINE_ARGUMENTS]...")
+@click.option(
+    "--join",
+    "token",
+    envvar=[f"{options.ENVIRONMENT_PREFIX}_SERVE_JOIN", f"{options.ENVIRONMENT_PREFIX}_JOIN_TOKEN"],
+    metavar="TOKEN",
+    help="Join with this token unless the home has joined; '-' reads it from standard input.  "
+    "[default: $PATCHSWARM_JOIN_TOKEN]",
+)
+@options.stream
+@click.option("--engine", required=True, type=click.Choice(["vllm", "sglang"]), help="The engine to start.")
+@click.option(
+    "--engine-env",
+    metavar="DIR",
+    type=click.Path(path_type=Path),
+    help="The virtual or conda environment that has the engine.  [default: the engine on PATH]",
+)
+@click.option(
+    "--engine-port", type=click.IntRange(0, 65535), default=0, help="The engine's own port on loopback; 0 for any."
+)
+@click.option(
+    "--base",
+    metavar="DIR",
+    help="A folder or a Hugging Face repository (OWNER/NAME@REVISION) with the base model, which saves most of the "
+    "first transfer.",
+)
+@click.option(
+    "--start-timeout",
+    "start_timeout_s",
+    default="1h",
+    type=options.POSITIVE_DURATION,
+    help="How long one start of the engine may take.",
+)
+@click.option(
+    "--max-starts", default=5, type=click.IntRange(min=1), metavar="N", help="Exit after N failed starts in a row."
+)
+@click.option(
+    "--gateway-listen",
+    default="127.0.0.1:9000",
+    type=options.LISTEN,
+    metavar="HOST:PORT",
+    help="The gateway's address. 'patchswarm route' also reaches one on loopback, through the daemons.",
+)
+@options.home
+@options.socket
+@click.option("--json", "as_json", is_flag=True, help="Log in JSON on a terminal too.")
+def serve(
+    *,
+    arguments: tuple[str, ...],
+    token: str | None,
+    stream: str,
+    engine: str,
+    engine_env: Path | None,
+    engine_port: int,
+    base: str | None,
+    start_timeout_s: float,
+    max_starts: int,
+    gateway_listen: str,
+    home: Home,
+    socket: Path | None,
+    as_json: bool,
+    **given: Any,
+) -> None:
+    """Run a whole rollout host: the daemon, an engine and its gateway.
+
+    Joins unless the home has joined, starts the engine on the stream's current version, and restarts it when it dies or
+    needs a new config or tokenizer. Arguments after '--' go to the engine, whose output goes to standard output. The
+    options from --address to --model-size are those of 'join', and the rest are the gateway's.
+    """
+    from ...config.schema import Config, Gateway
+    from ...gateway.main import configured
+    from ...runtime.ports import require_free
+    from ...serve import main
+    from ...serve.base import parse as parse_base
+    from ...serve.engine import EngineSettings
+    from ...serve.engine_command import HOST, EngineCommand
+    from ...telemetry import logs
+
+    if not gateway_listen:
+        raise BadInputError("--gateway-listen is empty", remedy="give HOST:PORT")
+    joining = {option.name: given.pop(option.name) for option in _JOIN}
+    given |= {"engine": engine, "engine_url": "http://engine", "stream": stream, "listen": gateway_listen}
+    given["advertise"] = given.pop("gateway_advertise")
+
+    def gateway_config(config: Config, daemon: Path) -> Any:
+        # With an address of its own, the section describes another gateway, which runs inside the daemon.
+        section = section_of(Gateway() if config.gateway.listen else config.gateway, given)
+        if section.group:
+            raise BadInputError("serve runs an engine on one host", remedy=f"remove gateway.group from {home.config}")
+        made = configured(section, daemon)
+        made.check()
+        return made
+
+    # All that can be refused comes before the join, which may spend a token's only use.
+    config = connect.config_of(home) if home.is_initialised() else Config()
+    early = gateway_config(config, home.root)
+    command = EngineCommand.of(engine, engine_env, arguments, name=stream, adapters=bool(early.adapters))
+    source = parse_base(base, command.program.parent) if base else None
+    require_free(early.listen[0], early.listen[1], "--gateway-listen")
+    require_free(HOST, engine_port, "--engine-port")
+    logs.configure(config.log.level, "json" if as_json else config.log.format)
+
+    if home.is_initialised():
+        _check_joined(home, config, token, joining)
+    elif token:
+        _join(home, setup.read_token(token), socket, joining, as_json=as_json)
+        config = connect.config_of(home)
+    elif socket is None:
+        raise HomeError(f"{home.root}: this host has not joined", remedy="give --join TOKEN, or $PATCHSWARM_JOIN_TOKEN")
+    daemon = socket.expanduser().absolute() if socket else config.local.socket
+    is_ours = home.is_initialised() and daemon == config.local.socket and os.access(home.root, os.W_OK)
+    settings = gateway_config(config, daemon)
+    for name in (stream, *settings.adapters.values()) if is_ours else ():
+        if not config.streams.follows(name):
+            raise BadInputError(f"this host does not follow {name}", remedy=f"change streams.follow in {home.config}")
+    main.run(
+        main.Settings(
+            home=home if is_ours else None,
+            base=source,
+            gateway=settings,
+            engine=EngineSettings(
+                command=command,
+                stream=stream,
+                port=engine_port,
+                max_starts=max_starts,
+                start_timeout_s=start_timeout_s,
+                hung_s=settings.load_timeout_s,
+            ),
+            bars=partial(console.progress, quiet=False) if console.is_watched(quiet=as_json) else None,
+            as_json=as_json,
+        )
+    )
+
+
+serve.params += [*_JOIN, *_GATEWAY]
+
+
+def _join(home: Home, token: str, socket: Path | None, joining: dict[str, Any], *, as_json: bool) -> None:
+    """Join, or wait while another `serve` does so for the same home."""
+    import structlog
+
+    if joining["site"] is None:
+        raise click.UsageError("Missing option '--site', which joining needs.")
+    until_s = time.monotonic() + _JOIN_WAIT_S
+    while not home.is_initialised():
+        try:
+            node_id, _ = setup.enroll(token, home, socket=socket, quiet=as_json, **joining)
+            structlog.get_logger().info("joined", node=node_id, site=joining["site"], home=home.root)
+        except (InUseError, HomeError) as error:
+            if not (home.is_initialised() or (isinstance(error, InUseError) and time.monotonic() < until_s)):
+                raise
+            time.sleep(0.2)
+
+
+def _check_joined(home: Home, config: Config, token: str | None, joining: dict[str, Any]) -> None:
+    """Refuse a token of another cluster, and warn of options that only a new home would get."""
+    import contextlib
+
+    import structlog
+
+    from ....protocol.ids import digest
+    from ....protocol.wire.enrollment import TokenError, decode_token
+    from ...pki.identity import Identity
+
+    if token and os.access(home.keys, os.R_OK):
+        with contextlib.suppress(TokenError):  # it is not needed any more
+            if decode_token(token).authority != digest(Identity.load(home).ca_der):
+                remedy = "choose another --home, or run 'patchswarm leave' first"
+                raise RefusedError(f"{home.root} belongs to another cluster than the token", remedy=remedy)
+    stored = {name: getattr(config.node, name) for name in ("site", "listen", "advertise", "proxy")}
+    stored["slot_dir"] = config.storage.slot_dir
+    wanted = joining | {"slot_dir": joining["slot_dir"] and joining["slot_dir"].expanduser().absolute()}
+    unset = {"listen": (None,)}
+    ignored = [name for name in stored if wanted[name] not in (stored[name], *unset.get(name, (None, "", ())))]
+    if ignored and os.access(home.config, os.R_OK):
+        flags = ", ".join(f"--{name.replace('_', '-')}" for name in ignored)
+        structlog.get_logger().warning(f"ignoring {flags}: this host has joined", remedy=f"edit {home.config}")

@@ -1,0 +1,1 @@
+"""Commands that publish, fetch, verify and inspect versions."""

@@ -1,0 +1,113 @@
+"""The `publish` command."""
+
+from __future__ import annotations
+
+import contextlib
+from pathlib import Path
+
+import click
+
+from ...config.home import Home
+from .. import console, options
+from ..connect import client_of
+from . import publish_options
+
+
+@click.command()
+@click.argument("directory", metavar="DIR", type=click.Path(path_type=Path))
+@options.stream
+@click.option("--version", "number", type=click.IntRange(0, 2**63 - 1), help="Version number.  [default: the next]")
+@click.option("--label", default="", help="Free text for the version, such as the training step.")
+@click.option("--base", is_flag=True, help="Only register the version: the hosts already have these files.")
+@click.option("--slime-delta", is_flag=True, help="DIR is a slime delta: apply it to the latest version.")
+@click.option("--no-stream", is_flag=True, help="Encode everything before sending. Slower; for comparison.")
+@click.option("--exclude", multiple=True, metavar="GLOB", help="Files or folders to leave out; repeatable.")
+@publish_options.weights_only
+@publish_options.dtype
+@publish_options.keep
+@publish_options.allow_incomplete
+@options.staging
+@click.option("--quiet", "-q", is_flag=True, help="Print only the version number.")
+@options.json
+@options.home
+@options.socket
+def publish(
+    *,
+    directory: Path,
+    stream: str,
+    number: int | None,
+    label: str,
+    base: bool,
+    slime_delta: bool,
+    no_stream: bool,
+    exclude: tuple[str, ...],
+    weights_only: bool,
+    dtype: str | None,
+    keep: tuple[str, ...],
+    allow_incomplete: bool,
+    staging: Path | None,
+    quiet: bool,
+    as_json: bool,
+    home: Home,
+    socket: Path | None,
+) -> None:
+    """Publish a checkpoint directory as the next version.
+
+    Run this on the head node. Every file in DIR is published unless it is excluded.
+    """
+    from ...client.schemas import PublishProgress, PublishResult
+    from ...config.units import format_size
+    from ...trainer.file_filter import DEFAULT_EXCLUDES
+    from ...trainer.saved import SavedCheckpoint
+
+    client = client_of(home, socket)
+    with console.progress(quiet=quiet or as_json) as show, contextlib.ExitStack() as stack:
+        if slime_delta:
+            from ...trainer.slime.reader import applied
+            from ...trainer.staging import root_of
+
+            label = label or directory.absolute().name
+            directory = stack.enter_context(applied(directory, client, stream, root_of(client, staging)))
+        else:
+            _refuse_delta(directory)
+
+        def relay(progress: PublishProgress) -> None:
+            show(progress.stage, progress.done_bytes, progress.total_bytes)
+
+        def send(path: Path) -> PublishResult:
+            return client.publish(
+                path,
+                stream=stream,
+                version=number,
+                label=label,
+                base=base,
+                streamed=not no_stream,
+                allow_incomplete=allow_incomplete,
+                progress=relay,
+            )
+
+        excluded = (*DEFAULT_EXCLUDES, *exclude) if weights_only else exclude
+        saved = SavedCheckpoint(directory, client, stream, staging, excluded)
+        result = saved.with_dtype(dtype, keep).publish(send, base=base)
+    for warning in () if as_json else result.warnings:
+        click.echo(f"warning: {console.printable(warning)}", err=True)
+    if as_json:
+        console.print_json(result)
+    elif quiet:
+        click.echo(result.version)
+    else:
+        label = f" ({console.printable(result.label)})" if result.label else ""
+        click.echo(f"published {result.stream} version {result.version}{label}")
+        click.echo(f"  changed  {result.changed_fraction:.3%} ({result.changed_elements:,} elements)")
+        ratio = f"{result.ratio:,.1f}x smaller" if result.patch_bytes else "nothing to send"
+        click.echo(f"  patch    {format_size(result.patch_bytes)} of {format_size(result.full_bytes)}, {ratio}")
+        click.echo(f"  seconds  {', '.join(f'{stage} {took:.2f}' for stage, took in result.seconds.items())}")
+
+
+def _refuse_delta(directory: Path) -> None:
+    """Packed changes of tensors must not be served as if they were tensors."""
+    from ...errors import BadInputError
+    from ...trainer.file_filter import is_delta
+
+    if is_delta(directory):
+        raise BadInputError(f"{directory} is a slime delta, not a checkpoint: publish it with --slime-delta")

@@ -1,0 +1,59 @@
+"""The `pull` command: copy a version out of the daemon."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import click
+
+from ...config.home import Home
+from .. import completers, console, options
+from ..connect import client_of
+
+
+@click.command()
+@options.stream
+@click.option(
+    "--out",
+    required=True,
+    metavar="DIR",
+    type=click.Path(path_type=Path),
+    help="A directory that is empty or does not exist yet.",
+)
+@click.option(
+    "--version",
+    "number",
+    type=click.IntRange(0, 2**63 - 1),
+    shell_complete=completers.versions,
+    help="Which version.  [default: the newest here]",
+)
+@click.option("--wait", "wait_s", default=0.0, type=options.DURATION, help="How long to wait for the version.")
+@click.option("--quiet", "-q", is_flag=True, help="Print the version's number only.")
+@options.json
+@options.home
+@options.socket
+def pull(
+    *,
+    stream: str,
+    out: Path,
+    number: int | None,
+    wait_s: float,
+    quiet: bool,
+    as_json: bool,
+    home: Home,
+    socket: Path | None,
+) -> None:
+    """Copy a version's files into a directory. An older version is rebuilt from retained patches."""
+    from ...config.units import format_size
+
+    client = client_of(home, socket)
+    with console.progress(quiet=quiet or as_json) as show:
+        pulled = client.pull(
+            stream, out, version=number, wait_s=wait_s, progress=lambda done, total: show("pull", done, total)
+        )
+    if as_json:
+        console.print_json({"version": pulled, "out": str(out)})
+    elif quiet:
+        click.echo(pulled.version)
+    else:
+        click.echo(f"pulled {stream} version {pulled.version}, {format_size(pulled.size_bytes)}, into {out}")

@@ -1,0 +1,77 @@
+"""The `rollback`, `pin` and `unpin` commands."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import click
+
+from ...config.home import Home
+from ...config.units import format_size
+from .. import completers, console, options
+from ..connect import client_of
+
+_VERSION: dict[str, Any] = {
+    "required": True,
+    "metavar": "N",
+    "type": click.IntRange(0, 2**63 - 1),
+    "shell_complete": completers.versions,
+}
+
+
+@click.command()
+@options.stream
+@click.option("--to", help="The version whose files are published again.", **_VERSION)
+@click.option("--label", default="", help="Label of the new version.  [default: 'rollback to N']")
+@options.json
+@options.home
+@options.socket
+def rollback(*, stream: str, to: int, label: str, as_json: bool, home: Home, socket: Path | None) -> None:
+    """Publish a retained version's files as a new version.
+
+    Run it on the head. Stop the trainer first, or its next step replaces the rollback.
+    """
+    with console.steps(quiet=as_json) as show:
+        show(f"rebuilding and publishing version {to}")
+        result = client_of(home, socket).rollback(stream, to, label=label)
+    if as_json:
+        console.print_json(result)
+    else:
+        patch = format_size(result.patch_bytes)
+        click.echo(f"published {stream} version {result.version} with the files of version {to}; patch {patch}")
+
+
+@click.command()
+@options.stream
+@click.option("--version", help="The version to keep.", **_VERSION)
+@options.json
+@options.home
+@options.socket
+def pin(*, stream: str, version: int, as_json: bool, home: Home, socket: Path | None) -> None:
+    """Keep a version on this node beyond retention.
+
+    A pin is a full copy in the home. Pin on the head to be able to roll back to it.
+    """
+    with console.steps(quiet=as_json) as show:
+        show(f"rebuilding version {version}")
+        pinned = client_of(home, socket).pin(stream, version)
+    if as_json:
+        console.print_json(pinned)
+    else:
+        click.echo(f"pinned {stream} version {version}, {format_size(pinned.size_bytes)}")
+
+
+@click.command()
+@options.stream
+@click.option("--version", help="The pinned version.", **_VERSION)
+@options.json
+@options.home
+@options.socket
+def unpin(*, stream: str, version: int, as_json: bool, home: Home, socket: Path | None) -> None:
+    """Delete this node's pinned copy of a version."""
+    client_of(home, socket).unpin(stream, version)
+    if as_json:
+        console.print_json({"stream": stream, "version": version, "pinned": False})
+    else:
+        click.echo(f"unpinned {stream} version {version}")

@@ -1,0 +1,89 @@
+"""The `verify` command: check local checkpoints against their signed hashes."""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+from collections.abc import Iterator
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+import click
+
+from ...config.home import Home
+from .. import console, options
+from ..connect import client_of
+
+if TYPE_CHECKING:
+    from ...client.client import Client
+
+_LOOK_S: Final = 0.2
+
+
+@click.command()
+@options.stream
+@click.option(
+    "--repair", is_flag=True, help="Wait until damaged blocks are repaired. The daemon repairs them either way."
+)
+@options.json
+@options.home
+@options.socket
+def verify(*, stream: str, repair: bool, as_json: bool, home: Home, socket: Path | None) -> None:
+    """Verify a stream's local checkpoints against their signed hashes."""
+    from ...errors import DamagedError
+
+    client = client_of(home, socket)
+    with _shown(client, stream, quiet=as_json):
+        slots = client.verify(stream, repair=repair)
+    if as_json:
+        console.print_json({"slots": slots})
+    else:
+        rows = [
+            (
+                str(slot.version),
+                "twin" if slot.twin else "version",
+                str(slot.blocks),
+                str(slot.bad),
+                str(slot.bad - slot.left),
+                slot.problem or "-",
+                slot.path,
+            )
+            for slot in slots
+        ]
+        console.print_columns(("VERSION", "SLOT", "BLOCKS", "BAD", "REPAIRED", "NOT CHECKED", "PATH"), rows)
+    wrong = sum(slot.left for slot in slots)
+    if wrong:
+        raise DamagedError(f"{wrong} blocks of {stream} are damaged and not repaired yet; see 'patchswarm status'")
+    newest = max(slots, key=lambda slot: (not slot.twin, slot.epoch, slot.version), default=None)
+    if newest is not None and newest.problem:
+        raise DamagedError(
+            f"version {newest.version} of {stream} could not be verified: {newest.problem}",
+            remedy="see 'patchswarm status'",
+        )
+
+
+@contextlib.contextmanager
+def _shown(client: Client, stream: str, *, quiet: bool) -> Iterator[None]:
+    """Show how far the daemon has come with a verification, as its status tells."""
+    from ...client.errors import LocalError
+
+    if not console.is_watched(quiet=quiet):
+        yield
+        return
+    over = threading.Event()
+
+    def look(show: console.ShowProgress) -> None:
+        while not over.wait(_LOOK_S):
+            with contextlib.suppress(LocalError):  # the verification itself says what is wrong
+                progress = client.status(stream).progress
+                if progress is not None and progress.stage == "verify":
+                    show("verify", progress.done_bytes, progress.total_bytes)
+
+    with console.progress(quiet=False) as show:
+        looking = threading.Thread(target=look, args=(show,), daemon=True)
+        looking.start()
+        try:
+            yield
+        finally:
+            over.set()
+            looking.join()

@@ -1,0 +1,1 @@
+"""Keep the names of earlier releases working. Only the package root imports this package."""

@@ -1,0 +1,1 @@
+"""Check that a delta or a reload left the weights that its version has."""

@@ -1,0 +1,151 @@
+"""Remember how deltas compared with the engine's own full reload, and which modules must be reloaded as a result.
+
+A model or kernel may derive tensors from its weights in a way that no trace shows. So a delta is followed by a full
+reload, and every held tensor must be the same after both. If one differs, the weights around it are reloaded in later
+updates, and the next delta is compared again. The reloaded part grows until the comparison passes.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+import re
+import tempfile
+from collections.abc import Collection, Iterator
+from pathlib import Path
+from typing import Final
+
+import msgspec
+import torch
+from blake3 import blake3
+
+from ..placement.module_state import reachable_tensors
+from ..placement.parameter_patcher import WeightMap
+from ..placement.tracing import model_tensors, pattern, storage_id
+from ..slices import aside, breathe
+
+_log = logging.getLogger(__name__)
+_CODE: Final = blake3(b"".join(map(Path.read_bytes, sorted(Path(__file__).parents[1].rglob("*.py"))))).hexdigest()
+"""Read at import, because an upgrade replaces the files under a running engine."""
+
+
+class _Findings(msgspec.Struct):
+    compared: set[str] = set()
+    """The kinds of change that gave the same tensors as a full reload."""
+    stale: set[str] = set()
+    """Modules that a delta left different."""
+    reloaded: set[str] = set()
+    """Modules whose weights are reloaded, so that those in `stale` follow."""
+    derived: set[tuple[str, str]] = set()
+    """The derived tensors that were there when a comparison passed."""
+
+
+def derived_tensors(model: torch.nn.Module, weights: WeightMap) -> set[tuple[str, str]]:
+    """Return the module and path of each tensor that the checkpoint does not feed, without a cache's changing keys."""
+    parameters, found = model_tensors(model), set()
+    fed = {storage_id(parameters[name]) for name in parameters.keys() & weights.trace.sources.keys()}
+    for key, tensor in reachable_tensors(model):
+        breathe()
+        if tensor.numel() > 1 and storage_id(tensor) not in fed:
+            found.add((key.module, re.sub(r"\d+", "", key.attribute)))
+    return found
+
+
+class DeltaCheck:
+    """One rank's findings for one checkpoint layout. They are kept on disk if the engine has an `identity`."""
+
+    def __init__(self, model: torch.nn.Module, weights: WeightMap, identity: str, warm: set[tuple[str, str]]) -> None:
+        """`warm` are the derived tensors before the first reload, which may drop those that a forward pass makes."""
+        self._model, self._weights, self._warm = model, weights, warm
+        with aside():
+            self._file = _cache_file(model, weights, identity) if identity else None
+        self._findings = _Findings()
+        if self._file:
+            with contextlib.suppress(OSError, msgspec.DecodeError):  # the comparison then runs again
+                self._findings = msgspec.json.decode(self._file.read_bytes(), type=_Findings)
+        weights.always_reload(self._findings.reloaded)
+        self._kinds = dict.fromkeys(weights.trace.opaque, "repacked")
+        self._vectors: dict[str, list[str]] = {}
+        """The parameters of each tensor that is no matrix."""
+        for each in weights.trace.placements:
+            breathe()
+            if len(each.axes) > 1:
+                self._kinds[each.tensor] = pattern(each.tensor)
+            else:
+                self._vectors.setdefault(each.tensor, []).append(each.parameter)
+
+    @property
+    def stale(self) -> list[str]:
+        """The modules that patching alone leaves different from a full reload."""
+        return sorted(self._findings.stale)
+
+    def uncompared(self, tensors: Collection[str], *, reload: bool) -> set[str]:
+        """Return the kinds of change in a delta that no comparison has covered. The first delta always has one."""
+        # Vectors such as norms change rarely, so each kind could cost another comparison. It is only worth it where
+        # their own module, or one above it, may derive a tensor.
+        deriving = {module for module, _ in self._warm | self._findings.derived}
+        kinds = {"", *(self._kinds.get(name, "") for name in tensors)}
+        for name in self._vectors.keys() & tensors:
+            if any(not deriving.isdisjoint(_enclosing(parameter)) for parameter in self._vectors[name]):
+                kinds.add(pattern(name))
+        kinds = {f"{'reload' if reload else 'patch'} {kind}" for kind in kinds}
+        return kinds - self._findings.compared or (kinds if self.has_new_caches() else set())
+
+    def has_new_caches(self) -> bool:
+        """Return whether requests have filled caches that were empty in every comparison. Usually none was empty."""
+        unseen = self._warm - self._findings.derived
+        return bool(unseen and unseen & derived_tensors(self._model, self._weights))
+
+    def record(self, kinds: Collection[str], differing: Collection[str], derived: set[tuple[str, str]]) -> None:
+        """Record a comparison, given the modules that differed and the derived tensors before the delta."""
+        if differing:
+            _log.warning("patchswarm: a delta left %s different from a full reload", ", ".join(sorted(differing)[:5]))
+            patched = {
+                module
+                for placements in self._weights.direct.values()
+                for each in placements
+                for module in _enclosing(each.parameter)
+            }
+            self._findings.compared.clear()
+            self._findings.derived.clear()
+            self._findings.stale.update(differing)
+            self._findings.reloaded |= {
+                next((module for module in _enclosing(f"{name}.") if module in patched), "") for name in differing
+            }
+            self._weights.always_reload(self._findings.reloaded)
+        else:
+            if (derived & self._warm) - self._findings.derived:
+                self._findings.compared.clear()
+            self._findings.compared.update(kinds)
+            self._findings.derived |= derived
+        if self._file:
+            self._save(self._file)
+
+    def _save(self, file: Path) -> None:
+        try:
+            file.parent.mkdir(parents=True, exist_ok=True)
+            with tempfile.NamedTemporaryFile(dir=file.parent, delete=False) as temporary:
+                temporary.write(msgspec.json.encode(self._findings, order="sorted"))
+            Path(temporary.name).replace(file)
+        except OSError as error:
+            _log.warning("patchswarm: the delta check will run again after a restart: %s", error)
+
+
+def _enclosing(parameter: str) -> Iterator[str]:
+    """Yield the modules that contain a parameter, from its own to the model, whose name is ""."""
+    while parameter:
+        parameter = parameter.rpartition(".")[0]
+        yield parameter
+
+
+def _cache_file(model: torch.nn.Module, weights: WeightMap, identity: str) -> Path:
+    """Name the file by the engine, this plugin's code, the model's structure and what the loaders do on this rank."""
+    digest = blake3(f"{identity} {torch.__version__} {_CODE}".encode())
+    for name, module in model.named_modules():
+        digest.update(f"{name} {type(module)} {type(getattr(module, 'quant_method', None))}".encode())
+    for name, tensor in model_tensors(model).items():
+        digest.update(f"{name} {tensor.dtype} {tensor.shape} {tensor.stride()}".encode())
+    digest.update(repr((weights.trace.placements, sorted(weights.repacked))).encode())
+    cache = Path(os.environ.get("XDG_CACHE_HOME") or Path("~/.cache").expanduser())
+    return cache / "patchswarm" / "delta-checks" / f"{digest.hexdigest(16)}.json"

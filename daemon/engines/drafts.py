@@ -1,0 +1,147 @@
+"""Update a rank's speculative draft models together with its target model.
+
+Each draft has a `Worker` of its own, which sees only the draft's part of a version. It runs every command before the
+target's worker does, so that the target's checks cover the parameters that they share.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager
+from pathlib import Path
+from typing import Final
+
+import msgspec
+import torch
+
+from .checkpoint import MappedCheckpoint
+from .placement.tracing import model_tensors, storage_id, trace
+from .plugin_protocol import Command, Commit, Continue, Describe, Inspect, Loaded, Reload, Reply
+from .slices import SLICE_S, Job
+from .tensor_names import model_folder
+from .worker import Worker
+
+_log = logging.getLogger(__name__)
+_FOLDER: Final = "draft"
+_LOADING: Final = (Inspect, Reload, Loaded, Continue)
+
+
+class Draft:
+    """A draft's worker, and the place of its weights in a version."""
+
+    def __init__(
+        self, worker: Worker, origin: str, target_origin: str, scope: Callable[[], AbstractContextManager[object]]
+    ) -> None:
+        """The origins are the checkpoints that the engine started with. The draft's loader runs inside `scope`."""
+        self.worker = worker
+        self.scope = scope
+        own, target = model_folder(origin).resolve(), model_folder(target_origin).resolve()
+        # A draft from elsewhere may use the target's tensor names, so it must never read the target's files.
+        self.folder = own.relative_to(target) if own.is_relative_to(target) else Path(_FOLDER)
+        self._formats: object = None
+        self._selecting: Job[frozenset[str]] | None = None
+
+    def select(self, path: str, target: torch.nn.Module, seconds: float) -> bool:
+        """Find the draft's tensors in a version, and return whether that ended within about this time."""
+        checkpoint = MappedCheckpoint(str(Path(path) / self.folder))
+        if checkpoint.formats != self._formats:
+            if self._selecting:
+                self._selecting.cancel()
+            self._formats = checkpoint.formats
+            self._selecting = Job(lambda: _own_tensors(self.worker.model, target, checkpoint))
+        if job := self._selecting:
+            if not job.advance(seconds):
+                return False
+            self._selecting = self._formats = None  # a failure is tried again
+            self.worker.only, self._formats = job.result(), checkpoint.formats
+            if not self.worker.only:
+                _log.warning("patchswarm: the draft model keeps its weights: %s has none", Path(path) / self.folder)
+        return True
+
+
+class Drafts:
+    """The drafts of one target. Those whose weights are not in the loaded version are left alone."""
+
+    def __init__(self, target: Worker, drafts: Sequence[Draft] = ()) -> None:
+        self._target = target
+        self._drafts = drafts
+        self._loaded: list[Draft] = []
+        self._deferred: dict[Draft, Command] = {}
+        """Commands that wait until a draft's tensors have been found."""
+
+    def discard(self) -> None:
+        """Note that the drafts' memory was released."""
+        for draft in self._drafts:
+            draft.worker.forget(discarded=True)
+
+    def handle(self, message: str, run_target: Callable[[], Reply]) -> Reply:
+        """Run a command on the drafts and then on the target, and return one reply. Failures are returned."""
+        if self._target.asleep or not self._drafts:
+            return run_target()
+        try:
+            command = msgspec.json.decode(message, type=Command)
+        except msgspec.DecodeError:
+            return run_target()
+        # Each runs even after a failure, because other ranks may wait in its collectives.
+        replies = [reply for draft in self._drafts if (reply := self._run(draft, command))]
+        if isinstance(command, Loaded):
+            self._loaded = [draft for draft in self._drafts if draft.worker.only]
+        return _merged(run_target(), replies)
+
+    def _run(self, draft: Draft, command: Command) -> Reply | None:
+        if isinstance(command, Continue):
+            command = self._deferred.pop(draft, command)
+        elif not isinstance(command, Describe):
+            self._deferred.pop(draft, None)
+        try:
+            with draft.scope():
+                if isinstance(command, Inspect | Reload | Loaded):
+                    seconds = SLICE_S if isinstance(command, Inspect) and command.sliced else math.inf
+                    if not draft.select(command.path, self._target.model, seconds):
+                        self._deferred[draft] = command
+                        return Reply(pending=True)
+                if not (draft.worker.only if isinstance(command, _LOADING) else draft in self._loaded):
+                    return None
+                if path := getattr(command, "path", ""):
+                    command = msgspec.structs.replace(command, path=str(Path(path) / draft.folder))
+                return draft.worker.handle(msgspec.json.encode(command).decode())
+        except Exception as error:  # the engine must survive whatever a loader raises
+            _log.exception("patchswarm: command failed")
+            if isinstance(command, Reload | Loaded | Commit):  # the target goes on without it
+                draft.worker.forget()
+            return Reply(error=f"{type(error).__name__}: {error}"[:500])
+
+
+def _own_tensors(
+    draft: torch.nn.Module, target: torch.nn.Module, checkpoint: Mapping[str, torch.Tensor]
+) -> frozenset[str]:
+    """Return the tensors that a draft loads into parameters of its own.
+
+    At start-up, engines replace a draft's embedding and head by the target's. Its loader would now write the
+    checkpoint's copies for the draft into those, and change the target's output.
+    """
+    found = trace(draft, checkpoint)
+    storages = {storage_id(tensor) for tensor in model_tensors(target).values()}
+    shared = {name for name, tensor in model_tensors(draft).items() if storage_id(tensor) in storages}
+    own = set[str]().union(*(tensors for name, tensors in found.sources.items() if name not in shared))
+    foreign = set[str]().union(*(tensors for name, tensors in found.sources.items() if name in shared))
+    return frozenset(own and (own | found.opaque) - foreign)
+
+
+def _merged(target: Reply, drafts: Sequence[Reply]) -> Reply:
+    every = [target, *drafts]
+    return msgspec.structs.replace(
+        target,
+        error=target.error or next((f"draft model: {each.error}" for each in drafts if each.error), ""),
+        manifest=target.manifest if all(each.manifest == target.manifest for each in drafts) else "",
+        pending=any(each.pending for each in every),
+        check=any(each.check for each in every),
+        checked=sum(each.checked for each in every),
+        repacked=sum(each.repacked for each in every),
+        compared=sum(each.compared for each in every),
+        elements=sum(each.elements for each in every),
+        mismatched=tuple(name for each in every for name in each.mismatched),
+        stale=(*target.stale, *(f"draft.{name}" for each in drafts for name in each.stale)),
+    )

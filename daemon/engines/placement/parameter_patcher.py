@@ -1,0 +1,282 @@
+"""Patch a live model in checkpoint coordinates, and compare it with a checkpoint.
+
+Everything that costs time per tensor happens when `Elements` are made, which the engine need not wait for. Writing or
+comparing them takes a few operations per device, however many tensors they belong to.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from functools import cache, cached_property, partial
+from typing import Any, Final
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+
+from ...client.delta import Delta
+from ..checkpoint import describe, formats_of
+from .device_memory import Memory
+from .layout import Checkpoint as Checkpoint  # noqa: PLC0414 -- part of this module's interface
+from .layout import Layout
+from .repacker import Repacker
+from .table import Kind, PlacementTable
+from .tracing import Indices, Placement, as_integers, encode, model_tensors, tensor_format
+from .verification import Verified, Verifier
+
+SAMPLE_REGIONS: Final = 128
+SAMPLE_ELEMENTS: Final = 256
+_SAMPLE_RUN: Final = 64
+SLICE_ELEMENTS: Final = 1 << 27
+_BATCH: Final = 1 << 20
+_INTEGERS: Final = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
+
+
+@dataclass(frozen=True, slots=True)
+class _Origins:
+    """Which placement each value of some `Elements` belongs to."""
+
+    placements: Sequence[Placement]
+    rows: Indices
+    ends: Indices
+    memory: Memory
+    """Keeps the parameters' storages alive."""
+
+    def tensor(self, position: int) -> str:
+        return self.placements[int(self.rows[self.ends.searchsorted(position, "right")])].tensor
+
+    def select(self, positions: Indices) -> _Origins:
+        return dataclasses.replace(self, ends=positions.searchsorted(self.ends))
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Elements:
+    """Values for some elements of the parameters on one device, as integers so that NaN payloads and -0.0 survive."""
+
+    tensor: str
+    """The first of their checkpoint tensors."""
+    target: torch.Tensor = dataclasses.field(repr=False)
+    """Valid only at `indices`."""
+    indices: torch.Tensor
+    values: torch.Tensor
+    mask: int = 0
+    """For nibbles, the half of each byte that they are in."""
+    origins: _Origins | None = dataclasses.field(default=None, repr=False)
+
+    def write(self) -> None:
+        """Write the values to the parameters."""
+        device = self.target.device
+        indices, values = self.indices.to(device), self.values.to(device)
+        if self.mask:
+            values = self.target.index_select(0, indices) & (255 - self.mask) | values
+        if device.type == "cpu" and self.origins:  # several times faster than torch, and these indices are checked
+            from . import kernels  # brings numba
+
+            kernels.scatter(self.target.data_ptr(), values.element_size(), indices.numpy(), values.data_ptr())
+        else:
+            self.target.index_copy_(0, indices, values)
+
+    def match(self) -> bool:
+        """Return whether the parameters hold the values."""
+        return self.mismatch() is None
+
+    def mismatch(self) -> str | None:
+        """Return a checkpoint tensor whose values the parameters do not hold, or None."""
+        held = self.target.index_select(0, self.indices.to(self.target.device)).cpu()
+        wrong = np.flatnonzero((held & self.mask if self.mask else held).numpy() != self.values.numpy())
+        if not wrong.size:
+            return None
+        return self.origins.tensor(int(wrong[0])) if self.origins else self.tensor
+
+    def thinned(self, count: int = SAMPLE_ELEMENTS) -> Elements:
+        """Return at most `count` of the elements, evenly spread. They check a write where there is no checkpoint."""
+        return self.select(np.arange(0, len(self.indices), max(1, -(-len(self.indices) // count))))
+
+    def select(self, positions: Indices) -> Elements:
+        """Return the elements at some ascending positions."""
+        indices, values = (torch.from_numpy(each.numpy()[positions]) for each in (self.indices, self.values))
+        origins = self.origins and self.origins.select(positions)
+        return dataclasses.replace(self, indices=indices, values=values, origins=origins)
+
+
+class _Compiled:
+    """What is derived from one classification of the tensors."""
+
+    def __init__(self, weights: WeightMap) -> None:
+        self.revision = weights.revision
+        self._parameters = weights.parameters
+        dtypes = {name: each[0] for name, each in weights.formats.items()}
+        self.table = PlacementTable(weights.direct, weights.source_formats, dtypes)
+
+    @cached_property
+    def verifier(self) -> Verifier:
+        return Verifier(self.table, self._parameters)
+
+
+@dataclass(frozen=True, slots=True)
+class _Group:
+    """Rows of the table that one operation can write."""
+
+    table: PlacementTable
+    memory: Memory
+    span: torch.Tensor = dataclasses.field(repr=False)
+    kind: Kind
+    members: Indices
+    """Their places among the rows that were grouped."""
+    starts: Indices
+    """The first unit of each one's parameter."""
+
+    def elements(self, rows: Indices, ends: Indices, targets: Indices, values: torch.Tensor) -> list[Elements]:
+        """Pair checkpoint values with their units. Nibbles make two writes, because two can share a byte."""
+        origins = _Origins(self.table.placements, rows, ends, self.memory)
+        width = max(1, self.kind.bits // 8)
+        span = self.span[: len(self.span) // width * width].view(_INTEGERS[width])
+        units = encode(values, self.kind.target, self.kind.field)
+        whole = Elements(origins.tensor(0), span, torch.from_numpy(targets), units, 0, origins)
+        if self.kind.bits != 4:
+            return [whole]
+        halves = [(whole.select(np.flatnonzero(targets & 1 == half)), 4 * half) for half in (0, 1)]
+        return [
+            dataclasses.replace(each, indices=each.indices >> 1, values=each.values << shift, mask=15 << shift)
+            for each, shift in halves
+            if len(each.indices)
+        ]
+
+
+class WeightMap(Layout):
+    """Writes and compares the direct tensors of a layout."""
+
+    def __init__(self, model: torch.nn.Module, checkpoint: Checkpoint, repacker: Repacker | None = None) -> None:
+        super().__init__(model, checkpoint, repacker)
+        self.source_formats = formats_of(checkpoint)
+        self._sampler = np.random.default_rng()
+        self._compiled: _Compiled | None = None
+
+    def compile(self) -> None:
+        """Do now what the first update or verification would have to do. It does not touch the model."""
+        from . import kernels  # brings numba
+
+        kernels.warm_up()
+        _ = self._current().verifier
+
+    def translate(self, delta: Delta, base: Checkpoint | None = None) -> list[Elements]:
+        """Return this rank's writes for the direct tensors of a delta, or with `base`, what they overwrite.
+
+        Raises ValueError if the delta has other dtypes or shapes than the traced checkpoint.
+        """
+        table = self._current().table
+        rows, entries = table.changed_rows(delta)
+        names = self.direct.keys() & delta.formats.keys()
+        for (dtype, shape), traced in {(delta.formats[name], table.sources[name]) for name in names}:
+            if describe(dtype, shape)[0] != traced:
+                raise ValueError(f"the delta has a tensor of {dtype} {list(shape)} where the model has {traced}")
+        body = delta.body if base is None else _with_old_values(delta, base, names)
+        writes = []
+        for group in self._groups(table, rows):
+            width = group.kind.source.itemsize
+            values = body[: body.size // width * width].view(f"u{width}")
+            for each in table.locate(delta, rows[group.members], entries[group.members], group.starts):
+                taken = torch.from_numpy(values.take(each.values).view(np.uint8)).view(group.kind.source)
+                writes += group.elements(each.rows, each.ends, each.targets, taken)
+        return writes
+
+    def sample(self, checkpoint: Checkpoint) -> list[Elements]:
+        """Draw a new random sample of what the model must hold. Its size does not depend on the model's."""
+        table = self._current().table
+        rows = self._sampler.choice(len(table.placements), min(SAMPLE_REGIONS, len(table.placements)), replace=False)
+        sizes = np.array([table.placements[row].size for row in rows], np.int64).reshape(-1, 1, 1)
+        # Runs, because each page of the checkpoint that the sample touches has to be mapped.
+        firsts = self._sampler.integers(sizes, size=(rows.size, SAMPLE_ELEMENTS // _SAMPLE_RUN, 1))
+        firsts = np.where(sizes <= SAMPLE_ELEMENTS, np.arange(0, SAMPLE_ELEMENTS, _SAMPLE_RUN)[:, None], firsts)
+        ordinals = (firsts + np.arange(_SAMPLE_RUN)) % sizes
+        return self._expect(table, checkpoint, rows, ordinals.reshape(rows.size, SAMPLE_ELEMENTS))
+
+    def verify(self, checkpoint: Checkpoint, cursor: int = 0, max_elements: int = SLICE_ELEMENTS) -> Verified:
+        """Compare the next slice of the direct tensors with a checkpoint. A pass starts and ends at cursor 0.
+
+        A cursor stays valid as long as the same tensors are direct.
+        """
+        return self._current().verifier.verify(checkpoint, cursor, max_elements)
+
+    def everything(self, checkpoint: Checkpoint) -> Iterator[Elements]:
+        """Yield all that the model must hold of the direct tensors, in batches. `verify` compares much faster."""
+        table = self._current().table
+        for row, each in enumerate(table.placements):
+            for first in range(0, each.size, _BATCH):
+                ordinals = np.arange(first, min(first + _BATCH, each.size))
+                yield from self._expect(table, checkpoint, np.array([row]), ordinals[None])
+
+    def parameters(self, names: list[str]) -> list[torch.Tensor]:
+        """Return many parameters as `parameter` does, with one look-up for each module."""
+        modules: dict[str, Any] = {"": self._model}
+
+        def module(path: str) -> Any:
+            if path not in modules:
+                parent, _, name = path.rpartition(".")
+                modules[path] = getattr(module(parent), "_modules", {}).get(name)
+            return modules[path]
+
+        found, listed = [], cache(partial(model_tensors, self._model))
+        for name in names:
+            path, _, attribute = name.rpartition(".")
+            tensor = getattr(module(path), "_parameters", {}).get(attribute)
+            if tensor is None:  # a buffer, a plain attribute, or a name that the model makes up
+                tensor = getattr(module(path), attribute, None)
+                tensor = listed().get(name) if tensor is None else tensor
+            if tensor is None or tensor_format(tensor) != self.formats[name]:
+                raise ValueError(f"the engine changed the layout of {name}")
+            found.append(tensor)
+        return found
+
+    def _current(self) -> _Compiled:
+        compiled = self._compiled
+        if compiled is None or compiled.revision != self.revision:
+            compiled = self._compiled = _Compiled(self)
+        return compiled
+
+    def _groups(self, table: PlacementTable, rows: Indices) -> Iterator[_Group]:
+        """Look up where the rows' parameters are now, and group the rows by device and kind."""
+        numbers, owners = np.unique(table.parameter[rows], return_inverse=True)
+        memory = Memory(self.parameters([table.parameters[number] for number in numbers.tolist()]))
+        keys = memory.span_of[owners] * len(table.kinds) + table.kind[rows]
+        for key in np.unique(keys).tolist():
+            members, kind = np.flatnonzero(keys == key), table.kinds[key % len(table.kinds)]
+            starts, misaligned = np.divmod(8 * memory.offsets[owners[members]], kind.bits)
+            if misaligned.any():
+                name = table.placements[rows[members[misaligned.argmax()]]].parameter
+                raise ValueError(f"the memory of {name} is not aligned to its elements")
+            yield _Group(table, memory, memory.spans[key // len(table.kinds)], kind, members, starts)
+
+    def _expect(
+        self, table: PlacementTable, checkpoint: Checkpoint, rows: Indices, ordinals: Indices
+    ) -> list[Elements]:
+        """Return what the model must hold for one line of ordinals per row."""
+        from . import kernels  # brings numba
+
+        addresses, _tensors = table.addresses(checkpoint, rows)
+        expected = []
+        for group in self._groups(table, rows):
+            members, width = group.members, group.kind.source.itemsize
+            sources, targets = table.elements(rows[members], ordinals[members])
+            values = np.empty(sources.size, np.int64)
+            kernels.gather((addresses[members, None] + sources * width).ravel(), width, values)
+            taken = torch.from_numpy(values.astype(f"u{width}").view(np.uint8)).view(group.kind.source)
+            ends = ordinals.shape[1] * np.arange(1, members.size + 1)
+            expected += group.elements(rows[members], ends, (targets + group.starts[:, None]).ravel(), taken)
+        return expected
+
+
+def _with_old_values(delta: Delta, base: Checkpoint, names: set[str]) -> NDArray[np.uint8]:
+    """Return an array like the delta's body, which has the values of `base` in place of these tensors' new ones."""
+    body = np.empty(delta.body.size, np.uint8)
+    for name in names:
+        changed = delta[name]
+        old = _take(base[name], changed.indices.astype(np.int64)).numpy().view(np.uint8)
+        body[changed.values_at : changed.values_at + old.size] = old
+    return body
+
+
+def _take(tensor: torch.Tensor, indices: Indices) -> torch.Tensor:
+    return as_integers(tensor.reshape(-1)).index_select(0, torch.from_numpy(indices))

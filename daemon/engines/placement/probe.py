@@ -1,0 +1,399 @@
+"""Learn where an engine's post-processing moves a module's elements, by sending position-coded data through it.
+
+A scratch copy of the module is filled with a constant. The elements on the lines through each parameter's first
+element then get the digits of their position, one digit per pass, and the changes in the result show where they went.
+Random values at random positions confirm the mapping: they must arrive as predicted, and nothing else may change.
+
+The values are powers of two, and FP8 blocks keep a large element, so that requantization leaves them as they are.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import logging
+from collections.abc import Collection, Iterator, Mapping
+from dataclasses import dataclass
+from math import prod
+from typing import Any, Final, NamedTuple
+
+import numpy as np
+import torch
+
+from ..slices import breathe
+from .module_state import held_tensors
+from .rearrangement import IrregularError, Rearrangement
+from .repacker import Repacker, like, process_copy
+from .tensor_search import Key
+from .tracing import Axis, Field, Indices, Placement, as_integers, encode, extent, storage_id, tensor_format
+
+_log = logging.getLogger(__name__)
+_BASE: Final = 14
+"""The number of digits. A nibble has two more values: the constant, and zero for padding."""
+_HELPER_DEPTH: Final = 5
+_LIVE_DEPTH: Final = 3
+_NIBBLE: Final = 7
+_PACKED: Final = (torch.uint8, torch.int8, torch.int32)
+_CONFIRMED: Final = 1 << 14
+_CHUNK_WORDS: Final = 1 << 22
+_MAX_CHANGED_WORDS: Final = 1 << 22
+_EXPONENT: Final = Field(torch.float32, 23, 8)
+
+
+@dataclass(frozen=True)
+class Repacking:
+    """What the post-processing does with one kind of module."""
+
+    moves: dict[str, list[Rearrangement]] = dataclasses.field(default_factory=dict)
+    """The parameters whose elements are only moved. The engine computes with the others."""
+    rounded: frozenset[str] = frozenset()
+    """Scales that are only moved while they are powers of two. Others make the engine requantize the module."""
+
+
+class _Values(NamedTuple):
+    """The elements of a parameter that differ from the constant."""
+
+    indices: Indices
+    """Empty if all elements take the one value."""
+    values: torch.Tensor
+
+
+class _Change(NamedTuple):
+    """The 32-bit words in which a tensor differs from an earlier result."""
+
+    positions: Indices
+    old: Indices
+    new: Indices
+
+    def units(self, bits: int) -> tuple[Indices, Indices]:
+        """Return the positions and new values of the units that changed."""
+        old, new = _split(self.old, 32, bits), _split(self.new, 32, bits)
+        rows, columns = np.nonzero(old != new)
+        return self.positions[rows] * (32 // bits) + columns, new[rows, columns]
+
+
+_Snapshot = dict[Key, list[torch.Tensor]]
+
+
+def storages(model: torch.nn.Module) -> set[int]:
+    """Return the storages that a model holds, which probing must leave alone."""
+    return set(map(storage_id, held_tensors(model, _LIVE_DEPTH).values()))
+
+
+def learn(repacker: Repacker, module: torch.nn.Module, live: Collection[int]) -> Repacking | None:
+    """Probe a module, or return None if the engine cannot process a copy of it. `live` are the model's storages."""
+    try:
+        return _Probe(repacker, module, live).run()
+    except Exception as error:  # whatever the engine raises, out of memory included, the module can still be reloaded
+        _log.info("patchswarm: cannot probe %s: %s: %s", type(module).__name__, type(error).__name__, error)
+        return None
+
+
+class _Probe:
+    def __init__(self, repacker: Repacker, module: torch.nn.Module, live: Collection[int]) -> None:
+        self._repacker, self._module, self._live = repacker, module, live
+        self._loaded = repacker.as_loaded(module)
+        self._held = {key.attribute: tensor for key, tensor in held_tensors(module).items() if not key.module}
+        self._device = max(self._held.values(), key=torch.numel).device
+        self._random = np.random.default_rng(0)
+        self._ignored: set[Key] = set()
+        self._targets: set[Key] = set()
+        """The results that the real module holds in the same format, so that they can be patched."""
+
+    def run(self) -> Repacking:
+        constant = self._snapshot({})
+        self._ignored = self._changes({}, constant).keys() - self._targets  # uninitialized workspaces
+        moves: dict[str, list[Rearrangement]] = {}
+        rounded = set()
+        for name, parameter in self._loaded.items():
+            if not (parameter.numel() and parameter.is_contiguous() and _is_probed(parameter.dtype)):
+                continue
+            try:
+                found = {name: self._follow(name, constant)}
+            except IrregularError:
+                continue
+            if self._confirm(found, (), {}, constant):
+                moves |= found
+            elif _is_wide(parameter.dtype) and self._confirm(found, {name}, {}, constant):
+                moves |= found
+                rounded.add(name)
+        while moves and (dependent := self._dependent(moves, rounded, constant)):
+            moves = {name: each for name, each in moves.items() if name not in dependent}
+        return Repacking(moves, frozenset(rounded & moves.keys()))
+
+    def _dependent(self, moves: dict[str, list[Rearrangement]], rounded: set[str], constant: _Snapshot) -> list[str]:
+        """Return parameters that are only moved while the others are constant, as scales that get multiplied are."""
+        others = {
+            name: self._draw(name, rounded=False)
+            for name, parameter in self._loaded.items()
+            if name not in moves and parameter.numel() and parameter.dtype.is_floating_point
+        }
+        try:
+            before = self._snapshot(others) if others else constant
+        except IrregularError:  # the engine insists on equal scales
+            others = {name: _uniform(self._loaded[name], 0.75) for name in others}
+            before = self._snapshot(others)
+        if self._confirm(moves, rounded, others, before):
+            return []
+        failing = [name for name in moves if not self._confirm({name: moves[name]}, rounded, others, before)]
+        return failing or [min(moves, key=lambda name: self._loaded[name].numel())]
+
+    def _follow(self, name: str, constant: _Snapshot) -> list[Rearrangement]:
+        """Find where a parameter's elements go. Raises IrregularError if they are not simply moved."""
+        markers = _Markers(self._loaded[name])
+        passes = [self._changes({name: markers.values(place)}, constant) for place in range(markers.places)]
+        if not passes[0] or not passes[0].keys() <= self._targets or any(p.keys() != passes[0].keys() for p in passes):
+            raise IrregularError
+        return [
+            move
+            for key in passes[0]
+            for move in markers.decode(key.attribute, self._held[key.attribute].dtype, [each[key] for each in passes])
+        ]
+
+    def _confirm(
+        self,
+        moves: Mapping[str, list[Rearrangement]],
+        rounded: Collection[str],
+        others: dict[str, _Values],
+        before: _Snapshot,
+    ) -> bool:
+        """Return whether random values change exactly the nibbles that the moves predict."""
+        inputs = {
+            name: self._draw(name, rounded=name in rounded, repeats=sum(move.first.size for move in moves[name]))
+            for name in moves
+        }
+        expected: dict[Key, list[Indices]] = {}
+        try:
+            for name, (indices, values) in inputs.items():
+                for placement in (each for move in moves[name] for each in move.after(_whole(self._loaded[name]))):
+                    nibbles = _predict(placement, self._held[placement.parameter].dtype, indices, values)
+                    expected.setdefault(Key("", placement.parameter), []).append(nibbles)
+            changes = self._changes(inputs | others, before)
+        except IrregularError:
+            return False
+        found = {key: _numbered(*change.units(4)) for key, change in changes.items()}
+        return found.keys() <= expected.keys() and all(
+            np.array_equal(found.get(key, []), np.sort(np.concatenate(parts))) for key, parts in expected.items()
+        )
+
+    def _draw(self, name: str, *, rounded: bool, repeats: int = 1) -> _Values:
+        """Return random values for random elements. Scales are positive."""
+        parameter, signed = self._loaded[name], "scale" not in name
+        dtype, size = parameter.dtype, parameter.numel()
+        count = min(size, _CONFIRMED, 8 * _CONFIRMED // repeats)
+        indices = np.unique(np.append(self._random.integers(size, size=count), size - 1))
+        if not _is_wide(dtype):
+            noise = self._random.integers(256 if signed else 127, size=indices.size * dtype.itemsize, dtype=np.uint8)
+            values = torch.from_numpy(noise).view(dtype)
+            if dtype.is_floating_point:
+                as_integers(values)[values.float().isnan()] = 1
+            return _Values(indices, values)
+        exponents = self._random.uniform(-12, 3, indices.size)
+        signs = self._random.choice([-1, 1], indices.size) if signed else 1
+        return _Values(indices, torch.from_numpy(signs * 2 ** (exponents.round() if rounded else exponents)).to(dtype))
+
+    def _snapshot(self, inputs: Mapping[str, _Values]) -> _Snapshot:
+        """Return a pass's results in host memory. A constant chunk takes one word."""
+        return {
+            key: [(part[:1] if (part == part[0]).all() else part).to("cpu", copy=True) for part in _chunks(tensor)]
+            for key, tensor in self._pass(inputs)
+        }
+
+    def _changes(self, inputs: Mapping[str, _Values], before: _Snapshot) -> dict[Key, _Change]:
+        changes = {}
+        for key, tensor in self._pass(inputs):
+            chunks, parts, count = _chunks(tensor), [], 0
+            if len(chunks) != len(before.get(key, ())):
+                raise IrregularError
+            for index, (new, saved) in enumerate(zip(chunks, before[key], strict=True)):
+                if self._device.type == "cpu":  # a GPU is fast, and needs the scratch memory back to generate
+                    breathe()
+                old = saved.to(new.device).expand_as(new)
+                at = (old != new).nonzero().flatten()
+                if (count := count + at.numel()) > _MAX_CHANGED_WORDS:
+                    raise IrregularError
+                parts.append(torch.stack([at + index * _CHUNK_WORDS, old[at].long(), new[at].long()]).cpu())
+            if count:
+                changes[key] = _Change(*torch.cat(parts, 1).numpy())
+        return changes
+
+    def _pass(self, inputs: Mapping[str, _Values]) -> Iterator[tuple[Key, torch.Tensor]]:
+        """Post-process a scratch module, and yield the tensors that it holds, without aliases."""
+        breathe()  # no scratch memory is held here
+        loaded = self._parameters(inputs)
+        try:
+            scratch = process_copy(self._repacker, self._module, loaded, self._live)
+        except (AssertionError, ValueError) as error:  # engines check some scales, and so compute with them
+            raise IrregularError(error) from error
+        try:
+            held = {key: each for key, each in held_tensors(scratch).items() if not key.module}
+            self._targets = {
+                key
+                for key, tensor in held.items()
+                if key.attribute in self._held and tensor_format(tensor) == tensor_format(self._held[key.attribute])
+            }
+            spans: list[range] = []
+            parameters = {Key("", name) for name, _ in scratch.named_parameters(recurse=False)}
+            results = held_tensors(scratch, _HELPER_DEPTH)
+            for key in sorted(results, key=lambda key: (key not in self._targets, key not in parameters)):
+                tensor = results.pop(key)
+                span = range(tensor.data_ptr(), tensor.data_ptr() + extent(tensor) * tensor.element_size())
+                alias = any(span[0] in each and span[-1] in each for each in spans)
+                if not (alias or key in self._ignored or storage_id(tensor) in self._live):
+                    spans.append(span)
+                    yield key, tensor
+            yield Key("", "numbers"), torch.tensor([0, *_numbers(scratch)], dtype=torch.float64, device="cpu")
+        finally:  # the copy has reference cycles, and its memory must not wait for the garbage collector
+            for parameter in loaded.values():
+                parameter.data = parameter.data.new_empty(0)
+            vars(scratch).clear()
+
+    def _parameters(self, inputs: Mapping[str, _Values]) -> dict[str, torch.Tensor]:
+        parameters = {}
+        for name, meta in self._loaded.items():
+            data = torch.empty_strided(meta.shape, meta.stride(), dtype=meta.dtype, device=self._device)
+            flat = as_integers(data.as_strided((extent(data),), (1,)))
+            flat.fill_(as_integers(_constant(meta.dtype)).item())
+            if name in inputs:
+                indices, values = inputs[name]
+                places = torch.from_numpy(indices).to(self._device) if indices.size else slice(None)
+                flat[places] = as_integers(values).to(self._device)
+            elif not _is_probed(meta.dtype) and name in self._held and self._held[name].shape == meta.shape:
+                data.copy_(self._held[name])  # shapes and indices must stay valid
+            parameters[name] = like(meta, data)
+        return parameters
+
+
+class _Markers:
+    """Numbers for each nibble of a parameter's first element, and for the other elements on the lines through it.
+
+    Floating-point elements count as one nibble. In integers, the lines use the lowest nibble.
+    """
+
+    def __init__(self, parameter: torch.Tensor) -> None:
+        self._dtype = dtype = parameter.dtype
+        self._shape = list(parameter.shape) or [1]
+        self._lanes = 1 if dtype.is_floating_point else 2 * dtype.itemsize
+        lines = [np.arange(1, size) * prod(self._shape[at + 1 :]) for at, size in enumerate(self._shape)]
+        self._indices = np.concatenate([np.zeros(1, np.int64), *lines])
+        self._count = self._lanes + self._indices.size - 1
+        self.places = next(places for places in range(1, 64) if _BASE**places >= self._count)
+        if dtype.is_floating_point:
+            self._digits = (_constant(dtype).float() / 2 ** torch.arange(1, _BASE + 1, device="cpu")).to(dtype)
+        else:
+            self._digits = torch.tensor([each for each in range(1, 16) if each != _NIBBLE], device="cpu").to(dtype)
+
+    def values(self, place: int) -> _Values:
+        """Return one digit of each number."""
+        digits = as_integers(self._digits)[np.arange(self._count) // _BASE**place % _BASE]
+        if self._lanes > 1:
+            first = sum(int(digit) << 4 * lane for lane, digit in enumerate(digits[: self._lanes]))
+            rest = digits[self._lanes :].long() + int(_constant(self._dtype)) - _NIBBLE
+            digits = torch.cat([rest.new_tensor([first]), rest]).to(self._dtype)
+        return _Values(self._indices, digits.view(self._dtype))
+
+    def decode(self, attribute: str, dtype: torch.dtype, passes: list[_Change]) -> list[Rearrangement]:
+        """Read the numbers back from the changes of one tensor, which has this dtype."""
+        for field in self._fields(dtype):
+            codes = _codes(self._digits, field)
+            order = codes.argsort()
+            units = [change.units(field.bits) for change in passes]
+            targets = units[0][0]
+            if all(np.array_equal(at, targets) and np.isin(values, codes).all() for at, values in units):
+                digits = [order[codes[order].searchsorted(values)] for _, values in units]
+                numbers = np.sum([digit * _BASE**place for place, digit in enumerate(digits)], 0)
+                return self._moves(attribute, dtype, field, targets, numbers)
+        raise IrregularError
+
+    def _fields(self, target: torch.dtype) -> list[Field]:
+        if self._lanes > 1:
+            return [Field(self._dtype, 0, 4)]
+        kept = [target, self._dtype] if _is_wide(target) else [self._dtype]
+        return [*(Field(dtype, 0, 8 * dtype.itemsize) for dtype in kept), _EXPONENT]
+
+    def _moves(
+        self, attribute: str, dtype: torch.dtype, field: Field, targets: Indices, numbers: Indices
+    ) -> list[Rearrangement]:
+        counts = np.bincount(numbers, minlength=self._count)
+        lanes = self._lanes
+        if counts.size > self._count or not counts[:lanes].all():  # other elements may be padding, which is cleared
+            raise IrregularError
+        lowest = np.full(self._count, targets[numbers == 0][0])
+        present, at = np.unique(numbers, return_index=True)
+        lowest[present] = targets[at]
+        ends = np.cumsum([lanes, *(size - 1 for size in self._shape)])
+        lines = [np.append(0, np.arange(end - size + 1, end)) for end, size in zip(ends[1:], self._shape, strict=True)]
+        offsets, repeats = [lowest[line] - lowest[0] for line in lines], tuple(counts[line] for line in lines)
+        firsts = [targets[numbers == lane] for lane in range(lanes)]
+        together = all(np.array_equal(first, firsts[0] + lane) for lane, first in enumerate(firsts))
+        if together and not any((table % lanes).any() for table in (firsts[0], *offsets)):
+            field = field._replace(bits=field.bits * lanes)
+            firsts, offsets = [firsts[0] // lanes], [table // lanes for table in offsets]
+        if field == Field(dtype, 0, 8 * dtype.itemsize):
+            return [Rearrangement(attribute, None, firsts[0], tuple(offsets), repeats)]
+        return [
+            Rearrangement(attribute, field._replace(shift=field.shift + 4 * lane), first, tuple(offsets), repeats)
+            for lane, first in enumerate(firsts)
+        ]
+
+
+def _uniform(parameter: torch.Tensor, value: float) -> _Values:
+    return _Values(np.empty(0, np.int64), torch.tensor([value], device="cpu").to(parameter.dtype))
+
+
+def _numbers(module: torch.nn.Module) -> list[float]:
+    """Return the Python numbers around a module. Engines keep some scales that way."""
+    owners = [module, getattr(module, "quant_method", module), *module.parameters(recurse=False)]
+    return [value for owner in owners for value in vars(owner).values() if isinstance(value, int | float)]
+
+
+def _predict(placement: Placement, dtype: torch.dtype, indices: Indices, values: torch.Tensor) -> Indices:
+    """Return the nibbles that values change in a tensor of this dtype, with their new contents."""
+    field = placement.field or Field(dtype, 0, 8 * dtype.itemsize)
+    chosen, targets = placement.locate(indices)
+    new = _split(_codes(values, field)[chosen], field.bits, 4)
+    rows, columns = np.nonzero(new != _split(_codes(_constant(values.dtype), field), field.bits, 4))
+    return _numbered(targets[rows] * (field.bits // 4) + columns, new[rows, columns])
+
+
+def _numbered(positions: Indices, nibbles: Indices) -> Indices:
+    return positions << 4 | nibbles
+
+
+def _codes(values: torch.Tensor, field: Field) -> Indices:
+    codes: Indices = encode(values, field.dtype, field).long().numpy() & (1 << field.bits) - 1
+    return codes
+
+
+def _split(values: Indices, width: int, bits: int) -> Any:
+    """Return a row of `bits`-wide parts for each value, lowest first."""
+    return values[:, None] >> np.arange(0, width, bits) & (1 << bits) - 1
+
+
+def _chunks(tensor: torch.Tensor) -> tuple[torch.Tensor, ...]:
+    data = tensor.data.as_strided((extent(tensor),), (1,)).view(torch.uint8)
+    if data.numel() % 4 or data.storage_offset() % 4:
+        data = torch.cat([data, data.new_zeros(-data.numel() % 4)])
+    return torch.split(data.view(torch.int32), _CHUNK_WORDS)
+
+
+def _whole(parameter: torch.Tensor) -> Placement:
+    axes = (Axis(stride, size, stride) for size, stride in zip(parameter.shape, parameter.stride(), strict=True))
+    return Placement("", "", 0, 0, tuple(axis for axis in axes if axis.size > 1))
+
+
+def _constant(dtype: torch.dtype) -> torch.Tensor:
+    """Return the value that fills a parameter. In FP8 it is so large that a block needs all of its scale."""
+    value: float = 0
+    if dtype in _PACKED:
+        value = int(f"{_NIBBLE}" * 2 * dtype.itemsize, 16)
+    elif dtype.is_floating_point:
+        value = 1 if dtype.itemsize > 1 else 256 if torch.finfo(dtype).max >= 256 else 128
+    return torch.tensor([value], device="cpu").to(dtype)
+
+
+def _is_wide(dtype: torch.dtype) -> bool:
+    return dtype.is_floating_point and dtype.itemsize in {2, 4}
+
+
+def _is_probed(dtype: torch.dtype) -> bool:
+    return dtype in _PACKED or (dtype.is_floating_point and dtype.itemsize <= 4)

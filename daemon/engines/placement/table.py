@@ -1,0 +1,190 @@
+"""Hold a rank's placements as arrays, and map a whole delta through them in compiled code."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Final, NamedTuple
+
+import numpy as np
+import torch
+
+from ...client.delta import Delta
+from ..checkpoint import Format, MappedCheckpoint, formats_of
+from .tracing import Axis, Field, Indices, Placement
+
+_BATCH: Final = 1 << 22
+"""Changes per write. A write needs about 10 bytes of device memory for each."""
+
+
+class Kind(NamedTuple):
+    """How checkpoint values become the units that a parameter holds."""
+
+    source: torch.dtype
+    target: torch.dtype
+    field: Field | None
+
+    @property
+    def bits(self) -> int:
+        """The width of a unit."""
+        return self.field.bits if self.field else 8 * self.target.itemsize
+
+
+class Shape(NamedTuple):
+    """What placements have in common apart from their offsets. A model has few different ones."""
+
+    axes: tuple[Axis, ...]
+    copies: tuple[Axis, ...]
+    kind: int
+
+
+class Located(NamedTuple):
+    """Some changes of a delta, and where they go."""
+
+    values: Indices
+    """Their places in the delta's body, seen as an array of their width."""
+    targets: Indices
+    rows: Indices
+    ends: Indices
+    """For each of `rows`, the number of changes up to its last."""
+
+
+class PlacementTable:
+    """One row for each placement of the direct tensors."""
+
+    def __init__(
+        self,
+        direct: Mapping[str, Sequence[Placement]],
+        sources: Mapping[str, Format],
+        dtypes: Mapping[str, torch.dtype],
+    ) -> None:
+        self.placements = [each for group in direct.values() for each in group]
+        self.sources = sources
+        parameters: dict[str, int] = {}
+        kinds: dict[Kind, int] = {}
+        shapes: dict[tuple[object, ...], int] = {}
+        self.shapes: list[Shape] = []
+        columns = []
+        for each in self.placements:
+            key = each.axes, each.copies, sources[each.tensor][0], dtypes[each.parameter], each.field
+            if (shape := shapes.setdefault(key, len(shapes))) == len(self.shapes):
+                self.shapes.append(Shape(merged(each.axes), each.copies, kinds.setdefault(Kind(*key[2:]), len(kinds))))
+            columns += [parameters.setdefault(each.parameter, len(parameters)), shape]
+            columns += [each.source_offset, each.target_offset]
+        self.parameters, self.kinds = list(parameters), list(kinds)
+        self.parameter, self.shape, self.source_offset, self.target_offset = (
+            np.array(columns, np.int64).reshape(-1, 4).T
+        )
+        self.kind = np.array([shape.kind for shape in self.shapes], np.int64)[self.shape]
+        self._tensors = {name: number for number, name in enumerate(direct)}
+        self._tensor = np.repeat(np.arange(len(direct)), [len(group) for group in direct.values()])
+        self._geometry = _geometry(self.shapes)
+        self._places: tuple[object, Indices] = None, np.empty((0, 2), np.int64)
+
+    def addresses(self, checkpoint: Mapping[str, torch.Tensor], rows: Indices) -> tuple[Indices, object]:
+        """Return the address of each row's checkpoint tensor, and what keeps these valid.
+
+        Raises ValueError if a tensor is missing or has another dtype or shape.
+        """
+        if isinstance(checkpoint, MappedCheckpoint):
+            known, places = self._places
+            if known is not checkpoint.places:
+                self._check(checkpoint.formats, self._tensors)
+                pairs = itertools.chain.from_iterable(map(checkpoint.places.__getitem__, self._tensors))
+                places = np.fromiter(pairs, np.int64).reshape(-1, 2)
+                self._places = checkpoint.places, places
+            files, starts = places[self._tensor[rows]].T
+            return checkpoint.addresses[files] + starts, checkpoint
+        names = [self.placements[row].tensor for row in rows.tolist()]
+        tensors = {name: checkpoint[name].cpu().contiguous() for name in names if name in checkpoint}
+        self._check(formats_of(tensors), names)
+        return np.array([tensors[name].data_ptr() for name in names], np.int64), tensors
+
+    def _check(self, formats: Mapping[str, Format], names: Iterable[str]) -> None:
+        for name in names:
+            if formats.get(name) != self.sources[name]:
+                raise ValueError(f"the checkpoint has no tensor {name!r} of the dtype and shape that the model holds")
+
+    def elements(self, rows: Indices, ordinals: Indices) -> tuple[Indices, Indices]:
+        """Do `Placement.elements` for many rows, with one line of ordinals each."""
+        sources, targets = np.empty_like(ordinals), np.empty_like(ordinals)
+        for number in np.unique(self.shape[rows]).tolist():
+            alike, shape = self.shape[rows] == number, self.shapes[number]
+            sources[alike], targets[alike] = Placement("", "", 0, 0, shape.axes + shape.copies).elements(
+                ordinals[alike]
+            )
+        return sources + self.source_offset[rows, None], targets + self.target_offset[rows, None]
+
+    def changed_rows(self, delta: Delta) -> tuple[Indices, Indices]:
+        """Return the rows whose tensors are in a delta, and the number of each row's tensor in the delta."""
+        numbers = np.array([self._tensors.get(name, -1) for name in delta], np.int64)
+        entries = np.full(len(self._tensors) + 1, -1)
+        entries[numbers] = np.arange(numbers.size)
+        rows = np.flatnonzero(entries[self._tensor] >= 0)
+        return rows, entries[self._tensor[rows]]
+
+    def locate(self, delta: Delta, rows: Indices, entries: Indices, starts: Indices) -> Iterator[Located]:
+        """Map the changes of these rows, in batches. `starts` is the first unit of each row's parameter."""
+        from . import kernels  # brings numba
+
+        columns = delta.columns
+        work = np.stack(
+            [
+                delta.body.ctypes.data + columns.indices_at[entries],
+                columns.index_widths[entries],
+                columns.counts[entries],
+                columns.values_at[entries] // columns.value_widths[entries],
+                self.source_offset[rows],
+                starts + self.target_offset[rows],
+                self.shape[rows],
+            ],
+            axis=1,
+        )
+        shapes = self._geometry[0]
+        copies = (shapes[:, 3] - shapes[:, 2])[self.shape[rows]]
+        room = max(min(_BATCH, int(work[:, 2] @ copies)), kernels.BLOCK * int(copies.max()))
+        cursor, ends = np.zeros(2, np.int64), np.empty(rows.size, np.int64)
+        values = np.empty(room, np.int64)
+        while (first := int(cursor[0])) < rows.size:
+            targets = np.empty(room, np.int64)
+            if size := kernels.locate(work, *self._geometry, cursor, values, targets, ends):
+                done = slice(first, int(cursor[0]) + 1)
+                yield Located(values[:size], targets[:size], rows[done], ends[done].copy())
+
+
+def merged(axes: Sequence[Axis]) -> tuple[Axis, ...]:
+    """Join the neighbouring axes that are one run in both the source and the target."""
+    result: list[Axis] = []
+    for axis in axes:
+        if result and (result[-1].source_stride, result[-1].target_stride) == _extents(axis):
+            result[-1] = axis._replace(size=axis.size * result[-1].size)
+        elif axis.size > 1:
+            result.append(axis)
+    return tuple(result)
+
+
+def _extents(axis: Axis) -> tuple[int, int]:
+    return axis.source_stride * axis.size, axis.target_stride * axis.size
+
+
+def offsets(axes: Sequence[Axis]) -> tuple[Indices, Indices]:
+    """Return the source and target offsets of all positions along some axes."""
+    sources = targets = np.zeros(1, np.int64)
+    for axis in axes:
+        sources = np.add.outer(sources, np.arange(axis.size) * axis.source_stride).ravel()
+        targets = np.add.outer(targets, np.arange(axis.size) * axis.target_stride).ravel()
+    return sources, targets
+
+
+def _geometry(shapes: Sequence[Shape]) -> tuple[Indices, Indices, Indices]:
+    """Return each shape's range of axes, range of copies and source extent, and then the axes and copies."""
+    rows: list[tuple[int, ...]] = []
+    axes: list[Axis] = []
+    copies: list[int] = []
+    for shape in shapes:
+        first_axis, first_copy = len(axes), len(copies)
+        axes += shape.axes
+        copies += offsets(shape.copies)[1].tolist()
+        extent = 1 + sum((axis.size - 1) * axis.source_stride for axis in shape.axes)
+        rows.append((first_axis, len(axes), first_copy, len(copies), extent))
+    return np.array(rows, np.int64).reshape(-1, 5), np.array(axes, np.int64).reshape(-1, 3), np.array(copies, np.int64)

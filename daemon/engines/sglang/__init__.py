@@ -1,0 +1,1 @@
+"""Code that runs in SGLang's schedulers. `sglang_plugin` registers it."""

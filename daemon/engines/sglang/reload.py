@@ -1,0 +1,124 @@
+"""Run SGLang 1.0's post-processing for probing, and correct its reload of repacked modules."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Collection, Iterator
+from typing import Any, Final
+
+import torch
+
+from ..placement.module_state import fixed_addresses
+from ..placement.repacker import Repacker, like
+from ..placement.tracing import tensor_format
+
+_RECORD: Final = "_patchswarm_as_loaded"
+
+
+def record_parameters(model: torch.nn.Module) -> None:
+    """Remember the parameters of a model that has just been built. SGLang keeps no such record."""
+    for module in model.modules():
+        if getattr(module, "quant_method", None) is not None:
+            own = module.named_parameters(recurse=False)
+            with contextlib.suppress(RuntimeError, TypeError, ValueError):  # a subclass without plain data is reloaded
+                vars(module)[_RECORD] = {name: like(each, each.data.to("meta")) for name, each in own}
+
+
+class SglangRepacker(Repacker):
+    """Runs SGLang's post-processing for a model of this dtype."""
+
+    flags = "--moe-runner-backend triton (for FP4, flashinfer_trtllm) and --fp8-gemm-backend triton"
+    rounding_flags = "--moe-runner-backend triton and --fp8-gemm-backend triton"
+
+    def __init__(self, dtype: torch.dtype) -> None:
+        super().__init__()
+        self._dtype = dtype
+
+    def as_loaded(self, module: torch.nn.Module) -> dict[str, torch.Tensor]:
+        """Return what `record_parameters` saw."""
+        return {name: like(each, each.data) for name, each in vars(module).get(_RECORD, {}).items()}
+
+    def process(self, module: torch.nn.Module) -> None:
+        """Call the quantization method."""
+        from sglang.srt.model_loader.utils import set_default_torch_dtype
+
+        method: Any = module.quant_method
+        with set_default_torch_dtype(self._dtype):
+            method.process_weights_after_loading(module)
+
+    def reloading(
+        self, idle: Collection[torch.nn.Module], known: Collection[torch.nn.Module]
+    ) -> contextlib.AbstractContextManager[None]:
+        """Correct SGLang's reload, if any module needs it."""
+        return _corrected_reload(idle, known) if idle or known else contextlib.nullcontext()
+
+
+@contextlib.contextmanager
+def _corrected_reload(idle: Collection[torch.nn.Module], known: Collection[torch.nn.Module]) -> Iterator[None]:
+    """Apply two corrections to the reload inside the block.
+
+    SGLang post-processes every module after a partial reload, which interleaves rows a second time. The `idle` modules,
+    which get no tensors, are left out. And it cannot load into scales that it has packed for DeepGEMM, so the `known`
+    modules, whose post-processing has been probed, get their first formats back until they are processed again.
+    """
+    from sglang.srt.model_loader import loader
+
+    default, every = loader.DefaultModelLoader, loader._modules_with_quant_method  # noqa: SLF001 -- no public way
+    restore, postprocess = default.restore_weights_before_loading, default.postprocess_weights
+    serving: dict[torch.nn.Module, dict[str, torch.Tensor]] = {}
+
+    def restore_all(model: torch.nn.Module, device: torch.device) -> None:
+        busy = [each for each in every(model) if each[0] not in idle]
+        with _replaced(loader, "_modules_with_quant_method", lambda _: busy):
+            restore(model, device)
+        serving.update({module: _unpack(module) for module, _ in busy if module in known and module not in serving})
+
+    def in_place(model: torch.nn.Module) -> Iterator[tuple[torch.nn.Module, Any]]:
+        for module, method in every(model):
+            if module not in idle:
+                with fixed_addresses(module) if module in known else contextlib.nullcontext():
+                    yield module, method
+                _move_back(module, serving.pop(module, {}))
+
+    def postprocess_all(model: torch.nn.Module, device: torch.device) -> None:
+        with _replaced(loader, "_modules_with_quant_method", in_place):
+            postprocess(model, device)
+
+    with (
+        _replaced(default, "restore_weights_before_loading", staticmethod(restore_all)),
+        _replaced(default, "postprocess_weights", staticmethod(postprocess_all)),
+    ):
+        yield
+
+
+def _unpack(module: torch.nn.Module) -> dict[str, torch.Tensor]:
+    """Give parameters their first format and attributes, in their own memory if it fits. Return their old data."""
+    old = {}
+    for name, first in vars(module)[_RECORD].items():
+        parameter = getattr(module, name)
+        if tensor_format(parameter) != tensor_format(first):
+            old[name] = data = parameter.data
+            if data.is_contiguous() and data.nbytes == first.nbytes:
+                parameter.data = data.view(-1).view(first.dtype).view(first.shape)
+            else:
+                parameter.data = torch.empty_like(first.data, device=data.device)
+            vars(parameter).clear()
+            vars(parameter).update(vars(first))
+    return old
+
+
+def _move_back(module: torch.nn.Module, old: dict[str, torch.Tensor]) -> None:
+    for name, data in old.items():
+        parameter = getattr(module, name)
+        if tensor_format(parameter) == tensor_format(data):
+            parameter.data = data.copy_(parameter.data)
+
+
+@contextlib.contextmanager
+def _replaced(owner: Any, name: str, replacement: Callable[..., Any]) -> Iterator[None]:
+    original = vars(owner)[name]
+    setattr(owner, name, replacement)
+    try:
+        yield
+    finally:
+        setattr(owner, name, original)

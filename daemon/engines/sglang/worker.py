@@ -1,0 +1,150 @@
+"""Connect the update worker to an SGLang scheduler process."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+import re
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import Any, Final
+
+import msgspec
+import sglang
+import torch
+
+from ..drafts import Draft, Drafts
+from ..placement.module_state import addresses, fixed_addresses
+from ..plugin_protocol import Reload, Reply
+from ..refused_options import refusal
+from ..worker import UpdateRefusedError, Worker
+from .reload import SglangRepacker
+
+_log = logging.getLogger(__name__)
+_SETTING: Final = re.compile(r"backend|quant|dtype|_size$|^enable_|^disable_|^SGL(ANG)?_(?!.*(KEY|PORT|_IP$|_ID$))")
+"""Arguments and environment variables that can select kernels or weight layouts."""
+
+
+class SglangWorker(Worker):
+    """Updates the model of one SGLang rank, and its draft models."""
+
+    def __init__(self, manager: Any, draft: Any = None) -> None:
+        """`draft` is a draft's model runner. By default, this is the worker of the target."""
+        runner = draft or manager.tp_worker.model_runner
+        arguments = runner.server_args
+        super().__init__(runner.model, "" if draft or arguments.load_format == "dummy" else arguments.model_path)
+        self._drafts = Drafts(self, () if draft else _find_drafts(manager))
+        self._runner = runner
+        self.repacker = SglangRepacker(runner.model_config.dtype)
+        self._manager = manager
+        self.moved = False
+        """Whether a tensor has changed its address since the CUDA graphs were captured."""
+        settings = {name: getattr(arguments, name) for name in dir(arguments) if _SETTING.search(name)} | os.environ
+        plain = sorted(each for each in settings.items() if _SETTING.search(each[0]) and isinstance(each[1], str | int))
+        device = torch.cuda.get_device_name() if torch.cuda.is_available() else "cpu"
+        self.identity = f"sglang {sglang.__version__} {device} {plain}"
+        self._scheduler = manager.scheduler
+        self._updater = runner.weight_updater
+        self.text_only = not runner.model_config.is_multimodal
+        self.refusal = "" if draft else refusal(lambda name: getattr(arguments, name, None))
+        self.unsupported = self._updater.load_rejection("a delta update") or ""
+
+    def handle(self, message: str) -> Reply:
+        """Run a command after any overlapped forward pass has finished."""
+        self._scheduler.wait_for_launched_forward()
+        self.asleep = bool(self._manager.offload_tags)
+        with self._updater.weight_scope():
+            return self._drafts.handle(message, partial(super().handle, message))
+
+    def forget(self, *, discarded: bool = False) -> None:
+        """The drafts' memory is released with the target's."""
+        super().forget(discarded=discarded)
+        if discarded:
+            self._drafts.discard()
+
+    def check_reload(self, path: str, load: Callable[[], Any]) -> Any:
+        """Run SGLang's own full reload and return its reply, turned into a failure if it skipped a module.
+
+        SGLang would load the target's files into every draft, so the drafts' workers reload those.
+        """
+        self._scheduler.wait_for_launched_forward()
+        self.forget()
+        self.asleep = False
+        reply: Any = None
+
+        def reload_target() -> Reply:
+            nonlocal reply
+            drafts, self._manager.draft_worker = self._manager.draft_worker, None
+            try:
+                with self.changing(), self.reloading(path):
+                    reply = load()
+            except UpdateRefusedError as error:
+                return Reply(error=str(error))
+            finally:
+                self._manager.draft_worker = drafts
+            return Reply()
+
+        problem = self._drafts.handle(msgspec.json.encode(Reload(path)).decode(), reload_target).error
+        if problem and reply.success:
+            reply.success, reply.message = False, problem
+        return reply
+
+    @contextlib.contextmanager
+    def changing(self) -> Iterator[None]:
+        """Notice tensors that a loader replaces instead of overwriting, as Kimi-Linear's does with `w_kc`."""
+        before = addresses(self.model)
+        try:
+            yield
+        finally:
+            after = addresses(self.model)
+            if moved := [key for key in before if after.get(key) != before[key]]:
+                _log.info("patchswarm: the update moved %d tensors, such as %s", len(moved), ".".join(moved[0]))
+                self.moved = True
+
+    def recapture(self) -> None:
+        """Capture the CUDA graphs again. Every rank must call this if one of them has `moved`."""
+        runner = self._runner
+        if runner.decode_cuda_graph_runner not in {None, runner.eager_runner}:
+            runner.recapture_decode_cuda_graph()
+        if runner.prefill_cuda_graph_runner not in {None, runner.eager_runner}:
+            runner.init_prefill_cuda_graph()
+        self.moved = False
+
+    def reload(self, path: str, names: set[str] | None) -> None:
+        """Call SGLang's disk loader with a name filter."""
+        chosen = self.only if names is None else names
+        wanted = None if chosen is None else chosen.__contains__
+        success, message = self._updater.update_weights_from_disk(path, "auto", weight_name_filter=wanted)
+        if not success:
+            raise UpdateRefusedError(message)
+
+    def refresh(self) -> None:
+        """Do nothing: SGLang derives tensors inside `load_weights`, where the trace sees it."""
+
+    def plan_refresh(self) -> Callable[[], None]:
+        """Skip the address check too, because nothing runs that could move a tensor."""
+        return self.refresh
+
+
+class _DraftWorker(SglangWorker):
+    """Updates a draft model."""
+
+    @contextlib.contextmanager
+    def changing(self) -> Iterator[None]:
+        """Keep every tensor at its address, because each speculative algorithm captures its graphs in its own way."""
+        with fixed_addresses(self.model):
+            yield
+
+
+def _find_drafts(manager: Any) -> list[Draft]:
+    runners = manager.draft_worker.weight_update_runners() if manager.draft_worker else ()
+    return [
+        Draft(
+            _DraftWorker(manager, runner),
+            runner.model_config.model_path,
+            manager.tp_worker.model_runner.model_config.model_path,
+            runner.weight_updater.weight_scope,
+        )
+        for _, runner in runners
+    ]

@@ -1,0 +1,440 @@
+"""Forward requests to the engine and label responses with the version that produced them."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+import secrets
+import time
+from collections.abc import Callable, Coroutine
+from typing import Any, Final, Self
+from urllib.parse import quote
+
+import aiohttp
+import msgspec
+import structlog
+import yarl
+from aiohttp import web
+from multidict import CIMultiDict
+
+from ...client.errors import LocalError
+from ..access import CREDENTIALS, attempts, is_preflight
+from ..admission import Admission, AdmissionGate
+from ..constraint import Constraint
+from ..drivers.base import Engine, EngineError, member
+from ..drivers.routes import GENERATION, PAUSES, RESUMES, UPDATES, Kind
+from ..errors import (
+    EngineTimeoutError,
+    EngineUnavailableError,
+    GatewayError,
+    InvalidConstraintError,
+    RouteBlockedError,
+    TooManyRequestsError,
+    WeightVersionMismatchError,
+    WeightVersionNotReadyError,
+)
+from ..response_stamp import Mark, Members, StreamStamper, assemble, encode, members, stamp
+from ..update.follower import Follower
+from ..update.updater import Updater
+from ..version_policy import Applied, has_passed, patience_s
+from .request import HOP_HEADERS, ProxiedRequest
+from .request_body import find_constraint, form_model, is_upload, parse_body
+from .trainer_numbers import REPORTING_ROUTES, TrainerNumbers
+
+_log: Final = structlog.get_logger(__name__)
+
+VERSIONED_ROUTES: Final = frozenset(GENERATION.split())
+"""The generation routes that all engines share. `engines.routes` has each engine's full table."""
+
+_INFO_S: Final = 30.0
+_NAMING_ROUTES: Final = ("/v1/models", "/v1/responses", "/model_info", "/get_model_info")
+_KEEP_ALIVE_S: Final = 4.0
+"""Less than the 5 s after which uvicorn, under both engines, closes an idle connection: a request that meets the
+closing is one that failed for no reason."""
+_CONNECT_S: Final = 5.0
+_SAFE: Final = frozenset({"GET", "HEAD", "OPTIONS"})
+_RUNS_MODEL: Final = frozenset({Kind.SALTED, Kind.UNSALTED})
+_UNGUESSABLE: Final = 32
+"""The length of a UUID."""
+
+
+def _longer_ids(body: Members, path: str, chosen: dict[str, str]) -> Members:
+    """Return the members that replace short request IDs, and note in `chosen` which ID each new one stands for.
+
+    If a client disconnects, SGLang aborts every request whose ID starts with that client's.
+    """
+
+    def lengthen(name: object) -> object:
+        if not isinstance(name, str) or len(name) >= _UNGUESSABLE:
+            return name
+        longer = f"{name}-{secrets.token_hex(16)}"
+        chosen[longer] = name
+        return longer
+
+    changes: Members = {}
+    for field in ("rid", "request_id"):
+        if names := member(body, field):
+            changes[field] = encode(list(map(lengthen, names)) if isinstance(names, list) else lengthen(names))
+    if path == "/vertex_generate" and (nested := members(body.get("parameters", b""))):
+        changes["parameters"] = msgspec.Raw(assemble(nested | _longer_ids(nested, "", chosen)))
+    return changes
+
+
+class Proxy:
+    """Handles every route that is not the gateway's own. Use it as an async context manager."""
+
+    def __init__(
+        self,
+        url: str,
+        engine: Engine,
+        gate: AdmissionGate,
+        mover: Updater,
+        followers: dict[str, Follower],
+        spawn: Callable[[Coroutine[Any, Any, None]], object],
+        *,
+        patience_s: float,
+        read_timeout_s: float,
+        numbers: TrainerNumbers | None = None,
+        may_control: Callable[[web.Request], bool] = lambda _request: True,
+    ) -> None:
+        self._may_control = may_control
+        self._numbers = numbers
+        self._url = url.rstrip("/")
+        self._engine = engine
+        self._gate = gate
+        self._mover = mover
+        self._followers = followers
+        self._spawn = spawn
+        self._patience_s = patience_s
+        self._read_timeout_s = read_timeout_s
+        self._session: aiohttp.ClientSession | None = None
+        self._handlers: dict[asyncio.Task[Any], dict[str, str]] = {}
+        """For each request, its caller's IDs by the longer ones that the engine got."""
+
+    async def __aenter__(self) -> Self:
+        self._session = aiohttp.ClientSession(
+            connector=aiohttp.TCPConnector(limit=0, keepalive_timeout=_KEEP_ALIVE_S),
+            timeout=aiohttp.ClientTimeout(total=None, sock_connect=_CONNECT_S),
+            auto_decompress=False,
+            cookie_jar=aiohttp.DummyCookieJar(),
+            skip_auto_headers=("User-Agent", "Accept", "Accept-Encoding", "Content-Type"),
+        )
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        assert self._session is not None
+        await self._session.close()
+
+    async def until_answered(self) -> None:
+        """Wait until the responses to the current requests have been written."""
+        if self._handlers:
+            await asyncio.wait(self._handlers)
+
+    def lengthened(self, rid: str) -> list[str]:
+        """Return the IDs that the engine has for running requests whose callers chose this short one."""
+        return [longer for chosen in self._handlers.values() for longer, own in chosen.items() if own == rid]
+
+    async def handle(self, request: web.Request) -> web.StreamResponse:
+        """Answer one request. Raises GatewayError for what is answered here."""
+        chosen: dict[str, str] = {}
+        if task := asyncio.current_task():  # aiohttp writes the returned response in the same task
+            self._handlers[task] = chosen
+            task.add_done_callback(lambda done: self._handlers.pop(done, None))
+        kind = self._engine.routes.kind(request.path)
+        if kind is Kind.BLOCKED:
+            why = f"{request.path[:200]} controls the engine: only the gateway may call it"
+            if self._numbers is None and request.path in (*PAUSES, *RESUMES, *UPDATES):
+                why += "; for slime, miles or prime-rl, start the gateway with --update-calls wait"
+            raise RouteBlockedError(why)
+        runs_model = kind in _RUNS_MODEL and not is_preflight(request)
+        body: Members | None = None
+        fields: Members = {}
+        if not request.body_exists or (is_upload(request) and not runs_model):
+            exchange = ProxiedRequest(request, request.content if request.body_exists else None)
+        else:
+            data = await request.read()
+            body = parse_body(data, strict=runs_model)
+            fields = form_model(data) if body is None else body
+            exchange = ProxiedRequest(request, data, versioned=runs_model and body is not None)
+        constraint = find_constraint(request, body or {})
+        if request.method in _SAFE and constraint.is_empty and not runs_model:
+            return await self._forward(exchange)
+        if kind is Kind.STORED:
+            if not constraint.is_empty:
+                raise InvalidConstraintError("a version constraint cannot apply to the output of an earlier request")
+            return await self._forward(exchange)
+        path = request.path.rstrip("/")
+        named = self._engine.adapters(fields, path, request.headers)
+        follower = self._follower(named, constraint)
+        changes: Members = {}
+        if runs_model and follower is not None and follower.target.adapter:
+            selection = self._engine.select_adapter(fields, path, follower.target.adapter)
+            changes, exchange.added_headers = selection.fields, selection.headers
+        stream = follower.target.stream if follower else ""
+        try:
+            exchange.admission = await self._gate.enter(
+                stream,
+                constraint,
+                lambda asked, applied: self._patience(asked, applied, follower) / attempts(request),
+                attempts=attempts(request),
+            )
+        except TimeoutError:
+            raise await self._refusal(constraint, follower) from None
+        try:
+            if runs_model and body and self._engine.name == "sglang" and not self._may_control(request):
+                changes = changes | _longer_ids(body | changes, path, chosen)
+            self._rewrite(exchange, body, changes, kind)
+            self._gate.unsalted |= len(named) > 1  # admitted under one stream, it must end before any is updated
+            return await self._forward(exchange)
+        except asyncio.CancelledError:
+            exchange.broken = True
+            cut = exchange.admission.cut
+            if cut is None:
+                raise  # the client has gone, or the gateway stops
+            exchange.admission.task.uncancel()
+            return await exchange.refuse(cut)
+        except (GatewayError, ConnectionError):
+            exchange.broken = True
+            raise
+        finally:
+            if not exchange.broken or exchange.sent is None:
+                self._gate.leave(exchange.admission)
+            else:
+                # It may run on in the engine: it is out only when it has been ended there.
+                self._spawn(self._abort(exchange.sent, exchange.admission))
+
+    async def engine_info(self, request: web.Request) -> Members:
+        """Return the engine's /server_info, or {} if it is unavailable.
+
+        The request carries the client's credentials, never the gateway's key: the response may contain secrets.
+        """
+        assert self._session is not None
+        if self._mover.engine_failure:
+            return {}
+        headers = ProxiedRequest(request, b"", versioned=True).request_headers()
+        url = yarl.URL(self._url + request.raw_path, encoded=True)
+        with contextlib.suppress(aiohttp.ClientError, TimeoutError, msgspec.DecodeError):
+            async with asyncio.timeout(_INFO_S), self._session.get(url, headers=headers) as response:
+                if response.status == 200:
+                    return members(await response.read()) or {}
+        return {}
+
+    async def accepts(self, request: web.Request) -> bool:
+        """Return whether the engine takes the client's own credentials. Raises EngineUnavailableError."""
+        assert self._session is not None
+        headers = {name: request.headers[name] for name in CREDENTIALS if name in request.headers}
+        try:
+            async with asyncio.timeout(_INFO_S), self._session.get(f"{self._url}/v1/models", headers=headers) as reply:
+                if reply.status >= 500:
+                    raise EngineUnavailableError(
+                        f"the engine answered {reply.status} when asked about the client's key"
+                    )
+                return reply.status not in {401, 403}
+        except (aiohttp.ClientError, TimeoutError) as error:
+            raise EngineUnavailableError(f"the engine is not responding ({str(error) or 'timed out'})") from None
+
+    def _rewrite(self, exchange: ProxiedRequest, body: Members | None, changes: Members, kind: Kind | None) -> None:
+        """Remove the constraint from an admitted request, apply `changes`, and key its caches by the weights."""
+        weights = self._gate.all_applied()
+        if body is not None:
+            constrained = body.pop("weight_version", None) is not None
+            body |= changes
+            if kind is Kind.SALTED:
+                path = exchange.request.path.rstrip("/")
+                exchange.sent = self._engine.prepare(body, weights if exchange.stream else [], path)
+                exchange.body = assemble(exchange.sent)
+                # /invocations also serves embeddings, which take no cache key.
+                takes_key = path != "/invocations" or "messages" in body or "prompt" in body
+                # Unknown weights are drained too, or the engine would label the request with the next version.
+                is_known = exchange.start is not None or not exchange.stream
+                if weights and is_known and takes_key and not self._engine.bypasses_cache_key(body):
+                    return
+            elif constrained or changes:
+                exchange.body = assemble(body)
+        if kind is not Kind.PASSIVE:
+            self._gate.unsalted = True
+
+    def _follower(self, named: set[str], constraint: Constraint) -> Follower | None:
+        """Return the follower of the adapter that a request names, or of the base model."""
+        base = self._followers.get("")
+        found = {self._followers.get(name, base) for name in named}
+        if len(found) == 1:
+            return found.pop()
+        if not constraint.is_empty:
+            raise InvalidConstraintError("a batch with a version constraint must use one adapter, or none")
+        return base
+
+    async def _abort(self, sent: Members, admission: Admission) -> None:
+        try:
+            await self._engine.abort(sent)
+        except EngineError as error:
+            _log.warning("request not aborted", reason=str(error))
+        finally:
+            self._gate.leave(admission)
+
+    # -- waiting and refusing -------------------------------------------------------------------------------
+
+    def _patience(self, constraint: Constraint, applied: Applied | None, follower: Follower | None) -> float:
+        if follower is None or not self._engine.loads:
+            return 0.0
+        order = None if applied is None else applied.order
+        return patience_s(constraint, order, follower.head, self._patience_s)
+
+    async def _refusal(self, constraint: Constraint, follower: Follower | None) -> GatewayError:
+        stream = follower.target.stream if follower else ""
+        applied, update, delay = self._gate.applied(stream), self._gate.update, self._gate.delay
+        if follower is not None:
+            with contextlib.suppress(LocalError):  # what it said last is told then
+                await follower.look()
+        have = "no confirmed weights" if applied is None else f"version {applied.version}"
+        order = None if applied is None else applied.order
+        is_leaving = applied is not None and constraint.satisfied_by(applied.version)
+        passed = has_passed(
+            constraint, update.order if update and is_leaving else order, follower.head if follower else None
+        )
+        on_its_way = None if follower is None or passed else follower.on_its_way()
+        if passed:
+            why = f"that version is being superseded: {delay}" if is_leaving else "that version has been superseded"
+        elif follower is None:
+            why = "this gateway follows no stream for it"
+        elif not self._engine.loads:
+            why = "this engine cannot be updated without --reload-path"
+        elif delay:
+            why = delay
+        elif self._mover.failure:
+            why = f"the last update failed: {self._mover.failure}"
+        elif on_its_way is not None:
+            why = f"version {on_its_way['version']} is being fetched"
+        elif follower.current is not None and (order is None or follower.current > order):
+            why = f"version {follower.current[1]} is on this host, and its update is being prepared"
+        elif follower.failure:
+            why = f"newer versions are unknown: {follower.failure}"
+        else:
+            why = "nothing newer has been announced"
+        start = 0 if applied is None or passed else applied.version + 1
+        return WeightVersionNotReadyError(
+            f"the engine has {have}, the request asks for {constraint}: {why}",
+            target=constraint.first_from(start),
+            applied=None if applied is None else applied.version,
+            on_its_way=on_its_way,
+            passed=passed,
+        )
+
+    # -- passing on -----------------------------------------------------------------------------------------
+
+    async def _forward(self, exchange: ProxiedRequest) -> web.StreamResponse:
+        assert self._session is not None, "enter the proxy's context first"
+        request = exchange.request
+        path = request.raw_path
+        if request.path.endswith("/") and self._engine.routes.kind(request.path) in _RUNS_MODEL:
+            # After a trailing slash, the engine would redirect the client to its own address.
+            route, mark, query = path.partition("?")
+            path = route.rstrip("/") + mark + query
+        if self._engine.renamed and request.path.startswith(_NAMING_ROUTES):
+            original, current = exchange.renamed = self._engine.renamed
+            if request.path == f"/v1/models/{original}":
+                path = f"/v1/models/{quote(current)}"
+        try:
+            with exchange.listening(self._read_timeout_s):
+                async with self._session.request(
+                    request.method,
+                    yarl.URL(self._url + path, encoded=True),
+                    headers=exchange.request_headers(),
+                    data=exchange.body,
+                    allow_redirects=False,
+                ) as upstream:
+                    return await self._answer(exchange, upstream)
+        except EngineTimeoutError as error:  # says nothing about the engine's health
+            return await exchange.refuse(error)
+        except (aiohttp.ClientError, TimeoutError) as error:
+            if exchange.client_has_gone:
+                raise ConnectionResetError("the client disconnected") from None
+            if isinstance(error, OSError) and error.errno in {errno.EMFILE, errno.ENFILE}:
+                raise TooManyRequestsError("the gateway has too many open files to reach the engine") from None
+            self._mover.mistrust(f"a connection to it failed ({type(error).__name__})")
+            return await exchange.refuse(
+                EngineUnavailableError(f"the engine is not responding ({str(error) or type(error).__name__})")
+            )
+
+    async def _answer(self, exchange: ProxiedRequest, upstream: aiohttp.ClientResponse) -> web.StreamResponse:
+        kind = upstream.headers.get("Content-Type", "").partition(";")[0].strip().lower()
+        stamped = (
+            exchange.versioned
+            and upstream.status == 200
+            and exchange.start is not None
+            and "Content-Encoding" not in upstream.headers
+        )
+        renumbered = stamped or (self._numbers is not None and exchange.request.path in REPORTING_ROUTES)
+        if (renumbered or exchange.renamed) and upstream.status == 200 and kind == "application/json":
+            body = exchange.restore_name(await upstream.read())
+            if stamped:
+                body = stamp(body, lambda label: self._judge(exchange, label))
+            if renumbered:
+                body = self._renumber(exchange, body)
+            return web.Response(status=200, body=body, headers=self._response_headers(exchange, upstream, ended=True))
+        response = web.StreamResponse(
+            status=upstream.status, reason=upstream.reason, headers=self._response_headers(exchange, upstream)
+        )
+        if not stamped and (length := upstream.headers.get("Content-Length")) is not None:
+            response.headers["Content-Length"] = length
+        await response.prepare(exchange.request)
+        if exchange.request.method == "HEAD":
+            return response
+        exchange.response = response
+        if stamped and kind == "text/event-stream":
+            return await self._stream(exchange, upstream, response)
+        async for chunk in upstream.content.iter_any():
+            exchange.heard_s = time.monotonic()
+            await response.write(chunk)
+        await response.write_eof()
+        return response
+
+    async def _stream(
+        self, exchange: ProxiedRequest, upstream: aiohttp.ClientResponse, response: web.StreamResponse
+    ) -> web.StreamResponse:
+        stamper = StreamStamper(lambda label: self._judge(exchange, label))
+        try:
+            async for chunk in upstream.content.iter_any():
+                exchange.heard_s = time.monotonic()
+                events = stamper.feed(chunk)
+                if events:
+                    await response.write(self._renumber(exchange, exchange.restore_name(events)))
+            if rest := stamper.rest():
+                await response.write(self._renumber(exchange, rest))
+        except GatewayError as error:
+            return await exchange.refuse(error)
+        await response.write_eof()
+        return response
+
+    def _renumber(self, exchange: ProxiedRequest, data: bytes) -> bytes:
+        return self._numbers.rewrite(data, exchange.request.path, exchange.start) if self._numbers else data
+
+    def _judge(self, exchange: ProxiedRequest, label: str | None) -> Mark:
+        """The mark for an answer that ends now. Raises WeightVersionMismatchError when the engine says otherwise."""
+        start = exchange.start
+        assert start is not None
+        now = self._gate.applied(exchange.stream) or start
+        follower = self._followers.get("")
+        if label is None or follower is None or follower.target.stream != exchange.stream:
+            return Mark(start.version, now.version)  # the engine's label is that of the model's own weights
+        if label == str(start.version):
+            return Mark(start.version, start.version)
+        if label.isdecimal() and min(start.version, now.version) <= int(label) <= max(start.version, now.version):
+            return Mark(start.version, int(label))
+        why = f"the engine labelled a response with version {label[:40]!r}, expected {now.version}"
+        self._mover.mistrust(why)
+        raise WeightVersionMismatchError(why)
+
+    def _response_headers(
+        self, exchange: ProxiedRequest, upstream: aiohttp.ClientResponse, *, ended: bool = False
+    ) -> CIMultiDict[str]:
+        dropped = HOP_HEADERS | {"content-length"}
+        headers = CIMultiDict((name, value) for name, value in upstream.headers.items() if name.lower() not in dropped)
+        if exchange.start is not None:
+            start = str(exchange.start.version)
+            headers["X-Weight-Version"] = headers["X-Weight-Version-Start"] = start
+            if ended:
+                now = self._gate.applied(exchange.stream) or exchange.start
+                headers["X-Weight-Version-End"] = str(now.version)
+        return headers

@@ -1,0 +1,69 @@
+"""Read a request's body and version constraint. A constraint that cannot be honoured is refused, never ignored."""
+
+from __future__ import annotations
+
+import codecs
+import re
+from typing import Final
+
+import msgspec
+from aiohttp import web
+
+from ..constraint import HEADERS, Constraint, parse
+from ..errors import InvalidConstraintError, InvalidRequestError
+from ..response_stamp import Members, encode, members
+
+_FIELD: Final = "weight_version"
+_BARE_FIELDS: Final = frozenset(HEADERS.values()) - {"wait_s"}
+_NESTING: Final = ("sampling_params", "parameters", "options", "extra_body")
+_IN_OTHER_FORMAT: Final = re.compile(rb'"weight_version["\[]|(?:^|&)weight_version[=%\[]')
+_FORM_MODEL: Final = re.compile(rb'; name="?model"?\r\n(?:[^\r]+\r\n){0,4}\r\n([^\r]*)')
+
+
+def is_upload(request: web.Request) -> bool:
+    """Return whether a body is declared as binary, so that it can be streamed without being read."""
+    return request.headers.get("Content-Type", "").startswith(("application/octet-stream", "audio/", "image/"))
+
+
+def parse_body(data: bytes, *, strict: bool) -> Members | None:
+    """Return a JSON object's members, or None for any other body. `strict` refuses malformed JSON."""
+    try:
+        body = members(data.removeprefix(codecs.BOM_UTF8).lstrip())
+    except msgspec.DecodeError as error:
+        if strict:
+            raise InvalidRequestError(f"the body is not JSON ({error})") from None
+        body = None
+    if body is None and _IN_OTHER_FORMAT.search(data.replace(b"\0", b"")):  # without NULs, UTF-16 reads as ASCII
+        raise _misplaced("a body that is not a UTF-8 JSON object")
+    return body
+
+
+def form_model(data: bytes) -> Members:
+    """Return the `model` field of a multipart form, or {}."""
+    match = _FORM_MODEL.search(data)
+    return {"model": encode(match[1].decode(errors="replace"))} if match else {}
+
+
+def find_constraint(request: web.Request, body: Members) -> Constraint:
+    """Return the request's constraint. Raises InvalidConstraintError or ContradictoryConstraintError."""
+    if any(name.startswith(_FIELD) or name in _BARE_FIELDS for name in request.query):
+        raise _misplaced("the query string")
+    if bare := _BARE_FIELDS.intersection(body):
+        raise _misplaced(f"the top-level field {min(bare)}")
+    for name in _NESTING:
+        if name in body and _FIELD in (members(body[name]) or {}):
+            raise _misplaced(name)
+    constraint = parse(body.get(_FIELD), request.headers)
+    if not constraint.is_empty:
+        # These keep state in the engine after the response, where an update cannot wait for it.
+        for name in ("background", "session_params"):
+            if name in body and bytes(body[name]) not in {b"false", b"null"}:
+                raise InvalidConstraintError(f"a version constraint cannot be combined with {name}")
+    return constraint
+
+
+def _misplaced(where: str) -> InvalidConstraintError:
+    return InvalidConstraintError(
+        f'a version constraint is not supported in {where}: send "{_FIELD}": {{"min_version": 7}} at the top level of '
+        "a JSON body, or an X-Weight-Version-* header"
+    )

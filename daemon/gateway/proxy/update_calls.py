@@ -1,0 +1,153 @@
+"""Answer slime's and prime-rl's weight update calls by waiting until the engine serves that version.
+
+Both tell each engine to pause, load a folder and resume. Behind a gateway the weights arrive through the stream,
+labelled with the folder's name, so no load call reaches the engine. `generation_control` serves the pause.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Mapping
+from pathlib import PurePosixPath
+from typing import Final
+
+import msgspec
+from aiohttp import web
+
+from ...client.errors import LocalError
+from ..admission import AdmissionGate
+from ..drivers.routes import PAUSES, RESUMES, UPDATES
+from ..errors import EngineUnavailableError, GatewayError, GatewayStoppingError, InvalidRequestError
+from ..update.follower import Follower
+from ..version_policy import Applied, Order
+from .generation_control import GenerationControl
+from .trainer_numbers import PRIME, SLIME, step_of, trainer_number
+
+PREVIOUS_HEADER: Final = "X-Patchswarm-Previous-Update"
+"""The label of the trainer's previous call. A router sends it, for the gateways that have started since."""
+
+
+class UpdateTimeoutError(GatewayError):
+    """The version that an update call names was not served in time."""
+
+    remedy = "check that the trainer's hook or 'patchswarm watch' publishes to this stream"
+    status = 503
+    retry_after_s = 1
+
+
+class _Call(msgspec.Struct):
+    """The fields that name a version: slime's first, then prime-rl's."""
+
+    target_version: int | None = None
+    weight_version: int | str | None = None
+    model_path: str | None = None
+    weight_dir: str | None = None
+    lora_path: str | None = None
+    lora_name: str = ""
+
+    @property
+    def label(self) -> str:
+        version = self.weight_version if self.target_version is None else self.target_version
+        if version is not None:
+            return SLIME + str(version).zfill(6) if str(version).isdecimal() else str(version)
+        return PurePosixPath(self.model_path or self.weight_dir or self.lora_path or "").name
+
+
+class UpdateCalls:
+    """The routes of `--update-calls wait`. `followers` maps adapter names to followers, with "" for the model.
+
+    Without `control`, a pause is only acknowledged.
+    """
+
+    def __init__(
+        self,
+        gate: AdmissionGate,
+        followers: Mapping[str, Follower],
+        timeout_s: float,
+        control: GenerationControl | None = None,
+    ) -> None:
+        self._control = control
+        self._gate = gate
+        self._followers = followers
+        self._timeout_s = timeout_s
+        self._answered: dict[str, tuple[str, Applied]] = {}  # stream -> the last label asked for, and what served it
+
+    def add_routes(self, router: web.UrlDispatcher) -> None:
+        """Add the routes. Call this before adding the proxy's catch-all route."""
+        for path in ("/flush_cache", *(() if self._control else PAUSES + RESUMES)):
+            router.add_post(path, self._acknowledge)
+        for path in UPDATES:
+            router.add_post(path, self._update)
+        router.add_get("/flush_cache", self._acknowledge)
+        router.add_get("/get_weight_version", self._trainer_version)
+
+    async def _acknowledge(self, _request: web.Request) -> web.Response:
+        message = "nothing to do: the gateway pauses the engine and separates its caches at each update"
+        return web.json_response({"success": True, "status": "ok", "message": message})
+
+    async def _trainer_version(self, _request: web.Request) -> web.Response:
+        applied = self._gate.applied(self._follower("").target.stream)
+        if applied is None:
+            raise EngineUnavailableError("the engine has no confirmed weights")
+        return web.json_response({"weight_version": str(trainer_number(applied.label, applied.version))})
+
+    async def _update(self, request: web.Request) -> web.Response:
+        try:
+            call = msgspec.json.decode(await request.read(), type=_Call)
+        except msgspec.DecodeError as error:
+            raise InvalidRequestError(f"{request.path}: {error}") from None
+        if not call.label:
+            raise InvalidRequestError(
+                f"{request.path} names no version or folder", remedy="use the trainer's disk or filesystem transport"
+            )
+        follower = self._follower(call.lora_name)
+        with self._control.trainer_waits() if self._control else contextlib.nullcontext():
+            applied = await self._wait(follower, call.label, request.headers.get(PREVIOUS_HEADER, ""))
+        served = {
+            "asked": call.label,
+            "stream": follower.target.stream,
+            "epoch": applied.epoch,
+            "version": applied.version,
+        }
+        return web.json_response({"success": True, "status": "ok", "message": f"serving {applied.label}", **served})
+
+    def _follower(self, adapter: str) -> Follower:
+        if adapter not in self._followers:
+            flag = f"--lora {adapter[:80]}=STREAM" if adapter else "--stream"
+            raise InvalidRequestError(
+                "this gateway follows no stream for these weights", remedy=f"start it with {flag}"
+            )
+        return self._followers[adapter]
+
+    async def _wait(self, follower: Follower, label: str, previous: str) -> Applied:
+        stream = follower.target.stream
+        with contextlib.suppress(LocalError):  # the stream may not exist yet
+            await follower.look()
+        # Labels repeat when a run restarts, so nothing older than the latest version can answer a call.
+        latest = follower.head or (0, 0)
+        applied = None
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(self._timeout_s):
+                while True:
+                    changed, applied = self._gate.changes(), self._gate.applied(stream)
+                    is_current = applied is not None and applied.order >= latest and not self._gate.blocked
+                    if applied and is_current and self._answers(stream, label, previous, applied, latest):
+                        self._answered[stream] = label, applied
+                        return applied
+                    if self._gate.stopping:
+                        raise GatewayStoppingError("the gateway is stopping")
+                    await changed.wait()
+        has = f"version {applied.version}, labelled {applied.label!r}" if applied else "no confirmed weights"
+        raise UpdateTimeoutError(f"{label[:80]!r} is not served after {self._timeout_s:g} s: the engine has {has}")
+
+    def _answers(self, stream: str, label: str, previous: str, applied: Applied, latest: Order) -> bool:
+        """prime-rl's trainer runs ahead of its calls, so a later step counts, unless it may be an earlier run's."""
+        last = self._answered.get(stream)
+        if applied.label == label or last == (label, applied):
+            return True
+        wanted, served = step_of(label, PRIME), step_of(applied.label, PRIME)
+        if wanted is None or served is None or served < wanted:
+            return False
+        before = step_of(previous or (last[0] if last else ""), PRIME)
+        return applied.order > latest or (before is not None and before < wanted)

@@ -1,0 +1,1 @@
+"""Move the engine to a new version, and verify what it holds."""

@@ -1,0 +1,166 @@
+"""Track which versions of a stream the local daemon holds or is fetching."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any, Final
+
+import msgspec
+
+from ...client.aio_client import AsyncClient
+from ...client.errors import LocalError
+from ...client.schemas import NextDelta, StreamStatus, VersionInfo
+from ..version_policy import Applied, Order
+from .doubt_tracker import DoubtTracker
+from .startup_files import is_read_at_start
+
+LOOK_S: Final = 1.0
+"""How often head and lag are looked at. A commit is told at once, by the daemon's long poll."""
+
+_DELTA_WAIT_S: Final = 30.0
+
+
+@dataclass(frozen=True, slots=True)
+class Target:
+    """A stream and what it is loaded as."""
+
+    stream: str
+    adapter: str = ""
+    """The LoRA adapter's name; "" for the model's own weights."""
+
+
+class Follower:
+    """Polls one stream. `status` is the latest status, and `held` lists the versions that can be leased."""
+
+    def __init__(self, client: AsyncClient, target: Target, changed: Callable[[], None]) -> None:
+        self.target = target
+        self.status: StreamStatus | None = None
+        self.held: list[VersionInfo] = []
+        self.known: list[VersionInfo] = []
+        """Also the versions whose files are not on this host."""
+        self.ahead: VersionInfo | None = None
+        """A version whose delta is ready, although it may not be committed yet."""
+        self.failure = "the daemon has not been contacted yet"
+        """Why the daemon's word is missing or old, or ""."""
+        self.doubts = DoubtTracker()
+        self._client = client
+        self._looking = asyncio.Lock()  # or an older answer could replace a newer one
+        self._changed = changed
+        self._since_s = 0.0
+
+    @property
+    def head(self) -> Order | None:
+        """The newest version that the fleet has announced."""
+        head = self.status.head if self.status else None
+        return None if head is None else (head.epoch, head.version)
+
+    @property
+    def current(self) -> Order | None:
+        """The newest version that is committed on this host."""
+        current = self.status.current if self.status else None
+        return None if current is None else (current.epoch, current.version)
+
+    async def run(self) -> None:
+        """Look until cancelled."""
+        while True:
+            try:
+                await self.look()
+                after = self.current
+                await self._client.wait(
+                    self.target.stream,
+                    after[1] + 1 if after else 0,
+                    LOOK_S,
+                    epoch=after[0] if after else None,
+                )
+            except LocalError as error:
+                self.failure = str(error)
+                self._changed()
+                await asyncio.sleep(LOOK_S)  # there is nobody to wait on
+
+    async def look(self) -> None:
+        """Ask the daemon now. Raises LocalError."""
+        async with self._looking:
+            status = await self._client.status(self.target.stream)
+            news = self.status is None or self.failure or _seen(status) != _seen(self.status)
+            if news:
+                self.known = await self._client.versions(self.target.stream)
+                self.held = [each for each in self.known if each.path]
+        self.doubts.observe(status)
+        before, self.status, self.failure = self.current, status, ""
+        if self.current != before:
+            self._since_s = time.monotonic()
+        if news:
+            self._changed()
+
+    async def await_delta(self, applied: Applied) -> bool:
+        """Wait for the delta from `applied` to a later version, and set `ahead`. Returns False if it takes long."""
+        try:
+            ready = await self._next_delta(applied, _DELTA_WAIT_S)
+        except LocalError:
+            return True  # there is no such delta, or the daemon is older: the commit tells of the version
+        if ready is not None:
+            self.ahead = VersionInfo(
+                stream=ready.stream,
+                epoch=ready.epoch,
+                version=ready.version,
+                label=ready.label,
+                manifest=ready.manifest,
+                size_bytes=ready.full_bytes,
+                proven=False,
+            )
+            self._changed()
+        return ready is not None
+
+    async def delta_suffices(self, applied: Applied, version: VersionInfo) -> bool:
+        """Return whether a delta leads to `version`, and the engine's config and tokenizer stay as they are."""
+        try:
+            ready = await self._next_delta(applied, 0.0, version.version)
+        except LocalError:
+            return False
+        if ready is None or (ready.start_manifest, ready.manifest) != (applied.manifest, version.manifest):
+            return False
+        return ready.changed_files is not None and not any(map(is_read_at_start, ready.changed_files))
+
+    async def _next_delta(self, applied: Applied, wait_s: float, end: int | None = None) -> NextDelta | None:
+        cleared = self.doubts.cleared(applied)
+        return await self._client.next_delta(self.target.stream, applied.version, wait_s, end=end, after_doubts=cleared)
+
+    async def await_commit(self, applied: Applied, timeout_s: float) -> None:
+        """Give the daemon time to commit a version that the engine took ahead of it. Raises LocalError."""
+        if self.current is not None and self.current < applied.order:
+            await self._client.wait(self.target.stream, applied.version, timeout_s, epoch=applied.epoch)
+            await self.look()
+
+    def waiting_s(self, applied: Applied | None) -> float:
+        """Seconds for which this host has had something newer than is applied."""
+        behind = self.current is not None and (applied is None or self.current > applied.order)
+        return time.monotonic() - self._since_s if behind else 0.0
+
+    def find(self, order: Order) -> VersionInfo | None:
+        """The held version of that order."""
+        return next((each for each in self.held if (each.epoch, each.version) == order), None)
+
+    def on_its_way(self) -> dict[str, Any] | None:
+        """Return the version that is being fetched, with its progress."""
+        status = self.status
+        if status is None or status.head is None or self.head == self.current:
+            return None
+        progress = None if status.progress is None else msgspec.to_builtins(status.progress)
+        return {"version": status.head.version, "state": str(status.state), "progress": progress}
+
+    def withdrew(self, applied: Applied) -> bool:
+        """Whether the daemon's version is older than the engine's. Unused; kept for programs that call it."""
+        return not self.failure and self.status is not None and (self.current is None or self.current < applied.order)
+
+
+def _seen(status: StreamStatus) -> tuple[object, ...]:
+    current, head = status.current, status.head
+    return (
+        status.state,
+        status.doubts,
+        None if current is None else (current.epoch, current.version, current.manifest, current.path, current.proven),
+        None if head is None else (head.epoch, head.version, head.manifest),
+    )

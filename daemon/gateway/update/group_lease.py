@@ -1,0 +1,420 @@
+"""Lease a version on every host of a multi-host engine, which loads the same path on all of them.
+
+The gateway at the engine's HTTP port is the leader. Each other host runs a gateway without an engine, which leases
+the version from its own daemon on request:
+
+    POST   /patchswarm/holds           Hold -> Held     once its daemon has committed the version
+    PUT    /patchswarm/holds/{hold}    Renewal -> Held
+    POST   /patchswarm/holds/{hold}/attach              never answered
+    DELETE /patchswarm/holds/{hold}
+    POST   /patchswarm/slots           SlotQuery -> the doubts that its daemon lists
+
+Requests carry the group's bearer token. A hold expires unless it is renewed, and soon after the connection of its
+`attach` request closes, as when the leader is killed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Sequence
+from types import TracebackType
+from typing import Annotated, Any, Final, Self, TypeVar
+
+import aiohttp
+import msgspec
+
+from ...client.aio_client import AsyncClient, AsyncLease
+from ...client.errors import ConnectionLostError, LeaseGoneError, LocalError, NotRunningError
+from ...client.lease import REATTACH_S
+from ...client.schemas import Doubt, VersionInfo
+from ..errors import GroupNotReadyError
+
+PATH: Final = "/patchswarm/holds"
+SLOTS_PATH: Final = "/patchswarm/slots"
+TTL_S: Final = 60.0
+HOLD_WAIT_S: Final = 20.0
+"""How long a host may take to commit a version that the leader has."""
+ANSWER_S: Final = 10.0
+REPAIR_S: Final = 4 * 3600.0
+"""How long a host may take to hash two copies of a large model on a slow disk."""
+DETACHED_S: Final = 2.0
+"""How long the leader has to replace a broken connection."""
+DAEMON_DOWN: Final = (NotRunningError, ConnectionLostError)
+
+Name = Annotated[str, msgspec.Meta(min_length=1, max_length=256)]
+T = TypeVar("T")
+
+
+class Hold(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """Body of POST: the version to hold, and for how long to wait until it is committed there."""
+
+    stream: Name
+    epoch: Annotated[int, msgspec.Meta(ge=0)]
+    version: Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
+    manifest: Name
+    wait_s: Annotated[float, msgspec.Meta(ge=0, le=600)] = HOLD_WAIT_S
+    ttl_s: Annotated[float, msgspec.Meta(gt=0, le=3600)] = TTL_S
+
+
+class Renewal(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """Body of PUT."""
+
+    ttl_s: Annotated[float, msgspec.Meta(gt=0, le=3600)] = TTL_S
+
+
+class SlotQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """Body of POST /patchswarm/slots. With `repair`, the stream's slots are hashed and repaired first."""
+
+    stream: Name
+    repair: bool = False
+
+
+class Held(msgspec.Struct, frozen=True):
+    """A version that is held on a host, and where it lies there."""
+
+    hold: str
+    path: str
+    manifest: str
+
+
+class _Leases:
+    """Takes attached leases. One that cannot be released because the daemon is down is released when it is back.
+
+    Leases outlive the daemon, so such a lease has protected its files, unless it was voided before the daemon died.
+    """
+
+    def __init__(self, client: AsyncClient, on_voided: Callable[[str, int], None] | None = None) -> None:
+        self._client = client
+        self._on_voided = on_voided
+        self._late: set[asyncio.Task[None]] = set()
+
+    @contextlib.asynccontextmanager
+    async def take(self, stream: str, version: int) -> AsyncIterator[AsyncLease]:
+        lease = await self._client.lease(stream, version, TTL_S, attached=True).__aenter__()
+        try:
+            yield lease
+        except BaseException:
+            with contextlib.suppress(LocalError):
+                await self._release(lease)
+            raise
+        await self._release(lease)
+
+    async def close(self) -> None:
+        for task in self._late:
+            task.cancel()
+        await asyncio.gather(*self._late, return_exceptions=True)
+
+    async def _release(self, lease: AsyncLease) -> None:
+        try:
+            await lease.__aexit__(None, None, None)
+        except DAEMON_DOWN:
+            task = asyncio.create_task(self._release_late(lease))
+            self._late.add(task)
+            task.add_done_callback(self._late.discard)
+            if not (lease.proven or self._on_voided):
+                raise
+
+    async def _release_late(self, lease: AsyncLease) -> None:
+        while True:
+            await asyncio.sleep(REATTACH_S)
+            try:
+                await lease.release()
+            except DAEMON_DOWN:
+                continue
+            except LocalError as error:  # the files of an expired lease are never written again
+                if self._on_voided and isinstance(error, LeaseGoneError) and "voided" in str(error):
+                    self._on_voided(lease.info.stream, lease.version)
+            return
+
+
+class Group:
+    """The leader's client for the other hosts. Without members, it takes only the local lease."""
+
+    def __init__(self, client: AsyncClient, members: Sequence[str] = (), token: str = "") -> None:
+        self._client = client
+        self._members = tuple(members)
+        self._token = token
+        self.on_voided: Callable[[str, int], None] = lambda _stream, _version: None
+        """Called with the stream and version of a lease that was taken for good, but had been voided."""
+        self._leases = _Leases(client, lambda stream, version: self.on_voided(stream, version))  # noqa: PLW0108
+        self._session: aiohttp.ClientSession | None = None
+
+    async def __aenter__(self) -> Self:
+        headers = {"Authorization": f"Bearer {self._token}"}
+        self._session = aiohttp.ClientSession(headers=headers, timeout=aiohttp.ClientTimeout())  # each call has its own
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        assert self._session is not None
+        await self._leases.close()
+        await self._session.close()
+
+    @contextlib.asynccontextmanager
+    async def holding(self, version: VersionInfo) -> AsyncIterator[AsyncLease]:
+        """The version, held on this host and on every other, at one path, for as long as the context lasts.
+
+        Raises GroupNotReadyError naming the host that does not hold it, and LocalError for this one; leaving raises
+        either when a hold was lost on the way. An error that is already under way is not replaced.
+        """
+        async with contextlib.AsyncExitStack() as stack:
+            lease = await stack.enter_async_context(self._leases.take(version.stream, version.version))
+            if lease.info.manifest != version.manifest:
+                raise GroupNotReadyError(f"version {version.version} of {version.stream} was replaced on this host")
+            remotes = [RemoteHold(self._open_session, member, version, str(lease.path)) for member in self._members]
+            # Entered one after the other, asked all at once: what one of them refuses, none of them keeps.
+            for remote in remotes:
+                await stack.enter_async_context(remote)
+            await _all(remote.take() for remote in remotes)
+            yield lease
+
+    async def repair(self, version: VersionInfo) -> None:
+        """Have every host hash and repair its slots. Raises LocalError or GroupNotReadyError if one cannot."""
+        query = SlotQuery(version.stream, repair=True)
+        await _all([self._repair_here(version), *(self._ask(member, query, REPAIR_S) for member in self._members)])
+
+    async def doubts(self, stream: str) -> dict[str, list[Doubt]]:
+        """Return the doubts about a stream on each other host that answers now."""
+        found = {}
+
+        async def ask(member: str) -> None:
+            with contextlib.suppress(GroupNotReadyError):  # its doubts are kept, and it is asked again
+                found[member] = await self._ask(member, SlotQuery(stream), ANSWER_S)
+
+        await _all(map(ask, self._members))
+        return found
+
+    @property
+    def has_members(self) -> bool:
+        """Whether the engine has other hosts."""
+        return bool(self._members)
+
+    async def _ask(self, member: str, query: SlotQuery, timeout_s: float) -> list[Doubt]:
+        refusal = "cannot check its slots"
+        return await _call(self._open_session, member, "POST", SLOTS_PATH, query, timeout_s, list[Doubt], refusal) or []
+
+    async def _repair_here(self, version: VersionInfo) -> None:
+        for slot in await self._client.verify(version.stream, repair=True):
+            if slot.left and not slot.twin and (slot.epoch, slot.version) == (version.epoch, version.version):
+                raise LocalError(f"{slot.path} has {slot.left} damaged blocks", remedy="wait for the daemon's repair")
+
+    @property
+    def _open_session(self) -> aiohttp.ClientSession:
+        assert self._session is not None, "enter the group's context first"
+        return self._session
+
+
+async def _all(works: Iterable[Coroutine[Any, Any, object]]) -> None:
+    """Await coroutines together; the first failure ends the others and is raised as it is."""
+    try:
+        async with asyncio.TaskGroup() as tasks:
+            for work in works:
+                tasks.create_task(work)
+    except BaseExceptionGroup as group:
+        raise group.exceptions[0] from None
+
+
+class RemoteHold:
+    """A hold on one other host: taken with `take`, renewed until its context is left, then released."""
+
+    def __init__(self, session: aiohttp.ClientSession, member: str, version: VersionInfo, path: str) -> None:
+        self._session = session
+        self._member = member
+        self._version = version
+        self._path = path
+        self._held: Held | None = None
+        self._lost: GroupNotReadyError | None = None
+        self._tasks: list[asyncio.Task[None]] = []
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def take(self) -> None:
+        """Ask for the hold. Raises GroupNotReadyError."""
+        version = self._version
+        ask = Hold(stream=version.stream, epoch=version.epoch, version=version.version, manifest=version.manifest)
+        self._held = await self._call("POST", PATH, ask, HOLD_WAIT_S + ANSWER_S)
+        if self._held.path != self._path or self._held.manifest != version.manifest:
+            raise GroupNotReadyError(
+                f"{self._member} holds version {version.version} at {self._held.path}, this host at {self._path}; "
+                "give all hosts of a group the same storage.slot_dir"
+            )
+        # Owned by this context: __aexit__ cancels and awaits them.
+        self._tasks = [asyncio.create_task(self._renew()), asyncio.create_task(self._attach(self._held))]
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        if self._tasks:
+            self._tasks[0].cancel()  # the attachment lasts until the hold is released
+        try:
+            if self._held is not None:
+                await self._call("DELETE", f"{PATH}/{self._held.hold}", None, ANSWER_S)
+            if self._lost is not None:
+                raise self._lost
+        except GroupNotReadyError:
+            if error is None:
+                raise
+        finally:
+            for task in self._tasks:
+                task.cancel()
+            await asyncio.gather(*self._tasks, return_exceptions=True)
+
+    async def _attach(self, held: Held) -> None:
+        url = f"http://{self._member}{PATH}/{held.hold}/attach"
+        while True:
+            with contextlib.suppress(aiohttp.ClientError, OSError):
+                async with self._session.post(url):
+                    return  # the hold has ended, or the member is of an earlier release
+            await asyncio.sleep(REATTACH_S)
+
+    async def _renew(self) -> None:
+        assert self._held is not None
+        while True:
+            await asyncio.sleep(TTL_S / 3)
+            try:
+                await self._call("PUT", f"{PATH}/{self._held.hold}", Renewal(), ANSWER_S)
+            except GroupNotReadyError as error:  # releasing tells whether it was lost for good
+                self._lost = error
+            else:
+                self._lost = None
+
+    async def _call(self, method: str, path: str, body: msgspec.Struct | None, timeout_s: float) -> Held:
+        held = await _call(
+            self._session, self._member, method, path, body, timeout_s, Held, "does not hold the version"
+        )
+        assert held is not None
+        return held
+
+
+async def _call(
+    session: aiohttp.ClientSession,
+    member: str,
+    method: str,
+    path: str,
+    body: msgspec.Struct | None,
+    timeout_s: float,
+    kind: type[T],
+    refusal: str,
+) -> T | None:
+    """Return a member's answer, or None if its release has no route SLOTS_PATH. Raises GroupNotReadyError."""
+    what = f"{member}, a host of the group"
+    data = None if body is None else msgspec.json.encode(body)
+    try:
+        async with asyncio.timeout(timeout_s), session.request(method, f"http://{member}{path}", data=data) as response:
+            answer = await response.content.read(65536)
+            if response.status == 404 and path == SLOTS_PATH:
+                return None
+            if response.status >= 300:
+                said = " ".join(answer.decode(errors="replace").split())[:300]
+                raise GroupNotReadyError(f"{what}, {refusal}: {said or response.status}")
+            return msgspec.json.decode(answer, type=kind)
+    except TimeoutError:
+        raise GroupNotReadyError(f"{what}, did not answer within {timeout_s:g} s") from None
+    except (aiohttp.ClientError, OSError) as error:
+        raise GroupNotReadyError(f"{what}, is unreachable ({error})") from None
+    except msgspec.DecodeError as error:
+        raise GroupNotReadyError(f"{what}, sent an invalid response ({error})") from None
+
+
+class HoldBook:
+    """The holds that this host keeps for the leader of its group. A hold that is not renewed in time ends."""
+
+    def __init__(self, client: AsyncClient) -> None:
+        self._client = client
+        self._leases = _Leases(client)
+        self._emptied = asyncio.Event()
+        self._detached: set[str] = set()
+        self._holds: dict[str, contextlib.AsyncExitStack] = {}
+        self._held: dict[str, Held] = {}
+        self._timers: dict[str, asyncio.TimerHandle] = {}
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    async def take(self, ask: Hold) -> Held:
+        """Hold a version as soon as it is committed here. Raises LocalError."""
+        await self._client.wait(ask.stream, ask.version, ask.wait_s, epoch=ask.epoch)
+        async with contextlib.AsyncExitStack() as stack:
+            lease = await stack.enter_async_context(self._leases.take(ask.stream, ask.version))
+            if lease.info.manifest != ask.manifest:
+                raise LocalError(
+                    f"version {ask.version} of {ask.stream!r} is {lease.info.manifest} on this host",
+                    remedy="wait until the hosts of the group follow the same head again",
+                )
+            held = Held(lease.info.lease, str(lease.path), lease.info.manifest)
+            stack.callback(self._end_detached, held.hold, lease)
+            self._holds[held.hold], self._held[held.hold] = stack.pop_all(), held
+        self._until(held.hold, ask.ttl_s)
+        return held
+
+    async def doubts(self, query: SlotQuery) -> list[Doubt]:
+        """Return the doubts that this host's daemon lists. Raises LocalError."""
+        if query.repair:
+            await self._client.verify(query.stream, repair=True)
+        return (await self._client.status(query.stream)).doubts or []
+
+    def renew(self, hold: str, ttl_s: float) -> Held | None:
+        """Keep a hold longer; None when there is none (any more)."""
+        if hold in self._held:
+            self._until(hold, ttl_s)
+        return self._held.get(hold)
+
+    async def attach(self, hold: str) -> None:
+        """Wait until cancelled, and then let the hold expire soon. Returns at once if there is no such hold."""
+        if self.renew(hold, TTL_S):
+            self._detached.discard(hold)
+            try:
+                await asyncio.Event().wait()
+            finally:
+                if self.renew(hold, DETACHED_S):
+                    self._detached.add(hold)
+
+    async def release(self, hold: str) -> Held | None:
+        """End a hold; None when there is none (any more). Raises LocalError when it was lost on the way."""
+        held, stack = self._held.pop(hold, None), self._holds.pop(hold, None)
+        self._emptied.set()
+        if (timer := self._timers.pop(hold, None)) is not None:
+            timer.cancel()
+        if stack is not None:
+            await stack.aclose()
+        return held
+
+    async def until_empty(self) -> None:
+        """Wait until no hold is left."""
+        while self._held:
+            self._emptied.clear()
+            await self._emptied.wait()
+
+    async def close(self) -> None:
+        """End all of them."""
+        for hold in list(self._held):
+            with contextlib.suppress(LocalError):  # the daemon may have gone first
+                await self.release(hold)
+        if self._tasks:
+            await asyncio.wait(self._tasks)
+        await self._leases.close()
+
+    @property
+    def count(self) -> int:
+        """Holds kept."""
+        return len(self._held)
+
+    def _until(self, hold: str, ttl_s: float) -> None:
+        if (timer := self._timers.pop(hold, None)) is not None:
+            timer.cancel()
+        self._timers[hold] = asyncio.get_running_loop().call_later(ttl_s, self._expire, hold)
+
+    def _expire(self, hold: str) -> None:
+        task = asyncio.create_task(self._release_late(hold))
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    async def _release_late(self, hold: str) -> None:
+        with contextlib.suppress(LocalError):  # nobody waits for the answer
+            await self.release(hold)
+
+    def _end_detached(self, hold: str, lease: AsyncLease) -> None:
+        if hold in self._detached:
+            self._detached.remove(hold)
+            lease.abandon()  # its leader has just gone, and the engine may still be reading

@@ -1,0 +1,287 @@
+"""Choose between a delta and a full reload, carry it out, and check what the engine holds."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+import uuid
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final, Literal
+
+from ...client.discovery import find_daemon
+from ...engines import tensor_names
+from ...engines.plugin_protocol import Commit, Compare, Continue, Describe, Inspect, Loaded, Reply, Stage, Verify
+from ...errors import BadInputError
+from ..drivers.base import Engine, EngineAnswerError, EngineError, EngineRefusedError, Load
+from . import model_config
+
+UpdateMode = Literal["auto", "delta", "full"]
+
+_MAX_DELTA_SHARE: Final = 0.25
+"""In `auto` mode, a delta above this share of the checkpoint's size costs more than a reload."""
+_SMALL_DELTA_BYTES: Final = 1 << 20
+_POLL_S: Final = 0.01
+_GENERATE_S: Final = 0.1
+"""How long the engine generates between two slices of tracing or calibration."""
+
+
+class VersionRefusedError(EngineError):
+    """The engine cannot serve a version correctly. It keeps its current weights."""
+
+    remedy = "publish tensors with the names and shapes of the checkpoint that the engine started with"
+
+
+@dataclass(frozen=True, slots=True)
+class Plan:
+    """How a version is loaded, and why."""
+
+    method: Literal["delta", "full", "adapter"]
+    reason: str = ""
+    reload: bool = False
+    """The delta also reloads repacked tensors."""
+    keep_cache: bool = False
+    """Running requests can keep their KV cache."""
+    check: bool = False
+    """The delta is followed by a full reload, and the workers compare the two results."""
+
+
+class Loader:
+    """Loads versions into one engine. The updater decides when, and pauses the engine. Methods raise EngineError."""
+
+    def __init__(
+        self,
+        engine: Engine,
+        mode: UpdateMode = "auto",
+        socket: Path | str | None = None,
+        timeout_s: float = 600.0,
+        *,
+        delta_check: bool = True,
+    ) -> None:
+        self.mode = mode
+        self._delta_check = delta_check
+        self._engine = engine
+        address = find_daemon(socket)
+        self._socket = address if isinstance(address, str) else str(address.absolute())
+        self._timeout_s = timeout_s
+        self.calibrating = False
+        """Whether the last load has left work for `calibrate`."""
+        self.may_skip_files = False
+        """Whether the last update was a delta that reloaded nothing, so that the next may need no files at all."""
+        self.vet: Callable[[Load], Awaitable[None]] | None = None
+        """Sees each version of the model whose files are needed, before it is planned. It may raise EngineError."""
+        self._sliced = True
+        """False after a calibration has failed late. The next one then ends before the engine serves again."""
+        self._no_plugin = "the engine has not been checked yet"
+        self._base: tensor_names.Shapes = {}
+        self._loaded: tensor_names.Shapes = {}
+        self._dtypes: tensor_names.Dtypes = {}
+        """From the base checkpoint or, if that is unreadable, from the first version that the engine accepted."""
+        self._settings: model_config.Settings = {}
+        """From the engine's start-up config or, if that is unreadable, from the first version that it accepted."""
+
+    async def holds(self, manifest: str) -> bool | None:
+        """Return whether every worker holds a version, or None if there is no plugin to ask."""
+        await self._probe()
+        if self._no_plugin:
+            return None
+        return all(reply.manifest == manifest for reply in await self._engine.call_plugin(Describe()))
+
+    async def adopt(self, load: Load) -> None:
+        """Check and label an engine that has just started on the files of `load`, in place of loading them again.
+
+        Raises VersionRefusedError if the version does not fit the model, so that no reload would help either.
+        """
+        self.may_skip_files = self.calibrating = False
+        await self._probe()
+        inspected = await self._check(load, reloads=False)
+        if missing := max((reply.missing for reply in inspected), default=""):
+            raise VersionRefusedError(f"version {load.applied.version} has no tensor for the model's {missing!r}")
+        if not self._no_plugin:
+            loaded = Loaded(load.path, load.applied.manifest, sliced=True, started=True)
+            await self._finish(await self._engine.call_plugin(loaded))
+        await self._label(load)
+
+    @property
+    def plugin_problem(self) -> str:
+        """Why the engine's plugin cannot be used, or ""."""
+        return self._no_plugin
+
+    async def plan(self, load: Load, size_bytes: int, after_doubts: tuple[str, ...] = ()) -> Plan:
+        """Do all that is possible before the pause. Raises VersionRefusedError for a version that must not load.
+
+        `after_doubts` are the doubts about the engine's present version that its weights are clear of.
+        """
+        if load.adapter:
+            await self._check_adapter(load)
+            return Plan("adapter")
+        if self.vet:
+            await self.vet(load)
+        if load.before is None:
+            await self._probe()
+        settings = await asyncio.to_thread(model_config.read_settings, Path(load.path), self._settings)
+        if self._engine.name != "openai" and (change := model_config.find_change(settings, self._settings)):
+            refused = f"version {load.applied.version} cannot be loaded"
+            raise VersionRefusedError(f"{refused}: {change}", remedy=_restart_on(load))
+        plan = await self._choose(load, size_bytes, after_doubts)
+        self._settings = self._settings or settings
+        return plan
+
+    async def plan_without_files(self, load: Load, size_bytes: int, after_doubts: tuple[str, ...] = ()) -> Plan | None:
+        """Stage a delta for a `load` that has no path. Returns None if the update needs the version's files."""
+        try:
+            plan = await self._stage(load, size_bytes, after_doubts)
+        except (EngineAnswerError, EngineRefusedError):
+            return None  # `plan` meets the same failure, and gives its reason
+        return None if plan.reload or plan.check else plan
+
+    async def _choose(self, load: Load, size_bytes: int, after_doubts: tuple[str, ...]) -> Plan:
+        if self._no_plugin and self.mode == "delta":
+            remedy = "install patchswarm in the engine's environment, or use --update auto"
+            raise VersionRefusedError(f"--update delta is not possible: {self._no_plugin}", remedy=remedy)
+        if self.mode == "full":
+            reason = "--update full"
+        elif self._no_plugin:
+            reason = self._no_plugin
+        elif load.before is None:
+            reason = "the engine holds no known version"
+        else:
+            try:
+                return await self._stage(load, size_bytes, after_doubts)
+            except (EngineAnswerError, EngineRefusedError) as error:
+                reason = f"the delta is not available: {error.args[0]}"
+        await self._check(load)
+        return Plan("full", reason)
+
+    async def apply_delta(self, load: Load, plan: Plan) -> None:
+        """Apply the staged delta, and label the engine once every worker has checked a sample."""
+        replies = await self._engine.call_plugin(Commit(load.applied.manifest, plan.reload, plan.check, self._sliced))
+        self.calibrating = any(reply.pending for reply in replies)
+        self.may_skip_files = not plan.reload and all(reply.compares or reply.pending for reply in replies)
+        await self._label(load)
+
+    async def _label(self, load: Load) -> None:
+        await self._engine.set_version(load.applied.version)
+        if (label := (await self._engine.running()).label) != str(load.applied.version):
+            raise EngineAnswerError(f"the engine reports version {label!r} after the update to {load.applied.version}")
+
+    async def reload(self, load: Load, *, reset: bool) -> None:
+        """Load a whole version or adapter. `reset` also aborts running requests and clears caches."""
+        if not load.adapter:
+            self.may_skip_files = False
+        await self._engine.load(load, full=reset)
+        await self._engine.confirm(load)
+        if not (load.adapter or self._no_plugin):
+            replies = await self._engine.call_plugin(Loaded(load.path, load.applied.manifest, self._sliced))
+            self.calibrating, self._sliced = any(reply.pending for reply in replies), True
+
+    async def calibrate(self) -> None:
+        """Let the workers finish comparing the engine with the version that it has loaded, while it generates."""
+        self.calibrating = self._sliced = False
+        await self._finish([Reply(pending=True)])
+        self._sliced = True
+
+    async def _finish(self, replies: list[Reply]) -> list[Reply]:
+        while any(reply.pending for reply in replies):
+            await asyncio.sleep(_GENERATE_S)
+            replies = await self._engine.call_plugin(Continue())
+        return replies
+
+    async def verify(self, path: str) -> list[Reply]:
+        """Compare every worker's parameters with a checkpoint folder."""
+        if self._no_plugin:
+            raise EngineAnswerError(self._no_plugin)
+        return await self._engine.call_plugin(Verify(path))
+
+    async def compare(self, path: str, name: str) -> list[Reply]:
+        """Do the next slice of `verify`, in the pass with this name."""
+        return await self._engine.call_plugin(Compare(path, name))
+
+    async def _probe(self) -> None:
+        """Examine an engine that may have restarted."""
+        self._no_plugin = await self._engine.probe_plugin()
+        self._base = {}
+        if not ((await self._engine.running()).label or "").isdecimal():
+            self._loaded, self._dtypes, self._settings = {}, {}, {}
+        if model := await self._engine.base_model():
+            folder = tensor_names.model_folder(model)
+            self._settings = await asyncio.to_thread(model_config.read_settings, folder) or self._settings
+            with contextlib.suppress(BadInputError):  # the engine's files may be in another container
+                self._base, dtypes = await asyncio.to_thread(_tensors, folder)
+                self._dtypes = dtypes or self._dtypes
+
+    async def _stage(self, load: Load, size_bytes: int, after_doubts: tuple[str, ...]) -> Plan:
+        assert load.before is not None
+        command = Stage(
+            attempt=uuid.uuid4().hex,
+            socket=self._socket,
+            stream=load.stream,
+            start=load.before.version,
+            start_manifest=load.before.manifest,
+            end=load.applied.version,
+            manifest=load.applied.manifest,
+            path=load.path,
+            max_bytes=None if self.mode == "delta" else max(_SMALL_DELTA_BYTES, int(size_bytes * _MAX_DELTA_SHARE)),
+            after_doubts=after_doubts,
+        )
+        began_s = time.monotonic()
+        while True:
+            replies = await self._engine.call_plugin(command)
+            if not any(reply.pending for reply in replies):
+                break
+            waited_s = time.monotonic() - began_s
+            if waited_s > self._timeout_s:
+                raise EngineAnswerError(f"the workers did not prepare it within {self._timeout_s:g} s")
+            await asyncio.sleep(_POLL_S + waited_s / 20)  # an RPC that waited would stop generation
+        check = self._delta_check and any(reply.check for reply in replies)
+        if repacked := max(reply.repacked for reply in replies):
+            return Plan("delta", f"{repacked} tensors that the engine repacks are reloaded", reload=True, check=check)
+        keep_cache = not check and all(reply.text_only for reply in replies)
+        return Plan("delta", "the engine has the plugin", keep_cache=keep_cache, check=check)
+
+    async def _check(self, load: Load, *, reloads: bool = True) -> list[Reply]:
+        """Raise VersionRefusedError unless a version fits the model. Return what the workers found in it."""
+        if self._engine.name == "openai":
+            return []  # its own reload route decides what it accepts
+        refused = f"version {load.applied.version} cannot be loaded"
+        try:
+            shapes, dtypes = await asyncio.to_thread(_tensors, Path(load.path))
+            if problem := tensor_names.find_requantized(dtypes, self._dtypes):
+                raise VersionRefusedError(f"{refused}: {problem}", remedy=_restart_on(load))
+            replies = [] if self._no_plugin else await self._engine.call_plugin(Inspect(load.path, sliced=True))
+            replies = await self._finish(replies)
+        except (BadInputError, EngineAnswerError) as error:
+            raise VersionRefusedError(f"{refused}: {error.args[0]}") from None
+        complete = bool(replies) and all(reply.complete for reply in replies)
+        if not complete and (problem := tensor_names.find_problem(shapes, self._base, self._loaded)):
+            raise VersionRefusedError(f"{refused}: {problem}")
+        if reloads and self._no_plugin and (problem := await self._engine.reload_problem(shapes)):
+            raise VersionRefusedError(f"{refused}: {problem}", remedy="install patchswarm in the engine's environment")
+        self._loaded, self._dtypes = shapes, self._dtypes or dtypes
+        return replies
+
+    async def _check_adapter(self, load: Load) -> None:
+        try:
+            shapes, _ = await asyncio.to_thread(tensor_names.read_tensors, Path(load.path))
+        except BadInputError as error:
+            problem = error.args[0]
+        else:
+            problem = self._engine.adapter_problem(shapes)
+        if problem:
+            raise VersionRefusedError(
+                f"version {load.applied.version} cannot be loaded as adapter {load.adapter}: {problem}",
+                remedy="publish the adapter with publish_model",
+            )
+
+
+def _restart_on(load: Load) -> str:
+    return f"restart the engine on this version, from a copy of {load.path}"
+
+
+def _tensors(folder: Path) -> tuple[tensor_names.Shapes, tensor_names.Dtypes]:
+    shapes, dtypes = tensor_names.read_tensors(folder)
+    if tensor_names.has_tied_embeddings(folder):
+        shapes.pop("lm_head.weight", None)
+    return shapes, dtypes

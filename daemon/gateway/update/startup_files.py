@@ -1,0 +1,167 @@
+"""Compare the files that an engine reads only when it starts: its config, generation defaults, tokenizer and code.
+
+Saving a model again respells these files and moves settings between them. Only what they mean is compared, because a
+difference restarts every engine of the fleet. A version that lacks a file leaves the engine's in force.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Callable, Iterable, Iterator
+from pathlib import Path
+from typing import Any, Final
+
+from blake3 import blake3
+
+from ....storage.checkpoint.file_kinds import matches
+from . import model_config
+
+_VERBATIM: Final = ("*.py", "*.model", "*.model.v*", "*.tiktoken", "*.spm", "tekken.json", "merges.txt", "vocab.txt")
+_PROCESSORS: Final = ("*processor_config.json", "vocab.json", "hf_quant_config.json")
+_PARSED: Final = ("config.json", "generation_config.json", "tokenizer*.json", "chat_template.json", "*.jinja")
+_BOOKKEEPING: Final = re.compile(
+    r"^_|^output_|^return_dict|^use_cache$|^(bos|pad)_token_id$|^auto_map$|^initializer_range$|^gradient_checkpointing$"
+    r"|dropout|pdrop|loss_coef|(^|_)version$|^(global_|train(ing)?_)?(step|epoch|iteration)$"
+)
+"""Keys of config.json that do not change what an engine computes."""
+_COMPARED_APART: Final = re.compile(r"^(rope_scaling|rope_parameters|sliding_window|hidden_act|tie_word_embeddings)$")
+"""`model_config` knows their spellings."""
+_QUANTIZATION_KEYS: Final = ("activation_scheme", "bits", "format", "group_size", "quant_method", "weight_block_size")
+_SAMPLING_DEFAULTS: Final = {"repetition_penalty": 1, "temperature": 1, "top_p": 1} | dict.fromkeys(
+    ("max_new_tokens", "min_p", "top_k")
+)
+_TOKENIZER_PARTS: Final = ("normalizer", "pre_tokenizer", "post_processor", "decoder")
+_TOKENIZER_KEYS: Final = ("add_bos_token", "add_eos_token", "bos_token", "eos_token")
+
+Meaning = dict[str, object]
+"""Values by a description such as "vocab_size in config.json". Long values are hashed."""
+
+
+def is_read_at_start(path: str) -> bool:
+    """Return whether engines read the file with this relative path when they start, and never again."""
+    return matches(path, (*_VERBATIM, *_PROCESSORS, *_PARSED))
+
+
+class StartupFiles:
+    """What the start-up files of one checkpoint folder mean. Construction and `change_in` read files."""
+
+    def __init__(self, folder: Path) -> None:
+        self._settings = model_config.read_settings(folder)
+        defaults = {f"{key} in generation_config.json": value for key, value in _SAMPLING_DEFAULTS.items()}
+        self._meaning = defaults | _meaning(folder)
+        self._equal = {_digest(folder)}
+        """Digests of files with the same meaning. Parsing a tokenizer at every step would take too long."""
+
+    def change_in(self, folder: Path) -> str:
+        """Describe the first difference for which an engine must start again on `folder`, or return ""."""
+        if change := model_config.find_change(model_config.read_settings(folder, self._settings), self._settings):
+            return change
+        if (digest := _digest(folder)) in self._equal:
+            return ""
+        for name, value in _meaning(folder).items():
+            is_optional = name.endswith("config.json")  # saving adds keys with their default values
+            if self._meaning.get(name, value if is_optional else None) != value:
+                return f"it changes {name}"
+        self._equal = {digest}
+        return ""
+
+
+def _files(folder: Path) -> Iterator[tuple[str, Path]]:
+    named = ((path.relative_to(folder).as_posix(), path) for path in sorted(folder.rglob("*")))
+    return ((name, path) for name, path in named if is_read_at_start(name) and path.is_file())
+
+
+def _digest(folder: Path) -> bytes:
+    return blake3(
+        b"".join(name.encode() + blake3(path.read_bytes()).digest() for name, path in _files(folder))
+    ).digest()
+
+
+def _meaning(folder: Path) -> Meaning:
+    files = dict(_files(folder))
+    found: Meaning = {}
+    for name, path in files.items():
+        parse = _PARSERS.get(name) or (_processor if matches(name, _PROCESSORS[:1]) else None)
+        try:
+            if parse:
+                found |= {f"{key} in {name}": value for key, value in parse(json.loads(path.read_bytes())).items()}
+                continue
+        except (ValueError, LookupError, TypeError, AttributeError):
+            pass  # compared as bytes
+        is_spare = name in {"merges.txt", "vocab.json", "vocab.txt"} and "tokenizer.json" in files
+        if not is_spare:
+            found[name] = _hashed(path.read_bytes())
+    # The template has three places, of which later ones in this list take precedence.
+    places = ("chat_template in tokenizer_config.json", "chat_template in chat_template.json", "chat_template.jinja")
+    if templates := [found.pop(place) for place in places if place in found]:
+        found["the chat template"] = templates[-1]
+    return found
+
+
+def _hashed(value: object) -> bytes:
+    if not isinstance(value, bytes):
+        value = (value if isinstance(value, str) else json.dumps(value, sort_keys=True)).encode()
+    return blake3(value).digest()
+
+
+def _picked(table: dict[str, Any], keys: Iterable[str]) -> Meaning:
+    return {key: _plain(table[key]) for key in keys if table.get(key) is not None}
+
+
+def _plain(value: object) -> object:
+    """Undo two respellings: a token as a table, and one token ID as a list."""
+    if isinstance(value, list) and len(value) == 1:
+        return value[0]
+    return value.get("content", value) if isinstance(value, dict) else value
+
+
+def _config(table: dict[str, Any]) -> Meaning:
+    text = table | (table.get("text_config") or {})  # saving can move flat keys into text_config
+    text.pop("text_config", None)
+    quantization = _picked(text.pop("quantization_config", None) or {}, _QUANTIZATION_KEYS)
+    is_scaled = (text.get("rope_scaling") or text.get("rope_parameters") or {}).get("factor", 1) != 1
+    return _flat(text) | {"the quantization": quantization, "the use of RoPE scaling": is_scaled}
+
+
+def _flat(table: dict[str, Any]) -> Meaning:
+    found: Meaning = {}
+    for key, value in table.items():
+        if value is None or _BOOKKEEPING.search(key) or _COMPARED_APART.search(key):
+            continue
+        if isinstance(value, dict):
+            found |= {f"{key}.{name}": each for name, each in _flat(value).items()}
+        else:
+            found["dtype" if key == "torch_dtype" else key] = _plain(value)
+    return found
+
+
+def _generation(table: dict[str, Any]) -> Meaning:
+    return _SAMPLING_DEFAULTS | _picked(table, (*_SAMPLING_DEFAULTS, "eos_token_id"))
+
+
+def _tokenizer(table: dict[str, Any]) -> Meaning:
+    model = table["model"]
+    merges = [each if isinstance(each, str) else " ".join(each) for each in model.get("merges") or ()]
+    added = [(each["id"], each["content"], each.get("special")) for each in table.get("added_tokens") or ()]
+    parts = {f"the {name}": table.get(name) for name in _TOKENIZER_PARTS}
+    parts |= {"the vocabulary": model["vocab"], "the merges": merges, "the added tokens": added}
+    return {name: _hashed(value) for name, value in parts.items()}
+
+
+def _tokenizer_config(table: dict[str, Any]) -> Meaning:
+    template = table.get("chat_template")
+    return _picked(table, _TOKENIZER_KEYS) | ({"chat_template": _hashed(template)} if template else {})
+
+
+def _processor(table: dict[str, Any]) -> Meaning:
+    return {key: value for key, value in table.items() if not key.endswith(("_class", "_type", "_version"))}
+
+
+_PARSERS: Final[dict[str, Callable[[dict[str, Any]], Meaning]]] = {
+    "config.json": _config,
+    "generation_config.json": _generation,
+    "tokenizer.json": _tokenizer,
+    "tokenizer_config.json": _tokenizer_config,
+    "chat_template.json": _tokenizer_config,
+}

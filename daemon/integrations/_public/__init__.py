@@ -1,5 +1,0 @@
-"""Hooks for training frameworks: trl, verl, slime, miles and openrlhf.
-
-pyproject.toml installs this folder as `patchswarm.integrations`, where type checkers can see it. In a checkout that is
-not installed, `_aliases.py` provides the same paths.
-"""

@@ -1,0 +1,252 @@
+"""Run TRL's AsyncGRPOTrainer against a fleet whose hosts update at different times.
+
+TRL assumes one server that it pauses and updates itself, so it labels a sample with the trainer's version at dispatch.
+Here `model_version` is the stream's version number, and a sample has the oldest version that produced its group.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import os
+import time
+import uuid
+from collections.abc import Awaitable, Callable, Mapping
+from contextvars import ContextVar
+from functools import partial
+from typing import Any, Final
+
+from trl.trainer import async_grpo_trainer as upstream
+
+from ..errors import BadInputError
+from ..trainer import collective
+from .endpoint import Connection, Endpoint, RolloutError, Turn, columns, run_blocking
+from .patching import replaced
+from .trl import PatchswarmCallback
+
+_OVERRIDDEN: Final = {
+    upstream.AsyncGRPOTrainer: "_init_lora_sync _sync_weight _inner_training_loop _rollout_loop_kwargs",
+    upstream.AsyncRolloutLoop: "_run_loops _check_sampling_replay _init_kv_cap _control_loop _post _score_group",
+}
+"""Private names of TRL. If one were renamed, its override would silently stop applying."""
+
+
+@dataclasses.dataclass(frozen=True)
+class _Fleet:
+    """What the rollout process needs to know."""
+
+    endpoint: Endpoint
+    max_lag: int
+    served_model: str | None
+
+
+@dataclasses.dataclass(frozen=True)
+class _Episode:
+    session_id: str
+    turns: list[Turn]
+
+
+class _LabelledIds(list[int]):
+    """A rollout's completion IDs. They carry its turns to the scorer, because TRL keeps no other field for them."""
+
+    turns: list[Turn]
+
+
+_EPISODE: Final[ContextVar[_Episode]] = ContextVar("episode")
+
+
+class FleetRolloutLoop(upstream.AsyncRolloutLoop):
+    """The `loop_cls` of FleetAsyncGRPOTrainer. Subclass it as you would TRL's AsyncRolloutLoop.
+
+    A `generate_one` of your own must sample with `generate_one_turn`, which records each turn's versions.
+    """
+
+    generate_one: Callable[..., Awaitable[Any]]
+    session: Any
+
+    def __init__(self, *args: Any, fleet: _Fleet, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self._fleet = fleet
+        self._first_version: int = self.model_version  # the trainer waits for this constructor before its first step
+        self._connection: Connection
+        self.generate_one = partial(self._run_episode, self.generate_one)  # this also covers a subclass's method
+
+    async def _run_loops(self, stop_event: asyncio.Event) -> None:
+        async with self._fleet.endpoint.connect() as self._connection:
+            await super()._run_loops(stop_event)
+        self.rollout_buffer.cancel_join_thread()  # nobody reads the rest, which would keep the process from exiting
+
+    async def _check_sampling_replay(self) -> None:
+        """Ask with the gateways' token, which must not reach other users of `self.session`."""
+        with replaced(self, "session", self._connection.session):
+            await super()._check_sampling_replay()
+
+    async def _init_kv_cap(self) -> None:
+        """Keep `max_concurrent_rollouts`: /metrics describes one arbitrary host, whose cache would limit the fleet."""
+
+    async def _control_loop(self, stop_event: asyncio.Event) -> None:
+        """Do not follow /metrics later either."""
+
+    async def _run_episode(self, generate: Callable[..., Awaitable[Any]], *args: Any, **kwargs: Any) -> Any:
+        episode = _Episode(uuid.uuid4().hex, [])
+        _EPISODE.set(episode)  # each rollout is a task with its own context
+        rollout = await generate(*args, **kwargs)
+        if len(episode.turns) < len(rollout.turns):
+            raise RolloutError(
+                f"only {len(episode.turns)} of a rollout's {len(rollout.turns)} turns have a known version",
+                remedy="sample every turn with generate_one_turn",
+            )
+        ids = _LabelledIds(rollout.completion_ids)
+        version = self.model_version  # a rollout that sampled nothing is as fresh as the trainer
+        ids.turns = episode.turns or [Turn(tokens=0, weight_version=version, weight_version_end=version, gateway="")]
+        return dataclasses.replace(rollout, completion_ids=ids)
+
+    async def _post(self, path: str, payload: dict[str, Any], *_: Any, **__: Any) -> dict[str, Any]:
+        episode = _EPISODE.get(None) or _Episode("", [])  # a reward function may sample too
+        # TRL's model name is the trainer's path, and its salt is the trainer's version. The gateway adds the host's.
+        fields = {name: value for name, value in payload.items() if name not in {"model", "cache_salt"}}
+        fields |= {"model": self._fleet.served_model} if self._fleet.served_model else {}
+        low = 0
+
+        def body() -> dict[str, Any]:
+            nonlocal low
+            low = max(self.model_version - self._fleet.max_lag, self._first_version)
+            return fields | {"weight_version": {"min_version": low}}  # a maximum would make updates drain the request
+
+        answer = await self._connection.generate(path, body, dict[str, Any], episode.session_id)
+        episode.turns.append(answer.turn(len(answer.body["choices"][0]["token_ids"]), low, self.model_version))
+        return answer.body
+
+    async def _score_group(self, group: Any) -> Any:
+        labels = columns([ids.turns for ids in group.completions_ids])
+        group.reward_kwargs.update(labels)
+        group.model_version = min(labels["weight_version"])  # TRL keeps or drops a group as a whole
+        return await super()._score_group(group)
+
+
+class FleetAsyncGRPOTrainer(upstream.AsyncGRPOTrainer):
+    """An AsyncGRPOTrainer that publishes its weights and generates on the fleet at `args.vllm_server_base_url`.
+
+    It never pauses the fleet, and needs no vLLM in its own environment. `args.token_budget` must be set. Reward
+    functions get the same extra columns as with FleetRollout. All other arguments are TRL's.
+
+    Args:
+        stream: A stream's name or a Publisher. The default is $PATCHSWARM_STREAM.
+        publish_options: Keyword arguments of PatchswarmCallback, except `every_steps`. `dtype` defaults to "auto".
+        max_lag: A turn may start on weights this many versions behind the trainer's, but at most `args.max_staleness`.
+        served_model: The served model's name, if requests need one. For a PEFT model, the gateways' adapter name.
+        token: The gateways' bearer token. The default is $PATCHSWARM_GATEWAY_TOKEN.
+        ca_file: The CA of an https endpoint. The default is the system's.
+
+    Raises:
+        BadInputError: A setting cannot work on a fleet, or this release of TRL is not supported.
+    """
+
+    loop_cls = FleetRolloutLoop
+    model_version: int
+
+    def __init__(
+        self,
+        model: Any,
+        reward_funcs: Any = None,
+        args: Any = None,
+        *more: Any,
+        stream: Any = None,
+        publish_options: Mapping[str, Any] | None = None,
+        max_lag: int = 1,
+        served_model: str | None = None,
+        token: str | None = None,
+        ca_file: str | os.PathLike[str] | None = None,
+        **kwargs: Any,
+    ) -> None:
+        _check_settings(self.loop_cls, args, max_lag, kwargs.get("callbacks") or ())
+        options = {"dtype": "auto", **(publish_options or {})}
+        self._publish = PatchswarmCallback(stream, every_steps=args.weight_sync_steps, **options)
+        self.publisher = self._publish.publisher
+        self._blocking = options.get("blocking", True)
+        self._has_published = False
+        endpoint = Endpoint.of(args.vllm_server_base_url, token, ca_file, args.vllm_server_timeout)
+        args.vllm_server_base_url = endpoint.url
+        self._fleet = _Fleet(endpoint, min(max_lag, args.max_staleness), served_model)
+        self._rollout_loop_kwargs: dict[str, Any] = {**self._rollout_loop_kwargs, "fleet": self._fleet}
+        with replaced(upstream, "WeightTransferClient", lambda **_: None):  # its constructor requires vLLM
+            super().__init__(model, reward_funcs, args, *more, **kwargs)
+
+    def _init_lora_sync(self, model: Any) -> bool:
+        """A PEFT model publishes its adapter, so vLLM must be able to serve that."""
+        if not self._fleet.served_model:
+            raise BadInputError(
+                "a PEFT model publishes its adapter, which requests must name",
+                remedy="pass served_model=NAME, and start the gateways with --lora NAME=STREAM",
+            )
+        try:
+            upstream.validate_lora_for_vllm_sync(model)
+        except ValueError as error:
+            reason = str(error).partition(". ")[0]  # TRL's advice to sync merged weights does not apply
+            raise BadInputError(reason, remedy="use a plain LoRA adapter, or train the full weights") from None
+        return True
+
+    def _sync_weight(self) -> None:
+        """Publish from every rank. TRL calls this when training begins, and every `weight_sync_steps` steps."""
+        start_s = time.monotonic()
+        event = (self.args, self.state, self.control)
+        if self._has_published:
+            collective.on_rank_zero(self._advance)
+            self._publish.on_step_end(*event, model=self.model, processing_class=self.processing_class)
+            if self._blocking:
+                collective.on_rank_zero(self._check_published)
+        else:
+            self._publish.on_train_begin(*event, model=self.model, processing_class=self.processing_class)
+            collective.on_rank_zero(self._begin)
+            self._has_published = True
+        self._metrics["train"]["perf/weight_sync_s"].append(time.monotonic() - start_s)
+
+    def _inner_training_loop(self, *args: Any, **kwargs: Any) -> Any:
+        result = super()._inner_training_loop(*args, **kwargs)
+        self.publisher.flush()  # every rank has a part in a background publish
+        collective.on_rank_zero(self._check_published)
+        return result
+
+    def _begin(self) -> None:
+        async def wait_ready() -> None:
+            async with self._fleet.endpoint.connect() as connection:
+                await connection.wait_ready()
+
+        first = self.publisher.flush()
+        assert first is not None
+        self._set_version(first)
+        run_blocking(wait_ready())  # not in the rollout process, where a long wait would look like a hang
+
+    def _advance(self) -> None:
+        """Count the next version before it is published, because a host may serve it before the publish returns."""
+        self._check_published()
+        self._set_version(self.model_version + 1)
+
+    def _check_published(self) -> None:
+        if (published := self.publisher.flush()) != self.model_version:
+            raise RolloutError(
+                f"the trainer's weights became version {published} of stream {self.publisher.stream!r} instead of "
+                f"{self.model_version}: somebody else published or rolled back",
+                remedy="give each run its own stream, and resume from a checkpoint",
+            )
+
+    def _set_version(self, version: int) -> None:
+        self.model_version = version
+        self.rollout_worker.update_model_version(version)
+
+
+def _check_settings(loop_cls: type, args: Any, max_lag: int, callbacks: Any) -> None:
+    missing = [name for owner, names in _OVERRIDDEN.items() for name in names.split() if not hasattr(owner, name)]
+    if missing:
+        raise BadInputError(f"this release of TRL has no {', '.join(missing)}", remedy="use TRL 1.20")
+    if not issubclass(loop_cls, FleetRolloutLoop):
+        raise BadInputError(f"loop_cls={loop_cls.__name__} would not label samples", remedy="subclass FleetRolloutLoop")
+    if args is None or args.token_budget is None:
+        raise BadInputError(
+            "token_budget is not set, and TRL would wait for the engines' limit before anything is published",
+            remedy="set it in AsyncGRPOConfig, usually to the engines' --max-model-len",
+        )
+    if max_lag < 0:
+        raise BadInputError(f"{max_lag=}: give a number of versions from 0")
+    if any(isinstance(each, PatchswarmCallback) for each in callbacks):
+        raise BadInputError("this trainer publishes by itself", remedy="replace PatchswarmCallback by publish_options")

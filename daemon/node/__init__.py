@@ -1,0 +1,1 @@
+"""The daemon process: its assembly, its event loop and its service manager."""

@@ -1,0 +1,96 @@
+"""Run the daemon process: set up logging, signals and the event loop."""
+
+from __future__ import annotations
+
+import asyncio
+import datetime as dt
+import errno
+import os
+import signal
+import sys
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+import structlog
+
+from ..config.home import Home
+from ..config.schema import Config, Stream
+from ..config.toml import suspicious_values
+from ..errors import InUseError
+from ..pki.identity import load_for_start
+from ..runtime.descriptors import raise_open_file_limit
+from ..runtime.signals import on_stop
+from ..telemetry import logs
+from ..telemetry.logs import LogFormat
+from .group_access import grant_group_access
+from .systemd import ServiceManager
+
+if TYPE_CHECKING:
+    from collections.abc import Coroutine, Mapping
+    from pathlib import Path
+
+SWITCH_S: Final = 0.0005
+"""Longest that a thread keeps the interpreter while another wants it: at Python's own 5 ms, an engine that asks for a
+lease while a version is encoded waits for several such turns."""
+
+
+def run(home: Home, log_format: LogFormat | None = None, bases: Mapping[str, Path] | None = None) -> None:
+    """Serve until SIGTERM or SIGINT; SIGHUP reads config.toml again. `log_format` goes before what that says.
+
+    `bases` replace the file's `stream.NAME.base`. Raises DaemonError for what keeps it from starting, or from going on.
+    """
+    home.check()
+    config = _load(home, bases or {})
+    identity = load_for_start(home, dt.datetime.now(dt.UTC))
+    with home.lock():
+        logs.configure(config.log.level, log_format or config.log.format)
+        for warning in suspicious_values(home.config):
+            structlog.get_logger().warning("check config.toml", reason=warning)
+        grant_group_access(home, config)
+        import uvloop
+
+        from .node import serve
+
+        raise_open_file_limit()
+        sys.setswitchinterval(SWITCH_S)
+        manager = ServiceManager.of(os.environ)
+        manager.load_config = lambda home: _load(home, bases or {})
+        with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+            try:
+                runner.run(_until_told(serve(home.root, config, identity, manager), manager))
+            except OSError as error:
+                if error.errno != errno.EADDRINUSE:
+                    raise
+                raise InUseError(
+                    f"{error.strerror}; stop the process that uses it, or change node.listen in {home.config}"
+                ) from None
+
+
+def _load(home: Home, bases: Mapping[str, Path]) -> Config:
+    config = Config.load(home)
+    for stream, base in bases.items():
+        changed = msgspec.structs.replace(config.stream.get(stream, Stream()), base=base)
+        config = msgspec.structs.replace(config, stream=config.stream | {stream: changed})
+    return config
+
+
+async def _until_told(serving: Coroutine[object, object, None], manager: ServiceManager) -> None:
+    """Run `serving` until it ends or a signal cancels it, which is how it is told to stop. SIGHUP asks it to reload."""
+    loop = asyncio.get_running_loop()
+    task = asyncio.ensure_future(serving)
+    stopped = False
+
+    def stop() -> None:
+        nonlocal stopped
+        structlog.get_logger().info("stopping")
+        stopped = True
+        manager.stopping()
+        task.cancel()
+
+    on_stop(stop, task.cancel)
+    loop.add_signal_handler(signal.SIGHUP, manager.reload_wanted.set)
+    try:
+        await task
+    except asyncio.CancelledError:
+        if not stopped:
+            raise

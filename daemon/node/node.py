@@ -1,0 +1,423 @@
+"""Assemble a daemon from its parts."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import socket
+from collections.abc import Callable, Coroutine
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+import structlog
+
+from ...protocol.codec.chunk import CodecOptions, warm_up
+from ...protocol.errors import SealError
+from ...protocol.ids import short
+from ...protocol.swarm.effects import Dropped, HeadMoved, IndexHere, RouteReady, StreamKnown
+from ...protocol.wire.encryption import index_entries
+from ...protocol.wire.layout import Layout
+from ...protocol.wire.manifest import Header, IndexPage, Manifest, Opening, StreamRecord, Transition
+from ...protocol.wire.serialization import expect
+from ...storage.catalog.database import Catalog
+from ...storage.checkpoint.sigbus import outlive_cut_files
+from ...storage.chunk_store import ChunkStore
+from ...storage.errors import StorageError
+from ...storage.pins import PinStore
+from ...storage.recovery import open_catalog
+from ...storage.slots.manager import StreamSlots
+from ...storage.slots.root import Found, SlotDirectory, open_slot_dir, slot_count
+from ...storage.space import Space
+from ..api.auth import Right
+from ..api.server import LocalConfig, serve_local
+from ..config.home import Home, read_token
+from ..config.schema import Config, Local, Stream
+from ..config.units import parse_address
+from ..errors import ConflictError, HomeError
+from ..gateway.main import configured, keep_gateway
+from ..history.checkout import CheckoutBuilder
+from ..history.service import History
+from ..mirror.service import MirrorService
+from ..net.data.receiver import ChunkStored
+from ..net.driver import LocalEffect, SwarmDriver
+from ..net.listener import bind
+from ..pki.enrollment import Issuer
+from ..pki.identity import Identity
+from ..publish.context import PublishContext
+from ..publish.heartbeat import Heartbeat
+from ..publish.publisher import Publisher
+from ..publish.restore_guard import Backup, wait_for_peers
+from ..publish.snapshots import Snapshots
+from ..replica.block_reader import BlockReader
+from ..replica.block_relay import BlockRelay
+from ..replica.bootstrap import Bootstrap
+from ..replica.maintenance import Maintenance, going_on
+from ..replica.patch_reader import read_blob
+from ..replica.replica import Replica
+from ..replica.reservations import Reservations
+from ..replica.retention import Retention
+from ..replica.scrubber import Scrubber
+from ..runtime import allocator
+from ..service.fleet_service import FleetService
+from ..service.node_service import NodeService
+from ..service.patch_info import PatchInspector
+from ..service.stream_lifecycle import StreamLifecycle
+from ..service.tensors.server import TensorServer
+from ..service.tensors.sharded_session import ShardedSessions
+from ..sharded.trainer_node import TrainerNode
+from ..telemetry.fleet_metrics import FleetCollector
+from ..telemetry.metrics import Metrics
+from ..telemetry.recorder import TimelineRecorder
+from ..telemetry.timeline import TimelineEvent, Timelines
+from .systemd import ServiceManager, attend
+
+_log: Final = structlog.get_logger(__name__)
+
+
+async def serve(root: Path, config: Config, identity: Identity, manager: ServiceManager) -> None:
+    """Run a daemon on the home at `root` until cancelled. Raises DaemonError when it cannot start."""
+    home = Home.at(root)
+    listening = bind(config.node.listen) if config.node.listen else None
+    with contextlib.ExitStack() as stack:
+        if listening is not None:
+            stack.callback(listening.close)
+        allocator.keep_freed()
+        await asyncio.to_thread(warm_up, _tell_of_compiling)
+        expect(StreamRecord, Header, Opening, IndexPage, Layout, Manifest, Transition)
+        outlive_cut_files()
+        allocator.keep_loaded()
+        try:
+            catalog, rebuilt = open_catalog(home.catalog, config.storage.slot_dir)
+            stack.callback(catalog.close)
+            slot_dir = open_slot_dir(config.storage.slot_dir, catalog)
+            store = ChunkStore(home.chunks)
+        except (StorageError, OSError) as error:
+            raise HomeError(str(error)) from None
+        if rebuilt is not None:
+            _log.error(
+                "the catalog was damaged or lost and has been rebuilt; missing records are fetched from peers",
+                reason=rebuilt.reason,
+                kept_as=str(rebuilt.kept_as or ""),
+                objects=rebuilt.objects,
+                leases_lost=rebuilt.leases_lost,
+            )
+        _tell(slot_dir)
+        node = Node(config, identity, Issuer.of(home, identity, config), store, catalog, slot_dir, home.chunks)
+        await node.run(listening, partial(attend, node, home, manager))
+
+
+def _tell_of_compiling() -> None:
+    """Nothing answers before all kernels are there, which takes a while where they are not on disk."""
+    _log.info("compiling kernels, once on this host: about two minutes")
+
+
+def _tell(slot_dir: SlotDirectory) -> None:
+    """Say what is unusual about the slot directory."""
+    match slot_dir.found:
+        case Found.EMPTIED:
+            _log.warning("slot_dir was emptied: versions are rebuilt", slot_dir=str(slot_dir.path))
+        case Found.MOVED:
+            _log.info("slot_dir was moved", slot_dir=str(slot_dir.path))
+        case _:
+            pass
+
+
+class Node:
+    """A running daemon: the swarm, the HTTP API, and one replica per followed stream."""
+
+    def __init__(
+        self,
+        config: Config,
+        identity: Identity,
+        issuer: Issuer,
+        store: ChunkStore,
+        catalog: Catalog,
+        slot_dir: SlotDirectory,
+        chunks: Path,
+    ) -> None:
+        self.config = config
+        self._store = store
+        self._catalog = catalog
+        self._is_head = identity.publisher_key is not None
+        self._threads = config.limits.threads_of(len(os.sched_getaffinity(0)), is_head=self._is_head)
+        self._slot_dir = slot_dir
+        space = self._space = Space()
+        self._chunks = chunks
+        # On a file system of their own the slots may take everything: only the home's has a catalog to go on.
+        shared = slot_dir.path.stat().st_dev == chunks.stat().st_dev
+        self._slot_space = space if shared else Space(margin_bytes=0)
+        self.replicas: dict[str, Replica] = {}
+        self.upkeeps: dict[str, Scrubber] = {}
+        self.unusable: dict[str, str] = {}
+        """Why each stream whose slots could not be opened failed."""
+        self.driver = SwarmDriver(identity, config, issuer, store, catalog, self._take)
+        context = PublishContext(
+            self.driver, store, catalog, CodecOptions(), config.storage.memory_limit, self._threads, lambda: self.config
+        )
+        self._context = context
+        self._key = identity.publisher_key
+        self._anchors: dict[str, Snapshots] = {}
+        self.publisher = Publisher(identity, context, self.replica, self._make_way, self._before_publish)
+        self.driver.peers.blocks.read = BlockRelay(BlockReader(self.replicas).read, self.replicas, self.driver)
+        room = Reservations(space, chunks, self._slots_of)
+        self.driver.swarm.downloader.planner.room = room.ask
+        retention = Retention(self.driver, store, config.storage, publisher=self._is_head)
+        self._chores = Maintenance(self.driver, self.replicas, store, room, retention, config.storage)
+        self._mirroring = None
+        if config.mirror.url:
+            self._mirroring = MirrorService(
+                config.mirror,
+                context,
+                self._key,
+                follows=config.streams.follows,
+                owns=self.publisher.owns,
+                report=self._report,
+            )
+        metrics = Metrics(self.driver, self.replicas)
+
+        def observe(stream: str, event: TimelineEvent, since_s: float) -> None:
+            metrics.observe(stream, event, since_s)
+            hosts.changed(stream)
+
+        lives = Timelines(observe)
+        hosts = FleetService(self.driver, identity, config.node, self.replicas, lives, self.publisher.owns)
+        metrics.add(FleetCollector(hosts.owned))
+        self._witness = TimelineRecorder(self.driver, lives)
+        self.service = NodeService(
+            self.driver,
+            self.replicas,
+            self.upkeeps,
+            self.publisher,
+            config.streams.follows,
+            lives,
+            metrics,
+            PatchInspector(self.driver, store),
+            config.storage.slot_dir,
+            self._problems,
+            slots=config.storage.slots,
+            backup=Backup.of(catalog),
+        )
+        pins, builder = PinStore(chunks.with_name("pins")), CheckoutBuilder(context, retention, space, config)
+        catch_up = partial(wait_for_peers, self.driver.swarm, chunks.parent)
+        self._history = History(self.service, self.replicas, self.driver.swarm.gossip, builder, pins, catch_up)
+        self._lifecycle = StreamLifecycle(self, context, pins)
+        self.service.history, self.service.lifecycle = self._history, self._lifecycle
+        self.service.hosts = hosts
+        self._routing, self._gateway_problems = hosts.routing, hosts.problems
+        # The trainer waits for its nodes to encode, so they use as many cores as a head does.
+        encoding = replace(context, threads=config.limits.threads_of(len(os.sched_getaffinity(0)), is_head=True))
+        self._trainer = TrainerNode(encoding, config, chunks.with_name("shares"), self.replica, self._make_way)
+        self._tensors = TensorServer(
+            ShardedSessions(
+                encoding, config, self.publisher, self._trainer, self.replicas, identity.node_key, hosts.published
+            )
+        )
+        self._stream_tasks: dict[str, list[asyncio.Task[None]]] = {}
+        self._tasks = asyncio.TaskGroup()
+
+    async def run(
+        self, listening: socket.socket | None, attend: Callable[[], Coroutine[object, object, None]] | None = None
+    ) -> None:
+        """Serve until cancelled; `attend` runs from when the sockets answer."""
+        local = self.config.local
+        async with (
+            self._tasks,
+            self.driver.running(listening),
+            self._tensors.running(),
+            serve_local(self.service, _local_config(local)),
+        ):
+            self._tasks.create_task(self._chores.expiring())
+            self._tasks.create_task(self._chores.retaining())
+            self._tasks.create_task(self._chores.scrubbing())
+            self._tasks.create_task(self._lifecycle.run())
+            self._tasks.create_task(self._trainer.run())
+            self._tasks.create_task(self._routing.run())
+            if self._key is not None:
+                self._tasks.create_task(Heartbeat(self.publisher, self.driver, self._key).run())
+            if self._mirroring is not None:
+                self._tasks.create_task(self._mirroring.run())
+            gateway, stop_gateway = None, asyncio.Event()
+            if self.config.gateway.listen:
+                settings = configured(self.config.gateway, local.socket)
+                gateway = self._tasks.create_task(keep_gateway(settings, stop_gateway))
+            _log.info("ready", node=short(self.driver.node), site=self.config.node.site, socket=str(local.socket))
+            if attend is not None:
+                self._tasks.create_task(attend())
+            try:
+                await asyncio.Event().wait()
+            finally:
+                if gateway is not None:  # first, because it deregisters and releases its leases through the API
+                    stop_gateway.set()
+                    await asyncio.wait([gateway])
+                await self.driver.leave()
+                await self._routing.drain(self.config.gateway.grace_s)
+
+    def reconfigure(self, config: Config) -> None:
+        """Go on with another configuration, of which `reloading.RELOADABLE` may differ."""
+        self.config = config
+        self.driver.peers.chunk_io.set_limits(config.limits)
+        self._chores.set_limits(config.storage)
+        for upkeep in self.upkeeps.values():
+            upkeep.set_pace(every_s=config.storage.verify_every_s, share=config.storage.upkeep_share)
+
+    def replica(self, stream: str) -> Replica:
+        """The replica of a stream, made and started when it is new."""
+        if stream in self._lifecycle.freeing:
+            raise ConflictError(f"the files of deleted stream {stream} are still being removed: try again in a moment")
+        known = self.replicas.get(stream)
+        if known is not None:
+            return known
+        storage = self.config.storage
+        count = slot_count(storage.slots, is_head=self._is_head)
+        slots = StreamSlots(
+            storage.slot_dir / stream, stream, self._catalog, count=count, threads=self._threads, space=self._slot_space
+        )
+        slots.hash_on_read = storage.verify == "on_read"
+        slots.open()
+        options = self.config.stream.get(stream, Stream())
+        pause_s = 0.0 if self._slot_dir.in_memory else None
+        made = Replica(
+            stream,
+            slots,
+            self.driver,
+            self._store,
+            base=options.base,
+            verify_first=storage.verify == "full",
+            min_interval_s=pause_s if storage.min_interval_s == "auto" else storage.min_interval_s,
+            threads=self._threads,
+        )
+        self.replicas[stream] = made
+        upkeep = Scrubber(
+            made, self.driver.peers.blocks.fetch, every_s=storage.verify_every_s, share=storage.upkeep_share
+        )
+        self.upkeeps[stream] = upkeep
+        made.start()
+        jobs = [
+            made.run(),
+            upkeep.run(),
+            self._chores.tending(made),
+            self._witness.follow(made),
+            Bootstrap(made, self.driver).run(),
+        ]
+        if self._key is not None:
+            anchors = Snapshots(
+                made,
+                self._context,
+                self._key,
+                options,
+                partial(self.publisher.holds_back, stream),
+                partial(self._space.reserve, self._chunks, what=f"a snapshot of {stream}"),
+            )
+            self._anchors[stream] = anchors
+            jobs.append(anchors.run())
+        self._stream_tasks[stream] = [self._tasks.create_task(job) for job in jobs]
+        self.service.stream_appeared()
+        return made
+
+    async def stop_replica(self, stream: str) -> None:
+        """Stop and forget a stream's replica, if it has one. Its files stay."""
+        replica = self.replicas.pop(stream, None)
+        if replica is None:
+            return
+        del self.upkeeps[stream]
+        self._anchors.pop(stream, None)
+        tasks = self._stream_tasks.pop(stream)
+        for task in tasks:
+            task.cancel()
+        await asyncio.wait(tasks)
+        await self._chores.let_go()
+        replica.changes().set()  # whoever waits for a version learns that none will come
+        self.driver.unfollow(stream)
+        self.service.stream_removed(stream)
+
+    def is_busy(self, stream: str) -> bool:
+        """Return whether a publish or a rebuild of an older version uses the stream."""
+        return self.publisher.is_publishing(stream) or self._history.is_reading(stream)
+
+    async def _make_way(self, stream: str) -> bool:
+        """End background work on the slots of a stream, for a publish."""
+        return stream in self._anchors and await self._anchors[stream].give_way()
+
+    async def _before_publish(self, stream: str) -> None:
+        if stream in self._anchors:
+            await self._anchors[stream].before_publish()
+
+    def _problems(self) -> list[str]:
+        """Return what is wrong with the mirror, the streams' bases, the gateways and the tunnels."""
+        retained = self.config.storage.retain_versions
+        bases = [f"stream {name}: {what}" for name, each in self._anchors.items() if (what := each.problem(retained))]
+        return (self._mirroring.problems() if self._mirroring is not None else []) + bases + self._gateway_problems()
+
+    def _take(self, effect: LocalEffect) -> None:
+        """Handle an effect of the swarm that concerns this host."""
+        self._witness.saw(effect)
+        match effect:
+            case StreamKnown(stream) | HeadMoved(stream):
+                self.follow(stream)
+                self.driver.view.note_versions(stream)
+            case RouteReady(stream, route):
+                if stream in self.replicas:
+                    self.replicas[stream].route_ready(route)
+            case ChunkStored(name):
+                for stream in self.driver.swarm.downloader.inventory.streams_of(name):
+                    if stream in self.replicas:
+                        self.replicas[stream].chunk_stored()
+            case IndexHere():
+                for replica in self.replicas.values():
+                    replica.metadata_arrived()
+            case Dropped():
+                self._remove_soon(effect)
+
+    def _report(self, stream: str, what: str) -> None:
+        """Put what went wrong with a stream where the operator sees it."""
+        if stream in self.replicas:
+            self.replicas[stream].report(what)
+
+    def _remove_soon(self, dropped: Dropped) -> None:
+        work = asyncio.to_thread(self._remove, dropped)
+        try:
+            self._tasks.create_task(work)
+        except RuntimeError:  # the node is stopping, in the middle of a publish: no task is begun any more
+            work.close()
+            self._remove(dropped)
+
+    def _remove(self, dropped: Dropped) -> None:
+        listed: list[bytes] = []
+        for index in dropped.indexes:
+            with contextlib.suppress(StorageError, SealError, OSError):  # usually it was never downloaded
+                listed += [name for name, _ in index_entries(read_blob(self._store, index))]
+        is_shared = self.driver.swarm.downloader.inventory.is_named
+        with going_on("chunks not deleted"):
+            for name in (*(each for each in listed if self._store.has(each) and not is_shared(each)), *dropped.names):
+                self._store.remove(name)
+
+    def follow(self, stream: str) -> None:
+        """Start a stream's replica if the configuration asks for it. A failure is reported and retried."""
+        cause = self.unusable.pop(stream, None)
+        if not self.config.streams.follows(stream) or stream in self._lifecycle.freeing:
+            return
+        try:
+            self.replica(stream).head_moved()
+        except (StorageError, OSError) as error:  # its folder is not ours, or of a later format: others go on
+            self.unusable[stream] = str(error)
+            if cause != str(error):
+                _log.error("stream cannot be followed", stream=stream, reason=str(error))
+
+    def _slots_of(self, stream: str) -> StreamSlots | None:
+        return self.replicas[stream].slots if stream in self.replicas else None
+
+
+def _local_config(local: Local) -> LocalConfig:
+    """Where the local API listens, and what it takes. Raises HomeError for a token that cannot be read."""
+    others = Right.of(local.socket_rights)
+    if not local.tcp:
+        return LocalConfig(local.socket, local.mode_bits, others=others)
+    publish, admin = (
+        read_token(path) if path.exists() else "" for path in (local.publish_token_file, local.admin_token_file)
+    )
+    return LocalConfig(
+        local.socket, local.mode_bits, parse_address(local.tcp), read_token(local.token_file), publish, admin, others
+    )

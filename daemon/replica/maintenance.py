@@ -1,0 +1,141 @@
+"""Run periodic maintenance: expire leases, free disk space, apply retention and scrub chunks."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Iterator, Mapping
+from functools import partial
+from typing import Final
+
+import structlog
+
+from ...storage.chunk_store import ChunkStore
+from ...storage.errors import StorageError
+from ...storage.scrub import ScrubReport, scrub_chunks
+from ...storage.slots.manager import Slot
+from ..config.schema import Storage
+from ..net.driver import SwarmDriver
+from ..runtime.threads import in_thread
+from .replica import Replica
+from .reservations import Reservations
+from .retention import Retention
+
+_log: Final = structlog.get_logger(__name__)
+
+LEASE_CHECK_S: Final = 1.0
+RETENTION_S: Final = 30.0
+
+
+class Maintenance:
+    """The node's maintenance loops. Each runs until cancelled; `replicas` is a live view."""
+
+    def __init__(
+        self,
+        driver: SwarmDriver,
+        replicas: Mapping[str, Replica],
+        store: ChunkStore,
+        room: Reservations,
+        retention: Retention,
+        storage: Storage,
+    ) -> None:
+        self._driver = driver
+        self._replicas = replicas
+        self._store = store
+        self._room = room
+        self._retention = retention
+        self._storage = storage
+        self._maintaining_slots = asyncio.Lock()
+
+    def set_limits(self, storage: Storage) -> None:
+        """Go on with other limits."""
+        self._storage = storage
+        self._retention.set_limits(storage)
+
+    async def let_go(self) -> None:
+        """Return once no thread maintains a replica that has left `replicas`. It would make its folder again."""
+        async with self._maintaining_slots:
+            pass
+
+    async def expiring(self) -> None:
+        """Each second: end leases that ran out, notice slots that vanished, make room for what waits for it."""
+        while True:
+            await asyncio.sleep(LEASE_CHECK_S)
+            async with self._maintaining_slots:
+                for replica, gone in await asyncio.to_thread(_look_after_slots, list(self._replicas.values())):
+                    with going_on("slot maintenance failed"):
+                        replica.slots_maintained(gone)
+            with going_on("chunk store not checked"):
+                await self._replace_lost_chunks()
+            with going_on("freeing disk space failed"):
+                await self._make_room()
+
+    async def _replace_lost_chunks(self) -> None:
+        """Stop advertising chunks that another process deleted, and fetch them again."""
+        if lost := await asyncio.to_thread(self._store.take_lost):
+            _log.error("chunks were deleted by another process", path=str(self._store.root), count=len(lost))
+            for replica in list(self._replicas.values()):
+                replica.chunks_lost(lost)
+
+    async def _make_room(self) -> None:
+        """Where there is no room for what is wanted, delete what nobody needs; if there is none still, say so."""
+        if not self._room.short:
+            return
+        for replica in list(self._replicas.values()):
+            await self._retention.shrink(replica)
+        await self._retention.sweep(at_once=True)
+        for stream in list(self._room.short):
+            self._driver.rescan(stream)  # asks for room once more
+        for stream, what in self._room.short.items():
+            if stream in self._replicas:
+                self._replicas[stream].report(what)
+
+    async def retaining(self) -> None:
+        """Now and then: delete what is over the limits, and what belongs to nothing."""
+        while True:
+            await asyncio.sleep(RETENTION_S)
+            for replica in list(self._replicas.values()):
+                with going_on("old chunks not deleted"):
+                    await self._retention.run(replica)
+            with going_on("orphaned chunks not deleted"):
+                await self._retention.sweep()
+
+    async def tending(self, replica: Replica) -> None:
+        """After each commit: delete what is over the limits."""
+        while True:
+            await replica.changes().wait()
+            with going_on("old chunks not deleted"):
+                await self._retention.run(replica)
+
+    async def scrubbing(self) -> None:
+        """Hash every chunk again now and then; a damaged one is taken away, and fetched again where it is wanted."""
+        while True:
+            await asyncio.sleep(self._storage.verify_every_s or LEASE_CHECK_S)
+            report = ScrubReport()
+            with going_on("chunks not checked"):
+                await in_thread(partial(scrub_chunks, self._store, report=report), self._storage.upkeep_share)
+            if report.damaged_chunks:
+                _log.error("damaged chunks removed", chunks=[name.hex()[:12] for name in report.damaged_chunks[:8]])
+                for replica in self._replicas.values():
+                    replica.chunks_lost(report.damaged_chunks)
+
+
+def _look_after_slots(replicas: list[Replica]) -> list[tuple[Replica, list[Slot]]]:
+    """Each replica whose slots could be looked after, and those that somebody removed.
+
+    In one thread for all: a node with a hundred streams would change threads two hundred times a second.
+    """
+    looked_after = []
+    for replica in replicas:
+        with going_on("slot maintenance failed"):
+            looked_after.append((replica, replica.maintain_slots()))
+    return looked_after
+
+
+@contextlib.contextmanager
+def going_on(what: str) -> Iterator[None]:
+    """Work that is done again soon: a disk or catalog that fails now must not end the daemon, which still serves."""
+    try:
+        yield
+    except (StorageError, OSError) as error:
+        _log.error(what, reason=str(error))

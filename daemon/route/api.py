@@ -1,0 +1,277 @@
+"""Present the fleet to slime, miles and prime-rl as one engine behind one router.
+
+These trainers have a fixed list of engine addresses, and fail when one of them is gone. So the router lists itself as
+the only worker, and repeats each control call on the gateways that it knows at that moment.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Awaitable, Callable, Mapping
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+import structlog
+from aiohttp import web
+from aiohttp.typedefs import Handler
+
+from ..gateway.drivers.routes import PAUSES, RESUMES, UPDATES
+from ..gateway.errors import GatewayError, InvalidRequestError
+from ..gateway.proxy.control_right import refuse_routers_guest
+from ..gateway.proxy.router_stop import SECRET_HEADER
+from ..gateway.proxy.update_calls import PREVIOUS_HEADER
+from ..gateway.version_policy import Order
+from .caller import Caller
+from .engine_metrics import merge_metrics
+from .fan_out import FanOut, Replies, Target
+
+__all__ = ["PATHS", "FleetApi", "Target"]
+
+_log: Final = structlog.get_logger(__name__)
+
+_BROADCASTS: Final = (
+    *("/abort_request", "/abort_requests", "/inference/v1/abort_requests"),
+    *("/flush_cache", "/start_profile", "/stop_profile"),
+)
+_CONTROL: Final = (*PAUSES, *RESUMES, *UPDATES, *_BROADCASTS)
+PATHS: Final = (
+    *("/workers", "/list_workers", "/add_worker", "/remove_worker"),
+    *("/get_server_info", "/v1/loads", "/metrics", "/engine_metrics"),
+    *_CONTROL,
+)
+"""The paths that are served here, besides those below /workers/."""
+
+_WORKER_ID: Final = "patchswarm"
+_PAUSE_S: Final = 300.0
+"""How long a pause lasts if the gateways do not say."""
+
+
+class _Registration(msgspec.Struct):
+    url: str
+    worker_type: str = "regular"
+
+
+class _Answer(msgspec.Struct):
+    """A gateway's answer to a pause or an update. Older releases send only `version`."""
+
+    timeout_s: float = _PAUSE_S
+    asked: str = ""
+    stream: str | None = None
+    epoch: int | None = None
+    version: int | None = None
+
+
+class FleetApi:
+    """The router's own routes, and the state that keeps a host that missed a call from getting requests.
+
+    `gateways` returns every reachable gateway by its ID. `resync` returns once the router's list reflects `admits`.
+    """
+
+    def __init__(
+        self,
+        gateways: Callable[[], Mapping[str, Target]],
+        resync: Callable[[], Awaitable[None]],
+        *,
+        stream: str,
+        ca_file: Path | None = None,
+        tls: bool = False,
+        caller: Caller | None = None,
+    ) -> None:
+        self._gateways = gateways
+        self._resync = resync
+        self._stream = stream
+        self._scheme = "https" if tls else "http"
+        self._fan_out = FanOut(gateways, ca_file, caller or Caller(stream))
+        self._floor: Order | None = None
+        """The version that the trainer's last update call waited for."""
+        self._updated: frozenset[str] = frozenset()
+        """The gateways that confirmed it, which they do before the fleet's reports show it."""
+        self._previous: dict[str, str] = {}
+        """The header that names that call."""
+        self._holding: frozenset[str] | None = None
+        """The gateways that confirmed the pause, while the fleet is paused."""
+        self._unresumed: set[str] = set()
+        """The gateways that were told to pause, and have not confirmed a resume."""
+        self._pause_s = _PAUSE_S
+        self._expires_s = 0.0
+        self._updating = 0
+
+    def admits(self, gateway: str, serving: Order | None) -> bool:
+        """Return whether a gateway may get requests, given the version that the fleet reports for it."""
+        self._expire_pause()
+        if self._holding is None and gateway in self._unresumed:
+            return False
+        if self._holding is not None and gateway not in self._holding:
+            return False
+        return self._floor is None or gateway in self._updated or (serving is not None and serving >= self._floor)
+
+    async def end_requests(self, secret: str) -> None:
+        """Have the gateways end the requests that carry this secret's tag."""
+        await self._fan_out.check_all({SECRET_HEADER: secret})
+
+    def _expire_pause(self) -> None:
+        if not self._updating and time.monotonic() >= self._expires_s:  # the gateways have resumed by themselves
+            self._holding = None
+            self._unresumed.clear()
+
+    def application(self) -> web.Application:
+        """Return the application. Serve it with `handler_cancellation`, so that a call ends with its caller."""
+        app = web.Application(middlewares=[_answer_errors])
+        app.cleanup_ctx.append(self._fan_out.lifetime)
+        app.router.add_get("/workers", self._workers)
+        app.router.add_get("/workers/{id:.+}", self._worker)
+        app.router.add_get("/list_workers", self._urls)
+        for path in ("/workers", "/add_worker"):
+            app.router.add_post(path, self._register)
+        app.router.add_delete("/workers/{id:.+}", self._deregister)
+        app.router.add_post("/remove_worker", self._deregister)
+        app.router.add_get("/get_server_info", self._server_info)
+        app.router.add_get("/v1/loads", self._loads)
+        for path in ("/metrics", "/engine_metrics"):
+            app.router.add_get(path, self._metrics)
+        for paths, handler in (PAUSES, self._pause), (RESUMES, self._resume), (UPDATES, self._update):
+            for path in paths:
+                app.router.add_post(path, handler)
+        for path in _BROADCASTS:
+            app.router.add_route("*", path, self._broadcast)
+        return app
+
+    # -- the router's calls -----------------------------------------------------------------------------------
+
+    def _describe(self, request: web.Request) -> dict[str, Any]:
+        listed = sum(each.listed for each in self._gateways().values())
+        url = f"{self._scheme}://{request.host}"
+        return {"id": _WORKER_ID, "url": url, "worker_type": "regular", "is_healthy": listed > 0, "gateways": listed}
+
+    async def _workers(self, request: web.Request) -> web.Response:
+        return web.json_response({"workers": [self._describe(request)], "total": 1})
+
+    async def _worker(self, request: web.Request) -> web.Response:
+        if request.match_info["id"] != _WORKER_ID:
+            raise web.HTTPNotFound(text=f"the only worker is '{_WORKER_ID}'")
+        return web.json_response(self._describe(request))
+
+    async def _urls(self, request: web.Request) -> web.Response:
+        return web.json_response({"urls": [self._describe(request)["url"]]})
+
+    async def _register(self, request: web.Request) -> web.Response:
+        """Accept, but change nothing: only a gateway of the fleet can get requests."""
+        try:
+            if request.query:
+                worker = msgspec.convert(dict(request.query), _Registration)
+            else:
+                worker = msgspec.json.decode(await request.read(), type=_Registration)
+        except (msgspec.DecodeError, UnicodeDecodeError) as error:
+            raise InvalidRequestError(f"{request.path}: {error}") from None
+        if worker.worker_type != "regular":
+            raise InvalidRequestError(
+                f"this router cannot use a {worker.worker_type[:40]!r} worker",
+                remedy="run the engines without prefill and decode disaggregation",
+            )
+        known = {self._describe(request)["url"], *(each.worker.url for each in self._gateways().values())}
+        message = "the router's list follows the fleet"
+        if worker.url.rstrip("/") not in known:
+            message = "this is not the address of the router or of a known gateway, so it gets no requests"
+            _log.warning("worker ignored", url=ascii(worker.url[:200]), reason=message)
+        return web.json_response({"status": "accepted", "worker_id": _WORKER_ID, "url": worker.url, "message": message})
+
+    async def _deregister(self, _request: web.Request) -> web.Response:
+        return web.json_response({"status": "accepted", "message": "the router's list follows the fleet"})
+
+    # -- reports ----------------------------------------------------------------------------------------------
+
+    async def _server_info(self, request: web.Request) -> web.Response:
+        """Return one engine's settings with the router's address, which miles compares with the one that it dialled."""
+        reply = await self._fan_out.first(request)
+        info = reply.decode(dict[str, msgspec.Raw]) if reply.ok else None
+        if info is None:
+            return reply.response()
+        host, _, port = request.host.rpartition(":")
+        address = {"host": host, "port": int(port)} if port.isdecimal() and len(port) < 6 else {}
+        return web.Response(body=msgspec.json.encode(info | address), content_type="application/json")
+
+    async def _loads(self, request: web.Request) -> web.Response:
+        replies = await self._fan_out.report(request)
+        if request.query.get("format") == "prometheus":
+            return self._merged(replies)
+        bodies = [body for reply in replies.accepted.values() if (body := reply.decode(dict[str, Any]))]
+        if not bodies:
+            return replies.response()
+        loads = [load for body in bodies if isinstance(body.get("loads"), list) for load in body["loads"]]
+        return web.json_response(bodies[0] | {"loads": loads})
+
+    async def _metrics(self, request: web.Request) -> web.Response:
+        return self._merged(await self._fan_out.report(request, "/metrics"))
+
+    def _merged(self, replies: Replies) -> web.Response:
+        if not replies.accepted:
+            return replies.response()
+        texts = {name: reply.body.decode(errors="replace") for name, reply in replies.accepted.items()}
+        return web.Response(text=merge_metrics(texts), content_type="text/plain")
+
+    # -- control ----------------------------------------------------------------------------------------------
+
+    async def _broadcast(self, request: web.Request) -> web.Response:
+        return (await self._fan_out.command(request)).response()
+
+    async def _pause(self, request: web.Request) -> web.Response:
+        replies = await self._fan_out.command(request)
+        if replies.accepted:
+            answers = (reply.decode(_Answer) or _Answer() for reply in replies.accepted.values())
+            self._pause_s = min(answer.timeout_s for answer in answers)
+            self._expires_s = time.monotonic() + self._pause_s
+            self._holding = frozenset(replies.accepted)
+            self._unresumed |= replies.accepted.keys() | replies.silent
+            await self._resync()
+        return replies.response()
+
+    async def _resume(self, request: web.Request) -> web.Response:
+        headers = {"X-Weight-Version-Min": str(self._floor[1])} if self._floor else {}
+        replies = await self._fan_out.command(request, headers)
+        if replies.accepted:
+            self._holding = None
+            self._unresumed -= replies.accepted.keys()
+            await self._resync()
+        return replies.response()
+
+    async def _update(self, request: web.Request) -> web.Response:
+        """Wait for the listed gateways. One that the fleet reports at a peer's confirmed version need not answer."""
+        self._expire_pause()
+        self._updating += 1
+        replies = Replies(request.path)
+        try:
+            replies = await self._fan_out.update(request, self._previous, self._confirmed)
+        finally:
+            self._updating -= 1
+            if self._unresumed and not replies.is_denied:  # the gateways have not renewed their pause then
+                self._expires_s = time.monotonic() + self._pause_s
+        if (floor := self._confirmed(replies)) is not None:
+            self._floor, self._updated = floor, frozenset(replies.accepted)
+            asked = (next(iter(replies.accepted.values())).decode(_Answer) or _Answer()).asked
+            self._previous = {PREVIOUS_HEADER: asked} if asked.isascii() and asked.isidentifier() else {}
+            await self._resync()
+        return replies.response()
+
+    def _confirmed(self, replies: Replies) -> Order | None:
+        """Return the oldest version of the router's stream with which a gateway has answered an update call."""
+        orders = []
+        gateways = self._gateways()
+        for name, reply in replies.accepted.items():
+            answer = reply.decode(_Answer) or _Answer()
+            reported = gateways[name].serving if name in gateways else None
+            epoch = answer.epoch if answer.epoch is not None else reported[0] if reported else None
+            is_ours = answer.stream == self._stream if answer.stream else replies.path != "/load_lora_adapter"
+            if is_ours and epoch is not None and answer.version is not None:
+                orders.append((epoch, answer.version))
+        return min(orders, default=None)
+
+
+@web.middleware
+async def _answer_errors(request: web.Request, handler: Handler) -> web.StreamResponse:
+    try:
+        if request.path in _CONTROL:
+            refuse_routers_guest(request)
+        return await handler(request)
+    except GatewayError as error:
+        return web.json_response(error.body, status=error.status, headers=error.headers)

@@ -1,0 +1,66 @@
+"""Turn `--base` into a local folder, by a download if it names a Hugging Face repository."""
+
+from __future__ import annotations
+
+import importlib.util
+import json
+import re
+import shutil
+import sys
+import tempfile
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+import structlog
+
+from ..errors import BadInputError
+from . import download
+from .processes import Processes, child_environment, describe_exit
+
+_log: Final = structlog.get_logger(__name__)
+_REPOSITORY: Final = re.compile(r"(\w[\w.-]*/\w[\w.-]*)(?:@(\S+))?", re.ASCII)
+
+
+@dataclass(frozen=True)
+class Repository:
+    """A model on the Hugging Face Hub, and an interpreter that can download it."""
+
+    name: str
+    revision: str
+    python: str
+
+    async def download(self, processes: Processes) -> Path | None:
+        """Return the folder, or None if the download failed, since peers have the model too.
+
+        Raises BadInputError if the repository or revision does not exist or is not accessible.
+        """
+        _log.info("downloading the base", repository=self.name, revision=self.revision or "main")
+        line = [self.python, "-P", download.__file__, self.name, self.revision]
+        with tempfile.TemporaryFile() as output:
+            async with processes.run(line, child_environment(), stop_s=1, stdout=output) as process:
+                code = await process.wait()
+            output.seek(0)
+            result = {"error": f"it {describe_exit(code)}"} if code else json.loads(output.readlines()[-1])
+        if "folder" in result:
+            return Path(result["folder"])
+        if result.get("permanent"):
+            raise BadInputError(
+                f"--base: {self.name} is not a folder, and cannot be downloaded ({result['error']})",
+                remedy="check the name and revision, and set HF_TOKEN for a private repository",
+            )
+        _log.warning("the base was not downloaded; the whole model comes from peers", reason=result["error"])
+        return None
+
+
+def parse(text: str, engine_bin: Path) -> Path | Repository:
+    """Read a folder, or OWNER/NAME with an optional @REVISION. Raises BadInputError."""
+    if (folder := Path(text).expanduser()).is_dir():
+        return folder.absolute()
+    if not (match := _REPOSITORY.fullmatch(text)):
+        raise BadInputError(f"--base: {text!r} is neither a folder nor a Hugging Face repository (OWNER/NAME@REVISION)")
+    # Both engines depend on the library, so patchswarm need not.
+    python = sys.executable if importlib.util.find_spec("huggingface_hub") else shutil.which("python3", path=engine_bin)
+    if python is None:
+        raise BadInputError("--base: a download needs huggingface_hub", remedy="install it, or give --engine-env")
+    return Repository(match[1], match[2] or "", python)

@@ -1,0 +1,130 @@
+"""Keep a daemon running on the host's home, unless somebody else does."""
+
+from __future__ import annotations
+
+import asyncio
+import fcntl
+import sys
+import time
+from pathlib import Path
+from typing import Final
+
+import structlog
+
+from ...protocol.backoff import doubled
+from ..client.aio_client import AsyncClient
+from ..client.errors import LocalError
+from ..config.home import Home
+from ..errors import DaemonError, Exit, HomeError, InUseError
+from .base import Repository
+from .processes import Process, Processes, child_environment, describe_exit
+
+_log: Final = structlog.get_logger(__name__)
+
+STOP_S: Final = 10.0
+_POLL_S: Final = 1.0
+_TAKE_OVER_S: Final = 15.0
+"""How long somebody else's daemon must be gone. A service manager that restarts it needs the home to be free."""
+_LEAVE_S: Final = 5.0
+"""How long `leave` gets to lock the home after it has stopped the daemon."""
+_HUNG_S: Final = 300.0
+_MAX_RESTART_S: Final = 30.0
+_PERMANENT: Final[dict[int, type[DaemonError]]] = {Exit.HOME: HomeError, Exit.IN_USE: InUseError}
+
+
+class DaemonSupervisor:
+    """Runs the daemon of `home`. `base` is a stream's base checkpoint."""
+
+    def __init__(
+        self,
+        processes: Processes,
+        client: AsyncClient,
+        home: Home,
+        stream: str,
+        base: Path | Repository | None,
+        *,
+        as_json: bool,
+    ) -> None:
+        self._processes, self._client, self._home = processes, client, home
+        self._stream, self._base = stream, base
+        self._options = ["--home", str(home.root), *(["--json"] if as_json else [])]
+        self._process: Process | None = None
+
+    def reload(self) -> None:
+        """Have our own daemon read config.toml again."""
+        if self._process is not None:
+            self._process.reload()
+
+    async def run(self) -> None:
+        """Restart the daemon until the host has left the cluster. Raises DaemonError if it cannot start."""
+        failures = 0
+        while True:
+            await self._wait_until_free()
+            if not self._home.is_initialised():
+                _log.info("this host has left the cluster")
+                return
+            if isinstance(self._base, Repository):
+                self._base = await self._base.download(self._processes)
+                continue
+            began_s = time.monotonic()
+            code = await self._run_once()
+            if _is_locked(self._home) or not self._home.is_initialised():
+                continue  # another serve was faster, or `leave` is at work
+            if code in _PERMANENT:
+                raise _PERMANENT[code]("the daemon cannot start", remedy="its error is above")
+            failures = failures + 1 if time.monotonic() - began_s < _HUNG_S else 1
+            delay_s = _LEAVE_S if code == Exit.OK else doubled(0.5, failures - 1, _MAX_RESTART_S)
+            why = "does not answer" if code is None else describe_exit(code)
+            _log.warning("restarting the daemon", reason=f"it {why}", delay_s=delay_s)
+            await asyncio.sleep(delay_s)
+
+    async def _wait_until_free(self) -> None:
+        if not _is_locked(self._home):
+            return
+        tell_of_foreign_daemon(self._stream, self._base)
+        seen_s = time.monotonic()
+        while time.monotonic() - seen_s < _TAKE_OVER_S and self._home.is_initialised():
+            await asyncio.sleep(_POLL_S)
+            if await self._answers() or _is_locked(self._home):
+                seen_s = time.monotonic()
+
+    async def _run_once(self) -> int | None:
+        """Return the daemon's exit code, or None if it hung."""
+        base = ["--base", f"{self._stream}={self._base}"] if self._base else []
+        line = [sys.executable, "-P", "-m", "patchswarm.daemon", "daemon", *self._options, *base]
+        async with self._processes.run(line, child_environment(), stop_s=STOP_S) as process:
+            answered_s = None  # a first start compiles kernels for minutes
+            try:
+                while (code := await process.wait_for(_POLL_S)) is None:
+                    if await self._answers():
+                        answered_s, self._process = time.monotonic(), process
+                    elif answered_s is not None and time.monotonic() - answered_s > _HUNG_S:
+                        break
+            finally:
+                self._process = None
+        return code
+
+    async def _answers(self) -> bool:
+        try:
+            await self._client.streams()
+        except LocalError:
+            return False
+        return True
+
+
+def tell_of_foreign_daemon(stream: str, base: Path | Repository | None) -> None:
+    """Log that the daemon is somebody else's, and what that means for `--base`."""
+    _log.info("using a daemon that runs already")
+    if base is not None:
+        _log.warning("--base does not reach that daemon", remedy=f"set stream.{stream}.base in its config.toml")
+
+
+def _is_locked(home: Home) -> bool:
+    try:
+        with home.lock_file.open("rb") as file:
+            fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return True
+    except OSError:
+        pass  # the daemon says what is wrong with its home
+    return False

@@ -1,0 +1,133 @@
+"""Build the command line and environment of vLLM or SGLang from the user's arguments and the gateway's needs."""
+
+from __future__ import annotations
+
+import os
+import re
+import secrets
+import shutil
+import sys
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Final
+
+from ..engines.refused_options import REFUSED
+from ..errors import BadInputError, reason
+from .processes import child_environment
+
+HOST: Final = "127.0.0.1"
+
+_MODEL: Final = "serve starts the engine on the stream's current version; to save a download, give --base before '--'"
+_ADDRESS: Final = "the engine listens on loopback, and clients use --gateway-listen; --engine-port sets its own port"
+_HTTP: Final = "the gateway needs the engine's plain HTTP API; for TLS, give --tls-cert before '--'"
+_HOSTS: Final = "serve runs an engine on one host; for several, start the engine and 'patchswarm gateway --group'"
+_CONFLICTS: Final = {
+    **dict.fromkeys(("model", "model-path", "model-tag", "model-weights", "delete-ckpt-after-loading"), _MODEL),
+    **dict.fromkeys(("host", "port", "uds"), _ADDRESS),
+    **dict.fromkeys(("ssl-certfile", "ssl-keyfile", "grpc", "grpc-mode"), _HTTP),
+    "headless": _HOSTS,
+    "admin-api-key": "serve generates this key and gives it to the gateway",
+    "weight-version": "the gateway sets the version",
+}
+_OTHER_SOURCES: Final = frozenset({"dummy", "ipc_cache", "remote", "remote_instance"})
+"""Values of --load-format with which the engine does not read the folder."""
+_OFF: Final = frozenset({"false", "no", "off", "none", "null"})
+_YAML_KEY: Final = re.compile(r"""^["']?([\w-]+)["']?\s*:[ \t]*["']?([^\s"'#]*)""", re.MULTILINE)
+
+
+@dataclass(frozen=True)
+class EngineCommand:
+    """How to start one engine. `program` is its `vllm` or `sglang` command."""
+
+    kind: str
+    program: Path
+    arguments: tuple[str, ...]
+    api_keys: tuple[str, ...] = field(repr=False)
+    adapters: bool
+    admin_key: str = field(default_factory=lambda: secrets.token_hex(32), repr=False)
+
+    @classmethod
+    def of(
+        cls, kind: str, prefix: Path | None, arguments: Sequence[str], *, name: str, adapters: bool
+    ) -> EngineCommand:
+        """Find the engine in the environment `prefix`, and check the user's arguments. Raises BadInputError.
+
+        The model is served as `name`, unless the arguments give another.
+        """
+        given = _options(arguments)
+        added = [] if "served-model-name" in given else ["--served-model-name", name]
+        added += ["--enable-lora"] if adapters and "enable-lora" not in given else []
+        keys = given.get("api-key") or (os.environ.get("VLLM_API_KEY", "").split() if kind == "vllm" else [])
+        return cls(kind, _find(kind, prefix), (*arguments, *added), tuple(keys), adapters)
+
+    @property
+    def keys(self) -> tuple[str, ...]:
+        """The keys for the gateway's own calls. vLLM has no admin key; only loopback protects its routes."""
+        return (self.admin_key, *self.api_keys) if self.kind == "sglang" else self.api_keys
+
+    def line(self, model: Path, port: int) -> list[str]:
+        """Return the command line. Our options come last, so they also win over abbreviations of them."""
+        start = [str(model)] if self.kind == "vllm" else ["--model-path", str(model)]
+        return [str(self.program), "serve", *start, *self.arguments, "--host", HOST, "--port", str(port)]
+
+    def environment(self) -> dict[str, str]:
+        """Return the variables. The engine's own programs come first on PATH, as in an activated environment."""
+        added = {"PATH": f"{self.program.parent}{os.pathsep}{os.environ.get('PATH', os.defpath)}"}
+        if self.kind == "sglang":
+            added["SGLANG_ADMIN_API_KEY"] = self.admin_key
+        else:
+            added["VLLM_SERVER_DEV_MODE"] = "1"
+            added |= {"VLLM_ALLOW_RUNTIME_LORA_UPDATING": "True"} if self.adapters else {}
+        return child_environment() | added
+
+
+def _find(kind: str, prefix: Path | None) -> Path:
+    if prefix is not None:
+        found = shutil.which(kind, path=prefix.expanduser() / "bin")
+        where = f"--engine-env: there is no program {prefix / 'bin' / kind}"
+    else:
+        found = shutil.which(kind) or shutil.which(kind, path=Path(sys.executable).parent)
+        where = f"there is no program {kind!r} on PATH"
+    if found is None:
+        raise BadInputError(where, remedy=f"give --engine-env the virtual or conda environment that has {kind}")
+    return Path(found).absolute()
+
+
+def _options(arguments: Sequence[str]) -> dict[str, list[str]]:
+    """Return each long option's values, including those in a --config file. Raises BadInputError for a conflict."""
+    if arguments and not arguments[0].startswith("-"):
+        raise BadInputError(f"the engine's arguments start with {arguments[0]!r}, not an option", remedy=_MODEL)
+    given: dict[str, list[str]] = {}
+    values: list[str] = []
+    for argument in arguments:
+        if argument.startswith("-"):
+            name, equals, value = argument.partition("=")
+            values = given[name.lstrip("-").replace("_", "-")] = [value] if equals else []
+        else:
+            values.append(argument)
+    for file in given.get("config", []):
+        try:
+            entries = _YAML_KEY.findall(Path(file).read_text(errors="replace"))
+        except OSError as error:
+            raise BadInputError(f"the engine's --config {file}: {reason(error)}") from None
+        stored = {name.replace("_", "-"): [value] if value else [] for name, value in entries}
+        _check(stored, f" in {file}")
+        given = stored | given
+    _check(given, "")
+    return given
+
+
+def _check(given: dict[str, list[str]], where: str) -> None:
+    for name, values in given.items():
+        if len(values) == 1 and values[0].lower() in _OFF and (values == ["false"] or name in REFUSED):
+            continue
+        why = _CONFLICTS.get(name, "")
+        if name == "load-format" and not _OTHER_SOURCES.isdisjoint(map(str.lower, values)):
+            why = "the engine must load the version's own files"
+        elif name == "nnodes" and values != ["1"]:
+            why = _HOSTS
+        elif "-" in name and (option := next((each for each in REFUSED if each.startswith(name)), "")):  # or cut short
+            why = f"leave it out: --{option} {REFUSED[option]}"
+        if why:
+            raise BadInputError(f"the engine's option --{name}{where} cannot be used", remedy=why)

@@ -1,0 +1,53 @@
+"""Keep the folder that an engine starts on: copies of a version's small files, and links to its weights.
+
+A slot is renamed at every step. The engine needs a path that stays, because it reads some processor files only at
+their first use, and because its compiled kernels and the plugin's delta check are cached under the model's path.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import itertools
+import os
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+
+from ...storage.checkpoint.file_kinds import TRAINING_STATE, is_weights, matches
+from ..config.home import SERVE, Home
+from ..engines import tensor_names
+from ..errors import BadInputError
+
+
+@contextlib.contextmanager
+def reserve(home: Home | None, stream: str) -> Iterator[Path]:
+    """Yield the first path for this stream that no other process uses. Without a home, it is in the user's cache."""
+    cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache").absolute()
+    root = home.root / SERVE if home else cache / "patchswarm" / SERVE / os.uname().nodename  # hosts may share it
+    root.mkdir(mode=0o700, parents=True, exist_ok=True)
+    with contextlib.ExitStack() as stack:
+        for number in itertools.count():
+            lock = os.open(root / f".{stream}.{number}.lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+            stack.callback(os.close, lock)
+            with contextlib.suppress(BlockingIOError):
+                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                break
+        folder = root / f"{stream}.{number}"
+        stack.callback(shutil.rmtree, folder, ignore_errors=True)
+        yield folder
+
+
+def fill(folder: Path, slot: Path) -> None:
+    """Make `folder` show the version in a leased slot. Raises BadInputError if no engine can start on it."""
+    if not any((slot / name).exists() for name in ("config.json", "params.json")):
+        raise BadInputError("it has no config.json", remedy="publish a whole model, as publish_model does")
+    # SGLang would skip such tensors and keep its random ones.
+    if wrapped := next(filter(tensor_names.is_wrapped, tensor_names.read_tensors(slot)[0]), None):
+        raise BadInputError(f"the name {wrapped!r} comes from a training wrapper", remedy="publish it again")
+    shutil.rmtree(folder, ignore_errors=True)
+    for source in slot.rglob("*"):
+        name = source.relative_to(slot).as_posix()
+        if source.is_file() and not matches(name, (".patchswarm-*", *TRAINING_STATE)):
+            (folder / name).parent.mkdir(parents=True, exist_ok=True)
+            (os.symlink if is_weights(name) else shutil.copyfile)(source, folder / name)

@@ -1,0 +1,1 @@
+"""Turn a live model into a Hugging Face checkpoint: names, dtypes, quantization and side files."""

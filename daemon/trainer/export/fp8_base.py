@@ -1,0 +1,86 @@
+"""Read from a base checkpoint in block FP8 which weights a version quantizes: those that have scales there.
+
+Engines load that base, so they load a version with the same tensors and `quantization_config`. This holds for layers
+that `fp8.choose` avoids too, such as DeepSeek's `kv_a_proj_with_mqa`, whose 576 rows end in a partial block.
+"""
+
+from __future__ import annotations
+
+import fnmatch
+import json
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, Final
+
+from ..layout_check import Known
+from ..tensors.arrays import FLOAT_BYTES, Spec
+from ..tensors.description import SCALE
+from .fp8 import FP8, Choice, grid_of
+
+_LAYER: Final = re.compile(r"\.([0-9]+)\.")
+
+
+@dataclass(frozen=True)
+class Fp8Base:
+    """The tensors of a base checkpoint, the weights among them that are quantized, and its config.json."""
+
+    tensors: Known
+    names: frozenset[str]
+    config: Mapping[str, Any]
+
+    @classmethod
+    def read(cls, tensors: Known, config: bytes, block: int) -> Fp8Base | None:
+        """Return None unless the base has exactly the format that `fp8_block=block` writes."""
+        try:
+            settings = json.loads(config)
+            scheme = settings["quantization_config"]
+            found = scheme["quant_method"], scheme["weight_block_size"], scheme.get("activation_scheme", "dynamic")
+        except (ValueError, LookupError, TypeError):
+            return None
+        names = frozenset(name.removesuffix(SCALE) for name in tensors if name.endswith(SCALE))
+
+        def has_blocks(name: str) -> bool:
+            dtype, shape = tensors.get(name, ("", ()))
+            return dtype == FP8 and len(shape) == 2 and tensors[name + SCALE][1] == grid_of(shape, block)
+
+        if found != ("fp8", [block, block], "dynamic") or not names or not all(map(has_blocks, names)):
+            return None
+        return cls(tensors, names, settings)
+
+    def conflict(self, keep: Sequence[str], latest: Known | None) -> str | None:
+        """Say why a version cannot follow the base. `latest` holds the tensors of a layout that must not change."""
+        if any(fnmatch.filter(self.names, pattern) for pattern in keep):
+            return "keep exempts some of its FP8 weights"
+        before = {name for name, (dtype, _) in (latest or {}).items() if dtype == FP8}
+        if latest and before and before != self.names & latest.keys():
+            return "the latest version has other weights in FP8, so pass layout_change=True once to follow the base"
+        return None
+
+    def describes(self, specs: Mapping[str, Spec]) -> bool:
+        """Return whether a whole model has the base's layers, under the base's names."""
+        matrices = (name for name, spec in specs.items() if len(spec.shape) >= 2 and _LAYER.search(name))
+        return self.names - self.draft_layers() <= specs.keys() and all(name in self.tensors for name in matrices)
+
+    def choice(self, block: int, carried: Mapping[str, Spec], *, power_of_two: bool) -> Choice:
+        """Quantize what the base does, apart from the tensors in `carried` that are in FP8 already."""
+        names = frozenset(name for name in self.names if name not in carried or carried[name].dtype in FLOAT_BYTES)
+        config, warnings = dict(self.config["quantization_config"]), []
+        if power_of_two:
+            config["scale_fmt"] = "ue8m0"
+        elif config.get("scale_fmt") == "ue8m0":
+            del config["scale_fmt"]
+            warnings.append(
+                "the base's scales are powers of two, but this version's are not: pass fp8_power_of_two=True"
+            )
+        return Choice(block, power_of_two, names, config, warnings, self.draft_layers())
+
+    def draft_layers(self) -> frozenset[str]:
+        """Return the weights for multi-token prediction, which a trainer need not have."""
+        layers = (self.config.get("text_config") or self.config).get("num_hidden_layers")
+
+        def is_draft(name: str) -> bool:
+            number = _LAYER.search(name)
+            return "mtp" in name or bool(number and layers and int(number[1]) >= layers)
+
+        return frozenset(filter(is_draft, self.names))

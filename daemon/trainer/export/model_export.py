@@ -1,0 +1,361 @@
+"""Plan the checkpoint that `save_pretrained` would write for a live model: names, dtypes and side files.
+
+Planning copies no weights and gives the same result on every rank. torch, transformers and peft are imported only for
+a model that already uses them.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import sys
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+from ....storage.checkpoint.file_kinds import is_index, is_weights
+from ....storage.checkpoint.lost_tensors import counted
+from ...errors import BadInputError
+from .. import collective
+from ..errors import BadTensorError
+from ..layout_check import Known, known_of
+from ..ranks import INDEX_NAME
+from ..tensors.arrays import DTYPES, planned_spec, problem_of
+from ..tensors.description import METADATA, Export, Group, untied
+from ..tensors.shard import Shards, with_shards
+from . import adapters, chat_templates, side_files
+from .megatron import MegatronModel, base_directory, check_against_base, chunks_of, open_bridge
+from .precision import HALVES, choose_cast, is_auto, main_dtype, may_widen, served_layout, tensors_in, tensors_of
+
+if TYPE_CHECKING:
+    from .carried import Carried
+    from .fp8 import Choice
+    from .fp8_base import Fp8Base
+
+_TOKENIZER: Final = "tokenizer.json"
+
+
+@dataclass(frozen=True)
+class Base:
+    """What is needed of the checkpoint that a model was loaded from."""
+
+    tensors: Known
+    files: Mapping[str, bytes]
+    paths: Mapping[str, Path] = field(default_factory=dict)
+    """The file of each tensor that engines load."""
+    left_out: Sequence[str] = ()
+    """Files that may belong to the model, but that a version does not get."""
+
+
+class ModelExporter:
+    """Plans a model's checkpoints. It reads the base checkpoint once, so a trainer may delete that later.
+
+    `base` overrides the directory that the model names, and its configuration files then replace the model's,
+    except for the settings that describe the weights.
+    """
+
+    def __init__(self, base: Path | None = None) -> None:
+        self._given = base
+        self._base: tuple[str, Base] | None = None
+        self._tokenizer: tuple[object, dict[str, bytes]] | None = None
+        self._carried: tuple[object, Carried] | None = None
+        self._choice: tuple[object, Choice] | None = None
+        self._fp8_base: tuple[int, Fp8Base | None] | None = None
+        self._megatron: tuple[object, MegatronModel] | None = None
+
+    def base(self, model: Any = None) -> Base:
+        """Return the base checkpoint, which is empty if there is none. Raises BadInputError."""
+        name = str(self._given) if self._given else getattr(getattr(model, "config", None), "name_or_path", "")
+        if self._base is None or (name and self._base[0] != name):
+            directory = self._given or side_files.base_directory(model)
+            try:
+                self._base = name, _read_base(directory, everything=self._given is not None)
+            except OSError as error:
+                raise BadInputError(
+                    f"cannot read {error.filename}: {error.strerror}",
+                    remedy="check the base checkpoint's path and permissions",
+                ) from None
+            self._tokenizer = self._carried = self._choice = self._fp8_base = None
+        return self._base[1]
+
+    def export(
+        self,
+        model: Any,
+        *,
+        tokenizer: Any = None,
+        dtype: Any = "auto",
+        keep: Sequence[str] = (),
+        fp8_block: int | None = None,
+        fp8_power_of_two: bool = False,
+        latest: Known | None = None,
+        layout_change: bool = False,
+    ) -> Export:
+        """Plan a checkpoint; see `Publisher.publish_model`. `latest` holds the tensors of the stream's latest version.
+
+        Every rank of a sharded model must make this call. Raises BadInputError or BadTensorError.
+        """
+        if isinstance(model, MegatronModel) or chunks_of(model):
+            model = self._megatron_shards(model, quantizes=fp8_block is not None)
+        model, state = (None, with_shards(model)) if isinstance(model, Mapping) else (unwrap(model), _state_dict(model))
+        base = self.base(model)
+        adapter = adapters.active_adapter(model)
+        pretrained = adapter is None and _is_pretrained(model)
+        if fp8_power_of_two and fp8_block is None:
+            raise BadInputError("fp8_power_of_two needs fp8_block", remedy="pass fp8_block=128 too")
+        if fp8_block is not None and not pretrained and (model is not None or side_files.CONFIG not in base.files):
+            raise BadInputError(
+                "fp8_block needs a transformers model without adapters, or a mapping and side_files with a config.json",
+                remedy="publish the merged model, or pass side_files=BASE to Publisher",
+            )
+        merged = adapter is None and adapters.has_adapter_layers(model)
+        aliases: dict[str, str] = {}
+        if adapter is not None:
+            size = getattr(getattr(model, "config", None), "vocab_size", None)
+            resized = json.loads(base.files.get(side_files.CONFIG, b"{}")).get("vocab_size", size) != size
+            state = adapters.adapter_state(model, state, adapter, resized=resized)
+        else:
+            state = adapters.without_wrappers(state)
+            state, aliases = _without_ties(model, adapters.merged_state(model, state) if merged else state)
+        _check_values(state)
+        served = served_layout(base.tensors, latest)
+        plan = partial(_planned, dtype=dtype, keep=keep, served=served, widens=may_widen(served, latest))
+        export = plan(model if pretrained else None, state)
+        if adapter is not None:
+            warnings = adapters.adapter_warnings(model, adapter, state) + self._tokenizer_unused(base, tokenizer)
+            files = side_files.adapter_files(model.peft_config[adapter])
+            return replace(export, stem="adapter_model", side_files=files, warnings=warnings)
+
+        files = self._with_tokenizer(base, tokenizer)
+        warnings = [*export.warnings, *_file_warnings(base, files)]
+        export = replace(export, side_files=files, omitted=frozenset(aliases), warnings=warnings)
+        main, fields = main_dtype(known_of(export.specs)), {}
+        if pretrained and base.paths.keys() - export.specs.keys():
+            export = self._carry(model, export, base).added_to(export, fp8_block, power_of_two=fp8_power_of_two)
+        if fp8_block is not None:
+            fixed = None if layout_change else latest
+            choice = self._choose_fp8(model, export, plan, fp8_block, fixed, power_of_two=fp8_power_of_two)
+            export, fields["quantization_config"] = choice.applied_to(export), choice.config
+        if not pretrained:
+            if fields:
+                files[side_files.CONFIG] = side_files.edited_config(files[side_files.CONFIG], main, **fields)
+            elif side_files.CONFIG in files:
+                files[side_files.CONFIG] = side_files.narrowed_config(files[side_files.CONFIG], main)
+            return replace(export, side_files=files)
+        # modules_to_save trains a copy of the head or the embeddings, which ends their tie.
+        configs = side_files.config_files(model, untie=merged and not aliases)
+        files = configs | files if self._given else files | configs
+        config = side_files.matching_config(files[side_files.CONFIG], configs[side_files.CONFIG])
+        return replace(export, side_files=files | {side_files.CONFIG: side_files.edited_config(config, main, **fields)})
+
+    def _megatron_shards(self, model: Any, *, quantizes: bool) -> dict[str, Any]:
+        directory, base = base_directory(self._given), self.base()
+        if not isinstance(model, MegatronModel):
+            key = list(map(id, chunks_of(model)))  # the cached object keeps these alive
+            if self._megatron is None or self._megatron[0] != key:
+                self._megatron = key, MegatronModel(model, open_bridge(directory))
+            model = self._megatron[1]
+        shards: dict[str, Any] = model.shards()
+        is_quantized = json.loads(base.files.get(side_files.CONFIG, b"{}")).get("quantization_config")
+        check_against_base(shards, base.tensors, stays_quantized=bool(is_quantized) and not quantizes)
+        return shards
+
+    def _choose_fp8(
+        self,
+        model: Any,
+        export: Export,
+        plan: Callable[[Any, Any], Export],
+        block: int,
+        latest: Known | None,
+        *,
+        power_of_two: bool,
+    ) -> Choice:
+        """Decide for the whole model: as an FP8 base does, or else from its layers. `latest` is a layout to keep.
+
+        For a mapping or a pipeline stage, those layers are built without weights.
+        """
+        from .fp8 import check_request, choose
+        from .fp8_base import Fp8Base
+        from .whole_model import whole_model
+
+        check_request(model, block)
+        base = self.base()
+        config, stored = base.files.get(side_files.CONFIG, b""), {name: base.tensors[name] for name in base.paths}
+        if self._fp8_base is None or self._fp8_base[0] != block:
+            self._fp8_base = block, Fp8Base.read(stored, config, block)
+        fp8_base = self._fp8_base[1]
+        conflict = fp8_base.conflict(export.cast.keep, latest) if fp8_base else None
+        is_whole = model is not None and collective.world_size() == 1
+
+        def plan_empty(empty: Any) -> Export:
+            return plan(empty, _without_ties(empty, empty.state_dict())[0])
+
+        def decide() -> Choice:
+            if fp8_base and not conflict and model is None:
+                drafts = {name: export.specs[name] for name in fp8_base.draft_layers() & export.specs.keys()}
+                return fp8_base.choice(block, drafts, power_of_two=power_of_two)
+            whole, layers = (export, model) if is_whole else whole_model(model, export, plan_empty, config, stored)
+            if fp8_base and not conflict and fp8_base.describes(whole.specs):
+                return fp8_base.choice(block, export.specs, power_of_two=power_of_two)
+            choice = choose(whole, layers, block, power_of_two=power_of_two)
+            why = conflict or "the model has other layers or tensor names"
+            warnings = [f"fp8_block does not follow the FP8 base: {why}"] if fp8_base else []
+            return replace(choice, warnings=[*warnings, *choice.warnings])
+
+        key = type(model), export.specs, block, power_of_two, export.cast.keep, conflict
+        if is_whole or self._choice is None or self._choice[0] != key:
+            self._choice = key, decide()
+        return self._choice[1]
+
+    def _carry(self, model: Any, export: Export, base: Base) -> Carried:
+        from .carried import Carried
+
+        key = type(model), known_of(export.specs)
+        if self._carried is None or self._carried[0] != key:
+            config = base.files.get(side_files.CONFIG, b"{}")
+            carried = Carried(
+                model, export.specs.keys(), base.tensors, base.paths, config, keeps_config=bool(self._given)
+            )
+            self._carried = key, carried
+        return self._carried[1]
+
+    def _with_tokenizer(self, base: Base, tokenizer: Any) -> dict[str, bytes]:
+        """Return the base's files with this tokenizer, which is saved again only when it has changed."""
+        if tokenizer is None:
+            return dict(base.files)
+        inner = getattr(tokenizer, "tokenizer", tokenizer)  # a processor wraps one
+        key = id(tokenizer), repr(inner), [repr(getattr(each, "chat_template", None)) for each in (tokenizer, inner)]
+        if self._tokenizer is None or self._tokenizer[0] != key:
+            self._tokenizer = key, side_files.with_tokenizer(base.files, tokenizer)
+        return dict(self._tokenizer[1])
+
+    def _tokenizer_unused(self, base: Base, tokenizer: Any) -> list[str]:
+        """Warn if an adapter is trained with a tokenizer that differs from the base's."""
+        if tokenizer is None or _TOKENIZER not in base.files:
+            return []
+        ours, theirs = (
+            (files[_TOKENIZER], chat_templates.tokenizer_templates(files))
+            for files in (self._with_tokenizer(base, tokenizer), base.files)
+        )
+        problem = "the tokenizer or its chat template has changed, but an adapter is served with the base model's"
+        return [] if ours == theirs else [f"{problem}: start engines with the new tokenizer"]
+
+
+def _read_base(directory: Path | None, *, everything: bool) -> Base:
+    if directory is None:
+        return Base({}, {})
+    files = side_files.inherited_files(directory, everything=everything)
+    side_files.check_files(files, directory)
+    others = [path for path in side_files.model_files(directory) if path not in files and not is_index(path)]
+    shards = [path for path in others if path.endswith(".safetensors") and "/" not in path]
+    if (directory / INDEX_NAME).is_file() and "model.safetensors" not in shards:
+        listed = (directory / INDEX_NAME).read_text(encoding="utf-8", errors="replace")
+        shards = [path for path in shards if path in listed]
+    paths = {name: directory / path for path in shards for name in tensors_of(directory / path)}
+    loaded = shards or [path for path in others if is_weights(path) and path.startswith("pytorch_model")]
+    return Base(tensors_in(directory), files, paths, [path for path in others if path not in loaded])
+
+
+def _file_warnings(base: Base, files: Mapping[str, bytes]) -> list[str]:
+    warnings = []
+    if names := [path for path in base.left_out if path not in files]:
+        warnings.append(
+            f"the version lacks {counted(names, 'file')} of the base checkpoint, which may belong to the model: "
+            "side_files=BASE adds all but weight files, and publishing a saved directory keeps every file"
+        )
+    kept = chat_templates.processor_templates(files) or chat_templates.tokenizer_templates(files)
+    if chat_templates.processor_templates(base.files) not in (
+        {},
+        kept,
+        chat_templates.tokenizer_templates(base.files),
+    ):
+        warnings.append("the tokenizer's new chat template replaces the separate one of the base's processor")
+    return warnings
+
+
+def _check_values(state: Mapping[str, Any]) -> None:
+    for name, tensor in state.items():
+        if not hasattr(tensor, "full_tensor") and (problem := problem_of(tensor)):
+            raise BadTensorError(f"tensor {name!r} {problem}")
+        if isinstance(tensor, Shards) and collective.world_size() == 1:
+            tensor.check_whole()
+
+
+def _planned(
+    pretrained: Any, state: Mapping[str, Any], dtype: Any, keep: Sequence[str], served: Known, *, widens: bool
+) -> Export:
+    """Plan the tensors of a checkpoint. With a transformers model, they get the names that it saves them under."""
+    if pretrained is not None:
+        from .conversion import checkpoint_groups, named, oriented
+
+        groups, outputs = oriented(*named(*checkpoint_groups(pretrained, state), served), served)
+    else:
+        groups, outputs = [Group.unchanged(name, tensor) for name, tensor in state.items()], dict(state)
+    live = {
+        name: (DTYPES.get(str(each.dtype).removeprefix("torch."), ""), each.shape) for name, each in outputs.items()
+    }
+    if (own := main_dtype(live)) in HALVES and own != (usual := main_dtype(served)) and usual in HALVES:
+        # The FP32 tensors of a 16-bit model follow the model's dtype, so that a version has only one.
+        served = {name: (own if each == usual else each, shape) for name, (each, shape) in served.items()}
+    cast = choose_cast(dtype, keep, served, widens=widens)
+    specs = {name: planned_spec(name, output, cast) for name, output in outputs.items()}
+    strict = (getattr(pretrained, "_keep_in_fp32_modules_strict", None) or ()) if is_auto(dtype) else ()
+    rounded = [
+        name
+        for group in groups
+        if any(re.search(pattern, each) for pattern in strict for each in group.inputs)
+        for name in group.outputs
+        if live[name][0] == "F32" and specs[name].dtype in HALVES
+        if own in HALVES or len(live[name][1]) < 2  # among FP32 masters, a matrix is rounded like any other
+    ]
+    warning = f"the model needs {counted(rounded)} in FP32, but the base's 16 bits round them: exempt them with keep"
+    return Export(groups, specs, cast, METADATA, warnings=[warning] if rounded else [])
+
+
+def unwrap(model: Any) -> Any:
+    """Return the module inside torch.compile, DistributedDataParallel, FSDP and DeepSpeed wrappers."""
+    while (inner := _wrapped(model)) is not None:
+        model = inner
+    return model
+
+
+def _wrapped(model: Any) -> Any:
+    # getattr would not do: a PeftModel forwards unknown attributes to the model inside it.
+    children = vars(model).get("_modules", vars(model))
+    if len(children) != 1 or vars(model).get("_parameters") or vars(model).get("_buffers"):
+        return None
+    return next((children[name] for name in ("_orig_mod", "_fsdp_wrapped_module", "module") if name in children), None)
+
+
+def _state_dict(model: Any) -> dict[str, Any]:
+    # The original FSDP keeps flat parameters, which only the wrapper's own state_dict gathers.
+    while "_fsdp_wrapped_module" not in vars(model).get("_modules", ()) and (inner := _wrapped(model)) is not None:
+        model = inner
+    if any(hasattr(parameter, "ds_id") for parameter in model.parameters()):
+        raise BadInputError(
+            "DeepSpeed ZeRO-3 partitions each weight: set stage3_gather_16bit_weights_on_model_save and publish "
+            "saved checkpoints (with the callback, leave every_steps out)"
+        )
+    fsdp = sys.modules.get("torch.distributed.fsdp")
+    if fsdp is not None and isinstance(model, fsdp.FullyShardedDataParallel):  # it may be set up for sharded saves
+        whole = fsdp.FullStateDictConfig(offload_to_cpu=model.compute_device.type != "cpu")
+        with model.state_dict_type(model, fsdp.StateDictType.FULL_STATE_DICT, whole):
+            return dict(model.state_dict())
+    return dict(model.state_dict())
+
+
+def _is_pretrained(model: Any) -> bool:
+    modeling = sys.modules.get("transformers.modeling_utils")
+    return modeling is not None and isinstance(model, modeling.PreTrainedModel)
+
+
+def _without_ties(model: Any, state: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, str]]:
+    cloned = hasattr(model, "_flat_param")  # the original FSDP's state dict has a separate copy under each name
+    ignored = getattr(model, "_keys_to_ignore_on_save", None) or ()
+    copies = getattr(model, "all_tied_weights_keys", None) or ()
+    if cloned and isinstance(copies, Mapping):
+        state = {name: state.get(copies.get(name, name), tensor) for name, tensor in state.items()}
+    order = sorted((name for name in state if name not in ignored), key=lambda name: name in copies)
+    kept, aliases = untied({name: state[name] for name in order})
+    return {name: tensor for name, tensor in state.items() if name in kept}, aliases

@@ -1,0 +1,117 @@
+"""Choose the dtype in which each tensor is published, and detect FP32 master weights.
+
+An optimizer step changes nearly every FP32 master but few of the 16-bit values that engines serve, so publishing
+masters makes patches hundreds of times larger.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from math import prod
+from pathlib import Path
+from typing import Any, Final
+
+from ....protocol.wire.layout import Region, Role
+from ....storage.checkpoint.lost_tensors import counted
+from ....storage.checkpoint.safetensors import LENGTH_BYTES, file_regions, header_length
+from ....storage.errors import StorageError
+from ...errors import BadInputError, reason
+from ..layout_check import Known
+from ..tensors.arrays import FLOAT_BYTES, FLOAT_NAMES, Cast, Spec
+from ..tensors.description import SCALE
+
+HALVES: Final = frozenset({"BF16", "F16"})
+
+
+def is_auto(dtype: Any) -> bool:
+    """Return whether `dtype` asks for the base checkpoint's dtypes."""
+    return isinstance(dtype, str) and dtype == "auto"
+
+
+def regions_in(path: Path) -> tuple[Region, ...]:
+    """Read the header of a safetensors file. Raises BadInputError."""
+    try:
+        with path.open("rb") as file:
+            size = path.stat().st_size
+            return file_regions(file.read(header_length(file.read(LENGTH_BYTES), size, str(path))), size, str(path))
+    except OSError as error:
+        raise BadInputError(f"cannot read {path}: {reason(error)}") from None
+    except StorageError as error:
+        raise BadInputError(str(error), remedy="check that the file is complete") from None
+
+
+def tensors_in(directory: Path | None) -> Known:
+    """Return the dtype and shape of each tensor in a directory's readable safetensors files."""
+    paths = [] if directory is None else sorted(directory.glob("*.safetensors"))
+    return {name: entry for path in paths for name, entry in tensors_of(path).items()}
+
+
+def tensors_of(path: Path) -> Known:
+    """Return the dtype and shape of each tensor in a safetensors file, or nothing if it cannot be read."""
+    with contextlib.suppress(BadInputError):  # a clone without Git LFS has only pointers to its weights
+        return {each.name: (each.dtype, each.shape) for each in regions_in(path) if each.role is Role.TENSOR}
+    return {}
+
+
+def served_layout(base: Known, latest: Known | None) -> Known:
+    """Merge a base checkpoint with the stream's latest version. Either may hold masters, so the narrower dtype wins."""
+    narrower = {
+        name: entry
+        for name, entry in (latest or {}).items()
+        if name not in base or FLOAT_BYTES.get(entry[0], 8) < FLOAT_BYTES.get(base[name][0], 8)
+    }
+    return {**base, **narrower}
+
+
+def main_dtype(tensors: Known) -> str | None:
+    """Return the most common float dtype of 16 bits or more, by number of elements. FP8 scales do not count."""
+    elements: Counter[str] = Counter()
+    for name, (dtype, shape) in tensors.items():
+        if dtype in FLOAT_BYTES and not str(name).endswith(SCALE):  # a wrong name is refused later
+            elements[dtype] += prod(shape)
+    return max(elements, key=elements.__getitem__, default=None)
+
+
+def may_widen(served: Known, latest: Known | None) -> bool:
+    """Return whether "auto" gives a 16-bit tensor the FP32 that it has in `served`.
+
+    A 16-bit checkpoint has its FP32 tensors for a reason, and a stream in FP32 has engines that run in it. An FP32 base
+    alone says nothing: widening a 16-bit model would only double its size.
+    """
+    return main_dtype(served) in HALVES or main_dtype(latest or {}) in ("F32", "F64")
+
+
+def choose_cast(dtype: Any, keep: Sequence[str], served: Known, *, widens: bool = True) -> Cast:
+    """Resolve a `dtype` argument. With "auto", a tensor that `served` lacks gets its main dtype if it is a matrix."""
+    patterns = (keep,) if isinstance(keep, str) else tuple(keep)
+    if not is_auto(dtype):
+        return Cast(dtype, patterns)
+    per_tensor = {name: each for name, (each, _) in served.items() if each in FLOAT_BYTES}
+    return Cast(main_dtype(served), patterns, per_tensor, widens)
+
+
+def other_halves(specs: Mapping[str, Spec], served: Known) -> list[str]:
+    """Return the tensors that are F16 where `served` has BF16, or the reverse."""
+    return [name for name, spec in specs.items() if name in served and {spec.dtype, served[name][0]} == HALVES]
+
+
+def master_warnings(specs: Mapping[str, Spec], served: Known, dtype: Any) -> list[str]:
+    """Return a warning if a checkpoint is mostly FP32, or not in the served 16-bit dtype, without the caller asking."""
+    if is_auto(dtype) and (names := other_halves(specs, served)):
+        ours, theirs = (FLOAT_NAMES[each] for each in (specs[names[0]].dtype, served[names[0]][0]))
+        problem = f"the model was {theirs} before, but a cast would alter {counted(names)}, now {ours}"
+        return [f"{problem}: run engines in {ours}, or pass dtype={theirs}"]
+    if main_dtype({name: (spec.dtype, spec.shape) for name, spec in specs.items()}) != "F32":
+        return []
+    usual = main_dtype(served)
+    if dtype is None and usual in ("BF16", "F16"):
+        return [f'publishing FP32 master weights of a {usual} model makes patches far larger: pass dtype="auto"']
+    if is_auto(dtype) and usual is None:
+        return ['dtype="auto" found no base checkpoint and kept FP32: if engines serve BF16, pass dtype="bfloat16"']
+    if is_auto(dtype) and usual == "F32":
+        problem = 'dtype="auto" publishes FP32, as in the base checkpoint or the latest version, at twice the size'
+        remedy = 'publish once with layout_change=True and dtype="bfloat16", or dtype=None if the model has 16 bits'
+        return [f"{problem}: for engines that serve 16 bits, {remedy}"]
+    return []

@@ -1,0 +1,132 @@
+"""Connect all ranks of a torch.distributed job over gloo, beside the training group.
+
+The link carries host memory whatever the training backend is, may be used from a background thread, and no watchdog
+ends the job while a rank waits in it. torch does not know of it, so a background publish outlives
+`destroy_process_group`.
+"""
+
+from __future__ import annotations
+
+import datetime as dt
+import pickle
+import socket
+import sys
+import time
+import weakref
+from collections.abc import Mapping
+from typing import Any, Final
+
+from .errors import ShardedPublishError
+from .tensors.boxes import named_ranks
+
+_OBJECTS: Final = 0
+_TENSORS: Final = 1
+"""Tags, which keep what is left of a failed exchange apart from the report of the failure."""
+
+_INTERFACE: Final = "set GLOO_SOCKET_IFNAME on each node to a network interface that the other trainer nodes can reach"
+
+
+class Link:
+    """Point-to-point connections between all ranks. Creating it is a collective call that raises ShardedPublishError.
+
+    A deadline is a value of `time.monotonic`. After a missed one, gloo closes all of that rank's connections.
+    """
+
+    def __init__(self, timeout_s: float) -> None:
+        self._torch = sys.modules["torch"]
+        self._dist = dist = self._torch.distributed
+        self.rank: int = dist.get_rank()
+        self.size: int = dist.get_world_size()
+        self._world = weakref.ref(dist.group.WORLD)
+        self._store = _job_store(dist)
+        timeout = dt.timedelta(seconds=timeout_s)
+        store = self._call_roll(timeout)
+        try:
+            self._group = dist.ProcessGroupGloo(store, self.rank, self.size, timeout)
+        except RuntimeError as error:
+            raise ShardedPublishError(
+                f"all ranks are there, but rank {self.rank} on {socket.gethostname()} cannot connect to the others "
+                f"over gloo: {error}",
+                remedy=_INTERFACE,
+            ) from error
+
+    @property
+    def usable(self) -> bool:
+        """Whether the link is open and belongs to the job's current process group."""
+        world = self._world()
+        return self._group is not None and world is not None and world is self._dist.group.WORLD
+
+    def close(self) -> None:
+        """Close the connections."""
+        self._group = None
+
+    def send(self, data: bytes, rank: int, deadline: float) -> None:
+        """Send a pickled object. Raises RuntimeError if the rank is dead or late."""
+        for part in (len(data).to_bytes(8, "little"), data):
+            _wait(self._start(self._group.send, bytearray(part), rank, _OBJECTS), deadline)
+
+    def receive(self, rank: int, deadline: float) -> Any:
+        """Return a rank's next object. Raises RuntimeError if the rank is dead or late."""
+        _wait(self._start(self._group.recv, size := bytearray(8), rank, _OBJECTS), deadline)
+        data = bytearray(int.from_bytes(size, "little"))
+        _wait(self._start(self._group.recv, data, rank, _OBJECTS), deadline)
+        return pickle.loads(data)  # noqa: S301 - as torch's own object collectives do between ranks
+
+    def swap(self, sends: Mapping[int, Any], receives: Mapping[int, Any], deadline: float) -> list[int]:
+        """Send and fill buffers, by rank, all at once. Return the ranks that are dead or late."""
+        requests, lost = [], []
+        for operation, buffers in ((self._group.recv, receives), (self._group.send, sends)):
+            for rank, buffer in buffers.items():
+                try:
+                    requests.append((rank, self._start(operation, buffer, rank, _TENSORS)))
+                except RuntimeError:
+                    lost.append(rank)
+        for rank, request in requests:
+            try:
+                _wait(request, deadline)
+            except RuntimeError:
+                lost.append(rank)
+        return lost
+
+    def _start(self, operation: Any, buffer: Any, rank: int, tag: int) -> Any:
+        return operation([self._torch.frombuffer(buffer, dtype=self._torch.uint8)], rank, tag)
+
+    def _call_roll(self, timeout: dt.timedelta) -> Any:
+        """Wait for all ranks, and return a fresh store for them. gloo's own errors do not say who is missing or why."""
+        dist, problem = self._dist, ""
+        try:
+            dist.ProcessGroupGloo(dist.HashStore(), 0, 1, timeout)
+        except (RuntimeError, ValueError) as error:
+            problem = f"rank {self.rank} on {socket.gethostname()} cannot use gloo: {error}"
+        job, counter = dist.distributed_c10d._get_default_store(), f"patchswarm/links/{self.rank}"  # noqa: SLF001
+        prefix = f"patchswarm/{job.add(counter, 1)}"
+        keys = [f"{prefix}/rank/{rank}" for rank in range(self.size)]
+        job.set(keys[self.rank], f":{problem}")
+        try:
+            job.wait(keys, timeout)
+        except RuntimeError as error:
+            if missing := [rank for rank, key in enumerate(keys) if not job.check([key])]:
+                job.delete_key(keys[self.rank])  # so that the next call meets the ranks that missed this one
+                job.add(counter, -1)
+                raise ShardedPublishError(
+                    f"not every rank called publish_model within {timeout.total_seconds():g} s: "
+                    f"{named_ranks(missing)} did not",
+                    remedy="call it on every rank, next time with a new label, or raise timeout_s",
+                ) from error
+        for answer in job.multi_get(keys):
+            if answer[1:]:
+                raise ShardedPublishError(answer[1:].decode(), remedy=_INTERFACE)
+        return dist.PrefixStore(prefix, self._store)
+
+
+def _wait(request: Any, deadline: float) -> None:
+    request.wait(dt.timedelta(seconds=max(deadline - time.monotonic(), 0.1)))
+
+
+def _job_store(dist: Any) -> Any:
+    """Return a store that forwards to the job's. A reference to that one would keep its port open after the job."""
+
+    def forward(name: str) -> Any:
+        return lambda _, *arguments: getattr(dist.distributed_c10d._get_default_store(), name)(*arguments)  # noqa: SLF001
+
+    return type("JobStore", (dist.Store,), {name: forward(name) for name in ("set", "get", "add", "wait", "check")})()

@@ -1,0 +1,328 @@
+"""Carry out a rank's schedule: read its boxes, swap them with other ranks, and yield the pieces that it supplies.
+
+Boxes are cast and quantized where they are, so they travel in the checkpoint's dtype. If a border between two boxes
+cuts an FP8 block, the ranks swap only their largest magnitudes in that block.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import sys
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import accumulate
+from typing import Any, Final
+
+import numpy as np
+from numpy.typing import NDArray
+
+from ....protocol.sharding.records import padded
+from ..tensors.arrays import DTYPES, FLOAT_BYTES, Cast, Raw, Reader, Spec
+from ..tensors.boxes import Box
+from ..tensors.description import SCALE, Export
+from .group import PeerFailedError, RankGroup
+from .holdings import Piece
+from .parts import INPUT, Parts, cut_from
+from .schedule import Cut, Inventory, Schedule, Task
+
+_Bytes = NDArray[np.uint8]
+
+_SAMPLE_ELEMENTS: Final = 16
+_TORCH_NAMES: Final = {short: name for name, short in DTYPES.items()}
+_PEAKS: Final = Spec("F32", (), 4, 4)
+_STATUS_BYTES: Final = 8
+"""Each message begins with these. The first says whether its sender has failed, so that the rest is not to be used."""
+
+
+class Buffer:
+    """Host memory that is used again, which saves the page faults of fresh memory."""
+
+    def __init__(self) -> None:
+        self._memory: _Bytes = np.empty(0, np.uint8)
+
+    def take(self, size: int) -> _Bytes:
+        """Return `size` bytes, which are valid until the next call."""
+        if size > len(self._memory):
+            self._memory = np.empty(size, np.uint8)
+        return self._memory[:size]
+
+
+def inventory_of(export: Export, parts: Parts) -> Inventory:
+    """Return what this rank tells the leader, without samples."""
+    return Inventory(
+        export.specs,
+        {name: spec for name, spec in parts.specs.items() if name not in export.specs},
+        {name: list(boxes) for name, boxes in parts.boxes.items() if boxes},
+        {tuple(group.outputs): tuple(name + INPUT for name in group.inputs) for group in parts.conversions.values()},
+        parts.is_sharded,
+        on_device=any(not getattr(each, "is_cpu", True) for boxes in parts.boxes.values() for each in boxes.values()),
+    )
+
+
+def samples_of(parts: Parts, reader: Reader) -> dict[Cut, bytes]:
+    """Return a few bytes of each box of a matrix, to tell replicas from different tensors that share a name.
+
+    Vectors give none: running statistics rightly differ between replicas.
+    """
+    found: dict[Cut, _Bytes] = {}
+    with reader.batch():
+        for name in parts.plain:
+            spec = parts.specs[name]
+            for box, local in parts.boxes[name].items() if len(spec.shape) >= 2 else ():
+                last = local[(-1,) * (local.ndim - 1)][-_SAMPLE_ELEMENTS:]
+                out = found[Cut(name, box)] = np.empty(last.shape[0] * spec.width_bytes, np.uint8)
+                _read(reader, name, last, spec, out)
+    return {cut: found[cut].tobytes() for cut in sorted(found)}
+
+
+class Exchange:
+    """One rank's side of one publish. All ranks must make the same calls, each inside a phase of `group`."""
+
+    def __init__(self, group: RankGroup, schedule: Schedule, export: Export, parts: Parts, reader: Reader) -> None:
+        self._group = group
+        self._schedule = schedule
+        self._parts = parts
+        self._reader = reader
+        self._quantization = export.quantization
+        self._values = {
+            cut: cut_from(parts.boxes[cut.name], cut.box) for cut in schedule.reads if cut.name in parts.boxes
+        }
+        self._gains: dict[Cut, Any] = {}
+        self._outbox, self._inbox, self._slab, self._download = Buffer(), Buffer(), Buffer(), Buffer()
+        self._failure: Exception | None = None
+        self._rounds: Iterator[tuple[Sequence[Task], dict[Cut, _Bytes]]] = iter(())
+
+    @property
+    def pieces(self) -> list[Piece]:
+        """The pieces that this rank supplies, in order."""
+        tasks = (task for each in self._schedule.rounds for task in each.tasks)
+        return [piece for task in tasks for piece in task.pieces]
+
+    def copy_into(self, buffer: Buffer, *, quantize: bool) -> None:
+        """Copy all that this rank reads to host memory, after which the trainer may change its tensors."""
+        if quantize:
+            self._find_gains()
+            self._raise_failure()
+        specs, cuts = self._schedule.specs if quantize else self._parts.specs, list(self._values)
+        outs = _messages(buffer, {0: _sizes(cuts, specs)})[1][0]
+        with self._reader.batch():
+            for cut, out in zip(cuts, outs, strict=True):
+                _read(self._reader, cut.name, self._value(cut), specs[cut.name], out)
+        self._values = {cut: _tensor(out, specs[cut.name], cut.box.shape) for cut, out in zip(cuts, outs, strict=True)}
+        if quantize:
+            self._quantization, self._gains = None, {}
+
+    @contextlib.contextmanager
+    def running(self) -> Iterator[None]:
+        """Let the block call `sources` or `tensors`. However it ends, the other ranks get all that they wait for."""
+        self._failure, self._rounds = None, self._swap_rounds()
+        self._find_gains()
+        with self._noting_failure():
+            yield
+        for _ in self._rounds:
+            pass
+        self._raise_failure()
+
+    def sources(self) -> Iterator[tuple[Piece, Any, int]]:
+        """Yield `pieces`, possibly cut further, each with a tensor that is valid until the next one."""
+        for task, received in self._tasks():
+            if task.converts or not self._is_in_place(task):
+                yield from ((piece, tensor, 0) for piece, tensor in self._made(task, received))
+                continue
+            (name, offset, _), (sources,) = task.pieces[0], task.needs.values()
+            for _, box in sources:
+                size = box.elements * self._schedule.specs[name].width_bytes
+                yield Piece(name, offset, size), self._value(Cut(name, box)), 0
+                offset += size
+
+    def tensors(self) -> Iterator[tuple[str, Any]]:
+        """Yield the whole tensors of a rank that gathers them. Each is valid until the next one."""
+        for task, received in self._tasks():
+            yield from ((piece.name, tensor) for piece, tensor in self._made(task, received))
+
+    # -- making pieces ----------------------------------------------------------------------------------------
+
+    def _tasks(self) -> Iterator[tuple[Task, dict[Cut, _Bytes]]]:
+        for tasks, received in self._rounds:
+            self._raise_failure()
+            yield from ((task, received) for task in tasks)
+
+    def _is_in_place(self, task: Task) -> bool:
+        """Return whether a slab consists of whole rows that this rank holds."""
+        ((cut, sources),) = task.needs.items()
+        return all(rank == self._group.rank and box.shape[1:] == cut.box.shape[1:] for rank, box in sources)
+
+    def _made(self, task: Task, received: Mapping[Cut, _Bytes]) -> Iterator[tuple[Piece, Any]]:
+        specs = self._schedule.specs
+        if not task.converts:
+            ((cut, sources),) = task.needs.items()
+            data = self._joined(cut, sources, received, self._slab)
+            yield task.pieces[0], Raw(specs[cut.name].dtype, cut.box.shape, data)
+            return
+        group, inputs = self._parts.conversions[task.pieces[0].name], {}
+        is_here = all(sources == [(self._group.rank, cut.box)] for cut, sources in task.needs.items())
+        for (name, live), (cut, sources) in zip(group.inputs.items(), task.needs.items(), strict=True):
+            if is_here:
+                inputs[name] = self._values[cut].reshape(live.shape)
+            else:
+                inputs[name] = _tensor(self._joined(cut, sources, received, Buffer()), specs[cut.name], live.shape)
+        yield from zip(task.pieces, (tensor for _, tensor in group.convert(inputs)), strict=True)
+
+    def _joined(
+        self, cut: Cut, sources: Sequence[tuple[int, Box]], received: Mapping[Cut, _Bytes], buffer: Buffer
+    ) -> _Bytes:
+        spec = self._schedule.specs[cut.name]
+        data = buffer.take(cut.box.elements * spec.width_bytes)
+        whole = data.view(f"i{spec.width_bytes}").reshape(cut.box.shape)
+        for rank, box in sources:
+            part, out = Cut(cut.name, box), whole[box.within(cut.box)]
+            if rank != self._group.rank:
+                out[...] = received[part].view(whole.dtype).reshape(box.shape)
+            elif not _copied_on_host(value := self._value(part), spec, out):
+                _read(self._reader, cut.name, value, spec, flat := self._download.take(out.nbytes))
+                self._reader.flush()
+                out[...] = flat.view(whole.dtype).reshape(box.shape)
+        return data
+
+    def _value(self, cut: Cut) -> Any:
+        """Return this rank's values of a cut, quantized if they are to be."""
+        if cut not in self._gains:
+            return self._values[cut]
+        from ..export import fp8
+
+        assert self._quantization is not None
+        dtype = self._parts.specs[cut.name].dtype
+        return fp8.quantize_part(self._values[cut], cut.box, self._quantization.block, dtype, self._gains[cut])
+
+    # -- talking to other ranks -------------------------------------------------------------------------------
+
+    def _swap_rounds(self) -> Iterator[tuple[Sequence[Task], dict[Cut, _Bytes]]]:
+        """Yield each round's tasks, with the bytes of the boxes that they need from other ranks."""
+        specs = self._schedule.specs
+        for each in self._schedule.rounds:
+            sends, receives = (
+                {rank: _sizes(cuts, specs) for rank, cuts in side.items()} for side in (each.sends, each.receives)
+            )
+            values = ((cut.name, self._value(cut), specs[cut.name]) for cuts in each.sends.values() for cut in cuts)
+            received = self._swap(sends, receives, values) if sends or receives else {}
+            pairs = (pair for rank, cuts in each.receives.items() for pair in zip(cuts, received[rank], strict=True))
+            yield each.tasks, dict(pairs)
+
+    def _find_gains(self) -> None:
+        """Work out the factor for every FP8 block that this rank's cuts touch, and the scales that it holds."""
+        if self._quantization is None:
+            return
+        from ..export import fp8
+
+        torch, quantization, own = sys.modules["torch"], self._quantization, self._group.rank
+        block, borders = quantization.block, self._schedule.borders
+        peaks: dict[Cut, Any] = {}
+
+        def shared(cut: Cut, blocks: Box) -> Any:
+            return peaks[cut][blocks.within(cut.box.blocks(block))]
+
+        with self._noting_failure():
+            for cut in [cut for cut in self._values if cut.name in quantization.names]:
+                self._values[cut] = torch.as_tensor(self._values[cut])
+                peaks[cut] = fp8.peaks_of_part(self._values[cut], cut.box, block, self._parts.specs[cut.name].dtype)
+        sizes = {rank: [4 * box.elements for _, box in each] for rank, each in borders.items() if rank != own}
+        received = self._swap(sizes, sizes, (("", shared(*each), _PEAKS) for rank in sizes for each in borders[rank]))
+        if self._failure is not None:
+            return
+        with self._noting_failure():
+            for rank, each in borders.items():
+                for number, (cut, blocks) in enumerate(each):
+                    ours = shared(cut, blocks)
+                    theirs = (
+                        shared(*each[number ^ 1])
+                        if rank == own
+                        else _tensor(received[rank][number], _PEAKS, ours.shape)
+                    )
+                    ours.copy_(torch.maximum(ours, theirs.to(ours.device)))
+            scales: dict[str, dict[Box, Any]] = {}
+            for cut, peak in peaks.items():
+                gain = self._gains[cut] = fp8.gains(peak, power_of_two=quantization.power_of_two)
+                corners = cut.box.corners(block)
+                scales.setdefault(cut.name + SCALE, {})[corners] = gain[
+                    corners.within(cut.box.blocks(block))
+                ].reciprocal()
+            self._values |= {
+                cut: cut_from(scales[cut.name], cut.box) for cut in self._schedule.reads if cut.name in scales
+            }
+
+    def _swap(
+        self,
+        sends: Mapping[int, Sequence[int]],
+        receives: Mapping[int, Sequence[int]],
+        values: Iterable[tuple[str, Any, Spec]],
+    ) -> dict[int, list[_Bytes]]:
+        """Send `values` and return what arrives. `sends` and `receives` have the sizes of the values, by rank.
+
+        A rank that has failed still takes part, so that the others learn of it and reach the end of the phase.
+        """
+        (outgoing, outs), (incoming, received) = _messages(self._outbox, sends), _messages(self._inbox, receives)
+        if self._failure is None and sends:
+            with self._noting_failure(), self._reader.batch():
+                for value, out in zip(values, (out for each in outs.values() for out in each), strict=True):
+                    _read(self._reader, *value, out)
+                self._reader.flush()
+        for message in outgoing.values():
+            message[:_STATUS_BYTES] = self._failure is not None
+        with self._noting_failure():
+            self._group.swap(outgoing, incoming)
+            if failed := [rank for rank, message in incoming.items() if message[0]]:
+                raise PeerFailedError(f"nothing was published: rank {failed[0]} failed while exchanging shards")
+        return received
+
+    @contextlib.contextmanager
+    def _noting_failure(self) -> Iterator[None]:
+        try:
+            yield
+        except Exception as error:  # raised once no other rank waits for this one
+            self._failure = self._failure or error
+
+    def _raise_failure(self) -> None:
+        if self._failure is not None:
+            raise self._failure
+
+
+def _sizes(cuts: Iterable[Cut], specs: Mapping[str, Spec]) -> list[int]:
+    return [box.elements * specs[name].width_bytes for name, box in cuts]
+
+
+def _messages(buffer: Buffer, sizes: Mapping[int, Sequence[int]]) -> tuple[dict[int, _Bytes], dict[int, list[_Bytes]]]:
+    """Return by rank the memory of a message with values of these sizes, and that of each value."""
+    memory = buffer.take(sum(_STATUS_BYTES + sum(map(padded, each)) for each in sizes.values()))
+    messages, values, end = {}, {}, 0
+    for rank, each in sizes.items():
+        starts = list(accumulate(map(padded, each), initial=end + _STATUS_BYTES))
+        values[rank] = [memory[start : start + size] for start, size in zip(starts, each, strict=False)]
+        messages[rank], end = memory[end : starts[-1]], starts[-1]
+    return messages, values
+
+
+def _read(reader: Reader, name: str, tensor: Any, spec: Spec, out: _Bytes) -> None:
+    """Fill `out` with a tensor's bytes in the dtype of `spec`. Inside `reader.batch`, that needs a flush."""
+    if not _copied_on_host(tensor, spec, out.view(f"i{spec.width_bytes}").reshape(tensor.shape)):
+
+        def put(at: int, piece: memoryview) -> None:
+            out.data[at : at + len(piece)] = piece
+
+        reader.read(name, tensor, Cast(spec.dtype if spec.dtype in FLOAT_BYTES else None), put)
+
+
+def _copied_on_host(tensor: Any, spec: Spec, out: NDArray[Any]) -> bool:
+    """Cast and copy floats in one pass, unless they are on a device or may overflow. Return whether that was done."""
+    torch = sys.modules["torch"]
+    if not getattr(tensor, "is_cpu", False) or spec.dtype not in FLOAT_BYTES:
+        return False
+    if spec.dtype == "F16" and tensor.dtype != torch.float16:
+        return False
+    torch.from_numpy(out).view(getattr(torch, _TORCH_NAMES[spec.dtype])).copy_(tensor)
+    return True
+
+
+def _tensor(data: _Bytes, spec: Spec, shape: Sequence[int]) -> Any:
+    """Return a torch tensor that shares the memory of `data`."""
+    torch = sys.modules["torch"]
+    elements = torch.from_numpy(data.view(f"i{spec.width_bytes}"))
+    return elements.view(getattr(torch, _TORCH_NAMES[spec.dtype])).reshape(shape)

@@ -1,0 +1,214 @@
+"""Find the boxes of the checkpoint's tensors that this rank holds, in shards, DTensors and plain tensors.
+
+An output that is a view of one live tensor has boxes of its own. The outputs of any other group come from a
+*conversion*, which one rank makes from the boxes of the group's inputs.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterable, Iterator, Mapping
+from functools import lru_cache
+from itertools import product
+from math import prod
+from operator import mul, sub
+from typing import Any, Final
+
+from ..errors import BadTensorError
+from ..tensors.arrays import FLOAT_BYTES, Cast, Spec, planned_spec
+from ..tensors.boxes import Box, boxes_of_run, flat_index
+from ..tensors.description import Export, Group, View, on_mesh_device
+from ..tensors.shard import Shards
+
+INPUT: Final = " (before conversion)"
+"""Ends the name of a conversion's input, to tell it from an output."""
+
+_CACHED: Final = 16384
+"""The layers of a model have the same views, so the geometry of one layer is worked out once."""
+
+_Runs = list[tuple[int, int]]
+
+
+class Parts:
+    """What one rank holds of an export. Nothing is copied. Raises BadTensorError.
+
+    Only a DTensor with a `Partial` placement needs communication: the training group sums it up.
+    """
+
+    def __init__(self, export: Export) -> None:
+        self.boxes: dict[str, dict[Box, Any]] = {}
+        """The values in each box, by name. A scalar counts as a vector of one element."""
+        self.specs: dict[str, Spec] = {}
+        """The whole tensor for each name in `boxes`, after the cast and before quantization."""
+        self.conversions: dict[str, Group] = {}
+        """By the name of the first output."""
+        self.plain: set[str] = set()
+        """The names whose replicas torch does not keep equal."""
+        self.is_sharded = False
+        source = export.quantization.source if export.quantization else export
+        for group, final in zip(source.groups, export.groups, strict=True):
+            self.is_sharded |= any(hasattr(each, "full_tensor") for each in group.inputs.values())
+            if not any(_is_dtensor(each) and _coordinate(each) is None for each in group.inputs.values()):
+                self._add(group, final, source.specs)
+
+    def _add(self, group: Group, final: Group, specs: Mapping[str, Spec]) -> None:
+        if group.views is not None:
+            ((name, tensor),) = group.inputs.items()
+            if _can_cut(tensor, group.views.values()):
+                held, shape = _held(name, tensor), tuple(tensor.shape)
+                for output, view in group.views.items():
+                    found = (each for box, local in held for each in _in_view(view, shape, box, local))
+                    self.boxes[output], self.specs[output] = dict(map(_as_rows, found)), specs[output]
+                self.plain.update(() if _is_dtensor(tensor) else group.views)
+                return
+        outputs = [specs[name] for name in group.outputs]
+        # A conversion that only moves elements gives the same result after the cast, which halves FP32 inputs.
+        moves = sum(prod(each.shape) for each in outputs) == sum(prod(each.shape) for each in group.inputs.values())
+        dtypes = {each.dtype for each in outputs}
+        cast = Cast(dtypes.pop() if moves and len(dtypes) == 1 and dtypes <= FLOAT_BYTES.keys() else None)
+        for name, tensor in group.inputs.items():
+            self.boxes[name + INPUT] = dict(map(_as_rows, _held(name, tensor)))
+            self.specs[name + INPUT] = planned_spec(name, tensor, cast)
+        if outputs:
+            self.conversions[final.outputs[0]] = final
+
+
+def cut_from(boxes: Mapping[Box, Any], box: Box) -> Any:
+    """Return a view of the values in a box that lies within one of `boxes`."""
+    if box in boxes:
+        return boxes[box]
+    return next(local[box.within(outer)] for outer, local in boxes.items() if box.overlap(outer))
+
+
+def extent(spec: Spec) -> tuple[int, ...]:
+    """Return the shape that the boxes of a tensor refer to."""
+    return (*spec.shape[:-1], spec.shape[-1] // 2) if spec.dtype == "F4" else spec.shape or (1,)
+
+
+def _as_rows(part: tuple[Box, Any]) -> tuple[Box, Any]:
+    box, local = part
+    local = local.detach() if getattr(local, "requires_grad", False) else local
+    return (box, local) if box.start else (Box.whole((1,)), local.reshape(1))
+
+
+# -- the boxes of a live tensor ----------------------------------------------------------------------------------
+
+
+def _held(name: str, tensor: Any) -> list[tuple[Box, Any]]:
+    """Return the boxes of a live tensor that are on this rank and not empty, with their values."""
+    if isinstance(tensor, Shards):
+        return list(tensor.parts.items())
+    if not _is_dtensor(tensor):
+        return [(Box.whole(tensor.shape), tensor)] if prod(tensor.shape) else []
+    tensor = _summed(tensor)
+    local = tensor.to_local()
+    local = local.wait() if hasattr(local, "wait") else local
+    runs: list[_Runs] = [[(0, size)] for size in tensor.shape]
+    for placement, index, ranks in zip(tensor.placements, _coordinate(tensor), tensor.device_mesh.shape, strict=True):
+        if not placement.is_replicate():
+            # FSDP2 on top of tensor parallelism is a strided shard: it takes its chunk from each of the later ones.
+            strides = getattr(placement, "split_factor", 1)
+            pieces = (_chunk(runs[placement.dim], stride, strides) for stride in range(strides))
+            runs[placement.dim] = [run for piece in pieces for run in _chunk(piece, index, ranks)]
+    shape = [sum(end - first for first, end in each) for each in runs]
+    if prod(shape) != local.numel() or (local.numel() and shape != list(local.shape)):
+        raise BadTensorError(
+            f"tensor {name!r} has a local shard of shape {list(local.shape)}, but its placements mean {shape}",
+            remedy="use the shard sizes of torch.chunk, or describe it with patchswarm.Shard",
+        )
+    held = []
+    for corner in product(*map(_with_local_slices, runs)) if local.numel() else ():
+        box = Box(tuple(first for first, _, _ in corner), tuple(end for _, end, _ in corner))
+        held.append((box, local if box.elements == local.numel() else local[tuple(each for _, _, each in corner)]))
+    return held
+
+
+def _summed(tensor: Any) -> Any:
+    """Return a DTensor whose placements are only shards and replicas."""
+    replicate = sys.modules["torch.distributed.tensor"].Replicate()
+    wanted = tuple(each if hasattr(each, "dim") else replicate for each in tensor.placements)
+    return tensor if wanted == tuple(tensor.placements) else on_mesh_device(tensor).redistribute(placements=wanted)
+
+
+def _chunk(runs: _Runs, index: int, count: int) -> _Runs:
+    """Return one chunk of these indexes. As in torch.chunk, the last chunks are shorter, or empty."""
+    each = -(-sum(end - first for first, end in runs) // count)
+    chunk, skip = [], index * each
+    for first, end in runs:
+        low, high = max(first + skip, first), min(first + skip + each, end)
+        chunk += [(low, high)] * (low < high)
+        skip -= end - first
+    return chunk
+
+
+def _with_local_slices(runs: _Runs) -> Iterator[tuple[int, int, slice]]:
+    done = 0
+    for first, end in runs:
+        yield first, end, slice(done, done := done + end - first)
+
+
+def _is_dtensor(tensor: Any) -> bool:
+    return hasattr(tensor, "device_mesh")
+
+
+def _coordinate(tensor: Any) -> Any:
+    return tensor.device_mesh.get_coordinate()
+
+
+# -- from a live tensor's boxes to those of its views ------------------------------------------------------------
+
+
+def _can_cut(tensor: Any, views: Iterable[View]) -> bool:
+    """Return whether each rank's part of each view consists of boxes. All ranks get the same answer."""
+    cut, shape = {each.dim for each in getattr(tensor, "placements", ()) if hasattr(each, "dim")}, tuple(tensor.shape)
+    return not cut or all(_as_slice(view, shape) or (cut == {0} and view.contiguous) for view in views)
+
+
+def _in_view(view: View, shape: tuple[int, ...], box: Box, local: Any) -> Iterator[tuple[Box, Any]]:
+    """Yield the boxes of a view that lie in one box of its tensor."""
+    if view.shape == shape and view.contiguous:
+        yield box, local
+    elif not prod(view.shape):
+        return
+    elif (sliced := _as_slice(view, shape)) is not None:
+        if common := _in_slice(*sliced, box):
+            (part, corner), strides = common, local.stride()
+            steps = [1 if axis is None else strides[axis] for axis in sliced[1]]
+            yield part, local.as_strided(part.shape, steps, local.storage_offset() + sum(map(mul, corner, strides)))
+    elif box.shape == shape:
+        yield Box.whole(view.shape), view.of(local)
+    else:  # both are runs of elements
+        first = flat_index(box.start, shape)
+        low, high = max(first, view.offset), min(first + box.elements, view.offset + prod(view.shape))
+        for part in boxes_of_run(view.shape or (1,), low - view.offset, high - view.offset):
+            yield part, local.reshape(-1)[low - first :][: part.elements].reshape(part.shape)
+            low += part.elements
+
+
+@lru_cache(_CACHED)
+def _in_slice(covered: Box, axes: tuple[int | None, ...], box: Box) -> tuple[Box, tuple[int, ...]] | None:
+    """Return the part of a slice that lies in a box of its tensor, and where in that box it begins."""
+    if (common := covered.overlap(box)) is None:
+        return None
+    start = [0 if axis is None else common.start[axis] - covered.start[axis] for axis in axes]
+    sizes = [1 if axis is None else common.shape[axis] for axis in axes]
+    return Box.at(start, sizes), tuple(map(sub, common.start, box.start))
+
+
+@lru_cache(_CACHED)
+def _as_slice(view: View, shape: tuple[int, ...]) -> tuple[Box, tuple[int | None, ...]] | None:
+    """Return the box that a view covers and the tensor's axis for each of the view's, unless it reshapes or steps."""
+    if not prod(shape):
+        return None
+    dense = View.whole(shape).stride
+    start, sizes = [view.offset // stride % size for stride, size in zip(dense, shape, strict=True)], [1] * len(shape)
+    axis_of = {stride: axis for axis, stride in enumerate(dense) if shape[axis] > 1}
+    axes = [
+        axis_of.pop(stride, None) if size > 1 else None for size, stride in zip(view.shape, view.stride, strict=True)
+    ]
+    for axis, size in zip(axes, view.shape, strict=True):
+        if size > 1 and (axis is None or start[axis] + size > shape[axis]):
+            return None
+        if axis is not None:
+            sizes[axis] = size
+    return Box.at(start, sizes), tuple(axes)

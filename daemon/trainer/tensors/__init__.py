@@ -1,0 +1,1 @@
+"""Describe, read and write tensors and their shards, whichever framework holds them."""

@@ -1,0 +1,348 @@
+"""Read torch, numpy and raw tensors as safetensors bytes, in pieces of bounded size.
+
+This module never imports torch: a caller with torch tensors has imported it already.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fnmatch
+import sys
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from math import prod
+from typing import Any, Final
+
+from ..errors import BadTensorError
+from .downloads import Downloads, Sink
+
+DTYPES: Final[dict[str, str]] = {
+    "bool": "BOOL",
+    "uint8": "U8",
+    "int8": "I8",
+    "float8_e4m3fn": "F8_E4M3",
+    "float8_e5m2": "F8_E5M2",
+    "float8_e8m0fnu": "F8_E8M0",
+    "float4_e2m1fn_x2": "F4",
+    "uint16": "U16",
+    "int16": "I16",
+    "float16": "F16",
+    "bfloat16": "BF16",
+    "uint32": "U32",
+    "int32": "I32",
+    "float32": "F32",
+    "complex64": "C64",
+    "uint64": "U64",
+    "int64": "I64",
+    "float64": "F64",
+}
+"""torch's and numpy's (with ml_dtypes) names of dtypes, and safetensors' names for them."""
+
+PIECE_BYTES: Final = 16 * 1024 * 1024
+"""How much of a tensor is on its way at once; a CUDA device needs one such buffer, and two of pinned memory."""
+
+FLOAT_BYTES: Final = {"F64": 8, "F32": 4, "F16": 2, "BF16": 2}
+"""The dtypes that can be cast to each other, and their widths."""
+FLOAT_NAMES: Final = {short: name for name, short in DTYPES.items() if short in FLOAT_BYTES}
+_SPELLINGS: Final = {"FP64": "F64", "FP32": "F32", "FP16": "F16", "HALF": "F16"}
+
+
+@dataclass(frozen=True, slots=True)
+class Spec:
+    """A tensor's entry in a safetensors header."""
+
+    dtype: str
+    shape: tuple[int, ...]
+    size_bytes: int
+    width_bytes: int
+    """Bytes of one element, which the file aligns it to; 1 for packed dtypes."""
+
+    def __str__(self) -> str:
+        return f"{self.dtype} {list(self.shape)}"
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Raw:
+    """A tensor given as contiguous little-endian bytes, for dtypes that numpy lacks."""
+
+    dtype: str
+    """safetensors' name."""
+    shape: tuple[int, ...]
+    data: Any
+    """bytes, memoryview or numpy array of any dtype."""
+
+
+@dataclass(frozen=True, slots=True)
+class Cast:
+    """A conversion of float tensors. 8-bit floats, integers and packed dtypes are never converted."""
+
+    dtype: Any = None
+    """A torch or numpy dtype or its name; None leaves every tensor what it is."""
+    keep: Sequence[str] = ()
+    """Glob patterns of tensors that stay what they are, such as "*.e_score_correction_bias"."""
+    per_tensor: Mapping[str, str] | None = None
+    """Safetensors dtypes by tensor name. If given, `dtype` applies only to the matrices that it does not list, and
+    no tensor is converted to another dtype of the same width."""
+    widens: bool = True
+    """Whether `per_tensor` may make a tensor wider."""
+
+    @property
+    def name(self) -> str | None:
+        """The safetensors name of `dtype`. Raises BadTensorError if floats cannot be cast to it."""
+        if self.dtype is None:
+            return None
+        given = _dtype_name(self.dtype).upper()
+        name = DTYPES.get(given.lower()) or _SPELLINGS.get(given, given)
+        if name not in FLOAT_BYTES:
+            raise BadTensorError(
+                f"dtype={self.dtype!r}: tensors can be cast to float64, float32, float16 or bfloat16",
+                remedy='pass one of these or "auto"; for FP8, pass fp8_block to publish_model',
+            )
+        return name
+
+    def applies(self, name: str, dtype: str) -> bool:
+        """Return whether a matrix of this safetensors dtype is converted."""
+        return self.target(name, dtype, 2) is not None
+
+    def target(self, name: str, dtype: str, dimensions: int) -> str | None:
+        """Return the safetensors dtype that a tensor is converted to, or None if it stays as it is."""
+        if dtype not in FLOAT_BYTES or any(fnmatch.fnmatchcase(name, pattern) for pattern in self.keep):
+            return None
+        target = self.name
+        if self.per_tensor is not None:  # an unlisted vector may be a router bias, which needs its FP32
+            target = self.per_tensor.get(name, target if dimensions >= 2 else None)
+            if target is not None and FLOAT_BYTES[target] == FLOAT_BYTES[dtype]:
+                return None  # F16 and BF16 each hold values that the other lacks, and neither is a master
+            if target is not None and FLOAT_BYTES[target] > FLOAT_BYTES[dtype] and not self.widens:
+                return None
+        return None if target == dtype else target
+
+
+def spec_of(name: str, tensor: Any, cast: Cast) -> Spec:
+    """Return a tensor's header entry after `cast`. Raises BadTensorError."""
+    if isinstance(tensor, Raw):
+        size = memoryview(tensor.data).nbytes
+        return Spec(tensor.dtype, tuple(tensor.shape), size, _width(prod(tensor.shape), size))
+    if (problem := problem_of(tensor)) is not None:
+        raise BadTensorError(f"tensor {name!r} {problem}")
+    return planned_spec(name, tensor, cast)
+
+
+def planned_spec(name: str, tensor: Any, cast: Cast) -> Spec:
+    """Like `spec_of`, but from shape and dtype alone, so that DTensors and meta tensors qualify."""
+    dtype = DTYPES.get(_dtype_name(tensor.dtype))
+    if dtype is None:
+        raise BadTensorError(f"tensor {name!r} is {tensor.dtype}, which safetensors has no name for: convert it first")
+    shape, width = tuple(int(each) for each in tensor.shape), int(tensor.dtype.itemsize)
+    if target := cast.target(name, dtype, len(shape)):
+        dtype, width = target, FLOAT_BYTES[target]
+    size = prod(shape) * width
+    if dtype == "F4":  # torch counts bytes of two values, safetensors counts values
+        shape = (*shape[:-1], shape[-1] * 2) if shape else (2,)
+    return Spec(dtype, shape, size, width)
+
+
+def identity(tensor: Any) -> object | None:
+    """Return a key that is equal for aliases of one tensor, or None if that cannot be determined."""
+    if hasattr(tensor, "to_local"):  # by storage object: an empty shard has no address, and all ranks must agree
+        local = tensor.to_local()
+        return local.untyped_storage()._cdata, local.storage_offset(), tuple(tensor.shape), tensor.stride()  # noqa: SLF001
+    if isinstance(tensor, Raw) or problem_of(tensor) is not None or 0 in tensor.shape:
+        return None
+    if _is_torch(tensor):
+        return str(tensor.device), tensor.data_ptr(), tuple(tensor.shape), tensor.stride(), tensor.dtype
+    return tensor.__array_interface__["data"][0], tensor.shape, tensor.strides, str(tensor.dtype)
+
+
+class Reader:
+    """Reads tensors piece by piece, through buffers that serve one tensor after another. Not thread-safe."""
+
+    def __init__(self, piece_bytes: int = PIECE_BYTES) -> None:
+        self._piece_bytes = max(piece_bytes, 16)
+        self._downloads = Downloads(self._piece_bytes)
+        self._batching = False
+
+    @contextlib.contextmanager
+    def batch(self) -> Iterator[None]:
+        """Let `read` defer what is on a device until the block ends or `flush`, so that tensors share transfers."""
+        nested, self._batching = self._batching, True
+        try:
+            yield
+            if not nested:
+                self._downloads.flush()
+        except BaseException:
+            self._downloads.discard()
+            raise
+        finally:
+            self._batching = nested
+
+    def flush(self) -> None:
+        """Complete every `read` so far."""
+        self._downloads.flush()
+
+    def read(self, name: str, tensor: Any, cast: Cast, sink: Sink) -> int:
+        """Give `sink` the tensor's bytes in row-major order, each piece with its offset, and return their number.
+
+        The tensor may change once this returns. Raises BadTensorError, inside `batch` possibly later.
+        """
+        offset = 0
+        if not _is_torch(tensor) or tensor.device.type == "cpu":
+            for piece in self.pieces(name, tensor, cast):
+                sink(offset, piece)
+                offset += piece.nbytes
+        elif 0 not in tensor.shape:
+
+            def check(_: int, overflowed: memoryview) -> None:
+                if overflowed[0]:
+                    raise overflow(name)
+
+            with self.batch():
+                for part in self._bytes(
+                    name, tensor, cast, lambda flag: self._downloads.add(_as_bytes(flag), check, 0)
+                ):
+                    self._downloads.add(part, sink, offset)
+                    offset += part.numel()
+        return offset
+
+    def pieces(self, name: str, tensor: Any, cast: Cast) -> Iterator[memoryview]:
+        """The tensor's bytes in row-major order. A piece is valid until the next one is asked for."""
+        if isinstance(tensor, Raw):
+            yield memoryview(tensor.data).cast("B") if memoryview(tensor.data).nbytes else memoryview(b"")
+        elif 0 not in tensor.shape:
+            yield from self._torch(name, tensor, cast) if _is_torch(tensor) else self._numpy(name, tensor, cast)
+
+    def _numpy(self, name: str, array: Any, cast: Cast) -> Iterator[memoryview]:
+        import numpy as np
+
+        target = self._target(name, array, cast)
+        for part in _parts(array, lambda each: each.flags.c_contiguous, self._limit(array, target)):
+            piece = np.ascontiguousarray(part if target is None else _converted(name, part, target))
+            if sys.byteorder == "big" or piece.dtype.byteorder == ">":
+                piece = piece.astype(piece.dtype.newbyteorder("<"))
+            yield piece.reshape(-1).view(np.uint8).data
+
+    def _torch(self, name: str, tensor: Any, cast: Cast) -> Iterator[memoryview]:
+        return (memoryview(part.cpu().numpy()) for part in self._bytes(name, tensor, cast))
+
+    def _bytes(self, name: str, tensor: Any, cast: Cast, defer: Callable[[Any], None] | None = None) -> Iterator[Any]:
+        """Yield a torch tensor's pieces as flat uint8 tensors on its device."""
+        target = self._target(name, tensor, cast)
+        tensor = tensor.detach().resolve_conj().resolve_neg()
+        for part in _parts(tensor, lambda each: each.is_contiguous(), self._limit(tensor, target)):
+            yield _as_bytes(part if target is None else _converted(name, part, target, defer))
+
+    @staticmethod
+    def _target(name: str, tensor: Any, cast: Cast) -> Any:
+        """What to convert to, as the tensor's own library names it, or None."""
+        target = cast.target(name, DTYPES[_dtype_name(tensor.dtype)], len(tensor.shape))
+        if target is None:
+            return None
+        wanted = FLOAT_NAMES[target]
+        if _is_torch(tensor):
+            return getattr(sys.modules["torch"], wanted)
+        import numpy as np
+
+        try:
+            return np.dtype(wanted)
+        except TypeError:
+            raise BadTensorError(
+                f"tensor {name!r}: numpy has no {wanted}; import ml_dtypes, or pass torch tensors"
+            ) from None
+
+    def _limit(self, tensor: Any, target: Any) -> int:
+        """Elements of one piece, before and after conversion within the size of a piece."""
+        widest = max(int(tensor.dtype.itemsize), 0 if target is None else int(target.itemsize))
+        return max(1, self._piece_bytes // widest)
+
+
+def _converted(name: str, part: Any, target: Any, defer: Callable[[Any], None] | None = None) -> Any:
+    """Cast a part of a tensor. Raises BadTensorError if a finite value would become infinite.
+
+    With `defer`, that gets the answer as a tensor instead, so that the host does not wait for the device.
+    """
+    if _is_torch(part):
+        library, result = sys.modules["torch"], part.to(target)
+    else:
+        library = sys.modules["numpy"]
+        with library.errstate(over="ignore"):
+            result = part.astype(target)
+    if _dtype_name(target) != "float16":
+        return result
+    if defer is not None:
+        defer((result.isinf() & ~part.isinf()).any())
+    elif library.isinf(result).any() and (library.isinf(result) & ~library.isinf(part)).any():
+        raise overflow(name)
+    return result
+
+
+def overflow(name: str) -> BadTensorError:
+    """Return the error for a tensor whose values do not fit F16."""
+    return BadTensorError(
+        f"tensor {name!r} has values beyond 65504, which become infinite in float16",
+        remedy="publish bfloat16, or exempt the tensor with keep",
+    )
+
+
+def _parts(array: Any, contiguous: Any, limit: int) -> Iterator[Any]:
+    """Views of at most `limit` elements that are, in order, all of `array`."""
+    count = prod(array.shape)
+    if count <= limit:
+        yield array
+    elif contiguous(array):
+        flat = array.reshape(-1)
+        for start in range(0, count, limit):
+            yield flat[start : start + limit]
+    else:
+        rows = limit // (count // array.shape[0])
+        if rows:
+            for start in range(0, array.shape[0], rows):
+                yield array[start : start + rows]
+        else:
+            for row in array:
+                yield from _parts(row, contiguous, limit)
+
+
+def _as_bytes(part: Any) -> Any:
+    """A torch tensor's bytes. They need a stride of 1, which a contiguous tensor of a single element need not have."""
+    return part.contiguous().reshape(-1).as_strided((part.numel(),), (1,)).view(sys.modules["torch"].uint8)
+
+
+def problem_of(tensor: Any) -> str | None:
+    """Say why a value cannot be written as a tensor, or return None."""
+    if isinstance(tensor, Raw):
+        return None
+    if hasattr(tensor, "full_tensor"):
+        return "is a DTensor: call `publish_model` on every rank, or stage `share(state_dict, rank, world)`"
+    if hasattr(tensor[0] if isinstance(tensor, list | tuple) and tensor else tensor, "offsets") and not _is_torch(
+        tensor
+    ):
+        return "is a Shard: pass a mapping with only shards under that name to `publish_model`, on every rank"
+    if not hasattr(tensor, "dtype") or not hasattr(tensor, "shape"):
+        return f"is {type(tensor).__name__}, not a tensor: leave it out of the state dict"
+    if _is_torch(tensor):
+        if tuple(getattr(tensor, "ds_shape", tensor.shape)) != tuple(tensor.shape):
+            return "is partitioned by DeepSpeed ZeRO-3: gather it first"
+        if tensor.device.type == "meta":
+            return "is on the meta device and has no data: load or gather it first"
+        if str(tensor.layout) != "torch.strided" or tensor.is_quantized:
+            return "is sparse or quantized by torch: convert it to a plain tensor first"
+    return None
+
+
+def _width(count: int, size: int) -> int:
+    return size // count if count and size % count == 0 else 1
+
+
+def _is_torch(tensor: Any) -> bool:
+    torch = sys.modules.get("torch")
+    return torch is not None and isinstance(tensor, torch.Tensor)
+
+
+def _dtype_name(dtype: Any) -> str:
+    """A dtype's plain name: of torch.bfloat16, np.dtype("float32"), np.float32 or "bfloat16"."""
+    if isinstance(dtype, str):
+        return dtype.removeprefix("torch.")
+    if isinstance(dtype, type):
+        return dtype.__name__.rstrip("_")  # np.float32, np.bool_
+    name = getattr(dtype, "name", None)
+    return name if isinstance(name, str) else str(dtype).removeprefix("torch.")

@@ -1,0 +1,1 @@
+"""Publish the checkpoint folders that appear in a trainer's output directory."""

@@ -1,0 +1,299 @@
+"""Carry many TCP connections over one, as HTTP/2 CONNECT streams (RFC 9113, section 8.5).
+
+The router's side is the HTTP/2 client, although the host dialed. Bytes pass unchanged, so a gateway's own TLS and
+token apply end to end. A stream's window reopens only as its local socket takes the data, and the connection's window
+reopens at once, so a slow reader stalls only its own stream. There is no half-close: RST_STREAM follows the last byte.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import socket
+import time
+from collections import deque
+from collections.abc import Callable
+from typing import Final, cast
+
+from h2 import events
+from h2.config import H2Configuration
+from h2.connection import H2Connection
+from h2.exceptions import H2Error, StreamClosedError, StreamIDTooLowError, TooManyStreamsError
+from h2.settings import SettingCodes, Settings
+
+from ..pki.tls import Streams
+
+MAX_STREAMS: Final = 8192
+WINDOW_BYTES: Final = 256 * 1024
+PING_S: Final = 5.0
+"""Pings also keep the connection's entry in NAT tables and proxies."""
+SILENCE_S: Final = 20.0
+"""Longer than on a control connection, because closing a tunnel cuts the generations in it."""
+
+_CONNECTION_WINDOW_BYTES: Final = 1 << 30
+_BATCH_BYTES: Final = 64 * 1024
+_FRAME_BYTES: Final = 16 * 1024
+_MAX_UNSENT_BYTES: Final = 8 * 1024 * 1024
+"""Only replies to a peer that sends without reading can pile up this far."""
+
+Locate = Callable[[str], tuple[str, int] | None]
+"""Returns the local address of the gateway with this ID, or None if the other side may not connect to it."""
+
+
+class _Connection(H2Connection):
+    """h2 visits every stream to count them whenever one opens. `Tunnel` enforces the limit, so this rarely does."""
+
+    MAX_CLOSED_STREAMS = MAX_STREAMS  # h2 would remember 65,536, in each of a router's tunnels
+    _opened = 0
+
+    @property
+    def open_outbound_streams(self) -> int:
+        return super().open_outbound_streams if self._is_count_due() else 0
+
+    @property
+    def open_inbound_streams(self) -> int:
+        return super().open_inbound_streams if self._is_count_due() else 0
+
+    def _is_count_due(self) -> bool:
+        """Counting is also what frees the closed streams."""
+        self._opened += 1
+        return self._opened % 64 == 0
+
+
+class _Stream(asyncio.Protocol):
+    """One local socket. Its callbacks only note what happened and call `notify`."""
+
+    def __init__(self, notify: Callable[[_Stream], None], gateway: str, number: int = 0) -> None:
+        self._notify = notify
+        self.gateway = gateway
+        self.number = number
+        """The HTTP/2 stream ID; 0 until the stream is opened."""
+        self.transport: asyncio.Transport | None = None
+        self.outgoing = bytearray()
+        self.unacknowledged = 0
+        self.is_due = self.is_full = self.is_lost = self.is_reset = False
+        self._early = bytearray()
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self.transport = cast("asyncio.Transport", transport)
+        if self.is_reset:
+            self.transport.abort()
+            return
+        self.transport.write(bytes(self._early))
+        self._early.clear()
+        self._notify(self)
+
+    def data_received(self, data: bytes) -> None:
+        self.outgoing += data
+        if len(self.outgoing) >= _BATCH_BYTES and self.transport is not None:
+            self.transport.pause_reading()
+        self._notify(self)
+
+    def connection_lost(self, _error: Exception | None) -> None:
+        self.is_lost = True
+        self._notify(self)
+
+    def pause_writing(self) -> None:
+        self.is_full = True
+
+    def resume_writing(self) -> None:
+        self.is_full = False
+        self._notify(self)
+
+    def deliver(self, data: bytes) -> None:
+        if self.transport is None:
+            self._early += data
+        elif not self.transport.is_closing():
+            self.transport.write(data)
+
+
+class Tunnel:
+    """One end of a tunnel. The host's end has `locate`; the router's end gets its connections from `protocol`."""
+
+    def __init__(self, streams: Streams, locate: Locate | None = None) -> None:
+        self._reader, self._writer = streams
+        self._locate = locate
+        self._is_router = locate is None
+        self._h2 = _Connection(H2Configuration(client_side=self._is_router, header_encoding=None))
+        self._h2.local_settings = Settings(
+            self._is_router,
+            {
+                SettingCodes.ENABLE_PUSH: 0,
+                SettingCodes.INITIAL_WINDOW_SIZE: WINDOW_BYTES,
+                SettingCodes.MAX_CONCURRENT_STREAMS: MAX_STREAMS,
+            },
+        )
+        self._streams: set[_Stream] = set()
+        self._by_number: dict[int, _Stream] = {}
+        self._due: deque[_Stream] = deque()
+        self._wake = asyncio.Event()
+        self._tasks = asyncio.TaskGroup()
+        self._heard_s = time.monotonic()
+        self._reason = ""
+        self.was_answered = False
+        """Whether the other end has sent anything, and so has accepted the tunnel."""
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether no connection is being carried."""
+        return not self._streams
+
+    def protocol(self, gateway: str) -> asyncio.Protocol:
+        """Return the protocol for a local connection that is to reach the gateway with this ID."""
+        stream = _Stream(self._notify, gateway)
+        stream.is_reset = bool(self._reason) or len(self._streams) >= MAX_STREAMS
+        if not stream.is_reset:
+            self._streams.add(stream)
+        return stream
+
+    def close(self, reason: str) -> None:
+        """Cut the tunnel and every connection in it."""
+        self._reason = self._reason or reason
+        self._writer.transport.abort()
+
+    async def run(self) -> str:
+        """Carry connections until the tunnel closes, and return why it did."""
+        try:
+            async with self._tasks:
+                if connection := self._writer.get_extra_info("socket"):
+                    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                    # Tokens would otherwise queue in the kernel behind megabytes of another stream.
+                    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, 2 * _BATCH_BYTES)
+                self._h2.initiate_connection()
+                self._flush()
+                self._tasks.create_task(self._send())
+                self._tasks.create_task(self._ping())
+                await self._receive()
+        except* (OSError, H2Error) as errors:
+            self.close(str(errors.exceptions[0]) or type(errors.exceptions[0]).__name__)
+        finally:
+            self.close("stopping")
+            for stream in self._streams:
+                stream.is_reset = True
+                if stream.transport is not None:
+                    stream.transport.abort()
+            self._streams.clear()
+        return self._reason
+
+    async def _ping(self) -> None:
+        while time.monotonic() - self._heard_s < SILENCE_S:
+            await asyncio.sleep(PING_S)
+            self._h2.ping(bytes(8))
+            self._flush()
+        raise TimeoutError(f"nothing received for {SILENCE_S:g} s")
+
+    def _flush(self) -> None:
+        if (data := self._h2.data_to_send()) and not self._writer.is_closing():
+            self._writer.write(data)
+            if self._writer.transport.get_write_buffer_size() > _MAX_UNSENT_BYTES:
+                raise ConnectionError("the other end does not read")
+
+    # -- from the tunnel to local sockets -------------------------------------------------------------------
+
+    async def _receive(self) -> None:
+        while data := await self._reader.read(_BATCH_BYTES):
+            self._heard_s, self.was_answered = time.monotonic(), True
+            for event in self._h2.receive_data(data):
+                self._handle(event)
+            if (window := self._h2.inbound_flow_control_window) < _CONNECTION_WINDOW_BYTES // 2:
+                self._h2.increment_flow_control_window(_CONNECTION_WINDOW_BYTES - window)
+            self._flush()
+        raise ConnectionError("closed by the other end")
+
+    def _handle(self, event: events.Event) -> None:
+        stream = self._by_number.get(getattr(event, "stream_id", 0))
+        match event:
+            case events.DataReceived() if stream:
+                stream.deliver(event.data)
+                stream.unacknowledged += event.flow_controlled_length
+                if stream.unacknowledged >= WINDOW_BYTES // 4:
+                    self._notify(stream)
+            case events.StreamReset() if stream:
+                self._end(stream)
+            case events.WindowUpdated() if stream:
+                self._notify(stream)
+            case events.WindowUpdated(stream_id=0) | events.RemoteSettingsChanged():
+                for each in self._by_number.values():
+                    self._notify(each)
+            case events.RequestReceived():
+                with contextlib.suppress(StreamClosedError, StreamIDTooLowError):  # reset later in the same read
+                    self._accept(event.stream_id, dict(event.headers).get(b":authority", b"").decode("latin-1"))
+            case events.ConnectionTerminated():
+                raise ConnectionError(f"the other end reported {event.error_code!r}")
+
+    def _accept(self, number: int, gateway: str) -> None:
+        address = self._locate(gateway) if self._locate and len(self._streams) < MAX_STREAMS else None
+        if address is None:
+            self._h2.reset_stream(number)
+            return
+        self._h2.send_headers(number, [(b":status", b"200")])
+        stream = self._by_number[number] = _Stream(self._notify, gateway, number)
+        self._streams.add(stream)
+        self._tasks.create_task(_connect(stream, *address))
+
+    def _end(self, stream: _Stream) -> None:
+        """Forget a stream's number. It counts as carried until its socket has taken the last byte."""
+        self._by_number.pop(stream.number, None)
+        stream.is_reset = True
+        if stream.is_lost:
+            self._streams.discard(stream)
+        elif stream.transport is not None:
+            # A response is delivered to its end. The rest of an abandoned request is not.
+            (stream.transport.close if self._is_router else stream.transport.abort)()
+
+    # -- from local sockets to the tunnel -------------------------------------------------------------------
+
+    def _notify(self, stream: _Stream) -> None:
+        if not (stream.is_due or self._reason):
+            stream.is_due = True
+            self._due.append(stream)
+            self._wake.set()
+
+    async def _send(self) -> None:
+        """Give each stream that is due one frame in turn."""
+        while True:
+            await self._wake.wait()
+            size = 0
+            while self._due and size < _BATCH_BYTES:
+                stream = self._due.popleft()
+                stream.is_due = False
+                try:
+                    size += self._advance(stream)
+                except (StreamClosedError, TooManyStreamsError):
+                    self._end(stream)
+            if not self._due:
+                self._wake.clear()
+            self._flush()
+            await self._writer.drain()
+
+    def _advance(self, stream: _Stream) -> int:
+        """Open, acknowledge, send or reset, as the stream needs. Returns the number of bytes sent."""
+        if stream.is_reset or (stream.is_lost and (self._is_router or not stream.outgoing)):
+            if stream.number and not stream.is_reset:
+                self._h2.reset_stream(stream.number)
+            self._end(stream)
+            return 0
+        if not stream.number:
+            number = self._h2.get_next_available_stream_id()
+            self._h2.send_headers(number, [(b":method", b"CONNECT"), (b":authority", stream.gateway.encode())])
+            stream.number, self._by_number[number] = number, stream
+        if stream.unacknowledged >= WINDOW_BYTES // 4 and stream.transport is not None and not stream.is_full:
+            self._h2.increment_flow_control_window(stream.unacknowledged, stream.number)
+            stream.unacknowledged = 0
+        size = min(len(stream.outgoing), self._h2.local_flow_control_window(stream.number), _FRAME_BYTES)
+        if size <= 0:
+            return 0
+        self._h2.send_data(stream.number, bytes(stream.outgoing[:size]))
+        del stream.outgoing[:size]
+        if stream.outgoing or stream.is_lost:
+            self._notify(stream)
+        if not stream.outgoing and stream.transport is not None and not stream.transport.is_closing():
+            stream.transport.resume_reading()
+        return size
+
+
+async def _connect(stream: _Stream, host: str, port: int) -> None:
+    try:
+        await asyncio.get_running_loop().create_connection(lambda: stream, host, port)
+    except OSError as error:
+        stream.connection_lost(error)

@@ -1,0 +1,1 @@
+"""Turn chunks back into changed positions and values."""

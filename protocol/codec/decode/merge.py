@@ -1,0 +1,129 @@
+"""Merge the decoded changes of consecutive patches into rising indices and final values for each tensor."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+import numpy as np
+
+from ..encode.events import element_at
+from ..kernels.bits import LANES, kernel, leaf_kernel, lowest_bit
+from ..kernels.memory import array_at, copy_bytes, frozen_at, start_of
+from .batches import first_at_least
+
+TILE_BYTES: Final = 2 << 20
+"""The most bytes of a tensor that are merged at once."""
+
+# The columns of a run, which is one segment of a batch. OFFSET and SIZE are bytes of the tensor, and ORIGIN is the
+# batch's position of its first element. POSITIONS and VALUES are addresses; a dense batch has no positions.
+OFFSET, SIZE, ORIGIN, ELEMENT_BITS, POSITIONS, VALUES, EVENTS = range(7)
+
+# The columns of a tensor. Its runs are in order of patch and offset. OLD and NEW are its addresses in two slots, or 0:
+# elements that equal OLD are left out where patches meet, and values are read from NEW instead of the batches.
+WIDTH, INDEX_WIDTH, FIRST_RUN, END_RUN, OLD, NEW = range(6)
+
+
+@leaf_kernel
+def _store(address: Any, width: Any, value: Any) -> None:
+    if width == 2:
+        array_at(address, 1, np.uint16)[0] = value
+    elif width == 1:
+        array_at(address, 1, np.uint8)[0] = value
+    elif width == 4:
+        array_at(address, 1, np.uint32)[0] = value
+    else:
+        array_at(address, 1, np.uint64)[0] = value
+
+
+@leaf_kernel
+def _events(run: Any, first: Any, end: Any) -> Any:
+    """Return the range of a run's events that lie in bytes `first` to `end` of its tensor."""
+    first, end = max(first - run[OFFSET], 0), min(end - run[OFFSET], run[SIZE])
+    if first >= end:
+        return 0, 0
+    first, end = run[ORIGIN] + first * 8 // run[ELEMENT_BITS], run[ORIGIN] + end * 8 // run[ELEMENT_BITS]
+    if not run[POSITIONS]:
+        return first, end
+    positions = frozen_at(run[POSITIONS], run[EVENTS], np.uint32)
+    return first_at_least(positions, first), first_at_least(positions, end)
+
+
+@leaf_kernel
+def _in_order(runs: Any, first: Any, end: Any) -> Any:
+    """Whether the runs that reach into a tile are sparse and follow each other, so that they need no merging."""
+    done = first
+    for run in runs:
+        if run[OFFSET] < end and run[OFFSET] + run[SIZE] > first:
+            if not run[POSITIONS] or max(run[OFFSET], first) < done:
+                return False
+            done = run[OFFSET] + run[SIZE]
+    return True
+
+
+@leaf_kernel
+def _copy(tensor: Any, runs: Any, first: Any, end: Any, indices: Any, values: Any) -> Any:
+    width, count = tensor[WIDTH], 0
+    for run in runs:
+        low, high = _events(run, first, end)
+        if indices and high > low:
+            positions = frozen_at(run[POSITIONS] + 4 * low, high - low, np.uint32)
+            shift = run[OFFSET] // width - run[ORIGIN]
+            if tensor[INDEX_WIDTH] == 4:
+                narrow = array_at(indices + 4 * count, positions.size, np.int32)
+                for j in range(positions.size):
+                    narrow[j] = positions[j] + shift
+            else:
+                wide = array_at(indices + 8 * count, positions.size, np.int64)
+                for j in range(positions.size):
+                    wide[j] = positions[j] + shift
+            copy_bytes(values + width * count, run[VALUES] + width * low, width * positions.size)
+        count += high - low
+    return count
+
+
+@leaf_kernel
+def _merge(tensor: Any, runs: Any, first: Any, end: Any, indices: Any, values: Any, marks: Any, scratch: Any) -> Any:
+    width, one = tensor[WIDTH], np.uint64(1)
+    element_bits = lowest_bit(np.uint64(8 * width))
+    for run in runs:
+        low, high = _events(run, first, end)
+        positions = frozen_at(run[POSITIONS], run[EVENTS], np.uint32)
+        for j in range(low, high):
+            position = (np.int64(positions[j]) if run[POSITIONS] else j) - run[ORIGIN]
+            place = position * run[ELEMENT_BITS] + 8 * (run[OFFSET] - first) >> element_bits
+            if 0 <= place * width < end - first:
+                marks[place >> 6] |= one << np.uint64(place & 63)
+                if not tensor[NEW]:
+                    _store(start_of(scratch) + place * width, width, element_at(run[VALUES] + j * width, width))
+    source, count = tensor[NEW] + first if tensor[NEW] else start_of(scratch), 0
+    for q in range(((end - first) // width + LANES - 1) // LANES):
+        word, marks[q] = marks[q], 0
+        while word:
+            place = q * LANES + lowest_bit(word)
+            word &= word - one
+            value = element_at(source + place * width, width)
+            if not tensor[OLD] or value != element_at(tensor[OLD] + first + place * width, width):
+                if indices:
+                    _store(
+                        indices + count * tensor[INDEX_WIDTH], tensor[INDEX_WIDTH], np.uint64(first // width + place)
+                    )
+                    _store(values + count * width, width, value)
+                count += 1
+    return count
+
+
+@kernel
+def list_changes(tiles: Any, tensors: Any, runs: Any, targets: Any, counts: Any) -> None:
+    """Count the changed elements of each (tensor, first byte, end byte) tile.
+
+    If `targets` has a row for each tile, also write their indices and values to the two addresses in it.
+    """
+    marks, scratch = np.zeros(TILE_BYTES // LANES, np.uint64), np.empty(TILE_BYTES, np.uint8)
+    for each in range(len(tiles)):
+        tensor, first, end = tensors[tiles[each, 0]], tiles[each, 1], tiles[each, 2]
+        own = runs[tensor[FIRST_RUN] : tensor[END_RUN]]
+        indices, values = (targets[each, 0], targets[each, 1]) if len(targets) else (0, 0)
+        if not tensor[NEW] and _in_order(own, first, end):
+            counts[each] = _copy(tensor, own, first, end, indices, values)
+        else:
+            counts[each] = _merge(tensor, own, first, end, indices, values, marks, scratch)

@@ -1,0 +1,1 @@
+"""Turn the differences between two versions into chunks."""

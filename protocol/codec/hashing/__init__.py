@@ -1,0 +1,1 @@
+"""BLAKE3 and XXH3 as kernels."""
