@@ -7,8 +7,9 @@ Everything else is internal. The names load on first use, so importing the packa
 from importlib import import_module
 from typing import TYPE_CHECKING
 
-from .daemon.compat import aliases as _aliases
-from .daemon.compat import renamed as _renamed
+# Absolute, because pytest imports this file a second time under the name of its folder.
+from patchswarm.daemon.compat import aliases as _aliases
+from patchswarm.daemon.compat import renamed as _renamed
 
 __version__ = "0.2.0"
 

@@ -16,6 +16,7 @@ import functools
 import sys
 import warnings
 from collections.abc import Callable, Sequence
+from importlib import import_module
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from operator import attrgetter
 from types import FunctionType, ModuleType
@@ -30,12 +31,14 @@ class _Old(NamedTuple):
     """The released names of one class or function, as `old=current` pairs.
 
     A current member name with a dot lives in a part of the object. `fields` lists the released constructor arguments,
-    in order, of a class that was split into parts.
+    in order, of a class that was split into parts. `extras` lends the class members that only old programs use. It is
+    the path of a class in this package, followed by the names of those members: "daemon.compat.module.Class a b".
     """
 
     members: str = ""
     arguments: str = ""
     fields: str = ""
+    extras: str = ""
 
 
 def _pairs(text: str) -> dict[str, str]:
@@ -137,6 +140,34 @@ class _OldMember:
         return functools.update_wrapper(on_part, method) if part else method
 
 
+class _LentMember:
+    """Stands for a member of a class in this package, which is imported only when an old program uses the member."""
+
+    def __init__(self, lender: str, name: str) -> None:
+        self._module, _, self._class = lender.rpartition(".")
+        self._name = name
+
+    def __get__(self, instance: object, owner: type) -> Any:
+        if instance is not None:
+            warnings.warn(f"{owner.__name__}.{self._name} is deprecated", DeprecationWarning, stacklevel=2)
+            if self._name in getattr(instance, "__dict__", ()):
+                return vars(instance)[self._name]
+        member = self._member()
+        return member.__get__(instance, owner) if hasattr(member, "__get__") else member
+
+    def __set__(self, instance: object, value: object) -> None:
+        if hasattr(member := self._member(), "__set__"):
+            member.__set__(instance, value)
+        else:
+            vars(instance)[self._name] = value
+
+    def __delete__(self, instance: object) -> None:
+        del vars(instance)[self._name]
+
+    def _member(self) -> Any:
+        return vars(getattr(import_module(_PREFIX + self._module), self._class))[self._name]
+
+
 def _honor_old_overrides(owner: Any, members: dict[str, str], arguments: dict[str, str]) -> None:
     """Make our calls of a current name reach a subclass's method of the old name."""
     old_arguments = {current: old for old, current in arguments.items()}
@@ -175,6 +206,9 @@ def _add_old_names(module: ModuleType) -> None:
                 setattr(value, key, _with_old_arguments(method, arguments))
         for key, current in members.items():
             setattr(value, key, _OldMember(value, key, current, arguments))
+        lender, *lent = old.extras.split() or [""]
+        for key in lent:
+            setattr(value, key, _LentMember(lender, key))
         _honor_old_overrides(value, members, arguments)
 
 
@@ -240,14 +274,20 @@ RENAMED: Final[dict[str, dict[str, _Old]]] = {
         ),
     },
     "daemon.net.data.congestion": {
-        "Uplink": _Old(members="bear_loss=mark_lossy recant=retract_witness"),
+        "Uplink": _Old(
+            members="bear_loss=mark_lossy recant=retract_witness",
+            extras="daemon.compat.tcp_tuning.UplinkMembers is_crowded met_queue",
+        ),
         "Congestion": _Old(members="begin_anew=restart_bbr"),
     },
     "daemon.net.connection_pool": {
         "ConnectionMonitor": _Old(arguments="lanes=connections precedence=priority"),
     },
     "daemon.net.data.data_connection": {
-        "DataConnection": _Old(members="came_bytes=received_bytes greet=send_preamble"),
+        "DataConnection": _Old(
+            members="came_bytes=received_bytes greet=send_preamble",
+            extras="daemon.compat.tcp_tuning.ConnectionMembers lossy_reading pad",
+        ),
     },
     "daemon.net.driver": {
         "SwarmDriver": _Old(

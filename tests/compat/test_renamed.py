@@ -3,14 +3,19 @@
 import dataclasses
 import importlib
 import inspect
+import pkgutil
 import random
+import re
 import types
+import warnings
+from unittest import mock
 
 import pytest
 from support.plans import ALL, ORIGIN, RELAYS, ROSTER, peer_of
 
 from patchswarm.daemon.compat import renamed
 from patchswarm.daemon.net.bans import BanList
+from patchswarm.daemon.net.data.congestion import Uplink
 from patchswarm.daemon.publish.context import PublishContext
 from patchswarm.protocol.scheduler.plans import Plan
 from patchswarm.protocol.scheduler.relay_assignment import Assignment, relay_count
@@ -119,3 +124,24 @@ def test_an_override_under_the_old_name_is_called_under_the_current_one():
         for key in (b"friend", b"other"):
             bans.add_violation(key, 0.0)
         assert [bans.is_banned(key, now_s=0.0) for key in (b"friend", b"other")] == expected
+
+
+def test_a_lent_member_works_warns_and_can_be_patched():
+    uplink = Uplink(lambda: None)
+    with pytest.warns(DeprecationWarning, match="Uplink.is_crowded is deprecated") as caught:
+        assert uplink.is_crowded is False
+    assert caught[0].filename == __file__
+    with warnings.catch_warnings(action="ignore"):
+        assert uplink.met_queue() is None
+        with mock.patch.object(uplink, "is_crowded", True):
+            assert uplink.is_crowded
+        assert not uplink.is_crowded
+
+
+def test_every_lent_member_exists_and_hides_none():
+    for owner, old in renamed_classes():
+        if old.extras:
+            lender, *names = old.extras.split()
+            members = vars(pkgutil.resolve_name(f"patchswarm.{lender}"))
+            assert set(names) == {name for name in members if not name.startswith("_")}, lender
+            assert not re.search(rf"(def |self\.)({'|'.join(names)})\b", inspect.getsource(owner)), owner

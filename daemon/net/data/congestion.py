@@ -19,8 +19,6 @@ from typing import Final
 
 import structlog
 
-from .retired import RetiredUplinkMembers
-
 _log: Final = structlog.get_logger(__name__)
 
 _REFUSALS: Final = {
@@ -130,7 +128,7 @@ class Reading:
         return self.least_rtt_s < NEAR_S
 
 
-class Uplink(RetiredUplinkMembers):
+class Uplink:
     """The congestion state that all data connections of this host share.
 
     They switch together, since CUBIC starves beside BBR on the host's own link. `found(site)` reports a lossy path, so

@@ -23,7 +23,6 @@ from ....protocol.wire.data_frames import HEADER_BYTES, MAX_PADDING_BYTES, MAX_P
 from ....protocol.wire.encryption import unfilled
 from ....storage.chunk_store import ChunkFile
 from .congestion import UNLIMITED, Congestion, Reading, limit_rate, limit_unsent, read
-from .retired import RetiredConnectionMembers
 
 _log: Final = structlog.get_logger(__name__)
 
@@ -55,7 +54,7 @@ buffer must be far larger than MAX_GATHERED_BYTES: if it filled up below the low
 """
 
 
-class DataConnection(asyncio.BufferedProtocol, RetiredConnectionMembers):
+class DataConnection(asyncio.BufferedProtocol):
     """One data connection. Receives into per-chunk buffers; `send` applies backpressure.
 
     `expected(name)` returns the size of a requested chunk, or None. `received(connection, name, body)` gets each

@@ -73,22 +73,20 @@ async def scout(read: object, congestion: object, found: object) -> None:
     _warn("scout")
 
 
-class RetiredUplinkMembers:
+class UplinkMembers:
     """The members of `Uplink` that served scouting."""
 
     is_crowded: Final = False
 
     def met_queue(self) -> None:
         """Do nothing."""
-        _warn("met_queue")
 
 
-class RetiredConnectionMembers:
+class ConnectionMembers:
     """The members of `DataConnection` that served warming and restraint."""
 
     lossy_reading: Final = None
 
     async def pad(self, size: int) -> bool:
         """Send nothing and return False."""
-        _warn("pad")
         return False
