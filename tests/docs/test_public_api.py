@@ -91,7 +91,8 @@ def test_every_type_that_the_api_returns_is_public():
 def test_names_load_on_first_use():
     program = """
 import sys, patchswarm
-assert "patchswarm.daemon" not in sys.modules
+loaded = {name for name in sys.modules if name.startswith("patchswarm.")}
+assert loaded <= {f"patchswarm.daemon{end}" for end in ("", ".compat", ".compat.aliases", ".compat.renamed")}, loaded
 from patchswarm import BadInputError, Client, FleetStatus, ShardedPublishError
 assert not {"aiohttp", "numpy"} & set(sys.modules)
 from patchswarm import *
