@@ -6,7 +6,7 @@ from .places import Map
 
 
 def lower_bound_s(map_: Map, host: int, size: int) -> float:
-    """Seconds from the publish until `host` can have `size` bytes. Cuts: see DESIGN.md, "The swarm".
+    """Seconds from the publish until `host` can have `size` bytes, by the narrowest of these cuts.
 
     The head's access uplink; the host's own downlink; the rest of a site can only get what comes in over its WAN
     link and what its members' uplinks give. For a host at another site also the uplink of the head's site, the

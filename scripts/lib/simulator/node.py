@@ -268,7 +268,7 @@ class Node:
         self.carry_out()
 
     def _greeted(self, wire: Wire, now_s: float) -> None:
-        """As daemon/fleet does: the side that was dialled offers a lane, the other dials it."""
+        """As daemon/net does: the side that was dialled offers a lane, the other dials it."""
         end = wire.end_of(self)
         if end is wire.ends[1]:
             rtt_s = end.path.rtt_s

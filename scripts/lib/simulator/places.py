@@ -126,7 +126,7 @@ class Patch:
 
 
 def chunk_count(size: int, map_: Map) -> int:
-    """Chunks of a patch by daemon/making's rule."""
+    """Return the number of chunks in a patch, by the rule of daemon/publish."""
     members = Counter(map_.sites[host.site].label for host in map_.hosts[1:])
     home = map_.sites[map_.hosts[0].site].label
     borders = (
