@@ -33,9 +33,9 @@ EXAMPLES = {
     "docs/frameworks/prime-rl.md",
     "docs/frameworks/trl.md",
     "docs/http-api.md",
+    "docs/patch-size.md",
     "docs/python-api.md",
     "docs/sharded-publishing.md",
-    "docs/internals/sparsity.md",
     "docs/streams.md",
     "docs/trainers.md",
 }
@@ -139,7 +139,7 @@ SHELL = {
         "scripts/wan_lab": Read("needs root", ("tests/scripts/test_wan_lab.py",)),
     },
     "docs/streams.md": {"patchswarm rollback": Run(), "patchswarm pin": Run(), "patchswarm stream": Run()},
-    "docs/internals/sparsity.md": {"patchswarm inspect": Run()},
+    "docs/patch-size.md": {"patchswarm inspect": Run()},
     "docs/trainers.md": {"patchswarm watch": _WATCHED},
     "docs/upgrading.md": {"sudo scripts/install": Read("needs systemd", _INSTALL)},
 }

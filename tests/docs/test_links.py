@@ -32,6 +32,17 @@ def test_the_readme_leads_to_every_page(name):
     assert any(name == target.partition("#")[0] for target in PAGES["README.md"].links()), f"README.md has no {name}"
 
 
+def test_the_guide_leads_to_every_page_and_lists_the_internals_apart():
+    guide, _, internals = PAGES["docs/README.md"].path.read_text().partition("\n## Internals\n")
+
+    def targets(text):
+        return {f"docs/{target.partition('#')[0]}" for target in Page("docs/README.md", text).links()}
+
+    names = {name for name in PAGES if name.startswith("docs/")} - {"docs/README.md"}
+    assert targets(internals) == {name for name in names if name.startswith("docs/internals/")}
+    assert targets(guide) & names == names - targets(internals)
+
+
 def test_a_link_that_leads_nowhere_is_found():
     page = Page(
         "README.md",

@@ -28,9 +28,10 @@ def test_a_command_is_on_some_page(name):
 
 
 def headline_figures():
-    """The figures, with their units, in the README's table of measurements."""
-    table = Page("README.md").path.read_text().partition("## Measured")[2].partition("\n\n## ")[0]
-    return re.findall(r"\b\d[\d.,]* (?:s|[kMG]i?B)\b", table)
+    """The figures, with their units, on the README's first screen and in its table of measurements."""
+    first, *sections = Page("README.md").path.read_text().split("\n## ")
+    (table,) = (section for section in sections if section.startswith("Measured"))
+    return re.findall(r"\b\d[\d.,]* (?:s|[kMG]i?B)\b", first + table)
 
 
 def test_every_headline_figure_stands_on_the_benchmarks_page():
