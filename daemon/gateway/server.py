@@ -232,7 +232,7 @@ async def _leader(
     group = await stack.enter_async_context(Group(client, config.group, config.token))
     tasks = await stack.enter_async_context(_tasks())
     loader = Loader(engine, config.update, config.socket, config.load_timeout_s, delta_check=config.delta_check)
-    mover = updater_type(
+    updater = updater_type(
         engine,
         gate,
         group,
@@ -244,14 +244,14 @@ async def _leader(
     )
     targets = [Target(config.stream)] if config.stream else []
     targets += [Target(stream, name) for name, stream in sorted(config.adapters.items())]
-    followers = {target.adapter: Follower(client, target, mover.wake) for target in targets}
-    mover.followers = tuple(followers.values())
+    followers = {target.adapter: Follower(client, target, updater.serving.wake) for target in targets}
+    updater.serving.followers = tuple(followers.values())
     proxy = await stack.enter_async_context(
         Proxy(
             config.engine_url,
             engine,
             gate,
-            mover,
+            updater,
             followers,
             tasks.create_task,
             patience_s=config.patience_s,
@@ -262,20 +262,20 @@ async def _leader(
     )
     for follower in followers.values():
         tasks.create_task(follower.run())
-    tasks.create_task(mover.run())
+    tasks.create_task(updater.run())
     tasks.create_task(right.run())
 
     def status() -> Status:
-        return Status.of(config.engine, config.engine_url, config.quiesce, gate, mover, config.staleness)
+        return Status.of(config.engine, config.engine_url, config.quiesce, gate, updater, config.staleness)
 
     async def verify(_request: web.Request) -> web.StreamResponse:
-        version, replies = await mover.verify(config.stream)
+        version, replies = await updater.verifier.verify(config.stream)
         ranks = [{"checked": r.checked, "unchecked": r.repacked, "mismatched": r.mismatched} for r in replies]
         return web.json_response({"version": version, "match": not any(r.mismatched for r in replies), "ranks": ranks})
 
     async def finished() -> None:
         with contextlib.suppress(EngineError):
-            await mover.thaw()  # no trainer can resume its requests any more
+            await updater.pauses.thaw()  # no trainer can resume its requests any more
         await proxy.until_answered()
         await gate.until_empty(updates=True)
 
@@ -284,13 +284,15 @@ async def _leader(
     key = None if config.access.token else EngineKey(config.engine_keys, proxy.accepts, config.load_timeout_s)
     app.middlewares.extend((guard(engine.routes, key, right), router_stop(gate)))
     app.router.add_post("/patchswarm/verify", verify)
-    control = GenerationControl(engine, gate, mover, proxy, timeout_s=config.pause_timeout_s)
+    control = GenerationControl(
+        engine, gate, updater.pauses, proxy, stream=config.stream, timeout_s=config.pause_timeout_s
+    )
     control.add_routes(app.router, pausing=config.wait_on_update_calls)
     if config.wait_on_update_calls:
         tasks.create_task(control.run())
         UpdateCalls(gate, followers, config.load_timeout_s, control).add_routes(app.router)
     app.router.add_route("*", "/{path:.*}", control.forward)
-    return _Role(app, status, finished, mover)
+    return _Role(app, status, finished, updater)
 
 
 def _engine(config: GatewayConfig) -> Engine:

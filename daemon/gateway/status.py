@@ -101,12 +101,13 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
         cls, engine: str, engine_url: str, quiesce: bool, gate: AdmissionGate, mover: Updater, staleness: Staleness
     ) -> Self:
         """The status of a gateway before an engine."""
-        streams = [_stream(follower, gate, mover.refusal(follower)) for follower in mover.followers]
+        followers, attempts, state = mover.serving.followers, mover.attempts, mover.context.machine.state
+        streams = [_stream(follower, gate, attempts.refusal(follower)) for follower in followers]
         reasons = [gate.blocked] if gate.blocked else []
-        for follower, info in zip(mover.followers, streams, strict=True):
+        for follower, info in zip(followers, streams, strict=True):
             reasons += _reasons(follower, info, staleness)
-        if mover.failure and (reasons or mover.machine.state == "error"):
-            reasons.append(f"the last update failed: {mover.failure}")
+        if attempts.failure and (reasons or state == "error"):
+            reasons.append(f"the last update failed: {attempts.failure}")
         holding = _holding(gate)
         reasons += filter(None, [holding, _STOPPING if gate.stopping else ""])
         return cls(
@@ -114,16 +115,16 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
             reasons=reasons,
             engine=engine,
             engine_url=engine_url,
-            state=mover.machine.state.value,
+            state=state.value,
             commit_mode="quiesce" if quiesce else "in_place",
             update=mover.loader.mode,
             applied=next((info.applied for info in streams if not info.adapter), None),
-            target=mover.target.version if mover.target else None,
+            target=attempts.target.version if attempts.target else None,
             active_requests=gate.active,
-            last_error=mover.failure or None,
+            last_error=attempts.failure or None,
             streams=streams,
-            moves=[MoveInfo(**asdict(report)) for report in mover.moves],
-            stale_modules=mover.stale_modules,
+            moves=[MoveInfo(**asdict(report)) for report in mover.switch.reports],
+            stale_modules=mover.monitor.stale_modules,
             verification=mover.verifier.schedule.info,
             holding=holding,
         )

@@ -21,7 +21,7 @@ from ..admission import AdmissionGate
 from ..drivers.base import Engine, EngineError
 from ..drivers.routes import PAUSES, RESUMES, Kind
 from ..errors import EngineUnavailableError, GatewayError, GatewayStoppingError, InvalidRequestError
-from ..update.updater import Updater
+from ..update.pause import PauseControl
 from .proxy import Proxy
 from .request_body import find_constraint
 
@@ -100,11 +100,12 @@ class GenerationControl:
     """
 
     def __init__(
-        self, engine: Engine, gate: AdmissionGate, updater: Updater, proxy: Proxy, *, timeout_s: float
+        self, engine: Engine, gate: AdmissionGate, pauses: PauseControl, proxy: Proxy, *, stream: str, timeout_s: float
     ) -> None:
         self._engine = engine
         self._gate = gate
-        self._updater = updater
+        self._pauses = pauses
+        self._stream = stream
         self._proxy = proxy
         self._timeout_s = timeout_s
         self._generations: dict[asyncio.Task[Any], _Generation] = {}
@@ -187,7 +188,7 @@ class GenerationControl:
         """Repeat the abort, because it misses a request that is still on its way to the engine."""
         await self._engine.abort_all()
         if self._gate.active:
-            await self._updater.thaw()  # a paused engine ends nothing
+            await self._pauses.thaw()  # a paused engine ends nothing
         deadline_s = time.monotonic() + (_ABORT_S if self._engine.pauses else 0)
         while self._gate.active and time.monotonic() < deadline_s:
             try:
@@ -214,9 +215,9 @@ class GenerationControl:
                 if self._gate.active and mode == "abort":
                     await self._end_running()
                 elif self._gate.active and mode == "wait":
-                    await self._updater.thaw()
+                    await self._pauses.thaw()
                 elif self._gate.active:
-                    await self._updater.freeze(retract=mode == "retract")
+                    await self._pauses.freeze(retract=mode == "retract")
             while mode == "wait" and self._gate.active and self._paused.is_set():
                 await self._gate.changes().wait()
         return _ok("new requests wait until generation is resumed", timeout_s=self._timeout_s)
@@ -224,8 +225,7 @@ class GenerationControl:
     async def _resume(self, request: web.Request) -> web.Response:
         """A router names the version that it expects. If this host is behind, its waiting requests go elsewhere."""
         constraint = find_constraint(request, {})
-        served = (each.target for each in self._updater.followers if not each.target.adapter)
-        applied = next((self._gate.applied(target.stream) for target in served), None)
+        applied = self._gate.applied(self._stream)
         if not constraint.is_empty and (applied is None or not constraint.satisfied_by(applied.version)):
             self._dismiss(EngineUnavailableError("this host has not loaded the trainer's last update yet"))
         await self._release()
@@ -236,7 +236,7 @@ class GenerationControl:
 
     async def _release(self) -> None:
         async with self._switching:
-            await self._updater.thaw()
+            await self._pauses.thaw()
             self._hold.close()
             self._paused.clear()
 

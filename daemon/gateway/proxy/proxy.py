@@ -103,7 +103,7 @@ class Proxy:
         self._url = url.rstrip("/")
         self._engine = engine
         self._gate = gate
-        self._mover = mover
+        self._serving, self._attempts, self._monitor = mover.serving, mover.attempts, mover.monitor
         self._followers = followers
         self._spawn = spawn
         self._patience_s = patience_s
@@ -210,7 +210,7 @@ class Proxy:
         The request carries the client's credentials, never the gateway's key: the response may contain secrets.
         """
         assert self._session is not None
-        if self._mover.engine_failure:
+        if self._serving.engine_failure:
             return {}
         headers = ProxiedRequest(request, b"", versioned=True).request_headers()
         url = yarl.URL(self._url + request.raw_path, encoded=True)
@@ -302,8 +302,8 @@ class Proxy:
             why = "this engine cannot be updated without --reload-path"
         elif delay:
             why = delay
-        elif self._mover.failure:
-            why = f"the last update failed: {self._mover.failure}"
+        elif self._attempts.failure:
+            why = f"the last update failed: {self._attempts.failure}"
         elif on_its_way is not None:
             why = f"version {on_its_way['version']} is being fetched"
         elif follower.current is not None and (order is None or follower.current > order):
@@ -352,7 +352,7 @@ class Proxy:
                 raise ConnectionResetError("the client disconnected") from None
             if isinstance(error, OSError) and error.errno in {errno.EMFILE, errno.ENFILE}:
                 raise TooManyRequestsError("the gateway has too many open files to reach the engine") from None
-            self._mover.mistrust(f"a connection to it failed ({type(error).__name__})")
+            self._monitor.mistrust(f"a connection to it failed ({type(error).__name__})")
             return await exchange.refuse(
                 EngineUnavailableError(f"the engine is not responding ({str(error) or type(error).__name__})")
             )
@@ -423,7 +423,7 @@ class Proxy:
         if label.isdecimal() and min(start.version, now.version) <= int(label) <= max(start.version, now.version):
             return Mark(start.version, int(label))
         why = f"the engine labelled a response with version {label[:40]!r}, expected {now.version}"
-        self._mover.mistrust(why)
+        self._monitor.mistrust(why)
         raise WeightVersionMismatchError(why)
 
     def _response_headers(

@@ -1,6 +1,12 @@
 """Update an engine whose process is started and stopped by the gateway's own process, as in `patchswarm serve`.
 
 Knowing when the engine starts, and on which leased version, saves the full reload that any other new engine gets.
+
+Invariant: from `engine_stopped` to `engine_started`, and once a version needs a restart, the engine is down: the gate
+admits no request, and the engine is neither polled nor updated.
+
+Locking: the supervisor's task calls both. `engine_started` takes the engine lock while the supervisor holds its lease,
+and releases the lease before it labels the engine. `engine_stopped` does not await, so it can interrupt an update.
 """
 
 from __future__ import annotations
@@ -18,12 +24,13 @@ from ...client.aio_client import AsyncLease
 from ...client.errors import LocalError
 from ...client.schemas import VersionInfo
 from ..drivers.base import EngineAsleepError, EngineError, EngineGoneError, Load
-from ..errors import EngineUnavailableError
 from ..version_policy import Applied
 from .loader import VersionRefusedError
+from .serving import identity
 from .startup_files import StartupFiles
-from .state_machine import MOVING, Machine
-from .updater import Updater, UpdateReport
+from .state_machine import MOVING, State
+from .switch import UpdateReport
+from .updater import Updater
 
 _log: Final = structlog.get_logger(__name__)
 _POLL_S: Final = 0.05
@@ -41,25 +48,14 @@ class SupervisedUpdater(Updater):
     def __init__(self, *arguments: Any, **settings: Any) -> None:
         super().__init__(*arguments, **settings)
         self.loader.vet = self._vet
-        self._down = ""
-        """Why the engine must be left alone, or ""."""
         self._files: StartupFiles | None = None
         self._outdated = asyncio.Event()
         self.engine_stopped("it has not been started yet")
 
-    async def look(self) -> None:
-        """Ask the engine what it holds, unless it is being replaced."""
-        if not self._down:
-            await super().look()
-        if self._down:  # also if that began during the look
-            self._close(self._down)
-
     def engine_stopped(self, why: str) -> None:
         """End all requests, and refuse new ones with this reason."""
-        self._lost, self._suspended, self._frozen = "", False, None
-        self._close(why)
-        self._gate.forget(*(follower.target.stream for follower in self.followers))
-        self._gate.cut_all(EngineUnavailableError(f"the engine is not available: {why}"))
+        self.pauses.engine_stopped()
+        self.serving.engine_stopped(why)
 
     async def engine_started(self, lease: AsyncLease, files: StartupFiles, holds: contextlib.AsyncExitStack) -> None:
         """Take over an engine that has started on a leased version, and release the lease by closing `holds`.
@@ -67,28 +63,27 @@ class SupervisedUpdater(Updater):
         If nothing shows that the engine holds that version, a full reload follows. Raises VersionRefusedError if the
         version does not fit the model, and EngineGoneError.
         """
-        held = lease.info
-        applied = Applied(held.epoch, held.version, held.manifest, held.label)
-        async with self._busy:
+        held = msgspec.convert(lease.info, VersionInfo, from_attributes=True)
+        async with self.context.lock:
             began_s = time.monotonic()
-            self.machine, self.failure, self.target, self._retry_at_s = Machine(), "", None, 0.0
-            self._files, self._owes_resume, self._gate.unsalted = files, False, False
-            self._refused.clear()
+            self.context.machine.state = State.IDLE
+            self.attempts.engine_started()
+            self.pauses.engine_started()
+            self._files, self._gate.unsalted = files, False
             self._outdated.clear()
             try:
                 lease.check()
-                await self.loader.adopt(Load(held.stream, held.path, applied, None))
-                path = (await self._engine.running()).path
-                doubts = await self._latest_doubts(self._model())
+                await self.loader.adopt(Load(held.stream, lease.info.path, identity(held), None))
+                path = (await self.context.engine.running()).path
+                doubts = await self.slots.latest_doubts(self.serving.model)
                 await holds.aclose()  # only a successful release proves that the files did not change meanwhile
             except (VersionRefusedError, EngineGoneError):
                 raise
             except (EngineError, LocalError) as error:
-                self._lose(f"the engine's own load of version {held.version} is not confirmed: {error.args[0]}")
+                self.serving.lose(f"the engine's own load of version {held.version} is not confirmed: {error.args[0]}")
             else:
-                self._lost = ""
-                self._applied(self._model(), msgspec.convert(held, VersionInfo, from_attributes=True), path, doubts)
-                self._record(
+                self.serving.loaded(self.serving.model, held, path, doubts)
+                self.switch.record(
                     UpdateReport(
                         held.stream,
                         held.version,
@@ -101,43 +96,36 @@ class SupervisedUpdater(Updater):
                         prepared_s=time.monotonic() - began_s,
                     )
                 )
-            self._down = self.engine_failure = ""
-            self._settle()
-            self.wake()
+            self.serving.bring_up()
 
     async def wait_outdated(self) -> str:
         """Wait until a version needs a new engine and the running requests have ended, or `drain_s`. Return why."""
         await self._outdated.wait()
-        until_s = time.monotonic() + self._drain_s
+        until_s = time.monotonic() + self.switch.drain_s
         while self._gate.active and time.monotonic() < until_s:  # noqa: ASYNC110 -- the gate has no event for it
             await asyncio.sleep(_POLL_S)
-        return self._down
+        return self.serving.down
 
     @property
     def served(self) -> Applied | None:
         """The version of the model that requests get now."""
-        return None if self._gate.blocked else self._gate.applied(self._model().target.stream)
+        return None if self._gate.blocked else self._gate.applied(self.serving.model.target.stream)
 
     @property
     def trouble(self) -> str:
         """Why nothing is served, unless that is on purpose: for an update, a drain, or somebody's sleep call."""
-        return "" if self._down or self._suspended or self.machine.state in MOVING else self._gate.blocked
+        on_purpose = self.serving.down or self.serving.suspended or self.context.machine.state in MOVING
+        return "" if on_purpose else self._gate.blocked
 
     async def _vet(self, load: Load) -> None:
-        if not self._down and self._files is not None:
+        if not self.serving.down and self._files is not None:
             try:
                 change = await asyncio.to_thread(self._files.change_in, Path(load.path))
             except OSError as error:
                 raise LocalError(f"version {load.applied.version} cannot be read: {error}", remedy="") from None
-            if change and not self._down:
-                self._close(f"version {load.applied.version} needs a restart: {change}")
+            if change and not self.serving.down:
+                self.serving.take_down(f"version {load.applied.version} needs a restart: {change}")
                 self._outdated.set()
-                _log.info("draining the engine", reason=self._down, requests=self._gate.active)
-        if self._down:
-            raise _OffLimitsError(self._down)
-
-    def _close(self, why: str) -> None:
-        """Refuse new requests. The supervisor logs why."""
-        self._down = self.engine_failure = why
-        if self._gate.blocked != (blocked := f"the engine is not available: {why}"):
-            self._gate.block(blocked)
+                _log.info("draining the engine", reason=self.serving.down, requests=self._gate.active)
+        if self.serving.down:
+            raise _OffLimitsError(self.serving.down)

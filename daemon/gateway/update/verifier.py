@@ -1,11 +1,18 @@
-"""Compare an engine's parameters with the version that it serves, once per period and on request."""
+"""Compare an engine's parameters with the version that it serves, once per period and on request.
+
+Invariant: a slice compares the engine only with the leased files of the version that it serves at that moment, and a
+difference withdraws that version before the engine lock is released.
+
+Locking: the task `run` takes a lease, then the engine lock for each slice, so that updates run between slices. It gives
+up the lease if the lock stays busy. `verify` takes the lock first, and holds it for the whole pass.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from typing import Final
 
 import msgspec
@@ -14,12 +21,14 @@ from ...client.aio_client import AsyncLease
 from ...client.errors import LocalError
 from ...client.schemas import VersionInfo
 from ...engines.plugin_protocol import Reply
-from ..admission import AdmissionGate
 from ..drivers.base import NO_PLUGIN, EngineError
 from ..errors import EngineUnavailableError, GroupNotReadyError
+from .context import UpdateContext
 from .follower import Follower
-from .group_lease import HOLD_WAIT_S, Group
-from .loader import Loader
+from .group_lease import HOLD_WAIT_S
+from .monitor import EngineMonitor
+from .serving import ServingState
+from .slot_health import SlotHealth
 from .verification import Verification
 
 LEASE_S: Final = 2.0
@@ -34,22 +43,14 @@ class _NotNowError(EngineError):
 
 
 class Verifier:
-    """Runs the passes of one engine. It shares the lock `busy` with updates, and calls `lose` on a mismatch."""
+    """Runs the verification passes of one engine."""
 
     def __init__(
-        self,
-        loader: Loader,
-        gate: AdmissionGate,
-        group: Group,
-        busy: asyncio.Lock,
-        lose: Callable[[str], None],
-        period_s: float,
+        self, context: UpdateContext, serving: ServingState, slots: SlotHealth, monitor: EngineMonitor, period_s: float
     ) -> None:
         self.schedule = Verification(period_s)
-        self.workers: tuple[Reply, ...] = ()
-        """How the workers last described themselves."""
-        self._loader, self._gate, self._group = loader, gate, group
-        self._busy, self._lose = busy, lose
+        self._loader, self._gate, self._group, self._lock = context.loader, context.gate, context.group, context.lock
+        self._serving, self._slots, self._monitor = serving, slots, monitor
 
     async def run(self, follower: Follower) -> None:
         """Run a pass whenever one is due, until cancelled."""
@@ -89,14 +90,17 @@ class Verifier:
             except _FAILURES as error:
                 self.schedule.postpone(error.args[0])
 
-    async def verify(self, follower: Follower) -> tuple[int, list[Reply]]:
+    async def verify(self, stream: str) -> tuple[int, list[Reply]]:
         """Run a whole pass now, while updates wait. Return the version and each worker's result.
 
         Raises EngineUnavailableError if the parameters cannot be compared.
         """
-        async with self._busy:
+        follower = next((each for each in self._serving.followers if each.target.stream == stream), None)
+        if follower is None:
+            raise EngineUnavailableError("cannot verify: the gateway follows no stream of the model's weights")
+        async with self._lock:
             try:
-                if applied := self._gate.applied(follower.target.stream):
+                if applied := self._gate.applied(stream):
                     await follower.await_commit(applied, HOLD_WAIT_S)
                 version = self._served(follower)
                 async with self._group.holding(version) as lease:
@@ -126,7 +130,7 @@ class Verifier:
         until_s = time.monotonic() + LEASE_S
         while True:
             try:  # the update that has the lock may be waiting for this slot
-                await asyncio.wait_for(self._busy.acquire(), _LOCK_S)
+                await asyncio.wait_for(self._lock.acquire(), _LOCK_S)
             except TimeoutError:
                 raise _NotNowError("the engine is busy with an update") from None
             try:
@@ -140,7 +144,7 @@ class Verifier:
                 lease.check()
                 self._record(version, await self._loader.compare(str(lease.path), self.schedule.name))
             finally:
-                self._busy.release()
+                self._lock.release()
             if not self.schedule.name or time.monotonic() > until_s or self._gives_way(follower):
                 return
             await asyncio.sleep(min(self.schedule.rest_s(time.monotonic() - began_s), LEASE_S))
@@ -149,7 +153,7 @@ class Verifier:
         """Record a slice, and stop serving if it found a difference."""
         self.schedule.record(version.version, replies)
         if mismatched := [name for reply in replies for name in reply.mismatched]:
-            self._lose(f"tensor {mismatched[0]!r} in the engine differs from version {version.version}")
+            self._slots.mismatch(f"tensor {mismatched[0]!r} in the engine differs from version {version.version}")
 
     def _gives_way(self, follower: Follower) -> bool:
         """Return whether a newer version is on its way, and the pass can afford to wait for it."""
@@ -168,8 +172,9 @@ class Verifier:
         raise _NotNowError("the engine serves no version that this host holds")
 
     def _is_sliced(self) -> bool:
-        return bool(self.workers) and all(worker.compares for worker in self.workers)
+        return bool(self._monitor.workers) and all(worker.compares for worker in self._monitor.workers)
 
     def _check_plugin(self) -> None:
         if not self._is_sliced():
-            raise _NotNowError("the engine's plugin is too old to compare in slices" if self.workers else NO_PLUGIN)
+            too_old = "the engine's plugin is too old to compare in slices"
+            raise _NotNowError(too_old if self._monitor.workers else NO_PLUGIN)

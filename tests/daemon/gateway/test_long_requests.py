@@ -113,7 +113,7 @@ async def test_a_read_timeout_does_not_mark_the_engine_down(open_gateway, node, 
     gateway = await open_gateway(sglang, read_timeout_s=0.05)
     await gateway.at(1)
     doubts = []
-    monkeypatch.setattr(gateway.updater, "mistrust", doubts.append)
+    monkeypatch.setattr(gateway.updater.monitor, "mistrust", doubts.append)
     await sglang.allow(0)
     assert ((await gateway.ask("/generate", {"text": "hi"}, headers=ROUTED)).status, doubts) == (504, [])
 
@@ -127,7 +127,7 @@ async def test_running_out_of_files_does_not_mark_the_engine_down(gateway, monke
         return await real(session, method, url, **options)
 
     doubts = []
-    monkeypatch.setattr(gateway.updater, "mistrust", doubts.append)
+    monkeypatch.setattr(gateway.updater.monitor, "mistrust", doubts.append)
     monkeypatch.setattr(aiohttp.ClientSession, "_request", limited)
     assert ((await gateway.generate()).json()["error"]["type"], doubts) == ("TooManyRequests", [])
 

@@ -44,10 +44,10 @@ class Host:
         await self.updater.engine_started(self.lease, StartupFiles(self.lease.path), self.holds)
 
     async def methods_until(self, version):
-        await until(lambda: self.updater.served and self.updater.moves[-1].version == version, 60)
+        await until(lambda: self.updater.served and self.updater.switch.reports[-1].version == version, 60)
         expected = [Model(rank, weights(version)).bits() for rank in (0, 1)]
         assert [worker.model.bits() for worker in self.vllm.workers] == expected
-        return [move.method for move in self.updater.moves]
+        return [move.method for move in self.updater.switch.reports]
 
 
 @pytest.fixture
