@@ -18,7 +18,7 @@ FUSED: Final[dict[str, tuple[str, ...]]] = {
     "qkv_proj": ("q_proj", "k_proj", "v_proj"),
     "gate_up_proj": ("gate_proj", "up_proj"),
 }
-"""Parts of fused modules, in the order of their rows: what the engines' Llama-like models share."""
+"""The parts of each fused module in row order, as in the engines' Llama-like models."""
 
 
 @dataclass(frozen=True)
@@ -36,10 +36,10 @@ def checkpoint_views(
     world: int,
     fused: Mapping[str, tuple[str, ...]] = FUSED,
 ) -> Views:
-    """Views of `names` in `parameters`, given the shapes of all tensors of the checkpoint.
+    """Return a view into `parameters` for each checkpoint tensor in `names`. `shapes` covers the whole checkpoint.
 
-    Raises BadInputError for a name that no parameter, or row of a fused one, stands for, and for a shape that is
-    neither the checkpoint's nor one of `world` equal shares of it.
+    Raises BadInputError for a name that matches neither a parameter nor rows of a fused one, and for a shape that is
+    neither the checkpoint's nor one of `world` equal shards of it.
     """
     parents = {part: parent for parent, parts in fused.items() for part in parts}
     views = Views()
@@ -64,7 +64,7 @@ def _rows(
     fused: Mapping[str, tuple[str, ...]],
     world: int,
 ) -> torch.Tensor | None:
-    """The rows of a fused parameter that a checkpoint tensor is, or None when there is no such parameter."""
+    """Return the rows of a fused parameter that hold a checkpoint tensor, or None if there is no such parameter."""
     before, _, last = name.rpartition(".")
     prefix, _, module = before.rpartition(".")
     parent = parents.get(module)
@@ -84,7 +84,7 @@ def _rows(
 
 
 def _sharded_along(name: str, held: tuple[int, ...], whole: tuple[int, ...], world: int) -> int | None:
-    """The one dimension of which `held` is an equal share; None when it is whole."""
+    """Return the dimension along which `held` is one of `world` equal shards, or None if it is not sharded."""
     if held == whole:
         return None
     differing = [dim for dim, (here, there) in enumerate(zip(held, whole, strict=False)) if here != there]

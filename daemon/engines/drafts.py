@@ -29,7 +29,7 @@ _LOADING: Final = (Inspect, Reload, Loaded, Continue)
 
 
 class Draft:
-    """A draft's worker, and the place of its weights in a version."""
+    """A draft model's worker, and the subfolder of a version that holds its weights."""
 
     def __init__(
         self, worker: Worker, origin: str, target_origin: str, scope: Callable[[], AbstractContextManager[object]]
@@ -44,7 +44,7 @@ class Draft:
         self._selecting: Job[frozenset[str]] | None = None
 
     def select(self, path: str, target: torch.nn.Module, seconds: float) -> bool:
-        """Find the draft's tensors in a version, and return whether that ended within about this time."""
+        """Search a version for the draft's tensors for about `seconds`, and return whether the search has finished."""
         checkpoint = MappedCheckpoint(str(Path(path) / self.folder))
         if checkpoint.formats != self._formats:
             if self._selecting:

@@ -57,7 +57,7 @@ def move_in_place(model: torch.nn.Module, move: Move, *, rank: int, world: int, 
 
 
 def _apply_traced(model: torch.nn.Module, base: Checkpoint, delta: Delta) -> int:
-    """Apply a delta where the model's own loaders put each tensor."""
+    """Apply a delta at the placements found by tracing the model's weight loaders."""
     known = _traced(model)
     weights = known.pop() if known else None  # a refusal drops it, with whatever it concluded from a wrong version
     if weights is None or not weights.fits(base):
@@ -79,11 +79,11 @@ def _apply_traced(model: torch.nn.Module, base: Checkpoint, delta: Delta) -> int
 
 @functools.lru_cache(1)
 def _traced(_model: torch.nn.Module) -> list[WeightMap]:
-    """Return the place where the last model's map waits for the next call. Tracing costs time per tensor."""
+    """Return a list that caches the last model's `WeightMap` between calls, because tracing is slow."""
     return []
 
 
 def _is_here(name: str, parameters: dict[str, Any]) -> bool:
-    """Whether the module of a tensor, or one beside it, is on this rank: the layer's prefix is."""
+    """Return whether a tensor's layer is on this pipeline stage, judged by the parent of the tensor's module."""
     prefix = name.rpartition(".")[0].rpartition(".")[0]
     return any(each.startswith(f"{prefix}.") for each in parameters)

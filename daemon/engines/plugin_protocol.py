@@ -9,7 +9,7 @@ import msgspec
 METHOD: Final = "patchswarm_v1"
 """The RPC's name. An incompatible change needs a new name, so that a gateway treats the other plugin as absent."""
 DIFFERS: Final = "differs from the checkpoint after the delta"
-"""How a worker's error says that the engine and the version's files disagree. Either may be the wrong one."""
+"""The text in a worker's error when the engine and the version's files disagree. Either may be damaged."""
 
 
 class Describe(msgspec.Struct, frozen=True, tag=True):
@@ -63,7 +63,7 @@ class Stage(msgspec.Struct, frozen=True, tag=True, kw_only=True):
     """The version's folder, or "" while the daemon has only its delta."""
     max_bytes: int | None = None
     after_doubts: tuple[str, ...] = ()
-    """The daemons' doubts about `start` that came before the engine loaded it. Any other makes them refuse."""
+    """IDs of the doubts about `start` that predate its load. The daemon refuses the delta if it has any other."""
 
 
 class Commit(msgspec.Struct, frozen=True, tag=True):
@@ -114,13 +114,13 @@ class Reply(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
     """Number of tensors that the engine transforms after loading. They are reloaded, and cannot be compared."""
     mismatched: tuple[str, ...] = ()
     compares: bool = False
-    """The worker knows `Compare`, and `Stage` without a path."""
+    """The worker supports `Compare`, and `Stage` without a path."""
     compared: int = 0
-    """How many of its `elements` this pass has compared."""
+    """How many of the worker's `elements` this pass has compared so far."""
     elements: int = 0
     check: bool = False
-    """No delta like the staged one has been compared with a full reload."""
+    """The staged delta needs the delta check: no similar one has been compared with a full reload."""
     stale: tuple[str, ...] = ()
-    """Modules that such a comparison found different. Their weights are reloaded in every update."""
+    """Modules that the delta check found different. Their weights are reloaded in every update."""
     asleep: bool = False
     """The engine has released its memory, and takes no other command."""

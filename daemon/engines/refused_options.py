@@ -1,4 +1,4 @@
-"""List the options of vLLM and SGLang under which an update would leave other weights than the version's.
+"""List the options of vLLM and SGLang under which an update would give the engine wrong weights.
 
 The plugin, the gateway's drivers and `serve` all refuse them, each as soon as it can see them.
 """
@@ -16,7 +16,7 @@ REFUSED: Final = {
     "enable-eplb": _MOVES,
     "kt-weight-path": "loads experts from another folder, which no update reaches",
 }
-"""What each option does. Those that need another come first."""
+"""Why each option is refused. An option that requires another comes before it, so that errors name the cause."""
 
 
 def refusal(setting: Callable[[str], object]) -> str:

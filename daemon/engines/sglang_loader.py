@@ -21,18 +21,18 @@ from ..errors import BadInputError
 from .in_place import Move, move_in_place
 
 LOADER: Final = f"{__name__}.load"
-"""What `load_format` and --custom-weight-loader are."""
+"""The value for `load_format` and for --custom-weight-loader."""
 
 NAME: Final = "patchswarm.move"
-"""Name of the one tensor that is sent: a Move as JSON, in bytes."""
+"""The name of the request's only tensor, whose bytes are a `Move` as JSON."""
 
 
 def request(
     stream: str, start: int, end: int, *, socket: str | None = None, token: str = "", ranks: int = 1
 ) -> dict[str, Any]:
-    """The body of POST /update_weights_from_tensor that brings a server from version `start` to `end`.
+    """Return the body of POST /update_weights_from_tensor that updates a server from version `start` to `end`.
 
-    `ranks` is the server's tensor parallel size. Its cache is not flushed: do so when nothing runs.
+    `ranks` is the server's tensor parallel size. The request does not flush the cache; do that while the server is idle.
     """
     text = msgspec.json.encode(Move(stream=stream, start=start, end=end, socket=socket, token=token))
     tensor = torch.frombuffer(bytearray(text), dtype=torch.uint8)
@@ -47,7 +47,7 @@ def request(
 
 
 def load(model: torch.nn.Module, named_tensors: Iterable[tuple[str, torch.Tensor]]) -> None:
-    """Called by SGLang on every worker. Raises BadInputError or LocalError, the model untouched."""
+    """Apply the requested delta to one worker's model. Raises BadInputError or LocalError before any change."""
     tensors = dict(named_tensors)
     if set(tensors) != {NAME}:
         raise BadInputError(f"the loader takes one tensor {NAME!r}, not {sorted(tensors)[:5]}; see {__name__}.request")
@@ -62,9 +62,9 @@ def load(model: torch.nn.Module, named_tensors: Iterable[tuple[str, torch.Tensor
 
 
 def _place() -> tuple[int, int]:
-    """(rank, world) of this worker among the tensor parallel ones: (0, 1) outside of SGLang.
+    """Return this worker's tensor parallel rank and world size, or (0, 1) outside SGLang.
 
-    A worker of several that took itself for the only one would be refused, since no shape fits.
+    If a sharded worker got (0, 1) by mistake, its update would be refused, because no shape would fit.
     """
     with contextlib.suppress(ImportError, AttributeError):
         context = importlib.import_module("sglang.srt.runtime_context").get_parallel()

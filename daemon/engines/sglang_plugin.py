@@ -73,7 +73,7 @@ def _handle(original: Callable[..., Any], manager: Any, request: Any) -> Any:
 
 
 def _check_reload(original: Callable[..., Any], manager: Any, request: Any) -> Any:
-    """Check a full reload on every rank, once a gateway has spoken to the plugin."""
+    """Check a full reload on every rank, if a gateway has sent the plugin a command before."""
     if not hasattr(manager.tp_worker, "patchswarm_spoken") or manager.offload_tags:
         _forget(manager)
         return original(manager, request)
@@ -137,7 +137,10 @@ def _answer(manager: Any, request: Any, reply: Reply, output: Callable[[list[Rep
 
 
 def _speaks_for_its_group() -> bool:
-    """With data-parallel attention, each shard answers, although they usually gather the same replies."""
+    """Return whether this rank reports the gathered replies.
+
+    With data-parallel attention, every shard answers, and they usually gather the same replies.
+    """
     from sglang.srt.runtime_context import get_parallel, is_control_broadcast_local
 
     return bool(is_control_broadcast_local() or get_parallel().tp_rank == 0)
@@ -149,7 +152,7 @@ def _poll_stages(scheduler: Any, *_: Any, **__: Any) -> None:
 
 
 def _sleep_unless_waiting(original: Callable[..., Any], scheduler: Any) -> None:
-    """With --sleep-on-idle, the first stage would sleep for a second before it looks for the replies."""
+    """Skip the idle sleep while replies are pending. With --sleep-on-idle, it would delay them by a second."""
     if not ((stages := getattr(scheduler, _STAGES, None)) and stages.waiting):
         original(scheduler)
 

@@ -1,7 +1,7 @@
-"""Run long work on an engine's model in slices, so that the engine can generate in between.
+"""Run long work on an engine's model in time slices, so that the engine can generate in between.
 
-A `Job` has its own thread, but runs only while the engine's thread waits in `advance`. The work calls `breathe`
-wherever the model is fit to generate with. Outside a job, `breathe` and `aside` do nothing.
+A `Job` has its own thread, but runs only while the engine's thread waits in `advance`. The work calls `breathe`, a
+yield point, wherever the model is in a state to generate. Outside a job, `breathe` and `aside` do nothing.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ import torch
 T = TypeVar("T")
 
 SLICE_S: Final = 0.25
-"""A job parks at its first `breathe` after this time."""
+"""The length of a time slice. A job yields at its first `breathe` after it."""
 
 _job: contextvars.ContextVar[Job[Any] | None] = contextvars.ContextVar("job", default=None)
 
@@ -79,7 +79,7 @@ class Job(Generic[T]):
             self._changed.notify_all()
 
     def is_due(self) -> bool:
-        """Implement `due`."""
+        """Return whether the job must yield, because its time slice is over or it was cancelled."""
         return self._cancelled or (not self._aside and time.monotonic() >= self._deadline_s)
 
     def park(self) -> None:
@@ -91,7 +91,7 @@ class Job(Generic[T]):
 
     @contextlib.contextmanager
     def step_aside(self) -> Iterator[None]:
-        """Implement `aside`."""
+        """Let the engine run alongside the block, and wait for the next time slice after it."""
         with self._changed:
             nested, self._aside = self._aside, True
             self._changed.notify_all()

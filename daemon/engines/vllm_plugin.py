@@ -13,7 +13,7 @@ from .plugin_protocol import METHOD, Reply
 from .vllm import BACKEND
 
 _WRITING: Final = ("reload_weights", "reset_weights", "start_weight_update", "update_weights")
-"""A worker's calls that change its weights. The plugin's own reloads do not go through the wrapper."""
+"""The worker methods that change its weights. The plugin's own reloads bypass the wrapper that watches them."""
 
 
 def register() -> None:

@@ -68,15 +68,15 @@ class Worker(ABC):
     unsupported = ""
     """Why this engine configuration cannot take deltas, or ""."""
     refusal = ""
-    """Why it cannot take any update, or ""."""
+    """Why this engine configuration cannot take any update, or ""."""
     asleep = False
     """Whether the engine has released its memory."""
     identity = ""
-    """The engine's build and settings, under which the delta check is remembered. With "" it is not."""
+    """The engine's build and settings, which key the delta check's saved findings. If empty, none are saved."""
     repacker: Repacker | None = None
-    """The engine's post-processing. Without it, whatever the engine repacks is reloaded."""
+    """The engine's post-processing. Without it, every tensor that the engine repacks is reloaded."""
     only: frozenset[str] | None = None
-    """For a draft model, its tensors. It sees no others."""
+    """For a draft model, the names of its checkpoint tensors. The worker ignores all others."""
 
     def __init__(self, model: torch.nn.Module, origin: str = "") -> None:
         """`origin` is the checkpoint that the engine started with, if that is known."""
@@ -91,7 +91,7 @@ class Worker(ABC):
         self._staging: tuple[Stage, Future[_Staged]] | None = None
         self._job: Job[Reply] | None = None
         self._spent: _Staged | None = None
-        """The last delta. Freeing it takes time, so that waits for the next command."""
+        """The last applied delta. Freeing it takes time, so that happens at the next command, outside the pause."""
         self._calibrated = False
         """Whether the map has been compared with the model since its last full load."""
         self._comparison = Comparison("")
@@ -103,7 +103,7 @@ class Worker(ABC):
 
     @abstractmethod
     def refresh(self) -> None:
-        """Update whatever the engine derives from parameters that were patched in place."""
+        """Recompute the tensors that the engine derives from parameters, after these were patched in place."""
 
     def open(self, path: str) -> MappedCheckpoint:
         """Map this worker's part of a checkpoint folder."""
@@ -116,7 +116,7 @@ class Worker(ABC):
     def plan_refresh(self) -> Callable[[], None]:
         """Return a function that does `refresh` inside `changing`. Called while the engine generates.
 
-        An engine overrides this to do all that costs time per tensor here, and not in the pause.
+        An engine overrides this to do its per-tensor work here, outside the pause.
         """
 
         def refresh() -> None:
@@ -163,7 +163,7 @@ class Worker(ABC):
             self.refresh()  # the engine may have derived tensors from the marked values
 
     def _is_current(self, weights: WeightMap, skipped: Destination, path: str) -> bool:
-        """Return whether parameters that no reload writes have a checkpoint's values all the same."""
+        """Return whether parameters that a reload skipped already hold the checkpoint's values."""
         if weights.holds(self.open(path), skipped.parameters):
             return True
         return weights.direct.keys().isdisjoint(skipped.tensors) and self._origin.equals(path, skipped.tensors)
@@ -266,9 +266,9 @@ class Worker(ABC):
     def _calibrate(
         self, weights: WeightMap, checkpoint: Checkpoint, manifest: str, then: Callable[[], None], *, sliced: bool
     ) -> Reply:
-        """Calibrate after a full load, and hold `manifest` unless that fails or is abandoned.
+        """Calibrate after a full load, and record `manifest` as the version unless that fails or is abandoned.
 
-        With a mismatch in a first sample, the engine stays paused to the end: only the calibration can tell a failed
+        If a first sample does not match, the engine stays paused to the end: only the calibration can tell a failed
         load from a requantized layer.
         """
 

@@ -1,1 +1,1 @@
-"""Check that a delta or a reload left the weights that its version has."""
+"""Check that a delta or a reload gave the engine the weights of the intended version."""

@@ -1,4 +1,4 @@
-"""Keep one rank's place in a pass that compares all of its parameters with the version that it holds."""
+"""Track one rank's progress in a verification pass, which compares all its parameters with their version."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _MAX_NAMED: Final = 20
 
 
 class Comparison:
-    """One pass. It continues across updates, and starts again only if other tensors become direct."""
+    """One verification pass. It continues across updates, and restarts only if the set of direct tensors changes."""
 
     def __init__(self, name: str) -> None:
         self.name = name

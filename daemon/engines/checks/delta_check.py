@@ -1,8 +1,8 @@
 """Remember how deltas compared with the engine's own full reload, and which modules must be reloaded as a result.
 
 A model or kernel may derive tensors from its weights in a way that no trace shows. So a delta is followed by a full
-reload, and every held tensor must be the same after both. If one differs, the weights around it are reloaded in later
-updates, and the next delta is compared again. The reloaded part grows until the comparison passes.
+reload, and every held tensor must be the same after both. If one differs, later updates reload the nearest enclosing
+module that was patched, and the next delta is compared again. The reloaded part grows until the comparison passes.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from ..slices import aside, breathe
 
 _log = logging.getLogger(__name__)
 _CODE: Final = blake3(b"".join(map(Path.read_bytes, sorted(Path(__file__).parents[1].rglob("*.py"))))).hexdigest()
-"""Read at import, because an upgrade replaces the files under a running engine."""
+"""A hash of the plugin's source. It is computed at import, because an upgrade replaces the files under an engine."""
 
 
 class _Findings(msgspec.Struct):
@@ -36,13 +36,13 @@ class _Findings(msgspec.Struct):
     stale: set[str] = set()
     """Modules that a delta left different."""
     reloaded: set[str] = set()
-    """Modules whose weights are reloaded, so that those in `stale` follow."""
+    """Modules whose weights are reloaded, so that the engine recomputes the tensors of those in `stale`."""
     derived: set[tuple[str, str]] = set()
-    """The derived tensors that were there when a comparison passed."""
+    """The derived tensors that existed when a comparison passed."""
 
 
 def derived_tensors(model: torch.nn.Module, weights: WeightMap) -> set[tuple[str, str]]:
-    """Return the module and path of each tensor that the checkpoint does not feed, without a cache's changing keys."""
+    """Return the module and path of each tensor that is not loaded from the checkpoint. Paths omit their digits."""
     parameters, found = model_tensors(model), set()
     fed = {storage_id(parameters[name]) for name in parameters.keys() & weights.trace.sources.keys()}
     for key, tensor in reachable_tensors(model):
@@ -56,7 +56,7 @@ class DeltaCheck:
     """One rank's findings for one checkpoint layout. They are kept on disk if the engine has an `identity`."""
 
     def __init__(self, model: torch.nn.Module, weights: WeightMap, identity: str, warm: set[tuple[str, str]]) -> None:
-        """`warm` are the derived tensors before the first reload, which may drop those that a forward pass makes."""
+        """Load the saved findings. `warm` are the derived tensors before the first reload, which may drop caches."""
         self._model, self._weights, self._warm = model, weights, warm
         with aside():
             self._file = _cache_file(model, weights, identity) if identity else None
@@ -67,7 +67,7 @@ class DeltaCheck:
         weights.always_reload(self._findings.reloaded)
         self._kinds = dict.fromkeys(weights.trace.opaque, "repacked")
         self._vectors: dict[str, list[str]] = {}
-        """The parameters of each tensor that is no matrix."""
+        """For each checkpoint tensor that is not a matrix, the parameters that it is loaded into."""
         for each in weights.trace.placements:
             breathe()
             if len(each.axes) > 1:
@@ -140,7 +140,7 @@ def _enclosing(parameter: str) -> Iterator[str]:
 
 
 def _cache_file(model: torch.nn.Module, weights: WeightMap, identity: str) -> Path:
-    """Name the file by the engine, this plugin's code, the model's structure and what the loaders do on this rank."""
+    """Return the findings' file, keyed by the engine, the plugin's code, the model's structure and the placements."""
     digest = blake3(f"{identity} {torch.__version__} {_CODE}".encode())
     for name, module in model.named_modules():
         digest.update(f"{name} {type(module)} {type(getattr(module, 'quant_method', None))}".encode())

@@ -1,4 +1,4 @@
-"""Show that a reload wrote the parameters that the checkpoint feeds. Engines report success whether it did or not.
+"""Check that a reload wrote every parameter that is loaded from the checkpoint. Engines report success regardless.
 
 A few low bits of each parameter are flipped before the reload. A parameter that still has them afterwards was
 skipped, and gets its bits back. This costs no pass over the model, works on the first load, and is not misled by a
@@ -25,7 +25,7 @@ _MARKED_ELEMENTS: Final = 16
 
 @dataclass(frozen=True, slots=True)
 class Destination:
-    """Some checkpoint tensors, and the parameters of which loading them must write at least one."""
+    """A group of checkpoint tensors and parameters. Loading the tensors must write at least one of the parameters."""
 
     module: str
     parameters: frozenset[str]
@@ -59,14 +59,17 @@ def destinations(model: torch.nn.Module, trace: Trace) -> list[Destination]:
 
 
 def _paths(name: str) -> Iterator[str]:
-    """Yield the modules above a tensor, innermost first, from the layer number on: engines rename what precedes it."""
+    """Yield the paths of a tensor's enclosing modules, innermost first.
+
+    They start at the name of the list of layers, because engines rename what precedes it.
+    """
     parts = name.split(".")[:-1]
     start = max(0, next((index for index, part in enumerate(parts) if part.isdecimal()), 0) - 1)
     return (".".join(parts[start:end]) for end in range(len(parts), start, -1))
 
 
 class Marks:
-    """Flipped bits in the destinations of one reload."""
+    """Flips bits in the parameters that a reload must write, to detect those that it skips."""
 
     def __init__(self, model: torch.nn.Module, expected: Collection[Destination]) -> None:
         self._model = model

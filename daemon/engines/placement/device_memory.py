@@ -32,9 +32,9 @@ class Memory:
             groups.setdefault((device, key), []).append(number)
         self.spans: list[torch.Tensor] = []
         self.span_of = np.empty(len(parameters), np.int64)
-        """Each parameter's span."""
+        """The index in `spans` of each parameter."""
         self.offsets = np.array([each.storage_offset() * each.element_size() for each in parameters], np.int64)
-        """Each parameter's first byte in its span."""
+        """The byte offset of each parameter in its span."""
         for (device, key), numbers in groups.items():
             storage = self._storages[numbers[0]] if key else self._spanning(device, numbers)
             self.span_of[numbers] = len(self.spans)
@@ -54,9 +54,9 @@ class Memory:
 
 
 def on_host(span: torch.Tensor, starts: Indices, ends: Indices) -> tuple[Indices, torch.Tensor]:
-    """Make byte ranges of a span readable by the CPU. Return their addresses, and the tensor that owns these.
+    """Make byte ranges of a span readable by the CPU. Return their host addresses, and the tensor that owns them.
 
-    From a device, the ranges come in a number of transfers that follows only their total size.
+    Ranges on a device are downloaded in batches, so the number of transfers depends only on their total size.
     """
     if span.device.type == "cpu":
         return span.data_ptr() + starts, span

@@ -1,6 +1,8 @@
-"""Compiled loops over many placements at once. They run without the GIL and read host memory by address.
+"""Map, write and compare the elements of many placements in compiled loops, without the GIL.
 
-The callers in `table` and `verification` describe the columns of each table, and check all bounds.
+An address is an integer that points to host memory. No kernel checks bounds: the callers in `table`, `verification`
+and `parameter_patcher` do, and keep the memory alive. Tables are int64 arrays, and ranges exclude their end. A row of
+`axes` is always a source stride, a size and a target stride.
 """
 
 from __future__ import annotations
@@ -13,14 +15,15 @@ from ....protocol.codec.kernels.bits import kernel, leaf_kernel, prefetch
 from ....protocol.codec.kernels.memory import array_at, frozen_at, load_at
 
 BLOCK: Final = 512
-"""Changes that `locate` maps together."""
+"""The number of changes that `locate` maps in one vectorised block."""
 _AHEAD: Final = 48
-"""Writes whose cache lines are requested before their turn."""
+"""How many writes ahead `scatter` prefetches."""
 _OUTSIDE: Final = -(2.0**60)
 
 
 @leaf_kernel
 def _load(address: Any, width: Any) -> Any:
+    """Return the unsigned integer of 1, 2, 4 or 8 bytes that `address` points to, as an int64."""
     if width == 1:
         return np.int64(load_at(address, np.uint8))
     if width == 2:
@@ -30,6 +33,7 @@ def _load(address: Any, width: Any) -> Any:
 
 @leaf_kernel
 def _count_below(indices: Any, width: Any, count: Any, limit: Any) -> Any:
+    """Count the values below `limit`. `indices` must point to `count` ascending integers of `width` bytes."""
     low, high = 0, count
     while low < high:
         middle = (low + high) >> 1
@@ -42,9 +46,17 @@ def _count_below(indices: Any, width: Any, count: Any, limit: Any) -> Any:
 
 @kernel
 def locate(work: Any, shapes: Any, axes: Any, copies: Any, cursor: Any, positions: Any, targets: Any, ends: Any) -> Any:
-    """Map changes to their targets, until the work is done or the outputs are full. Return the outputs' length.
+    """Map a delta's changed indices to offsets in the parameters, until all are done or the outputs are full.
 
-    `cursor` is the row of `work` and the change in it to continue at. `ends` gets the length after each row.
+    A row of `work` is one placement: the address of its tensor's changed indices, their width (4 or 8 bytes), their
+    count, the position of the tensor's first value in the delta's body, the placement's source offset, its target
+    offset, and its row of `shapes`. The address must point to that many ascending indices. A row of `shapes` is a range
+    of `axes`, a range of `copies` (the target offsets at which a value is repeated), and the extent in the source.
+
+    For each write, `positions` gets the value's position and `targets` its offset. Both must have room for `BLOCK`
+    changes with all their copies. Returns the number of writes, and stores it in `ends` after each row. `cursor` holds
+    the row and the change at which the next call continues.
+
     Coordinates are computed in doubles, which are exact below 2**50 and, unlike integer division, are vectorised.
     """
     size: Any = 0
@@ -95,6 +107,7 @@ def locate(work: Any, shapes: Any, axes: Any, copies: Any, cursor: Any, position
 
 @leaf_kernel
 def _scatter(span: Any, indices: Any, address: Any) -> None:
+    """Compute `span[indices] = values`. `address` must point to one value of `span`'s dtype per index."""
     values, last = frozen_at(address, indices.size, span), indices.size - 1
     for k in range(indices.size):
         prefetch(span, indices[np.uint64(min(k + _AHEAD, last))])
@@ -103,7 +116,11 @@ def _scatter(span: Any, indices: Any, address: Any) -> None:
 
 @leaf_kernel
 def scatter(span: Any, width: Any, indices: Any, values: Any) -> None:
-    """Do `span[indices] = values` for integers of `width` bytes at these two addresses."""
+    """Compute `span[indices] = values` for integers of `width` bytes.
+
+    `values` is the address of one integer per index. `span` is an address from which every index reaches writable
+    memory. The gaps between the indexed elements need not be mapped.
+    """
     if width == 1:
         _scatter(array_at(span, 0, np.uint8), indices, values)
     elif width == 2:
@@ -116,13 +133,14 @@ def scatter(span: Any, width: Any, indices: Any, values: Any) -> None:
 
 @leaf_kernel
 def gather(addresses: Any, width: Any, out: Any) -> None:
-    """Read the integer of `width` bytes at each address."""
+    """Read one integer per address into `out`. Each address must point to `width` readable bytes."""
     for k in range(addresses.size):
         out[k] = _load(addresses[k], width)
 
 
 @leaf_kernel
 def _tile_offsets(axes: Any, first: Any, end: Any, tile: Any) -> Any:
+    """Return the source and target offsets of a tile, which is numbered in row-major order over `axes[first:end]`."""
     source = target = 0
     for axis in range(end - 1, first - 1, -1):
         tile, coordinate = divmod(tile, axes[axis, 1])
@@ -133,7 +151,11 @@ def _tile_offsets(axes: Any, first: Any, end: Any, tile: Any) -> Any:
 
 @leaf_kernel
 def reach(work: Any, plans: Any, axes: Any, out: Any) -> None:
-    """Give `out` each row's lowest and highest source offset of a tile, and then the same for its target."""
+    """Compute the range of tile offsets of each row of `work`, which tells the caller what `compare` will read.
+
+    The tables are those of `compare`, but the addresses in `work` are not used. A row of `out` gets the lowest and the
+    highest source offset of a tile in bytes, then the lowest and the highest target offset in nibbles.
+    """
     for row in range(work.shape[0]):
         plan = work[row, 2]
         low_source = low_target = 1 << 62
@@ -147,6 +169,10 @@ def reach(work: Any, plans: Any, axes: Any, out: Any) -> None:
 
 @leaf_kernel
 def _runs_differ(source: Any, target: Any, sources: Any, targets: Any, run: Any) -> Any:
+    """Return whether any pair of runs differs.
+
+    For each k, the addresses `source + sources[k]` and `target + targets[k]` must point to `run` readable bytes.
+    """
     bits = 0
     if run == 1:
         for k in range(sources.size):
@@ -172,6 +198,11 @@ def _runs_differ(source: Any, target: Any, sources: Any, targets: Any, run: Any)
 
 @leaf_kernel
 def _fields_differ(source: Any, nibble: Any, sources: Any, targets: Any, width: Any, shift: Any, size: Any) -> Any:
+    """Return whether any target differs from its field of the source: the `size` bits from `shift` up.
+
+    For each k, `source + sources[k]` must point to an element of `width` bytes, and `nibble + targets[k]`, an address
+    in nibbles, to `size` bits.
+    """
     bits = 0
     if width == 1 and size == 4:
         for k in range(sources.size):
@@ -186,7 +217,15 @@ def _fields_differ(source: Any, nibble: Any, sources: Any, targets: Any, width: 
 
 @kernel
 def compare(work: Any, plans: Any, axes: Any, sources: Any, targets: Any, differs: Any) -> None:
-    """Set `differs` for each row of `work` in whose tiles a target is not equal to its source."""
+    """Compare tiles of checkpoint tensors with the parameters, and set `differs` for each row with a mismatch.
+
+    A row of `work` is one placement: its source address, its target address in nibbles (twice the byte address), its
+    row of `plans`, and a range of tiles. From both addresses, every tile in that range must be readable.
+
+    A row of `plans` is a range of `axes` that enumerates the tiles, a range of `sources` and `targets` with the offsets
+    inside a tile, the length of a run in bytes, the width of a source element in bytes, and a field's shift and bits.
+    A run length of 0 means that the target holds only that field of each element, and that `targets` counts nibbles.
+    """
     for row in range(work.shape[0]):
         plan = work[row, 2]
         run, width, shift, size = plans[plan, 4], plans[plan, 5], plans[plan, 6], plans[plan, 7]

@@ -37,7 +37,7 @@ _BATCH: Final = 1 << 20
 
 @dataclasses.dataclass
 class _Findings:
-    """How the modules compare with a loaded checkpoint."""
+    """The result of comparing the modules with a loaded checkpoint."""
 
     differing: set[str] = dataclasses.field(default_factory=set)
     """Modules that hold other values or formats than their placements say."""
@@ -60,7 +60,7 @@ class Layout:
         self.direct: dict[str, list[Placement]] = {}
         self.repacked: set[str] = set(checkpoint)
         self.revision = 0
-        """Rises whenever `direct` is replaced."""
+        """A counter that increases whenever `direct` is replaced."""
         self.formats = {name: tensor_format(tensor) for name, tensor in model_tensors(model).items()}
         """The dtype, shape and strides of each tensor of the model, for which the placements hold."""
         self.rounded_scales: set[str] = set()
@@ -80,11 +80,11 @@ class Layout:
         }
         self.trace = trace(model, checkpoint, {self._modules[name]: self._as_loaded[name] for name in self._reshaped})
         self._placements: dict[str, list[Placement]] = {}
-        """Where the elements are now, by the parameter that they were loaded into. Computed ones are missing."""
+        """The placements after post-processing, by the parameter that was loaded. Computed parameters have none."""
         for each in self.trace.placements:
             self._placements.setdefault(each.parameter, []).append(each)
         self._parameters: dict[str, list[str]] = {}
-        """The parameters that the checkpoint feeds, by module."""
+        """The parameters that are loaded from the checkpoint, by module."""
         for name in self.trace.sources:
             self._parameters.setdefault(_module(name), []).append(name)
         self._repackings: dict[str, Repacking] = {}
@@ -176,7 +176,7 @@ class Layout:
         return self._repacker.reloading(idle, known)
 
     def unproven_scales(self, delta: Delta) -> list[str]:
-        """Return the scales that a delta takes off powers of two. Only a reload shows what the engine makes of them."""
+        """Return the scales that a delta changes from powers of two to other values, which may need requantizing."""
         if not self.rounded_scales:
             return []
         names, columns, wrong = list(delta), delta.columns, []
@@ -211,7 +211,7 @@ class Layout:
         return any(each.element_size() == 1 or not each.is_floating_point() for each in loaded.values())
 
     def _learn(self, modules: Iterable[str]) -> bool:
-        """Probe each kind of module among these, and move their placements. Return whether any were moved."""
+        """Probe each kind of module among these, and rearrange their placements. Return whether any was probed."""
         wanted = (set(modules) & self._as_loaded.keys() & self._parameters.keys()) - self._repackings.keys()
         if self._repacker is None or not wanted:
             return False
@@ -288,7 +288,7 @@ class Layout:
         return found
 
     def _sample(self, placement: Placement, *, everything: bool) -> tuple[Indices, Indices]:
-        """Return the source and target offsets of some elements, from the placement's first."""
+        """Return the source and target offsets of sampled elements, relative to the placement's first element."""
         shape = dataclasses.replace(placement, source_offset=0, target_offset=0)
         if everything or shape.size <= _SAMPLE:
             return shape.elements(np.arange(0, shape.size, prod(axis.size for axis in shape.copies)))
@@ -303,7 +303,7 @@ class Layout:
         *,
         relative: bool = False,
     ) -> tuple[torch.Tensor, torch.Tensor]:
-        """Return what units of alike placements must be and what they are, in one row per placement."""
+        """Return the expected and the actual values of placements with equal axes, one row per placement."""
         parameter, field = self.parameter(group[0].parameter), group[0].field
         rows = []
         for each in group:
@@ -315,7 +315,10 @@ class Layout:
         return torch.stack(rows), held.view(places.shape)
 
     def _classify(self) -> None:
-        """Only probing shows that a module's tensors are independent. Otherwise all are repacked if one is."""
+        """Divide the tensors into `direct` and `repacked`.
+
+        Only probing shows that a module's tensors are independent. In any other module, all are repacked if one is.
+        """
         sources, probed = self.trace.sources, self._repackings.keys()
         unfilled = {_module(name) for name in self.trace.unfilled} - probed
         whole = self._suspect | unfilled | {_module(name) for name in sources if name.startswith(self._reloaded)}
@@ -395,7 +398,7 @@ class Layout:
 
 
 def _kind(module: torch.nn.Module, loaded: Checkpoint, held: Checkpoint) -> Hashable:
-    """Return what modules with the same post-processing have in common. `calibrate` notices if they differ still."""
+    """Return a key that modules with the same post-processing share. `calibrate` notices any exception."""
     method = getattr(module, "quant_method", None)
     return type(module), type(method), tuple(_layout(loaded).items()), tuple(_layout(held).items())
 
@@ -412,7 +415,7 @@ def _own(module: torch.nn.Module) -> Checkpoint:
 
 
 def _has_hidden_state(module: torch.nn.Module, *, probed: bool) -> bool:
-    """Return whether the engine may derive other values from a module's parameters, unseen.
+    """Return whether the engine may derive values from a module's parameters that calibration cannot see.
 
     Block-scaled FP8 is used as stored, or is repacked in a way that `calibrate` sees. Other schemes merge or
     multiply scales depending on their values, so without probing, one matching version proves nothing about the next.

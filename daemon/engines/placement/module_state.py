@@ -71,12 +71,12 @@ def _factors(device: torch.device) -> torch.Tensor:
 
 
 def addresses(model: torch.nn.Module) -> dict[Key, int]:
-    """Return the address of each tensor that a module holds itself. CUDA graphs read from these addresses."""
+    """Return the address of each parameter, buffer and tensor attribute. CUDA graphs read from these addresses."""
     return {key: tensor.data_ptr() for key, tensor in held_tensors(model).items()}
 
 
 class Addresses:
-    """Where the tensors that a model's modules hold are. Making this costs Python per tensor, and using it does not."""
+    """The addresses of a model's tensors. Only the constructor runs Python code for every tensor."""
 
     def __init__(self, model: torch.nn.Module) -> None:
         modules = dict(model.named_modules())

@@ -1,7 +1,7 @@
 """Patch a live model in checkpoint coordinates, and compare it with a checkpoint.
 
-Everything that costs time per tensor happens when `Elements` are made, which the engine need not wait for. Writing or
-comparing them takes a few operations per device, however many tensors they belong to.
+All per-tensor work happens when `Elements` are built, while the engine still generates. Writing or comparing them
+takes a few operations per device, however many tensors they belong to.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ _INTEGERS: Final = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int
 
 @dataclass(frozen=True, slots=True)
 class _Origins:
-    """Which placement each value of some `Elements` belongs to."""
+    """Maps each value of an `Elements` to its placement, so that a mismatch can name its tensor."""
 
     placements: Sequence[Placement]
     rows: Indices
@@ -56,13 +56,13 @@ class Elements:
     """Values for some elements of the parameters on one device, as integers so that NaN payloads and -0.0 survive."""
 
     tensor: str
-    """The first of their checkpoint tensors."""
+    """The name of the checkpoint tensor that the first value belongs to."""
     target: torch.Tensor = dataclasses.field(repr=False)
-    """Valid only at `indices`."""
+    """A flat view of the parameters' memory, which may be accessed only at `indices`."""
     indices: torch.Tensor
     values: torch.Tensor
     mask: int = 0
-    """For nibbles, the half of each byte that they are in."""
+    """For 4-bit values, the mask of the nibble that they occupy in each byte. Otherwise 0."""
     origins: _Origins | None = dataclasses.field(default=None, repr=False)
 
     def write(self) -> None:
@@ -91,7 +91,7 @@ class Elements:
         return self.origins.tensor(int(wrong[0])) if self.origins else self.tensor
 
     def thinned(self, count: int = SAMPLE_ELEMENTS) -> Elements:
-        """Return at most `count` of the elements, evenly spread. They check a write where there is no checkpoint."""
+        """Return at most `count` evenly spaced elements, as a sample that checks a write without a checkpoint."""
         return self.select(np.arange(0, len(self.indices), max(1, -(-len(self.indices) // count))))
 
     def select(self, positions: Indices) -> Elements:
@@ -102,7 +102,7 @@ class Elements:
 
 
 class _Compiled:
-    """What is derived from one classification of the tensors."""
+    """The placement table and the verifier for one revision of a layout."""
 
     def __init__(self, weights: WeightMap) -> None:
         self.revision = weights.revision
@@ -124,12 +124,12 @@ class _Group:
     span: torch.Tensor = dataclasses.field(repr=False)
     kind: Kind
     members: Indices
-    """Their places among the rows that were grouped."""
+    """The positions of this group's rows among all rows that were grouped."""
     starts: Indices
-    """The first unit of each one's parameter."""
+    """The offset of each row's parameter in `span`, in units."""
 
     def elements(self, rows: Indices, ends: Indices, targets: Indices, values: torch.Tensor) -> list[Elements]:
-        """Pair checkpoint values with their units. Nibbles make two writes, because two can share a byte."""
+        """Encode checkpoint values as writes to `targets`. Low and high nibbles are separate, as they share bytes."""
         origins = _Origins(self.table.placements, rows, ends, self.memory)
         width = max(1, self.kind.bits // 8)
         span = self.span[: len(self.span) // width * width].view(_INTEGERS[width])
@@ -155,14 +155,14 @@ class WeightMap(Layout):
         self._compiled: _Compiled | None = None
 
     def compile(self) -> None:
-        """Do now what the first update or verification would have to do. It does not touch the model."""
+        """Build the tables and compile the kernels ahead of the first update. This does not touch the model."""
         from . import kernels  # brings numba
 
         kernels.warm_up()
         _ = self._current().verifier
 
     def translate(self, delta: Delta, base: Checkpoint | None = None) -> list[Elements]:
-        """Return this rank's writes for the direct tensors of a delta, or with `base`, what they overwrite.
+        """Return this rank's writes for the direct tensors of a delta. With `base`, they hold the old values instead.
 
         Raises ValueError if the delta has other dtypes or shapes than the traced checkpoint.
         """
@@ -183,7 +183,7 @@ class WeightMap(Layout):
         return writes
 
     def sample(self, checkpoint: Checkpoint) -> list[Elements]:
-        """Draw a new random sample of what the model must hold. Its size does not depend on the model's."""
+        """Return the expected values of a new random sample of elements. Its size does not depend on the model's."""
         table = self._current().table
         rows = self._sampler.choice(len(table.placements), min(SAMPLE_REGIONS, len(table.placements)), replace=False)
         sizes = np.array([table.placements[row].size for row in rows], np.int64).reshape(-1, 1, 1)
@@ -237,7 +237,7 @@ class WeightMap(Layout):
         return compiled
 
     def _groups(self, table: PlacementTable, rows: Indices) -> Iterator[_Group]:
-        """Look up where the rows' parameters are now, and group the rows by device and kind."""
+        """Look up the current addresses of the rows' parameters, and group the rows by device and kind."""
         numbers, owners = np.unique(table.parameter[rows], return_inverse=True)
         memory = Memory(self.parameters([table.parameters[number] for number in numbers.tolist()]))
         keys = memory.span_of[owners] * len(table.kinds) + table.kind[rows]
@@ -252,7 +252,7 @@ class WeightMap(Layout):
     def _expect(
         self, table: PlacementTable, checkpoint: Checkpoint, rows: Indices, ordinals: Indices
     ) -> list[Elements]:
-        """Return what the model must hold for one line of ordinals per row."""
+        """Return the expected values of some elements. `ordinals[i]` numbers them within the placement `rows[i]`."""
         from . import kernels  # brings numba
 
         addresses, _tensors = table.addresses(checkpoint, rows)
@@ -269,7 +269,7 @@ class WeightMap(Layout):
 
 
 def _with_old_values(delta: Delta, base: Checkpoint, names: set[str]) -> NDArray[np.uint8]:
-    """Return an array like the delta's body, which has the values of `base` in place of these tensors' new ones."""
+    """Return an array laid out like the delta's body, with the values from `base` for the tensors in `names`."""
     body = np.empty(delta.body.size, np.uint8)
     for name in names:
         changed = delta[name]

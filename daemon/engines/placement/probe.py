@@ -1,7 +1,7 @@
 """Learn where an engine's post-processing moves a module's elements, by sending position-coded data through it.
 
-A scratch copy of the module is filled with a constant. The elements on the lines through each parameter's first
-element then get the digits of their position, one digit per pass, and the changes in the result show where they went.
+A scratch copy of the module is filled with a constant. The elements along each axis from a parameter's first element
+then get the digits of their position, one digit per pass, and the changes in the result show where they went.
 Random values at random positions confirm the mapping: they must arrive as predicted, and nothing else may change.
 
 The values are powers of two, and FP8 blocks keep a large element, so that requantization leaves them as they are.
@@ -28,7 +28,7 @@ from .tracing import Axis, Field, Indices, Placement, as_integers, encode, exten
 
 _log = logging.getLogger(__name__)
 _BASE: Final = 14
-"""The number of digits. A nibble has two more values: the constant, and zero for padding."""
+"""The radix of position codes. Of a nibble's 16 values, one is the constant and zero is padding."""
 _HELPER_DEPTH: Final = 5
 _LIVE_DEPTH: Final = 3
 _NIBBLE: Final = 7
@@ -41,7 +41,7 @@ _EXPONENT: Final = Field(torch.float32, 23, 8)
 
 @dataclass(frozen=True)
 class Repacking:
-    """What the post-processing does with one kind of module."""
+    """The rearrangements that post-processing applies to one kind of module."""
 
     moves: dict[str, list[Rearrangement]] = dataclasses.field(default_factory=dict)
     """The parameters whose elements are only moved. The engine computes with the others."""
@@ -97,7 +97,7 @@ class _Probe:
         self._random = np.random.default_rng(0)
         self._ignored: set[Key] = set()
         self._targets: set[Key] = set()
-        """The results that the real module holds in the same format, so that they can be patched."""
+        """The output tensors that the live module holds in the same format, so that they can be patched."""
 
     def run(self) -> Repacking:
         constant = self._snapshot({})
@@ -121,7 +121,7 @@ class _Probe:
         return Repacking(moves, frozenset(rounded & moves.keys()))
 
     def _dependent(self, moves: dict[str, list[Rearrangement]], rounded: set[str], constant: _Snapshot) -> list[str]:
-        """Return parameters that are only moved while the others are constant, as scales that get multiplied are."""
+        """Return the parameters whose result depends on other parameters, such as scales that are multiplied."""
         others = {
             name: self._draw(name, rounded=False)
             for name, parameter in self._loaded.items()
@@ -192,7 +192,7 @@ class _Probe:
         return _Values(indices, torch.from_numpy(signs * 2 ** (exponents.round() if rounded else exponents)).to(dtype))
 
     def _snapshot(self, inputs: Mapping[str, _Values]) -> _Snapshot:
-        """Return a pass's results in host memory. A constant chunk takes one word."""
+        """Post-process these inputs, and copy the outputs to host memory. A constant chunk is stored as one word."""
         return {
             key: [(part[:1] if (part == part[0]).all() else part).to("cpu", copy=True) for part in _chunks(tensor)]
             for key, tensor in self._pass(inputs)
@@ -264,9 +264,9 @@ class _Probe:
 
 
 class _Markers:
-    """Numbers for each nibble of a parameter's first element, and for the other elements on the lines through it.
+    """Position codes for each nibble of a parameter's first element, and for the elements along each axis from it.
 
-    Floating-point elements count as one nibble. In integers, the lines use the lowest nibble.
+    A floating-point element carries one digit. Along the axes, an integer element carries it in its lowest nibble.
     """
 
     def __init__(self, parameter: torch.Tensor) -> None:
@@ -283,7 +283,7 @@ class _Markers:
             self._digits = torch.tensor([each for each in range(1, 16) if each != _NIBBLE], device="cpu").to(dtype)
 
     def values(self, place: int) -> _Values:
-        """Return one digit of each number."""
+        """Return the parameter's values for one pass: the digit at `place` of each position code."""
         digits = as_integers(self._digits)[np.arange(self._count) // _BASE**place % _BASE]
         if self._lanes > 1:
             first = sum(int(digit) << 4 * lane for lane, digit in enumerate(digits[: self._lanes]))
@@ -292,7 +292,7 @@ class _Markers:
         return _Values(self._indices, digits.view(self._dtype))
 
     def decode(self, attribute: str, dtype: torch.dtype, passes: list[_Change]) -> list[Rearrangement]:
-        """Read the numbers back from the changes of one tensor, which has this dtype."""
+        """Decode the position codes from the changes of one output tensor of this dtype. Raises IrregularError."""
         for field in self._fields(dtype):
             codes = _codes(self._digits, field)
             order = codes.argsort()
@@ -341,13 +341,16 @@ def _uniform(parameter: torch.Tensor, value: float) -> _Values:
 
 
 def _numbers(module: torch.nn.Module) -> list[float]:
-    """Return the Python numbers around a module. Engines keep some scales that way."""
+    """Return the int and float attributes of a module, its quantization method and its parameters.
+
+    Engines keep some scales in such attributes.
+    """
     owners = [module, getattr(module, "quant_method", module), *module.parameters(recurse=False)]
     return [value for owner in owners for value in vars(owner).values() if isinstance(value, int | float)]
 
 
 def _predict(placement: Placement, dtype: torch.dtype, indices: Indices, values: torch.Tensor) -> Indices:
-    """Return the nibbles that values change in a tensor of this dtype, with their new contents."""
+    """Predict which nibbles of a tensor of this dtype the values change. Return `position << 4 | nibble` for each."""
     field = placement.field or Field(dtype, 0, 8 * dtype.itemsize)
     chosen, targets = placement.locate(indices)
     new = _split(_codes(values, field)[chosen], field.bits, 4)

@@ -33,7 +33,7 @@ class IrregularError(Exception):
 
 @dataclass(frozen=True, eq=False)
 class Rearrangement:
-    """The move of one field of a contiguous parameter into one tensor of the same module."""
+    """How post-processing moves one bit field of a contiguous parameter into a tensor of the same module."""
 
     attribute: str
     """The tensor that receives the elements."""
@@ -41,7 +41,7 @@ class Rearrangement:
     first: Indices
     """The sorted targets of the first element. There are several if the kernel repeats values."""
     offsets: tuple[Indices, ...]
-    """For each dimension, what each coordinate adds to the target."""
+    """For each dimension, the target offset that each coordinate contributes."""
     counts: tuple[Indices, ...]
     """For each dimension, how many of the repeats each coordinate has: fewer in a short block, none in padding."""
     _known: dict[tuple[int, tuple[Axis, ...]], list[_Piece]] = dataclasses.field(default_factory=dict)
@@ -52,7 +52,7 @@ class Rearrangement:
         return parameter[: parameter.rfind(".") + 1] + self.attribute
 
     def after(self, placement: Placement) -> list[Placement]:
-        """Return the placements of a copy into the parameter, once it is rearranged. Raises IrregularError."""
+        """Compose a loader's placement with this rearrangement, and return the results. Raises IrregularError."""
         # Experts differ only in the first coordinate, so they share their pieces.
         block = prod(table.size for table in self.offsets[1:])
         index, start = divmod(placement.target_offset, block)
@@ -128,7 +128,7 @@ def _by_dimension(axes: tuple[Axis, ...], shape: list[int]) -> list[Axis]:
 
 
 def _strided(targets: Indices, source_stride: int, first: int) -> list[_Piece]:
-    """Write the targets of consecutive coordinates, from `first` on, as copies with positive strides."""
+    """Express the targets of consecutive coordinates, from `first` on, as copies with positive strides."""
     pieces: list[_Piece] = []
     while targets.size:
         axes, block = [], 1

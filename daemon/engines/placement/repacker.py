@@ -32,7 +32,7 @@ class Repacker(ABC):
 
     def __init__(self) -> None:
         self.learned: dict[Hashable, Any] = {}
-        """What probing found for each kind of module. It holds for every checkpoint."""
+        """The result of probing each kind of module. It is valid for every checkpoint."""
 
     @abstractmethod
     def as_loaded(self, module: torch.nn.Module) -> dict[str, torch.Tensor]:
@@ -43,7 +43,7 @@ class Repacker(ABC):
 
     @abstractmethod
     def process(self, module: torch.nn.Module) -> None:
-        """Turn a module's loaded parameters into what its kernels read."""
+        """Convert a module's loaded parameters, in place, to the layout that its kernels read."""
 
     def reloading(
         self,
@@ -81,7 +81,7 @@ def process_copy(
 
 @contextlib.contextmanager
 def _quiet() -> Iterator[None]:
-    """Drop the engine's warnings, which would be about the made-up values."""
+    """Suppress the engine's warnings, which would be about the probe's synthetic values."""
     level = logging.root.manager.disable
     logging.disable(max(level, logging.WARNING))
     try:
@@ -133,6 +133,8 @@ def _is_helper(value: object) -> bool:
 
 
 class _Guard(TorchDispatchMode):
+    """Raises RuntimeError for a collective operation, and for a write to one of the `live` storages."""
+
     def __init__(self, live: Collection[int]) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
         self._live = live

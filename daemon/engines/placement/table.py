@@ -14,11 +14,11 @@ from ..checkpoint import Format, MappedCheckpoint, formats_of
 from .tracing import Axis, Field, Indices, Placement
 
 _BATCH: Final = 1 << 22
-"""Changes per write. A write needs about 10 bytes of device memory for each."""
+"""The most changes in one write, which needs about 10 bytes of device memory for each."""
 
 
 class Kind(NamedTuple):
-    """How checkpoint values become the units that a parameter holds."""
+    """The conversion from checkpoint values to units. A unit is a parameter's element, or a bit field if one is set."""
 
     source: torch.dtype
     target: torch.dtype
@@ -26,12 +26,12 @@ class Kind(NamedTuple):
 
     @property
     def bits(self) -> int:
-        """The width of a unit."""
+        """The width of a unit in bits."""
         return self.field.bits if self.field else 8 * self.target.itemsize
 
 
 class Shape(NamedTuple):
-    """What placements have in common apart from their offsets. A model has few different ones."""
+    """A placement's axes and conversion, without its offsets. A model has few distinct shapes."""
 
     axes: tuple[Axis, ...]
     copies: tuple[Axis, ...]
@@ -39,18 +39,18 @@ class Shape(NamedTuple):
 
 
 class Located(NamedTuple):
-    """Some changes of a delta, and where they go."""
+    """A batch of a delta's changes, with their target offsets."""
 
     values: Indices
-    """Their places in the delta's body, seen as an array of their width."""
+    """The index of each new value in the delta's body, viewed as an array of the values' dtype."""
     targets: Indices
     rows: Indices
     ends: Indices
-    """For each of `rows`, the number of changes up to its last."""
+    """For each of `rows`, the end of its changes in `values` and `targets`."""
 
 
 class PlacementTable:
-    """One row for each placement of the direct tensors."""
+    """The placements of the direct tensors as arrays, with one row per placement."""
 
     def __init__(
         self,
@@ -82,7 +82,7 @@ class PlacementTable:
         self._places: tuple[object, Indices] = None, np.empty((0, 2), np.int64)
 
     def addresses(self, checkpoint: Mapping[str, torch.Tensor], rows: Indices) -> tuple[Indices, object]:
-        """Return the address of each row's checkpoint tensor, and what keeps these valid.
+        """Return the address of each row's checkpoint tensor, and an owner that must be kept while they are used.
 
         Raises ValueError if a tensor is missing or has another dtype or shape.
         """
@@ -106,7 +106,7 @@ class PlacementTable:
                 raise ValueError(f"the checkpoint has no tensor {name!r} of the dtype and shape that the model holds")
 
     def elements(self, rows: Indices, ordinals: Indices) -> tuple[Indices, Indices]:
-        """Do `Placement.elements` for many rows, with one line of ordinals each."""
+        """Return the source and target indices of elements. `ordinals[i]` numbers them within `rows[i]`."""
         sources, targets = np.empty_like(ordinals), np.empty_like(ordinals)
         for number in np.unique(self.shape[rows]).tolist():
             alike, shape = self.shape[rows] == number, self.shapes[number]
@@ -124,7 +124,7 @@ class PlacementTable:
         return rows, entries[self._tensor[rows]]
 
     def locate(self, delta: Delta, rows: Indices, entries: Indices, starts: Indices) -> Iterator[Located]:
-        """Map the changes of these rows, in batches. `starts` is the first unit of each row's parameter."""
+        """Map a delta's changes to targets, in batches. `starts` is the offset of each row's parameter, in units."""
         from . import kernels  # brings numba
 
         columns = delta.columns
@@ -153,7 +153,7 @@ class PlacementTable:
 
 
 def merged(axes: Sequence[Axis]) -> tuple[Axis, ...]:
-    """Join the neighbouring axes that are one run in both the source and the target."""
+    """Merge adjacent axes that are contiguous in both the source and the target."""
     result: list[Axis] = []
     for axis in axes:
         if result and (result[-1].source_stride, result[-1].target_stride) == _extents(axis):
@@ -177,7 +177,7 @@ def offsets(axes: Sequence[Axis]) -> tuple[Indices, Indices]:
 
 
 def _geometry(shapes: Sequence[Shape]) -> tuple[Indices, Indices, Indices]:
-    """Return each shape's range of axes, range of copies and source extent, and then the axes and copies."""
+    """Return the tables `shapes`, `axes` and `copies` that `kernels.locate` takes."""
     rows: list[tuple[int, ...]] = []
     axes: list[Axis] = []
     copies: list[int] = []

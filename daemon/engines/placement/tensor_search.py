@@ -31,23 +31,23 @@ from .tracing import storage_id
 
 _log = logging.getLogger(__name__)
 _MAX_ITEMS: Final = 1 << 18
-"""Of one container. A table of all tensors of the largest model fits."""
+"""The most items read from one container. A table of all tensors of the largest model fits."""
 _MAX_REFERENCES: Final = 1 << 22
-"""Of one search, beyond the modules' own attributes."""
+"""The most references that one search follows, beyond the modules' own attributes."""
 _MAX_OBJECTS: Final = 1 << 20
-"""That one search opens. Each takes about 200 bytes until the search ends."""
+"""The most objects that one search opens. Each takes about 200 bytes until the search ends."""
 _ATOMS: Final = frozenset({type(None), bool, int, float, str, bytes, torch.dtype, torch.device, torch.Size})
 _CONTAINERS: Final = (dict, list, tuple, deque, set, frozenset)
 _LRU_CACHE: Final = type(functools.cache(int))
 _REQUEST_STATE: Final = re.compile(r"kv_cache|(kv_pool|token_pool|forward_context)$")
-"""Names of what belongs to requests. It fills most of the device, and vLLM may unmap it during an update."""
+"""Attribute names of per-request state. It fills most of the device, and vLLM may unmap it during an update."""
 _ENGINE: Final = re.compile(
     r"(vllm\.(config|compilation|distributed|forward_context|v1\.(core|engine|executor|spec_decode|worker))"
     r"|sglang\.srt\.(compilation|distributed|managers|mem_cache|model_executor|server_args|speculative)"
     r"|torch\.(_dynamo|_functorch|_inductor|_library|_ops|_subclasses|distributed|fx)"
     r"|patchswarm|asyncio|logging|threading)\b"
 )
-"""Packages whose objects run a model and are no part of it."""
+"""Packages of the engine's runtime, whose objects are not part of the model and are not searched."""
 
 _Members = Iterable[tuple[str, Any]]
 
@@ -60,7 +60,7 @@ class Key(NamedTuple):
 
 
 def search(model: torch.nn.Module, depth: int, *, shared: bool = False) -> Iterator[tuple[Key, torch.Tensor]]:
-    """Yield the tensors within `depth` objects of a module. The members of a set all have the same key.
+    """Yield the tensors at most `depth` references away from a module. The members of a set all have the same key.
 
     With `shared`, class attributes and modules outside the model are searched too.
     """
@@ -128,7 +128,7 @@ def _is_engine(kind: type) -> bool:
 
 
 def _members(value: Any) -> _Members:
-    """Return what an object refers to. `isinstance` is avoided, because a proxy would answer for its target."""
+    """Return an object's named references. `isinstance` is avoided, because a proxy would answer for its target."""
     kind = type(value)
     if issubclass(kind, type):
         return _class_attributes(value)
@@ -188,7 +188,7 @@ def _descriptors(kind: type) -> list[MemberDescriptorType]:
 
 
 def _class_attributes(kind: type) -> Iterator[tuple[str, Any]]:
-    """Yield what the instances of a class share, such as the cache of a method."""
+    """Yield the class attributes that can hold tensors, such as a method's `lru_cache`."""
     for base in kind.__mro__:
         for name, value in list(vars(base).items()):
             inner = value.__func__ if type(value) in {staticmethod, classmethod} else value

@@ -56,7 +56,7 @@ class Placement:
     parameter: str
     source_offset: int
     target_offset: int
-    """Elements from the parameter's first element."""
+    """The offset from the parameter's first element."""
     axes: tuple[Axis, ...]
     """Sorted by descending source stride."""
     field: Field | None = None
@@ -121,7 +121,7 @@ def units(parameter: torch.Tensor, field: Field | None) -> torch.Tensor:
 
 
 def read_units(parameter: torch.Tensor, field: Field | None, targets: torch.Tensor) -> torch.Tensor:
-    """Return some units of a parameter, on its device."""
+    """Read the elements of a parameter at flat offsets, or with `field`, its bit fields. They stay on its device."""
     flat, targets = units(parameter, field), targets.to(parameter.device)
     if field is None or field.bits != 4:
         return flat.index_select(0, targets)
@@ -130,7 +130,7 @@ def read_units(parameter: torch.Tensor, field: Field | None, targets: torch.Tens
 
 @dataclass
 class Trace:
-    """What a model's loaders do with one checkpoint layout."""
+    """The copies and computations that a model's weight loaders perform for one checkpoint layout."""
 
     placements: list[Placement] = field(default_factory=list)
     opaque: set[str] = field(default_factory=set)
@@ -220,7 +220,7 @@ class _Recorder(TorchDispatchMode):
         self._computed: dict[int, tuple[torch.Tensor, list[str]]] = {}
         """Results computed from checkpoint tensors, with their names. Holding a result keeps its ID unique."""
         self._joined: dict[int, tuple[list[torch.Tensor], int]] = {}
-        """The parts and the dimension of those results that are concatenations."""
+        """For each computed tensor that is a concatenation, its parts and its dimension."""
         self._targets: dict[int, dict[str, torch.Tensor]] = {}
         for name, tensor in model_tensors(model).items():
             with contextlib.suppress(RuntimeError):  # quantized tensor subclasses may have no storage
@@ -337,12 +337,12 @@ def _on_meta(func: Any, args: Any, kwargs: dict[str, Any]) -> Any:
 
 
 def storage_id(tensor: torch.Tensor) -> int:
-    """Return a number that all views of one storage share."""
+    """Return an ID of a tensor's storage, which all of its views share."""
     return int(tensor.untyped_storage()._cdata)  # noqa: SLF001 -- meta tensors have no address to identify them
 
 
 class _State:
-    """What a loader can assign: module attributes, entries of their dictionaries, and `parameter.data`."""
+    """A snapshot of what a loader can assign: module attributes, entries of their dicts, and `parameter.data`."""
 
     def __init__(self, model: torch.nn.Module) -> None:
         tables = [vars(module) for module in model.modules()]
@@ -359,7 +359,7 @@ class _State:
 
 
 class _Sandbox:
-    """Lend a model to its loaders, with stand-in parameters, and undo what they assign."""
+    """Gives a model stand-in parameters while its loaders run, and undoes their assignments afterwards."""
 
     def __init__(self, model: torch.nn.Module, as_loaded: Parameters) -> None:
         self._model, self._as_loaded = model, as_loaded
@@ -374,7 +374,7 @@ class _Sandbox:
         self._serving.restore()
 
     def pause(self) -> None:
-        """Let the engine generate with its own state, and then continue with the loaders'."""
+        """Restore the model so that the engine can generate, then put the loaders' assignments back."""
         loading = _State(self._model)
         self._serving.restore()
         try:

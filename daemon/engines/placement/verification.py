@@ -42,15 +42,15 @@ class Verified:
 
 @dataclass(frozen=True, slots=True)
 class _Tiling:
-    """One shape's tiles. Each consists of runs that are contiguous on both sides."""
+    """The division of one shape into tiles. A tile consists of runs that are contiguous in source and target."""
 
     outer: list[Axis]
     sources: Indices
     targets: Indices
     run: int
-    """Elements of a run."""
+    """The number of elements in a run."""
     dtype: torch.dtype
-    """What the source is cast to before it is compared."""
+    """The dtype to which the source is cast before it is compared."""
     shift: int
     bits: int
 
@@ -87,7 +87,7 @@ class _Tiling:
 
 
 class Verifier:
-    """Compares the placements of one table. It goes through the parameters in order."""
+    """Compares the placements of one table with a checkpoint, in the order of the parameters."""
 
     def __init__(self, table: PlacementTable, parameters: Callable[[list[str]], list[torch.Tensor]]) -> None:
         self._table, self._parameters = table, parameters
@@ -126,7 +126,7 @@ class Verifier:
         return Verified(tuple(sorted(names)), after, int((end - first) @ self._tile_elements[places]), total)
 
     def _slice(self, cursor: int, max_elements: int) -> tuple[Indices, Indices, Indices]:
-        """Return the next places in `_rows`, and the range of tiles of each."""
+        """Return the slice's positions in `_rows`, and the first and the end tile of each."""
         place = int(self._first_tile.searchsorted(cursor, "right")) - 1
         tile = cursor - int(self._first_tile[place])
         size = int(self._tile_elements[place])
@@ -152,7 +152,7 @@ class Verifier:
         return differs
 
     def _download(self, rows: Indices, reach: Indices) -> tuple[Indices, object]:
-        """Return the host address, in nibbles, that each row's target offsets count from, and what keeps it valid."""
+        """Make the rows' targets readable by the CPU. Return their addresses in nibbles, and the memory's owner."""
         table, shapes = self._table, self._table.shape[rows]
         numbers, owners = np.unique(table.parameter[rows], return_inverse=True)
         memory = Memory(self._parameters([table.parameters[number] for number in numbers.tolist()]))
@@ -188,7 +188,7 @@ class Verifier:
         return reach
 
     def _run(self, work: Indices) -> NDArray[np.bool_]:
-        """Compare rows of source address, target address, shape, first tile and end tile."""
+        """Return which rows of `work` differ. `kernels.compare` describes the columns."""
         from . import kernels
 
         differs = np.zeros(len(work), bool)

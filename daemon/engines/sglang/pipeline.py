@@ -17,7 +17,7 @@ import msgspec
 from ..plugin_protocol import Reply
 
 PATIENCE_S: Final = 30.0
-"""How long the first stage may run on without a reply. It stands still while a later stage works on a command."""
+"""How long the first stage waits for a reply. Time in which a later stage blocks its loop does not count."""
 _ITERATION_S: Final = 0.1
 
 
@@ -31,7 +31,7 @@ class _Waiting:
 
 
 class StageReplies:
-    """One stage's end of the exchange. `lane` tells apart the pipelines that share a `store`."""
+    """Sends or collects one pipeline stage's replies. `lane` identifies the pipeline among those that share `store`."""
 
     def __init__(self, store: Any, lane: int, stage: int, stages: int) -> None:
         self._store = store
@@ -45,7 +45,7 @@ class StageReplies:
         return bool(self._waiting)
 
     def submit(self, replies: list[Reply], answer: Callable[[list[Reply]], None]) -> None:
-        """Hand in this stage's replies. On the first stage, `poll` later calls `answer` with those of all stages."""
+        """Submit this stage's replies. On the first stage, `poll` later calls `answer` with those of all stages."""
         self._requests += 1  # every stage gets the same requests in the same order
         keys = [f"patchswarm/{self._lane}/{self._requests}/{stage}" for stage in range(self._stages)]
         if self._stage:

@@ -35,11 +35,11 @@ class SglangRepacker(Repacker):
         self._dtype = dtype
 
     def as_loaded(self, module: torch.nn.Module) -> dict[str, torch.Tensor]:
-        """Return what `record_parameters` saw."""
+        """Return the meta parameters that `record_parameters` saved when the model was built."""
         return {name: like(each, each.data) for name, each in vars(module).get(_RECORD, {}).items()}
 
     def process(self, module: torch.nn.Module) -> None:
-        """Call the quantization method."""
+        """Run the post-processing of the module's quantization method."""
         from sglang.srt.model_loader.utils import set_default_torch_dtype
 
         method: Any = module.quant_method
@@ -92,7 +92,7 @@ def _corrected_reload(idle: Collection[torch.nn.Module], known: Collection[torch
 
 
 def _unpack(module: torch.nn.Module) -> dict[str, torch.Tensor]:
-    """Give parameters their first format and attributes, in their own memory if it fits. Return their old data."""
+    """Restore the parameters' formats from before post-processing, in place if possible. Return their old data."""
     old = {}
     for name, first in vars(module)[_RECORD].items():
         parameter = getattr(module, name)

@@ -30,7 +30,7 @@ class SglangWorker(Worker):
     """Updates the model of one SGLang rank, and its draft models."""
 
     def __init__(self, manager: Any, draft: Any = None) -> None:
-        """`draft` is a draft's model runner. By default, this is the worker of the target."""
+        """Connect to the target model, or to a draft model if `draft` is its model runner."""
         runner = draft or manager.tp_worker.model_runner
         arguments = runner.server_args
         super().__init__(runner.model, "" if draft or arguments.load_format == "dummy" else arguments.model_path)
@@ -58,7 +58,7 @@ class SglangWorker(Worker):
             return self._drafts.handle(message, partial(super().handle, message))
 
     def forget(self, *, discarded: bool = False) -> None:
-        """The drafts' memory is released with the target's."""
+        """Forget the version. If the weights were discarded, forget the drafts' too, whose memory goes with them."""
         super().forget(discarded=discarded)
         if discarded:
             self._drafts.discard()
@@ -123,7 +123,7 @@ class SglangWorker(Worker):
         """Do nothing: SGLang derives tensors inside `load_weights`, where the trace sees it."""
 
     def plan_refresh(self) -> Callable[[], None]:
-        """Skip the address check too, because nothing runs that could move a tensor."""
+        """Return `refresh` without the address check of `changing`, because nothing runs that could move a tensor."""
         return self.refresh
 
 

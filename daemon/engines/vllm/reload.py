@@ -22,7 +22,7 @@ from ..placement.tracing import extent, storage_id, tensor_format
 
 _KERNEL_DEPTH: Final = 6
 _COMMUNICATING: Final = ("FlashInferMoeEpExperts", "MoonEPExperts")
-"""Kernels whose set-up talks to the other ranks, possibly outside torch. One rank alone must not probe them."""
+"""MoE kernels whose set-up communicates with other ranks, possibly outside torch. They must not be probed."""
 
 
 class VllmRepacker(Repacker):
@@ -47,7 +47,7 @@ class VllmRepacker(Repacker):
         }
 
     def process(self, module: torch.nn.Module) -> None:
-        """Call the quantization method."""
+        """Run the post-processing of the module's quantization method, as on the first load."""
         method: Any = module.quant_method
         vars(module).pop("_already_called_process_weights_after_loading", None)
         if _packs_once(method):
@@ -90,7 +90,7 @@ def _wrapped(owner: Any, name: str, wrapper: Callable[..., Any]) -> Iterator[Non
 
 
 def _restore_for_kernels(_: Any, restore: Callable[..., None], layer: torch.nn.Module, info: Any) -> None:
-    """Point a rebuilt kernel at the layer's lasting tensors.
+    """Point a rebuilt kernel at the layer's permanent parameters.
 
     A layerwise reload builds the kernel around temporary parameters, and copies these into the old ones. The kernel
     would keep its own scales and biases, which no delta reaches.
@@ -112,7 +112,7 @@ def _restore_for_kernels(_: Any, restore: Callable[..., None], layer: torch.nn.M
 
 
 def _process_as_first_load(method: Any, process: Callable[[torch.nn.Module], None], layer: torch.nn.Module) -> None:
-    """Unquantized CPU experts are packed only while they have no kernel, which corrupts every reload."""
+    """Drop the MoE kernel before post-processing, because vLLM packs unquantized CPU experts only without one."""
     method.moe_kernel = None
     process(layer)
 
@@ -126,7 +126,7 @@ def _load_with_plain_copies(model: torch.nn.Module, load: Callable[..., Any], we
 
 
 class _PlainCopies(TorchDispatchMode):
-    """Keep what a model copies into a parameter itself, as gpt-oss does with its experts.
+    """Preserves copies into a parameter that bypass its `weight_loader`, as those of gpt-oss's experts do.
 
     A layerwise reload puts the parameters on the meta device and replays the calls of their `weight_loader`. Any other
     copy is lost. This mode allocates the layer at its first such copy and redirects the copy there.

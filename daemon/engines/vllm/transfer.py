@@ -32,7 +32,7 @@ _NOT_INITIALISED: Final = 'POST /init_weight_transfer_engine with {"init_info": 
 
 @dataclass
 class InitInfo(WeightTransferInitInfo):
-    """Which stream the engine follows, and where its host's daemon answers (None: in its usual place)."""
+    """The stream that the engine follows, and the local daemon's address (None for the default)."""
 
     stream: str
     socket: str | None = None
@@ -41,7 +41,7 @@ class InitInfo(WeightTransferInitInfo):
 
 @dataclass
 class UpdateInfo(WeightTransferUpdateInfo):
-    """The version that the workers hold, and the one that they are to hold."""
+    """The version that the workers hold now, and the version to update them to."""
 
     start: int
     end: int
@@ -61,14 +61,14 @@ class DeltaTransferEngine(WeightTransferEngine[InitInfo, UpdateInfo]):
             raise BadInputError(problem, remedy="start it without that option")
 
     def init_transfer_engine(self, init_info: InitInfo) -> None:
-        """Remember what to follow: there is no rendezvous."""
+        """Store the stream and the daemon's address. This backend needs no rendezvous."""
         self._init = init_info
 
     def start_weight_update(self) -> None:
-        """Nothing to prepare: parameters are written where they are."""
+        """Do nothing, because parameters are patched in place."""
 
     def receive_weights(self, update_info: UpdateInfo) -> None:
-        """Take the delta and write it over the model. Raises BadInputError or LocalError, the model untouched."""
+        """Fetch the delta and apply it to the model. Raises BadInputError or LocalError before any change."""
         if self._init is None:
             raise BadInputError(_NOT_INITIALISED)
         move = Move(
@@ -92,9 +92,9 @@ class DeltaTransferEngine(WeightTransferEngine[InitInfo, UpdateInfo]):
             finalize_model_weights(self.model)
 
     def shutdown(self) -> None:
-        """Nothing is kept."""
+        """Do nothing, because this backend holds no resources."""
 
     @staticmethod
     def trainer_send_weights(iterator: Iterator[Any], trainer_args: dict[str, Any] | Any) -> None:
-        """The trainer publishes instead: `patchswarm publish`, or `Publisher` from Python."""
+        """Raise NotImplementedError. A trainer uses `patchswarm publish` or `Publisher` instead."""
         raise NotImplementedError("trainers publish to their daemon; workers take the weights from theirs")

@@ -29,7 +29,7 @@ class VllmWorker(Worker):
     """Updates the model of one vLLM rank, and its draft model."""
 
     def __init__(self, worker: Any, model: torch.nn.Module | None = None, origin: str = "") -> None:
-        """`model` and `origin` are those of a draft. By default, this is the worker of the target."""
+        """Connect to the target model, or to the draft `model`, which was loaded from the checkpoint `origin`."""
         config = worker.vllm_config
         origin = "" if config.load_config.load_format == "dummy" else origin or config.model_config.model
         super().__init__(worker.get_model() if model is None else model, origin)
@@ -49,7 +49,7 @@ class VllmWorker(Worker):
             return self._drafts.handle(message, partial(super().handle, message))
 
     def forget(self, *, discarded: bool = False) -> None:
-        """The draft's memory is released with the target's."""
+        """Forget the version. If the weights were discarded, forget the draft's too, whose memory goes with them."""
         super().forget(discarded=discarded)
         if discarded:
             self._drafts.discard()
@@ -95,7 +95,7 @@ class _DraftWorker(VllmWorker):
     """Updates a draft model, which vLLM's `reload_weights` leaves out."""
 
     def reload(self, path: str, names: set[str] | None) -> None:
-        """Do what vLLM does for a draft in a weight transfer."""
+        """Reload the draft with the calls that vLLM's own weight transfer makes."""
         checkpoint = self.open(path)
         wanted = sorted(checkpoint if names is None or reloads_directly(self.model) else names)
         model: Any = self.model
