@@ -13,7 +13,8 @@ from ..client.client import Client
 from ..client.delta import Delta
 from ..errors import BadInputError
 from .checkpoint_views import checkpoint_views
-from .placement.parameter_patcher import Checkpoint, WeightMap
+from .placement.layout import Checkpoint
+from .placement.parameter_patcher import WeightMap
 
 
 class Move(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

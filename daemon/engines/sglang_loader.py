@@ -32,7 +32,7 @@ def request(
 ) -> dict[str, Any]:
     """Return the body of POST /update_weights_from_tensor that updates a server from version `start` to `end`.
 
-    `ranks` is the server's tensor parallel size. The request does not flush the cache; do that while the server is idle.
+    `ranks` is the server's tensor parallel size. The request does not flush the cache; do so when nothing runs.
     """
     text = msgspec.json.encode(Move(stream=stream, start=start, end=end, socket=socket, token=token))
     tensor = torch.frombuffer(bytearray(text), dtype=torch.uint8)

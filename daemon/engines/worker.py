@@ -22,8 +22,9 @@ from .checkpoint import MappedCheckpoint
 from .checks.comparison import Comparison
 from .checks.delta_check import DeltaCheck, derived_tensors
 from .checks.reload_check import Destination, Marks, Origin, destinations
+from .placement.layout import Checkpoint
 from .placement.module_state import fingerprints
-from .placement.parameter_patcher import Checkpoint, Elements, WeightMap
+from .placement.parameter_patcher import Elements, WeightMap
 from .placement.repacker import Repacker
 from .plugin_protocol import (
     DIFFERS,

@@ -29,7 +29,7 @@ class AppliedInfo(msgspec.Struct, frozen=True):
 
     @classmethod
     def of(cls, applied: Applied | None) -> Self | None:
-        """As the mover keeps it."""
+        """Convert the gate's record of a version."""
         return None if applied is None else cls(applied.epoch, applied.version, applied.label, applied.manifest)
 
 

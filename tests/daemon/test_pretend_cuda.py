@@ -19,6 +19,7 @@ from support.pretend_cuda import pretend_cuda
 
 from daemon.engines import test_repacking as repacking
 from patchswarm import Client, Publisher, apply_delta
+from patchswarm.daemon.compat.weight_map import WeightMapMembers
 from patchswarm.daemon.engines.placement import device_memory
 from patchswarm.daemon.engines.placement.parameter_patcher import WeightMap
 from patchswarm.daemon.engines.plugin_protocol import Commit, Inspect, Loaded, Reload, Stage, Verify
@@ -229,7 +230,7 @@ def test_a_repacked_layout_is_learned_written_and_verified_on_the_device(cuda, l
     weights = WeightMap(engine, old, engine)
     assert (weights.calibrate(old), weights.repacked) == ([], set())
     assert weights.verify(new).mismatched
-    for elements in weights.everything(new):
+    for elements in WeightMapMembers.everything(weights, new):
         elements.write()
     assert engine.bits() == repacking.Engine(convert, new).bits()
     assert weights.verify(new).mismatched == ()

@@ -6,7 +6,8 @@ import math
 import time
 from typing import Final
 
-from ..placement.parameter_patcher import Checkpoint, WeightMap
+from ..placement.layout import Checkpoint
+from ..placement.parameter_patcher import WeightMap
 from ..plugin_protocol import Reply
 
 SLICE_S: Final = 0.05

@@ -211,7 +211,7 @@ class Layout:
         return any(each.element_size() == 1 or not each.is_floating_point() for each in loaded.values())
 
     def _learn(self, modules: Iterable[str]) -> bool:
-        """Probe each kind of module among these, and rearrange their placements. Return whether any was probed."""
+        """Probe each kind of module among these, and rearrange their placements. Return whether any probe worked."""
         wanted = (set(modules) & self._as_loaded.keys() & self._parameters.keys()) - self._repackings.keys()
         if self._repacker is None or not wanted:
             return False

@@ -19,8 +19,7 @@ from numpy.typing import NDArray
 from ...client.delta import Delta
 from ..checkpoint import describe, formats_of
 from .device_memory import Memory
-from .layout import Checkpoint as Checkpoint  # noqa: PLC0414 -- part of this module's interface
-from .layout import Layout
+from .layout import Checkpoint, Layout
 from .repacker import Repacker
 from .table import Kind, PlacementTable
 from .tracing import Indices, Placement, as_integers, encode, model_tensors, tensor_format
@@ -30,7 +29,6 @@ SAMPLE_REGIONS: Final = 128
 SAMPLE_ELEMENTS: Final = 256
 _SAMPLE_RUN: Final = 64
 SLICE_ELEMENTS: Final = 1 << 27
-_BATCH: Final = 1 << 20
 _INTEGERS: Final = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 
@@ -199,14 +197,6 @@ class WeightMap(Layout):
         A cursor stays valid as long as the same tensors are direct.
         """
         return self._current().verifier.verify(checkpoint, cursor, max_elements)
-
-    def everything(self, checkpoint: Checkpoint) -> Iterator[Elements]:
-        """Yield all that the model must hold of the direct tensors, in batches. `verify` compares much faster."""
-        table = self._current().table
-        for row, each in enumerate(table.placements):
-            for first in range(0, each.size, _BATCH):
-                ordinals = np.arange(first, min(first + _BATCH, each.size))
-                yield from self._expect(table, checkpoint, np.array([row]), ordinals[None])
 
     def parameters(self, names: list[str]) -> list[torch.Tensor]:
         """Return many parameters as `parameter` does, with one look-up for each module."""

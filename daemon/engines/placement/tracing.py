@@ -96,10 +96,6 @@ class Placement:
             targets += coordinate * axis.target_stride
         return sources, targets
 
-    def encode(self, values: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
-        """Return the units that a parameter of this dtype holds for checkpoint values."""
-        return encode(values, dtype, self.field)
-
 
 def as_integers(tensor: torch.Tensor) -> torch.Tensor:
     """View a tensor's elements as integers, so that NaN payloads and -0.0 survive copies and comparisons."""

@@ -23,9 +23,6 @@ from ...errors import BadInputError
 from ..in_place import Move, move_in_place
 from ..placement.module_state import fixed_addresses
 from ..refused_options import refusal
-from . import BACKEND
-
-__all__ = ["BACKEND", "DeltaTransferEngine", "InitInfo", "UpdateInfo"]
 
 _NOT_INITIALISED: Final = 'POST /init_weight_transfer_engine with {"init_info": {"stream": NAME}} first'
 

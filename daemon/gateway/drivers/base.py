@@ -119,8 +119,6 @@ class Engine(Protocol):
 
     name: str
     routes: Routes
-    blocked_routes: frozenset[str]
-    """Paths that change weights or stop generation. Only the gateway may call them."""
     loads: bool
     """Whether the engine can load new weights."""
     pauses: bool

@@ -27,7 +27,6 @@ class OpenAiEngine(HttpEngine):
         self._label: str | None = None
         self.loads = bool(reload_path)
         self.routes = Routes(blocked=reload_path, salted=GENERATION)
-        self.blocked_routes = self.routes.blocked
 
     async def pause(self, *, idle: bool, keep_cache: bool = False) -> None:
         """It cannot be paused: the gateway lets requests end first."""

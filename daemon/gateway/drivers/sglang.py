@@ -47,7 +47,6 @@ class SglangEngine(PluginEngine):
     loads = True
     pauses = True
     routes = SGLANG
-    blocked_routes = SGLANG.blocked
     key_hint = f"start SGLang with --admin-api-key, and {HttpEngine.key_hint} (both keys if it also has --api-key)"
     _served_name = ""
 

@@ -43,7 +43,6 @@ class VllmEngine(PluginEngine):
     loads = True
     pauses = True
     routes = VLLM
-    blocked_routes = VLLM.blocked
 
     async def pause(self, *, idle: bool, keep_cache: bool = False) -> None:
         """Pause. By default vLLM clears its caches, so running requests are prefilled again afterwards."""

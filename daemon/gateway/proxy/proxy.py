@@ -23,7 +23,7 @@ from ..access import CREDENTIALS, attempts, is_preflight
 from ..admission import Admission, AdmissionGate
 from ..constraint import Constraint
 from ..drivers.base import Engine, EngineError, member
-from ..drivers.routes import GENERATION, PAUSES, RESUMES, UPDATES, Kind
+from ..drivers.routes import PAUSES, RESUMES, UPDATES, Kind
 from ..errors import (
     EngineTimeoutError,
     EngineUnavailableError,
@@ -43,9 +43,6 @@ from .request_body import find_constraint, form_model, is_upload, parse_body
 from .trainer_numbers import REPORTING_ROUTES, TrainerNumbers
 
 _log: Final = structlog.get_logger(__name__)
-
-VERSIONED_ROUTES: Final = frozenset(GENERATION.split())
-"""The generation routes that all engines share. `engines.routes` has each engine's full table."""
 
 _INFO_S: Final = 30.0
 _NAMING_ROUTES: Final = ("/v1/models", "/v1/responses", "/model_info", "/get_model_info")

@@ -151,10 +151,6 @@ class Follower:
         progress = None if status.progress is None else msgspec.to_builtins(status.progress)
         return {"version": status.head.version, "state": str(status.state), "progress": progress}
 
-    def withdrew(self, applied: Applied) -> bool:
-        """Whether the daemon's version is older than the engine's. Unused; kept for programs that call it."""
-        return not self.failure and self.status is not None and (self.current is None or self.current < applied.order)
-
 
 def _seen(status: StreamStatus) -> tuple[object, ...]:
     current, head = status.current, status.head

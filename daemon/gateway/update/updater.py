@@ -8,7 +8,8 @@ engine and await the next delta. All share one event loop with the request handl
 
 Locking: whoever changes, polls or verifies the engine holds the engine lock, `UpdateContext.lock`. The order is leases,
 engine lock, closed gate. Where a lease is taken under the lock instead, the wait for it has a time limit. So has the
-verifier's wait for the lock, because its lease may keep the next version out of the slot. Requests never take the lock.
+verifier's wait for the lock, because its lease may keep the next version out of the slot.
+Proxied requests never take the lock.
 
 A delta that needs no files takes no lease, so it does not wait until the daemon has written and hashed the version.
 If a daemon later finds wrong bytes that the weights may descend from, they are reloaded (see `doubt_tracker`).

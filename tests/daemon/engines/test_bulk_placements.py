@@ -9,9 +9,10 @@ torch = pytest.importorskip("torch")
 
 from support.deltas import delta_between  # noqa: E402
 
+from patchswarm.daemon.compat.weight_map import WeightMapMembers  # noqa: E402
 from patchswarm.daemon.engines.placement import table, verification  # noqa: E402
 from patchswarm.daemon.engines.placement.parameter_patcher import WeightMap  # noqa: E402
-from patchswarm.daemon.engines.placement.tracing import Axis, Field, Placement, as_integers, read_units  # noqa: E402
+from patchswarm.daemon.engines.placement.tracing import Axis, Field, Placement, as_integers, encode, read_units  # noqa: E402
 
 NAMES = {torch.bfloat16: "BF16", torch.float32: "F32", torch.uint8: "U8"}
 KINDS = {
@@ -70,7 +71,7 @@ def differing(weights, tensors):
     for each in (each for group in weights.direct.values() for each in group):
         sources, targets = map(torch.from_numpy, each.elements(np.arange(each.size)))
         parameter = weights.parameter(each.parameter)
-        expected = each.encode(tensors[each.tensor].reshape(-1)[sources], parameter.dtype)
+        expected = encode(tensors[each.tensor].reshape(-1)[sources], parameter.dtype, each.field)
         if not torch.equal(read_units(parameter, each.field, targets), expected):
             names.add(each.tensor)
     return names
@@ -97,7 +98,7 @@ def small_batches(monkeypatch):
 @pytest.mark.parametrize("seed", range(3))
 def test_a_delta_and_a_verification_reach_every_element(seed, kind):
     weights, old, new = rank(seed, kind)
-    for elements in weights.everything(old):
+    for elements in WeightMapMembers.everything(weights, old):
         elements.write()
     assert differing(weights, old) == verified(weights, old, 1 << 30) == set()
     assert verified(weights, new, 1000) == differing(weights, new) != set()
@@ -114,7 +115,7 @@ def test_a_delta_and_a_verification_reach_every_element(seed, kind):
 @pytest.mark.parametrize("kind", KINDS)
 def test_one_wrong_bit_is_found_and_named(kind):
     weights, old, _ = rank(7, kind)
-    units = list(weights.everything(old))
+    units = list(WeightMapMembers.everything(weights, old))
     for elements in units:
         elements.write()
     for elements in units:

@@ -7,6 +7,7 @@ torch = pytest.importorskip("torch")
 
 from daemon.engines.sharded_model import Model, checkpoint  # noqa: E402
 
+from patchswarm.daemon.compat.weight_map import WeightMapMembers  # noqa: E402
 from patchswarm.daemon.engines.placement.parameter_patcher import WeightMap  # noqa: E402
 
 
@@ -23,7 +24,7 @@ def test_placements_reproduce_the_loader(rank):
     weights = calibrated(model, old)
     assert model.bits() == Model(rank, old).bits()
     assert weights.repacked == {"packed", "decay"}
-    for elements in weights.everything(new):
+    for elements in WeightMapMembers.everything(weights, new):
         elements.write()
     model.reload({name: new[name] for name in weights.repacked})
     assert model.bits() == Model(rank, new).bits()
@@ -62,7 +63,7 @@ def test_tensors_that_the_loader_concatenates_are_patched_unless_it_changes_them
     model = Concatenating(0, old)
     weights = calibrated(model, old)
     assert weights.repacked == (set() if scale is None else old.keys())
-    for elements in weights.everything(new):
+    for elements in WeightMapMembers.everything(weights, new):
         elements.write()
     assert model.bits() == Concatenating(0, new if scale is None else old).bits()
 

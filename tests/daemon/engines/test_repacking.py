@@ -11,6 +11,7 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
+from patchswarm.daemon.compat.weight_map import WeightMapMembers  # noqa: E402
 from patchswarm.daemon.engines import slices as _slices  # noqa: E402
 from patchswarm.daemon.engines.placement.parameter_patcher import WeightMap  # noqa: E402
 from patchswarm.daemon.engines.placement.repacker import Repacker  # noqa: E402
@@ -129,7 +130,7 @@ def test_patched_elements_are_where_a_fresh_load_puts_them(name):
     dtype, convert = MOVES[name]
     engine, weights = calibrated(convert, checkpoint(0, dtype))
     assert weights.repacked == set()
-    for elements in weights.everything(checkpoint(1, dtype)):
+    for elements in WeightMapMembers.everything(weights, checkpoint(1, dtype)):
         elements.write()
     assert engine.bits() == Engine(convert, checkpoint(1, dtype)).bits()
     assert len(engine.learned) == 1

@@ -1,0 +1,53 @@
+"""The gateway's released members still work, although they moved into its parts or into the compat package."""
+
+import importlib
+from types import SimpleNamespace
+
+import pytest
+
+from patchswarm.daemon.gateway.admission import AdmissionGate
+from patchswarm.daemon.gateway.drivers.openai import OpenAiEngine
+from patchswarm.daemon.gateway.drivers.sglang import SglangEngine
+from patchswarm.daemon.gateway.drivers.vllm import VllmEngine
+from patchswarm.daemon.gateway.errors import EngineUnavailableError
+from patchswarm.daemon.gateway.update.follower import Follower, Target
+from patchswarm.daemon.gateway.update.updater import Updater
+from patchswarm.daemon.gateway.version_policy import Applied
+
+pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
+
+
+async def test_an_updater_is_wired_and_read_through_its_released_members():
+    async def running():
+        return SimpleNamespace(label=None, path=None)
+
+    gate, engine = AdmissionGate(), SimpleNamespace(name="openai", loads=False, running=running)
+    updater = Updater(engine, gate, SimpleNamespace(), quiesce=False, drain_s=1, loader=SimpleNamespace())
+    follower = Follower(None, Target("s"), updater.wake)
+    updater.followers = (follower,)
+    assert updater.serving.model is follower
+    await updater.look()
+    assert (gate.blocked, updater.engine_failure) == ("", "")
+    updater.mistrust("a wrong label")
+    assert gate.blocked == "the engine is not available: a wrong label"
+    assert (updater.machine.state, updater.target, updater.moves) == ("idle", None, [])
+    assert (updater.failure, updater.refusal(follower)) == ("", "")
+    with pytest.raises(EngineUnavailableError, match="follows no stream"):
+        await updater.verify("other")
+
+
+@pytest.mark.parametrize(("version", "withdrew"), [(1, False), (2, False), (3, True)])
+def test_a_follower_tells_whether_the_daemon_is_behind_the_engine(version, withdrew):
+    follower = Follower(None, Target("s"), lambda: None)
+    assert not follower.withdrew(Applied(0, version, "m")), "the daemon has not answered yet"
+    follower.failure, follower.status = "", SimpleNamespace(current=SimpleNamespace(epoch=0, version=2))
+    assert follower.withdrew(Applied(0, version, "m")) is withdrew
+
+
+async def test_the_route_sets_are_those_of_the_route_tables():
+    assert "/update_weights_from_disk" in SglangEngine.blocked_routes
+    assert "/collective_rpc" in VllmEngine.blocked_routes
+    async with OpenAiEngine("http://127.0.0.1:1", load_timeout_s=1, reload_path="/reload") as engine:
+        assert engine.blocked_routes == {"/reload"}
+    for path in ("patchswarm.daemon.gateway.proxy", "patchswarm.daemon.local.gateway.proxy"):
+        assert "/v1/completions" in importlib.import_module(path).VERSIONED_ROUTES
