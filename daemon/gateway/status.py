@@ -9,9 +9,9 @@ from typing import Any, Final, Self
 import msgspec
 
 from .admission import AdmissionGate, Drain
+from .update.checks.verification import VerificationInfo
 from .update.follower import Follower
 from .update.updater import Updater
-from .update.verification import VerificationInfo
 from .version_policy import Applied, Staleness
 
 _STOPPING: Final = "the gateway is stopping"

@@ -28,14 +28,14 @@ from ...errors import DaemonError
 from ..admission import Drain
 from ..drivers.base import EngineAnswerError, EngineError, EngineGoneError, Load
 from ..errors import GroupNotReadyError, WeightVersionMovedError
+from .checks.monitor import EngineMonitor
+from .checks.slot_health import SlotHealth
 from .context import UpdateContext
 from .follower import Follower, Target
 from .group_lease import DAEMON_DOWN
 from .loader import Plan, VersionRefusedError
-from .monitor import EngineMonitor
 from .pause import PauseControl
 from .serving import ServingState, identity
-from .slot_health import SlotHealth
 from .state_machine import Event
 
 _log: Final = structlog.get_logger(__name__)

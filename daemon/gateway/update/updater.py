@@ -28,17 +28,17 @@ from ..drivers.base import Engine, EngineAsleepError, EngineError
 from ..errors import GatewayStoppingError, GroupNotReadyError
 from ..version_policy import Order, next_version
 from .attempts import Attempts
+from .checks.monitor import EngineMonitor
+from .checks.slot_health import SlotHealth
+from .checks.verifier import Verifier
 from .context import UpdateContext
 from .follower import Follower
 from .group_lease import Group
 from .loader import Loader, VersionRefusedError
-from .monitor import EngineMonitor
 from .pause import PauseControl
 from .serving import ServingState
-from .slot_health import SlotHealth
 from .state_machine import Event, State
 from .switch import VersionSwitch
-from .verifier import Verifier
 
 WATCH_S: Final = 1.0
 """How often an engine is asked what it holds. A restart takes longer, so none goes unnoticed."""

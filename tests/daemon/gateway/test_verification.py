@@ -14,8 +14,8 @@ from prometheus_client.parser import text_string_to_metric_families
 from daemon.gateway import host
 from patchswarm.daemon.engines.checks import comparison
 from patchswarm.daemon.engines.plugin_protocol import Reply
-from patchswarm.daemon.gateway.update import verifier as _verifier
-from patchswarm.daemon.gateway.update.verification import Verification
+from patchswarm.daemon.gateway.update.checks import verifier as _verifier
+from patchswarm.daemon.gateway.update.checks.verification import Verification
 
 
 @pytest.fixture

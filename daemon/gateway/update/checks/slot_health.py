@@ -15,12 +15,12 @@ from typing import Final
 
 import structlog
 
-from ...client.errors import ForbiddenError, LocalError
-from ...client.schemas import VersionInfo
-from ..errors import GroupNotReadyError
-from .context import UpdateContext
-from .follower import Follower
-from .serving import ServingState
+from ....client.errors import ForbiddenError, LocalError
+from ....client.schemas import VersionInfo
+from ...errors import GroupNotReadyError
+from ..context import UpdateContext
+from ..follower import Follower
+from ..serving import ServingState
 
 _log: Final = structlog.get_logger(__name__)
 

@@ -13,15 +13,15 @@ from __future__ import annotations
 import asyncio
 import contextlib
 
-from ...engines.plugin_protocol import Reply
-from ..drivers.base import Condition, EngineAsleepError, EngineError, EngineRefusedError, Running
-from .attempts import Attempts
-from .context import UpdateContext
-from .follower import Follower
-from .pause import PauseControl
-from .serving import ServingState
+from ....engines.plugin_protocol import Reply
+from ...drivers.base import Condition, EngineAsleepError, EngineError, EngineRefusedError, Running
+from ..attempts import Attempts
+from ..context import UpdateContext
+from ..follower import Follower
+from ..pause import PauseControl
+from ..serving import ServingState
+from ..state_machine import MOVING, State
 from .slot_health import SlotHealth
-from .state_machine import MOVING, State
 
 
 class EngineMonitor:

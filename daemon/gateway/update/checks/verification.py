@@ -13,7 +13,7 @@ from typing import Final
 
 import msgspec
 
-from ...engines.plugin_protocol import Reply
+from ....engines.plugin_protocol import Reply
 
 _REST: Final = 3.0
 """The engine generates for this many times a slice's duration before the next slice."""

@@ -17,17 +17,17 @@ from typing import Final
 
 import msgspec
 
-from ...client.aio_client import AsyncLease
-from ...client.errors import LocalError
-from ...client.schemas import VersionInfo
-from ...engines.plugin_protocol import Reply
-from ..drivers.base import NO_PLUGIN, EngineError
-from ..errors import EngineUnavailableError, GroupNotReadyError
-from .context import UpdateContext
-from .follower import Follower
-from .group_lease import HOLD_WAIT_S
+from ....client.aio_client import AsyncLease
+from ....client.errors import LocalError
+from ....client.schemas import VersionInfo
+from ....engines.plugin_protocol import Reply
+from ...drivers.base import NO_PLUGIN, EngineError
+from ...errors import EngineUnavailableError, GroupNotReadyError
+from ..context import UpdateContext
+from ..follower import Follower
+from ..group_lease import HOLD_WAIT_S
+from ..serving import ServingState
 from .monitor import EngineMonitor
-from .serving import ServingState
 from .slot_health import SlotHealth
 from .verification import Verification
 
