@@ -28,7 +28,7 @@ _CORE: Final = """
 bitmap chain/planner gossip/anti_entropy gossip/state gossip/topology scheduler/relay_assignment scheduler/downloader
 scheduler/endgame scheduler/failover scheduler/plans scheduler/prefetch scheduler/chunk_picker scheduler/timeouts
 swarm/availability swarm/core swarm/egress_dedup swarm/have_fanout swarm/inventory swarm/patch_state swarm/peer
-swarm/peer_score swarm/uploader scheduler/_plan_parts
+swarm/peer_score swarm/uploader scheduler/plan_parts
 """
 # What decides while chunks come. Not what `trust` takes the place of: compiled modules call each other directly.
 
