@@ -249,20 +249,19 @@ def words(tensor: Tensor) -> np.ndarray[Any, Any]:
 
 def inside(options: argparse.Namespace) -> int:
     """Measure the plugin's cost inside an engine."""
-    print(f"CPU time of one of 8 ranks, one thread, torch {torch.__version__}; baseline: {options.baseline or 'none'}")
+    print(f"CPU time of one of 8 ranks, one thread, torch {torch.__version__}")
     document = {}
     targets: list[Target] = []
     with termination_as_exit(), tempfile.TemporaryDirectory(prefix="ps-be-") as root, LocalFleet(Path(root)) as fleet:
         head = fleet.add_head()
         for name, moe in engine_cost.models(options.scale, options.only).items():
-            figures = document[name] = engine_cost.measure(head, Path(root), moe, options.baseline)
-            columns = list(figures["full reload, ms"])
-            table = Table(name, *columns, box=None)
-            for figure, row in figures.items():
-                table.add_row(figure, *(f"{row[who]:.4g}" if who in row else "" for who in columns))
+            figures = document[name] = engine_cost.measure(head, Path(root), moe)
+            table = Table(name, "", box=None)
+            for figure, value in figures.items():
+                table.add_row(figure, f"{value:.4g}")
             Console(width=110).print(table)
             targets += engine_cost.targets_of(name, figures)
-    return close({"baseline": options.baseline, "models": document}, targets, options.json)
+    return close({"models": document}, targets, options.json)
 
 
 def main() -> int:
@@ -273,7 +272,6 @@ def main() -> int:
     parser.add_argument("--inside", action="store_true", help="measure the plugin's cost inside an engine instead")
     parser.add_argument("--only", choices=("many", "large"), help="with --inside, one of its two models")
     parser.add_argument("--scale", type=float, default=1, help="with --inside, the share of the models' layers")
-    parser.add_argument("--baseline", default="907d539", help="with --inside, the commit to compare with, or ''")
     options = parser.parse_args()
     if options.inside:
         return inside(options)
@@ -283,7 +281,7 @@ def main() -> int:
         f"{options.mib} MiB of BF16, {os.cpu_count()} cores, Python {platform.python_version()}, "
         f"torch {torch.__version__} on the CPU; deltas and files come over the unix socket, warm"
     )
-    with tempfile.TemporaryDirectory(prefix="ps-be-") as root, LocalFleet(Path(root)) as fleet:
+    with termination_as_exit(), tempfile.TemporaryDirectory(prefix="ps-be-") as root, LocalFleet(Path(root)) as fleet:
         bench = Bench(Path(root), fleet.add_head(), options.rounds)
         bench.apply(options.mib)
         bench.lease(options.mib)

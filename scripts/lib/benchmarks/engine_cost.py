@@ -1,4 +1,4 @@
-"""Measure what the plugin costs one of eight ranks in CPU time, beside a released commit on the same versions."""
+"""Measure what the plugin costs one of eight ranks in CPU time."""
 
 from __future__ import annotations
 
@@ -7,20 +7,18 @@ import json
 import shutil
 import subprocess
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
 from local_fleet import Node
-from releases import python_of
 from targets import Target
 from trainer import Tensor, write_safetensors
 
 SHARES = (0.003, 0.003, 0.003, 0.01, 0.01)
 """The share of the elements that each step changes. A figure is the lowest of the steps with one share."""
 RANKS = 8
-CURRENT, STORED, SWAPPED = "current", "baseline, as stored", "baseline"
 
 
 class Moe(NamedTuple):
@@ -61,8 +59,8 @@ class Rank:
 
 
 @contextlib.contextmanager
-def rank(python: Sequence[str], layout: str, moe: Moe) -> Iterator[Rank]:
-    command = [*python, str(Path(__file__).with_name("engine_rank.py")), layout, *map(str, moe)]
+def started(moe: Moe) -> Iterator[Rank]:
+    command = [sys.executable, "-P", str(Path(__file__).with_name("engine_rank.py")), *map(str, moe)]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
         try:
             yield Rank(process)
@@ -92,62 +90,45 @@ def change(elements: np.ndarray[Any, Any], share: float, seed: int) -> int:
     return int(places.size)
 
 
-def measure(head: Node, root: Path, moe: Moe, baseline: str) -> dict[str, dict[str, float]]:
-    """Return each figure by what ran: this commit, and the baseline with the experts as stored and swapped."""
+def measure(head: Node, root: Path, moe: Moe) -> dict[str, float]:
+    """Return the figures of one model by name."""
     stream, path = f"moe{moe.experts}", root / f"moe{moe.experts}"
     elements, version = write(path, moe), head.client.publish(path, stream=stream)
-    figures: dict[str, dict[str, float]] = {}
+    figures: dict[str, float] = {}
 
-    def note(figure: str, who: str, value: float) -> None:
-        row = figures.setdefault(figure, {})
-        row[who] = min(value, row.get(who, value))
+    def note(figure: str, value: float) -> None:
+        figures[figure] = min(value, figures.get(figure, value))
 
-    with contextlib.ExitStack() as stack:
-        ranks = {CURRENT: stack.enter_context(rank((sys.executable, "-P"), "swapped", moe))}
-        if baseline:
-            ranks[STORED] = stack.enter_context(rank(python_of(baseline), "stored", moe))
-        if baseline and moe.experts < 1000:  # it reloads at each step, which takes minutes with many tensors
-            ranks[SWAPPED] = stack.enter_context(rank(python_of(baseline), "swapped", moe))
-        for who, each in ranks.items():
-            calls = [each.send("Inspect", path=str(path), sliced=True)]
-            note("full reload, ms", who, each.send("reload", path=str(path))["cpu_s"] * 1e3)
-            calls.append(each.send("Loaded", path=str(path), manifest=version.manifest, sliced=True))
-            note("tracing and calibration, longest stop, s", who, max(call["longest_s"] for call in calls))
-            note("tracing and calibration, in all, s", who, sum(call["cpu_s"] for call in calls))
+    with started(moe) as rank:
+        calls = [rank.send("Inspect", path=str(path), sliced=True)]
+        note("full reload, ms", rank.send("reload", path=str(path))["cpu_s"] * 1e3)
+        calls.append(rank.send("Loaded", path=str(path), manifest=version.manifest, sliced=True))
+        note("tracing and calibration, longest stop, s", max(call["longest_s"] for call in calls))
+        note("tracing and calibration, in all, s", sum(call["cpu_s"] for call in calls))
         for number, share in enumerate(SHARES):
             count, start = change(elements, share, number), version
             with head.client.lease(stream, start.version, ttl_s=600):
                 version = head.client.publish(path, stream=stream)
                 ends = {"start": start.version, "start_manifest": start.manifest, "end": version.version}
                 where = {"socket": str(head.client.socket), "stream": stream, "path": str(path)}
-                for who, each in ranks.items():
-                    staged = each.send("Stage", attempt="", manifest=version.manifest, **ends, **where)
-                    reloads = bool(staged["reply"].get("repacked"))
-                    pause_s = each.send("Commit", manifest=version.manifest, reload=reloads)["cpu_s"]
-                    if (who == CURRENT or number == len(SHARES) - 1) and not reloads:  # a reload would hide errors
-                        note(
-                            "verification, ns per element",
-                            who,
-                            each.send("Verify", path=str(path))["cpu_s"] * 1e9 / (moe.elements / RANKS),
-                        )
-                    note(f"pause at {share:.1%}, ms", who, pause_s * 1e3)
-                    if who == CURRENT:
-                        note("full reload, ms", who, each.send("reload", path=str(path))["cpu_s"] * 1e3)
-                    if not reloads:
-                        note(f"staging at {share:.1%}, ns per change", who, staged["cpu_s"] * 1e9 / count)
-        sliced = ranks[CURRENT].send("Compare", path=str(path), name="benchmark")
-        note("verification, longest slice, s", CURRENT, sliced["longest_s"])
+                staged = rank.send("Stage", attempt="", manifest=version.manifest, **ends, **where)
+                if staged["reply"].get("repacked"):
+                    raise SystemExit("error: the plugin would reload the experts instead of patching them")
+                note(f"staging at {share:.1%}, ns per change", staged["cpu_s"] * 1e9 / count)
+                note(f"staging at {share:.1%}, s", staged["cpu_s"])
+                pause_s = rank.send("Commit", manifest=version.manifest, reload=False)["cpu_s"]
+                note(f"pause at {share:.1%}, ms", pause_s * 1e3)
+                verify_s = rank.send("Verify", path=str(path))["cpu_s"]
+                note("verification, ns per element", verify_s * 1e9 / (moe.elements / RANKS))
+                note("full reload, ms", rank.send("reload", path=str(path))["cpu_s"] * 1e3)
+        note("verification, longest slice, s", rank.send("Compare", path=str(path), name="benchmark")["longest_s"])
     shutil.rmtree(path)
     return figures
 
 
-def targets_of(model: str, figures: dict[str, dict[str, float]]) -> Iterator[Target]:
-    current = {name: row[CURRENT] for name, row in figures.items()}
+def targets_of(model: str, figures: dict[str, float]) -> Iterator[Target]:
     for share in dict.fromkeys(SHARES):
-        ratio = current[f"pause at {share:.1%}, ms"] / current["full reload, ms"]
+        ratio = figures[f"pause at {share:.1%}, ms"] / figures["full reload, ms"]
         yield Target(f"{model}: pause at {share:.1%} over a full reload", ratio, 0.1, unit="x")
-        if STORED in (staging := figures[f"staging at {share:.1%}, ns per change"]):
-            ratio = staging[CURRENT] / staging[STORED]
-            yield Target(f"{model}: staging at {share:.1%} over the baseline's", ratio, 0.25, unit="x")
-    yield Target(f"{model}: longest stop", current["tracing and calibration, longest stop, s"], 1, unit=" s")
-    yield Target(f"{model}: verification per element", current["verification, ns per element"], 0.5, unit=" ns")
+    yield Target(f"{model}: longest stop", figures["tracing and calibration, longest stop, s"], 1, unit=" s")
+    yield Target(f"{model}: verification per element", figures["verification, ns per element"], 0.5, unit=" ns")

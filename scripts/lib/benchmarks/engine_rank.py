@@ -1,17 +1,14 @@
 """One of eight tensor-parallel ranks of a MoE, with the plugin's real worker and a loader like vLLM's.
 
-It runs under this commit or a released one. Each line of input is a command of the plugin, or `"reload"` with a path.
+Each line of input is a command of the plugin, or `"reload"` with a path.
 Each line of output has the last reply, and the CPU seconds of each call.
 """
 
 from __future__ import annotations
 
-import contextlib
-import importlib
 import json
 import sys
 import time
-import warnings
 from collections.abc import Iterable
 from types import SimpleNamespace
 from typing import Any
@@ -20,14 +17,12 @@ import msgspec
 import torch
 import torch._dynamo  # an engine has it already, and tracing would otherwise import it
 
+from patchswarm.daemon.engines import slices
+from patchswarm.daemon.engines.checkpoint import MappedCheckpoint
+from patchswarm.daemon.engines.placement.repacker import Repacker
+from patchswarm.daemon.engines.worker import Worker
+
 RANK, RANKS = 3, 8
-
-
-def plugin(name: str) -> Any:
-    try:
-        return importlib.import_module(f"patchswarm.daemon.engines.{name}")
-    except ModuleNotFoundError:
-        return importlib.import_module(f"patchswarm.daemon.local.engines.{name}")
 
 
 class Experts(torch.nn.Module):
@@ -49,7 +44,7 @@ class Experts(torch.nn.Module):
 
 
 class Model(torch.nn.Module):
-    """Layers of experts, and one norm, without which an older plugin would have nothing to patch."""
+    """Layers of experts, and one norm."""
 
     def __init__(self, layers: Iterable[Experts], hidden: int) -> None:
         super().__init__()
@@ -66,38 +61,35 @@ class Model(torch.nn.Module):
                 layers[int(layer)].load(int(expert), projection, tensor)
 
 
-def make_worker(layers: int, experts: int, hidden: int, inner: int, *, swapped: bool) -> Any:
-    """`swapped`: the halves of w13 change places after loading, as for FlashInfer's kernels on an H100."""
-    module = plugin("worker")
+class Swapper(Repacker):
+    """Swaps the halves of w13 after loading, as vLLM does for FlashInfer's kernels on an H100."""
 
-    def process(layer: Any) -> None:
-        if swapped:
-            layer.w13.data.copy_(layer.w13.data.roll(inner // RANKS, 1))
+    def as_loaded(self, layer: torch.nn.Module) -> dict[str, torch.Tensor]:
+        """Return the layer's parameters with the shapes that the loader fills."""
+        own = layer.named_parameters(recurse=False)
+        return {name: torch.nn.Parameter(each.to("meta"), requires_grad=False) for name, each in own}
 
-    class Worker(module.Worker):  # type: ignore[name-defined,misc]
-        def reload(self, path: str, _names: set[str] | None) -> None:
-            """A step changes every layer, so a reload of the repacked tensors is one of all."""
-            self.model.load_weights(module.MappedCheckpoint(path).items())
-            for layer in self.model.layers:
-                process(layer)
+    def process(self, layer: Any) -> None:
+        """Swap the halves in place."""
+        layer.w13.data.copy_(layer.w13.data.roll(layer.w13.shape[1] // 2, 1))
 
-        def refresh(self) -> None:
-            pass
 
-    worker = Worker(Model((Experts(experts, hidden, inner // RANKS) for _ in range(layers)), hidden))
-    with contextlib.suppress(ModuleNotFoundError):
+class MoeWorker(Worker):
+    """The plugin's worker for a `Model`."""
 
-        class Repacker(plugin("placement.repacker").Repacker):  # type: ignore[misc]
-            def as_loaded(self, layer: torch.nn.Module) -> dict[str, torch.Tensor]:
-                own = layer.named_parameters(recurse=False)
-                return {name: torch.nn.Parameter(each.to("meta"), requires_grad=False) for name, each in own}
+    def __init__(self, layers: int, experts: int, hidden: int, inner: int) -> None:
+        self._moe = Model((Experts(experts, hidden, inner // RANKS) for _ in range(layers)), hidden)
+        super().__init__(self._moe)
+        self.repacker = self._swapper = Swapper()
 
-            def process(self, layer: torch.nn.Module) -> None:
-                process(layer)
+    def reload(self, path: str, _names: object) -> None:
+        """Load everything, because a step changes every layer."""
+        self._moe.load_weights(MappedCheckpoint(path).items())
+        for layer in self._moe.layers:
+            self._swapper.process(layer)
 
-        worker.repacker = Repacker()
-        plugin("slices").time = SimpleNamespace(monotonic=time.process_time)  # other load must not shorten a slice
-    return worker
+    def refresh(self) -> None:
+        """Do nothing, because the model has no derived weights."""
 
 
 def run(worker: Any, command: dict[str, Any]) -> dict[str, Any]:
@@ -119,10 +111,10 @@ def run(worker: Any, command: dict[str, Any]) -> dict[str, Any]:
 
 
 def main() -> None:
-    warnings.simplefilter("ignore", DeprecationWarning)
     torch.set_num_threads(1)
     results, sys.stdout = sys.stdout, sys.stderr
-    worker = make_worker(*map(int, sys.argv[2:]), swapped=sys.argv[1] == "swapped")
+    vars(slices)["time"] = SimpleNamespace(monotonic=time.process_time)  # other load must not shorten a slice
+    worker = MoeWorker(*map(int, sys.argv[1:]))
     for line in sys.stdin:
         print(json.dumps(run(worker, json.loads(line))), file=results, flush=True)
 

@@ -20,7 +20,7 @@ from typing import cast
 
 import numpy as np
 import uvloop
-from local_fleet import COMMAND, LocalFleet, clean_environment, free_port
+from local_fleet import COMMAND, LocalFleet, clean_environment, free_port, termination_as_exit
 from rich.console import Console
 from rich.table import Table
 from safetensors.numpy import save_file
@@ -139,6 +139,7 @@ async def round_of(port: int, pid: int | None, load: Load) -> Round:
     if len(tokens) != expected:
         raise SystemExit(f"error: {len(tokens)} tokens of {expected} came through port {port}")
     ages = [came - made for made, came in tokens if from_ns <= made < until_ns]
+    ages = ages or [came - made for made, came in tokens]  # a stall can outlast a very short round
     p50, p99 = np.percentile(ages, [50, 99]) / 1e6
     return Round(float(p50), float(p99), (after_s - before_s) / len(ages) * 1e6, readers[0].tail)
 
@@ -193,18 +194,18 @@ def targets_of(rows: list[Row]) -> list[Target]:
 @contextmanager
 def running(*command: str | Path) -> Iterator[subprocess.Popen[str]]:
     """A process that ends with the context."""
-    process = subprocess.Popen(
+    with subprocess.Popen(
         [str(part) for part in command],
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
         text=True,
         env=clean_environment(),
-    )
-    try:
-        yield process
-    finally:
-        process.terminate()
-        process.wait()
+    ) as process:
+        try:
+            yield process
+        finally:
+            process.terminate()
+            process.wait()
 
 
 def first_line(process: subprocess.Popen[str], wanted: str) -> str:
@@ -272,7 +273,7 @@ def main() -> int:
         f"{load.streams} streams of {load.rate:g} tokens/s, {load.rounds} rounds of {load.seconds:g} s, "
         f"{os.cpu_count()} cores, Python {platform.python_version()}, uvloop; engine and clients share one process"
     )
-    with tempfile.TemporaryDirectory(prefix="ps-gw-") as root:
+    with termination_as_exit(), tempfile.TemporaryDirectory(prefix="ps-gw-") as root:
         rows = uvloop.run(bench(load, Path(root)))
     show(rows)
     return close({"load": asdict(load), "rows": [asdict(row) for row in rows]}, targets_of(rows), options.json)

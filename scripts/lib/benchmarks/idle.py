@@ -6,10 +6,11 @@ import argparse
 import os
 import tempfile
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import numpy as np
-from local_fleet import LocalFleet, Node
+from local_fleet import LocalFleet, Node, termination_as_exit
 from rich.console import Console
 from rich.table import Table
 from safetensors.numpy import save_file
@@ -51,7 +52,11 @@ def connected(client: Client) -> int:
 
 def measure(peers: int, seconds: float) -> tuple[dict[str, float], list[Target]]:
     """Run the fleet; figures and targets."""
-    with tempfile.TemporaryDirectory(prefix="patchswarm-idle-") as folder, LocalFleet(Path(folder)) as fleet:
+    with (
+        ThreadPoolExecutor(os.cpu_count()) as pool,  # a daemon ends with the thread that started it
+        tempfile.TemporaryDirectory(prefix="patchswarm-idle-") as folder,
+        LocalFleet(Path(folder)) as fleet,
+    ):
         head = fleet.add_head()
         head.stop()
         starts = []
@@ -60,10 +65,13 @@ def measure(peers: int, seconds: float) -> tuple[dict[str, float], list[Target]]
             head.stop()
         head.start()
         token = head.invite("--uses", str(peers))
-        for number in range(peers):
+
+        def add(number: int) -> None:
             node = fleet.nodes[f"n{number}"] = Node(fleet.root, f"n{number}", f"site-{number % 5}")
             node.join(token)
             node.start()
+
+        list(pool.map(add, range(peers)))
         model = Path(folder) / "model"
         model.mkdir()
         save_file({"weight": np.zeros(4 * MIB, np.float16)}, model / "model.safetensors")
@@ -105,7 +113,8 @@ def main() -> int:
     parser.add_argument("--peers", type=int, default=50, help="daemons beside the head (50)")
     parser.add_argument("--seconds", type=float, default=30.0, help="how long nothing happens (30)")
     arguments = parser.parse_args()
-    figures, targets = measure(arguments.peers, arguments.seconds)
+    with termination_as_exit():
+        figures, targets = measure(arguments.peers, arguments.seconds)
     table = Table("figure", "value")
     for name, value in figures.items():
         table.add_row(name, f"{value:.4g}")

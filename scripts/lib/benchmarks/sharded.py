@@ -39,6 +39,8 @@ STREAM = "bench"
 MIB = 1 << 20
 HIDDEN, INTERMEDIATE, VOCABULARY = 2048, 5632, 16001
 LAYER_MIB, EMBEDDING_MIB = 98, 62
+NARROWING = 8
+"""How many times narrower the layers of a model are that is too small for two layers of full width."""
 PERIOD = 4_194_301
 LEARNING_RATE = 1e-7
 WARM_UP_STEPS = 2
@@ -70,12 +72,18 @@ class Run:
         return max(map(sum, zip(self.rank_cpu_s, self.daemon_cpu_s, strict=True)))
 
 
-def write_base(folder: Path, layers: int) -> None:
+def write_base(folder: Path, mib: int) -> None:
     """Write the model's base checkpoint. Only its headers are read, so the weights are a hole in the file."""
     import torch
     import transformers
 
-    sizes: dict[str, Any] = {"vocab_size": VOCABULARY, "hidden_size": HIDDEN, "intermediate_size": INTERMEDIATE}
+    narrowing = 1 if mib >= 2 * (LAYER_MIB + EMBEDDING_MIB) else NARROWING
+    layers = 2 * max(1, round((mib * narrowing**2 - 2 * EMBEDDING_MIB) / LAYER_MIB / 2))  # equal pipeline stages
+    sizes: dict[str, Any] = {
+        "vocab_size": VOCABULARY // narrowing,
+        "hidden_size": HIDDEN // narrowing,
+        "intermediate_size": INTERMEDIATE // narrowing // 256 * 256,  # whole FP8 blocks on two ranks
+    }
     config = transformers.LlamaConfig(num_hidden_layers=layers, architectures=["LlamaForCausalLM"], **sizes)
     config.save_pretrained(folder)
     header, end = {}, 0
@@ -284,10 +292,9 @@ def main() -> int:
     options = parser.parse_args()
     if options.steps < 1:
         parser.error("--steps must be at least 1")
-    layers = 2 * max(1, round((options.mib - 2 * EMBEDDING_MIB) / LAYER_MIB / 2))  # equal pipeline stages
     runs: dict[str, dict[str, Run]] = {}
     with termination_as_exit(), tempfile.TemporaryDirectory(prefix="ps-", dir=options.dir) as base:
-        write_base(Path(base), layers)
+        write_base(Path(base), options.mib)
         for trainer in options.trainers:
             for key, count in (("one", 1), ("four", 4)):
                 for mode, run in zip(options.modes, measure(trainer, count, Path(base), options), strict=True):

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import tmpfs
 from local_fleet import CommandError, termination_as_exit
-from targets import exit_code, summary
+from targets import close
 
 from patchswarm.daemon.client.client import LocalError
 
@@ -66,7 +66,7 @@ def main() -> int:
 def _run(chosen: Case, options: argparse.Namespace) -> int:
     root = Path(tempfile.mkdtemp(prefix="wanlab-"))  # short, for a socket's path has at most 107 bytes
     mount_memory(root)  # so that no disk is measured
-    document = {"case": chosen.name, "ok": False}
+    document: dict[str, object] = {"case": chosen.name, "ok": False}
     done = False
     try:
         with termination_as_exit(), running(chosen.plan, options.congestion) as lab:
@@ -79,15 +79,15 @@ def _run(chosen: Case, options: argparse.Namespace) -> int:
             if against:
                 print(f"\n{report.baselines_text(outcome, against)}")
                 found += report.faster(outcome, against)
+            print()
             document = report.document(outcome, against) | {"ok": all(target.met for target in found)}
-            print(f"\n{summary(found)}")
             done = True
-            return exit_code(found)
+            return close(document, found, options.json)
     except (BaselineError, CommandError, LabError, LocalError, TimeoutError) as error:
         print(f"error: {error}", file=sys.stderr)
         return 1
     finally:
-        if options.json:
+        if options.json and not done:
             options.json.write_text(json.dumps(document, indent=2) + "\n")
         if options.keep:
             print(f"homes and logs are in {root}, in memory: `umount {root}` frees it")

@@ -129,7 +129,8 @@ def _torrent(lab: Lab, folder: Path, torrent: Path, name: str, peers: dict[str, 
 
 def measure(lab: Lab, name: str, arguments: Callable[[str], list[str]], size: int) -> Baseline:
     """Run a module with arguments on each host, which speaks as `worker` does; copies are multiples of `size`."""
-    with _workers(lab, name, arguments) as workers:
+    commands = {host: [*each.enter, sys.executable, "-m", *arguments(host)] for host, each in lab.hosts.items()}
+    with _workers(name, commands) as workers:
         before = lab.counters()["links"]
         with ahead_of_others():
             since = workers.go()
@@ -143,6 +144,13 @@ def measure(lab: Lab, name: str, arguments: Callable[[str], list[str]], size: in
     }
     copies[f"out of {home}"] = (after[f"{home} wan up"]["bytes"] - before[f"{home} wan up"]["bytes"]) / size
     return Baseline(name, {host: at - since for host, at in done.items() if host != HEAD}, copies)
+
+
+def time_workers(name: str, arguments: Mapping[str, list[str]]) -> float:
+    """Run a worker module for each host, outside any lab. Return the seconds from "go" until the last is done."""
+    with _workers(name, {host: [sys.executable, "-m", *each] for host, each in arguments.items()}) as workers:
+        since = workers.go()
+        return max(workers.done().values()) - since
 
 
 class _Workers:
@@ -199,14 +207,14 @@ class _Workers:
 
 
 @contextmanager
-def _workers(lab: Lab, name: str, arguments: Callable[[str], list[str]]) -> Iterator[_Workers]:
+def _workers(name: str, commands: Mapping[str, list[str]]) -> Iterator[_Workers]:
     processes: dict[str, subprocess.Popen[str]] = {}
     environment = os.environ | {"PYTHONPATH": str(_LIBRARY)}
     workers = None
     try:
-        for host, namespace in lab.hosts.items():
+        for host, command in commands.items():
             processes[host] = subprocess.Popen(
-                [*namespace.enter, sys.executable, "-m", *arguments(host)],
+                command,
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 text=True,

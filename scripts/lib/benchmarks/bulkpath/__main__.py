@@ -19,7 +19,7 @@ from pathlib import Path
 from statistics import fmean
 from typing import Any
 
-from targets import Target, exit_code, summary
+from targets import Target, close
 
 from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.pki import identity
@@ -203,11 +203,7 @@ def main() -> int:
     print(
         f"\ncpu: {found['relay']:.3f} s per GB relayed; end to end {found['needed'] / found['whole']:.2f}x by CPU alone"
     )
-    print(summary(targets))
-    if options.json:
-        said = {"chunk_bytes": size, "load": load, "ok": all(target.met for target in targets)}
-        options.json.write_text(json.dumps(found | {"rounds": rounds} | said, indent=2) + "\n")
-    return exit_code(targets)
+    return close(found | {"rounds": rounds, "chunk_bytes": size, "load": load}, targets, options.json)
 
 
 if __name__ == "__main__":

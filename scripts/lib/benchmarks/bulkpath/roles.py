@@ -1,6 +1,6 @@
 """Run one process of the benchmark as sender, relay or receiver.
 
-    python -m bulkpath.roles ROLE KIND PORT CHUNKS SIZE FOLDER
+    python -m benchmarks.bulkpath.roles ROLE KIND PORT CHUNKS SIZE FOLDER
 
 PORT is the next process's, 0 for the last. Prints {"port": …} when it listens, {"cpu_s": …, "wall_s": …} at its end.
 

@@ -61,10 +61,14 @@ def _bytes(options: argparse.Namespace) -> Result:
     for size in (16, 64) if options.quick else (400, 4096):
         with _scratch(options) as root:
             found[f"{size} MiB"] = daemons.step_cost(root, size * MIB, options.slots)
-        _show(f"real bytes, {size} MiB: CPU s per GiB and step", found[f"{size} MiB"])
+        _show(f"real bytes, {size} MiB (head and host in CPU s per GiB and step)", found[f"{size} MiB"])
     small, large = found.values()
     return found, [
-        Target(f"{role} cost per GiB, large over small", large[role] / small[role], 1, unit="x") for role in small
+        *(
+            Target(f"{role} cost per GiB, large over small", large[role] / small[role], 1, unit="x")
+            for role in ("head", "host")
+        ),
+        Target("from SIGKILL to serving", large["restart_s"], 2, unit=" s"),
     ]
 
 

@@ -62,7 +62,11 @@ class Trainer:
 
 
 def step_cost(root: Path, size_bytes: int, slots: int) -> dict[str, float]:
-    """Return the median CPU seconds per GiB of three steps on the head node and on a host, background work included."""
+    """Measure three steps, background work included, and then kill the host.
+
+    Returns the median CPU seconds per GiB and step of the head and the host, the models that the host writes to its
+    device per step, and the seconds from the kill until it grants a lease again.
+    """
     trainer = Trainer(root / "trainer", size_bytes)
     with LocalFleet(root) as fleet:
         nodes = _add(fleet, "head", slots), _add(fleet, "host", slots)
@@ -71,10 +75,16 @@ def step_cost(root: Path, size_bytes: int, slots: int) -> dict[str, float]:
         for _ in range(5):  # the first two steps fill the other slots
             version = trainer.step(fleet.head)
             _wait(nodes[1], version)
-            readings.append([_cpu_when_idle(node) for node in nodes])
+            readings.append([*map(_cpu_when_idle, nodes), _written_bytes(nodes[1]) / 2**30])
+        began_s = time.monotonic()
+        nodes[1].kill()
+        nodes[1].start()
+        _wait(nodes[1], version)
+        with nodes[1].client.lease(STREAM, version):
+            restart_s = time.monotonic() - began_s
         trainer.check(nodes[1], version)
-    head, host = np.median(np.diff(readings[1:], axis=0), axis=0) / (size_bytes / 2**30)
-    return {"head": float(head), "host": float(host)}
+    head, host, written = np.median(np.diff(readings[1:], axis=0), axis=0) / (size_bytes / 2**30)
+    return {"head": float(head), "host": float(host), "models_written": float(written), "restart_s": restart_s}
 
 
 def join_times(root: Path, size_bytes: int, slots: int, *, by_blocks: bool, rounds: int) -> dict[str, float]:
@@ -137,6 +147,12 @@ def _add(fleet: LocalFleet, name: str, slots: int) -> Node:
 def _wait(host: Node, version: int) -> None:
     if host.client.wait(STREAM, version, WAIT_S) is None:
         raise TimeoutError(f"{host.name} did not get version {version}")
+
+
+def _written_bytes(node: Node) -> int:
+    """Return the bytes of the pages that a daemon has dirtied on a block device (proc_pid_io(5))."""
+    fields = dict(line.split(": ") for line in Path(f"/proc/{node.pid}/io").read_text().splitlines())
+    return int(fields["write_bytes"])
 
 
 def _cpu_when_idle(node: Node) -> float:

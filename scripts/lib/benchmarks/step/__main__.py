@@ -34,7 +34,7 @@ from targets import Target, close
 
 from patchswarm.daemon.config.schema import Storage
 
-from .fleet import Build, Figures, Fleet, Setup
+from .fleet import Figures, Fleet, Setup
 from .model import TENSOR_BYTES
 from .projection import Projection
 
@@ -101,11 +101,11 @@ class Report:
             self.document["projection"] = {"16 nodes": stages, "1 node": projection.stages(1e12, 1)}
             self.targets.append(Target("projection for 1 TB and 16 nodes", sum(stages.values()), 10, unit=" s"))
 
-    def against(self, name: str, other: Build) -> None:
+    def against(self, name: str, other: tuple[str, ...]) -> None:
         """Run the same dense steps with another checkout's daemons."""
         runs = []
-        for title, build in ((f"{name} at 1%", other), ("this checkout at 1%", self._setup.build)):
-            with Fleet(replace(self._setup, share=0.01, build=build)) as fleet:
+        for title, python in ((f"{name} at 1%", other), ("this checkout at 1%", self._setup.python)):
+            with Fleet(replace(self._setup, share=0.01, python=python)) as fleet:
                 runs.append(self._step(title, fleet.steps(self._side_steps)))
         for row in ("host until delta", "host", "head"):
             self._line(f"{row} at 1%, over {name}", runs[1][row] / runs[0][row], 1.0, "x")
@@ -179,8 +179,8 @@ class Report:
 
 
 @contextmanager
-def other_build(name: str) -> Iterator[Build]:
-    """Yield the build in a checkout's directory, or that of a commit."""
+def other_build(name: str) -> Iterator[tuple[str, ...]]:
+    """Yield the command line of a Python that runs a checkout's directory, or a commit."""
     with tempfile.TemporaryDirectory(prefix="step-") as folder:
         if (Path(name) / "daemon").is_dir():
             (Path(folder) / "patchswarm").symlink_to(Path(name).resolve())
@@ -191,7 +191,7 @@ def other_build(name: str) -> Iterator[Build]:
             if not commit:
                 raise SystemExit(f"--against {name} is neither a checkout's directory nor a commit")
             python = releases.python_of(commit)
-        yield Build(python)
+        yield python
 
 
 def parse() -> argparse.Namespace:
@@ -202,7 +202,7 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--changed", type=float, default=0.15, help="percent changed per step (default: 0.15)")
     parser.add_argument("--steps", type=int, default=16, help="steps of the rows step and gil (default: 16)")
     parser.add_argument("--slots", type=int, choices=(1, 2), default=1, help="slots per node (default: 1)")
-    parser.add_argument("--against", metavar="COMMIT|DIR", help="also compare with these daemons, such as 907d539")
+    parser.add_argument("--against", metavar="COMMIT|DIR", help="also compare with these daemons (0.2.0 or later)")
     parser.add_argument("--no-gil", action="store_true", help="do not measure the GIL, and print no projection")
     parser.add_argument("--dir", type=Path, default=Path("/dev/shm"), help="a tmpfs to work in")  # noqa: S108
     parser.add_argument("--json", type=Path, metavar="FILE", help="also write every figure to this file")
@@ -230,7 +230,7 @@ def main() -> int:
     """Run the benchmark and return its exit code."""
     arguments = parse()
     rows, size_bytes = arguments.only, arguments.size_mib << 20
-    setup = Setup(size_bytes, arguments.changed / 100, arguments.slots, not arguments.no_gil, arguments.dir, Build())
+    setup = Setup(size_bytes, arguments.changed / 100, arguments.slots, not arguments.no_gil, arguments.dir)
     print(f"BF16 in RAM, slots = {setup.slots}, {os.cpu_count()} CPUs, load {os.getloadavg()[0]:.1f}", flush=True)
     report = Report(setup, arguments.steps, rows)
     with termination_as_exit():

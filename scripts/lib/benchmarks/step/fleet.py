@@ -8,7 +8,6 @@ import os
 import re
 import signal
 import statistics
-import subprocess
 import sys
 import tempfile
 import time
@@ -16,7 +15,6 @@ from collections import defaultdict
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
-from functools import cached_property
 from pathlib import Path
 from types import TracebackType
 from typing import Self
@@ -40,25 +38,6 @@ WARM_UP_STEPS = 2
 Figures = dict[str, float]
 """Means per step. Times are seconds; "X GIL" is the part of the CPU time "X" under the GIL."""
 
-_PROBE = """
-import inspect, json
-from patchswarm import Client
-print(json.dumps("wait_s" in inspect.signature(Client.delta).parameters))
-"""
-
-
-@dataclass(frozen=True)
-class Build:
-    """The code that the daemons run."""
-
-    python: tuple[str, ...] = (sys.executable, "-P")
-
-    @cached_property
-    def waits_for_deltas(self) -> bool:
-        """Whether a request for a delta can wait for its version."""
-        found = subprocess.run([*self.python, "-c", _PROBE], capture_output=True, check=True).stdout
-        return bool(json.loads(found))
-
 
 @dataclass(frozen=True)
 class Setup:
@@ -69,7 +48,8 @@ class Setup:
     slots: int
     count_gil: bool
     folder: Path
-    build: Build
+    python: tuple[str, ...] = (sys.executable, "-P")
+    """The command line of the Python that runs the daemons."""
     trainers: int = 1
     """With more than one, the stream is sharded over so many nodes, each with one rank."""
 
@@ -155,7 +135,7 @@ class Fleet:
 
     def _add(self, name: str) -> Node:
         node = self._fleet.nodes[name] = Node(self._fleet.root, name, "local")
-        node.use((*self._setup.build.python, "-m", "patchswarm.daemon"))
+        node.use((*self._setup.python, "-m", "patchswarm.daemon"))
         if name == "head":
             node.init()
         else:
@@ -175,7 +155,7 @@ class Fleet:
         self._settle(0.15)
         host = Meter.of(self.host)
         before, began = host.read(), time.time()
-        pending = self._reader.submit(self._fetch_delta, self._version, self._setup.build.waits_for_deltas)
+        pending = self._reader.submit(self._fetch_delta, self._version)
         result, published = self._publish()
         returned = time.time()
         delta, at_delta, reader_s = pending.result()
@@ -206,12 +186,10 @@ class Fleet:
         self._version = result.version
         return result, published
 
-    def _fetch_delta(self, start: int, waits: bool) -> tuple[Delta, Usage, float]:
+    def _fetch_delta(self, start: int) -> tuple[Delta, Usage, float]:
         """Return the next delta, the host's clocks on its arrival, and this thread's CPU time."""
         client, began = self.host.client, time.thread_time()
-        if not waits:
-            client.wait(STREAM, start + 1, TIMEOUT_S)
-        delta = client.delta(STREAM, start, start + 1, wait_s=TIMEOUT_S if waits else 0.0)
+        delta = client.delta(STREAM, start, start + 1, wait_s=TIMEOUT_S)
         return delta, Meter.of(self.host).read(), time.thread_time() - began
 
     def _wait(self) -> None:

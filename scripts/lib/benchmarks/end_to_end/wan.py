@@ -1,4 +1,4 @@
-"""The WAN part of the end-to-end benchmark: one step to all hosts of the lab's T1, ours and today's ways."""
+"""Measure one step to all hosts of the WAN lab's case T1, beside XOR + zstd and a full copy over HTTP."""
 
 from __future__ import annotations
 
@@ -19,9 +19,10 @@ from wanlab.machine import ahead_of_others
 from wanlab.plan import HEAD, Plan
 from wanlab.swarm import STREAM, Swarm, sha256_of_files
 
-from benchmarks.end_to_end_local import MEMORY, SHARE, Say, settle
-from benchmarks.end_to_end_today import WAIT_S, same
-from benchmarks.rebuild import Trainer
+from . import rivals
+from .local import MEMORY, SHARE, Say, settle
+from .model import Model
+from .rivals import WAIT_S, megabytes, same
 
 RIVAL_LIMIT: Final = 5.0
 SETTLE_S: Final = 1.0
@@ -36,10 +37,11 @@ def wan(size: int, rounds: int, slowed: int, say: Say) -> list[Target]:
     """
     with tempfile.TemporaryDirectory(dir=MEMORY, prefix="e2e-") as made, running(_slowed(slowed)) as lab:
         root = Path(made)
-        trainer = Trainer(root / "trainer", size)
+        trainer = Model(root / "trainer", size)
         ours = _ours(lab, trainer, root / "fleet", rounds, say)
         shutil.rmtree(root / "fleet")
         delta_s = _deltas(lab, trainer, root, rounds)
+        say("T1: deltas over HTTP, MB", megabytes(root / "delta-0"))
         copy_s = _full_copy(lab, trainer, root)
     name = "T1" if slowed == 1 else f"T1 slowed {slowed} times"
     say(f"{name}, {size >> 20} MiB: patchswarm, seconds", statistics.median(ours) / slowed)
@@ -62,7 +64,7 @@ def _slowed(times: int) -> Plan:
     )
 
 
-def _ours(lab: Lab, trainer: Trainer, root: Path, rounds: int, say: Say) -> list[float]:
+def _ours(lab: Lab, trainer: Model, root: Path, rounds: int, say: Say) -> list[float]:
     """Seconds from the call of publish until the last host has committed, for each step."""
     names = [host.name for host in lab.plan.hosts if host.name != HEAD]
     found = []
@@ -78,7 +80,8 @@ def _ours(lab: Lab, trainer: Trainer, root: Path, rounds: int, say: Say) -> list
                 announced = swarm.publish(trainer.directory)
                 times = watch.wait()
             took = max(committed_at for committed_at, _ in times.values()) - announced.called_at
-            say(f"T1: version {announced.version}: MB in chunks, seconds", (announced.sent_bytes / 1e6, took))
+            say(f"T1: version {announced.version}, MB", announced.sent_bytes / 1e6)
+            say(f"T1: version {announced.version}, seconds", took)
             if number > 1:
                 found.append(took)
             settle(swarm.nodes.values(), STREAM, announced.version)
@@ -89,7 +92,7 @@ def _ours(lab: Lab, trainer: Trainer, root: Path, rounds: int, say: Say) -> list
     return found
 
 
-def _deltas(lab: Lab, trainer: Trainer, root: Path, rounds: int) -> list[float]:
+def _deltas(lab: Lab, trainer: Model, root: Path, rounds: int) -> list[float]:
     """Seconds from the first look at the new checkpoint until the last host has applied all deltas, for each step."""
     hosts = {host.name: root / host.name for host in lab.plan.hosts}
     for directory in hosts.values():
@@ -100,10 +103,10 @@ def _deltas(lab: Lab, trainer: Trainer, root: Path, rounds: int) -> list[float]:
         trainer.step(SHARE, 100 + number)
         folder = root / f"delta-{number}"
         folder.mkdir()
-        given = ["bench_end_to_end_today", "give", str(old), str(trainer.directory), str(folder)]
+        given = [rivals.__name__, "give", str(old), str(trainer.directory), str(folder)]
         found.append(_on_lab(lab, hosts, given).last_s)
         if not all(same(trainer.directory, directory) for directory in hosts.values()):
-            raise SystemExit("bench_end_to_end: a host of today's ways holds other bytes than the trainer")
+            raise SystemExit("bench_end_to_end: after XOR + zstd, a host holds other bytes than the trainer")
         shutil.rmtree(old)
         shutil.copytree(trainer.directory, old)
     for directory in (old, *hosts.values()):
@@ -117,12 +120,12 @@ def _on_lab(lab: Lab, hosts: dict[str, Path], given: list[str]) -> baselines.Bas
     def arguments(name: str) -> list[str]:
         if name == HEAD:
             return [*given, head, port]
-        return ["bench_end_to_end_today", "take", str(hosts[name]), f"http://{head}:{port}"]
+        return [rivals.__name__, "take", str(hosts[name]), f"http://{head}:{port}"]
 
     return baselines.measure(lab, "deltas", arguments, 1)
 
 
-def _full_copy(lab: Lab, trainer: Trainer, root: Path) -> float:
+def _full_copy(lab: Lab, trainer: Model, root: Path) -> float:
     """Seconds for the whole checkpoint; measured with a part of it, for the links' rates are all that counts."""
     with next(trainer.directory.iterdir()).open("rb") as file:
         part = file.read(COPIED_BYTES)

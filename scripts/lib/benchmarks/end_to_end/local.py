@@ -1,4 +1,4 @@
-"""The local part of the end-to-end benchmark: what streaming gains, and today's ways beside ours, on loopback links."""
+"""Measure on loopback links what streaming gains, and patchswarm beside XOR + zstd and a full copy."""
 
 from __future__ import annotations
 
@@ -15,9 +15,10 @@ from typing import Final, Protocol
 from local_fleet import LocalFleet, Node
 from targets import Target
 
-from benchmarks.end_to_end_today import WAIT_S, delta_folder, full_copy, same
-from benchmarks.rebuild import Trainer
 from patchswarm.daemon.client.schemas import PublishResult
+
+from .model import Model
+from .rivals import WAIT_S, delta_folder, full_copy, megabytes, same
 
 STREAM: Final = "bench"
 SHARE: Final = 0.01
@@ -96,9 +97,10 @@ def moments(node: Node, version: int) -> dict[str, float]:
 
 def streaming(size: int, rounds: int, say: Say) -> list[Target]:
     """The gain of streaming, over a link that takes as long as encoding; head and host have a core each."""
+    cores = sorted(os.sched_getaffinity(0))
     with tempfile.TemporaryDirectory(dir=MEMORY, prefix="patchswarm-e2e-") as folder, LocalFleet(Path(folder)) as nodes:
-        fleet = Fleet(nodes, 1, ("0", "1"))
-        trainer = Trainer(Path(folder) / "trainer", size)
+        fleet = Fleet(nodes, 1, (str(cores[0]), str(cores[-1])))
+        trainer = Model(Path(folder) / "trainer", size)
         fleet.publish(trainer.directory)
         trainer.step(SHARE, 0)
         fleet.publish(trainer.directory)
@@ -120,21 +122,22 @@ def streaming(size: int, rounds: int, say: Say) -> list[Target]:
     return [Target("streamed over not streamed", ratio, STREAM_LIMIT, unit="x")]
 
 
-def rivals(size: int, hosts: int, rounds: int, say: Say) -> list[Target]:
+def local(size: int, hosts: int, rounds: int, say: Say) -> list[Target]:
     """The same steps to some hosts on unlimited local links: ours, the delta folder, the full copy."""
     ours, folder_s = [], []
     with tempfile.TemporaryDirectory(dir=MEMORY, prefix="patchswarm-e2e-") as made:
         root = Path(made)
-        trainer = Trainer(root / "trainer", size)
+        trainer = Model(root / "trainer", size)
         with LocalFleet(root / "fleet") as nodes:
             nodes.root.mkdir()
             fleet = Fleet(nodes, hosts, None)
             fleet.publish(trainer.directory)
             for number in range(rounds + 1):
                 trainer.step(SHARE, number)
-                seconds, _, _ = fleet.publish(trainer.directory)
+                seconds, _, result = fleet.publish(trainer.directory)
                 if number:
                     ours.append(seconds)
+        say("patchswarm, MB", result.patch_bytes / 1e6)
         shutil.rmtree(root / "fleet")
         old = root / "old"
         shutil.copytree(trainer.directory, old)
@@ -145,8 +148,9 @@ def rivals(size: int, hosts: int, rounds: int, say: Say) -> list[Target]:
             folder_s.append(delta_folder(old, trainer.directory, root / "delta", held))
             shutil.rmtree(old)
             shutil.copytree(trainer.directory, old)
+        say("delta folder, MB", megabytes(root / "delta"))
         if not all(same(old, directory) for directory in held):
-            raise SystemExit("bench_end_to_end: a host of today's ways holds other bytes than the trainer")
+            raise SystemExit("bench_end_to_end: after XOR + zstd, a host holds other bytes than the trainer")
     for name, times in (("patchswarm", ours), ("delta folder", folder_s), ("full copy over HTTP", copy_s)):
         say(f"{name}, {hosts} hosts, seconds", statistics.median(times))
     gain = statistics.median(folder_s) / statistics.median(ours)

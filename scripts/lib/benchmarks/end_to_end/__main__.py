@@ -1,4 +1,4 @@
-"""The end-to-end benchmark: a step from the trainer's folder to every host's committed checkpoint, and today's ways."""
+"""Time a step from the trainer's folder to every host's checkpoint, beside XOR + zstd deltas and a full copy."""
 
 from __future__ import annotations
 
@@ -14,9 +14,10 @@ from rich.table import Table
 from targets import Target, close
 from wanlab.namespaces import missing
 
-from benchmarks.end_to_end_local import MEMORY, rivals, streaming
-from benchmarks.end_to_end_wan import wan
 from patchswarm.daemon.config.units import Size
+
+from .local import MEMORY, local, streaming
+from .wan import wan
 
 PARTS: Final = ("streaming", "local", "wan")
 WAN_SHARE: Final = 4
@@ -44,6 +45,8 @@ def main() -> int:
     )
     arguments = parser.parse_args()
     size = int(Size.parse(arguments.size)) // (1 << 20) * (1 << 20)
+    if min(size, arguments.rounds, arguments.hosts, arguments.slowed) < 1:
+        parser.error("--size takes 1MiB or more, and --rounds, --hosts and --slowed take 1 or more")
     parts = [arguments.only] if arguments.only else list(PARTS)
     room = ROOM | {"local": ROOM["local"] + HOST_ROOM * arguments.hosts}
     need = max(room[part] for part in parts) * size
@@ -62,7 +65,7 @@ def main() -> int:
         if "streaming" in parts:
             targets += streaming(size, arguments.rounds, say)
         if "local" in parts:
-            targets += rivals(size, arguments.hosts, arguments.rounds, say)
+            targets += local(size, arguments.hosts, arguments.rounds, say)
         if "wan" in parts:
             lacking = missing()
             if lacking:

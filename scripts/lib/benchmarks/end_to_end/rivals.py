@@ -1,4 +1,4 @@
-"""Today's ways of bringing a step to hosts: the whole checkpoint over HTTP, or XOR deltas that each host applies.
+"""The usual ways to bring a step to hosts: the whole checkpoint over HTTP, or XOR deltas that each host applies.
 
     copy TARGET URL FILE…               one host: fetch these files
     apply TARGET FOLDER                 one host: apply the deltas in a folder
@@ -15,7 +15,6 @@ import asyncio
 import json
 import os
 import shutil
-import subprocess
 import sys
 import threading
 import time
@@ -30,7 +29,7 @@ from urllib.request import urlopen
 import numpy as np
 import zstandard
 from aiohttp import web
-from wanlab import worker
+from wanlab import baselines, worker
 
 WAIT_S = 600.0
 BLOCK = 8 << 20
@@ -50,6 +49,7 @@ def full_copy(directory: Path, hosts: Iterable[Path]) -> float:
         return _on_hosts("copy", hosts, f"http://127.0.0.1:{server.server_port}", *names)
     finally:
         server.shutdown()
+        server.server_close()
 
 
 def delta_folder(old: Path, new: Path, folder: Path, hosts: Iterable[Path]) -> float:
@@ -96,13 +96,14 @@ def same(one: Path, other: Path) -> bool:
     )
 
 
+def megabytes(folder: Path) -> float:
+    """Return the size of a folder's files."""
+    return sum(path.stat().st_size for path in folder.iterdir()) / 1e6
+
+
 def _on_hosts(what: str, hosts: Iterable[Path], *arguments: str) -> float:
-    began = time.perf_counter()
-    running = [subprocess.Popen([sys.executable, __file__, what, str(target), *arguments]) for target in hosts]
-    for process in running:
-        if process.wait(WAIT_S):
-            raise SystemExit(f"bench_end_to_end: a host's {what} failed")
-    return time.perf_counter() - began
+    """Run one program for each host. Return the seconds until the last is done, without the programs' start-up."""
+    return baselines.time_workers(what, {str(host): [__name__, what, str(host), *arguments] for host in hosts})
 
 
 # -- the programs of single hosts --------------------------------------------------------------------------------
@@ -156,9 +157,13 @@ def take(target: Path, url: str) -> None:
 def main() -> None:
     match sys.argv[1:]:
         case ["copy", target, url, *names]:
+            worker.ready()
             copy(Path(target), url, names)
+            worker.done()
         case ["apply", target, folder]:
+            worker.ready()
             _each(lambda path: _apply(path.open("rb"), Path(target) / path.name), sorted(Path(folder).iterdir()))
+            worker.done()
         case ["give", old, new, folder, address, port]:
             asyncio.run(give(Path(old), Path(new), Path(folder), address, int(port)))
         case ["take", target, url]:
