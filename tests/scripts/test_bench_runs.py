@@ -1,0 +1,182 @@
+"""Every benchmark and each of its parts runs at a tiny size. test_bench_downloads.py has those that need downloads."""
+
+import importlib.util
+import re
+import shutil
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+
+import codec_data
+import pytest
+from benchmarks.step import __main__ as step
+from benchmarks.step import meter, model
+from support import tiny_runs
+from wanlab import hostile
+from wanlab.cases import case
+from wanlab.namespaces import missing
+
+pytestmark = pytest.mark.extended
+
+ROOT = Path(__file__).parents[2]
+MIB = 2**20
+
+needs_lab = pytest.mark.skipif(bool(missing()), reason=f"the WAN lab needs {missing()}")
+needs_haproxy = pytest.mark.skipif(not shutil.which("haproxy"), reason="needs HAProxy")
+
+
+@pytest.fixture
+def run(tmp_path):
+    return partial(tiny_runs.run, file=tmp_path / "figures.json")
+
+
+@pytest.fixture
+def start(tmp_path):
+    return partial(tiny_runs.start, file=tmp_path / "figures.json")
+
+
+def values(document):
+    return {each["name"]: each["value"] for each in document["targets"]}
+
+
+def only(plan, *names):
+    """Return a plan of the lab with fewer hosts. Each daemon in the lab starts without the fork server."""
+    hosts = tuple(host for host in plan.hosts if host.name in names)
+    sites = tuple(site for site in plan.sites if site.name in {host.site for host in hosts})
+    return replace(plan, hosts=hosts, sites=sites, delays_s={("a", "b"): 0.005})
+
+
+def tiny_case(name, seed):
+    full = case(name, seed)
+    return replace(full, plan=only(full.plan, "head", "b1"), size_bytes=MIB)
+
+
+@pytest.mark.parametrize("script", sorted(path.name for path in ROOT.glob("scripts/bench_*")))
+def test_a_script_starts_a_module_that_has_a_tiny_run(script):
+    module = re.search(r"-m (benchmarks\.\w+)", (ROOT / "scripts" / script).read_text())[1]
+    assert importlib.util.find_spec(module)
+    tests = "".join(path.read_text() for path in Path(__file__).parent.glob("test_bench_*.py"))
+    assert f'"{module}' in tests or f'"{script}"' in tests
+
+
+def test_end_to_end_streaming(run):
+    found = run("benchmarks.end_to_end.__main__", "--only streaming --size 8MiB --rounds 1")
+    assert list(values(found)) == ["streamed over not streamed"]
+
+
+def test_end_to_end_on_local_links(run):
+    found = run("benchmarks.end_to_end.__main__", "--only local --size 8MiB --rounds 1 --hosts 1")["figures"]
+    assert 0 < found["patchswarm, MB"] < found["delta folder, MB"]
+
+
+@needs_lab
+def test_end_to_end_in_the_wan_lab(run, monkeypatch):
+    monkeypatch.setattr("benchmarks.end_to_end.wan.case", tiny_case)
+    found = run("benchmarks.end_to_end.__main__", "--only wan --size 8MiB --rounds 1")
+    assert list(values(found)) == ["T1: faster than deltas over HTTP"]
+
+
+@needs_lab
+def test_wan_lab(run, monkeypatch):
+    monkeypatch.setattr("wanlab.__main__.case", tiny_case)
+    monkeypatch.setattr("wanlab.experiment._SETTLE_S", 0)
+    assert run("wanlab.__main__", "run T1")["identical"] == {"b1": True}
+
+
+@needs_lab
+def test_hostile_member(run, monkeypatch):
+    plan = only(hostile.plan_of(1), "head", "b1", hostile.HOSTILE)
+    monkeypatch.setattr(hostile, "plan_of", lambda _: plan)
+    monkeypatch.setattr(hostile, "WAYS", hostile.WAYS[:1])
+    found = values(run("wanlab.hostile", "--mib 1 --quiet 1"))
+    assert found["honest hosts left out"] == found["honest hosts that sent wrong bytes"] == 0
+
+
+def test_barrier(start):
+    assert list(start("benchmarks.barrier", "--hosts 50")["hosts"]) == ["50"]
+
+
+def test_codec_on_synthetic_weights(run, monkeypatch):
+    synthetic = codec_data.synthetic
+    monkeypatch.setattr(codec_data, "synthetic", lambda _, *rest, **named: synthetic(1 << 17, *rest, **named))
+    found = run("benchmarks.codec", "--quick --only synthetic")["synthetic 1.00%"]
+    assert 0 < found["bands 4"]["bytes"] < found["total"]
+
+
+def test_data_path(start):
+    assert len(start("benchmarks.bulkpath", "--gb 0.01 --rounds 1")["targets"]) == 2
+
+
+def test_engine_as_a_client(run, monkeypatch):
+    monkeypatch.setattr("benchmarks.engine.LEASES", 3)
+    assert len(run("benchmarks.engine", "--mib 16 --rounds 1")["targets"]) == 6
+
+
+@pytest.mark.parametrize("part", ["many", "large"])
+def test_inside_an_engine(run, monkeypatch, part):
+    monkeypatch.setattr("benchmarks.engine_cost.SHARES", (0.01,))
+    (found,) = run("benchmarks.engine", f"--inside --only {part} --scale 0.01")["models"].values()
+    assert "pause at 1.0%, ms" in found
+
+
+def test_gateway(run, monkeypatch):
+    monkeypatch.setattr("benchmarks.gateway.RAMP_S", 0.05)
+    assert len(run("benchmarks.gateway", "--streams 2 --seconds 0.5 --rounds 1")["targets"]) == 4
+
+
+def test_idle(run, monkeypatch):
+    monkeypatch.setattr("benchmarks.idle.MEETING_S", 0)
+    assert run("benchmarks.idle", "--peers 1 --seconds 0.1")["figures"]["links_of_the_head"] == 1
+
+
+@needs_haproxy
+def test_router(run, monkeypatch):
+    monkeypatch.setattr("benchmarks.route.LARGE_REQUESTS", 2)
+    assert run("benchmarks.route", "--requests 4 --streams 2")["failed"] == 0
+
+
+@needs_haproxy
+def test_soak(run):
+    found = run("benchmarks.soak", "--streams 4 --seconds 10 --hosts 3 --preempt-every 5")
+    assert values(found)["wrong labels"] == 0
+
+
+def test_metadata_of_deleted_versions_does_not_pile_up(start):
+    found = start("benchmarks.scale", "--quick --only metadata")
+    assert found["metadata"]["history_growth"] < 1.02
+
+
+@pytest.mark.parametrize(("part", "cases"), [("bytes", ["16 MiB", "64 MiB"]), ("join", ["snapshot", "blocks"])])
+def test_the_parts_with_real_daemons_deliver_the_trainers_bytes(run, part, cases):
+    assert list(run("benchmarks.scale.__main__", f"--quick --only {part}")[part]) == cases
+
+
+def test_every_job_of_a_cold_start_is_measured(run):
+    found = run("benchmarks.scale.__main__", "--quick --only cold")["cold"]
+    assert len(found) == 7
+    assert all(0 <= each["gil_s"] < 1.05 * each["cpu_s"] for each in found.values())
+
+
+STEP_RUNS = {
+    "step,on_read,threads,rates,catch-up,against": (
+        f"--no-gil --size-mib 16 --against {ROOT}",
+        {"step", "on_read", "threads = 2", "step at 1.00%", "catch-up", "this checkout at 1%"},
+    ),
+    "gil,sharded,project": ("--size-mib 64", {"gil", "sharded", "sharded on_read", "projection"}),
+}
+
+
+def test_every_row_of_the_step_benchmark_has_a_run():
+    assert sorted(",".join(STEP_RUNS).split(",")) == sorted(step.ROWS)
+
+
+@pytest.mark.parametrize("rows", STEP_RUNS)
+def test_step(run, monkeypatch, rows):
+    # The cold start's test runs the GIL meter. Daemons that preload it cannot come from the fork server.
+    monkeypatch.setattr(meter, "start", lambda node, **_: node.start())
+    monkeypatch.setattr("benchmarks.step.fleet.WARM_UP_STEPS", 0)
+    monkeypatch.setattr(step, "MISSED_STEPS", 2)
+    monkeypatch.setattr(step, "OTHER_SHARES", (0.01,))
+    monkeypatch.setattr(model, "_spread_for", lambda _: 1e-7)
+    arguments, titles = STEP_RUNS[rows]
+    assert titles <= run("benchmarks.step.__main__", f"--only {rows} --steps 1 {arguments}").keys()
