@@ -1,26 +1,43 @@
-"""Read this process's cgroup memory limit, which also covers the tmpfs pages it writes."""
+"""Read this process's cgroup limits. The memory limit also covers the tmpfs pages that it writes."""
 
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Iterator
 from pathlib import Path
 
 
 def memory_limit_bytes(root: Path = Path("/")) -> int | None:
     """Return the lowest hard limit of the process's cgroup (v1 or v2) and its ancestors, or None without one."""
+    limits = []
+    for directory, is_v1 in _groups(root, "memory"):
+        with contextlib.suppress(OSError, ValueError):  # missing, or "max"
+            limits.append(int((directory / ("memory.limit_in_bytes" if is_v1 else "memory.max")).read_text()))
+    return min(limits, default=None)
+
+
+def cpu_quota(root: Path = Path("/")) -> float | None:
+    """Return the lowest CPU quota of the process's cgroup and its ancestors, in cores, or None without one."""
+    quotas = []
+    for directory, is_v1 in _groups(root, "cpu"):
+        names = ("cpu.cfs_quota_us", "cpu.cfs_period_us") if is_v1 else ("cpu.max",)
+        with contextlib.suppress(OSError, ValueError):  # missing, or "max"
+            quota, period = (int(word) for name in names for word in (directory / name).read_text().split())
+            if quota > 0:
+                quotas.append(quota / period)
+    return min(quotas, default=None)
+
+
+def _groups(root: Path, controller: str) -> Iterator[tuple[Path, bool]]:
+    """Yield the directories whose limits apply to this process, and whether each belongs to cgroup v1."""
     try:
         lines = (root / "proc/self/cgroup").read_text(errors="surrogateescape").splitlines()
     except OSError:
-        return None
-    limits = []
+        return
     for line in lines:
         _, controllers, path = line.split(":", 2)
-        if controllers and "memory" not in controllers.split(","):
-            continue
-        name = "memory.limit_in_bytes" if controllers else "memory.max"
-        group = Path(path.lstrip("/"))
-        # A container may see its own cgroup at the mount's root, and none of the directories in `path`.
-        for directory in (group, *group.parents):
-            with contextlib.suppress(OSError, ValueError):  # missing, or "max"
-                limits.append(int((root / "sys/fs/cgroup" / controllers / directory / name).read_text()))
-    return min(limits, default=None)
+        if not controllers or controller in controllers.split(","):
+            group = Path(path.lstrip("/"))
+            # A container may see its own cgroup at the mount's root, and none of the directories in `path`.
+            for directory in (group, *group.parents):
+                yield root / "sys/fs/cgroup" / controllers / directory, bool(controllers)

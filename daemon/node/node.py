@@ -14,7 +14,7 @@ from typing import Final
 
 import structlog
 
-from ...protocol.codec.chunk import CodecOptions, warm_up
+from ...protocol.codec.chunk import CodecOptions
 from ...protocol.errors import SealError
 from ...protocol.ids import short
 from ...protocol.swarm.effects import Dropped, HeadMoved, IndexHere, RouteReady, StreamKnown
@@ -61,6 +61,7 @@ from ..replica.reservations import Reservations
 from ..replica.retention import Retention
 from ..replica.scrubber import Scrubber
 from ..runtime import allocator
+from ..runtime.compiler import Budget, all_variants
 from ..service.fleet_service import FleetService
 from ..service.node_service import NodeService
 from ..service.patch_info import PatchInspector
@@ -72,6 +73,7 @@ from ..telemetry.fleet_metrics import FleetCollector
 from ..telemetry.metrics import Metrics
 from ..telemetry.recorder import TimelineRecorder
 from ..telemetry.timeline import TimelineEvent, Timelines
+from .kernel_loader import KernelLoader
 from .systemd import ServiceManager, attend
 
 _log: Final = structlog.get_logger(__name__)
@@ -85,7 +87,9 @@ async def serve(root: Path, config: Config, identity: Identity, manager: Service
         if listening is not None:
             stack.callback(listening.close)
         allocator.keep_freed()
-        await asyncio.to_thread(warm_up, _tell_of_compiling)
+        kernels = KernelLoader(all_variants(), Budget.of_this_process(), encodes=identity.publisher_key is not None)
+        stack.callback(kernels.close)
+        await asyncio.to_thread(kernels.open)
         expect(StreamRecord, Header, Opening, IndexPage, Layout, Manifest, Transition)
         outlive_cut_files()
         allocator.keep_loaded()
@@ -106,12 +110,12 @@ async def serve(root: Path, config: Config, identity: Identity, manager: Service
             )
         _tell(slot_dir)
         node = Node(config, identity, Issuer.of(home, identity, config), store, catalog, slot_dir, home.chunks)
-        await node.run(listening, partial(attend, node, home, manager))
 
+        async def once_ready() -> None:
+            kernels.start()
+            await attend(node, home, manager)
 
-def _tell_of_compiling() -> None:
-    """Nothing answers before all kernels are there, which takes a while where they are not on disk."""
-    _log.info("compiling kernels, once on this host: about two minutes")
+        await node.run(listening, once_ready, kernels.stop)
 
 
 def _tell(slot_dir: SlotDirectory) -> None:
@@ -219,9 +223,12 @@ class Node:
         self._tasks = asyncio.TaskGroup()
 
     async def run(
-        self, listening: socket.socket | None, attend: Callable[[], Coroutine[object, object, None]] | None = None
+        self,
+        listening: socket.socket | None,
+        attend: Callable[[], Coroutine[object, object, None]] | None = None,
+        drained: Callable[[], None] = lambda: None,
     ) -> None:
-        """Serve until cancelled; `attend` runs from when the sockets answer."""
+        """Serve until cancelled. `attend` runs once the sockets answer, and `drained` is called before they close."""
         local = self.config.local
         async with (
             self._tasks,
@@ -254,6 +261,7 @@ class Node:
                     await asyncio.wait([gateway])
                 await self.driver.leave()
                 await self._routing.drain(self.config.gateway.grace_s)
+                drained()
 
     def reconfigure(self, config: Config) -> None:
         """Go on with another configuration, of which `reloading.RELOADABLE` may differ."""

@@ -93,7 +93,7 @@ class DaemonSupervisor:
         base = ["--base", f"{self._stream}={self._base}"] if self._base else []
         line = [sys.executable, "-P", "-m", "patchswarm.daemon", "daemon", *self._options, *base]
         async with self._processes.run(line, child_environment(), stop_s=STOP_S) as process:
-            answered_s = None  # a first start compiles kernels for minutes
+            answered_s = None  # a start may rebuild the catalog, which has no time limit
             try:
                 while (code := await process.wait_for(_POLL_S)) is None:
                     if await self._answers():

@@ -1,14 +1,15 @@
-"""Load or compile every kernel for every element width, so that no patch waits for the compiler."""
+"""Load or compile every kernel of the codec in this process, so that no patch waits for the compiler.
+
+Benchmarks and tests do so. A daemon does not wait for all kernels: see `daemon/node/kernel_loader.py`.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
-from typing import Any
+from collections.abc import Callable
 
 import numpy as np
 
 from .format import ulp
-from .kernels.kernel_cache import KernelCache
 from .signatures import signatures
 
 
@@ -24,18 +25,3 @@ def warm_up(compiling: Callable[[], None] = lambda: None) -> None:
             told = True
             compiling()
     ulp.pack_nibbles(np.zeros(2, np.uint8))  # numba imports more when a kernel is called for the first time
-
-
-def store_kernels(more: Iterable[tuple[Any, tuple[Any, ...]]] = ()) -> str:
-    """Compile every kernel and `more` (kernel, signature) pairs into the disk cache, without running any.
-
-    Returns a summary. Raises OSError if a kernel could not be stored.
-    """
-    compiled = False
-    for kernel, signature in (*signatures(), *more):
-        kernel.compile(signature)
-        if kernel.stats.cache_misses:
-            compiled = True
-            if KernelCache(kernel.py_func).load_overload(signature, kernel.targetctx) is None:
-                raise OSError("the kernel cache is read-only or full: set NUMBA_CACHE_DIR to a writable directory")
-    return f"compiled into {ulp.spread_nibbles.stats.cache_path}" if compiled else "already compiled"

@@ -95,9 +95,9 @@ framework_environment() {
   echo "$environment"
 }
 
-# compile_kernels VENV: has numba compile the codec's kernels into its cache, once, instead of in every daemon at once.
+# compile_kernels VENV: has numba compile all kernels into its cache, once and on all cores, instead of in every daemon.
 compile_kernels() {
-  "$1/bin/python" -c 'from patchswarm.protocol.codec.chunk import warm_up; warm_up()'
+  "$1/bin/python" -P -c 'from patchswarm.daemon.cli.compile import compile_for; compile_for()'
 }
 
 # Torch's side is pinned but not hashed: its builds come from other places for each platform.

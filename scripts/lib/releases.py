@@ -11,6 +11,13 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
 _LAYERS = ("daemon", "protocol", "storage")
+_COMPILE = """
+try:
+    from patchswarm.daemon.cli.compile import compile_for as compile_kernels
+except ImportError:
+    from patchswarm.protocol.codec.chunk import warm_up as compile_kernels
+compile_kernels()
+"""
 
 
 class UnknownCommitError(Exception):
@@ -50,8 +57,8 @@ def python_in(folder: Path) -> tuple[str, ...]:
 
 
 def compile_kernels(python: tuple[str, ...]) -> None:
-    """Compile the codec's kernels, unless they are cached."""
-    subprocess.run([*python, "-c", "import patchswarm.protocol.codec.chunk as c; c.warm_up()"], check=True)
+    """Compile the kernels, unless they are cached. Releases up to 0.2.0 can only do so on one core."""
+    subprocess.run([*python, "-c", _COMPILE], check=True)
 
 
 def _lend_kernels(package: Path) -> None:

@@ -4,7 +4,6 @@ import asyncio
 import errno
 import os
 import signal
-from types import SimpleNamespace
 
 import pytest
 from daemon.nodes import UTC_NOW, make_head
@@ -12,7 +11,6 @@ from daemon.nodes import UTC_NOW, make_head
 from patchswarm.daemon.config.home import Home
 from patchswarm.daemon.errors import ConfigError, Exit, HomeError, InUseError
 from patchswarm.daemon.node import main, node
-from patchswarm.protocol.codec import precompile
 
 
 @pytest.fixture
@@ -101,26 +99,3 @@ def test_nothing_is_served_with_an_expired_certificate(tmp_path, monkeypatch):
     (expired.home.keys / "ca.key").unlink()  # an issuer would renew its own certificate
     with pytest.raises(HomeError, match=r"node\.crt: expired on"):
         main.run(expired.home)
-
-
-def start_with(monkeypatch, *misses):
-    """What a start does with kernels of which the cache on disk lacked so many: it compiles or loads, and says."""
-    done = []
-    kernels = [
-        SimpleNamespace(compile=lambda _: done.append("kernel"), stats=SimpleNamespace(cache_misses=each))
-        for each in misses
-    ]
-    monkeypatch.setattr(precompile, "signatures", lambda: [(kernel, ()) for kernel in kernels])
-    monkeypatch.setattr(node, "_log", SimpleNamespace(info=done.append))
-    node.warm_up(node._tell_of_compiling)
-    return done
-
-
-def test_a_start_that_compiles_says_so_once_before_it_is_done(monkeypatch):
-    first, second, said, third = start_with(monkeypatch, 0, 1, 1)
-    assert first == second == third == "kernel"
-    assert "compiling" in said
-
-
-def test_a_start_that_only_loads_says_nothing_of_it(monkeypatch):
-    assert start_with(monkeypatch, 0, 0) == ["kernel", "kernel"]

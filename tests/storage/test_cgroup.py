@@ -1,8 +1,14 @@
-"""Memory limits in the layouts of cgroup v1 and v2."""
+"""Memory limits and CPU quotas in the layouts of cgroup v1 and v2."""
 
 import pytest
 
-from patchswarm.storage.cgroup import memory_limit_bytes
+from patchswarm.storage.cgroup import cpu_quota, memory_limit_bytes
+
+
+def write(root, membership, limits):
+    for name, text in {"proc/self/cgroup": membership, **{f"sys/fs/cgroup/{k}": v for k, v in limits.items()}}.items():
+        (root / name).parent.mkdir(parents=True, exist_ok=True)
+        (root / name).write_text(f"{text}\n")
 
 
 @pytest.mark.parametrize(
@@ -16,7 +22,19 @@ from patchswarm.storage.cgroup import memory_limit_bytes
 )
 def test_the_lowest_limit_above_the_process_counts(tmp_path, membership, limits, expected):
     assert memory_limit_bytes(tmp_path) is None
-    for name, text in {"proc/self/cgroup": membership, **{f"sys/fs/cgroup/{k}": v for k, v in limits.items()}}.items():
-        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
-        (tmp_path / name).write_text(f"{text}\n")
+    write(tmp_path, membership, limits)
     assert memory_limit_bytes(tmp_path) == expected
+
+
+@pytest.mark.parametrize(
+    ("membership", "limits", "expected"),
+    [
+        ("0::/", {"cpu.max": "max 100000"}, None),
+        ("0::/pod/c", {"pod/cpu.max": "150000 100000", "pod/c/cpu.max": "400000 100000"}, 1.5),
+        ("3:cpu,cpuacct:/c", {"cpu,cpuacct/cpu.cfs_quota_us": 50, "cpu,cpuacct/cpu.cfs_period_us": 100}, 0.5),
+        ("3:cpu:/", {"cpu/cpu.cfs_quota_us": -1, "cpu/cpu.cfs_period_us": 100}, None),
+    ],
+)
+def test_the_lowest_quota_above_the_process_counts(tmp_path, membership, limits, expected):
+    write(tmp_path, membership, limits)
+    assert cpu_quota(tmp_path) == expected

@@ -4,6 +4,7 @@
 """
 
 import atexit
+import contextlib
 import gc
 import importlib
 import io
@@ -86,6 +87,9 @@ def main():
     for name in PRELOAD:
         importlib.import_module(name)
     importlib.import_module("patchswarm.protocol.codec.chunk").warm_up()
+    with contextlib.suppress(ImportError):  # releases up to 0.2.0 load no others at their start
+        for variant in importlib.import_module("patchswarm.daemon.runtime.compiler").all_variants():
+            variant.load()
     getattr(importlib.import_module("patchswarm"), "Client", None)  # loads the client, if this release exports it
     gc.freeze()
     gc.enable()

@@ -88,7 +88,7 @@ spec:
           resources: *resources
           securityContext: *hardened
           volumeMounts: *mounts
-          startupProbe: # allows for compiling kernels on an unusual CPU
+          startupProbe: # allows for rebuilding a damaged catalog
             exec: {command: [python, -m, patchswarm.daemon.client.probe, healthz]}
             periodSeconds: 5
             timeoutSeconds: 10

@@ -82,7 +82,7 @@ spec:
             - {name: slots, mountPath: /dev/shm/patchswarm}
             - {name: cache, mountPath: /var/cache/patchswarm}
             - {name: scratch, mountPath: /tmp}
-          startupProbe: # allows for compiling kernels on an unusual CPU
+          startupProbe: # allows for rebuilding a damaged catalog
             exec: {command: [python, -m, patchswarm.daemon.client.probe, healthz]}
             periodSeconds: 5
             timeoutSeconds: 10

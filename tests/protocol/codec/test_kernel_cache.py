@@ -4,11 +4,13 @@ import os
 import shutil
 import subprocess
 import sys
+import uuid
 from pathlib import Path
 
 import pytest
 
 import patchswarm
+from patchswarm.protocol.codec.kernels import kernel_cache
 from patchswarm.protocol.codec.kernels.targets import TARGETS, usable_targets
 
 # Root ignores file modes, so a read-only file system is simulated where numba probes for it.
@@ -53,6 +55,43 @@ def test_truncated_cache_files_are_replaced(python, tmp_path):
     for path in tmp_path.rglob("*.nb?"):
         os.truncate(path, 10)
     assert [python("-c", ONE_KERNEL) for _ in range(2)] == ["compiled", "loaded"]
+
+
+@pytest.mark.parametrize(
+    ("statement", "noticed"),
+    [
+        ("from ..low.constants import SIZE", True),
+        ("from ..low import constants", True),
+        ("from ..low import (\n    other,  # a comment (with brackets)\n    constants as c,\n)", True),
+        ("from ..low import other, \\\n    constants", True),
+        ("from ..low import SIZE", True),
+        ("from . import indirect", True),
+        ("from TOP.low.constants import SIZE", True),
+        ("import os, TOP.low.constants as c", True),
+        ("def late():\n    from ..low.constants import SIZE", True),
+        ("from ..low import other\nimport constants", False),
+    ],
+)
+def test_the_digest_covers_every_form_of_import(tmp_path, monkeypatch, statement, noticed):
+    top = f"tiny_{uuid.uuid4().hex}"
+    sources = {
+        "__init__": "",
+        "low/__init__": "from .constants import SIZE",
+        "low/constants": "SIZE = 1",
+        "low/other": "",
+        "high/__init__": "",
+        "high/indirect": "from . import kernels\nfrom ..low import constants",
+        "high/kernels": statement.replace("TOP", top),
+    }
+    for name, source in sources.items():
+        (tmp_path / top / name).parent.mkdir(exist_ok=True)
+        (tmp_path / top / f"{name}.py").write_text(f"{source}\n")
+    monkeypatch.syspath_prepend(tmp_path)
+    before = kernel_cache._source_digest(f"{top}.high.kernels")
+    (tmp_path / top / "low/constants.py").write_text("SIZE = 2\n")
+    kernel_cache._source_digest.cache_clear()
+    kernel_cache._read.cache_clear()
+    assert (kernel_cache._source_digest(f"{top}.high.kernels") != before) == noticed
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,21 @@
+"""List the placement kernels with their argument types, so that `patchswarm compile` covers the engine plugins."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from numba import types
+
+from . import kernels
+
+
+def signatures() -> list[tuple[Any, tuple[Any, ...]]]:
+    """Return the (kernel, argument types) pairs that `kernels.warm_up` loads."""
+    number, vector, table = types.int64, types.int64[::1], types.int64[:, ::1]
+    return [
+        (kernels.locate, (table, table, table, *[vector] * 5)),
+        (kernels.scatter, (number, number, vector, number)),
+        (kernels.gather, (vector, number, vector)),
+        (kernels.reach, (table,) * 4),
+        (kernels.compare, (table, table, table, vector, vector, types.boolean[::1])),
+    ]

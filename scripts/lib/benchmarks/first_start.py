@@ -1,0 +1,129 @@
+"""Measure a host's first start. It runs a copy of the package without compiled kernels, and its head has them."""
+
+from __future__ import annotations
+
+import argparse
+import os
+import shutil
+import statistics
+import subprocess
+import tempfile
+import time
+from pathlib import Path
+
+from local_fleet import LocalFleet, Node, termination_as_exit
+from releases import ROOT, python_in
+from targets import Target, close
+
+from .scale.daemons import STREAM, WAIT_S, Trainer, enrol
+
+SLOTS = 2
+NOISE_S = 0.05
+"""The difference between two medians of a few steps that does not count as a delay."""
+ENDED = "background compiling ended"
+
+
+def fresh_install(folder: Path) -> tuple[str, ...]:
+    """Copy the package as pip leaves it, with bytecode and without kernels. Returns its `patchswarm` command."""
+    package = folder / "patchswarm"
+    for layer in ("protocol", "storage", "daemon"):
+        shutil.copytree(ROOT / layer, package / layer, ignore=shutil.ignore_patterns("__pycache__"))
+    shutil.copy(ROOT / "__init__.py", package)
+    python = ("env", "-u", "NUMBA_CACHE_DIR", f"XDG_CACHE_HOME={folder / 'cache'}", *python_in(folder))
+    subprocess.run([*python, "-m", "compileall", "-q", package], check=True)
+    return *python, "-m", "patchswarm.daemon"
+
+
+def cpu_s(pid: int) -> tuple[float, float]:
+    """Return the CPU seconds of a daemon, and of its living children that have its priority."""
+    own = children = 0.0
+    for path in Path("/proc").glob("[0-9]*/stat"):
+        try:
+            fields = path.read_text().rpartition(")")[2].split()
+        except OSError:  # the process has ended
+            continue
+        used_s = (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+        if path.parent.name == str(pid):
+            own = used_s
+        elif int(fields[1]) == pid and int(fields[16]) < 19:
+            children += used_s
+    return own, children
+
+
+def wait(host: Node, version: int) -> float:
+    """Wait until the host has committed a version. Returns the longest that it took to answer meanwhile, in seconds."""
+    slowest_s, end_s = 0.0, time.monotonic() + WAIT_S
+    while (asked_s := time.monotonic()) < end_s:
+        streams = host.client.streams()
+        slowest_s = max(slowest_s, time.monotonic() - asked_s)
+        if streams and host.client.wait(STREAM, version, 0.1) is not None:
+            return slowest_s
+    raise TimeoutError(f"{host.name} did not get version {version}")
+
+
+def step_s(trainer: Trainer, head: Node, host: Node, steps: int) -> float:
+    """Return the median seconds from the beginning of a step until the host has committed it."""
+    times = []
+    for _ in range(steps):
+        began_s = time.monotonic()
+        wait(host, version := trainer.step(head))
+        times.append(time.monotonic() - began_s)
+        trainer.check(host, version)
+    return statistics.median(times)
+
+
+def measure(root: Path, size_bytes: int, steps: int) -> dict[str, float]:
+    """Start a new host in a fleet that has a model, and return the figures."""
+    trainer, figures = Trainer(root / "trainer", size_bytes), {}
+    with LocalFleet(root) as fleet:
+        head = enrol(fleet, "head", SLOTS)
+        head.start()
+        first = head.client.publish(trainer.directory, stream=STREAM).version
+        host = enrol(fleet, "host", SLOTS)
+        host.use(fresh_install(root / "install"))
+
+        began_s = time.monotonic()
+        host.start()
+        figures["ready_cpu_s"] = cpu_s(host.pid)[0]
+        host.command("status")
+        figures["status_s"] = time.monotonic() - began_s
+        slowest_s = wait(host, first)
+        figures["model_s"] = time.monotonic() - began_s
+        figures["slowest_answer_s"] = max(slowest_s, wait(host, version := trainer.step(head)))
+        figures["model_and_step_s"] = time.monotonic() - began_s
+        figures["daemon_cpu_s"], figures["urgent_compilers_cpu_s"] = cpu_s(host.pid)
+        trainer.check(host, version)
+
+        figures["step_while_compiling_s"] = step_s(trainer, head, host, steps)
+        if ENDED in host.log.read_text():
+            print("The background ended before the steps did, so some of them ran after it.")
+        while ENDED not in host.log.read_text():
+            if time.monotonic() - began_s > WAIT_S:
+                raise TimeoutError(f"the background has not ended:\n{host.log.read_text()[-4000:]}")
+            time.sleep(0.5)
+        figures["all_compiled_s"] = time.monotonic() - began_s
+        figures["step_afterwards_s"] = step_s(trainer, head, host, steps)
+    return figures
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="scripts/bench_start", description=__doc__)
+    parser.add_argument("--json", type=Path, metavar="FILE", help="write the figures there, too")
+    parser.add_argument("--size", type=int, default=64, metavar="MIB", help="size of the BF16 model (64)")
+    parser.add_argument("--steps", type=int, default=9, help="steps during the background work, and after it (9)")
+    arguments = parser.parse_args()
+    with termination_as_exit(), tempfile.TemporaryDirectory(prefix="patchswarm-start-") as folder:
+        figures = measure(Path(folder), arguments.size << 20, arguments.steps)
+    for name, value in figures.items():
+        print(f"{name:<26}{value:8.3f}")
+    delay_s = figures["step_while_compiling_s"] - figures["step_afterwards_s"]
+    targets = [
+        Target("status answers", figures["status_s"], 5, unit=" s"),
+        Target("a model and one step are committed", figures["model_and_step_s"], 30, unit=" s"),
+        Target("delay of a step by background compilation", delay_s, NOISE_S, unit=" s"),
+    ]
+    return close({"cores": len(os.sched_getaffinity(0)), "figures": figures}, targets, arguments.json)
+
+
+if __name__ == "__main__":
+    raise SystemExit(main())
