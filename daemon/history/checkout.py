@@ -102,7 +102,7 @@ class CheckoutBuilder:
                     base = held.enter_context(BaseSource(starts[start], layout, start, Files())) if layout else None
                     return self._materialize(wanted, manifest, chain, base, digests, scratch)
 
-            stack.callback(replica.slot_freed)
+            stack.callback(replica.schedule.slot_freed)
             return await finish(asyncio.to_thread(build))
 
     @contextlib.asynccontextmanager

@@ -98,7 +98,7 @@ class Publisher:
                     await asyncio.to_thread(check, source)
                 self._begin_stream(stream, key)
                 replica = self._replica(stream)
-                await replica.verified()
+                await replica.gate.verified()
                 if self._before_publish is not None:
                     await self._before_publish(stream)
                 async with replica.building_lock:

@@ -114,7 +114,7 @@ class Snapshots:
     async def run(self) -> None:
         """Make what is due after each commit, until cancelled."""
         while True:
-            changed = self._replica.changes()
+            changed = self._replica.versions.changes()
             wait_s = None
             try:
                 if not await self._look():
@@ -134,7 +134,7 @@ class Snapshots:
         """Release one pin for a publish that found no free slot. Returns False if nothing is pinned here."""
         work = self._working
         if self._frozen is not None and (work is None or work.anchor.source != self._frozen.manifest):
-            self._replica.slots.unpin(self._frozen)
+            self._replica.slots.inventory.unpin(self._frozen)
             self._frozen = None
             return True
         if work is None:
@@ -244,12 +244,12 @@ class Snapshots:
     def _move_frozen(self, slot: Slot) -> None:
         slots = self._replica.slots
         with contextlib.suppress(SlotGoneError):
-            slots.pin(slot)
+            slots.inventory.pin(slot)
             before, self._frozen = self._frozen, slot
             self._context.catalog.put(self._setting, slot.manifest)
             if before is not None:
-                slots.unpin(before)
-            self._replica.slot_freed()
+                slots.inventory.unpin(before)
+            self._replica.schedule.slot_freed()
 
     @property
     def _setting(self) -> str:
@@ -290,7 +290,7 @@ class Snapshots:
             (),
         )
         slots = self._replica.slots
-        slots.pin(target)
+        slots.inventory.pin(target)
         work = self._working = _Work(anchor, self._most_bytes(anchor, target))
         try:
             digests = await asyncio.to_thread(read_digests, self._context.store, into)
@@ -310,11 +310,11 @@ class Snapshots:
         finally:
             self._working = None
             work.ended.set()
-            slots.unpin(target)
-            self._replica.slot_freed()
+            slots.inventory.unpin(target)
+            self._replica.schedule.slot_freed()
         if digest(found.checks) != into.checksums if into.checksums else bytes(found.digests) != digests:
             await asyncio.to_thread(self._discard, [made.name for made in found.chunks])
-            self._replica.slots.suspect(target, "some of its blocks were wrong when a snapshot was encoded")
+            self._replica.slots.auditor.suspect(target, "some of its blocks were wrong when a snapshot was encoded")
             raise StorageError(f"{target.path} has a corrupt block and must be repaired first")
         self._remember_checks(anchor, target, parent, found)
         self._announcer.announce(await asyncio.to_thread(self._describe, anchor, target, into, opening, found))

@@ -255,7 +255,9 @@ class VersionEncoder:
             if building.keep_old:
                 building.mismatched = True
             elif draft.parent is not None:
-                self._replica.slots.suspect(draft.parent, "some of its blocks were wrong when a patch was encoded")
+                self._replica.slots.auditor.suspect(
+                    draft.parent, "some of its blocks were wrong when a patch was encoded"
+                )
         if found.mended_jobs:
             _log.error("the standby slot was damaged and restored from the parent", runs=found.mended_jobs)
         return building, found
@@ -273,7 +275,7 @@ class VersionEncoder:
                     raise
             except SlotDamagedError:
                 if source is not None:  # mended from now on, and no parent until it is
-                    await finish(asyncio.to_thread(self._replica.withdraw, source))
+                    await finish(asyncio.to_thread(self._replica.versions.withdraw, source))
                 raise
 
     def _opening(self) -> Opening:
@@ -358,8 +360,8 @@ class VersionEncoder:
             await asyncio.to_thread(building.abort)
             await self._give_up()
             raise
-        self._replica.committed(slot)
-        self._replica.update_standby((transition,))
+        self._replica.versions.committed(slot)
+        self._replica.schedule.update_standby((transition,))
         self._seconds["commit"] = time.perf_counter() - began
         return slot, transition
 

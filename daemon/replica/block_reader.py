@@ -66,7 +66,7 @@ class BlockReader:
         slots = reading.replica.slots
         if pin and reading.pinned is None and slots.count > 1 and reading.last_s - reading.began_s < LONGEST_S:
             with contextlib.suppress(SlotGoneError):
-                slots.pin(slot)
+                slots.inventory.pin(slot)
                 reading.pinned = slot
         try:
             return await asyncio.to_thread(_read, reading, slot, block)
@@ -92,9 +92,9 @@ class BlockReader:
         is_idle = now_s - reading.last_s >= IDLE_S
         if reading.pinned is not None and (is_idle or now_s - reading.began_s >= LONGEST_S):
             with contextlib.suppress(SlotGoneError):
-                reading.replica.slots.unpin(reading.pinned)
+                reading.replica.slots.inventory.unpin(reading.pinned)
             reading.pinned = None
-            reading.replica.slot_freed()
+            reading.replica.schedule.slot_freed()
         if is_idle:
             del self._reading[manifest]
         else:
@@ -121,7 +121,7 @@ def _read(reading: _Reading, slot: Slot, block: int) -> bytes | None:
     if digest(data) == expected:
         return data
     if slot in reading.replica.slots.slots():  # no update is writing to it
-        reading.replica.slots.suspect(slot, f"block {block} was wrong when a peer asked for it")
+        reading.replica.slots.auditor.suspect(slot, f"block {block} was wrong when a peer asked for it")
         return None
     undo = reading.undo = reading.undo or UndoReader(slot.path, Files())
     data = undo.restore(file, offset, data)

@@ -71,7 +71,7 @@ class Bootstrap:
                 await self._join(await self._until_needed())
             except (StorageError, ProtocolError, OSError) as error:
                 _log.warning("could not join by blocks", stream=self._stream, reason=str(error))
-                self._replica.report(f"could not copy the checkpoint from peers, will resume: {error}")
+                self._replica.failures.report(f"could not copy the checkpoint from peers, will resume: {error}")
                 if isinstance(error, ChunkMissingError | ChunkCorruptError):
                     self._driver.rescan(self._stream)
                 await asyncio.sleep(RETRY_S)
@@ -84,9 +84,9 @@ class Bootstrap:
         polls, served = 0, self._served()
         while True:
             await asyncio.sleep(LOOK_S)
-            if self._replica.awaits_base:
+            if self._replica.versions.awaits_base:
                 continue
-            if (base := self._replica.take_partial_base()) is not None and await self._finds_source():
+            if (base := self._replica.base.take_partial()) is not None and await self._finds_source():
                 return base
             if is_begun and self._can_join():
                 return None
@@ -127,7 +127,7 @@ class Bootstrap:
         return (
             offered is not None
             and (offered.epoch, offered.version) > self._served()
-            and self._replica.rebuilding is None
+            and self._replica.schedule.rebuilding is None
         )
 
     def _is_stuck(self) -> bool:
@@ -136,7 +136,7 @@ class Bootstrap:
             return False
         if self._replica.slots.slots():
             return cost is None and self._can_join()
-        return (cost is None or cost > latest.size) and not self._replica.compares_base and self._can_join()
+        return (cost is None or cost > latest.size) and not self._replica.versions.compares_base and self._can_join()
 
     # -- copying --------------------------------------------------------------------------------------------
 
@@ -161,8 +161,8 @@ class Bootstrap:
                         manifest=short(slot.manifest),
                         how="blocks",
                     )
-                    replica.failure = None
-                    replica.committed(slot)
+                    replica.failures.last = None
+                    replica.versions.committed(slot)
             await finish(asyncio.to_thread(copy.remove))
         finally:
             copy.close()
@@ -293,7 +293,7 @@ class Bootstrap:
         slots, store = self._replica.slots, self._replica.store
         for standby in (slot for slot in slots.slots() if slot.twin):  # the copy takes its space
             with contextlib.suppress(SlotGoneError, SlotsBusyError):
-                slots.drop(standby)
+                slots.inventory.drop(standby)
         self._copy.open(patch.target, read_layout(store, patch), read_digests(store, patch))
 
     def _advance(self, patch: Transition) -> None:

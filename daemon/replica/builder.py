@@ -2,6 +2,8 @@
 
 `EarlyBuild` applies chunks while the rest are still arriving. `VersionBuilder` completes, verifies and commits the
 version, and then updates the standby slot. An abandoned build is rolled back.
+
+Locking: callers hold the replica's build lock, and call from one thread at a time.
 """
 
 from __future__ import annotations
@@ -45,9 +47,6 @@ AT_A_TIME: Final = 4
 
 MAX_STANDBY_PATCHES: Final = 4
 """After a longer chain the standby slot is copied, because each patch costs a pass over the model, as a copy does."""
-
-PROOF_BYTES: Final = 32 << 20
-"""Unused; kept for programs that import it."""
 
 _log: Final = structlog.get_logger(__name__)
 
@@ -154,6 +153,7 @@ class VersionBuilder:
         self.early.hash_for = self._hash_for
         self.early.hashes = self._hashes
         self.hash_every_s = math.inf
+        """If the slots hash on read, each of them is also hashed before a commit once in this time."""
         self._hashed_s = time.monotonic()
         self._hashes_owed = 0
         self._step_hash: BlockHash = block_checksum
@@ -204,7 +204,7 @@ class VersionBuilder:
         if time.monotonic() - self._hashed_s >= self.hash_every_s:
             # A scrub cannot finish between two fast steps. Versions take the slots in turn, so this covers each.
             self._hashed_s, self._hashes_owed = time.monotonic(), self._slots.count
-        return not self._slots.hash_on_read or source is None or self._hashes_owed > 0
+        return not self._slots.leases.hash_on_read or source is None or self._hashes_owed > 0
 
     def prove(self, slot: Slot, patch: Transition) -> bool:
         """Hash a version that was committed unproven, and return whether it is right. `patch` leads to it."""
@@ -212,7 +212,7 @@ class VersionBuilder:
         def matches(files: ByteSource) -> bool:
             return self._matches(patch, lambda hash_block: block_digests(files, self._threads, hash_block=hash_block))
 
-        return self._slots.prove(slot, matches)
+        return self._slots.verifier.prove(slot, matches)
 
     def copy(self, base: BaseSource, manifest: Manifest) -> Slot:
         """Commit a copy of the local base, which is the version of `manifest`."""

@@ -54,6 +54,6 @@ class FaultCheck:
 
     def _is_damaged(self, slot: Slot, digests: bytes) -> bool:
         try:
-            return bool(self._slots.verify_slot(slot, digests))
+            return bool(self._slots.verifier.verify_slot(slot, digests))
         except SlotDamagedError:
             return True

@@ -50,6 +50,11 @@ class LocalBase:
         """Whether the base's version is still undetermined."""
         return self._path is not None and self.source is None
 
+    def take_partial(self) -> PartialBase | None:
+        """Hand over a base that matches in part. The caller must end its `follow_partial`."""
+        partial, self.partial = self.partial, None
+        return partial
+
     async def compare(self) -> bool:
         """Compare the base with every version whose metadata is stored. Returns whether the search is over.
 

@@ -64,7 +64,7 @@ class Maintenance:
             async with self._maintaining_slots:
                 for replica, gone in await asyncio.to_thread(_look_after_slots, list(self._replicas.values())):
                     with going_on("slot maintenance failed"):
-                        replica.slots_maintained(gone)
+                        replica.monitor.maintained(gone)
             with going_on("chunk store not checked"):
                 await self._replace_lost_chunks()
             with going_on("freeing disk space failed"):
@@ -88,7 +88,7 @@ class Maintenance:
             self._driver.rescan(stream)  # asks for room once more
         for stream, what in self._room.short.items():
             if stream in self._replicas:
-                self._replicas[stream].report(what)
+                self._replicas[stream].failures.report(what)
 
     async def retaining(self) -> None:
         """Now and then: delete what is over the limits, and what belongs to nothing."""
@@ -103,7 +103,7 @@ class Maintenance:
     async def tending(self, replica: Replica) -> None:
         """After each commit: delete what is over the limits."""
         while True:
-            await replica.changes().wait()
+            await replica.versions.changes().wait()
             with going_on("old chunks not deleted"):
                 await self._retention.run(replica)
 
@@ -128,7 +128,7 @@ def _look_after_slots(replicas: list[Replica]) -> list[tuple[Replica, list[Slot]
     looked_after = []
     for replica in replicas:
         with going_on("slot maintenance failed"):
-            looked_after.append((replica, replica.maintain_slots()))
+            looked_after.append((replica, replica.monitor.maintain()))
     return looked_after
 
 

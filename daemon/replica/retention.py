@@ -165,7 +165,7 @@ class Retention:
         here = [each for each in known if view.has_chunks(each)]
         before = self._since.get(stream, {})
         since = self._since[stream] = {each.attempt: before.get(each.attempt, now) for each in here}
-        pinned = view.planned(stream) | replica.needed() | self._protected.keys()
+        pinned = view.planned(stream) | replica.schedule.needed() | self._protected.keys()
         # Each trainer node is the origin of its own parts.
         is_origin = self._publisher or any(part.node == self._driver.node for each in known for part in each.parts)
         if is_origin:

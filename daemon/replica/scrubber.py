@@ -2,6 +2,8 @@
 
 A slot is verified after a reboot, after a change by another process, and when it has been idle for `verify_every_s`.
 A damaged version is withdrawn and repaired from the standby slot or from peers. Failing that, it is rebuilt.
+
+Locking: the scrubber's lock admits one check at a time. A repair then takes the build lock; a check alone does not.
 """
 
 from __future__ import annotations
@@ -90,12 +92,12 @@ class Scrubber:
         """Check each slot every `every_s` seconds, using at most `share` of one thread's time."""
         self._every_s = every_s
         self._share = share
-        self._replica.hash_every(every_s)
+        self._replica.builder.hash_every_s = every_s
 
     async def run(self) -> None:
         """Check what is due until cancelled."""
         while True:
-            changed = self._replica.changes()
+            changed = self._replica.versions.changes()
             slot, due_s = self._next()
             if slot is not None and due_s <= time.monotonic():
                 async with self._lock:
@@ -114,7 +116,7 @@ class Scrubber:
             if self._replica.slots.is_updating_in_place:
                 async with self._replica.building_lock:
                     pass  # until then there is no slot to check
-            await self._replica.audit()
+            await self._replica.monitor.audit()
             slots = self._replica.slots.slots()
             self.checking = Checking(0, sum(slot.layout.size for slot in slots))
             try:
@@ -143,7 +145,7 @@ class Scrubber:
         return self._checked_s[_key(slot)] + self._every_s
 
     def _is_served_unproven(self, slot: Slot) -> bool:
-        return not (slot.proven or slot.twin or self._replica.slots.hash_on_read)
+        return not (slot.proven or slot.twin or self._replica.slots.leases.hash_on_read)
 
     def _later(self, slot: Slot, wait_s: float) -> None:
         self._retry_s[_key(slot)] = time.monotonic() + wait_s
@@ -192,7 +194,7 @@ class Scrubber:
             return Checked(slot, blocks, len(bad), len(bad), str(error))  # replaced by a newer version, or being read
         except (StorageError, ProtocolError, OSError) as error:
             _log.warning("check failed", stream=slot.stream, version=slot.version, reason=str(error))
-            self._replica.report(f"version {slot.version} could not be verified or repaired: {error}")
+            self._replica.failures.report(f"version {slot.version} could not be verified or repaired: {error}")
             return Checked(slot, blocks, len(bad), len(bad), str(error))
         return Checked(slot, blocks, len(bad), left)
 
@@ -202,19 +204,19 @@ class Scrubber:
         self._later(slot, RETRY_S)
         if (slot.suspect or slot.withdrawn) and time.monotonic() - since_s > DIGESTS_WAIT_S:
             with contextlib.suppress(SlotsBusyError, SlotGoneError):
-                await asyncio.to_thread(self._replica.slots.drop, slot)
+                await asyncio.to_thread(self._replica.slots.inventory.drop, slot)
                 _log.warning("slot dropped: its digest table is missing", stream=slot.stream, version=slot.version)
-            self._replica.lost()
+            self._replica.versions.lost()
         return Checked(slot, blocks, 0, 0, "its digest table is missing")
 
     async def _restore_files(self, slot: Slot, error: SlotDamagedError) -> Slot:
         """Withdraw a slot with missing or truncated files, and restore their sizes so that blocks can be repaired."""
         replica = self._replica
         _log.error("files lost", stream=slot.stream, version=slot.version, twin=slot.twin, reason=str(error))
-        replica.report(f"version {slot.version} has lost files ({error}): withdrawn for repair")
-        damaged = await asyncio.to_thread(replica.withdraw, slot)
+        replica.failures.report(f"version {slot.version} has lost files ({error}): withdrawn for repair")
+        damaged = await asyncio.to_thread(replica.versions.withdraw, slot)
         async with replica.exclusive():
-            await asyncio.to_thread(replica.slots.refit, damaged)
+            await asyncio.to_thread(replica.slots.repairer.refit, damaged)
         return damaged
 
     async def _verify(self, slot: Slot, digests: bytes, *, urgent: bool) -> list[int]:
@@ -223,20 +225,22 @@ class Scrubber:
         share = 1.0 if urgent or self._is_served_unproven(slot) else self._share
         threads = self._replica.threads if share == 1.0 else 1
         done = self.checking.add if self.checking is not None else None
-        return await in_thread(partial(slots.verify_slot, slot, digests, threads), share, done)
+        return await in_thread(partial(slots.verifier.verify_slot, slot, digests, threads), share, done)
 
     async def _found(self, slot: Slot, bad: list[int], digests: bytes, *, repair: bool) -> int:
         """Act on what a check found; returns how many wrong blocks are left."""
         replica = self._replica
         if not bad:
             if slot.suspect or slot.withdrawn or not slot.proven or slot not in replica.slots.slots():
-                await asyncio.to_thread(replica.slots.mark_proven, slot)
-                replica.checked()
+                await asyncio.to_thread(replica.slots.verifier.mark_proven, slot)
+                replica.versions.checked()
             self._passed(slot)
             return 0
         _log.error("wrong blocks", stream=slot.stream, version=slot.version, twin=slot.twin, blocks=bad[:8])
-        replica.report(f"version {slot.version} had {len(bad)} wrong blocks in {slot.path}: withdrawn for repair")
-        damaged = await asyncio.to_thread(replica.withdraw, slot)
+        replica.failures.report(
+            f"version {slot.version} had {len(bad)} wrong blocks in {slot.path}: withdrawn for repair"
+        )
+        damaged = await asyncio.to_thread(replica.versions.withdraw, slot)
         if not repair:
             self._later(slot, 0.0)
             return len(bad)
@@ -248,27 +252,27 @@ class Scrubber:
         replica = self._replica
         async with replica.exclusive():
             try:
-                left = await asyncio.to_thread(replica.slots.repair, slot, bad, digests)
+                left = await asyncio.to_thread(replica.slots.repairer.repair, slot, bad, digests)
                 left = await self._repair_from_peers(slot, left, digests)
             except NoSpaceError:  # for new inodes; dropping the slot frees enough to rebuild it
                 left = bad
             left = left or await self._verify(slot, digests, urgent=True)
             if left:
                 # No source has the right bytes, so drop the slot. A patch chain then rebuilds the version.
-                await asyncio.to_thread(replica.slots.drop, slot)
+                await asyncio.to_thread(replica.slots.inventory.drop, slot)
             else:
-                await asyncio.to_thread(replica.slots.mark_proven, slot)
+                await asyncio.to_thread(replica.slots.verifier.mark_proven, slot)
         if left:
             _log.error("slot dropped", stream=slot.stream, version=slot.version, wrong_blocks=len(left))
-            replica.report(
+            replica.failures.report(
                 f"version {slot.version} had {len(left)} wrong blocks that could not be repaired: rebuilding it"
             )
-            replica.lost()
+            replica.versions.lost()
             return len(left)
         _log.warning("slot repaired", stream=slot.stream, version=slot.version, blocks=len(bad))
-        replica.report(f"version {slot.version} had {len(bad)} wrong blocks in {slot.path}: repaired")
+        replica.failures.report(f"version {slot.version} had {len(bad)} wrong blocks in {slot.path}: repaired")
         self._passed(slot)
-        replica.checked()
+        replica.versions.checked()
         return 0
 
     async def _repair_from_peers(self, slot: Slot, left: list[int], digests: bytes) -> list[int]:
@@ -276,7 +280,7 @@ class Scrubber:
         for at in range(0, len(left), REPAIR_BLOCKS):
             some = left[at : at + REPAIR_BLOCKS]
             got = await self._fetch(slot.manifest, some, digests)
-            if missing := await asyncio.to_thread(self._replica.slots.repair, slot, some, digests, got.get):
+            if missing := await asyncio.to_thread(self._replica.slots.repairer.repair, slot, some, digests, got.get):
                 return missing + left[at + REPAIR_BLOCKS :]
         return []
 

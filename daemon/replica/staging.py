@@ -106,7 +106,7 @@ class Staging:
         except (StorageError, ProtocolError, OSError) as error:
             _log.debug("patch not staged", stream=of.stream, version=of.version, reason=str(error))
             if isinstance(error, BaseMismatchError):  # the step may still succeed, in the standby slot
-                self._slots.suspect(source, f"it does not fit the patch to version {of.version}")
+                self._slots.auditor.suspect(source, f"it does not fit the patch to version {of.version}")
             self._refused = of.attempt
             self.clear()
             return False

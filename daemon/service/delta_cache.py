@@ -41,9 +41,6 @@ from ..runtime.threads import Reserved
 
 _log: Final = structlog.get_logger(__name__)
 
-THREADS: Final = 4
-"""Unused; kept for programs that import it."""
-
 _HASHINGS: Final = 3
 """How often a request looks at the slots again after it had them hashed."""
 
@@ -96,9 +93,9 @@ class DeltaCache:
         That is before the commit if the step can be staged. Returns None after `timeout_s`. Raises as `open` does.
         """
         deadline_s = time.monotonic() + timeout_s
-        replica.expect_delta(timeout_s, partial(self._prepare, replica))
+        replica.deltas.expect(timeout_s, partial(self._prepare, replica))
         while True:
-            changed, newest = replica.changes(), self._newest(replica)
+            changed, newest = replica.versions.changes(), self._newest(replica)
             if newest is not None and newest >= (start + 1 if end is None else end):
                 break
             try:
@@ -124,12 +121,12 @@ class DeltaCache:
 
     def _newest(self, replica: Replica) -> int | None:
         """Return the newest version that is staged or served."""
-        found = [replica.current(), replica.staged.logs[-1].target if replica.staged else None]
+        found = [replica.current(), replica.deltas.staged.logs[-1].target if replica.deltas.staged else None]
         return max(((each.epoch, each.version) for each in found if each), default=(0, None))[1]
 
     async def _prepare(self, replica: Replica) -> None:
         """Make the delta of the staged step. A reader that asks for it learns why it cannot be made."""
-        staged, version = replica.staged, self._newest(replica)
+        staged, version = replica.deltas.staged, self._newest(replica)
         if staged is not None and version is not None:
             with contextlib.suppress(StorageError, LocalError, OSError):
                 known = [doubt.id for doubt in replica.slots.doubts.all]  # each reader is asked for its own
@@ -141,8 +138,8 @@ class DeltaCache:
         """Return the two versions and a descriptor of their delta, which the caller closes."""
         for left in reversed(range(_HASHINGS if may_hash else 1)):
             async with self._turns.setdefault(replica.stream, asyncio.Lock()):
-                replica.in_use()
-                await self._threads.do(replica.slots.audit)
+                replica.schedule.in_use()
+                await self._threads.do(replica.slots.auditor.audit)
                 findings = _findings(replica)
                 begin = self._start(replica, start, end)
                 finish = self._end(replica, begin, end)
@@ -152,10 +149,10 @@ class DeltaCache:
                     raise LoadInFullError(f"weights of version {start} from this host may be wrong: {doubt.reason}")
                 if kept is not None and (kept.manifests, kept.findings) == (manifests, findings):
                     return begin, finish, os.dup(kept.file.fileno())
-                changes = replica.logged(begin.version, finish.manifest)
+                changes = replica.deltas.logged(begin.version, finish.manifest)
                 changes = changes if changes and changes.source.manifest == begin.manifest else None
                 read = _slots_read(begin, finish, changes)
-                if not replica.slots.hash_on_read or all(slot.proven for slot in read):
+                if not replica.slots.leases.hash_on_read or all(slot.proven for slot in read):
                     self.forget(replica.stream)
                     kept = _Kept(manifests, findings, await self._make(replica, begin, finish, changes))
                     self._kept[replica.stream] = kept
@@ -163,7 +160,7 @@ class DeltaCache:
                         raise UnavailableError(f"wrong bytes were found in {replica.stream}", remedy="try again")
                     return begin, finish, os.dup(kept.file.fileno())
             try:  # outside the turn, which a staged step takes while it holds the build lock
-                await replica.proven(read if left else ())
+                await replica.hasher.proven(read if left else ())
             except SlotGoneError as error:
                 raise UnavailableError(str(error), remedy="try again") from None
         raise UnavailableError(f"{replica.stream} moved on while it was hashed for a delta", remedy="try again")
@@ -211,7 +208,7 @@ class DeltaCache:
         current = replica.current()
         targets = [name for name, _ in self._manifests(replica, end)] if end is not None else []
         targets += [current.manifest] if current and end in (None, current.version) else []
-        changes = next(filter(None, (replica.logged(version, target) for target in targets)), None)
+        changes = next(filter(None, (replica.deltas.logged(version, target) for target in targets)), None)
         found = _slot(replica, version) or (changes.source if changes else None)
         if found is None:
             raise UnknownVersionError(
@@ -227,7 +224,7 @@ class DeltaCache:
         if slot is not None:
             return _End(slot.manifest, slot.epoch, slot.version, slot.label, slot)
         for name, manifest in self._manifests(replica, version):
-            if replica.logged(begin.version, name) and not needs_slot(begin.layout):
+            if replica.deltas.logged(begin.version, name) and not needs_slot(begin.layout):
                 return _End(name, manifest.epoch, manifest.version, manifest.label, None)
             steps = [leg for leg in self._driver.view.complete(replica.stream) if leg.source]
             steps = [leg for leg in steps if not replica.slots.doubts.covering((leg.epoch, leg.version))]
@@ -247,10 +244,10 @@ class DeltaCache:
 
     async def _make(self, replica: Replica, begin: Slot, end: _End, changes: Changes | None) -> IO[bytes]:
         stop = threading.Event()
-        replica.slots.handing_out((end.epoch, end.version))
+        replica.slots.exposure.handing_out((end.epoch, end.version))
         if end.slot is None:
             logged = [log.target for log in changes.logs if log.target] if changes else []
-            replica.trust_until_built(end.route or logged)
+            replica.deltas.trust_until_built(end.route or logged)
         making = self._threads.do(_write, replica, begin, end, changes, stop)
         try:
             return await asyncio.shield(making)
@@ -266,7 +263,7 @@ class DeltaCache:
                 (await making).close()
             raise
         finally:
-            replica.slot_freed()
+            replica.schedule.slot_freed()
 
 
 def _findings(replica: Replica) -> object:
@@ -309,7 +306,7 @@ def _write_in(
         if changes is not None and _is_logged(begin, end, changes):
             last = next((stack.enter_context(hold(each)) for each in _slots_read(begin, end, changes)), None)
             first = None
-            if _slot(replica, begin.version) == begin and replica.slots.is_leased(begin):
+            if _slot(replica, begin.version) == begin and replica.slots.leases.is_leased(begin):
                 with contextlib.suppress(SlotGoneError):
                     first = stack.enter_context(hold(begin))
             made = LoggedDelta(changes, first, last, threads).write(folder, words, partial(_check, stop))

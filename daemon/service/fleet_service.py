@@ -122,7 +122,7 @@ class FleetService:
             role = Role.WORKER if self._gateways.has_worker() and not gateways else Role.ROLLOUT
         current = replica.current() if replica else None
         committed = current.order if current else None
-        failure = replica.failure if replica and committed != self._latest(stream) else None
+        failure = replica.failures.last if replica and committed != self._latest(stream) else None
         problem = shortened(failure.detail if failure else self._gateways.refusal(stream))
         version, publish_ms = self._publishes.get(stream, (None, None))
         moments = self._moments(stream, committed)

@@ -137,7 +137,7 @@ class NodeService:
         current = replica.current() or replica.slots.overwritten() or replica.current()  # a commit may fall between
         head = gossip.head_header(stream)
         lag = self._driver.view.lag(stream, (current.epoch, current.version) if current else None)
-        failure = replica.failure
+        failure = replica.failures.last
         return StreamStatus(
             stream=stream,
             state=self._state(replica, current),
@@ -159,15 +159,15 @@ class NodeService:
             return StreamState.PUBLISHING
         if replica.stream in self._driver.swarm.downloader.planner.seeding:
             return StreamState.SEEDING
-        if replica.rebuilding is not None:
+        if replica.schedule.rebuilding is not None:
             return StreamState.REBUILDING
-        if replica.unchecked() is not None:
+        if replica.versions.unchecked() is not None:
             return StreamState.VERIFYING
         if head is None:
             return StreamState.WAITING if current is None else StreamState.CURRENT
         if current is not None and current.manifest == head.digest:
             return StreamState.CURRENT
-        if replica.failure is not None:
+        if replica.failures.last is not None:
             return StreamState.ERROR
         return StreamState.FETCHING if self._driver.view.planned(replica.stream) else StreamState.BEHIND
 
@@ -218,7 +218,7 @@ class NodeService:
                 ) from None
         while True:
             replica = self._replica(stream)
-            changed = replica.changes()
+            changed = replica.versions.changes()
             current = replica.current()
             if current is not None and _reached(current, at_least, epoch):
                 return version_info(replica, current)
@@ -271,7 +271,7 @@ class NodeService:
         replica, latest = self._replicas.get(stream), self._driver.swarm.gossip.head_digest(stream)
         if replica is None or latest is None:
             return None
-        slot = replica.current() or replica.unchecked()
+        slot = replica.current() or replica.versions.unchecked()
         return slot.layout if slot else await replica.metadata.layout_of(latest)
 
     async def lease(self, stream: str, version: int | None, ttl_s: float, group: Sequence[str] = ()) -> LeaseInfo:
@@ -303,7 +303,7 @@ class NodeService:
     async def renew(self, stream: str, lease: str, ttl_s: float) -> LeaseInfo:
         """Hold it `ttl_s` from now."""
         replica = self._replicas.get(stream) or self._replica(stream)  # leases outlast a deletion
-        renewed = await self._threads.do(replica.slots.renew, lease, ttl_s, time.time())
+        renewed = await self._threads.do(replica.slots.leases.renew, lease, ttl_s, time.time())
         return lease_info(replica, renewed)
 
     @contextlib.asynccontextmanager
@@ -311,16 +311,16 @@ class NodeService:
         """Renew a lease, and let it expire when the context ends."""
         slots = (self._replicas.get(stream) or self._replica(stream)).slots
         try:
-            await finish(self._threads.do(slots.attach, lease, ttl_s, time.time()))
+            await finish(self._threads.do(slots.leases.attach, lease, ttl_s, time.time()))
             yield
         finally:
-            await finish(self._threads.do(slots.detach, lease, time.time() + _DETACHED_S))
+            await finish(self._threads.do(slots.leases.detach, lease, time.time() + _DETACHED_S))
 
     async def release(self, stream: str, lease: str) -> None:
         """Let go."""
         replica = self._replicas.get(stream) or self._replica(stream)
-        await finish(self._threads.do(replica.slots.release, lease))
-        replica.slot_freed()
+        await finish(self._threads.do(replica.slots.leases.release, lease))
+        replica.schedule.slot_freed()
 
     async def verify(self, stream: str, *, repair: bool) -> list[SlotCheck]:
         """Hold every slot against its digest table."""
@@ -363,12 +363,12 @@ class NodeService:
     async def _let_go(self, replica: Replica, lease: Lease) -> None:
         """End a reader's lease; it may be over already, by its time or with a withdrawn version."""
         with contextlib.suppress(UnknownLeaseError, LeaseGoneError):
-            await finish(self._threads.do(replica.slots.release, lease.id))
-        replica.slot_freed()
+            await finish(self._threads.do(replica.slots.leases.release, lease.id))
+        replica.schedule.slot_freed()
 
     async def _take_lease(self, replica: Replica, version: int | None, ttl_s: float, *, durable: bool) -> Lease:
         try:
-            return await replica.lease_when_served(
+            return await replica.gate.lease_when_served(
                 lambda: self._try_lease(replica, version, ttl_s, durable=durable),
                 latest=version is None,
                 version=version,
@@ -383,10 +383,10 @@ class NodeService:
 
     async def _try_lease(self, replica: Replica, version: int | None, ttl_s: float, *, durable: bool) -> Lease:
         # Handing over to a thread may take longer than the lease itself.
-        at_once = replica.slots.try_lease(version, ttl_s, time.time(), durable=durable)
+        at_once = replica.slots.leases.try_take(version, ttl_s, time.time(), durable=durable)
         if at_once is not None:
             return at_once
-        taking = self._threads.do(replica.slots.lease, version, ttl_s, time.time(), durable=durable)
+        taking = self._threads.do(replica.slots.leases.take, version, ttl_s, time.time(), durable=durable)
         try:
             return await asyncio.shield(taking)
         except asyncio.CancelledError:

@@ -154,7 +154,7 @@ class StreamLifecycle:
             return "another operation is using it"
         replica = self._host.replicas.get(stream)
         slots = replica.slots if replica else self._open_slots(stream)
-        if slots is not None and (leases := slots.lease_count()):
+        if slots is not None and (leases := slots.leases.count()):
             return f"{leases} lease(s) still hold it"
         self.freeing.add(stream)
         try:
@@ -181,10 +181,10 @@ class StreamLifecycle:
         replica = self._host.replicas.get(stream)
         slots = replica.slots if replica else self._open_slots(stream)
         before = slots and (slots.current(), slots.slots())
-        left = await finish(asyncio.to_thread(slots.delete_through, epoch)) if slots else 0
+        left = await finish(asyncio.to_thread(slots.inventory.delete_through, epoch)) if slots else 0
         if replica is not None and (replica.current(), replica.slots.slots()) != before:
-            replica.lost()
-            replica.slot_freed()
+            replica.versions.lost()
+            replica.schedule.slot_freed()
         for pin in await asyncio.to_thread(self._pins.list, stream):
             if pin.epoch <= epoch:
                 if self._host.is_busy(stream):
@@ -200,5 +200,5 @@ class StreamLifecycle:
             return None
         slots = StreamSlots(self._host.config.storage.slot_dir / stream, stream, self._context.catalog)
         slots.open()
-        slots.expire(time.time())
+        slots.leases.expire(time.time())
         return slots

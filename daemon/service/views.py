@@ -25,7 +25,7 @@ def version_info(replica: Replica, slot: Slot) -> VersionInfo:
         size_bytes=slot.layout.size,
         proven=slot.proven,
         path=str(slot.path),
-        committed_at=replica.committed_at(slot),
+        committed_at=replica.versions.committed_at(slot),
     )
 
 

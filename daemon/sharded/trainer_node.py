@@ -256,8 +256,8 @@ class TrainerNode:
                 pass
             for slot in sorted(replica.slots.slots(), key=lambda slot: not slot.twin):
                 with contextlib.suppress(SlotsBusyError, SlotGoneError):
-                    await finish(asyncio.to_thread(replica.slots.drop, slot))
-        replica.checked()
+                    await finish(asyncio.to_thread(replica.slots.inventory.drop, slot))
+        replica.versions.checked()
 
     def _keeps_replica(self, stream: str) -> bool:
         gateway = self._config.gateway

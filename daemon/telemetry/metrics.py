@@ -103,7 +103,7 @@ class Metrics:
             lag.add_metric([stream], behind.versions)
             lag_s.add_metric([stream], behind.seconds)
             proven.add_metric([stream], float(current.proven if current else False))
-            failed.add_metric([stream], replica.failure.at if replica.failure else 0)
+            failed.add_metric([stream], replica.failures.last.at if replica.failures.last else 0)
         yield from (version, head, lag, lag_s, proven, failed)
 
     def _places(self) -> Iterable[Metric]:
@@ -118,7 +118,7 @@ class Metrics:
                 ("withdrawn", sum(slot.withdrawn for slot in held)),
             ):
                 slots.add_metric([stream, state], count)
-            leases.add_metric([stream], replica.slots.lease_count())
+            leases.add_metric([stream], replica.slots.leases.count())
             free.add_metric([stream], shutil.disk_usage(replica.slots.directory).free)
         yield from (slots, leases, free)
 

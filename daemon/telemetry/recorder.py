@@ -45,7 +45,7 @@ class TimelineRecorder:
         replica.rebuilt = lambda manifest: self._note(manifests.get(manifest), TimelineEvent.REBUILT)
         before = current.manifest if (current := replica.current()) else None
         while True:
-            changed, current = replica.changes(), replica.current()
+            changed, current = replica.versions.changes(), replica.current()
             if current is not None and current.manifest != before:
                 self._note(manifests.get(current.manifest), TimelineEvent.COMMITTED)
                 if current.proven:

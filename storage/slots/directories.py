@@ -100,7 +100,7 @@ class Directory:
 
 
 class Directories:
-    """All slot directories of a stream but the one being built. Not thread-safe: its StreamSlots locks."""
+    """All slot directories of a stream but the one being built. Not thread-safe: the slot lock guards it."""
 
     def __init__(self, root: Path, stream: str, files: Files, threads: int) -> None:
         self.root = root

@@ -4,6 +4,8 @@ A repair makes the host's files right again, but not what an engine has loaded f
 finding is kept as a *doubt* over a range of versions. Weights of those versions cannot be trusted unless they were
 loaded after the finding, and neither can anything that a delta makes of them. The range reaches to the newest version
 that the host has handed out, so weights of a later version never descend from the wrong bytes.
+
+Locking: `DoubtLog` has a lock of its own, which is taken after the stream's slot lock and before the catalog's.
 """
 
 from __future__ import annotations
@@ -19,6 +21,7 @@ import msgspec
 
 from ..catalog.database import Catalog
 from ..errors import StorageError
+from .directories import Directory
 
 Order = tuple[int, int]
 """(epoch, version)."""
@@ -77,3 +80,40 @@ class DoubtLog:
     def covering(self, order: Order, after: Collection[str] = ()) -> Doubt | None:
         """Return a doubt about a version, unless its weights were loaded `after` the doubts with these IDs."""
         return next((each for each in self.all if each.covers(order) and each.id not in after), None)
+
+
+class Exposure:
+    """Tracks what readers may have received, and so decides which findings cast a doubt and how far it reaches.
+
+    The event loop calls `handing_out` and `doubt_deltas` without a lock. The rest needs the stream's slot lock.
+    `highest()` returns the highest version that was ever committed here.
+    """
+
+    def __init__(self, doubts: DoubtLog, highest: Callable[[], Order]) -> None:
+        self._doubts = doubts
+        self._highest = highest
+        self._ahead: Order = (0, 0)  # the highest version that a delta may have led to
+        self.mismatch_unexplained = False
+        """A build failed in an exposed spare, and its patch may not be the cause."""
+
+    def handing_out(self, order: Order) -> None:
+        """Note that readers may get a delta to a version, so that later doubts reach that far."""
+        self._ahead = max(self._ahead, order)
+
+    def doubt_deltas(self, orders: Collection[Order], reason: str) -> None:
+        """Cast a doubt on the deltas to these versions, and on those that followed them."""
+        if new := [order for order in orders if not self._doubts.covering(order)]:
+            self._doubts.add(min(new), max(*new, self._ahead), reason)
+
+    def has_spread(self, found: Directory) -> bool:
+        """Whether wrong bytes in a directory may have reached a reader.
+
+        A version that was never hashed may be wrong through its patches, and then so were their deltas.
+        """
+        unhashed = found.is_ready and not (found.state.proven or found.state.withdrawn)
+        return found.exposed or (unhashed and self._ahead > (0, 0))
+
+    def doubt_all(self, found: Directory, reason: str) -> None:
+        """Cast a doubt on everything that was handed out, since any of it may descend from a damaged directory."""
+        found.exposed = found.misread = self.mismatch_unexplained = False
+        self._doubts.add((0, 0), max(self._highest(), self._ahead), reason)

@@ -48,7 +48,7 @@ class Held:
 
 
 class LeaseBook:
-    """All leases of one stream. Not thread-safe: its StreamSlots locks. Times are Unix seconds."""
+    """All leases of one stream. Not thread-safe: the slot lock guards it. Times are Unix seconds."""
 
     def __init__(self, stream: str, catalog: Catalog, boot: bytes) -> None:
         self._stream = stream

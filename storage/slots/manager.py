@@ -1,4 +1,12 @@
-"""Choose the slot to write next, and commit, abort or repair what it holds."""
+"""Choose the slot to write next, and commit or abort what is written there.
+
+Invariants: one version is written at a time, into a slot that nobody else holds, and it is not listed until its commit.
+A commit never goes below the high-water mark. `directories.py` shows why a crash between any two steps is safe.
+
+Locking: any thread may call `StreamSlots`. It chooses a slot and commits under the slot lock that `table.py` describes.
+It fills and rolls back a slot without the lock, and holds the source as a read meanwhile. A `SlotWriter` takes its own
+lock before it calls back to commit or abort.
+"""
 
 from __future__ import annotations
 
@@ -12,24 +20,25 @@ import msgspec
 from ...protocol.wire.layout import Layout
 from ..catalog.database import Catalog
 from ..checkpoint.mapped_files import MappedFiles
-from ..errors import NoSpaceError, NotNewerError, SlotDamagedError, SlotGoneError, SlotsBusyError, StorageError
-from ..files import Files, make_folders, remove_file, remove_tree
+from ..errors import NoSpaceError, SlotDamagedError, SlotGoneError, SlotsBusyError, StorageError
+from ..files import Files, remove_file, remove_tree
 from ..space import SetAside, Space
 from ..verify import ByteSource
 from .change_log import ChangeHistory, ChangeRecorder, Changes
 from .directories import Directory
+from .inventory import Slot, shown
 from .journal import Journal
+from .leasing import Lease
 from .relayout import Plan, plan, reshape
-from .repair import RepairableSlots
 from .state import JOURNAL_NAME, STATE_NAME, Phase
-from .table import Lease, Slot, shown
+from .table import SlotTable
 from .write_watch import WriteWatch
 from .writer import SlotWriter
 
 __all__ = ["Lease", "Slot", "StreamSlots"]
 
 
-class StreamSlots(RepairableSlots):
+class StreamSlots(SlotTable):
     """Manages one stream's slots on this node. Thread-safe. Call `open` first.
 
     `directory` is `<slot_dir>/<stream>`, and `count` (1 to 4) limits the copies in it.
@@ -114,7 +123,7 @@ class StreamSlots(RepairableSlots):
         """
         if self._directories.pending:
             self.recover()
-        with self._undisturbed():
+        with self.verifier.undisturbed():
             if self._building is not None or self._recovering:
                 raise SlotsBusyError(f"{self.stream} is building a version already: commit or abort it first")
             try:
@@ -138,14 +147,14 @@ class StreamSlots(RepairableSlots):
         finally:
             self._next.give_back()
             if held:
-                self._unpin(held)
+                self.inventory.end_read(held)
         return building
 
     def _choose(
         self, layout: Layout, source: Slot | ByteSource | None, exclusive: str
     ) -> tuple[Callable[[SlotWriter], None], Directory | None]:
         """Take a directory; what is left to do to fill it, and one that is pinned until that is done."""
-        self._drop_damaged()
+        self.auditor.drop_damaged()
         if not isinstance(source, Slot):
             try:
                 return self._choose_copy(layout, source, None), None
@@ -154,7 +163,7 @@ class StreamSlots(RepairableSlots):
                 if source is not None or only is None or not only.is_whole or not self._fits_in_place(only, layout):
                     raise
                 return self._choose_in_place(only, layout, exclusive), None  # a snapshot overwrites every byte
-        found = self._get(source)
+        found = self.inventory.get(source)
         spare = self._spare_of(found)
         if spare is not None:
             self._check_space(plan(spare.layout, layout, same_bytes=True), 0)
@@ -165,7 +174,7 @@ class StreamSlots(RepairableSlots):
         if self._fits_in_place(found, layout):
             return self._choose_in_place(found, layout, exclusive), None
         fill = self._choose_copy(layout, found.mapped, found)
-        self._pins[found] += 1
+        self.inventory.begin_read(found)
         return fill, found
 
     def _fits_in_place(self, found: Directory, layout: Layout) -> bool:
@@ -174,24 +183,10 @@ class StreamSlots(RepairableSlots):
     def _choose_in_place(self, found: Directory, layout: Layout, exclusive: str) -> Callable[[SlotWriter], None]:
         self._check_exclusive(found, exclusive)
         self._check_space(plan(found.layout, layout, same_bytes=True), 0)
-        tainted = self._is_tainted(found)
+        tainted = self.inventory.is_tainted(found)
         self._start(found, found.mapped, Phase.UNDO)
         self._exclusive = exclusive
         return partial(self._unshare, tainted=tainted)
-
-    def _drop_damaged(self) -> None:
-        """Drop spares that another process has changed: copying a good slot is as fast as verifying them."""
-        for each in self._directories.vanished():
-            self._drop(each)
-            self.on_modified(f"{each.path} was removed by another process")
-        make_folders(self._files, self.directory)
-        self._promote_twin()
-        for each in list(self._directories.all):
-            self._audit(each)
-            if self._is_free(each) and (not each.is_whole or self._directories.tree(each).hard_linked()):
-                self._drop(each)
-            elif each.is_whole and not self._is_held(each):
-                self._inspect(each)
 
     def _unshare(self, building: SlotWriter, *, tainted: bool) -> None:
         """Give the only slot new inodes where a hard link, or a reader that lost its lease, would see our writes."""
@@ -223,9 +218,9 @@ class StreamSlots(RepairableSlots):
             remove_file(self._files, self._building.directory / STATE_NAME)  # so that the abort restores nothing
             self._building.abort()
         with self._lock:
-            self._is_destroyed = True
+            self.auditor.is_destroyed = True
             for each in list(self._directories.all):
-                self._drop(each)
+                self.inventory.remove(each)
             self._directories.pending.clear()
             self._book.clear()
             self.history.clear()
@@ -259,13 +254,15 @@ class StreamSlots(RepairableSlots):
     def _spare_of(self, source: Directory) -> Directory | None:
         """A directory with the same bytes that may be written, a twin first."""
         same = sorted(self._directories.holding(source.state.manifest), key=lambda each: each.is_ready)
-        return next((each for each in same if self._is_free(each) and not self._is_tainted(each)), None)
+        return next(
+            (each for each in same if self.inventory.is_free(each) and not self.inventory.is_tainted(each)), None
+        )
 
     def _choose_copy(
         self, layout: Layout, source: ByteSource | None, keep: Directory | None
     ) -> Callable[[SlotWriter], None]:
         victim = self._victim(keep)
-        reuse = victim is not None and source is not None and not self._is_tainted(victim)
+        reuse = victim is not None and source is not None and not self.inventory.is_tainted(victim)
         if victim is not None and reuse:
             change = plan(victim.layout, layout, same_bytes=False)
             self._check_space(change, 0)
@@ -274,7 +271,7 @@ class StreamSlots(RepairableSlots):
             change = plan(None, layout, same_bytes=False)
             self._check_space(change, victim.layout.size if victim else 0)
             if victim is not None:
-                self._drop(victim)
+                self.inventory.remove(victim)
             created = self._directories.create(layout)
             self._start(created, created.mapped, None)
         return lambda building: reshape(
@@ -284,8 +281,8 @@ class StreamSlots(RepairableSlots):
     def _victim(self, keep: Directory | None) -> Directory | None:
         """The directory that makes way for a new version; None when there is room for one more."""
         newest = self._directories.newest()
-        free = [each for each in self._directories.all if each is not keep and self._is_free(each)]
-        if not free and newest and newest is not keep and newest.state.withdrawn and not self._is_held(newest):
+        free = [each for each in self._directories.all if each is not keep and self.inventory.is_free(each)]
+        if not free and newest and newest is not keep and newest.state.withdrawn and not self.inventory.is_held(newest):
             free = [newest]  # it is not served, and nobody mends it now
         # With one slot, what cannot be made in place stands beside the old version until it is committed.
         room = self.count if self.count > 1 or free else 2
@@ -310,7 +307,7 @@ class StreamSlots(RepairableSlots):
 
     def _check_exclusive(self, found: Directory, exclusive: str) -> None:
         others = [each for each in self._book.holders(*found.order) if each != exclusive]
-        if others or self._pins[found] or self._retained[found]:
+        if others or self.inventory.is_pinned(found):
             raise SlotsBusyError(
                 f"{found.path} is the only slot of {self.stream} and is being read: "
                 "wait for its leases to end, or raise slots"
@@ -326,13 +323,13 @@ class StreamSlots(RepairableSlots):
         """Implement `SlotWriter.commit`."""
         with self._lock:
             found = self._taken(building)
-            self._check_newer(epoch, version, manifest)
+            self.mark.check_newer(epoch, version, manifest)
             for other in self._directories.all:
-                if other.is_ready and other.state.version == version and self._is_held(other):
+                if other.is_ready and other.state.version == version and self.inventory.is_held(other):
                     raise SlotsBusyError(f"{other.path} of an earlier epoch is being read: wait for its leases to end")
             before = found.order if building.keep_old else None
             for other in [each for each in self._directories.all if each.is_ready and each.state.version == version]:
-                self._drop(other)
+                self.inventory.remove(other)
             self._finish(building, found, Phase.READY, epoch, version, manifest, label, proven=proven)
             logs = building.recorder.finish()
             if logs and self._source is not None and found.is_whole:
@@ -342,8 +339,8 @@ class StreamSlots(RepairableSlots):
                 self._book.slot_gone(*before)
             # The version is committed: a catalog that cannot be written now is written by the next `expire`.
             with suppress(StorageError):
-                self._raise_mark(found)
-            self._collect()
+                self.mark.raise_to(found)
+            self.inventory.collect()
         self._directories.empty_trash()
         return shown(found)
 
@@ -358,7 +355,7 @@ class StreamSlots(RepairableSlots):
                     f"version {version} of {self.stream} is not committed here, so it cannot have a standby copy"
                 )
             self._finish(building, found, Phase.TWIN, epoch, version, manifest, label, proven=proven)
-            self._collect()
+            self.inventory.collect()
         self._directories.empty_trash()
         return shown(found)
 
@@ -386,15 +383,15 @@ class StreamSlots(RepairableSlots):
             proven=proven,
             withdrawn=False,
         )
-        if self._mismatch_unexplained or (building.mismatched and found.exposed):
-            self._doubt(found, f"the slot in which version {version} was built had wrong bytes before")
+        if self.exposure.mismatch_unexplained or (building.mismatched and found.exposed):
+            self.exposure.doubt_all(found, f"the slot in which version {version} was built had wrong bytes before")
         self._directories.settle(found, state, building.mapped)
         if proven and not (building.keep_old and self._exclusive):
             found.exposed = False
         self._building = self._under = None
         if self._watch.stop():
-            self._restate(shown(found), fingerprint=b"")
-            self._audit(found)
+            self.inventory.restate(shown(found), fingerprint=b"")
+            self.auditor.check(found)
 
     def abort_building(self, building: SlotWriter) -> None:
         """Implement `SlotWriter.abort`."""
@@ -403,7 +400,7 @@ class StreamSlots(RepairableSlots):
                 return
             found = self._under
             # Rolling a spare back may repair it. An undo journal restores the damage too, for a verification to find.
-            self._mismatch_unexplained |= building.mismatched and found.exposed and not building.keep_old
+            self.exposure.mismatch_unexplained |= building.mismatched and found.exposed and not building.keep_old
         try:
             self._give_back(found)
         except BaseException:
@@ -415,7 +412,7 @@ class StreamSlots(RepairableSlots):
     def blame_patch(self) -> None:
         """Note that the patch caused the last mismatch. Otherwise the next commit puts the spare's readers in doubt."""
         with self._lock:
-            self._mismatch_unexplained = False
+            self.exposure.mismatch_unexplained = False
 
     def recover(self) -> None:
         """Bring back the spare that was being written when the process ended. `begin` does it where nobody did.
@@ -437,33 +434,22 @@ class StreamSlots(RepairableSlots):
         """End a building without a version, without keeping anyone waiting for the copying."""
         with self._lock:
             for each in self._directories.holding(found.state.manifest):
-                self._audit(each)
+                self.auditor.check(each)
             good = [] if found.suspect else self._directories.holding(found.state.manifest)
             for each in good:
-                self._pins[each] += 1
+                self.inventory.begin_read(each)
         try:
             state = self._directories.bring_back(found, good)
             with self._lock:
                 self._directories.put_back(found, state)
         finally:
             for each in good:
-                self._unpin(each)
+                self.inventory.end_read(each)
         with self._lock:
-            self._collect()
+            self.inventory.collect()
         self._directories.empty_trash()
 
     def _taken(self, building: SlotWriter) -> Directory:
         if self._building is not building or self._under is None:
             raise StorageError(f"{building.directory} is not being built any more")
         return self._under
-
-    def _check_newer(self, epoch: int, version: int, manifest: bytes) -> None:
-        newest = self._directories.newest()
-        mark = self._mark
-        highest = self.highest()
-        again = mark is not None and mark == (epoch, version, manifest) and (newest is None or newest.order < highest)
-        if (epoch, version) <= highest and not again:
-            raise NotNewerError(
-                f"{self.stream} version {version} (epoch {epoch}) is not newer than version {highest[1]} "
-                f"(epoch {highest[0]}): raise the version"
-            )

@@ -1,4 +1,10 @@
-"""Repair a damaged slot block by block, from another slot or from peers."""
+"""Repair a damaged slot block by block, from another slot or from peers.
+
+Invariant: only blocks that match the digest table are written, and never into a slot that is served or held.
+
+Locking: any thread may call `Repairer`. It takes the stream's slot lock to choose the slots, and holds them as reads,
+without the lock, while it copies blocks.
+"""
 
 from __future__ import annotations
 
@@ -6,14 +12,21 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 from ..errors import SlotDamagedError, SlotGoneError, SlotsBusyError, StorageError
+from ..files import Files
 from ..verify import DIGEST_BYTES, good_block
 from .directories import Directory
+from .inventory import Inventory, Slot
 from .relayout import make_anew
-from .table import Slot, SlotTable
 
 
-class RepairableSlots(SlotTable):
-    """The part of `StreamSlots` that repairs slots while they are not served."""
+class Repairer:
+    """Repairs one stream's slots while they are not served."""
+
+    def __init__(self, inventory: Inventory, files: Files) -> None:
+        self._inventory = inventory
+        self._lock = inventory.lock
+        self._directories = inventory.directories
+        self._files = files
 
     def repair(
         self, slot: Slot, bad: Sequence[int], digests: bytes, fetch: Callable[[int], bytes | None] | None = None
@@ -30,14 +43,14 @@ class RepairableSlots(SlotTable):
             # A damaged copy helps too: each block is hashed before it is used.
             others = [each for each in self._directories.all if each.state.manifest == slot.manifest]
             others.remove(found)
-            tainted = self._is_tainted(found)
+            tainted = self._inventory.is_tainted(found)
             for each in (found, *others):
-                self._pins[each] += 1
+                self._inventory.begin_read(each)
         try:
             return self._mend(found, others, bad, digests, fetch, tainted=tainted)
         finally:
             for each in (found, *others):
-                self._unpin(each)
+                self._inventory.end_read(each)
 
     def refit(self, slot: Slot) -> None:
         """Replace missing, resized or unusable files with zero-filled ones, for `repair` to fill.
@@ -54,10 +67,10 @@ class RepairableSlots(SlotTable):
 
     def _to_repair(self, slot: Slot) -> Directory:
         """A slot that nobody reads and that is not served. Under the lock. Raises SlotsBusyError, StorageError."""
-        found = self._get(slot)
+        found = self._inventory.get(slot)
         if found.is_whole and found.is_ready:
             raise StorageError(f"{found.path} is being served: withdraw it before it is repaired")
-        if self._is_held(found):
+        if self._inventory.is_held(found):
             raise SlotsBusyError(f"{found.path} is being read: wait for its leases to end")
         if found in self._directories.vanished():
             raise SlotGoneError(f"{found.path} was removed by another process")

@@ -48,7 +48,7 @@ class Single:
         replica = self.node.replicas[stream]
         async with asyncio.timeout(within_s):
             while True:
-                changed, current = replica.changes(), replica.current()
+                changed, current = replica.versions.changes(), replica.current()
                 if current is not None and current.version >= version:
                     return current
                 await changed.wait()

@@ -29,17 +29,17 @@ async def test_a_group_moves_together_or_not_at_all(head, root):
             async with client.lease(STREAM, group=[group[0][:10]]) as lease:
                 assert read_tree(lease.path) == model(1, 0)
 
-            two.node.replicas[STREAM]._min_interval_s = 3600  # the second host falls behind
-            two.node.replicas[STREAM]._next_build_s = float("inf")
+            two.node.replicas[STREAM].schedule._min_interval_s = 3600  # the second host falls behind
+            two.node.replicas[STREAM].schedule._next_build_s = float("inf")
             await head.publish(STREAM, write_tree(root / "trainer" / "2", model(1, 1)))
             await one.committed(STREAM, 2)
             with pytest.raises(VersionNotReadyError, match=r"group: \w+ has version 1"):
                 async with client.lease(STREAM, 2, group=group):
                     pytest.fail("the group has not moved")
-            assert one.node.replicas[STREAM].slots.lease_count() == 0  # what was refused holds nothing
+            assert one.node.replicas[STREAM].slots.leases.count() == 0  # what was refused holds nothing
 
-            two.node.replicas[STREAM]._next_build_s = 0.0
-            two.node.replicas[STREAM].slot_freed()
+            two.node.replicas[STREAM].schedule._next_build_s = 0.0
+            two.node.replicas[STREAM].schedule.slot_freed()
             await two.node.service.release(STREAM, held.lease)
             await two.node.service.release(STREAM, spare.lease)
             await two.committed(STREAM, 2)

@@ -112,7 +112,7 @@ async def test_slot_maintenance_that_runs_during_a_deletion_leaves_no_folder(clu
     await cluster.publish(model(1))
     node, entered, resume = cluster.head.node, threading.Event(), threading.Event()
     replica, resumed = node.replicas[STREAM], threading.Event()
-    maintain, stop_replica = replica.maintain_slots, node.stop_replica
+    maintain, stop_replica = replica.monitor.maintain, node.stop_replica
 
     def stalled():
         entered.set()
@@ -132,7 +132,7 @@ async def test_slot_maintenance_that_runs_during_a_deletion_leaves_no_folder(clu
             resume.set()
         await stopping
 
-    monkeypatch.setattr(replica, "maintain_slots", stalled)
+    monkeypatch.setattr(replica.monitor, "maintain", stalled)
     monkeypatch.setattr(node, "stop_replica", stop_then_resume)
     try:
         await cluster.until(entered.is_set)
@@ -149,7 +149,7 @@ async def test_an_audit_that_ends_after_a_deletion_leaves_no_folder(cluster):
     slots = cluster.head.node.replicas[STREAM].slots
     assert (await cluster.command("head", "stream", "delete", STREAM, "--yes")).exit_code == 0
     await cluster.freed("head")
-    assert (slots.forget_vanished(), cluster.of_stream("head")) == ([], [])
+    assert (slots.auditor.forget_vanished(), cluster.of_stream("head")) == ([], [])
 
 
 async def test_a_replica_that_late_work_starts_after_a_deletion_is_removed_too(cluster):

@@ -8,7 +8,7 @@ from patchswarm.daemon.replica import maintenance
 from patchswarm.storage.errors import StorageError
 
 
-@pytest.mark.parametrize("failing", ["maintain_slots", "slots_maintained"])
+@pytest.mark.parametrize("failing", ["maintain", "maintained"])
 async def test_slots_that_cannot_be_looked_after_hold_up_no_other_stream(tmp_path, monkeypatch, failing):
     def fail(*_):
         raise StorageError("the disk does not answer")
@@ -19,8 +19,8 @@ async def test_slots_that_cannot_be_looked_after_hold_up_no_other_stream(tmp_pat
             for stream in ("one", "two"):
                 await head.publish(stream, write(tmp_path / stream, model()))
                 await head.committed(stream, 1)
-            one, two = (head.node.replicas[stream] for stream in ("one", "two"))
-            looked_after, go_on = [], two.slots_maintained
+            one, two = (head.node.replicas[stream].monitor for stream in ("one", "two"))
+            looked_after, go_on = [], two.maintained
             monkeypatch.setattr(one, failing, fail)
-            monkeypatch.setattr(two, "slots_maintained", lambda gone: (looked_after.append(gone), go_on(gone)))
+            monkeypatch.setattr(two, "maintained", lambda gone: (looked_after.append(gone), go_on(gone)))
             await until(lambda: len(looked_after) >= 3)

@@ -18,7 +18,7 @@ from support.tampering import OPERATIONS, exact_tree
 
 from patchswarm.daemon.client.client import Client
 from patchswarm.daemon.client.errors import LocalError, UnknownVersionError
-from patchswarm.daemon.replica import maintenance, replica, scrubber
+from patchswarm.daemon.replica import maintenance, monitor, schedule, scrubber
 from patchswarm.storage.errors import LeaseGoneError
 
 STREAM = "qwen"
@@ -60,7 +60,7 @@ class Fleet:
 
     @contextlib.asynccontextmanager
     async def between_steps(self, name):
-        await until(lambda: not self.nodes[name].node.replicas[STREAM].needed(), 90)
+        await until(lambda: not self.nodes[name].node.replicas[STREAM].schedule.needed(), 90)
         async with self.nodes[name].node.replicas[STREAM].building_lock:
             yield
 
@@ -119,10 +119,10 @@ class Fleet:
 
 @pytest.fixture(autouse=True)
 def quick_retries(monkeypatch):
-    monkeypatch.setattr(replica, "FAILURE_RETRY_S", 0.05)
-    monkeypatch.setattr(replica, "BUSY_RETRY_S", 0.05)
-    monkeypatch.setattr(replica, "READ_WINDOW_S", 0.0)
-    monkeypatch.setattr(replica, "AUDIT_S", 0.2)
+    monkeypatch.setattr(schedule, "FAILURE_RETRY_S", 0.05)
+    monkeypatch.setattr(schedule, "BUSY_RETRY_S", 0.05)
+    monkeypatch.setattr(schedule, "READ_WINDOW_S", 0.0)
+    monkeypatch.setattr(monitor, "AUDIT_S", 0.2)
     monkeypatch.setattr(scrubber, "RETRY_S", 0.05)
     monkeypatch.setattr(maintenance, "LEASE_CHECK_S", 0.2)
 

@@ -152,12 +152,12 @@ class History(RuleBasedStateMachine):
     @rule(ttl=st.floats(1, 100))
     def lease(self, ttl):
         with suppress(SlotGoneError):
-            self.readers.append(Reader(self.slots.lease(None, ttl, self.now)))
+            self.readers.append(Reader(self.slots.leases.take(None, ttl, self.now)))
 
     @rule(seconds=st.floats(0, 60))
     def time_passes(self, seconds):
         self.now += seconds
-        self.slots.expire(self.now)
+        self.slots.leases.expire(self.now)
 
     @precondition(lambda self: self.readers)
     @rule(data=st.data())
@@ -166,7 +166,7 @@ class History(RuleBasedStateMachine):
         assert reader.sees_no_change()
         self.readers.remove(reader)
         try:
-            self.slots.release(reader.lease.id)
+            self.slots.leases.release(reader.lease.id)
         except (LeaseGoneError, UnknownLeaseError):
             # gone only because it ran out, was withdrawn, or the machine was started again
             assert self.now > reader.expires_at or reader.lease.id in self.over
@@ -204,17 +204,17 @@ class History(RuleBasedStateMachine):
     def verify(self, *, from_peer=False):
         for slot in self.slots.slots():
             digests = self.digests[slot.manifest]
-            bad = self.slots.verify_slot(slot, digests)
+            bad = self.slots.verifier.verify_slot(slot, digests)
             if not bad:
-                self.slots.mark_proven(slot)
+                self.slots.verifier.mark_proven(slot)
                 continue
             self.over |= {reader.lease.id for reader in self.readers}
             withdrawn = self.slots.withdraw(slot)
             with suppress(SlotsBusyError), self.stream.source(slot.version) as source:
                 blocks = list(source.layout.blocks())
                 peer = (lambda number, of=source, at=blocks: of.read(*at[number]).tobytes()) if from_peer else None
-                if not self.slots.repair(withdrawn, bad, digests, peer):
-                    self.slots.mark_proven(withdrawn)
+                if not self.slots.repairer.repair(withdrawn, bad, digests, peer):
+                    self.slots.verifier.mark_proven(withdrawn)
                     continue
             self.damaged.add(slot.path)
         self.damaged = {slot.path for slot in self.slots.slots() if slot.withdrawn or slot.suspect}

@@ -78,7 +78,7 @@ def test_objects_that_can_be_read_are_kept(stream):
 
 
 def test_leases_that_can_be_read_still_hold(stream):
-    lease = stream.slots.lease(1, 1e10, 0)
+    lease = stream.slots.leases.take(1, 1e10, 0)
     stream.catalog.close()
     overwrite(stream.catalog.path, 60_000, 70_000)
     rebuilt = reopen(stream)
@@ -87,7 +87,7 @@ def test_leases_that_can_be_read_still_hold(stream):
         pytest.skip("this layout of pages put the leases where the damage is")
     with pytest.raises(SlotsBusyError):
         stream.commit(2, 3)
-    stream.slots.release(lease.id)
+    stream.slots.leases.release(lease.id)
     stream.commit(2, 3)
 
 
@@ -95,7 +95,7 @@ def test_when_leases_are_lost_no_slot_is_written_that_a_reader_may_have(stream):
     held = stream.slots.directory / "v1" / "model-00001.safetensors"
     with held.open("rb") as seen:
         before = seen.read()
-        stream.slots.lease(1, 1e10, 0)
+        stream.slots.leases.take(1, 1e10, 0)
         stream.catalog.close()
         overwrite(stream.catalog.path, 0, stream.catalog.path.stat().st_size)
         rebuilt = reopen(stream)

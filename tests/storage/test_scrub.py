@@ -47,7 +47,7 @@ def test_a_sound_node_is_read_in_full_and_nothing_is_said(stream):
 
 
 def test_a_scrub_proves_what_was_not_proven(stream):
-    stream.slots._restate(stream.slots.current(), proven=False)
+    stream.slots.inventory.restate(stream.slots.current(), proven=False)
     scrub_slots(stream.slots, digests_of(stream), go_on, ScrubReport())
     assert stream.slots.current().proven
 
@@ -82,7 +82,7 @@ def test_a_version_whose_table_is_not_here_is_left_alone(stream):
 
 
 def test_a_scrub_that_is_stopped_proves_nothing(stream):
-    stream.slots._restate(stream.slots.current(), proven=False)
+    stream.slots.inventory.restate(stream.slots.current(), proven=False)
     report = ScrubReport()
     scrub_slots(stream.slots, digests_of(stream), lambda _: False, report)
     assert report.read_bytes > 0

@@ -262,4 +262,4 @@ async def test_versions_that_a_real_daemon_holds_are_compared_under_leases(tmp_p
 
             (back,) = json.loads((await command(*here, "--version", 1, "--from", 2, "--json"))[0])["transitions"]
             assert back["changed"] == found["changed"]
-            assert member.node.replicas[STREAM].slots.lease_count() == 1  # the command's own are given back
+            assert member.node.replicas[STREAM].slots.leases.count() == 1  # the command's own are given back

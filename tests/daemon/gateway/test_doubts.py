@@ -24,7 +24,7 @@ from patchswarm import AsyncClient, Client, Doubt, LoadInFullError, LocalError, 
 from patchswarm.daemon.config.schema import Stream
 from patchswarm.daemon.gateway.update.group_lease import Group
 from patchswarm.daemon.gateway.update.loader import Loader
-from patchswarm.daemon.replica import bootstrap, replica
+from patchswarm.daemon.replica import bootstrap, schedule
 from patchswarm.daemon.replica.block_reader import BlockReader
 from patchswarm.daemon.replica.builder import VersionBuilder
 from patchswarm.daemon.service.delta_cache import DeltaCache
@@ -69,7 +69,7 @@ class Fleet:
 
     async def settled(self, version):
         await self.node.committed(STREAM, version)
-        await until(lambda: not self.replica._standby_chain and not self.replica.building_lock.locked())
+        await until(lambda: not self.replica.schedule.standby_chain and not self.replica.building_lock.locked())
 
     async def serve(self, **settings):
         socket = self.node.config.local.socket
@@ -120,7 +120,7 @@ class Fleet:
 
 @pytest.fixture
 def fleet_of(vllm, monkeypatch):
-    monkeypatch.setattr(replica, "FAILURE_RETRY_S", 0.05)
+    monkeypatch.setattr(schedule, "FAILURE_RETRY_S", 0.05)
     monkeypatch.setattr(bootstrap, "LOOK_S", 0.01)
     vllm.workers = [ModelWorker(Model(rank, checkpoint(9))) for rank in (0, 1)]
 
@@ -144,7 +144,7 @@ async def follow_by_deltas(fleet):
     await fleet.serve()
     await fleet.gateway.at(1)
     assert await fleet.step(2) == "delta"
-    await until(lambda: fleet.replica._stage_until_s)
+    await until(lambda: fleet.replica.deltas._stage_until_s)
 
 
 @contextlib.contextmanager
@@ -244,7 +244,7 @@ async def test_a_finding_between_staging_and_the_pause_turns_the_delta_into_a_re
     apply_delta = Loader.apply_delta
 
     async def late(loader, *given):
-        fleet.replica.slots._doubt(fleet.replica.slots._directories.newest(), "found meanwhile")
+        fleet.replica.slots.exposure.doubt_all(fleet.replica.slots._directories.newest(), "found meanwhile")
         await fleet.gateway.until(lambda status: status.applied is None)
         await apply_delta(loader, *given)
 
@@ -323,13 +323,13 @@ async def test_a_slot_that_changed_under_a_lease_that_expired_casts_a_doubt(flee
         with contextlib.closing(Catalog(fleet.node.home.catalog)) as catalog:
             slots = StreamSlots(fleet.replica.slots.directory, STREAM, catalog)
             slots.open()
-            os.utime(slots.lease(None, 1, now=0).path / "model.safetensors", (1, 1))
+            os.utime(slots.leases.take(None, 1, now=0).path / "model.safetensors", (1, 1))
             if restart:
                 slots = StreamSlots(slots.directory, STREAM, catalog)
                 slots.open()
-            slots.audit()
-            slots.expire(now=2)
-            slots.drop(next(slot for slot in slots.slots() if not slot.twin))
+            slots.auditor.audit()
+            slots.leases.expire(now=2)
+            slots.inventory.drop(next(slot for slot in slots.slots() if not slot.twin))
             assert slots.doubts.covering((1, 1))
 
 
@@ -384,7 +384,7 @@ async def test_a_delta_whose_patch_no_build_has_checked_is_taken_back(fleet_of, 
             await fleet.gateway.at(3)
         if restart:
             await fleet.restart_daemon()
-        fleet.node.driver.mark_bad(STREAM, next(iter(fleet.replica._handed_out)))
+        fleet.node.driver.mark_bad(STREAM, next(iter(fleet.replica.deltas._handed_out)))
         await fleet.repaired(3)
 
 
@@ -499,6 +499,6 @@ async def test_after_a_mismatch_every_host_hashes_its_slots_before_the_reload(le
     node.verify = second[0].verify = verify
     await both(node, second, 1)
     await leader.at(1)
-    leader.updater._mismatch("a tensor differs")
+    leader.updater.slots.mismatch("a tensor differs")
     await leader.until(lambda status: len(status.moves) == 2)
     assert hashed == [(True, 1)] * 2

@@ -62,7 +62,7 @@ async def test_a_member_keeps_committing_while_versions_are_published_faster_tha
         member.driver.peers.chunk_io.set_limits(Limits())
         slot = await member.committed(STREAM, number)
         assert files_of(slot.path) == files_of(tmp_path / str(number))
-        await until(lambda: member.node.replicas[STREAM].failure is None)
+        await until(lambda: member.node.replicas[STREAM].failures.last is None)
 
 
 @pytest.mark.parametrize(("asked", "cores", "threads"), [("auto", 1, 1), ("auto", 4, 2), (3, 64, 3), (8, 2, 2)])

@@ -59,7 +59,7 @@ async def twin_made(head):
     replica = head.node.replicas[STREAM]
     async with asyncio.timeout(20):
         while not any(slot.twin and slot.manifest == replica.current().manifest for slot in replica.slots.slots()):
-            await replica.changes().wait()
+            await replica.versions.changes().wait()
 
 
 def flip(path, offset=5000):
@@ -133,7 +133,7 @@ async def test_a_flipped_bit_on_the_head_is_published_exactly(head, root, damage
         made = await publish(head, root, 1)
         there = await member.committed(STREAM, 2)
         assert read_tree(there.path) == read_tree(made.slot.path)
-        assert member.node.replicas[STREAM].failure is None
+        assert member.node.replicas[STREAM].failures.last is None
 
 
 # -- what came to nothing ------------------------------------------------------------------------------------
@@ -366,7 +366,7 @@ async def test_a_head_with_one_slot_encodes_in_place_and_never_trusts_a_damaged_
             assert read_tree(made.slot.path) == read_tree((await member.committed(STREAM, step + 1)).path) == tree
             assert (made.patch_bytes > made.full_bytes / 10) == (step == 3)
             assert len(head.node.replicas[STREAM].slots.slots()) == 1
-            assert member.node.replicas[STREAM].failure is None
+            assert member.node.replicas[STREAM].failures.last is None
 
 
 @pytest.mark.parametrize("what", ["*/*", "*", "root"])

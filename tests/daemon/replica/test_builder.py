@@ -27,7 +27,7 @@ def almost(monkeypatch):
 
 
 def early_build_of(member):
-    return member.node.replicas[STREAM]._builder.early
+    return member.node.replicas[STREAM].builder.early
 
 
 async def ready(head, member, root, almost):
@@ -55,8 +55,8 @@ async def test_a_patch_is_applied_during_encoding_and_committed_with_its_manifes
     replica = member.node.replicas[STREAM]
     assert replica.current().version == 1
     assert read_tree(replica.current().path) == model(1, 0)
-    finished, begun = replica._builder._apply, []
-    replica._builder._apply = lambda *given, **options: begun.append(given[2]) or finished(*given, **options)
+    finished, begun = replica.builder._apply, []
+    replica.builder._apply = lambda *given, **options: begun.append(given[2]) or finished(*given, **options)
     almost.set()
     await publishing
     slot = await member.committed(STREAM, 2)

@@ -14,11 +14,12 @@ from support.versions import Publisher
 
 from patchswarm.daemon.net.node_record import OwnRecord
 from patchswarm.daemon.publish import version_encoder
-from patchswarm.daemon.replica import builder, maintenance, replica
+from patchswarm.daemon.replica import builder, maintenance, schedule
 from patchswarm.protocol.swarm.effects import Dropped, StreamKnown
 from patchswarm.storage.errors import CatalogError, SlotsBusyError
 from patchswarm.storage.patch.sources import Parent
 from patchswarm.storage.slots.directories import Directories
+from patchswarm.storage.slots.leasing import Leases
 from patchswarm.storage.slots.manager import StreamSlots
 
 STREAM = "qwen"
@@ -26,8 +27,8 @@ STREAM = "qwen"
 
 @pytest.fixture
 async def member(head, root, monkeypatch):
-    monkeypatch.setattr(replica, "FAILURE_RETRY_S", 0.2)
-    monkeypatch.setattr(replica, "BUSY_RETRY_S", 0.2)
+    monkeypatch.setattr(schedule, "FAILURE_RETRY_S", 0.2)
+    monkeypatch.setattr(schedule, "BUSY_RETRY_S", 0.2)
     async with member_of(head, root) as running:
         yield running
 
@@ -159,7 +160,7 @@ async def test_a_patch_that_fails_on_an_intact_base_is_marked_bad_and_not_tried_
     (step,) = [each for each in member.driver.swarm.gossip.routes(STREAM) if each.attempt == attempt]
     assert step.target == made.slot.manifest
     tried = len([legs for legs in rebuilds if legs[0][0].attempt == attempt])
-    member.node.replicas[STREAM].slot_freed()
+    member.node.replicas[STREAM].schedule.slot_freed()
     await asyncio.sleep(0.5)  # twice the retry delay
     assert len([legs for legs in rebuilds if legs[0][0].attempt == attempt]) == tried
     assert not any(slot.withdrawn for slot in slots_of(member, 1))
@@ -172,13 +173,13 @@ async def test_a_version_waits_for_a_slot_until_the_reader_releases_it(head, mem
     held = await member.node.service.lease(STREAM, 2, 600.0)
     made = await published(head, root, 2)
     of = member.node.replicas[STREAM]
-    await until(lambda: of.failure is not None)
-    assert re.search(r"slots.*qwen.*in use", of.failure.detail)
+    await until(lambda: of.failures.last is not None)
+    assert re.search(r"slots.*qwen.*in use", of.failures.last.detail)
     assert of.current().version == 2
     await member.node.service.release(STREAM, lease.lease)
     slot = await member.committed(STREAM, made.slot.version)
     assert read_tree(slot.path) == model(1, 2)
-    await until(lambda: of.failure is None)
+    await until(lambda: of.failures.last is None)
     await member.node.service.release(STREAM, held.lease)
 
 
@@ -191,7 +192,7 @@ async def test_slots_removed_under_running_daemons_are_reported_and_rebuilt(head
         for path in (each.config.storage.slot_dir / STREAM).glob(removed):
             shutil.rmtree(path)
         of = each.node.replicas[STREAM]
-        await until(lambda of=of: of.failure is not None and "was removed" in of.failure.detail)
+        await until(lambda of=of: of.failures.last is not None and "was removed" in of.failures.last.detail)
         slot = await each.committed(STREAM, 1)
         assert read_tree(slot.path) == model(1, 0)
     await travels(head, member, root, 1)
@@ -202,14 +203,14 @@ async def test_a_withdrawn_version_is_not_served_and_its_readers_are_cut_off(hea
     of = member.node.replicas[STREAM]
     async with member.node.service.open_version(STREAM, 1) as opened:
         (slot,) = [slot for slot in slots_of(member, 1) if not slot.twin]
-        await asyncio.to_thread(of.withdraw, slot)
+        await asyncio.to_thread(of.versions.withdraw, slot)
         await until(opened.voided.is_set)
     assert of.current() is None or of.current().proven
 
 
 async def test_a_reader_that_leaves_while_it_takes_its_lease_holds_nothing(head, member, root, monkeypatch):
     await travels(head, member, root, 0)
-    slots, lease = member.node.replicas[STREAM].slots, StreamSlots.lease
+    slots, lease = member.node.replicas[STREAM].slots, Leases.take
     entered, go_on = asyncio.Event(), asyncio.Event()
     loop = asyncio.get_running_loop()
 
@@ -219,8 +220,8 @@ async def test_a_reader_that_leaves_while_it_takes_its_lease_holds_nothing(head,
         return lease(self, *arguments, **options)
 
     # As if another thread held the lock.
-    monkeypatch.setattr(StreamSlots, "try_lease", lambda *_arguments, **_options: None)
-    monkeypatch.setattr(StreamSlots, "lease", slow)
+    monkeypatch.setattr(Leases, "try_take", lambda *_arguments, **_options: None)
+    monkeypatch.setattr(Leases, "take", slow)
 
     async def read():
         async with member.node.service.open_version(STREAM, 1):
@@ -249,7 +250,7 @@ async def test_a_catalog_that_fails_for_a_moment_does_not_end_the_daemon(head, r
         raise CatalogError("the catalog cannot be used: disk I/O error")
 
     with monkeypatch.context() as patch:
-        patch.setattr(StreamSlots, "expire", failing)
+        patch.setattr(Leases, "expire", failing)
         patch.setattr("patchswarm.daemon.replica.retention.delete_chunks", failing)
         await until(lambda: len(failures) > 3)
     made = await published(head, root, 1)
@@ -321,21 +322,21 @@ async def test_serials_rise_across_restarts(root):
 async def test_the_commit_time_is_reported_or_unknown_but_never_invented(head, member, root):
     await travels(head, member, root, 0)
     replica = member.node.replicas[STREAM]
-    first, first_s = replica.current(), replica.committed_at(replica.current())
+    first, first_s = replica.current(), replica.versions.committed_at(replica.current())
     assert first_s == pytest.approx(time.time(), abs=60)
-    replica._committed_at.clear()  # as after a restart
+    replica.versions._committed_at.clear()  # as after a restart
     await travels(head, member, root, 1)
-    assert replica.committed_at(first) is None
-    assert replica.committed_at(replica.current()) >= first_s
+    assert replica.versions.committed_at(first) is None
+    assert replica.versions.committed_at(replica.current()) >= first_s
 
 
 async def test_the_pause_that_spares_a_disk_ends_when_an_engine_reads_the_stream(head, member, root, monkeypatch):
-    monkeypatch.setattr(replica, "DISK_BYTES_PER_S", 1.0)
+    monkeypatch.setattr(schedule, "DISK_BYTES_PER_S", 1.0)
     of = member.node.replica(STREAM)
-    of._min_interval_s = None  # as on a disk, wherever the test runs
+    of.schedule._min_interval_s = None  # as on a disk, wherever the test runs
     await travels(head, member, root, 0)
     await published(head, root, 1)
-    await until(lambda: of._route)
+    await until(lambda: of.schedule.route)
     assert of.current().version == 1
     for version in (1, 2):
         lease = await member.node.service.lease(STREAM, version, 60)
@@ -360,4 +361,4 @@ async def test_a_reader_that_disconnects_while_its_lease_is_released_holds_nothi
     asyncio.get_running_loop().call_soon(go_on.set)
     with pytest.raises(asyncio.CancelledError):
         await reader
-    assert head.node.replicas[STREAM].slots.lease_count() == 0
+    assert head.node.replicas[STREAM].slots.leases.count() == 0

@@ -20,7 +20,7 @@ def root():
 
 def held_up(slots, monkeypatch):
     """Make verifications of these slots pause after one piece. Returns the events "paused" and "continue"."""
-    waiting, go_on, verify = threading.Event(), threading.Event(), slots.verify_slot
+    waiting, go_on, verify = threading.Event(), threading.Event(), slots.verifier.verify_slot
 
     def slowly(pace, size_bytes):
         went_on = pace(size_bytes)
@@ -29,7 +29,9 @@ def held_up(slots, monkeypatch):
         return went_on
 
     monkeypatch.setattr(
-        slots, "verify_slot", lambda slot, digests, threads, pace: verify(slot, digests, threads, partial(slowly, pace))
+        slots.verifier,
+        "verify_slot",
+        lambda slot, digests, threads, pace: verify(slot, digests, threads, partial(slowly, pace)),
     )
     return waiting, go_on
 
@@ -86,7 +88,7 @@ async def repaired(single, directory):
 
 @pytest.mark.parametrize("harm", ["removed", "cut short"])
 async def test_a_slot_that_loses_a_file_under_a_running_daemon_is_repaired(root, tmp_path, harm, monkeypatch):
-    monkeypatch.setattr("patchswarm.daemon.replica.replica.AUDIT_S", 3600)
+    monkeypatch.setattr("patchswarm.daemon.replica.monitor.AUDIT_S", 3600)
     directory = write(tmp_path / "1", model())
     async with head_of(root, verify_every_s=3600) as head:
         await head.publish(STREAM, directory)
@@ -101,7 +103,7 @@ async def test_a_slot_that_loses_a_file_under_a_running_daemon_is_repaired(root,
 
 @pytest.mark.parametrize("harm", ["removed", "cut short"])
 async def test_a_slot_that_has_lost_a_file_is_repaired(root, tmp_path, harm, monkeypatch):
-    monkeypatch.setattr("patchswarm.daemon.replica.replica.AUDIT_S", 3600)
+    monkeypatch.setattr("patchswarm.daemon.replica.monitor.AUDIT_S", 3600)
     directory = write(tmp_path / "1", model())
     async with head_of(root, verify_every_s=3600) as head:
         await head.publish(STREAM, directory)

@@ -48,8 +48,8 @@ async def fleet_of(*, bands=1, **storage):
 async def awaited(member, client, start):
     """Return the task of a reader, once it waits for the delta from `start`."""
     replica = member.node.replicas[STREAM]
-    before, task = replica._stage_until_s, asyncio.create_task(client.next_delta(STREAM, start, 30))
-    await until(lambda: replica._stage_until_s > before)
+    before, task = replica.deltas._stage_until_s, asyncio.create_task(client.next_delta(STREAM, start, 30))
+    await until(lambda: replica.deltas._stage_until_s > before)
     return task
 
 
@@ -99,7 +99,7 @@ async def test_chunks_are_decoded_as_they_arrive_but_no_delta_is_given_without_t
             return await finish(*given, **options)
 
         monkeypatch.setattr(VersionEncoder, "_finish", held)
-        waiting, staging = await awaited(member, client, 1), member.node.replicas[STREAM]._staging
+        waiting, staging = await awaited(member, client, 1), member.node.replicas[STREAM].deltas._staging
         publishing = asyncio.create_task(steps.step())
         await until(lambda: staging._begun is not None and staging._begun.decoded)
         assert await client.next_delta(STREAM, 1, 0.01) is None
@@ -170,7 +170,7 @@ async def test_on_read_hashes_a_slot_before_a_delta_is_made_from_its_bytes():
 
 async def test_on_read_still_hashes_every_slot_of_a_busy_stream_from_time_to_time():
     async with fleet_of(slots=2, verify="on_read") as (steps, member, _):
-        builder = member.node.replicas[STREAM]._builder
+        builder = member.node.replicas[STREAM].builder
         proven = []
         for step in range(4):
             if step == 1:

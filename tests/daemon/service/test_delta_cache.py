@@ -154,7 +154,7 @@ async def test_it_is_made_once_for_all_who_ask_and_again_after_a_withdrawal(flee
     async with member.node.service.open_delta(STREAM, 1, 2) as opened:
         replica = member.node.replicas[STREAM]
         slot = replica.current()
-        await asyncio.to_thread(replica.withdraw, slot)
+        await asyncio.to_thread(replica.versions.withdraw, slot)
         await until(opened.voided.is_set)
     await member.committed(STREAM, 2)  # rebuilt from version 1, which is held
     assert leads(await read(member, 1, 2), *publishing.versions)

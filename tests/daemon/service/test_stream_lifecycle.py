@@ -88,7 +88,7 @@ async def test_reusing_the_name_does_not_undo_a_deletion_on_a_host_that_was_offl
             await asyncio.to_thread(client.pull, "qwen", tmp_path / "out", 1)
         await asyncio.to_thread(client._ask, calls.renew(lease, 600))
         assert files_of(old := host.home.root / "slots/qwen/v1") == files_of(checkpoint)
-        host.node.replicas["qwen"].slots.release(lease.lease)
+        host.node.replicas["qwen"].slots.leases.release(lease.lease)
         assert not old.exists()
 
 

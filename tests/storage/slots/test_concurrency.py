@@ -36,14 +36,14 @@ class Readers:
     def read(self):
         while not self.stop.is_set():
             try:
-                lease = self.stream.slots.lease(None, 1e9, 0, durable=False)
+                lease = self.stream.slots.leases.take(None, 1e9, 0, durable=False)
             except SlotGoneError:
                 continue
             first, second = read_tree(lease.path), read_tree(lease.path)
             if not first == second == self.stream.trees[lease.version]:
                 self.wrong.append(lease.version)
             self.seen.add(lease.version)
-            self.stream.slots.release(lease.id)
+            self.stream.slots.leases.release(lease.id)
             with self.released:
                 self.released.notify_all()
 
@@ -88,7 +88,7 @@ def test_a_verification_in_another_thread_never_finds_a_wrong_block_nor_stops_a_
         while not done.is_set():
             for slot in stream.slots.slots():
                 try:
-                    if stream.slots.verify_slot(slot, tables[slot.manifest], 1):
+                    if stream.slots.verifier.verify_slot(slot, tables[slot.manifest], 1):
                         wrong.append(slot)
                 except SlotGoneError:
                     continue

@@ -130,7 +130,7 @@ class World:
 
     def go_on(self):
         """The node reaches the last version from whatever it has, and serves it."""
-        self.stream.slots.expire(now=1000)
+        self.stream.slots.leases.expire(now=1000)
         current = self.stream.slots.current()
         last = max(self.trees)
         if current is None or current.version < last:
@@ -184,13 +184,13 @@ def give_up(world):
 
 def retire(world):
     slots = world.stream.slots
-    old = slots.lease(1, 10, now=0)
-    kept = slots.lease(None, 100, now=0)
-    slots.expire(now=50)
+    old = slots.leases.take(1, 10, now=0)
+    kept = slots.leases.take(None, 100, now=0)
+    slots.leases.expire(now=50)
     with suppress(StorageError):
-        slots.release(old.id)
-    slots.renew(kept.id, 100, now=60)
-    slots.release(kept.id)
+        slots.leases.release(old.id)
+    slots.leases.renew(kept.id, 100, now=60)
+    slots.leases.release(kept.id)
     world.commit(2, 3)
 
 
@@ -231,7 +231,7 @@ def keep_few(world):
         store.put(digest(b"old %d" % number), b"old %d" % number)
     sweep(store, kept.__contains__)
     world.stream.catalog.forget([digest(b"m")])
-    world.stream.slots.drop(world.stream.slots.find(manifest_of(1)))
+    world.stream.slots.inventory.drop(world.stream.slots.find(manifest_of(1)))
 
 
 SCENARIOS = {
@@ -396,10 +396,12 @@ def test_power_lost_at_any_call(root, beginnings, name, every):
         assert again.stream.slots.current() is None
         for slot in again.stream.slots.slots():
             with suppress(StorageError):
-                if not again.stream.slots.verify_slot(slot, block_digests(again.stream.source(slot.version), 1)):
-                    again.stream.slots.mark_proven(slot)
+                if not again.stream.slots.verifier.verify_slot(
+                    slot, block_digests(again.stream.source(slot.version), 1)
+                ):
+                    again.stream.slots.verifier.mark_proven(slot)
                     continue
-            again.stream.slots.drop(slot)
+            again.stream.slots.inventory.drop(slot)
         again.stream.slots.recover()
         again.check_served()
         for chunk, data in world.durable:
@@ -462,13 +464,13 @@ def test_killed_at_any_call_of_a_repair(root, beginnings, every):
         with suppress(Stopped):
             slots = world.stream.slots
             slot = slots.current()
-            slots.lease(None, 100, now=0)
+            slots.leases.take(None, 100, now=0)
             flip(slot.path / "model-00002.safetensors")
-            bad = slots.verify_slot(slot, digests)
+            bad = slots.verifier.verify_slot(slot, digests)
             slot = slots.withdraw(slot)
             found = True
-            assert slots.repair(slot, bad, digests) == []
-            slots.mark_proven(slot)
+            assert slots.repairer.repair(slot, bad, digests) == []
+            slots.verifier.mark_proven(slot)
         world.close()
         files.end()
         again = World(world.path)
@@ -477,12 +479,12 @@ def test_killed_at_any_call_of_a_repair(root, beginnings, every):
             assert slots.doubts.covering((1, 2))
             again.check_served()
         slot = slots.slots()[-1]
-        bad = slots.verify_slot(slot, digests)
+        bad = slots.verifier.verify_slot(slot, digests)
         if bad:
             slot = slots.withdraw(slot)
-            assert slots.repair(slot, bad, digests) == []
+            assert slots.repairer.repair(slot, bad, digests) == []
         if slot.withdrawn:
-            slots.mark_proven(slot)
+            slots.verifier.mark_proven(slot)
         again.committed = 2
         again.check()
         again.close()

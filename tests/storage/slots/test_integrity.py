@@ -43,19 +43,19 @@ def test_a_file_replaced_during_an_update_is_not_committed(stream):
 
 def test_a_write_during_verification_does_not_count_as_verified(stream):
     slot = stream.slots.current()
-    assert stream.slots.verify_slot(slot, block_digests(stream.source(1), 1)) == []
+    assert stream.slots.verifier.verify_slot(slot, block_digests(stream.source(1), 1)) == []
     tampering.overwrite(None, slot.path / SHARD, None)
-    assert not stream.slots.mark_proven(slot).proven
+    assert not stream.slots.verifier.mark_proven(slot).proven
 
 
 def test_a_harmless_change_keeps_existing_leases(stream):
-    slot, lease = stream.slots.current(), stream.slots.lease(None, 60, 0)
+    slot, lease = stream.slots.current(), stream.slots.leases.take(None, 60, 0)
     os.link(slot.path / SHARD, stream.root / "link")
     with pytest.raises(SlotGoneError):
-        stream.slots.lease(None, 60, 0)
-    assert stream.slots.verify_slot(slot, block_digests(stream.source(1), 1)) == []
-    stream.slots.mark_proven(slot)
-    stream.slots.release(lease.id)
+        stream.slots.leases.take(None, 60, 0)
+    assert stream.slots.verifier.verify_slot(slot, block_digests(stream.source(1), 1)) == []
+    stream.slots.verifier.mark_proven(slot)
+    stream.slots.leases.release(lease.id)
     assert stream.holds(stream.commit(1, 2), 2)
     assert (stream.root / "link").read_bytes() == stream.trees[1][SHARD]
 
@@ -69,13 +69,13 @@ def test_a_slot_of_the_first_release_is_verified_before_it_is_served(stream):
 @pytest.mark.parametrize("saved", [False, True])
 def test_a_lease_on_a_full_disk_protects_its_reader_across_a_restart(stream, saved):
     stream.files.how = "full"
-    lease = stream.slots.lease(None, 60, 0)
-    assert "No space left" in stream.slots.problem
+    lease = stream.slots.leases.take(None, 60, 0)
+    assert "No space left" in stream.slots.leases.problem
     stream.files.how = "space again"
     with (lease.path / SHARD).open("rb") as reader:
         if saved:
-            stream.slots.expire(1)
-            assert not stream.slots.problem
+            stream.slots.leases.expire(1)
+            assert not stream.slots.leases.problem
             stream.reopen()
             with pytest.raises(SlotsBusyError):
                 stream.commit(1, 2)
@@ -98,7 +98,7 @@ def test_adopted_files_are_moved_and_destroy_removes_everything(stream):
     slot = stream.slots.adopt(stream.source(2).layout, folder).commit(1, 2, manifest_of(2), "", proven=True)
     assert stream.holds(stream.reopen().current(), 2)
     assert (slot.path / SHARD).stat().st_ino == inode
-    stream.slots.lease(None, 60, 0)
+    stream.slots.leases.take(None, 60, 0)
     stream.slots.begin(slot.layout, None)
     for _ in range(2):
         stream.slots.destroy()

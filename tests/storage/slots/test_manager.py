@@ -241,11 +241,11 @@ def test_an_epoch_outranks_every_version_of_the_one_before(stream):
 
 def test_a_new_epoch_takes_the_name_of_an_unread_version_but_not_of_a_read_one(stream):
     stream.commit(None, 2)
-    lease = stream.slots.lease(None, 60, 0)
+    lease = stream.slots.leases.take(None, 60, 0)
     building = stream.build(2, 3)
     with pytest.raises(SlotsBusyError):
         building.commit(2, 2, manifest_of(3), "", proven=True)
-    stream.slots.release(lease.id)
+    stream.slots.leases.release(lease.id)
     slot = building.commit(2, 2, manifest_of(3), "", proven=True)
     assert stream.holds(slot, 3)
     assert names(stream) == ["v2"]
@@ -283,90 +283,90 @@ def test_views_show_what_was_written_and_cannot_be_written(stream):
 
 def test_a_leased_slot_is_never_written(stream):
     stream.commit(None, 1)
-    lease = stream.slots.lease(None, 60, 0)
+    lease = stream.slots.leases.take(None, 60, 0)
     assert lease.path == stream.slots.directory / "v1"
     stream.commit(1, 2)
     with pytest.raises(SlotsBusyError, match="in use"):
         stream.slots.begin(stream.source(3).layout, stream.slots.current())
     assert stream.holds(stream.slots.find(manifest_of(1)), 1)
-    stream.slots.release(lease.id)
+    stream.slots.leases.release(lease.id)
     stream.commit(2, 3)
     assert names(stream) == ["v2", "v3"]
 
 
 def test_a_lease_that_runs_out_retires_its_slot_without_touching_its_bytes(stream):
     stream.commit(None, 1)
-    lease = stream.slots.lease(None, 60, now=100)
+    lease = stream.slots.leases.take(None, 60, now=100)
     seen = mapped(stream.slots.current())
     before = [bytes(each) for each in seen]
     stream.commit(1, 2)
-    stream.slots.expire(now=159)
+    stream.slots.leases.expire(now=159)
     assert names(stream) == ["v1", "v2"]
-    stream.slots.expire(now=161)
+    stream.slots.leases.expire(now=161)
     assert names(stream) == ["v2"]
     for version in (3, 4, 5):
         stream.commit(version - 1, version)
     assert [bytes(each) for each in seen] == before
     with pytest.raises(LeaseGoneError):
-        stream.slots.release(lease.id)
+        stream.slots.leases.release(lease.id)
     with pytest.raises(LeaseGoneError):
-        stream.slots.renew(lease.id, 60, 162)
+        stream.slots.leases.renew(lease.id, 60, 162)
 
 
 def test_the_current_version_is_retired_only_once_it_is_not_current(stream):
     stream.commit(None, 1)
-    lease = stream.slots.lease(None, 60, now=100)
+    lease = stream.slots.leases.take(None, 60, now=100)
     seen = mapped(stream.slots.current())
     before = [bytes(each) for each in seen]
-    stream.slots.expire(now=200)
+    stream.slots.leases.expire(now=200)
     assert stream.holds(stream.slots.current(), 1)
     stream.commit(1, 2)
     assert names(stream) == ["v2"]
     stream.commit(2, 3)
     assert [bytes(each) for each in seen] == before
     with pytest.raises(LeaseGoneError):
-        stream.slots.release(lease.id)
+        stream.slots.leases.release(lease.id)
 
 
 def test_a_renewed_lease_holds_on(stream):
     stream.commit(None, 1)
-    lease = stream.slots.lease(None, 60, now=100)
-    assert stream.slots.renew(lease.id, 60, now=150).expires_at == 210
-    stream.slots.expire(now=200)
-    stream.slots.release(lease.id)
+    lease = stream.slots.leases.take(None, 60, now=100)
+    assert stream.slots.leases.renew(lease.id, 60, now=150).expires_at == 210
+    stream.slots.leases.expire(now=200)
+    stream.slots.leases.release(lease.id)
 
 
 def test_a_lease_may_ask_for_an_older_version(stream):
     stream.commit(None, 1)
     stream.commit(1, 2)
-    assert stream.slots.lease(1, 60, 0).version == 1
+    assert stream.slots.leases.take(1, 60, 0).version == 1
     with pytest.raises(SlotGoneError):
-        stream.slots.lease(7, 60, 0)
+        stream.slots.leases.take(7, 60, 0)
 
 
 def test_an_unknown_lease_is_said_to_be_unknown(stream):
     with pytest.raises(UnknownLeaseError):
-        stream.slots.release("nothing")
+        stream.slots.leases.release("nothing")
 
 
 def test_leases_survive_a_restart_unless_they_were_the_daemons_own(stream):
     stream.commit(None, 1)
-    lease = stream.slots.lease(None, 60, 0)
-    own = stream.slots.lease(None, 60, 0, durable=False)
+    lease = stream.slots.leases.take(None, 60, 0)
+    own = stream.slots.leases.take(None, 60, 0, durable=False)
     slots = stream.reopen()
     stream.commit(1, 2)
     with pytest.raises(SlotsBusyError):
         slots.begin(stream.source(3).layout, slots.current())
     with pytest.raises(UnknownLeaseError):
-        slots.release(own.id)
-    slots.release(lease.id)
+        slots.leases.release(own.id)
+    slots.leases.release(lease.id)
     stream.commit(2, 3)
 
 
 def test_a_retired_slot_stays_retired_after_a_restart(stream):
     stream.commit(None, 1)
-    stream.slots.lease(None, 60, now=0)
-    stream.slots.expire(now=100)
+    stream.slots.leases.take(None, 60, now=0)
+    stream.slots.leases.expire(now=100)
     seen = mapped(stream.slots.current())
     before = [bytes(each) for each in seen]
     stream.reopen()
@@ -390,12 +390,12 @@ def test_three_slots_keep_a_pinned_version(stream, tmp_path):
     for version in range(1, 6):
         head.add(version, model(1, steps=version - 1))
     frozen = head.commit(None, 1)
-    head.slots.pin(frozen)
+    head.slots.inventory.pin(frozen)
     for version in range(2, 6):
         head.commit(version - 1, version)
     assert names(head) == ["v1", "v4", "v5"]
     assert head.holds(frozen, 1)
-    head.slots.unpin(frozen)
+    head.slots.inventory.unpin(frozen)
 
 
 # withdrawal and proof
@@ -403,7 +403,7 @@ def test_three_slots_keep_a_pinned_version(stream, tmp_path):
 
 def test_a_version_is_withdrawn_though_the_catalog_cannot_be_written(stream, monkeypatch):
     slot = stream.commit(None, 1)
-    lease = stream.slots.lease(None, 60, 0)
+    lease = stream.slots.leases.take(None, 60, 0)
 
     def full(*_):
         raise NoSpaceError("no room")
@@ -412,43 +412,43 @@ def test_a_version_is_withdrawn_though_the_catalog_cannot_be_written(stream, mon
     stream.slots.withdraw(slot)
     assert stream.slots.current() is None
     with pytest.raises(LeaseGoneError, match="voided"):
-        stream.slots.renew(lease.id, 60, 0)
+        stream.slots.leases.renew(lease.id, 60, 0)
 
 
 def test_files_that_are_gone_are_made_anew_to_be_mended(stream):
     slot = stream.commit(None, 1)
     (slot.path / slot.layout.files[0].path).unlink()
     with pytest.raises(StorageError, match="being served"):
-        stream.slots.refit(slot)
+        stream.slots.repairer.refit(slot)
     slot = stream.slots.withdraw(slot)
-    stream.slots.refit(slot)
+    stream.slots.repairer.refit(slot)
     assert (slot.path / slot.layout.files[0].path).stat().st_size == slot.layout.files[0].size
 
 
 def test_a_withdrawn_version_is_not_served_until_proven(stream):
     slot = stream.commit(None, 1)
-    lease = stream.slots.lease(None, 60, 0)
+    lease = stream.slots.leases.take(None, 60, 0)
     stream.slots.withdraw(slot)
     assert stream.slots.current() is None
     with pytest.raises(SlotGoneError):
-        stream.slots.lease(None, 60, 0)
+        stream.slots.leases.take(None, 60, 0)
     with pytest.raises(LeaseGoneError, match="voided"):
-        stream.slots.release(lease.id)
-    assert stream.slots.mark_proven(stream.slots.slots()[0]).proven
+        stream.slots.leases.release(lease.id)
+    assert stream.slots.verifier.mark_proven(stream.slots.slots()[0]).proven
     assert stream.slots.current() is not None
 
 
 def test_verification_names_the_bad_blocks(stream):
     slot = stream.commit(None, 1)
     digests = block_digests(stream.source(1), 1)
-    assert stream.slots.verify_slot(slot, digests) == []
+    assert stream.slots.verifier.verify_slot(slot, digests) == []
     path = slot.path / "model-00002.safetensors"
     data = bytearray(path.read_bytes())
     data[1000] ^= 1
     path.write_bytes(data)
-    assert stream.slots.verify_slot(slot, digests) == [2]
+    assert stream.slots.verifier.verify_slot(slot, digests) == [2]
     with pytest.raises(StorageError, match="does not fit"):
-        stream.slots.verify_slot(slot, digests[:-32])
+        stream.slots.verifier.verify_slot(slot, digests[:-32])
 
 
 # opening
@@ -481,15 +481,15 @@ class LaterBoot(Files):
 
 def test_after_a_reboot_nothing_is_served_before_it_was_verified(stream):
     stream.commit(None, 1)
-    stream.slots.lease(None, 60, 0)
+    stream.slots.leases.take(None, 60, 0)
     stream.files = LaterBoot()
     slots = stream.reopen()
     assert slots.current() is None
     [slot] = slots.slots()
     assert slot.suspect
     assert slots.find(manifest_of(1)) is None
-    assert slots.verify_slot(slot, block_digests(stream.source(1), 1)) == []
-    assert slots.mark_proven(slot).proven
+    assert slots.verifier.verify_slot(slot, block_digests(stream.source(1), 1)) == []
+    assert slots.verifier.mark_proven(slot).proven
     assert slots.current().version == 1
     stream.reopen()
     assert stream.slots.current().version == 1
@@ -585,13 +585,13 @@ def test_a_renamed_slot_gets_its_name_back(stream):
 def test_slots_that_vanish_under_a_running_daemon_are_forgotten_and_made_again(stream):
     stream.commit(None, 1)
     stream.commit(1, 2)
-    lease = stream.slots.lease(None, 60, 0)
-    assert stream.slots.forget_vanished() == []
+    lease = stream.slots.leases.take(None, 60, 0)
+    assert stream.slots.auditor.forget_vanished() == []
     shutil.rmtree(stream.slots.directory)
-    assert [slot.version for slot in stream.slots.forget_vanished()] == [1, 2]
+    assert [slot.version for slot in stream.slots.auditor.forget_vanished()] == [1, 2]
     assert stream.slots.current() is None
     with pytest.raises(LeaseGoneError):
-        stream.slots.release(lease.id)
+        stream.slots.leases.release(lease.id)
     assert stream.holds(stream.commit(None, 3), 3)
 
 
@@ -607,7 +607,7 @@ def test_a_half_written_slot_that_vanishes_keeps_no_version_from_being_made(stre
     shutil.rmtree(stream.slots.directory / removed)
     if not over_a_restart:
         building.abort()
-    stream.slots.forget_vanished()
+    stream.slots.auditor.forget_vanished()
     before = None if stream.slots.current() is None else 1
     assert stream.holds(stream.commit(before, 3), 3)
 
@@ -620,7 +620,7 @@ def test_the_only_slot_that_vanishes_while_it_is_changed_is_made_again(tmp_path)
     building = stream.build(1, 2)
     shutil.rmtree(stream.slots.directory)
     building.abort()
-    stream.slots.forget_vanished()
+    stream.slots.auditor.forget_vanished()
     assert stream.holds(stream.commit(None, 2), 2)
 
 
@@ -633,7 +633,7 @@ def test_a_twin_takes_the_place_of_its_version_when_that_vanishes(stream, over_a
     if over_a_restart:
         stream.reopen()
     else:
-        stream.slots.forget_vanished()
+        stream.slots.auditor.forget_vanished()
     assert names(stream) == ["v2"]
     assert stream.holds(stream.slots.current(), 2)
     assert stream.holds(stream.commit(2, 3), 3)
@@ -645,7 +645,7 @@ def test_a_first_version_that_vanishes_half_made_is_begun_again(stream):
     with pytest.raises(SlotDamagedError, match="is missing"):
         building.commit(1, 1, manifest_of(1), "", proven=True)
     building.abort()
-    stream.slots.forget_vanished()
+    stream.slots.auditor.forget_vanished()
     assert stream.holds(stream.commit(None, 1), 1)
 
 
@@ -667,9 +667,9 @@ def test_a_commit_stands_even_when_the_catalog_cannot_be_written_and_its_mark_fo
     slot = building.commit(1, 1, manifest_of(1), "", proven=True)
     assert stream.slots.current() == slot
     assert stream.catalog.mark("qwen") is None
-    stream.slots.expire(0)
+    stream.slots.leases.expire(0)
     files.full = False
-    stream.slots.expire(0)
+    stream.slots.leases.expire(0)
     assert stream.catalog.mark("qwen") == (1, 1, manifest_of(1))
 
 
@@ -709,11 +709,11 @@ def test_readers_are_served_while_a_long_abort_copies(stream):
     aborting = threading.Thread(target=building.abort)
     aborting.start()
     assert copying.wait(30)
-    lease = stream.slots.lease(None, 60, 0)
+    lease = stream.slots.leases.take(None, 60, 0)
     assert lease.version == 2
     with pytest.raises(SlotsBusyError):
         stream.slots.begin(stream.source(3).layout, stream.slots.current())
-    stream.slots.release(lease.id)
+    stream.slots.leases.release(lease.id)
     go_on.set()
     aborting.join()
     assert read_tree(stream.slots.directory / ".twin-2") == stream.trees[2]

@@ -39,7 +39,7 @@ def flip(slot, name="model-00001.safetensors", at=2000):
 def flipped(stream):
     slot = stream.slots.current()
     flip(slot)
-    bad = stream.slots.verify_slot(slot, digests(stream, 2))
+    bad = stream.slots.verifier.verify_slot(slot, digests(stream, 2))
     assert bad == [1]
     return stream.slots.withdraw(slot), bad
 
@@ -48,9 +48,9 @@ def test_a_wrong_block_is_mended_from_the_twin(stream):
     stream.twin(1, 2)
     slot, bad = flipped(stream)
     assert stream.slots.current() is None
-    assert stream.slots.repair(slot, bad, digests(stream, 2)) == []
-    assert stream.slots.verify_slot(slot, digests(stream, 2)) == []
-    stream.slots.mark_proven(slot)
+    assert stream.slots.repairer.repair(slot, bad, digests(stream, 2)) == []
+    assert stream.slots.verifier.verify_slot(slot, digests(stream, 2)) == []
+    stream.slots.verifier.mark_proven(slot)
     assert stream.holds(stream.slots.current(), 2)
 
 
@@ -58,16 +58,18 @@ def test_a_wrong_block_is_mended_from_what_a_peer_gives(stream):
     slot, bad = flipped(stream)
     with stream.source(2) as source:
         blocks = list(source.layout.blocks())
-        left = stream.slots.repair(slot, bad, digests(stream, 2), lambda number: source.read(*blocks[number]).tobytes())
+        left = stream.slots.repairer.repair(
+            slot, bad, digests(stream, 2), lambda number: source.read(*blocks[number]).tobytes()
+        )
     assert left == []
-    assert stream.holds(stream.slots.mark_proven(slot), 2)
+    assert stream.holds(stream.slots.verifier.mark_proven(slot), 2)
 
 
 @pytest.mark.parametrize("given", [None, b"a lie", b""])
 def test_bytes_that_do_not_hash_to_the_table_are_never_written(stream, given):
     slot, bad = flipped(stream)
     before = (slot.path / "model-00001.safetensors").read_bytes()
-    assert stream.slots.repair(slot, bad, digests(stream, 2), lambda _: given) == bad
+    assert stream.slots.repairer.repair(slot, bad, digests(stream, 2), lambda _: given) == bad
     assert (slot.path / "model-00001.safetensors").read_bytes() == before
 
 
@@ -75,42 +77,42 @@ def test_a_twin_with_the_same_damage_does_not_count(stream):
     twin = stream.twin(1, 2)
     slot, bad = flipped(stream)
     flip(twin)
-    assert stream.slots.repair(slot, bad, digests(stream, 2)) == bad
+    assert stream.slots.repairer.repair(slot, bad, digests(stream, 2)) == bad
 
 
 def test_the_twin_is_mended_from_the_committed_slot(stream):
     twin = stream.twin(1, 2)
     flip(twin)
-    bad = stream.slots.verify_slot(twin, digests(stream, 2))
-    assert stream.slots.repair(twin, bad, digests(stream, 2)) == []
+    bad = stream.slots.verifier.verify_slot(twin, digests(stream, 2))
+    assert stream.slots.repairer.repair(twin, bad, digests(stream, 2)) == []
     assert stream.holds(twin, 2)
 
 
 def test_a_reader_of_the_withdrawn_version_keeps_what_it_has_mapped(stream):
     stream.twin(1, 2)
     slot = stream.slots.current()
-    lease = stream.slots.lease(None, 60, 0)
+    lease = stream.slots.leases.take(None, 60, 0)
     flip(slot)
     seen = np.memmap(slot.path / "model-00001.safetensors", np.uint8, "r")
     before = bytes(seen)
-    bad = stream.slots.verify_slot(slot, digests(stream, 2))
+    bad = stream.slots.verifier.verify_slot(slot, digests(stream, 2))
     slot = stream.slots.withdraw(slot)
-    assert stream.slots.repair(slot, bad, digests(stream, 2)) == []
+    assert stream.slots.repairer.repair(slot, bad, digests(stream, 2)) == []
     assert bytes(seen) == before
-    assert stream.holds(stream.slots.mark_proven(slot), 2)
+    assert stream.holds(stream.slots.verifier.mark_proven(slot), 2)
     with pytest.raises(LeaseGoneError):
-        stream.slots.release(lease.id)
+        stream.slots.leases.release(lease.id)
 
 
 def test_a_version_that_is_served_is_not_repaired(stream):
     with pytest.raises(StorageError, match="withdraw"):
-        stream.slots.repair(stream.slots.current(), [0], digests(stream, 2))
+        stream.slots.repairer.repair(stream.slots.current(), [0], digests(stream, 2))
 
 
 def test_a_slot_being_read_by_the_daemon_is_not_repaired(stream):
     slot, bad = flipped(stream)
     with stream.slots.hold(slot), pytest.raises(SlotsBusyError):
-        stream.slots.repair(slot, bad, digests(stream, 2))
+        stream.slots.repairer.repair(slot, bad, digests(stream, 2))
 
 
 def test_a_withdrawn_version_stays_withdrawn_over_a_restart(stream):
@@ -168,16 +170,16 @@ def test_a_slot_that_is_cut_short_while_it_is_written_is_not_committed(stream):
 def test_a_version_that_is_cut_short_is_found_out_and_mended(stream):
     stream.twin(1, 2)
     slot = stream.slots.current()
-    assert stream.slots.verify_slot(slot, digests(stream, 2)) == []
+    assert stream.slots.verifier.verify_slot(slot, digests(stream, 2)) == []
     cut(slot.path)
     with pytest.raises(SlotDamagedError, match="5000 bytes instead of"):
-        stream.slots.verify_slot(slot, digests(stream, 2))
+        stream.slots.verifier.verify_slot(slot, digests(stream, 2))
     slot = stream.slots.withdraw(slot)
-    stream.slots.refit(slot)
-    bad = stream.slots.verify_slot(slot, digests(stream, 2))
-    assert stream.slots.repair(slot, bad, digests(stream, 2)) == []
-    assert stream.slots.verify_slot(slot, digests(stream, 2)) == []
-    assert stream.holds(stream.slots.mark_proven(slot), 2)
+    stream.slots.repairer.refit(slot)
+    bad = stream.slots.verifier.verify_slot(slot, digests(stream, 2))
+    assert stream.slots.repairer.repair(slot, bad, digests(stream, 2)) == []
+    assert stream.slots.verifier.verify_slot(slot, digests(stream, 2)) == []
+    assert stream.holds(stream.slots.verifier.mark_proven(slot), 2)
 
 
 def test_a_twin_that_is_cut_short_mends_nothing_and_keeps_nobody_else_from_it(stream):
@@ -186,7 +188,9 @@ def test_a_twin_that_is_cut_short_mends_nothing_and_keeps_nobody_else_from_it(st
     cut(twin.path)
     with stream.source(2) as source:
         blocks = list(source.layout.blocks())
-        left = stream.slots.repair(slot, bad, digests(stream, 2), lambda number: source.read(*blocks[number]).tobytes())
+        left = stream.slots.repairer.repair(
+            slot, bad, digests(stream, 2), lambda number: source.read(*blocks[number]).tobytes()
+        )
     assert left == []
 
 
@@ -247,7 +251,7 @@ def test_the_undo_file_holds_changes_and_not_the_model(single):
 
 
 def test_a_read_slot_is_not_changed_but_under_the_readers_own_exclusive_lease(single):
-    lease = single.slots.lease(None, 60, 0)
+    lease = single.slots.leases.take(None, 60, 0)
     with single.source(2) as source:
         layout = source.layout
     with pytest.raises(SlotsBusyError, match="the only slot"):
@@ -256,20 +260,20 @@ def test_a_read_slot_is_not_changed_but_under_the_readers_own_exclusive_lease(si
     for chunk in single.chunks(1, 2):
         building.apply(chunk)
     building.commit(1, 2, manifest_of(2), "", proven=True)
-    renewed = single.slots.renew(lease.id, 60, 0)
+    renewed = single.slots.leases.renew(lease.id, 60, 0)
     assert (renewed.version, renewed.path) == (2, single.slots.directory / "v2")
-    other = single.slots.lease(None, 60, 0)
+    other = single.slots.leases.take(None, 60, 0)
     with pytest.raises(SlotsBusyError):
         single.slots.begin(layout, single.slots.current(), exclusive=lease.id)
-    single.slots.release(other.id)
-    single.slots.release(lease.id)
+    single.slots.leases.release(other.id)
+    single.slots.leases.release(lease.id)
 
 
 def test_a_reader_that_lost_its_lease_on_the_only_slot_keeps_what_it_has_mapped(single):
-    single.slots.lease(None, 60, 0)
+    single.slots.leases.take(None, 60, 0)
     seen = np.memmap(single.slots.current().path / "model-00001.safetensors", np.uint8, "r")
     before = bytes(seen)
-    single.slots.expire(100)
+    single.slots.leases.expire(100)
     assert single.holds(single.commit(1, 2), 2)
     assert single.holds(single.commit(2, 3), 3)
     assert bytes(seen) == before
@@ -295,8 +299,8 @@ def test_after_a_reboot_in_the_middle_the_only_slot_is_undone_and_verified(singl
     slots = single.reopen()
     [slot] = slots.slots()
     assert slot.suspect
-    assert slots.verify_slot(slot, digests(single, 1)) == []
-    assert single.holds(slots.mark_proven(slot), 1)
+    assert slots.verifier.verify_slot(slot, digests(single, 1)) == []
+    assert single.holds(slots.verifier.mark_proven(slot), 1)
 
 
 def test_a_route_through_a_change_of_layout_goes_on_beside_the_only_slot(single):
@@ -328,7 +332,7 @@ def test_a_withdrawn_version_that_nobody_mends_makes_way(single, stream):
     for each, start in ((single, 1), (stream, 2)):
         held = each.slots.slots()[0] if each is stream else None
         if held:
-            each.slots.pin(held)
+            each.slots.inventory.pin(held)
         each.slots.withdraw(each.slots.current())
         assert each.holds(
             each.build(None, start + 1).commit(1, start + 1, manifest_of(start + 1), "", proven=True), start + 1

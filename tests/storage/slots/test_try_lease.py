@@ -40,27 +40,27 @@ def elsewhere(lock):
 
 
 def test_a_lease_that_nothing_stands_against_is_an_ordinary_lease(slots):
-    lease = slots.try_lease(None, 60, NOW)
+    lease = slots.leases.try_take(None, 60, NOW)
     assert lease.version == 1
-    assert slots.renew(lease.id, 60, NOW + 30).expires_at == NOW + 90
-    slots.release(lease.id)
+    assert slots.leases.renew(lease.id, 60, NOW + 30).expires_at == NOW + 90
+    slots.leases.release(lease.id)
 
 
 def test_while_the_slots_are_being_changed_there_is_none(slots):
     with elsewhere(slots._lock):
-        assert slots.try_lease(None, 60, NOW) is None
-    assert slots.try_lease(None, 60, NOW) is not None
+        assert slots.leases.try_take(None, 60, NOW) is None
+    assert slots.leases.try_take(None, 60, NOW) is not None
 
 
 def test_while_the_catalog_is_being_written_only_one_that_is_not_kept_there(slots):
-    with elsewhere(slots._catalog._lock):
-        assert slots.try_lease(None, 60, NOW) is None
-        assert slots.try_lease(None, 60, NOW, durable=False) is not None
-    assert slots.try_lease(None, 60, NOW) is not None
+    with elsewhere(slots.leases._catalog._lock):
+        assert slots.leases.try_take(None, 60, NOW) is None
+        assert slots.leases.try_take(None, 60, NOW, durable=False) is not None
+    assert slots.leases.try_take(None, 60, NOW) is not None
 
 
 def test_a_version_that_is_not_here_is_an_error_as_ever(slots):
     with pytest.raises(SlotGoneError):
-        slots.try_lease(7, 60, NOW)
+        slots.leases.try_take(7, 60, NOW)
     with elsewhere(slots._lock):
-        assert slots.try_lease(7, 60, NOW) is None
+        assert slots.leases.try_take(7, 60, NOW) is None

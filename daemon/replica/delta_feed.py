@@ -1,0 +1,133 @@
+"""Offer a step's changes to readers before the step is committed, and take them back if no build confirms them.
+
+Invariant: a patch that went into a delta before its build is remembered until a build has applied it. If that build
+fails its check, or the version is reached without the patch, the delta is put in doubt. A version in doubt is never
+offered as staged.
+
+Locking: every method runs on the event loop. The replica's task calls `stage_early`, `stage` and `unstage` under the
+build lock, which keeps the threads of `Staging` to one call at a time. A reader's `prepare` runs under it too.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Final
+
+from ...protocol.bitmap import iterate
+from ...protocol.swarm.patch_state import PatchState
+from ...protocol.wire.manifest import Route, Transition
+from ...storage.slots.change_log import Changes
+from ...storage.slots.doubts import Order
+from ...storage.slots.manager import Slot, StreamSlots
+from ..runtime.threads import finish
+from .builder import EarlyBuild
+from .schedule import BuildSchedule
+from .staging import Staging
+
+_FOLLOW_S: Final = 60.0
+"""Steps are staged for this long after a reader stopped waiting for a delta, since it waits again after its update."""
+
+
+class DeltaFeed:
+    """Decides which of one stream's steps are staged, and tracks the patches that deltas have trusted."""
+
+    def __init__(self, slots: StreamSlots, staging: Staging, early: EarlyBuild, schedule: BuildSchedule) -> None:
+        self._slots = slots
+        self._staging = staging
+        self._early = early
+        self._schedule = schedule
+        self._stage_until_s = 0.0
+        self._prepare_delta: Callable[[], Awaitable[object]] | None = None
+        self._handed_out: dict[bytes, Order] = {}  # by publish ID: patches in deltas that no build has checked yet
+
+    @property
+    def staged(self) -> Changes | None:
+        """The changes to a signed version that is not committed yet, unless that version is in doubt."""
+        staged = self._staging.staged
+        patch = staged.logs[-1].target if staged else None
+        return None if patch is None or self._slots.doubts.covering(_order(patch)) else staged
+
+    def is_staged(self, version: int | None) -> bool:
+        """Whether `staged` leads to this version."""
+        patch = self.staged.logs[-1].target if self.staged else None
+        return patch is not None and patch.version == version
+
+    def logged(self, start: int, target: bytes) -> Changes | None:
+        """Return the changes from a version to the manifest `target`, which may be staged, if all are logged."""
+        staged = self.staged
+        if staged is None or staged.target != target:
+            return self._slots.history.since(start, target)
+        if staged.source.version == start:
+            return staged
+        before = self._slots.history.since(start, staged.source.manifest)
+        return before and Changes(before.source, target, before.logs + staged.logs)
+
+    def expect(self, wait_s: float, prepare: Callable[[], Awaitable[object]]) -> None:
+        """Note that a reader waits for a delta. Steps are then staged, and `prepare` runs before one is applied."""
+        self._stage_until_s = max(self._stage_until_s, time.monotonic() + wait_s + _FOLLOW_S)
+        self._prepare_delta = prepare
+        self._schedule.in_use()
+
+    async def stage_early(self, patch: PatchState, current: Slot) -> bool:
+        """Decode the chunks that have arrived, if the patch is to be staged. Returns whether it still is."""
+        of = patch.transition or patch.opening
+        if of is None or not self._stages(patch.attempt):
+            return False
+        if lacking := self._staging.lacks(patch.attempt, patch.have.data):
+            new = [(ordinal, patch.chunks[ordinal][0]) for ordinal in iterate(lacking)]
+            await finish(asyncio.to_thread(self._staging.decode, of, current, new))
+        return self._staging.accepts(patch.attempt)
+
+    async def stage(self, patch: Transition, current: Slot | None) -> bool:
+        """Complete the staging of a step, and make its delta before the slot's update competes for the cores.
+
+        Returns whether the step was staged.
+        """
+        if current is None or current.manifest != patch.source or not self._stages(patch.attempt):
+            return False
+        if not await finish(asyncio.to_thread(self._staging.complete, patch, current)):
+            return False
+        if self._prepare_delta is not None:
+            await self._prepare_delta()
+        return True
+
+    def unstage(self) -> None:
+        """Forget the staged step, after its build has ended."""
+        self._staging.clear()
+
+    def _stages(self, attempt: bytes) -> bool:
+        """Whether a patch is decoded for a reader's delta before it is applied."""
+        is_awaited = time.monotonic() < self._stage_until_s and self.staged is None
+        return is_awaited and self._staging.accepts(attempt) and self._early.attempt != attempt
+
+    def trust_until_built(self, patches: Sequence[Transition]) -> None:
+        """Note that a delta is made from these patches before a build has shown that they give the signed version."""
+        highest = self._slots.mark.highest()
+        self._handed_out |= {patch.attempt: _order(patch) for patch in patches if _order(patch) > highest}
+
+    def resume(self, known: Sequence[Transition]) -> None:
+        """Assume that an earlier process made a delta from every step among the patches that it knew."""
+        self._slots.exposure.handing_out(max(map(_order, known), default=(0, 0)))
+        self.trust_until_built([patch for patch in known if patch.kind is Route.STEP])
+
+    def confirm(self, route: Sequence[Transition]) -> None:
+        """Note that a build has applied these patches and was committed."""
+        for patch in route:
+            self._handed_out.pop(patch.attempt, None)
+
+    def doubt_failed(self, route: Sequence[Transition], version: int) -> None:
+        """Cast a doubt on the deltas from a chain whose build of `version` failed its check."""
+        unchecked = [_order(patch) for patch in route if _order(patch) > self._slots.mark.highest()]
+        self._slots.exposure.doubt_deltas(unchecked, f"an attempt to build version {version} failed its check")
+
+    def doubt_bypassed(self, slot: Slot) -> None:
+        """Cast a doubt on the deltas whose patches no build will check, now that `slot` is committed."""
+        bypassed = [attempt for attempt, order in self._handed_out.items() if order <= slot.order]
+        why = f"version {slot.version} was built without the patch that an earlier delta came from"
+        self._slots.exposure.doubt_deltas([self._handed_out.pop(attempt) for attempt in bypassed], why)
+
+
+def _order(patch: Transition) -> Order:
+    return patch.epoch, patch.version

@@ -1,0 +1,161 @@
+"""Make readers wait until a stream's version can be read, and hash it for them if the slots hash on read.
+
+Invariant: a version that fails its hash is withdrawn before its reader gets an answer. A wait for an update or a repair
+of a slot has a time limit.
+
+Locking: every method runs on the event loop, in the reader's task. Hashing holds the build lock, so the caller must
+hold neither that lock nor one that a build takes. No lock is held during a wait.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from typing import Final
+
+from ...storage.errors import SlotDamagedError, SlotGoneError, SlotUnhashedError
+from ...storage.slots.manager import Lease, Slot, StreamSlots
+from ..net.view import View
+from ..runtime.threads import finish
+from .builder import VersionBuilder
+from .delta_feed import DeltaFeed
+from .failures import Failures
+from .monitor import SlotMonitor
+from .schedule import BuildSchedule, wait_briefly
+from .versions import HeldVersions
+
+LEASE_WAIT_S: Final = 20.0
+"""How long a lease request waits for a slot that is being updated in place, verified or repaired."""
+
+VERIFY_BYTES_PER_S: Final = 200e6
+"""A publish waits for its parent's verification as long as that takes at this rate, and then sends a snapshot."""
+
+
+class ReadHasher:
+    """Hashes a version that was committed unproven, when a reader first needs its files."""
+
+    def __init__(
+        self,
+        slots: StreamSlots,
+        view: View,
+        builder: VersionBuilder,
+        building_lock: asyncio.Lock,
+        versions: HeldVersions,
+        failures: Failures,
+    ) -> None:
+        self._slots = slots
+        self._view = view
+        self._builder = builder
+        self._building_lock = building_lock
+        self._versions = versions
+        self._failures = failures
+
+    async def lease(self, take: Callable[[], Awaitable[Lease]], version: int | None) -> Lease:
+        """Return `take()`, after hashing `version` (None for the current one) if it is refused as unhashed."""
+        with suppress(SlotUnhashedError):
+            return await take()
+        async with self._building_lock:  # or fast steps would replace each version before it is hashed
+            for slot in reversed(self._slots.slots()):
+                if not slot.twin and version in (None, slot.version):
+                    await self._prove(slot)
+                    break
+            return await take()
+
+    async def proven(self, slots: Sequence[Slot]) -> None:
+        """Hash those of these slots that wait for a reader to be hashed. Raises SlotGoneError for a damaged one."""
+        for slot in slots:
+            if self._slots.leases.hash_on_read and not slot.proven:
+                async with self._building_lock:
+                    await self._prove(slot)
+
+    async def _prove(self, slot: Slot) -> None:
+        now = self._slots.find(slot.manifest)
+        if now is None or now.proven:
+            return
+        patch = self._view.transition_to(self._slots.stream, slot.manifest)
+        if patch is None:
+            raise SlotGoneError(
+                f"version {slot.version} of {self._slots.stream} cannot be hashed: its patch record is missing"
+            )
+        try:
+            good = await finish(asyncio.to_thread(self._builder.prove, now, patch))
+        except SlotDamagedError:
+            good = False
+        if not good:
+            self._failures.report(
+                f"version {slot.version} does not match its signed hashes in {slot.path}: withdrawn for repair"
+            )
+            await asyncio.to_thread(self._versions.withdraw, now)
+            raise SlotGoneError(
+                f"version {slot.version} of {self._slots.stream} is damaged on this host and is being repaired"
+            )
+        self._versions.notify()
+
+
+class ReadGate:
+    """Holds back leases and publishes while one stream's newest version cannot be read."""
+
+    def __init__(
+        self,
+        slots: StreamSlots,
+        schedule: BuildSchedule,
+        deltas: DeltaFeed,
+        versions: HeldVersions,
+        monitor: SlotMonitor,
+        hasher: ReadHasher,
+        failures: Failures,
+    ) -> None:
+        self._slots = slots
+        self._schedule = schedule
+        self._deltas = deltas
+        self._versions = versions
+        self._monitor = monitor
+        self._hasher = hasher
+        self._failures = failures
+
+    async def lease_when_served(
+        self, take: Callable[[], Awaitable[Lease]], *, latest: bool = False, version: int | None = None
+    ) -> Lease:
+        """Return `take()`, retrying while the newest version is staged, or being updated, verified or repaired.
+
+        A request for the `latest` version lets a waiting update of a single slot go first, or a busy reader could hold
+        it off for ever. Raises SlotGoneError if the version is not here, or is unavailable after LEASE_WAIT_S.
+        If the slots hash on read, `version` (None for the current one) is hashed first.
+        """
+        self._schedule.in_use()
+        if latest and self._slots.count == 1 and self._schedule.is_due():
+            await wait_briefly(self._versions.changes())
+        deadline_s = time.monotonic() + LEASE_WAIT_S
+        while True:
+            changed = self._versions.changes()
+            was_unavailable = self._is_unavailable() or self._deltas.is_staged(version)
+            try:
+                lease = await self._hasher.lease(take, version)
+            except SlotGoneError:
+                if not (was_unavailable or self._is_unavailable()) or time.monotonic() >= deadline_s:
+                    raise
+                await wait_briefly(changed)
+            else:
+                self._failures.report_lease_problem(self._slots.leases.problem)
+                return lease
+
+    async def verified(self) -> None:
+        """Wait, for a limited time, until the next version can be built from the newest one. Hold no lock meanwhile.
+
+        Foreign changes have to be repaired first, and the readers of a single slot have to finish.
+        """
+        await self._monitor.audit()
+        size = max((slot.layout.size for slot in self._slots.slots()), default=0)
+        deadline_s = time.monotonic() + LEASE_WAIT_S + size / VERIFY_BYTES_PER_S
+        while self._is_unavailable() and time.monotonic() < deadline_s:
+            await wait_briefly(self._versions.changes())
+        deadline_s = time.monotonic() + LEASE_WAIT_S
+        while self._slots.count == 1 and self._slots.leases.count() and time.monotonic() < deadline_s:
+            await self._schedule.wait_for_slot()
+
+    def _is_unavailable(self) -> bool:
+        if self._slots.current() is not None:
+            return False
+        return self._slots.is_updating_in_place or any(slot.suspect or slot.withdrawn for slot in self._slots.slots())

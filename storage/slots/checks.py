@@ -1,0 +1,226 @@
+"""Find out whether a slot still holds what was committed: `Auditor` from file metadata, `Verifier` by hashing.
+
+Invariants: a slot whose fingerprint has changed is suspect, and is not served until it has been verified again. A slot
+becomes proven only if its fingerprint is the same after the hashing as before it.
+
+Locking: any thread may call these classes. The methods that take a `Directory` need the stream's slot lock, as do
+`promote_twin` and `drop_damaged`. The others take it, but not while they hash. A verification holds its slot for one
+run of blocks at a time, and a writer that waits in `undisturbed` goes before the next run.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+
+import msgspec
+
+from ..checkpoint.mapped_files import MappedFiles
+from ..errors import NoSpaceError, SlotDamagedError, SlotGoneError, VerifyStoppedError
+from ..files import Files, make_folders
+from ..verify import RUN_BLOCKS, checked_blocks, compare_blocks, hashers
+from .directories import Directory
+from .doubts import Exposure
+from .inventory import Inventory, Slot, shown
+from .state import Phase, write_layout
+
+
+class Auditor:
+    """Notices slots that another process has changed or removed. Reads no file contents."""
+
+    def __init__(self, inventory: Inventory, exposure: Exposure, files: Files) -> None:
+        self._inventory = inventory
+        self._lock = inventory.lock
+        self._directories = inventory.directories
+        self._exposure = exposure
+        self._files = files
+        self.is_destroyed = False
+        """Set when the stream's folder is removed for good, so that `forget_vanished` does not make it again."""
+        self.on_modified: Callable[[str], object] = lambda _detail: None
+        """Called from any thread, with the lock held, when a slot is found to have changed."""
+
+    def audit(self) -> None:
+        """Stop serving slots that another process has changed, until they are verified again."""
+        for each in list(self._directories.all):
+            # Without the lock first: it takes one system call for each file.
+            if each.is_whole and self._directories.tree(each).fingerprint() != each.state.fingerprint:
+                with self._lock:
+                    if each in self._directories.all:
+                        self.check(each)
+
+    def check(self, found: Directory) -> None:
+        """Mark one directory as suspect if another process has changed it."""
+        if self._directories.audit(found):
+            found.misread = found.is_ready and self._inventory.book.is_held(*found.order)
+            self.on_modified(f"{found.path} was modified by another process")
+
+    def check_after_read(self, found: Directory) -> None:
+        """Note whether another process changed a directory while it was read. Later changes do not reach the reader."""
+        if found in self._directories.all:
+            self.check(found)
+            found.misread |= found.suspect
+
+    def inspect(self, found: Directory) -> None:
+        """Audit a slot and remove extra files from it. A slot whose extra files cannot be removed is dropped."""
+        self.check(found)
+        tree = self._directories.tree(found)
+        if found in self._directories.vanished():
+            found.suspect = True  # until `forget_vanished` drops it
+            return
+        try:
+            removed = tree.remove_strays() if found.is_whole else self._directories.normalize(tree)
+        except PermissionError as error:
+            self._inventory.remove(found)
+            found.suspect = True
+            self.on_modified(f"{found.path} was dropped because it holds files of another user: {error}")
+            return
+        if removed:
+            self.on_modified(f"removed {len(removed)} unpublished entries from {found.path}, such as {removed[0]!r}")
+
+    def suspect(self, slot: Slot, reason: str) -> None:
+        """Have a slot verified that gave unexpected bytes, if a reader may have got them too."""
+        with self._lock, suppress(SlotGoneError):
+            if (found := self._inventory.get(slot)).is_whole and self._exposure.has_spread(found):
+                found.suspect = found.misread = True
+                self.on_modified(f"{found.path} is being verified: {reason}")
+
+    def forget_vanished(self) -> list[Slot]:
+        """Forget slots whose directories are gone, e.g. because a tmpfs was mounted again. Returns them.
+
+        Afterwards there is a place for new ones.
+        """
+        with self._lock:
+            if self.is_destroyed:  # an audit's thread can outlive its task
+                return []
+            gone = self._directories.vanished()
+            for each in gone:
+                self._inventory.remove(each)
+            make_folders(self._files, self._directories.root)
+            self.promote_twin()
+            return [shown(each) for each in gone]
+
+    def drop_damaged(self) -> None:
+        """Drop spares that another process has changed: copying a good slot is as fast as verifying them."""
+        for each in self._directories.vanished():
+            self._inventory.remove(each)
+            self.on_modified(f"{each.path} was removed by another process")
+        make_folders(self._files, self._directories.root)
+        self.promote_twin()
+        for each in list(self._directories.all):
+            self.check(each)
+            if self._inventory.is_free(each) and (not each.is_whole or self._directories.tree(each).hard_linked()):
+                self._inventory.remove(each)
+            elif each.is_whole and not self._inventory.is_held(each):
+                self.inspect(each)
+
+    def promote_twin(self) -> None:
+        """Commit a standby copy that has outlived its original, and so is newer than every committed version.
+
+        `rm -r *` in the stream's folder leaves such a copy behind, because its name is hidden.
+        """
+        newest = self._directories.newest()
+        for each in list(self._directories.all):
+            if (newest is None or each.order > newest.order) and not self._inventory.is_held(each):
+                state = msgspec.structs.replace(each.state, phase=Phase.READY)
+                self._directories.settle(each, state, each.mapped)
+                self.check(each)
+
+
+class Verifier:
+    """Hashes slots and records the result. It uses `threads` threads unless a call asks for another number."""
+
+    def __init__(self, inventory: Inventory, auditor: Auditor, files: Files, threads: int) -> None:
+        self._inventory = inventory
+        self._lock = inventory.lock
+        self._directories = inventory.directories
+        self._auditor = auditor
+        self._files = files
+        self._threads = threads
+        self._glances = 0  # runs of blocks that verifications are reading now
+        self._choosing = 0  # callers that are about to take a slot: no verification begins another run
+        self._calm = threading.Condition(self._lock)
+
+    def verify_slot(
+        self, slot: Slot, digests: bytes, threads: int | None = None, pace: Callable[[int], bool] | None = None
+    ) -> list[int]:
+        """Return the numbers of the blocks of a slot that differ from a digest table.
+
+        The slot is held for some blocks at a time only, so that a step does not wait for a scrub of its spare; one
+        that was taken meanwhile is a SlotGoneError, one that has lost a file or a part of it a SlotDamagedError.
+        `pace(size_bytes)` is called after each run of blocks and may wait; when it answers False, this ends with
+        VerifyStoppedError.
+        """
+        threads = threads or self._threads
+        blocks = checked_blocks(slot.layout, digests)
+        bad = []
+        with self._glance(slot) as mapped:
+            with self._lock:
+                found = self._inventory.get(slot)
+                self._auditor.inspect(found)
+                fingerprint = self._directories.tree(found).fingerprint()
+            mapped.close()  # read what a reader would open now, not a cached mapping
+            mapped.check()
+        with hashers(threads) as spread:
+            for first in range(0, len(blocks), RUN_BLOCKS * threads):
+                last = min(first + RUN_BLOCKS * threads, len(blocks))
+                with self._glance(slot) as mapped:
+                    bad += compare_blocks(mapped, blocks, digests, first, last, spread)
+                if pace and not pace(sum(size for _, _, size in blocks[first:last])):
+                    raise VerifyStoppedError(f"verification of {slot.path} was stopped before its end")
+        found.verified = fingerprint
+        return bad
+
+    @contextmanager
+    def _glance(self, slot: Slot) -> Iterator[MappedFiles]:
+        """Hold a slot for one run of blocks, which whoever takes a slot to write waits for."""
+        with self._lock:
+            self._calm.wait_for(lambda: not self._choosing)
+            self._glances += 1
+        try:
+            with self._inventory.reading(slot) as mapped:
+                yield mapped
+        finally:
+            with self._lock:
+                self._glances -= 1
+                self._calm.notify_all()
+
+    @contextmanager
+    def undisturbed(self) -> Iterator[None]:
+        """Take the lock at a moment when no verification holds a slot. The caller must not have the lock."""
+        with self._lock:
+            self._choosing += 1
+            try:
+                self._calm.wait_for(lambda: not self._glances)
+                yield
+            finally:
+                self._choosing -= 1
+                self._calm.notify_all()
+
+    def mark_proven(self, slot: Slot) -> Slot:
+        """Record that a slot's whole digest table was checked; it may be served again if it could not be."""
+        with self._lock:
+            found = self._inventory.get(slot)
+            if found in self._directories.vanished():
+                raise SlotDamagedError(f"{found.path} was removed or replaced by another process")
+            fingerprint, found.verified = found.verified or self._directories.tree(found).fingerprint(), b""
+            if not found.is_whole:
+                with suppress(NoSpaceError):
+                    write_layout(self._files, found.path, found.layout)
+            self._inventory.restate(
+                slot, proven=True, withdrawn=False, boot=self._directories.boot, fingerprint=fingerprint
+            )
+            self._auditor.check(found)  # it may have changed while it was hashed
+            return shown(found)
+
+    def prove(self, slot: Slot, matches: Callable[[MappedFiles], bool]) -> bool:
+        """Mark a served slot as proven if `matches` accepts its bytes, and return that. Raises SlotGoneError."""
+        with self._inventory.reading(slot) as mapped:
+            good = matches(mapped)
+            mapped.check()
+            with self._lock:
+                found = self._inventory.get(slot)
+                self._auditor.check(found)  # it may have changed while it was hashed
+                if good and found.is_whole:
+                    self._inventory.restate(slot, proven=True)
+        return good

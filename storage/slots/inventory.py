@@ -1,0 +1,271 @@
+"""Record which slots a stream has, who holds them, and the highest version that was ever committed.
+
+Invariants: a slot that is being read or is leased is never free, so it is not reused or collected. The same holds for a
+pinned slot, unless it is withdrawn or deleted. No version below the high-water mark is served as the newest one.
+
+Locking: `Inventory.lock` guards all state here, the directories and the lease book. `highest`, `restate`, `reading`,
+`end_read`, `pin`, `unpin`, `drop` and `delete_through` take it, in any thread. The other methods need it held.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections import Counter as Tally
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+import msgspec
+
+from ...protocol.wire.layout import Layout
+from ..catalog.database import Catalog, Mark
+from ..checkpoint.mapped_files import MappedFiles
+from ..errors import NoSpaceError, NotNewerError, SlotGoneError, SlotsBusyError
+from .directories import Directories, Directory
+from .doubts import Exposure, Order
+from .leases import LeaseBook
+from .state import Phase
+
+
+@dataclass(frozen=True, slots=True)
+class Slot:
+    """An immutable description of one slot."""
+
+    path: Path
+    stream: str
+    epoch: int
+    version: int
+    manifest: bytes
+    label: str
+    layout: Layout
+    proven: bool
+    """Every byte was checked against what the publisher signed."""
+    twin: bool
+    """The standby copy, which is never served."""
+    withdrawn: bool
+    """Holds a wrong block: not served until repaired."""
+    suspect: bool
+    """Written before the last boot, or changed by another process: not served until it is verified again."""
+
+    @property
+    def order(self) -> tuple[int, int]:
+        """(epoch, version): the order of versions."""
+        return self.epoch, self.version
+
+
+def shown(found: Directory) -> Slot:
+    """Return the immutable description of a directory."""
+    state = found.state
+    return Slot(
+        found.path,
+        state.stream,
+        state.epoch,
+        state.version,
+        state.manifest,
+        state.label,
+        found.layout,
+        state.proven and not found.suspect,
+        state.phase is Phase.TWIN,
+        state.withdrawn,
+        found.suspect,
+    )
+
+
+class HighWaterMark:
+    """The highest version that was ever committed here. The catalog remembers it when its slot is lost."""
+
+    def __init__(self, stream: str, catalog: Catalog, directories: Directories, lock: threading.RLock) -> None:
+        self._stream = stream
+        self._catalog = catalog
+        self._directories = directories
+        self._lock = lock
+        self._mark: Mark | None = None
+
+    def load(self) -> bool:
+        """Read the mark from the catalog, and return whether there is one."""
+        self._mark = self._catalog.mark(self._stream)
+        return self._mark is not None
+
+    def highest(self) -> Order:
+        """Return the highest version that was ever committed here. Takes the lock."""
+        with self._lock:
+            newest, mark = self._directories.newest(), self._mark
+            return max(newest.order if newest else (0, -1), (mark.epoch, mark.version) if mark else (0, -1))
+
+    def raise_if_due(self) -> None:
+        """Raise the mark to the newest committed version if it is lower. Raises StorageError."""
+        newest = self._directories.newest()
+        if newest and (self._mark is None or newest.order > (self._mark.epoch, self._mark.version)):
+            self.raise_to(newest)
+
+    def raise_to(self, found: Directory) -> None:
+        """Save a directory's version as the mark. Raises StorageError."""
+        mark = Mark(*found.order, found.state.manifest)
+        self._catalog.raise_mark(self._stream, *mark)
+        self._mark = mark
+
+    def is_above(self, order: Order) -> bool:
+        """Whether the mark is higher than a version."""
+        return self._mark is not None and order < (self._mark.epoch, self._mark.version)
+
+    def check_newer(self, epoch: int, version: int, manifest: bytes) -> None:
+        """Raise NotNewerError unless a version is above the mark, or is the marked one and its slot was lost."""
+        newest = self._directories.newest()
+        mark = self._mark
+        highest = self.highest()
+        again = mark is not None and mark == (epoch, version, manifest) and (newest is None or newest.order < highest)
+        if (epoch, version) <= highest and not again:
+            raise NotNewerError(
+                f"{self._stream} version {version} (epoch {epoch}) is not newer than version {highest[1]} "
+                f"(epoch {highest[0]}): raise the version"
+            )
+
+
+class Inventory:
+    """One stream's slots and the holds on them. Slots beyond `count` are removed as soon as they are free."""
+
+    def __init__(
+        self,
+        directories: Directories,
+        book: LeaseBook,
+        mark: HighWaterMark,
+        exposure: Exposure,
+        lock: threading.RLock,
+        count: int,
+    ) -> None:
+        self.directories = directories
+        self.book = book
+        self.lock = lock
+        self._mark = mark
+        self._exposure = exposure
+        self._count = count
+        self._reads: Tally[Directory] = Tally()
+        self._pins: Tally[Directory] = Tally()  # unlike a read in progress, a pin yields to a repair
+        self._deleted_epoch = -1
+
+    def get(self, slot: Slot) -> Directory:
+        """Return the directory of a slot. Needs the lock. Raises SlotGoneError."""
+        for each in self.directories.all:
+            if each.state.manifest == slot.manifest and each.order == slot.order and each.is_ready is not slot.twin:
+                return each
+        raise SlotGoneError(f"version {slot.version} of {slot.stream} is not in {slot.path} any more")
+
+    def restate(self, slot: Slot, **changes: object) -> Slot:
+        """Change fields of a slot's state file, and return the slot as it is then. Raises SlotGoneError."""
+        with self.lock:
+            found = self.get(slot)
+            with suppress(NoSpaceError):  # the new state holds in memory
+                self.directories.restate(found, msgspec.structs.replace(found.state, **changes))
+            return shown(found)
+
+    def is_servable(self, found: Directory) -> bool:
+        """Whether a directory may be given to readers."""
+        if not (found.is_ready and found.is_whole) or self._is_deleted(found):
+            return False
+        return found is not self.directories.newest() or not self._mark.is_above(found.order)
+
+    # holds
+
+    @contextmanager
+    def reading(self, slot: Slot) -> Iterator[MappedFiles]:
+        """Hold a slot for a check of its bytes, which reach no reader. Raises SlotGoneError."""
+        with self.lock:
+            found = self.get(slot)
+            self.begin_read(found)
+        try:
+            yield found.mapped
+        finally:
+            self.end_read(found)
+
+    def begin_read(self, found: Directory) -> None:
+        """Keep a directory from being written or removed until `end_read`."""
+        self._reads[found] += 1
+
+    def end_read(self, found: Directory) -> None:
+        """End one read, and remove what it kept. Takes the lock, and must not be called with it held."""
+        with self.lock:
+            if found in self._reads:
+                self._reads[found] -= 1
+            self.collect()
+        self.directories.empty_trash()
+
+    def pin(self, slot: Slot) -> None:
+        """Keep a slot until `unpin`, e.g. the head's frozen one. Pins count, and end with the process.
+
+        Raises SlotGoneError.
+        """
+        with self.lock:
+            self._pins[self.get(slot)] += 1
+
+    def unpin(self, slot: Slot) -> None:
+        """Take one pin off; no error when the slot is gone."""
+        with self.lock, suppress(SlotGoneError):
+            self._pins -= Tally([self.get(slot)])
+            self.collect()
+        self.directories.empty_trash()
+
+    def is_pinned(self, found: Directory) -> bool:
+        """Whether the daemon itself is reading a directory or has pinned it."""
+        return bool(self._reads[found] or self._pins[found])
+
+    def is_held(self, found: Directory) -> bool:
+        """Whether a read, a pin or a lease keeps a directory."""
+        if self._pins[found] and not (found.state.withdrawn or self._is_deleted(found)):
+            return True
+        return self._reads[found] > 0 or (found.is_ready and self.book.is_held(*found.order))
+
+    def is_tainted(self, found: Directory) -> bool:
+        """Whether a reader that lost its lease may still have a directory's files mapped."""
+        return found.is_ready and self.book.is_tainted(*found.order)
+
+    def is_free(self, found: Directory) -> bool:
+        """Whether a directory may be overwritten or removed."""
+        return found is not self.directories.newest() and not self.is_held(found)
+
+    # removal
+
+    def drop(self, slot: Slot) -> None:
+        """Remove a slot for good, whatever it is. Raises SlotsBusyError when it is being read."""
+        with self.lock:
+            found = self.get(slot)
+            if self.is_held(found):
+                raise SlotsBusyError(f"{found.path} is being read: wait for its leases to end")
+            self.remove(found)
+        self.directories.empty_trash()
+
+    def delete_through(self, epoch: int) -> int:
+        """Stop serving the versions of `epoch` and earlier ones, and remove each once its readers are done.
+
+        Returns how many such slots remain.
+        """
+        with self.lock:
+            self._deleted_epoch = epoch
+            self.collect()
+            left = sum(map(self._is_deleted, self.directories.all))
+        self.directories.empty_trash()
+        return left
+
+    def _is_deleted(self, found: Directory) -> bool:
+        return found.state.epoch <= self._deleted_epoch
+
+    def collect(self) -> None:
+        """Remove the free slots that are tainted, deleted or over the count."""
+        for each in list(self.directories.all):
+            if (self.is_tainted(each) and self.is_free(each)) or (self._is_deleted(each) and not self.is_held(each)):
+                self.remove(each)
+        while len(self.directories.all) > self._count:
+            free = [each for each in self.directories.all if self.is_free(each)]
+            if not free:
+                return
+            self.remove(min(free, key=lambda each: (each.is_whole, each.order, each.is_ready)))
+
+    def remove(self, found: Directory) -> None:
+        """Move a directory to the trash and void its leases, whoever holds it."""
+        if found.misread and found not in self.directories.vanished():
+            reason = f"{found.path} may have had wrong bytes, and was dropped before it was verified"
+            self._exposure.doubt_all(found, reason)
+        if found.is_ready:
+            self.book.slot_gone(*found.order)
+        self.directories.drop(found)
+        del self._reads[found], self._pins[found]
