@@ -16,9 +16,10 @@ from typing import TYPE_CHECKING, Any, Final
 import numpy as np
 from numpy.typing import NDArray
 
+from ...protocol.dtypes import NUMPY, TORCH
 from ..errors import BadInputError
 from .delta import Changed, Delta
-from .tensors import NUMPY, TORCH, storage_shape
+from .tensors import storage_shape
 
 if TYPE_CHECKING:
     import torch

@@ -13,34 +13,16 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
+from ...protocol.dtypes import SAFETENSORS_DTYPES, WIDTHS
+from ...protocol.safetensors import LENGTH_BYTES, HeaderError, Place, decode_header, header_length
 from .errors import ConnectionLostError, LocalError
 
 FORMAT: Final = "patchswarm delta 1"
 
-WIDTHS: Final[dict[str, int]] = (
-    dict.fromkeys(("BOOL", "U8", "I8", "F8_E4M3", "F8_E5M2", "F8_E8M0"), 1)
-    | dict.fromkeys(("F16", "BF16", "U16", "I16"), 2)
-    | dict.fromkeys(("F32", "U32", "I32"), 4)
-    | dict.fromkeys(("F64", "U64", "I64", "C64"), 8)
-)
-"""Bytes of an element, by safetensors dtype. Tensors of other dtypes are addressed by the byte."""
-
-_BITS: Final = {"F4": 4, "F6_E2M3": 6, "F6_E3M2": 6}
 _INDEX_WIDTHS: Final = {"I32": 4, "I64": 8}
 _CHECKED: Final = 1 << 18
 
 T = TypeVar("T")
-
-
-class _Entry(msgspec.Struct, frozen=True, gc=False):
-    """One array of the file, as its header has it. The defaults let `__metadata__` pass."""
-
-    dtype: str = ""
-    data_offsets: tuple[int, int] = (0, -1)
-
-
-class _Metadata(msgspec.Struct, frozen=True):
-    words: dict[str, str] = msgspec.field(name="__metadata__", default={})
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,30 +61,31 @@ class Changed:
     @property
     def size_bytes(self) -> int:
         """Bytes of the whole tensor."""
-        return prod(self.shape) * (_BITS[self.dtype] if self.bytewise else 8 * WIDTHS[self.dtype]) // 8
+        return prod(self.shape) * SAFETENSORS_DTYPES[self.dtype].bits // 8
 
 
 class Delta(Mapping[str, Changed]):
     """Maps the names of changed tensors to their changes. Raises LocalError if `raw` is not a valid delta."""
 
     def __init__(self, raw: NDArray[np.uint8]) -> None:
-        start = 8 + int.from_bytes(raw[:8].tobytes(), "little") if raw.size >= 8 else raw.size + 1
-        if start > raw.size:
-            raise LocalError("the daemon sent a delta with a truncated header", remedy="try again")
-        header = raw[8:start].tobytes()
-        self._words = _decoded(header, _Metadata).words
+        try:
+            start = LENGTH_BYTES + header_length(raw[:LENGTH_BYTES].tobytes(), raw.size)
+            entries, metadata = decode_header(np.ascontiguousarray(raw[LENGTH_BYTES:start]).data, Place)
+        except HeaderError as error:
+            raise LocalError(f"the daemon sent a delta that {error}", remedy="try again") from None
+        self._words = _decoded(metadata or b"{}", dict[str, str])
         if self._words.get("format") != FORMAT:
             raise LocalError(f"the daemon sent {self._words.get('format', 'something')!r}, not a {FORMAT!r}")
         self.body = raw[start:]
         """(n,) uint8: everything behind the header, the widest entries first."""
         self.formats = _decoded(self._words.get("tensors", "{}").encode(), dict[str, tuple[str, tuple[int, ...]]])
         """The safetensors dtype and the shape of each changed tensor."""
-        self.columns = self._read(_decoded(header, dict[str, _Entry]))
+        self.columns = self._read(entries)
         """For code that handles all tensors at once. It is not part of the public interface."""
 
-    def _read(self, entries: dict[str, _Entry]) -> _Columns:
+    def _read(self, entries: dict[str, Place]) -> _Columns:
         """Check all tensors together: a delta can have 100,000 of them, with a few changes each."""
-        absent = _Entry()
+        absent = Place()
         indices = [entries.get(f"{name}.indices", absent) for name in self.formats]
         values = [entries.get(f"{name}.values", absent) for name in self.formats]
         try:
@@ -208,7 +191,9 @@ def whole(buffer: NDArray[np.uint8], left_bytes: int) -> Delta:
 def _width_and_count(tensor: tuple[str, tuple[int, ...]]) -> tuple[int, int]:
     """Return the bytes of what a tensor's indices count, or 0 for an unknown dtype, and how many it has of that."""
     dtype, shape = tensor
-    return (1, prod(shape) * _BITS[dtype] // 8) if dtype in _BITS else (WIDTHS.get(dtype, 0), prod(shape))
+    if dtype in WIDTHS or dtype not in SAFETENSORS_DTYPES:
+        return WIDTHS.get(dtype, 0), prod(shape)
+    return 1, prod(shape) * SAFETENSORS_DTYPES[dtype].bits // 8
 
 
 def _pairs(pairs: Iterable[tuple[int, int]]) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
@@ -227,7 +212,7 @@ def _rise(numbers: NDArray[Any], first: NDArray[np.int64], end: NDArray[np.int64
     return rising
 
 
-def _decoded(text: bytes, kind: type[T]) -> T:
+def _decoded(text: bytes | msgspec.Raw, kind: type[T]) -> T:
     try:
         return msgspec.json.decode(text, type=kind)
     except msgspec.DecodeError as error:

@@ -6,10 +6,11 @@ import mmap
 from collections.abc import Iterable, Iterator, Mapping
 from math import prod
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from ...protocol.dtypes import NUMPY, TORCH
 from ..errors import Exit
 from .errors import AmbiguousTensorError, StorageFailedError, UnknownTensorError
 from .schemas import TensorInfo, VersionInfo
@@ -17,48 +18,6 @@ from .schemas import TensorInfo, VersionInfo
 if TYPE_CHECKING:
     import torch
     from numpy.typing import NDArray
-
-# safetensors' dtypes as numpy has them. What numpy does not know comes as raw integers of the same width, and
-# what is packed several to a byte comes as its bytes.
-NUMPY: Final[dict[str, str]] = {
-    "BOOL": "?",
-    "U8": "u1",
-    "I8": "i1",
-    "F8_E4M3": "u1",
-    "F8_E5M2": "u1",
-    "F8_E8M0": "u1",
-    "U16": "<u2",
-    "I16": "<i2",
-    "F16": "<f2",
-    "BF16": "<u2",
-    "U32": "<u4",
-    "I32": "<i4",
-    "F32": "<f4",
-    "C64": "<c8",
-    "U64": "<u8",
-    "I64": "<i8",
-    "F64": "<f8",
-}
-TORCH: Final[dict[str, str]] = {
-    "BOOL": "bool",
-    "U8": "uint8",
-    "I8": "int8",
-    "F8_E4M3": "float8_e4m3fn",
-    "F8_E5M2": "float8_e5m2",
-    "F8_E8M0": "float8_e8m0fnu",
-    "F4": "float4_e2m1fn_x2",
-    "U16": "uint16",
-    "I16": "int16",
-    "F16": "float16",
-    "BF16": "bfloat16",
-    "U32": "uint32",
-    "I32": "int32",
-    "F32": "float32",
-    "C64": "complex64",
-    "U64": "uint64",
-    "I64": "int64",
-    "F64": "float64",
-}
 
 
 class _UnreadableSlotError(StorageFailedError, OSError):

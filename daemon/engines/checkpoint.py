@@ -6,6 +6,7 @@ so these are parsed once, and opening costs nothing per tensor.
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import mmap
 from collections.abc import Collection, Iterator, Mapping
@@ -14,12 +15,12 @@ from math import prod
 from pathlib import Path
 from typing import Final
 
-import msgspec
 import numpy as np
 import torch
 from blake3 import blake3
 
-from ..client.tensors import TORCH
+from ...protocol.dtypes import ALL_DTYPES
+from ...protocol.safetensors import LENGTH_BYTES, HeaderError, header_length, parse_header
 from ..errors import BadInputError
 from .tensor_names import weight_files
 
@@ -28,9 +29,7 @@ Format = tuple[torch.dtype, tuple[int, ...]]
 
 _INDEX: Final = "model.safetensors.index.json"
 _DTYPES: Final[dict[str, torch.dtype]] = {
-    name: getattr(torch, dtype)
-    for name, dtype in (TORCH | {"F8_E4M3FNUZ": "float8_e4m3fnuz", "F8_E5M2FNUZ": "float8_e5m2fnuz"}).items()
-    if hasattr(torch, dtype)
+    name: getattr(torch, each.torch) for name, each in ALL_DTYPES.items() if hasattr(torch, each.torch)
 }
 
 
@@ -112,16 +111,22 @@ class _Headers:
 
     @classmethod
     def of(cls, files: list[Path], maps: list[mmap.mmap]) -> _Headers:
-        headers = (memoryview(each)[: 8 + int.from_bytes(each[:8], "little")] for each in maps)
-        return cls(tuple(zip((blake3(each).digest() for each in headers), map(len, maps), strict=True)), files)
+        digests = []
+        for file, data in zip(files, maps, strict=True):
+            with _reporting(file):
+                end = LENGTH_BYTES + header_length(data[:LENGTH_BYTES], len(data))
+            digests.append((blake3(memoryview(data)[:end]).digest(), len(data)))
+        return cls(tuple(digests), files)
 
 
-class _Entry(msgspec.Struct, gc=False):
-    """One tensor. The defaults are for `__metadata__`, whose values are strings."""
-
-    dtype: str = ""
-    shape: tuple[int, ...] | str = ""
-    data_offsets: tuple[int, int] | str = ""
+@contextlib.contextmanager
+def _reporting(file: Path) -> Iterator[None]:
+    try:
+        yield
+    except HeaderError as error:
+        raise BadInputError(f"{file} {error}") from None
+    except ValueError as error:
+        raise BadInputError(f"{file} is not a valid safetensors file: {error}") from None
 
 
 @functools.lru_cache(2)
@@ -130,29 +135,16 @@ def _read_headers(headers: _Headers) -> tuple[dict[str, tuple[int, int]], dict[s
     places: dict[str, tuple[int, int]] = {}
     formats: dict[str, Format] = {}
     for number, (file, (_, size_bytes)) in enumerate(zip(headers.files, headers.digests, strict=True)):
-        try:
-            for name, offset, kind in _read_tensors(file, size_bytes):
-                places[name], formats[name] = (number, offset), kind
-        except (ValueError, msgspec.DecodeError) as error:
-            raise BadInputError(f"{file} is not a valid safetensors file: {error}") from None
+        with _reporting(file), file.open("rb") as opened:
+            text = opened.read(header_length(opened.read(LENGTH_BYTES), size_bytes))
+            tensors, start = parse_header(text, size_bytes).tensors, LENGTH_BYTES + len(text)
+            for name in sorted(tensors):
+                entry = tensors[name]
+                span, (kind, tensor_bytes) = entry.data_offsets, describe(entry.dtype, entry.shape)
+                if span.end - span.begin != tensor_bytes:
+                    raise ValueError(f"the offsets of tensor {name!r} do not fit its shape in torch")
+                places[name], formats[name] = (number, start + span.begin), kind
     return places, formats
-
-
-def _read_tensors(file: Path, size_bytes: int) -> Iterator[tuple[str, int, Format]]:
-    with file.open("rb") as opened:
-        start = 8 + int.from_bytes(opened.read(8), "little")
-        if start > size_bytes:
-            raise ValueError("its header is truncated")
-        entries = msgspec.json.decode(opened.read(start - 8), type=dict[str, _Entry | None])
-    entries.pop("__metadata__", None)
-    for name in sorted(entries):
-        entry = entries[name]
-        if entry is None or isinstance(entry.shape, str) or isinstance(entry.data_offsets, str):
-            raise ValueError(f"tensor {name!r} has no shape or no offsets")
-        (first, end), (kind, tensor_bytes) = entry.data_offsets, describe(entry.dtype, entry.shape)
-        if not 0 <= first <= end <= size_bytes - start or end - first != tensor_bytes:
-            raise ValueError(f"the offsets of tensor {name!r} do not fit its shape or the file")
-        yield name, start + first, kind
 
 
 @functools.lru_cache(4096)

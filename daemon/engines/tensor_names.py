@@ -12,6 +12,7 @@ from typing import Final
 
 from safetensors import SafetensorError, safe_open
 
+from ...protocol.dtypes import FLOAT_BYTES
 from ..errors import BadInputError
 
 Shapes = dict[str, list[int]]
@@ -19,7 +20,6 @@ Dtypes = dict[str, str]
 
 _WRAPPERS: Final = frozenset({"_orig_mod", "_fsdp_wrapped_module", "_checkpoint_wrapped_module", "base_layer"})
 _PREFIXES: Final = ("module.", "base_model.model.")
-_UNQUANTIZED: Final = frozenset({"F16", "BF16", "F32", "F64"})
 
 
 def weight_files(folder: Path) -> list[Path]:
@@ -73,7 +73,7 @@ def is_wrapped(name: str) -> bool:
 def find_requantized(version: Dtypes, known: Dtypes) -> str | None:
     """Describe a tensor that is quantized on only one side, or return None. Engines cast it and ignore its scales."""
     for name, dtype in version.items():
-        if (dtype in _UNQUANTIZED) != (known.get(name, dtype) in _UNQUANTIZED):
+        if (dtype in FLOAT_BYTES) != (known.get(name, dtype) in FLOAT_BYTES):
             return f"tensor {name!r} is {dtype}, but the model has {known[name]}"
     return None
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import json
 from collections.abc import Iterator
 from math import prod
 from pathlib import Path
@@ -12,13 +11,13 @@ from typing import Any, BinaryIO, Final
 import numpy as np
 from numpy.typing import NDArray
 
+from ...protocol.dtypes import FLOAT_BYTES, NUMPY
+from ...protocol.safetensors import LENGTH_BYTES, parse_header
 from ...protocol.wire.layout import Region, Role
-from ...storage.checkpoint.safetensors import LENGTH_BYTES
 from .export.precision import regions_in
-from .tensors.arrays import FLOAT_BYTES, Cast, Spec, overflow
+from .tensors.arrays import Cast, Spec, overflow
 from .tensors.shard_writer import File, header_bytes
 
-_NUMPY: Final = {"F64": "<f8", "F32": "<f4", "F16": "<f2", "BF16": "<u2"}
 _PIECE_BYTES: Final = 512 * 1024
 """Small enough for a piece's temporaries to stay in the CPU's cache."""
 
@@ -36,7 +35,7 @@ def cast_file(source: Path, target: Path, specs: dict[str, Spec]) -> None:
         places[region.name] = region, offset
         offset += region.size
     with source.open("rb") as stream:
-        metadata = json.loads(stream.read(regions[0].size)[LENGTH_BYTES:]).get("__metadata__") or {}
+        metadata = parse_header(stream.read(regions[0].size)[LENGTH_BYTES:]).metadata or {}
         with contextlib.closing(File(target, header_bytes(specs, metadata), metadata)) as file:
             for name, spec in specs.items():
                 file.add(name, spec, _pieces(stream, *places[name], spec.dtype))
@@ -45,11 +44,11 @@ def cast_file(source: Path, target: Path, specs: dict[str, Spec]) -> None:
 
 def convert(data: bytes, source: str, target: str) -> NDArray[Any]:
     """Convert little-endian floats between safetensors dtypes, rounding to nearest even as torch does."""
-    values: NDArray[Any] = np.frombuffer(data, _NUMPY[source])
+    values: NDArray[Any] = np.frombuffer(data, NUMPY[source])
     if source == "BF16":
         values = (values.astype("<u4") << 16).view("<f4")
     with np.errstate(all="ignore"):
-        values = values.astype("<f4" if target == "BF16" else _NUMPY[target], copy=False)
+        values = values.astype("<f4" if target == "BF16" else NUMPY[target], copy=False)
     if target != "BF16":
         return values
     bits = values.view("<u4")

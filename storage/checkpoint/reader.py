@@ -24,6 +24,7 @@ import numpy.typing as npt
 from ...protocol.dtypes import Kind
 from ...protocol.errors import LayoutError
 from ...protocol.ids import digest
+from ...protocol.safetensors import LENGTH_BYTES
 from ...protocol.wire.layout import (
     MAX_CHECKPOINT_BYTES,
     MAX_FILES,
@@ -40,7 +41,7 @@ from ..files import Files, is_regular, read_at
 from . import gguf, torch_zip
 from .extents import tile
 from .match_keys import with_match_keys
-from .safetensors import LENGTH_BYTES, file_regions, header_length
+from .safetensors import file_regions, header_length
 
 OPEN_FILES: Final = 64
 """Descriptors that one source keeps open at most (more only while more threads read at once)."""

@@ -13,7 +13,7 @@ from collections import deque
 from collections.abc import Iterator
 from typing import BinaryIO, Final
 
-from ...protocol.dtypes import Kind
+from ...protocol.dtypes import ALL_DTYPES, Kind
 from .extents import MAX_ENTRIES, Extent
 
 MAGIC: Final = b"PK\3\4"
@@ -23,32 +23,11 @@ _MAX_DIRECTORY_BYTES: Final = 64 << 20
 _MAX_MEMO_ENTRIES: Final = 4 * MAX_ENTRIES
 _MAX_NAME: Final = 256
 _LOCAL_HEADER: Final = struct.Struct("<26xHH")  # ends with the lengths of the name and of the extra field
-_KINDS: Final = {
-    "BFloat16Storage": Kind.BF16,
-    "HalfStorage": Kind.F16,
-    "FloatStorage": Kind.F32,
-    "DoubleStorage": Kind.F64,
-    "ComplexFloatStorage": Kind.F32,
-    "ComplexDoubleStorage": Kind.F64,
-    "ByteStorage": Kind.U8,
-    "CharStorage": Kind.I8,
-    "ShortStorage": Kind.I16,
-    "IntStorage": Kind.I32,
-    "LongStorage": Kind.I64,
-    "BoolStorage": Kind.BOOL,
+_KINDS: Final = {"ComplexDoubleStorage": Kind.F64} | {
+    each.torch_storage: each.kind for each in ALL_DTYPES.values() if each.torch_storage
 }
 # Newer dtypes use an untyped storage, and their name follows it.
-_UNTYPED_KINDS: Final = {
-    "float8_e4m3fn": Kind.F8_E4M3,
-    "float8_e4m3fnuz": Kind.F8_E4M3,
-    "float8_e5m2": Kind.F8_E5M2,
-    "float8_e5m2fnuz": Kind.F8_E5M2,
-    "float8_e8m0fnu": Kind.F8_E8M0,
-    "float4_e2m1fn_x2": Kind.F4,
-    "uint16": Kind.U16,
-    "uint32": Kind.U32,
-    "uint64": Kind.U64,
-}
+_UNTYPED_KINDS: Final = {each.torch: each.kind for each in ALL_DTYPES.values() if each.torch and not each.torch_storage}
 
 
 def torch_extents(file: BinaryIO) -> list[Extent]:

@@ -14,17 +14,11 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
+from ...protocol.dtypes import WIDTHS
+from ...protocol.safetensors import LENGTH_BYTES, MAX_HEADER_BYTES, encode_header, entry_template, frame_header
 from ..errors import LoadInFullError, NoSpaceError, StorageError
 
-MAX_HEADER_BYTES: Final = 100_000_000
-"""What the safetensors library reads."""
 _INT32_ELEMENTS: Final = 2**31 - 1
-
-# Bytes of an element by safetensors dtype; what is not here is addressed by the byte.
-_WIDTHS: Final = {"F16": 2, "BF16": 2, "U16": 2, "I16": 2, "F32": 4, "U32": 4, "I32": 4} | dict.fromkeys(
-    ("F64", "U64", "I64", "C64"), 8
-)
-_OWN_BYTE: Final = frozenset({"BOOL", "U8", "I8", "F8_E4M3", "F8_E5M2", "F8_E8M0"})
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,12 +37,12 @@ class Tensor:
     @property
     def width(self) -> int:
         """Bytes of what an index counts."""
-        return _WIDTHS.get(self.dtype, 1)
+        return WIDTHS.get(self.dtype, 1)
 
     @property
     def values_dtype(self) -> str:
         """The dtype of its values in a delta."""
-        return self.dtype if self.dtype in _WIDTHS or self.dtype in _OWN_BYTE else "U8"
+        return self.dtype if self.dtype in WIDTHS else "U8"
 
     @property
     def index_width(self) -> int:
@@ -79,11 +73,8 @@ def _json(value: object) -> str:
 
 def _entries(tensor: Tensor) -> str:
     """Return a tensor's two header entries as a template for the count, start and end of each."""
-    dtypes = {f"{tensor.name}.indices": f"I{8 * tensor.index_width}", f"{tensor.name}.values": tensor.values_dtype}
-    return "".join(
-        f',{_json(key).replace("%", "%%")}:{{"dtype":"{dtype}","shape":[%d],"data_offsets":[%d,%d]}}'
-        for key, dtype in dtypes.items()
-    )
+    indices = entry_template(f"{tensor.name}.indices", f"I{8 * tensor.index_width}")
+    return indices + entry_template(f"{tensor.name}.values", tensor.values_dtype)
 
 
 @contextmanager
@@ -114,16 +105,15 @@ def delta_file(
     numbers = np.stack((np.broadcast_to(counts, sizes.shape), starts, starts + sizes))[:, :, changed].T.ravel()
     metadata = _json({**words, "tensors": "{"})[:-2] + ",".join(map(table.listed.__getitem__, changed)) + '}"}'
     entries = "".join(map(table.entries.__getitem__, changed)) % tuple(numbers.tolist())
-    text = f'{{"__metadata__":{metadata}{entries}}}'.encode()
-    text += b" " * (-len(text) % 8)
-    if len(text) > MAX_HEADER_BYTES:
+    header = frame_header(encode_header(entries, metadata))
+    if len(header) > LENGTH_BYTES + MAX_HEADER_BYTES:
         raise LoadInFullError(f"{len(changed)} tensors have changed, more than a delta's header can list: load in full")
     with storing(folder):
         out = tempfile.TemporaryFile(dir=folder)  # noqa: SIM115 -- the caller's
         try:
-            out.write(len(text).to_bytes(8, "little") + text)
+            out.write(header)
             out.flush()
-            yield out, starts + 8 + len(text)
+            yield out, starts + len(header)
         except BaseException:
             with suppress(OSError):  # closing flushes, which fails again on a full disk
                 out.close()

@@ -28,9 +28,7 @@ from ...protocol.codec.kernels.memory import address_of
 from ...protocol.wire.layout import Layout, Role
 from ..checkpoint.mapped_files import MappedFiles
 from ..errors import LoadInFullError
-from .delta_file import MAX_HEADER_BYTES, Tensor, TensorTable, delta_file, storing
-
-__all__ = ["MAX_HEADER_BYTES", "Change", "Tensor", "Work", "changes_of", "common_tensors", "compare", "write_delta"]
+from .delta_file import Tensor, TensorTable, delta_file, storing
 
 _TILE_BYTES: Final = 16 << 20
 """So much is compared in one call. It bounds the memory that the differences take."""

@@ -18,8 +18,8 @@ from typing import Any, Final
 import numpy as np
 import torch
 
+from ....protocol.dtypes import TORCH
 from ...client.delta import Delta
-from ...client.tensors import TORCH
 from ..checkpoint import formats_of
 from ..slices import breathe
 from .module_state import held_tensors

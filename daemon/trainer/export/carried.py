@@ -18,15 +18,16 @@ from typing import Any, Final
 import torch
 from safetensors import SafetensorError, safe_open
 
+from ....protocol.dtypes import TORCH
 from ....storage.checkpoint.lost_tensors import counted
 from ...errors import BadInputError
 from ..layout_check import Known
-from ..tensors.arrays import DTYPES, planned_spec
+from ..tensors.arrays import planned_spec
 from ..tensors.description import SCALE, Export, Group
 from .conversion import checkpoint_groups
 from .fp8 import ENCODER, dequantize
 
-_TORCH: Final = {short: getattr(torch, name) for name, short in DTYPES.items() if hasattr(torch, name)}
+_TORCH: Final = {short: getattr(torch, name) for short, name in TORCH.items() if hasattr(torch, name)}
 
 
 class Carried:

@@ -22,9 +22,10 @@ from typing import Any, Final
 
 import torch
 
+from ....protocol.dtypes import FLOAT_BYTES, TORCH
 from ....storage.checkpoint.lost_tensors import counted
 from ...errors import BadInputError
-from ..tensors.arrays import FLOAT_BYTES, FLOAT_NAMES, Spec
+from ..tensors.arrays import Spec
 from ..tensors.boxes import Box
 from ..tensors.description import SCALE, Export, Group, Quantization
 from .adapters import plain_modules
@@ -71,13 +72,13 @@ def peaks_of_part(part: torch.Tensor, box: Box, block: int, dtype: str) -> torch
     tiles = _in_blocks(part, box, block, 1)
     by_row = torch.maximum(tiles.amax(2).abs(), tiles.amin(2).abs())  # without a copy of the part
     peaks = _in_blocks(by_row, box, block, 0).amax(1)
-    return peaks.to(getattr(torch, FLOAT_NAMES[dtype])).float()  # rounding keeps the order of values
+    return peaks.to(getattr(torch, TORCH[dtype])).float()  # rounding keeps the order of values
 
 
 def quantize_part(part: torch.Tensor, box: Box, block: int, dtype: str, gain: torch.Tensor) -> torch.Tensor:
     """Return the values that `quantize` gives a part of a matrix, from the gains of the blocks that it touches."""
     (rows, columns), (above, left) = box.shape, (each % block for each in box.start)
-    served, values = getattr(torch, FLOAT_NAMES[dtype]), part.new_empty(box.shape, dtype=torch.float8_e4m3fn)
+    served, values = getattr(torch, TORCH[dtype]), part.new_empty(box.shape, dtype=torch.float8_e4m3fn)
     by_row = gain.repeat_interleave(block, 0)[above : above + rows, :, None]
     step = max((_CACHE_ELEMENTS if part.is_cpu else _DEVICE_ELEMENTS) // columns, 1)
     for first in range(0, rows, step):
@@ -304,7 +305,7 @@ def _convert(
 ) -> Iterator[tuple[str, Any]]:
     for name, tensor in group.convert(whole):
         if name in chosen:
-            served = tensor.detach().to(getattr(torch, FLOAT_NAMES[export.specs[name].dtype]))
+            served = tensor.detach().to(getattr(torch, TORCH[export.specs[name].dtype]))
             yield from zip((name, name + SCALE), quantizer(served), strict=True)
         else:
             yield name, tensor

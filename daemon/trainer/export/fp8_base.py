@@ -13,8 +13,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
+from ....protocol.dtypes import FLOAT_BYTES
 from ..layout_check import Known
-from ..tensors.arrays import FLOAT_BYTES, Spec
+from ..tensors.arrays import Spec
 from ..tensors.description import SCALE
 from .fp8 import FP8, Choice, grid_of
 

@@ -11,10 +11,10 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from ....protocol.dtypes import FLOAT_BYTES
 from ...errors import BadInputError
 from ..errors import BadTensorError
 from ..layout_check import Known
-from ..tensors.arrays import FLOAT_BYTES
 
 if TYPE_CHECKING:
     from .local_conversion import LocalConversion

@@ -13,13 +13,15 @@ from math import prod
 from pathlib import Path
 from typing import Any, Final
 
+from ....protocol.dtypes import FLOAT_BYTES, TORCH
+from ....protocol.safetensors import LENGTH_BYTES
 from ....protocol.wire.layout import Region, Role
 from ....storage.checkpoint.lost_tensors import counted
-from ....storage.checkpoint.safetensors import LENGTH_BYTES, file_regions, header_length
+from ....storage.checkpoint.safetensors import file_regions, header_length
 from ....storage.errors import StorageError
 from ...errors import BadInputError, reason
 from ..layout_check import Known
-from ..tensors.arrays import FLOAT_BYTES, FLOAT_NAMES, Cast, Spec
+from ..tensors.arrays import Cast, Spec
 from ..tensors.description import SCALE
 
 HALVES: Final = frozenset({"BF16", "F16"})
@@ -100,7 +102,7 @@ def other_halves(specs: Mapping[str, Spec], served: Known) -> list[str]:
 def master_warnings(specs: Mapping[str, Spec], served: Known, dtype: Any) -> list[str]:
     """Return a warning if a checkpoint is mostly FP32, or not in the served 16-bit dtype, without the caller asking."""
     if is_auto(dtype) and (names := other_halves(specs, served)):
-        ours, theirs = (FLOAT_NAMES[each] for each in (specs[names[0]].dtype, served[names[0]][0]))
+        ours, theirs = (TORCH[each] for each in (specs[names[0]].dtype, served[names[0]][0]))
         problem = f"the model was {theirs} before, but a cast would alter {counted(names)}, now {ours}"
         return [f"{problem}: run engines in {ours}, or pass dtype={theirs}"]
     if main_dtype({name: (spec.dtype, spec.shape) for name, spec in specs.items()}) != "F32":

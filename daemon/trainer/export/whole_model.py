@@ -12,9 +12,10 @@ from typing import Any
 
 import torch
 
+from ....protocol.dtypes import FLOAT_BYTES
 from ...errors import BadInputError
 from ..layout_check import Known
-from ..tensors.arrays import FLOAT_BYTES, Spec
+from ..tensors.arrays import Spec
 from ..tensors.description import Export, Group
 
 

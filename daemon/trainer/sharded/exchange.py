@@ -15,8 +15,9 @@ from typing import Any, Final
 import numpy as np
 from numpy.typing import NDArray
 
+from ....protocol.dtypes import FLOAT_BYTES, TORCH
 from ....protocol.sharding.records import padded
-from ..tensors.arrays import DTYPES, FLOAT_BYTES, Cast, Raw, Reader, Spec
+from ..tensors.arrays import Cast, Raw, Reader, Spec
 from ..tensors.boxes import Box
 from ..tensors.description import SCALE, Export
 from .group import PeerFailedError, RankGroup
@@ -27,7 +28,6 @@ from .schedule import Cut, Inventory, Schedule, Task
 _Bytes = NDArray[np.uint8]
 
 _SAMPLE_ELEMENTS: Final = 16
-_TORCH_NAMES: Final = {short: name for name, short in DTYPES.items()}
 _PEAKS: Final = Spec("F32", (), 4, 4)
 _STATUS_BYTES: Final = 8
 """Each message begins with these. The first says whether its sender has failed, so that the rest is not to be used."""
@@ -317,7 +317,7 @@ def _copied_on_host(tensor: Any, spec: Spec, out: NDArray[Any]) -> bool:
         return False
     if spec.dtype == "F16" and tensor.dtype != torch.float16:
         return False
-    torch.from_numpy(out).view(getattr(torch, _TORCH_NAMES[spec.dtype])).copy_(tensor)
+    torch.from_numpy(out).view(getattr(torch, TORCH[spec.dtype])).copy_(tensor)
     return True
 
 
@@ -325,4 +325,4 @@ def _tensor(data: _Bytes, spec: Spec, shape: Sequence[int]) -> Any:
     """Return a torch tensor that shares the memory of `data`."""
     torch = sys.modules["torch"]
     elements = torch.from_numpy(data.view(f"i{spec.width_bytes}"))
-    return elements.view(getattr(torch, _TORCH_NAMES[spec.dtype])).reshape(shape)
+    return elements.view(getattr(torch, TORCH[spec.dtype])).reshape(shape)

@@ -14,8 +14,9 @@ from math import prod
 from operator import mul, sub
 from typing import Any, Final
 
+from ....protocol.dtypes import FLOAT_BYTES
 from ..errors import BadTensorError
-from ..tensors.arrays import FLOAT_BYTES, Cast, Spec, planned_spec
+from ..tensors.arrays import Cast, Spec, planned_spec
 from ..tensors.boxes import Box, boxes_of_run, flat_index
 from ..tensors.description import Export, Group, View, on_mesh_device
 from ..tensors.shard import Shards

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import json
 import os
 import shutil
 from collections.abc import Iterator
@@ -12,8 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-import numpy as np
-
+from ....protocol.safetensors import LENGTH_BYTES, parse_header
 from ....protocol.wire.layout import Placed, Role
 from ....storage.checkpoint.reader import Source, scan
 from ....storage.errors import StorageError
@@ -183,8 +181,7 @@ def _changes(folder: Path, index: Index, delta: Source) -> dict[str, Change]:
 
 
 def _metadata(delta: Source, header: Placed) -> dict[str, str]:
-    raw = delta.read(header.file, 8, header.region.size - 8) if header.region.size > 8 else np.empty(0, np.uint8)
-    metadata = json.loads(raw.tobytes()).get("__metadata__") or {}
+    metadata = parse_header(delta.read(header.file, LENGTH_BYTES, header.region.size - LENGTH_BYTES).tobytes()).metadata
     return metadata if isinstance(metadata, dict) else {}
 
 

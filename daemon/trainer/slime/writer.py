@@ -18,6 +18,7 @@ from typing import Final
 import msgspec
 import numpy as np
 
+from ....protocol.safetensors import frame_header
 from ....protocol.wire.layout import Layout, Placed, Role
 from ....storage.checkpoint.reader import Source, scan
 from ....storage.errors import StorageError
@@ -182,11 +183,9 @@ class _Shard:
         self.size_bytes += len(packed.frame)
 
     def finish(self, path: Path) -> None:
-        header = header_of(self.specs, self._checksums)
-        header = header.ljust(-(-len(header) // 8) * 8)
         self._data.seek(0)
         with path.open("xb") as file:
-            file.write(len(header).to_bytes(8, "little") + header)
+            file.write(frame_header(header_of(self.specs, self._checksums)))
             shutil.copyfileobj(self._data, file, 1024 * 1024)
             file.flush()
             os.fsync(file.fileno())

@@ -13,37 +13,17 @@ from dataclasses import dataclass
 from math import prod
 from typing import Any, Final
 
+from ....protocol.dtypes import FLOAT_BYTES, TORCH
 from ..errors import BadTensorError
 from .downloads import Downloads, Sink
 
-DTYPES: Final[dict[str, str]] = {
-    "bool": "BOOL",
-    "uint8": "U8",
-    "int8": "I8",
-    "float8_e4m3fn": "F8_E4M3",
-    "float8_e5m2": "F8_E5M2",
-    "float8_e8m0fnu": "F8_E8M0",
-    "float4_e2m1fn_x2": "F4",
-    "uint16": "U16",
-    "int16": "I16",
-    "float16": "F16",
-    "bfloat16": "BF16",
-    "uint32": "U32",
-    "int32": "I32",
-    "float32": "F32",
-    "complex64": "C64",
-    "uint64": "U64",
-    "int64": "I64",
-    "float64": "F64",
-}
+DTYPES: Final = {name: short for short, name in TORCH.items()}
 """torch's and numpy's (with ml_dtypes) names of dtypes, and safetensors' names for them."""
 
 PIECE_BYTES: Final = 16 * 1024 * 1024
 """How much of a tensor is on its way at once; a CUDA device needs one such buffer, and two of pinned memory."""
 
-FLOAT_BYTES: Final = {"F64": 8, "F32": 4, "F16": 2, "BF16": 2}
-"""The dtypes that can be cast to each other, and their widths."""
-FLOAT_NAMES: Final = {short: name for name, short in DTYPES.items() if short in FLOAT_BYTES}
+FLOAT_NAMES: Final = {short: TORCH[short] for short in FLOAT_BYTES}
 _SPELLINGS: Final = {"FP64": "F64", "FP32": "F32", "FP16": "F16", "HALF": "F16"}
 
 
@@ -237,7 +217,7 @@ class Reader:
         target = cast.target(name, DTYPES[_dtype_name(tensor.dtype)], len(tensor.shape))
         if target is None:
             return None
-        wanted = FLOAT_NAMES[target]
+        wanted = TORCH[target]
         if _is_torch(tensor):
             return getattr(sys.modules["torch"], wanted)
         import numpy as np

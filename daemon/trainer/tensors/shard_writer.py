@@ -17,6 +17,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
+from ....protocol.safetensors import LENGTH_BYTES, METADATA_KEY, encode_header, entry_template, frame_header
 from ..errors import BadTensorError, StagingError
 from .arrays import Cast, Reader, Spec, spec_of
 
@@ -61,7 +62,7 @@ class File:
 
     def reserve(self, name: str, spec: Spec) -> int:
         """Append a tensor to the header, and return the offset for its bytes."""
-        at = 8 + self._header_bytes + self.size_bytes
+        at = LENGTH_BYTES + self._header_bytes + self.size_bytes
         self.specs[name] = spec
         self.size_bytes += spec.size_bytes
         self._used_bytes += _entry_bytes(name, spec)
@@ -95,8 +96,7 @@ class File:
         if len(header) > self._header_bytes:  # one tensor whose name alone is longer than the room
             raise BadTensorError(f"{self.path.name}: a header of {len(header)} bytes does not fit; shorten its names")
         with _reporting(self.path):
-            room = self._header_bytes.to_bytes(8, "little") + header.ljust(self._header_bytes)
-            write_at(self._fd, memoryview(room), 0)
+            write_at(self._fd, memoryview(frame_header(header.ljust(self._header_bytes), 1)), 0)
         self.close()
         return Written(self.path, self.specs)
 
@@ -187,14 +187,14 @@ def plan(specs: Mapping[str, Spec], shard_bytes: int) -> list[list[str]]:
 
 def header_of(specs: Mapping[str, Spec], metadata: Mapping[str, str]) -> bytes:
     """The JSON header of a file that holds `specs` in this order."""
-    entries: dict[str, object] = {"__metadata__": dict(metadata)} if metadata else {}
-    at = 0
+    entries, at = [], 0
     for name, spec in specs.items():
-        if name == "__metadata__" or not isinstance(name, str):
+        if name == METADATA_KEY or not isinstance(name, str):
             raise BadTensorError(f"{name!r} cannot be a tensor's name in a safetensors file", remedy="rename it")
-        entries[name] = {"dtype": spec.dtype, "shape": spec.shape, "data_offsets": (at, at + spec.size_bytes)}
+        entries.append(entry_template(name, spec.dtype, spec.shape) % (at, at + spec.size_bytes))
         at += spec.size_bytes
-    return json.dumps(entries, separators=(",", ":"), ensure_ascii=False).encode()
+    words = json.dumps(dict(metadata), separators=(",", ":"), ensure_ascii=False)
+    return encode_header("".join(entries), words if metadata else "")
 
 
 def header_bytes(specs: Mapping[str, Spec], metadata: Mapping[str, str]) -> int:

@@ -6,8 +6,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from ....protocol.dtypes import Kind
+from ....protocol.safetensors import LENGTH_BYTES, frame_header
 from ....protocol.wire.layout import File, Layout, Region, Role
-from ....storage.checkpoint.safetensors import LENGTH_BYTES, file_regions
+from ....storage.checkpoint.safetensors import file_regions
 from ..ranks import INDEX_NAME, shard_index, shard_name
 from ..tensors.arrays import Spec
 from ..tensors.description import Export
@@ -36,10 +37,10 @@ def plan_checkpoint(
         path = shard_name(number, len(shards), export.stem)
         if alignment:
             names.sort(key=lambda name: specs[name].size_bytes % alignment != 0)
-        header = header_of({name: specs[name] for name in names}, export.metadata)
-        header += b" " * (-(LENGTH_BYTES + len(header)) % (alignment or LENGTH_BYTES))
-        generated[path] = len(header).to_bytes(LENGTH_BYTES, "little") + header
-        files[path] = file_regions(header, len(generated[path]) + sum(specs[name].size_bytes for name in names), path)
+        text = header_of({name: specs[name] for name in names}, export.metadata)
+        header = generated[path] = frame_header(text, alignment or LENGTH_BYTES)
+        size = len(header) + sum(specs[name].size_bytes for name in names)
+        files[path] = file_regions(header[LENGTH_BYTES:], size, path)
         weight_map |= dict.fromkeys(names, path)
     if len(shards) > 1:
         generated[INDEX_NAME] = shard_index(weight_map, sum(spec.size_bytes for spec in specs.values()))

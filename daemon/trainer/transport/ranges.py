@@ -5,8 +5,9 @@ from __future__ import annotations
 from math import prod
 from typing import Any
 
+from ....protocol.dtypes import FLOAT_BYTES
 from ..errors import BadTensorError
-from ..tensors.arrays import FLOAT_BYTES, Cast, Raw, Reader, Spec
+from ..tensors.arrays import Cast, Raw, Reader, Spec
 
 
 def copy_range(reader: Reader, name: str, tensor: Any, spec: Spec, offset: int, out: memoryview) -> None:
