@@ -42,7 +42,7 @@ from .export.precision import (
     served_layout,
 )
 from .export.side_files import CONFIG, narrowed_config
-from .file_filter import DEFAULT_EXCLUDES, copy_side_files, is_delta, side_files_in
+from .file_filter import DEFAULT_EXCLUDES, is_delta, side_files_in
 from .fingerprint import fingerprint
 from .layout_check import Known, Last, check_layout, known_of, last_layout
 from .retry import TRANSIENT, publish_once, retrying
@@ -53,8 +53,6 @@ from .tensors.description import METADATA, SCALE, Export, export_tensors, gather
 from .tensors.shard_writer import SHARD_BYTES, Writer, Written
 from .transport.channel import Channel, NoChannelError
 from .transport.direct import DirectCheckpoint
-
-__all__ = ["Publisher", "Source", "share", "untied"]
 
 _Tensors = Mapping[str, Any] | Iterable[tuple[str, Any]]
 
@@ -94,9 +92,20 @@ def _check_timeout(timeout_s: float) -> None:
         raise BadInputError(f"timeout_s={timeout_s}: give a positive number of seconds")
 
 
-def _check_pairs(source: object) -> None:
+@dataclass(frozen=True)
+class _Pairs:
+    """Tensors that are unknown until an iterator yields them, so that no `Export` can plan their files."""
+
+    tensors: Iterable[tuple[str, Any]]
+    cast: Cast
+
+
+def _described(source: _Tensors, cast: Cast) -> Export | _Pairs:
+    if isinstance(source, Mapping):
+        return export_tensors(source, cast)
     if hasattr(source, "named_parameters"):
         raise BadTensorError(f"{type(source).__name__} is a model: use publish_model(model) or publish_model_async")
+    return _Pairs(source, cast)
 
 
 @dataclass(frozen=True)
@@ -191,11 +200,10 @@ class Publisher:
         request = _Request(
             label, self._known(), dtype, layout_change, base, progress, allow_incomplete=allow_incomplete
         )
-        cast = self._cast(request, keep)
-        if isinstance(source, Mapping):
-            return self._record(self._publish_export(export_tensors(source, cast), request))
-        with self._stage_pairs(source, cast, request) as staged:
-            return self._record(self._send_staged(staged, request))
+        described = _described(source, self._cast(request, keep))
+        if isinstance(described, Export):
+            return self._record(self._publish_export(described, request))
+        return self._record(self._take(self._stage(described, request), request)())
 
     def publish_model(
         self,
@@ -268,11 +276,8 @@ class Publisher:
         request = _Request(label, self._known(), dtype, layout_change, allow_incomplete=allow_incomplete)
         if isinstance(source, str | os.PathLike):
             snapshot = self._saved(Path(source), request, exclude, keep).prepared(copy=True)
-        elif isinstance(source, Mapping):
-            export = export_tensors(source, self._cast(request, keep))
-            snapshot = self._stage_export(export, export.tensors(), request)
         else:
-            snapshot = self._stage_pairs(source, self._cast(request, keep), request)
+            snapshot = self._stage(_described(source, self._cast(request, keep)), request)
         return self._start(self._take(snapshot, request), label)
 
     def publish_model_async(
@@ -307,8 +312,7 @@ class Publisher:
                 return None if collective.distributed().get_rank() else future
         self.flush()
         request = replace(request, latest=self._known())
-        export = plan(request.latest)
-        return self._start(self._take(self._stage_export(export, export.tensors(), request), request), label)
+        return self._start(self._take(self._stage(plan(request.latest), request), request), label)
 
     def flush(self) -> int | None:
         """Wait for a background publish and raise its error. Return the last version that this object published."""
@@ -370,11 +374,7 @@ class Publisher:
             # With `side_files`, a rank does not know whether the stream is in FP32, so it follows an FP32 base.
             request = _Request(label, known, dtype)
             cast = replace(self._cast(request, keep), widens=True)
-            if isinstance(tensors, Mapping):
-                export = export_tensors(tensors, cast)
-                written = self._writer(mine, cast).write_planned(export.specs, export.tensors(), export.metadata)
-            else:
-                written = self._writer(mine, cast).write_stream(tensors, METADATA)
+            written = self._write(_described(tensors, cast), mine)
             ranks.mark_done(mine, world, written, turn, is_auto=is_auto(dtype))
         except BaseException:
             shutil.rmtree(mine, ignore_errors=True)
@@ -425,7 +425,7 @@ class Publisher:
             try:
                 channel = Channel(self.client.socket, self.stream, None)
             except NoChannelError:
-                with self._stage_export(export, export.tensors(), request) as staged:
+                with self._stage(export, request) as staged:
                     return self._send_once(staged.path, request, version)
             with channel:
                 return DirectCheckpoint(
@@ -482,11 +482,10 @@ class Publisher:
         ) -> PublishResult:
             if gathers is None:
                 return self._publish_export(export, replace(request, latest=latest))
-            with self._stage_export(export, gathers, replace(request, latest=latest)) as staged:
-                return self._send_staged(staged, request)
+            return self._take(self._stage(export, replace(request, latest=latest), gathers), request)()
 
         def stage_alone(export: Export, latest: Known | None) -> Callable[[], PublishResult]:
-            return self._take(self._stage_export(export, export.tensors(), replace(request, latest=latest)), request)
+            return self._take(self._stage(export, replace(request, latest=latest)), request)
 
         if self._pending is not None:
             wait([self._pending])  # it talks to the other ranks until it is done
@@ -510,9 +509,12 @@ class Publisher:
         return self._sharded.begin(job)
 
     def _with_side_files(self, export: Export, request: _Request) -> Export:
-        base = self._side_files
-        if base is None or export.side_files:
-            return export
+        return export if export.side_files else replace(export, side_files=self._base_files(export.specs, request))
+
+    def _base_files(self, specs: Mapping[str, Spec], request: _Request) -> dict[str, bytes]:
+        """Return the base checkpoint's side files as they go into a version with these tensors."""
+        if (base := self._side_files) is None:
+            return {}
         try:
             files = {path: (base / path).read_bytes() for path in side_files_in(base)}
         except OSError as error:
@@ -520,8 +522,8 @@ class Publisher:
                 f"cannot read {error.filename}: {error.strerror}", remedy="check the path and its permissions"
             ) from None
         if CONFIG in files and is_auto(request.dtype):
-            files[CONFIG] = narrowed_config(files[CONFIG], main_dtype(known_of(export.specs)))
-        return replace(export, side_files=files)
+            files[CONFIG] = narrowed_config(files[CONFIG], main_dtype(known_of(specs)))
+        return files
 
     def _take(self, snapshot: AbstractContextManager[Prepared], request: _Request) -> Callable[[], PublishResult]:
         """Take a snapshot, and return the function that publishes and removes it."""
@@ -585,42 +587,44 @@ class Publisher:
         return replace(saved, widens=may_widen(served, request.latest))
 
     @contextlib.contextmanager
-    def _stage_export(self, export: Export, tensors: Iterable[tuple[str, Any]], request: _Request) -> Iterator[_Staged]:
-        self._check(export.specs, request, export)
+    def _stage(
+        self, source: Export | _Pairs, request: _Request, gathers: Iterable[tuple[str, Any]] | None = None
+    ) -> Iterator[_Staged]:
+        """Yield a checkpoint in a temporary folder. An export is checked before it is written, and pairs afterwards."""
+        export = source if isinstance(source, Export) else None
+        if export is not None:
+            self._check(export.specs, request, export)
         with staging.own_folder(self._staging(), self.stream) as folder:
-            writer = self._writer(folder, export.cast, single_file=export.stem != "model")
-            yield self._assemble(writer.write_planned(export.specs, tensors, export.metadata), folder, request, export)
+            written = self._write(source, folder, gathers)
+            if export is None:
+                self._check(ranks.specs_of(written), request)
+            yield self._assemble(written, folder, request, export)
 
-    @contextlib.contextmanager
-    def _stage_pairs(self, tensors: Iterable[tuple[str, Any]], cast: Cast, request: _Request) -> Iterator[_Staged]:
-        _check_pairs(tensors)
-        with staging.own_folder(self._staging(), self.stream) as folder:
-            written = self._writer(folder, cast).write_stream(tensors, METADATA)
-            self._check(ranks.specs_of(written), request)
-            yield self._assemble(written, folder, request)
+    def _write(
+        self, source: Export | _Pairs, folder: Path, gathers: Iterable[tuple[str, Any]] | None = None
+    ) -> list[Written]:
+        """Write the weight files. `gathers` yields an export's tensors if other ranks hold parts of them."""
+        writer = partial(Writer, folder, "part", reader=self._reader, cast=source.cast)
+        if isinstance(source, _Pairs):
+            return writer(shard_bytes=self._shard_bytes).write_stream(source.tensors, METADATA)
+        shard_bytes = self._shard_bytes if source.stem == "model" else 2**63
+        tensors = source.tensors() if gathers is None else gathers
+        return writer(shard_bytes=shard_bytes).write_planned(source.specs, tensors, source.metadata)
 
     def _assemble(
         self, written: list[Written], folder: Path, request: _Request, export: Export | None = None
     ) -> _Staged:
+        """Make a checkpoint of the weight files: name them, and add the index and the side files."""
         files, specs = folder / "files", ranks.specs_of(written)
+        side_files = export.side_files if export and export.side_files else self._base_files(specs, request)
         with staging.reporting(folder):
             files.mkdir(exist_ok=True)
-            ranks.assemble(written, files)
-            for name, data in export.side_files.items() if export else ():
+            ranks.assemble(written, files, export.stem if export else "model")
+            for name, data in side_files.items():
                 (files / name).parent.mkdir(parents=True, exist_ok=True)
                 (files / name).write_bytes(data)
-            if export and export.stem != "model":
-                (files / "model.safetensors").rename(files / f"{export.stem}.safetensors")
-            if self._side_files is not None and not (export and export.side_files):
-                copy_side_files(self._side_files, files)
-                if is_auto(request.dtype) and (config := files / CONFIG).exists():
-                    config.write_bytes(narrowed_config(config.read_bytes(), main_dtype(known_of(specs))))
             staging.share_with_group(folder)
         return _Staged(files, self._warnings(specs, request, export), specs=specs)
-
-    def _writer(self, folder: Path, cast: Cast, *, single_file: bool = False) -> Writer:
-        shard_bytes = 2**63 if single_file else self._shard_bytes
-        return Writer(folder, "part", shard_bytes=shard_bytes, reader=self._reader, cast=cast)
 
     def _staging(self) -> Path:
         self._root = retrying(lambda: staging.root_of(self.client, self._root), self._retry_s)

@@ -130,13 +130,13 @@ def _joined(parts: Sequence[tuple[Path, Mapping[str, Any]]]) -> list[Written]:
     return written
 
 
-def assemble(written: Sequence[Written], folder: Path) -> None:
+def assemble(written: Sequence[Written], folder: Path, stem: str = "model") -> None:
     """Move the files into `folder` under the names that Hugging Face gives them, with an index if they are several."""
     used = [each for each in written if each.specs]
     total = len(used)
     index: dict[str, str] = {}
     for number, each in enumerate(used, 1):
-        name = shard_name(number, total)
+        name = shard_name(number, total, stem)
         each.path.rename(folder / name)
         index |= dict.fromkeys(each.specs, name)
     if total > 1:
