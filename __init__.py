@@ -120,7 +120,6 @@ _DEFINITIONS = (
     "daemon.client.fleet",
     "daemon.errors",
     "daemon.trainer.errors",
-    "daemon.trainer.sharded.errors",
     "protocol.errors",
 )
 
@@ -188,10 +187,17 @@ if TYPE_CHECKING:
     from .daemon.client.tensors import Tensors
     from .daemon.errors import BadInputError
     from .daemon.integrations.trl_rollout import RolloutError
-    from .daemon.trainer.errors import BadTensorError, LayoutChangedError, RankMissingError, StagingError
+    from .daemon.trainer.errors import (
+        BadTensorError,
+        DaemonUnavailableError,
+        LayoutChangedError,
+        LeaderLostError,
+        RankMissingError,
+        ShardedPublishError,
+        StagingError,
+    )
     from .daemon.trainer.export.megatron import MegatronModel
     from .daemon.trainer.publisher import Publisher, share
-    from .daemon.trainer.sharded.errors import DaemonUnavailableError, LeaderLostError, ShardedPublishError
     from .daemon.trainer.tensors.arrays import Raw
     from .daemon.trainer.tensors.shard import Shard
     from .protocol.errors import BaseMismatchError, CodecError

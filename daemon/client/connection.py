@@ -19,17 +19,11 @@ from .errors import ConnectionLostError, LocalError, NotRunningError, Unauthoriz
 from .schemas import Problem
 from .text import check_text
 
-SOCKET_NAME: Final = discovery.SOCKET_NAME
 DESCRIPTOR: Final = "Patchswarm-Descriptor"
 """In a request, this header asks for a file's descriptor instead of its bytes. In a response, it announces one."""
 _CONNECT_S: Final = 5.0
 
 T = TypeVar("T")
-
-
-def default_socket() -> Path:
-    """Return the socket that `Client()` uses."""
-    return Path(discovery.find_daemon())
 
 
 def stream_path(stream: str, *parts: str | int) -> str:

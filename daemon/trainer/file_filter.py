@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
-import contextlib
 import fnmatch
 import json
 import os
 import shutil
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
 from ...storage.checkpoint.file_kinds import TRAINING_STATE, is_index, is_weights, matches
 from ..errors import BadInputError, reason
-from . import staging
 
 _MARKERS: Final = ("STABLE", "NCCL_READY", ".finished", ".started", ".sender_ready", ".receiver_ready")
 DEFAULT_EXCLUDES: Final = (*TRAINING_STATE, *_MARKERS)
@@ -47,24 +45,6 @@ def files_below(directory: Path) -> list[str]:
     except OSError as error:
         raise BadInputError(f"{error.filename or directory}: cannot be read: {reason(error)}") from None
     return [path for path in found if not path.startswith(_OWN_PREFIX)]
-
-
-@contextlib.contextmanager
-def selected(directory: Path, exclude: Sequence[str], root: Path, stream: str) -> Iterator[Path]:
-    """Yield `directory` if nothing in it is excluded, otherwise a temporary tree of links under `root`."""
-    directory = Path(os.path.abspath(directory))  # noqa: PTH100 -- keeps symlinks as given
-    paths = files_below(directory)
-    chosen = chosen_files(paths, exclude)
-    if len(chosen) == len(paths):
-        yield directory
-        return
-    if not chosen:
-        raise BadInputError(f"{directory}: every file in it is excluded; exclude less")
-    with staging.own_folder(root, stream) as folder:
-        files = folder / "files"
-        for path in chosen:
-            _link(directory / path, files / path)
-        yield files
 
 
 def chosen_files(paths: Sequence[str], exclude: Sequence[str], *, duplicates: bool = False) -> list[str]:

@@ -80,28 +80,19 @@ def mark_done(
 
 
 def take_parts(folder: Path, world: int, timeout_s: float) -> tuple[list[Written], bool]:
-    """Do `gather` on the ranks' parts after moving them to where a rank's next call cannot replace them.
+    """Wait for all ranks' parts, and move them to where a rank's next call cannot replace them.
 
-    Also returns whether all were cast with dtype="auto".
+    Returns their files in the order of the ranks, and whether all were cast with dtype="auto". Raises the errors of
+    `wait_for` and `join_parts`.
     """
     folders = [_rank_folder(folder, rank) for rank in range(world)]
-    _wait_for(folders, timeout_s)
+    wait_for(folders, timeout_s)
     taken = [_take(own, rank) for rank, own in enumerate(folders)]
-    return _joined(taken), all(marker.get("auto") for _, marker in taken)
+    return join_parts(taken), all(marker.get("auto") for _, marker in taken)
 
 
-def gather(folders: Sequence[Path], timeout_s: float) -> list[Written]:
-    """What all ranks have written, in the order of ranks, as soon as all have.
-
-    Raises RankMissingError naming those that have not within `timeout_s`, StagingError for ranks that disagree on how
-    many they are, OutOfStepError for parts from different calls, and BadTensorError for a tensor that two ranks have
-    written.
-    """
-    _wait_for(folders, timeout_s)
-    return _joined([(own, _marker(own)) for own in folders])
-
-
-def _wait_for(folders: Sequence[Path], timeout_s: float) -> None:
+def wait_for(folders: Sequence[Path], timeout_s: float) -> None:
+    """Wait until each rank's folder has its marker. Raises RankMissingError, which names the late ranks."""
     deadline = time.monotonic() + timeout_s
     while missing := [rank for rank, own in enumerate(folders) if not (own / DONE_NAME).exists()]:
         if time.monotonic() >= deadline:
@@ -113,7 +104,12 @@ def _wait_for(folders: Sequence[Path], timeout_s: float) -> None:
         time.sleep(_LOOK_AGAIN_S)
 
 
-def _joined(parts: Sequence[tuple[Path, Mapping[str, Any]]]) -> list[Written]:
+def join_parts(parts: Sequence[tuple[Path, Mapping[str, Any]]]) -> list[Written]:
+    """Return the files of all ranks, given each one's folder and marker.
+
+    Raises StagingError if ranks disagree on their number, OutOfStepError for parts from different calls, and
+    BadTensorError for a tensor that two ranks have written.
+    """
     calls = {rank: marker["call"] for rank, (_, marker) in enumerate(parts) if "call" in marker}  # 0.2.0 writes none
     if not all(each["names_step"] for each in calls.values()):
         common_call({rank: Call(each["label"], each["number"], 0) for rank, each in calls.items()})
@@ -169,7 +165,7 @@ def _take(own: Path, rank: int) -> tuple[Path, Mapping[str, Any]]:
     shutil.rmtree(taken, ignore_errors=True)  # left by a commit that was killed
     with reporting(own):
         try:
-            return own.rename(taken), _marker(taken)
+            return own.rename(taken), read_marker(taken)
         except FileNotFoundError:
             raise OutOfStepError(
                 f"nothing was published: rank {rank} began to stage again during the commit",
@@ -177,7 +173,8 @@ def _take(own: Path, rank: int) -> tuple[Path, Mapping[str, Any]]:
             ) from None
 
 
-def _marker(own: Path) -> Mapping[str, Any]:
+def read_marker(own: Path) -> Mapping[str, Any]:
+    """Return the marker in a rank's folder."""
     marker: Mapping[str, Any] = json.loads((own / DONE_NAME).read_text(encoding="utf-8"))
     return marker
 

@@ -28,9 +28,6 @@ from ..memory_map import map_array, shows_zeros
 MAPPED_FILES: Final = 4096
 """Mappings cached per slot, of the 65,530 that Linux allows a process. Further files are mapped on demand."""
 
-MAPPED_BYTES: Final = 64 << 30
-"""Unused; kept for programs that import it."""
-
 Bytes = npt.NDArray[np.uint8]
 
 

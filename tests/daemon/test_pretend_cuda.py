@@ -19,13 +19,15 @@ from support.pretend_cuda import pretend_cuda
 
 from daemon.engines import test_repacking as repacking
 from patchswarm import Client, Publisher, apply_delta
+from patchswarm.daemon.compat.sharded import holdings_of
 from patchswarm.daemon.compat.weight_map import WeightMapMembers
 from patchswarm.daemon.engines.placement import device_memory
 from patchswarm.daemon.engines.placement.parameter_patcher import WeightMap
 from patchswarm.daemon.engines.plugin_protocol import Commit, Inspect, Loaded, Reload, Stage, Verify
 from patchswarm.daemon.errors import BadInputError
 from patchswarm.daemon.trainer.errors import BadTensorError
-from patchswarm.daemon.trainer.sharded.holdings import holdings_of, samples
+from patchswarm.daemon.trainer.sharded.exchange import samples_of
+from patchswarm.daemon.trainer.sharded.parts import Parts
 from patchswarm.daemon.trainer.sharded.sender import Sender, SendPlan
 from patchswarm.daemon.trainer.tensors.arrays import Cast, Reader
 from patchswarm.daemon.trainer.tensors.description import export_tensors
@@ -136,7 +138,7 @@ def test_a_rank_of_a_sharded_publish_makes_one_transfer_for_each_batch(cuda):
         holdings, layout = holdings_of(export), plan_checkpoint(export, export.specs, 1 << 30).layout
         plan = SendPlan(layout, holdings, [1] * len(holdings), with_files=False)
         Sender(channel, plan, reader, None).send(next(iter(Mode)), holdings, export.specs, {})
-        return samples(holdings, export, reader), filled
+        return samples_of(Parts(export), reader), filled
 
     there = {name: each.cuda() for name, each in state.items()}
     with cuda.counting() as traffic:

@@ -146,12 +146,6 @@ class Choice:
         )
 
 
-def quantized(export: Export, model: Any, block: int, *, power_of_two: bool = False) -> tuple[Export, dict[str, Any]]:
-    """Return the FP8 view of a model's export, and the `quantization_config` for its config.json."""
-    choice = choose(export, model, block, power_of_two=power_of_two)
-    return choice.applied_to(export), choice.config
-
-
 def check_request(model: Any, block: int) -> None:
     """Raise BadInputError for a bad block size or a model that is quantized already. None stands for a mapping."""
     if isinstance(block, bool) or block < 1:

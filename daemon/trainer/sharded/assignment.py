@@ -1,60 +1,63 @@
-"""Give every byte of the checkpoint to exactly one rank."""
+"""Check that the ranks agree on the checkpoint's tensors, and assign each of its bytes to exactly one rank."""
 
 from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from typing import Any, NamedTuple
 
 from ..errors import BadTensorError
 from ..tensors.arrays import Spec
-from .holdings import Piece
 
 
-@dataclass(frozen=True)
-class Offer:
-    """What one rank can supply: the tensors that it knows, and the pieces and sample of each holding."""
+class Piece(NamedTuple):
+    """A byte range of one of the checkpoint's tensors."""
 
-    specs: Mapping[str, Spec]
-    pieces: Sequence[tuple[Piece, ...]]
-    samples: Sequence[bytes]
-    has_dtensors: bool
+    name: str
+    offset: int
+    size: int
 
 
-def merged_specs(offers: Sequence[Offer]) -> dict[str, Spec]:
-    """Return all ranks' tensors. Raises BadTensorError if two ranks mean different tensors by one name."""
+def merge_specs(by_rank: Iterable[Mapping[str, Spec]]) -> dict[str, Spec]:
+    """Return all ranks' tensors. Raises BadTensorError if two ranks give one name different dtypes or shapes."""
     specs: dict[str, tuple[int, Spec]] = {}
-    samples: dict[Piece, tuple[int, bytes]] = {}
-    for rank, offer in enumerate(offers):
-        for name, spec in offer.specs.items():
+    for rank, own in enumerate(by_rank):
+        for name, spec in own.items():
             other, known = specs.setdefault(name, (rank, spec))
             if known != spec:
                 raise _ambiguous(f"tensor {name!r} is {known} on rank {other} but {spec} on rank {rank}")
-        for pieces, sample in zip(offer.pieces, offer.samples, strict=True):
-            other, seen = samples.setdefault(pieces[0], (rank, sample)) if sample else (rank, sample)
-            if seen != sample:
-                raise _ambiguous(f"tensor {pieces[0].name!r} has different values on ranks {other} and {rank}")
     return {name: spec for name, (_, spec) in specs.items()}
 
 
-def assign(offers: Sequence[Offer], nodes: Sequence[bytes], specs: Mapping[str, Spec]) -> list[bytearray]:
-    """Return for each rank a flag per holding that says whether it owns it. `nodes` has each rank's node.
+def check_replicas(by_rank: Iterable[Mapping[Any, bytes]]) -> None:
+    """Raise BadTensorError if two ranks' samples of one part of a tensor differ. Each key has the tensor's `name`."""
+    samples: dict[Any, tuple[int, bytes]] = {}
+    for rank, own in enumerate(by_rank):
+        for part, sample in own.items():
+            other, seen = samples.setdefault(part, (rank, sample))
+            if seen != sample:
+                raise _ambiguous(f"tensor {part.name!r} has different values on ranks {other} and {rank}")
 
-    A replicated holding goes to the least loaded node. Equal offers give an equal result, so that each node meets the
-    same bytes again after a restart. Raises BadTensorError if shards overlap or leave a gap.
+
+def choose_owners(
+    offered: Sequence[Iterable[tuple[Piece, ...]]], nodes: Sequence[bytes], specs: Mapping[str, Spec]
+) -> dict[tuple[Piece, ...], int]:
+    """Return the rank that supplies each tuple of pieces. `offered` and `nodes` have an entry for each rank.
+
+    Pieces that several ranks offer go to the least loaded node. Equal offers give an equal result, so that each node
+    encodes the same bytes again after a restart. Raises BadTensorError if pieces overlap or leave a gap.
     """
-    holders: defaultdict[tuple[Piece, ...], dict[int, int]] = defaultdict(dict)
-    for rank, offer in enumerate(offers):
-        for number, pieces in enumerate(offer.pieces):
-            holders[pieces][rank] = number
+    holders: defaultdict[tuple[Piece, ...], list[int]] = defaultdict(list)
+    for rank, own in enumerate(offered):
+        for pieces in own:
+            holders[pieces].append(rank)
     _check_tiling((piece for pieces in holders for piece in pieces), specs)
-    owned = [bytearray(len(offer.pieces)) for offer in offers]
+    owners = {}
     load: Counter[int | bytes] = Counter()
     for pieces in sorted(holders, key=lambda pieces: (len(holders[pieces]), -_size(pieces))):
-        rank = min(holders[pieces], key=lambda rank: (load[nodes[rank]], load[rank]))
-        owned[rank][holders[pieces][rank]] = True
+        rank = owners[pieces] = min(holders[pieces], key=lambda rank: (load[nodes[rank]], load[rank]))
         load.update({rank: _size(pieces), nodes[rank]: _size(pieces)})
-    return owned
+    return owners
 
 
 def _check_tiling(pieces: Iterable[Piece], specs: Mapping[str, Spec]) -> None:

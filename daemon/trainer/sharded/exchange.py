@@ -20,8 +20,8 @@ from ....protocol.sharding.records import padded
 from ..tensors.arrays import Cast, Raw, Reader, Spec
 from ..tensors.boxes import Box
 from ..tensors.description import SCALE, Export
+from .assignment import Piece
 from .group import PeerFailedError, RankGroup
-from .holdings import Piece
 from .parts import INPUT, Parts, cut_from
 from .schedule import Cut, Inventory, Schedule, Task
 

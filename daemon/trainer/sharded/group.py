@@ -13,9 +13,9 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, NamedTuple, TypeVar
 
 from ...errors import BadInputError, DaemonError
+from ..errors import DaemonUnavailableError, LeaderLostError, ShardedPublishError
 from ..link import Link
 from ..retry import TRANSIENT
-from .errors import DaemonUnavailableError, LeaderLostError, ShardedPublishError
 
 T = TypeVar("T")
 R = TypeVar("R")

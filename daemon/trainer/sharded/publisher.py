@@ -25,6 +25,7 @@ from ...client.schemas import PublishProgress, PublishResult
 from ...errors import BadInputError, DaemonError
 from ..calls import calls_of
 from ..collective import check_same_stream, distributed
+from ..errors import DaemonUnavailableError, LeaderLostError, ShardedPublishError
 from ..layout_check import Known, known_of
 from ..retry import retrying
 from ..tensors.arrays import Reader, Spec
@@ -32,7 +33,6 @@ from ..tensors.description import Export
 from ..transport import messages
 from ..transport.channel import Channel, NoChannelError
 from ..transport.checkpoint import plan_checkpoint
-from .errors import DaemonUnavailableError, LeaderLostError, ShardedPublishError
 from .exchange import Buffer, Exchange, inventory_of, samples_of
 from .group import RankGroup
 from .parts import Parts
@@ -108,12 +108,11 @@ class ShardedPublisher:
         self._had_daemon = False
         self._mappings: dict[tuple[int, int], mmap.mmap] = {}
 
-    def publish(self, job: Job) -> PublishResult:
-        """Publish one version. Raises ShardedPublishError or BadInputError, on every rank."""
-        return self.begin(job)()
-
     def begin(self, job: Job) -> Callable[[], PublishResult]:
-        """Do the first half of a publish, and return the second, which must be called. Both raise as `publish` does."""
+        """Do the first half of a publish, and return the second, which must be called.
+
+        Both raise ShardedPublishError or BadInputError, on every rank.
+        """
         if self._group is None or not self._group.usable:
             self._group, self.plan, self.latest = RankGroup(job.timeout_s), None, (b"", None)
         group, publish = self._group, _Publish(self, self._group, job)

@@ -15,10 +15,9 @@ from math import prod
 from typing import Final, NamedTuple
 
 from ..tensors.arrays import Spec
-from ..tensors.boxes import Box, bands, check_tiling, flat_index
+from ..tensors.boxes import Box, bands, check_tiling
 from ..tensors.description import SCALE, Quantization
-from .assignment import Offer, assign, merged_specs
-from .holdings import Piece
+from .assignment import Piece, check_replicas, choose_owners, merge_specs
 from .parts import extent
 
 ROUND_BYTES: Final = 32 * 1024 * 1024
@@ -88,14 +87,9 @@ class Inventory:
 
 def checkpoint_specs(inventories: Sequence[Inventory]) -> dict[str, Spec]:
     """Return all ranks' tensors. Raises BadTensorError if two ranks mean different tensors by one name."""
-
-    def offer(each: Inventory) -> Offer:
-        corners = [
-            (Piece(name, flat_index(box.start, extent(each.specs[name])), box.elements),) for name, box in each.samples
-        ]
-        return Offer(each.specs, corners, list(each.samples.values()), each.is_sharded)
-
-    return merged_specs([offer(each) for each in inventories])
+    specs = merge_specs(each.specs for each in inventories)
+    check_replicas(each.samples for each in inventories)
+    return specs
 
 
 def schedules(
@@ -135,7 +129,7 @@ class _Planner:
     ) -> None:
         self._nodes = nodes
         self._gatherer = gatherer
-        self.specs = {**specs, **merged_specs([Offer(each.inputs, (), (), each.is_sharded) for each in inventories])}
+        self.specs = {**specs, **merge_specs(each.inputs for each in inventories)}
         self._holders: defaultdict[str, dict[Box, list[int]]] = defaultdict(dict)
         converters: defaultdict[tuple[tuple[str, ...], tuple[str, ...]], list[int]] = defaultdict(list)
         for rank, inventory in enumerate(inventories):
@@ -164,13 +158,7 @@ class _Planner:
                 for rank in ranks:
                     offered[rank].append(pieces)
             specs = {piece.name: self.specs[piece.name] for pieces, _, _ in wanted for piece in pieces}
-            flags = assign([Offer({}, each, (), has_dtensors=True) for each in offered], self._nodes, specs)
-            owners = {
-                pieces: rank
-                for rank, own in enumerate(offered)
-                for pieces, mine in zip(own, flags[rank], strict=True)
-                if mine
-            }
+            owners = choose_owners(offered, self._nodes, specs)
         tasks = []
         for pieces, needs, _ in wanted:
             owner = owners[pieces]

@@ -12,7 +12,7 @@ from ..tensors.arrays import Raw, Reader, Spec
 from ..transport.channel import Channel
 from ..transport.messages import Encoded, Filled, Freed, Start
 from ..transport.ranges import copy_range
-from .holdings import Piece
+from .assignment import Piece
 
 ALIGNMENT: Final = 1024
 """The size of a BLAKE3 leaf. Nodes exchange the bytes of leaves that they share, so cuts avoid making such leaves."""

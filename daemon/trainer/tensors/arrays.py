@@ -80,10 +80,6 @@ class Cast:
             )
         return name
 
-    def applies(self, name: str, dtype: str) -> bool:
-        """Return whether a matrix of this safetensors dtype is converted."""
-        return self.target(name, dtype, 2) is not None
-
     def target(self, name: str, dtype: str, dimensions: int) -> str | None:
         """Return the safetensors dtype that a tensor is converted to, or None if it stays as it is."""
         if dtype not in FLOAT_BYTES or any(fnmatch.fnmatchcase(name, pattern) for pattern in self.keep):

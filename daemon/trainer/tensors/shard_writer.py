@@ -118,15 +118,10 @@ class Writer:
         self._cast = cast
         self._count = 0
 
-    def write(self, tensors: Mapping[str, Any], metadata: Mapping[str, str]) -> list[Written]:
-        """Write tensors that are known beforehand: the widest first, headers without slack."""
-        specs = {name: spec_of(name, tensor, self._cast) for name, tensor in tensors.items()}
-        return self.write_planned(specs, tensors.items(), metadata)
-
     def write_planned(
         self, specs: Mapping[str, Spec], tensors: Iterable[tuple[str, Any]], metadata: Mapping[str, str]
     ) -> list[Written]:
-        """Write the same files as `write`, from tensors that are produced one at a time in the order of `specs`."""
+        """Write tensors that are produced in the order of `specs`, the widest first and with no spare header room."""
         written, remaining = [], iter(tensors)
         for names in plan(specs, self._shard_bytes):
             file = self._new(header_bytes({name: specs[name] for name in names}, metadata), metadata)

@@ -16,7 +16,7 @@ from safetensors import deserialize
 from support.local_service import STREAM
 
 from patchswarm.daemon.client.client import Client
-from patchswarm.daemon.client.connection import default_socket, error_of
+from patchswarm.daemon.client.connection import error_of
 from patchswarm.daemon.client.errors import (
     AmbiguousTensorError,
     BadSourceError,
@@ -444,9 +444,9 @@ def test_an_address_that_is_none_is_refused(address):
 def test_the_socket_is_found_by_the_environment(monkeypatch):
     monkeypatch.setenv("PATCHSWARM_HOME", "/srv/h")
     monkeypatch.delenv("PATCHSWARM_SOCKET", raising=False)
-    assert default_socket() == Path("/srv/h/patchswarm.sock")
+    assert Client().socket == Path("/srv/h/patchswarm.sock")
     monkeypatch.setenv("PATCHSWARM_SOCKET", "/run/p.sock")
-    assert default_socket() == Path("/run/p.sock")
+    assert Client().socket == Path("/run/p.sock")
 
 
 class TestTooLittleTime:

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from patchswarm.daemon.trainer.sharded.holdings import holdings_of
+from patchswarm.daemon.compat.sharded import holdings_of
 from patchswarm.daemon.trainer.sharded.sender import Sender, SendPlan
 from patchswarm.daemon.trainer.tensors.arrays import Cast, Reader
 from patchswarm.daemon.trainer.tensors.description import export_tensors

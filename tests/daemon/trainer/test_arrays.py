@@ -45,10 +45,10 @@ def test_a_dtype_may_be_said_in_any_way(dtype):
 
 def test_a_cast_leaves_what_is_narrow_or_kept_alone():
     cast = Cast("bfloat16", ("*.scale",))
-    assert cast.applies("a.weight", "F32")
-    assert cast.applies("a.weight", "F16")
+    assert cast.target("a.weight", "F32", 2) == "BF16"
+    assert cast.target("a.weight", "F16", 2) == "BF16"
     for name, dtype in (("a.scale", "F32"), ("a", "BF16"), ("a", "F8_E4M3"), ("a", "I64"), ("a", "C64"), ("a", "F4")):
-        assert not cast.applies(name, dtype)
+        assert cast.target(name, dtype, 2) is None
 
 
 def test_an_object_array_has_no_name_in_safetensors():

@@ -1,29 +1,19 @@
-"""Name the byte ranges of the checkpoint that a rank can supply without help.
-
-A publish uses `Piece`. `Holding` is the released form of a `Supply`, which gathers what `exchange` now swaps.
-"""
+"""Keep the released holdings and offers of a sharded publish, which itself uses `Parts` and `Inventory`."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
-from ..tensors.arrays import Reader
-from ..tensors.boxes import flat_index
-from ..tensors.description import Export, Group, gathered
-from ..transport.ranges import copy_range
-from .parts import Parts, extent
+from ..trainer.sharded.assignment import Piece, check_replicas, choose_owners, merge_specs
+from ..trainer.sharded.parts import Parts, extent
+from ..trainer.tensors.arrays import Reader, Spec
+from ..trainer.tensors.boxes import flat_index
+from ..trainer.tensors.description import Export, Group, gathered
+from ..trainer.transport.ranges import copy_range
 
 _SAMPLE_BYTES: Final = 32
-
-
-class Piece(NamedTuple):
-    """A byte range of one of the checkpoint's tensors."""
-
-    name: str
-    offset: int
-    size: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,20 +68,35 @@ def sample(holding: Holding, export: Export, reader: Reader) -> bytes:
 
     Vectors give none: running statistics rightly differ between replicas.
     """
-    return samples([holding], export, reader)[0]
-
-
-def samples(holdings: Sequence[Holding], export: Export, reader: Reader) -> list[bytes]:
-    """Return the `sample` of each holding, in one transfer from their device."""
-    with reader.batch():
-        buffers = [_read_sample(each, export, reader) for each in holdings]
-    return list(map(bytes, buffers))
-
-
-def _read_sample(holding: Holding, export: Export, reader: Reader) -> bytearray:
     if holding.is_distributed or holding.local is None or len(holding.local.shape) < 2 or not holding.pieces:
-        return bytearray()
+        return b""
     piece, tensor, start = next(holding.sources())
     data = bytearray(min(_SAMPLE_BYTES, piece.size))
     copy_range(reader, piece.name, tensor, export.specs[piece.name], start + piece.size - len(data), memoryview(data))
-    return data
+    reader.flush()
+    return bytes(data)
+
+
+@dataclass(frozen=True)
+class Offer:
+    """The tensors that one rank knows, and the pieces and the sample of each of its holdings."""
+
+    specs: Mapping[str, Spec]
+    pieces: Sequence[tuple[Piece, ...]]
+    samples: Sequence[bytes]
+    has_dtensors: bool
+
+
+def merged_specs(offers: Sequence[Offer]) -> dict[str, Spec]:
+    """Return all ranks' tensors. Raises BadTensorError if two ranks mean different tensors by one name."""
+    specs = merge_specs(each.specs for each in offers)
+    check_replicas(
+        {pieces[0]: data for pieces, data in zip(each.pieces, each.samples, strict=True) if data} for each in offers
+    )
+    return specs
+
+
+def assign(offers: Sequence[Offer], nodes: Sequence[bytes], specs: Mapping[str, Spec]) -> list[bytearray]:
+    """Return for each rank a flag per holding that says whether it owns it, as `choose_owners` decides."""
+    owners = choose_owners([each.pieces for each in offers], nodes, specs)
+    return [bytearray(owners[pieces] == rank for pieces in each.pieces) for rank, each in enumerate(offers)]

@@ -1,0 +1,12 @@
+"""Keep a released function of the client that `discovery.find_daemon` has replaced."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from ..client.discovery import find_daemon
+
+
+def default_socket() -> Path:
+    """Return the socket that `Client()` uses."""
+    return Path(find_daemon())
