@@ -55,7 +55,7 @@ def adapter_state(model: Any, state: Mapping[str, Any], adapter: str, *, resized
 
 
 def adapter_warnings(model: Any, adapter: str, saved: Mapping[str, Any]) -> list[str]:
-    """Say why the `saved` tensors of an adapter, on the original base, do not give the model that is trained."""
+    """Return warnings if the adapter's `saved` tensors and the original base do not add up to the trained model."""
     prefix, warnings = _missing_prefix(model), []
     advice = "call merge_adapter() and publish model.get_base_model()"
     trained = [
@@ -126,7 +126,7 @@ def _peft_classes(model: Any) -> set[str]:
 
 
 def _missing_prefix(model: Any) -> str:
-    """Return what the names of a model's tensors lack of those in an adapter file."""
+    """Return the prefix that tensor names have in an adapter file but not in the model."""
     if classes := _peft_classes(model):
         return "base_model." if "BaseTuner" in classes else ""
     return "base_model.model."

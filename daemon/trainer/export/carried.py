@@ -117,7 +117,7 @@ class Carried:
         )
 
     def _conflict(self, names: list[str]) -> str | None:
-        """Say why tensors of the base would not fit the model's configuration."""
+        """Return why these base tensors do not fit the model's configuration, or None if they do."""
         sides = {side for name in names for side in self._tensors[name][1]}
         for base, live in ((self._base, self._live), (_text(self._base), _text(self._live))):
             for key, value in base.items():

@@ -27,7 +27,7 @@ _Revert = Callable[[dict[str, Any]], dict[str, Any]]
 
 
 class _KeepViews(TorchFunctionMode):
-    """Make `contiguous()` a no-op, so that a result still tells which part of its input it is."""
+    """Make `contiguous()` a no-op, so that a result's offset and strides still locate it in its input."""
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         return args[0] if func is torch.Tensor.contiguous else func(*args, **(kwargs or {}))
@@ -86,7 +86,7 @@ def oriented(groups: list[Group], outputs: dict[str, Any], served: Known) -> tup
 
 
 def named(groups: list[Group], outputs: dict[str, Any], served: Known) -> tuple[list[Group], dict[str, Any]]:
-    """Give tensors the names that they have in `served`, where reverting a renaming has changed one word too many.
+    """Restore the names in `served` for tensors that transformers renames by mistake when it saves.
 
     Kimi K2.5 renames its vision tower's `blocks` to `layers` on loading, and so saves its decoder's `layers` as
     `blocks`. A word is put back only if the live tensor has it, and the result names a tensor that would be missing.

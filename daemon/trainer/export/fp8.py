@@ -31,7 +31,7 @@ from ..tensors.description import SCALE, Export, Group, Quantization
 from .adapters import plain_modules
 
 ENCODER: Final = re.compile(r"vision|visual|image|video|audio|speech")
-"""Matches the names in an encoder of something other than text."""
+"""Matches the tensor names of encoders for inputs other than text, such as a vision tower."""
 
 FP8: Final = "F8_E4M3"
 
@@ -41,7 +41,7 @@ _SMALLEST_PEAK: Final = 1e-4
 """DeepGEMM's `per_block_cast_to_fp8` scales a block with a smaller peak as if it had this one."""
 _CACHE_ELEMENTS: Final = 1 << 18
 _DEVICE_ELEMENTS: Final = 1 << 24
-"""How much of a shard is in FP32 at once: what fits a CPU's cache, or keeps a GPU busy."""
+"""How many elements are converted to FP32 at once: few enough for a CPU's cache, or enough to keep a GPU busy."""
 _LAYER: Final = re.compile(r"\.[0-9]+\.")
 _ROUTER: Final = re.compile(r"\.(gate|router|shared_expert_gate)\.")
 
@@ -62,7 +62,7 @@ def quantize(weight: torch.Tensor, block: int, *, power_of_two: bool = False) ->
 
 
 def gains(peak: torch.Tensor, *, power_of_two: bool) -> torch.Tensor:
-    """Return the factor for each block from its largest magnitude. The block's scale is the reciprocal."""
+    """Return each block's gain, the factor that maps its largest magnitude into FP8. Its scale is the reciprocal."""
     gain = _power_of_two_gain(peak) if power_of_two else _LARGEST / peak
     return gain.where(~gain.isinf(), 1.0)  # a block of zeros
 
@@ -76,7 +76,7 @@ def peaks_of_part(part: torch.Tensor, box: Box, block: int, dtype: str) -> torch
 
 
 def quantize_part(part: torch.Tensor, box: Box, block: int, dtype: str, gain: torch.Tensor) -> torch.Tensor:
-    """Return the values that `quantize` gives a part of a matrix, from the gains of the blocks that it touches."""
+    """Quantize a part of a matrix as `quantize` would, given the gains of the blocks that the part touches."""
     (rows, columns), (above, left) = box.shape, (each % block for each in box.start)
     served, values = getattr(torch, TORCH[dtype]), part.new_empty(box.shape, dtype=torch.float8_e4m3fn)
     by_row = gain.repeat_interleave(block, 0)[above : above + rows, :, None]
@@ -89,7 +89,7 @@ def quantize_part(part: torch.Tensor, box: Box, block: int, dtype: str, gain: to
 
 
 def _in_blocks(matrix: torch.Tensor, box: Box, block: int, axis: int) -> torch.Tensor:
-    """Split one dimension of a part into blocks, and fill up with zeros those that its borders cut."""
+    """Split one dimension of a part into blocks, and pad the partial blocks at its ends with zeros."""
     padding = box.start[axis] % block, -box.stop[axis] % block
     if any(padding):
         matrix = torch.nn.functional.pad(matrix, padding if axis else (0, 0, *padding))
@@ -179,7 +179,7 @@ def choose(export: Export, model: Any, block: int, *, power_of_two: bool = False
 
 
 def _choose(export: Export, model: Any, block: int) -> tuple[set[str], dict[str, list[str]]]:
-    """Return the outputs to quantize, and by reason those that a user would expect among them."""
+    """Return the outputs to quantize, and the linear weights that stay unquantized, grouped by the reason."""
     modules = {prefix[:-1]: module for prefix, _, module in plain_modules(model)}
     decoder = {id(each) for each in model.get_decoder().modules()}
     in_fp32 = tuple(getattr(model, "_keep_in_fp32_modules", None) or ())
@@ -240,7 +240,7 @@ def _is_loadable(module: Any, name: str, spec: Spec) -> bool:
 
 
 def _inconsistent(export: Export, chosen: set[str], projections: set[str]) -> set[str]:
-    """Return the chosen outputs that a loader would expect unquantized, because others are."""
+    """Return the chosen outputs that a loader would expect unquantized, because related tensors are not chosen."""
     # Engines fuse sibling projections and a layer's experts, and need one format for all of them.
     unfit = {_parent(name) for name in projections - chosen}
     withdrawn = {name for name in chosen if _parent(name) in unfit}

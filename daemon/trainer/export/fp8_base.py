@@ -50,7 +50,7 @@ class Fp8Base:
         return cls(tensors, names, settings)
 
     def conflict(self, keep: Sequence[str], latest: Known | None) -> str | None:
-        """Say why a version cannot follow the base. `latest` holds the tensors of a layout that must not change."""
+        """Return why a version cannot be quantized like the base, or None. `latest` is a layout that must stay."""
         if any(fnmatch.filter(self.names, pattern) for pattern in keep):
             return "keep exempts some of its FP8 weights"
         before = {name for name, (dtype, _) in (latest or {}).items() if dtype == FP8}
@@ -64,7 +64,7 @@ class Fp8Base:
         return self.names - self.draft_layers() <= specs.keys() and all(name in self.tensors for name in matrices)
 
     def choice(self, block: int, carried: Mapping[str, Spec], *, power_of_two: bool) -> Choice:
-        """Quantize what the base does, apart from the tensors in `carried` that are in FP8 already."""
+        """Choose the weights that the base quantizes, except the tensors in `carried` that are FP8 already."""
         names = frozenset(name for name in self.names if name not in carried or carried[name].dtype in FLOAT_BYTES)
         config, warnings = dict(self.config["quantization_config"]), []
         if power_of_two:

@@ -1,4 +1,4 @@
-"""Apply a framework's checkpoint conversion to a rank's own weights, and gather only for what it computes."""
+"""Apply a framework's checkpoint conversion to a rank's own weights, and gather only those that it computes with."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ class _Plan:
     computed: frozenset[Hashable] | None
     """The parameters that the conversion runs on. None if it need not run on any rank."""
     kept: frozenset[str]
-    """The results of that run that this rank supplies."""
+    """The outputs of the conversion that this rank supplies."""
 
 
 class LocalConversion:

@@ -53,7 +53,7 @@ class MegatronModel:
         return self._conversion.shards(self._parameters())
 
     def _parameters(self) -> dict[Any, Any]:
-        """Return this rank's tensors by the position of their task, which expert ranks have in common."""
+        """Return this rank's tensors by the index of their conversion task, which is equal on all expert ranks."""
         if not self._tasks:
             try:
                 self._tasks = self._bridge.get_conversion_tasks(self._unwrapped())
@@ -138,7 +138,7 @@ def open_bridge(base: Path) -> Any:
 
 
 def check_against_base(shards: Mapping[str, Any], base: Known, *, stays_quantized: bool) -> None:
-    """Raise BadTensorError for a tensor that the base's config.json, which each version gets, would misdescribe."""
+    """Raise BadTensorError for a tensor that contradicts the base's config.json, which each version includes."""
     for name, value in shards.items():
         tensor, shape = (value[0].local, value[0].shape) if isinstance(value, list) else (value, value.shape)
         dtype, expected = base.get(name, ("", shape))

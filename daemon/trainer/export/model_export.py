@@ -39,7 +39,7 @@ _TOKENIZER: Final = "tokenizer.json"
 
 @dataclass(frozen=True)
 class Base:
-    """What is needed of the checkpoint that a model was loaded from."""
+    """The side files and tensor descriptions of the checkpoint that a model was loaded from."""
 
     tensors: Known
     files: Mapping[str, bytes]
@@ -171,7 +171,7 @@ class ModelExporter:
         *,
         power_of_two: bool,
     ) -> Choice:
-        """Decide for the whole model: as an FP8 base does, or else from its layers. `latest` is a layout to keep.
+        """Choose the FP8 weights of the whole model, from an FP8 base or else its layers. `latest` must be kept.
 
         For a mapping or a pipeline stage, those layers are built without weights.
         """

@@ -79,7 +79,7 @@ def main_dtype(tensors: Known) -> str | None:
 def may_widen(served: Known, latest: Known | None) -> bool:
     """Return whether "auto" gives a 16-bit tensor the FP32 that it has in `served`.
 
-    A 16-bit checkpoint has its FP32 tensors for a reason, and a stream in FP32 has engines that run in it. An FP32 base
+    FP32 tensors in a 16-bit checkpoint are deliberate, and the engines of an FP32 stream run in FP32. An FP32 base
     alone says nothing: widening a 16-bit model would only double its size.
     """
     return main_dtype(served) in HALVES or main_dtype(latest or {}) in ("F32", "F64")

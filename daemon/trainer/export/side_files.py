@@ -133,7 +133,7 @@ def matching_config(given: bytes, own: bytes) -> bytes:
 
 
 def edited_config(data: bytes, dtype: str | None, **fields: Any) -> bytes:
-    """Set `fields` and the weights' dtype (a safetensors name) in a config.json, which engines take theirs from."""
+    """Set `fields` and the weights' dtype (a safetensors name) in a config.json, where engines look for it."""
     name = FLOAT_NAMES.get(dtype or "")
 
     def retyped(entries: dict[str, Any]) -> dict[str, Any]:

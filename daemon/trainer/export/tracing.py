@@ -19,10 +19,10 @@ from torch.utils._pytree import tree_leaves, tree_map
 from ..tensors.description import View
 
 Convert = Callable[[Mapping[Any, Any]], Iterable[tuple[str, Any]]]
-"""Turns some of a rank's parameters into the whole tensors of the checkpoint that they belong to."""
+"""A function that converts some of a rank's parameters into the whole checkpoint tensors that they belong to."""
 
 _MOST_BOXES: Final = 4096
-"""A conversion that scatters one parameter over more boxes is cheaper to run."""
+"""The most boxes that are traced for one parameter. Beyond that, running the conversion is cheaper."""
 _RESHAPES: Final = frozenset(
     {"view", "_unsafe_view", "reshape", "squeeze", "unsqueeze", "flatten", "clone", "detach", "alias", "_to_copy"}
 )
@@ -30,7 +30,7 @@ _RESHAPES: Final = frozenset(
 
 @dataclass(frozen=True, slots=True)
 class Box:
-    """Says that the box at `offsets` of a tensor is `view` of the parameter `source`."""
+    """A part of a tensor that begins at `offsets` and holds `view` of the parameter `source`."""
 
     source: Hashable
     view: View
@@ -232,7 +232,7 @@ def _runs(indexes: Sequence[int]) -> Iterator[tuple[int, int, int]]:
 
 
 def _cut(boxes: Iterable[Box], axis: int, start: int, end: int, *, to: int) -> Iterator[Box]:
-    """Yield what lies from `start` to `end` along an axis, moved so that `start` becomes `to`."""
+    """Clip boxes to the range from `start` to `end` along an axis, and shift them so that `start` becomes `to`."""
     for box in boxes:
         view, own = box.view, box.offsets[axis]
         low, high = max(start, own), min(end, own + view.shape[axis])
@@ -253,7 +253,7 @@ def _permuted(box: Box, order: Sequence[int]) -> Box:
 
 
 def _reshaped(boxes: Sequence[Box], old: Sequence[int], new: Sequence[int]) -> list[Box]:
-    """Return the boxes under another shape, halving those that are no box or no view there. Stops at `_MOST_BOXES`."""
+    """Return the boxes after a reshape, halving each until it is a box and a view again. Stops at `_MOST_BOXES`."""
     if tuple(old) == tuple(new):
         return list(boxes)
     done: list[Box] = []

@@ -1,4 +1,4 @@
-"""Build a model without weights, so that a rank which holds a part of it can decide things for all of it."""
+"""Build a model without weights, so that a rank which holds only a part can plan the FP8 layers of the whole."""
 
 from __future__ import annotations
 

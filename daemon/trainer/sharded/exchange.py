@@ -30,11 +30,11 @@ _Bytes = NDArray[np.uint8]
 _SAMPLE_ELEMENTS: Final = 16
 _PEAKS: Final = Spec("F32", (), 4, 4)
 _STATUS_BYTES: Final = 8
-"""Each message begins with these. The first says whether its sender has failed, so that the rest is not to be used."""
+"""The size of the status that begins each message. If it is not zero, the sender has failed and the rest is invalid."""
 
 
 class Buffer:
-    """Host memory that is used again, which saves the page faults of fresh memory."""
+    """A reusable host buffer, which saves the page faults of allocating fresh memory."""
 
     def __init__(self) -> None:
         self._memory: _Bytes = np.empty(0, np.uint8)
@@ -47,7 +47,7 @@ class Buffer:
 
 
 def inventory_of(export: Export, parts: Parts) -> Inventory:
-    """Return what this rank tells the leader, without samples."""
+    """Return this rank's tensors, boxes and conversions for the leader's planning. The samples are left empty."""
     return Inventory(
         export.specs,
         {name: spec for name, spec in parts.specs.items() if name not in export.specs},
@@ -98,7 +98,7 @@ class Exchange:
         return [piece for task in tasks for piece in task.pieces]
 
     def copy_into(self, buffer: Buffer, *, quantize: bool) -> None:
-        """Copy all that this rank reads to host memory, after which the trainer may change its tensors."""
+        """Copy every cut that this rank's schedule reads to host memory. The trainer may then change its tensors."""
         if quantize:
             self._find_gains()
             self._raise_failure()
@@ -113,7 +113,10 @@ class Exchange:
 
     @contextlib.contextmanager
     def running(self) -> Iterator[None]:
-        """Let the block call `sources` or `tensors`. However it ends, the other ranks get all that they wait for."""
+        """Run the exchange, for a `with` block that calls `sources` or `tensors`.
+
+        If the block fails or stops early, the remaining rounds still run, so that no other rank hangs.
+        """
         self._failure, self._rounds = None, self._swap_rounds()
         self._find_gains()
         with self._noting_failure():
@@ -123,7 +126,7 @@ class Exchange:
         self._raise_failure()
 
     def sources(self) -> Iterator[tuple[Piece, Any, int]]:
-        """Yield `pieces`, possibly cut further, each with a tensor that is valid until the next one."""
+        """Yield `pieces`, possibly split, each with a tensor and offset 0. A tensor is valid until the next yield."""
         for task, received in self._tasks():
             if task.converts or not self._is_in_place(task):
                 yield from ((piece, tensor, 0) for piece, tensor in self._made(task, received))
@@ -135,7 +138,7 @@ class Exchange:
                 offset += size
 
     def tensors(self) -> Iterator[tuple[str, Any]]:
-        """Yield the whole tensors of a rank that gathers them. Each is valid until the next one."""
+        """Yield each whole tensor with its name, on the rank that gathers the model. It is valid until the next one."""
         for task, received in self._tasks():
             yield from ((piece.name, tensor) for piece, tensor in self._made(task, received))
 
@@ -184,7 +187,7 @@ class Exchange:
         return data
 
     def _value(self, cut: Cut) -> Any:
-        """Return this rank's values of a cut, quantized if they are to be."""
+        """Return this rank's slice of a tensor, as FP8 if the plan quantizes it."""
         if cut not in self._gains:
             return self._values[cut]
         from ..export import fp8
@@ -196,7 +199,7 @@ class Exchange:
     # -- talking to other ranks -------------------------------------------------------------------------------
 
     def _swap_rounds(self) -> Iterator[tuple[Sequence[Task], dict[Cut, _Bytes]]]:
-        """Yield each round's tasks, with the bytes of the boxes that they need from other ranks."""
+        """Run each round's transfers, then yield its tasks and the cuts that were received for them."""
         specs = self._schedule.specs
         for each in self._schedule.rounds:
             sends, receives = (
@@ -208,7 +211,7 @@ class Exchange:
             yield each.tasks, dict(pairs)
 
     def _find_gains(self) -> None:
-        """Work out the factor for every FP8 block that this rank's cuts touch, and the scales that it holds."""
+        """Compute the gain of each FP8 block that this rank's cuts touch, and the scales that this rank supplies."""
         if self._quantization is None:
             return
         from ..export import fp8
@@ -255,7 +258,7 @@ class Exchange:
         receives: Mapping[int, Sequence[int]],
         values: Iterable[tuple[str, Any, Spec]],
     ) -> dict[int, list[_Bytes]]:
-        """Send `values` and return what arrives. `sends` and `receives` have the sizes of the values, by rank.
+        """Send `values`, and return the received values by rank. `sends` and `receives` have their sizes, by rank.
 
         A rank that has failed still takes part, so that the others learn of it and reach the end of the phase.
         """
@@ -290,7 +293,7 @@ def _sizes(cuts: Iterable[Cut], specs: Mapping[str, Spec]) -> list[int]:
 
 
 def _messages(buffer: Buffer, sizes: Mapping[int, Sequence[int]]) -> tuple[dict[int, _Bytes], dict[int, list[_Bytes]]]:
-    """Return by rank the memory of a message with values of these sizes, and that of each value."""
+    """Lay out one message per rank in `buffer`. Return the messages, and a view of each value in them."""
     memory = buffer.take(sum(_STATUS_BYTES + sum(map(padded, each)) for each in sizes.values()))
     messages, values, end = {}, {}, 0
     for rank, each in sizes.items():
@@ -301,7 +304,7 @@ def _messages(buffer: Buffer, sizes: Mapping[int, Sequence[int]]) -> tuple[dict[
 
 
 def _read(reader: Reader, name: str, tensor: Any, spec: Spec, out: _Bytes) -> None:
-    """Fill `out` with a tensor's bytes in the dtype of `spec`. Inside `reader.batch`, that needs a flush."""
+    """Fill `out` with a tensor's bytes in the dtype of `spec`. Inside `reader.batch`, flush before reading it."""
     if not _copied_on_host(tensor, spec, out.view(f"i{spec.width_bytes}").reshape(tensor.shape)):
 
         def put(at: int, piece: memoryview) -> None:
@@ -311,7 +314,7 @@ def _read(reader: Reader, name: str, tensor: Any, spec: Spec, out: _Bytes) -> No
 
 
 def _copied_on_host(tensor: Any, spec: Spec, out: NDArray[Any]) -> bool:
-    """Cast and copy floats in one pass, unless they are on a device or may overflow. Return whether that was done."""
+    """Cast a float tensor into `out` in one pass. Return False instead if it is on a device or may overflow."""
     torch = sys.modules["torch"]
     if not getattr(tensor, "is_cpu", False) or spec.dtype not in FLOAT_BYTES:
         return False

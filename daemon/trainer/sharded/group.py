@@ -1,6 +1,6 @@
 """Run the phases of a publish in lockstep over torch.distributed, so that all ranks share one outcome.
 
-The ranks talk point to point with one root, because a collective cannot say who is missing.
+The ranks talk point to point with one root, because a collective cannot report which rank is missing.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _GRACE_S: Final = 2.0
 
 
 class PeerFailedError(ShardedPublishError):
-    """A rank could not finish a phase because another one failed, whose own error says more."""
+    """A rank could not finish a phase because another rank failed. That rank's error names the cause."""
 
 
 class _Scattered(NamedTuple):
@@ -47,7 +47,7 @@ class RankGroup:
         return self._link.usable
 
     def close(self) -> None:
-        """Leave the group, which fails the phase that the other ranks are in."""
+        """Leave the group. The other ranks' current phase then fails."""
         self._link.close()
 
     def phase(self, doing: str, work: Callable[[], T], decide: Callable[[list[T]], R]) -> R:
@@ -108,7 +108,7 @@ class RankGroup:
                 lost.append(rank)
         if not lost:
             return results, None
-        # After a timeout gloo closes every connection, so only the first failure says anything.
+        # After a timeout gloo closes every connection, so only the first failure names the lost rank.
         return results, self._lost(lost[0], doing)
 
     def _broadcast(self, outcome: object, *, broken: bool) -> Any:

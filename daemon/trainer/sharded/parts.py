@@ -22,16 +22,16 @@ from ..tensors.description import Export, Group, View, on_mesh_device
 from ..tensors.shard import Shards
 
 INPUT: Final = " (before conversion)"
-"""Ends the name of a conversion's input, to tell it from an output."""
+"""The suffix that distinguishes the name of a conversion's input from that of an output."""
 
 _CACHED: Final = 16384
-"""The layers of a model have the same views, so the geometry of one layer is worked out once."""
+"""The size of the geometry caches. A model's layers have the same views, so each result is computed once."""
 
 _Runs = list[tuple[int, int]]
 
 
 class Parts:
-    """What one rank holds of an export. Nothing is copied. Raises BadTensorError.
+    """The boxes of an export's tensors that one rank holds, as views. Raises BadTensorError.
 
     Only a DTensor with a `Partial` placement needs communication: the training group sums it up.
     """
@@ -42,9 +42,9 @@ class Parts:
         self.specs: dict[str, Spec] = {}
         """The whole tensor for each name in `boxes`, after the cast and before quantization."""
         self.conversions: dict[str, Group] = {}
-        """By the name of the first output."""
+        """The groups that this rank can convert, by the name of their first output."""
         self.plain: set[str] = set()
-        """The names whose replicas torch does not keep equal."""
+        """The outputs that come from no DTensor. Their replicas may differ, so the leader compares samples."""
         self.is_sharded = False
         source = export.quantization.source if export.quantization else export
         for group, final in zip(source.groups, export.groups, strict=True):
@@ -82,7 +82,7 @@ def cut_from(boxes: Mapping[Box, Any], box: Box) -> Any:
 
 
 def extent(spec: Spec) -> tuple[int, ...]:
-    """Return the shape that the boxes of a tensor refer to."""
+    """Return the shape in which a tensor's boxes are given: F4 counts bytes, and a scalar is (1,)."""
     return (*spec.shape[:-1], spec.shape[-1] // 2) if spec.dtype == "F4" else spec.shape or (1,)
 
 
@@ -132,7 +132,7 @@ def _summed(tensor: Any) -> Any:
 
 
 def _chunk(runs: _Runs, index: int, count: int) -> _Runs:
-    """Return one chunk of these indexes. As in torch.chunk, the last chunks are shorter, or empty."""
+    """Split ranges of indexes into `count` chunks as torch.chunk does, and return the ranges of chunk `index`."""
     each = -(-sum(end - first for first, end in runs) // count)
     chunk, skip = [], index * each
     for first, end in runs:
@@ -198,7 +198,7 @@ def _in_slice(covered: Box, axes: tuple[int | None, ...], box: Box) -> tuple[Box
 
 @lru_cache(_CACHED)
 def _as_slice(view: View, shape: tuple[int, ...]) -> tuple[Box, tuple[int | None, ...]] | None:
-    """Return the box that a view covers and the tensor's axis for each of the view's, unless it reshapes or steps."""
+    """Return the box that a view covers and the tensor's axis for each view axis, or None if it is no plain slice."""
     if not prod(shape):
         return None
     dense = View.whole(shape).stride

@@ -2,7 +2,7 @@
 
 The *leader* is the first rank on the head. It plans the checkpoint, has the head authorise the nodes, and commits.
 A publish has two halves. The first reads the model and agrees on a plan. The second moves the weights, and can run in
-the background from a copy of what each rank has to read.
+the background from a copy of each rank's shards.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ T = TypeVar("T")
 _OUTCOME_S: Final = 5.0
 _ATTEMPTS: Final = 3
 _AWAY: Final = b"away"
-"""Stands for the layout in the remembered welcome of a daemon that is restarting."""
+"""Replaces the layout's root in a cached `Welcome` while the daemon restarts, because the real root is unknown."""
 _GATHERED: Final = (
     "some ranks reach no daemon, so the whole model is gathered on one: run a daemon on every trainer node"
 )
@@ -58,23 +58,23 @@ class Job:
     timeout_s: float
     progress: Callable[[PublishProgress], None] | None
     flush: Callable[[], object]
-    """Finishes a background publish."""
+    """Waits for the previous background publish, and raises its error."""
     latest: Callable[[], Known | None]
-    """Asks the daemon's HTTP API, for a leader without a tensor socket."""
+    """Fetches the latest version's tensors over HTTP, for a leader without a tensor socket."""
     export: Callable[[Known | None], Export]
     check: Callable[[Export, Mapping[str, Spec], Known | None], list[str]]
     """Checks all ranks' tensors on the leader, and returns warnings."""
     publish_alone: Callable[[Export, Known | None, Iterable[tuple[str, Any]] | None], PublishResult]
     """Makes an ordinary publish on the leader, of the gathered tensors if it is given any."""
     stage_alone: Callable[[Export, Known | None], Callable[[], PublishResult]] | None = None
-    """Makes it a background publish. Copies a model that the leader has whole, and returns what publishes the copy."""
+    """Set for a background publish. Stages a model that the leader has whole, and returns a function to publish it."""
     gather: bool = False
-    """Asks for an ordinary publish, although every node may have a daemon."""
+    """Whether to gather the model on the leader for an ordinary publish, even if every node has a daemon."""
 
 
 @dataclass(frozen=True)
 class _Plan:
-    """Reused while every rank's `inputs` stay equal."""
+    """One rank's plan for a publish. It is reused as long as no rank's `inputs` change."""
 
     schedule: Schedule | None
     """None if the leader has the whole model."""
@@ -85,7 +85,7 @@ class _Plan:
     sending: SendPlan | None = None
     size_bytes: int = 0
     specs: Mapping[str, Spec] = field(default_factory=dict)
-    """With `generated`, filled only on the leader."""
+    """All ranks' tensors. Only the leader has them, and the headers and the index in `generated`."""
     generated: Mapping[str, bytes] = field(default_factory=dict)
 
 
@@ -99,9 +99,9 @@ class ShardedPublisher:
         self.retry_s = retry_s
         self.plan: _Plan | None = None
         self.latest: tuple[bytes, Known | None] = b"", None
-        """A layout's root and tensors."""
+        """The root hash of the latest version's layout, and its tensors."""
         self.published: tuple[messages.Welcome, Mapping[str, Spec]] | None = None
-        """The daemon of the last publish, and on the leader its tensors."""
+        """The daemon's `Welcome` at the last publish, and on the leader the tensors that were published."""
         self.snapshot = Buffer()
         self._socket = socket
         self._group: RankGroup | None = None
@@ -135,7 +135,7 @@ class ShardedPublisher:
         return partial(attempt, publish.finish)
 
     def connect(self, timeout_s: float, *, wait: bool = True) -> Channel:
-        """Connect to the daemon, and with `wait` outlast a restart. Raises LocalError."""
+        """Connect to the daemon. With `wait`, retry while it restarts. Raises LocalError."""
         if not wait:
             return Channel(self._socket, self.stream, timeout_s, self._mappings)
         wait_s = min(self.retry_s, timeout_s) if self._had_daemon else 0.0
@@ -165,7 +165,7 @@ class _Publish:
         self._warnings: list[str] = []
 
     def begin(self) -> None:
-        """Agree on a plan. For a background publish, also copy what the second half reads."""
+        """Agree on a plan. For a background publish, also copy the weights that `finish` will send."""
         self._group.root, self._group.timeout_s = 0, self._job.timeout_s
         with contextlib.ExitStack() as stack:
             stack.callback(self._disconnect)
@@ -274,7 +274,7 @@ class _Publish:
     # -- planning ---------------------------------------------------------------------------------------------
 
     def _share_latest(self) -> Known | None:
-        """Give all ranks the same tensors of the latest version, so that they resolve dtype="auto" alike."""
+        """Broadcast the latest version's dtypes and shapes to the ranks, so that they resolve dtype="auto" alike."""
         head, publisher = self._daemons.get(self._group.root), self._publisher
         if head is None or head.layout != publisher.latest[0]:
 
@@ -354,7 +354,7 @@ class _Publish:
         return Exchange(self._group, schedule, self._export, self._parts, self._publisher.reader)
 
     def _must_gather(self, inventories: Sequence[Inventory]) -> bool:
-        """Return whether the leader is to make an ordinary publish. Raise if neither way is possible."""
+        """Return whether to gather the model on the leader. Raise if it can be neither gathered nor sent in parts."""
         daemons, known = self._daemons.values(), inventories[self._group.root].conversions.keys()
         one_daemon = len({each.node for each in daemons}) <= 1 and all(each.parts <= 1 for each in daemons)
         can_gather = all(each.conversions.keys() <= known for each in inventories)
@@ -482,7 +482,10 @@ class _Publish:
 
 
 def _choose_mode(joined: Sequence[messages.Joined], size_bytes: int, *, snapshot_due: bool) -> Mode:
-    """Send a snapshot alone if most bytes would go whole anyway, as after a change of the world size."""
+    """Choose a patch, a snapshot or both.
+
+    A snapshot goes alone if the nodes lack the previous values of most bytes, as after a change of the world size.
+    """
     if 2 * sum(each.known_bytes for each in joined) < size_bytes:
         return Mode.SNAPSHOT
     return Mode.BOTH if snapshot_due or any(each.lost_chunks for each in joined) else Mode.INCREMENTAL
@@ -501,7 +504,7 @@ def _reserve_indexes(nodes: Sequence[Sequence[messages.Joined]], mode: Mode) -> 
 
 
 def _number_chunks(counts: Sequence[list[int]], numberings: Sequence[Numbering]) -> list[messages.Seal]:
-    """Number each patch's chunks through all nodes. Streamed chunks keep their indexes if every node had enough."""
+    """Give each node its first chunk index in each patch. Streamed chunks keep theirs if no node ran out."""
     streamed = bool(numberings) and all(own[0] <= each.count for own, each in zip(counts, numberings, strict=True))
     seals, following = [], [0] * len(counts[0])
     for node, own in enumerate(counts):

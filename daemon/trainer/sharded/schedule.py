@@ -21,11 +21,11 @@ from .assignment import Piece, check_replicas, choose_owners, merge_specs
 from .parts import extent
 
 ROUND_BYTES: Final = 32 * 1024 * 1024
-"""The most that a rank sends or receives at once, unless one task needs more."""
+"""The most bytes that a rank sends and receives in one round, unless a single task needs more."""
 
 _SLAB_BYTES: Final = 256 * 1024, 16 * 1024 * 1024
 _SLABS_PER_RANK: Final = 8
-"""What several ranks could supply is cut this finely, within `_SLAB_BYTES`, so that it evens out their loads."""
+"""The target number of slabs per rank, which balances the ranks' loads. `_SLAB_BYTES` bounds a slab's size."""
 
 _Holders = Mapping[Box, Sequence[int]]
 
@@ -48,7 +48,7 @@ class Task(NamedTuple):
 
 @dataclass
 class Round:
-    """What a rank sends to and receives from each other rank, and the tasks that it then has all boxes for."""
+    """One step of the exchange: the cuts that a rank sends and receives, and the tasks that it can then complete."""
 
     sends: dict[int, list[Cut]] = field(default_factory=dict)
     receives: dict[int, list[Cut]] = field(default_factory=dict)
@@ -57,29 +57,29 @@ class Round:
 
 @dataclass
 class Schedule:
-    """One rank's work."""
+    """The transfers and tasks of one rank in a publish."""
 
     rounds: list[Round] = field(default_factory=list)
     reads: list[Cut] = field(default_factory=list)
-    """All that the rank reads of its own boxes."""
+    """The cuts that the rank reads from its own boxes, to send them or to use them itself."""
     borders: dict[int, list[tuple[Cut, Box]]] = field(default_factory=dict)
     """By rank, this rank's cuts that share FP8 blocks with one of that rank's, and those blocks. Both ranks list a
     border at the same position. A border between two cuts of this rank is listed twice in a row."""
     specs: dict[str, Spec] = field(default_factory=dict)
-    """The tensors that the rank sends or receives boxes of, as they travel."""
+    """The dtype and shape in transfer of each tensor that the rank sends or receives boxes of."""
 
 
 @dataclass(frozen=True)
 class Inventory:
-    """What one rank can supply."""
+    """The tensors, boxes and conversions that one rank reports to the leader."""
 
     specs: Mapping[str, Spec]
-    """The checkpoint's tensors that it knows of."""
+    """The checkpoint's tensors that are in the rank's export."""
     inputs: Mapping[str, Spec]
-    """The inputs of its conversions."""
+    """The input tensors of the rank's conversions."""
     boxes: Mapping[str, Sequence[Box]]
     conversions: Mapping[tuple[str, ...], tuple[str, ...]]
-    """The names of the inputs, by those of the outputs."""
+    """The input names of each conversion, by its output names."""
     is_sharded: bool
     samples: Mapping[Cut, bytes] = field(default_factory=dict, compare=False)
     on_device: bool = False
@@ -102,7 +102,7 @@ def schedules(
     """Return every rank's schedule. `nodes` has each rank's node. Raises BadTensorError for gaps and overlaps.
 
     A `gatherer` gets one task for each whole tensor, in the order of `specs`. It must know all conversions. Equal
-    arguments give an equal result, so that each node meets the same bytes again after a restart.
+    arguments give an equal result, so that each node encodes the same bytes again after a restart.
     """
     planner = _Planner(inventories, specs, nodes, quantization, gatherer)
     scales = {name + SCALE for name in planner.quantized}
@@ -176,7 +176,7 @@ class _Planner:
         return cuts
 
     def place_scales(self, cuts: Mapping[str, Sequence[tuple[int, Cut]]]) -> None:
-        """Let the rank that quantizes the first element of a block hold its scale."""
+        """Assign each FP8 block's scale to the rank that quantizes the block's first element."""
         for name, own in cuts.items():
             corners = ((cut.box.corners(self.block), rank) for rank, cut in own)
             self._holders[name + SCALE] = {box: [rank] for box, rank in corners if box.elements}
@@ -216,7 +216,7 @@ class _Planner:
                 yield low, high, covering, ranks
 
     def _best(self, boxes: Sequence[Box], holders: _Holders) -> tuple[int, ...]:
-        """Return the holders of a band's boxes that are on the nodes which have the most of it."""
+        """Return the candidate owners of a band of rows: its holders on the nodes that hold the largest share."""
         if len(boxes) == 1:
             return tuple(holders[boxes[0]])
         held: Counter[bytes] = Counter()
@@ -237,7 +237,10 @@ class _Planner:
 
 
 def _by_run(tasks: Sequence[tuple[int, Task]]) -> list[tuple[int, Task]]:
-    """Put a rank's second run of a tensor after all its first runs, and so on: a batch takes one of each tensor."""
+    """Order tasks so that each rank sends the first contiguous run of every tensor, then the second, and so on.
+
+    A batch holds only one run of a tensor, so another order would leave batches partly empty.
+    """
     ends: dict[tuple[int, str], tuple[int, int]] = {}
     runs = []
     for rank, task in tasks:
@@ -281,7 +284,7 @@ def _in_rounds(tasks: Iterable[tuple[int, Task]], specs: Mapping[str, Spec], ran
 
 
 def _add_borders(result: Sequence[Schedule], cuts: Iterable[tuple[int, Cut]], block: int) -> None:
-    """List the blocks that two cuts of one tensor both touch."""
+    """Record in the ranks' schedules the FP8 blocks that two cuts of one tensor both touch."""
     earlier: list[tuple[Box, int, Cut]] = []
     for blocks, rank, cut in sorted((cut.box.blocks(block), rank, cut) for rank, cut in cuts):
         earlier = [each for each in earlier if each[0].stop[0] > blocks.start[0]]

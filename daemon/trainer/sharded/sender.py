@@ -21,28 +21,28 @@ _BYTES: Final = Spec("U8", (), 1, 1)
 
 
 class Supply(Protocol):
-    """Pieces of the checkpoint, and their bytes."""
+    """A source of pieces of the checkpoint, such as an `Exchange`."""
 
     @property
     def pieces(self) -> Sequence[Piece]:
         """The pieces, in the order in which they are sent."""
 
     def sources(self) -> Iterator[tuple[Piece, Any, int]]:
-        """Return the pieces, which may be cut further, each with a tensor and its byte offset there."""
+        """Yield the pieces, possibly split, each with the tensor that holds it and its byte offset in that tensor."""
 
 
 class _Run(NamedTuple):
-    """Batches that go into consecutive buffers, and the stretches of that memory that one copy each fills."""
+    """Batches that go into consecutive shared buffers and are handed to the daemon in one message."""
 
     batches: int
     copies: list[tuple[int, int]]
-    """Start and end."""
+    """The start and end in those buffers of each contiguous copy."""
     done_bytes: int
     """The rank's bytes up to the end of this run."""
 
 
 class SendPlan:
-    """A rank's batches: the holdings that it owns, and `with_files` also all headers and side files."""
+    """A rank's batches: each supply whose `owned` flag is set, and with `with_files` the headers and side files."""
 
     def __init__(self, layout: Layout, holdings: Sequence[Supply], owned: Sequence[int], *, with_files: bool) -> None:
         self.owned = owned
@@ -80,7 +80,7 @@ def _runs(batches: Sequence[Batch], at_once: int) -> Iterator[_Run]:
 
 
 def _joined(pieces: Iterable[Piece]) -> list[Piece]:
-    """Join the pieces that continue the one before them."""
+    """Merge consecutive pieces that are adjacent in one tensor."""
     joined: list[Piece] = []
     for piece in pieces:
         last = joined[-1] if joined else None
@@ -108,7 +108,7 @@ def _pack(extents: Iterable[Extent]) -> Iterator[Batch]:
 
 
 class Sender:
-    """Sends one publish's batches. `progress` is called as they leave, with this rank's own bytes."""
+    """Sends one publish's batches. `progress` is called after each run of them, and counts only this rank's bytes."""
 
     def __init__(
         self, channel: Channel, plan: SendPlan, reader: Reader, progress: Callable[[PublishProgress], None] | None
@@ -127,7 +127,7 @@ class Sender:
         numberings: Sequence[Numbering] = (),
         batches_at_once: int = 1,
     ) -> list[int] | None:
-        """Send everything, wait until it is encoded, and return the node's chunk counts if they are final."""
+        """Send all batches, wait until they are encoded, and return the node's chunk counts if they are final."""
 
         def sources() -> Iterator[tuple[Piece, Any, int, Spec]]:
             for holding, mine in zip(holdings, self._plan.owned, strict=True):

@@ -18,10 +18,10 @@ from ..errors import BadTensorError
 from .downloads import Downloads, Sink
 
 DTYPES: Final = {name: short for short, name in TORCH.items()}
-"""torch's and numpy's (with ml_dtypes) names of dtypes, and safetensors' names for them."""
+"""The safetensors name of each dtype, by its name in torch and in numpy with ml_dtypes."""
 
 PIECE_BYTES: Final = 16 * 1024 * 1024
-"""How much of a tensor is on its way at once; a CUDA device needs one such buffer, and two of pinned memory."""
+"""The most bytes of a tensor that are copied at once. A CUDA device needs one such buffer, and two pinned ones."""
 
 FLOAT_NAMES: Final = {short: TORCH[short] for short in FLOAT_BYTES}
 _SPELLINGS: Final = {"FP64": "F64", "FP32": "F32", "FP16": "F16", "HALF": "F16"}
@@ -46,7 +46,7 @@ class Raw:
     """A tensor given as contiguous little-endian bytes, for dtypes that numpy lacks."""
 
     dtype: str
-    """safetensors' name."""
+    """The dtype's safetensors name."""
     shape: tuple[int, ...]
     data: Any
     """bytes, memoryview or numpy array of any dtype."""
@@ -57,9 +57,9 @@ class Cast:
     """A conversion of float tensors. 8-bit floats, integers and packed dtypes are never converted."""
 
     dtype: Any = None
-    """A torch or numpy dtype or its name; None leaves every tensor what it is."""
+    """A torch or numpy dtype or its name; None converts nothing."""
     keep: Sequence[str] = ()
-    """Glob patterns of tensors that stay what they are, such as "*.e_score_correction_bias"."""
+    """Glob patterns of tensors that are not converted, such as "*.e_score_correction_bias"."""
     per_tensor: Mapping[str, str] | None = None
     """Safetensors dtypes by tensor name. If given, `dtype` applies only to the matrices that it does not list, and
     no tensor is converted to another dtype of the same width."""
@@ -140,7 +140,7 @@ class Reader:
 
     @contextlib.contextmanager
     def batch(self) -> Iterator[None]:
-        """Let `read` defer what is on a device until the block ends or `flush`, so that tensors share transfers."""
+        """Defer reads of device tensors until the block ends or `flush` is called, so that they share transfers."""
         nested, self._batching = self._batching, True
         try:
             yield
@@ -153,7 +153,7 @@ class Reader:
             self._batching = nested
 
     def flush(self) -> None:
-        """Complete every `read` so far."""
+        """Complete all deferred reads."""
         self._downloads.flush()
 
     def read(self, name: str, tensor: Any, cast: Cast, sink: Sink) -> int:
@@ -181,7 +181,7 @@ class Reader:
         return offset
 
     def pieces(self, name: str, tensor: Any, cast: Cast) -> Iterator[memoryview]:
-        """The tensor's bytes in row-major order. A piece is valid until the next one is asked for."""
+        """Yield a tensor's bytes in row-major order. Each piece is valid until the next one is requested."""
         if isinstance(tensor, Raw):
             yield memoryview(tensor.data).cast("B") if memoryview(tensor.data).nbytes else memoryview(b"")
         elif 0 not in tensor.shape:
@@ -209,7 +209,7 @@ class Reader:
 
     @staticmethod
     def _target(name: str, tensor: Any, cast: Cast) -> Any:
-        """What to convert to, as the tensor's own library names it, or None."""
+        """Return the torch or numpy dtype that a tensor is cast to, or None if it is not cast."""
         target = cast.target(name, DTYPES[_dtype_name(tensor.dtype)], len(tensor.shape))
         if target is None:
             return None
@@ -226,7 +226,7 @@ class Reader:
             ) from None
 
     def _limit(self, tensor: Any, target: Any) -> int:
-        """Elements of one piece, before and after conversion within the size of a piece."""
+        """Return how many elements fit into one piece, both before and after the cast."""
         widest = max(int(tensor.dtype.itemsize), 0 if target is None else int(target.itemsize))
         return max(1, self._piece_bytes // widest)
 
@@ -234,7 +234,7 @@ class Reader:
 def _converted(name: str, part: Any, target: Any, defer: Callable[[Any], None] | None = None) -> Any:
     """Cast a part of a tensor. Raises BadTensorError if a finite value would become infinite.
 
-    With `defer`, that gets the answer as a tensor instead, so that the host does not wait for the device.
+    If `defer` is given, it receives the overflow flag as a tensor instead, so the host need not wait for the device.
     """
     if _is_torch(part):
         library, result = sys.modules["torch"], part.to(target)
@@ -260,7 +260,7 @@ def overflow(name: str) -> BadTensorError:
 
 
 def _parts(array: Any, contiguous: Any, limit: int) -> Iterator[Any]:
-    """Views of at most `limit` elements that are, in order, all of `array`."""
+    """Split an array into views of at most `limit` elements, in row-major order."""
     count = prod(array.shape)
     if count <= limit:
         yield array
@@ -279,7 +279,7 @@ def _parts(array: Any, contiguous: Any, limit: int) -> Iterator[Any]:
 
 
 def _as_bytes(part: Any) -> Any:
-    """A torch tensor's bytes. They need a stride of 1, which a contiguous tensor of a single element need not have."""
+    """Return a torch tensor as flat uint8. That needs a stride of 1, which a tensor of one element may lack."""
     return part.contiguous().reshape(-1).as_strided((part.numel(),), (1,)).view(sys.modules["torch"].uint8)
 
 
@@ -315,7 +315,7 @@ def _is_torch(tensor: Any) -> bool:
 
 
 def _dtype_name(dtype: Any) -> str:
-    """A dtype's plain name: of torch.bfloat16, np.dtype("float32"), np.float32 or "bfloat16"."""
+    """Return the plain name of a dtype such as torch.bfloat16, np.dtype("float32"), np.float32 or "bfloat16"."""
     if isinstance(dtype, str):
         return dtype.removeprefix("torch.")
     if isinstance(dtype, type):

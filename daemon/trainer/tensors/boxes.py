@@ -1,4 +1,4 @@
-"""Do the geometry of rectangular parts of tensors."""
+"""Compute with boxes, which are rectangular parts of tensors."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ class Box(NamedTuple):
         return Box(tuple(each // side for each in self.start), tuple(-(-each // side) for each in self.stop))
 
     def corners(self, side: int) -> Box:
-        """Return the blocks whose first element is in the box. If boxes tile a tensor, these tile its grid."""
+        """Return the blocks whose first element is in the box. Among boxes that tile a tensor, each block is in one."""
         return Box(tuple(-(-each // side) for each in self.start), self.blocks(side).stop)
 
     def __str__(self) -> str:
@@ -124,5 +124,5 @@ def check_tiling(name: str, shape: Sequence[int], holders: Mapping[Box, Sequence
 
 
 def named_ranks(ranks: Sequence[int]) -> str:
-    """Name some ranks in a message."""
+    """Format a list of ranks for an error message."""
     return f"rank{'s' * (len(ranks) > 1)} {', '.join(map(str, ranks[:8]))}{', …' * (len(ranks) > 8)}"

@@ -11,7 +11,7 @@ from .arrays import Cast, Spec, identity, spec_of
 
 METADATA: Final = {"format": "pt"}
 SCALE: Final = "_scale_inv"
-"""Ends the name of the block scales of an FP8 weight."""
+"""The suffix that turns the name of an FP8 weight into that of its block scales."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,7 +79,7 @@ class Quantization:
     source: Export
     """The export before quantization, whose groups are in the same order."""
     optional: frozenset[str] = frozenset()
-    """Those of `names` that a version may lack."""
+    """The weights in `names` that a version may lack."""
 
 
 @dataclass(frozen=True)
@@ -96,7 +96,7 @@ class Export:
     """The weight file's name without suffix. An "adapter_model" must be a single file."""
     side_files: Mapping[str, bytes] = field(default_factory=dict)
     omitted: frozenset[str] = frozenset()
-    """Tensors that a base checkpoint may have and this one rightly lacks, such as a tied head, or only copies."""
+    """Tensors of a base checkpoint whose absence here is intended, such as a tied head."""
     warnings: Sequence[str] = ()
     quantization: Quantization | None = None
 
@@ -120,7 +120,7 @@ def gathered(tensor: Any) -> Any:
 
 
 def on_mesh_device(tensor: Any) -> Any:
-    """Return an offloaded DTensor on the device of its mesh, whose backend may have no collectives for the CPU."""
+    """Move an offloaded DTensor to its mesh's device, because the backend may have no collectives for the CPU."""
     mesh = getattr(tensor, "device_mesh", None)
     return tensor if mesh is None or tensor.device.type == mesh.device_type else tensor.to(mesh.device_type)
 

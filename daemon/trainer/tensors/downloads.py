@@ -13,14 +13,14 @@ from collections.abc import Callable
 from typing import Any
 
 Sink = Callable[[int, memoryview], None]
-"""Takes an offset and the bytes that belong there, which are valid only during the call."""
+"""A callback that receives an offset and the bytes for it. The bytes are valid only during the call."""
 
 _Delivery = tuple[Sink, int, int, int]
-"""A sink, the offset for it, and the range of the buffer."""
+"""A sink, the offset to pass to it, and the range of the buffer that holds its bytes."""
 
 
 class Downloads:
-    """Parts that are on their way to their sinks, which get them in order. Not thread-safe."""
+    """A queue of copies from a device to the host. Sinks receive their bytes in order. Not thread-safe."""
 
     def __init__(self, buffer_bytes: int) -> None:
         self._buffer_bytes = buffer_bytes
@@ -50,14 +50,14 @@ class Downloads:
                 self._send()
 
     def flush(self) -> None:
-        """Deliver everything, and free the buffer on the device."""
+        """Complete all queued copies, and free the buffer on the device."""
         if self._deliveries:
             self._send()
         self._receive()
         self._queue = self._packed = None
 
     def discard(self) -> None:
-        """Forget what has not been delivered."""
+        """Drop the queued copies without calling their sinks."""
         arriving, self._arriving, self._deliveries = self._arriving, None, []
         self._queue = self._packed = None
         if arriving is not None:

@@ -1,4 +1,4 @@
-"""Let a trainer say which part of a checkpoint's tensor a rank holds."""
+"""Describe the part of a checkpoint's tensor that a rank holds."""
 
 from __future__ import annotations
 

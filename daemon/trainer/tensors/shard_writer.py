@@ -22,15 +22,15 @@ from ..errors import BadTensorError, StagingError
 from .arrays import Cast, Reader, Spec, spec_of
 
 SHARD_BYTES: Final = 5 * 1000**3
-"""Most bytes of tensors in one file, as Hugging Face cuts checkpoints by default."""
+"""The most tensor bytes in one file. This is Hugging Face's default shard size."""
 
 RESERVED_HEADER_BYTES: Final = 1024 * 1024
-"""Room for the header where the tensors are not known beforehand: some 8000 of them; then another file is begun."""
+"""The header space of a file of streamed tensors. It lists about 8,000, after which a new file begins."""
 
 
 @dataclass(frozen=True, slots=True)
 class Written:
-    """One finished file and what is in it."""
+    """A finished file and its tensors."""
 
     path: Path
     specs: dict[str, Spec]
@@ -50,7 +50,7 @@ class File:
             self._fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o644)
 
     def has_room(self, name: str, spec: Spec, shard_bytes: int) -> bool:
-        """Whether one more tensor fits, into the header and within `shard_bytes`. An empty file takes any tensor."""
+        """Return whether another tensor fits into the header and `shard_bytes`. An empty file takes any tensor."""
         if not self.specs:
             return True
         entry = _entry_bytes(name, spec)
@@ -136,7 +136,7 @@ class Writer:
         return written
 
     def write_stream(self, tensors: Iterable[tuple[str, Any]], metadata: Mapping[str, str]) -> list[Written]:
-        """Write tensors as an iterator gives them; each may be forgotten by its giver when the next is asked for."""
+        """Write tensors as an iterator yields them. It may free each one when the next is requested."""
         seen: set[str] = set()
         written: list[Written] = []
         with contextlib.ExitStack() as stack, self._reader.batch():
@@ -181,7 +181,7 @@ def plan(specs: Mapping[str, Spec], shard_bytes: int) -> list[list[str]]:
 
 
 def header_of(specs: Mapping[str, Spec], metadata: Mapping[str, str]) -> bytes:
-    """The JSON header of a file that holds `specs` in this order."""
+    """Return the JSON header of a file that holds `specs` in this order. Raises BadTensorError for a bad name."""
     entries, at = [], 0
     for name, spec in specs.items():
         if name == METADATA_KEY or not isinstance(name, str):
@@ -205,16 +205,16 @@ def write_at(fd: int, data: memoryview, offset: int) -> None:
 
 
 _OFFSETS_BYTES: Final = 2 * 20
-"""What the two offsets of an entry take at most."""
+"""The most digits that the two offsets of an entry can have."""
 
 
 def _entry_bytes(name: str, spec: Spec) -> int:
-    """At most what one tensor adds to a header."""
+    """Return an upper bound on the bytes that a tensor adds to a header."""
     return len(header_of({name: spec}, {})) + _OFFSETS_BYTES
 
 
 def _aligned(size: int) -> int:
-    """Rounded up so that data begins at a multiple of 8."""
+    """Round a header's size up, so that the data begins at a multiple of 8."""
     return -(-size // 8) * 8
 
 
