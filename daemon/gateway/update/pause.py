@@ -1,7 +1,7 @@
 """Pause and resume the engine, for an update and for a trainer.
 
-Invariant: every pause that this gateway begins is ended, even one whose call failed and one that lasts until the
-gateway stops. A trainer's pause (a freeze) outlasts updates, which leave the engine paused.
+Invariant: a resume is sent for every pause that this gateway begins, even for one whose call failed and one that lasts
+until the gateway stops. A trainer's pause (a freeze) outlasts successful updates, which leave the engine paused.
 
 Locking: `freeze` and `thaw` run in request handlers and take the engine lock. `resume_at_exit` runs after the
 updater's tasks have ended and takes none. Callers of the other coroutines hold the lock.

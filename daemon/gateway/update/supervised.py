@@ -3,10 +3,10 @@
 Knowing when the engine starts, and on which leased version, saves the full reload that any other new engine gets.
 
 Invariant: from `engine_stopped` to `engine_started`, and once a version needs a restart, the engine is down: the gate
-admits no request, and the engine is neither polled nor updated.
+admits no request, and no poll or update begins.
 
 Locking: the supervisor's task calls both. `engine_started` takes the engine lock while the supervisor holds its lease,
-and releases the lease before it labels the engine. `engine_stopped` does not await, so it can interrupt an update.
+and releases the lease before it labels the engine. `engine_stopped` takes no lock, so it may run during an update.
 """
 
 from __future__ import annotations

@@ -84,14 +84,17 @@ class VersionSwitch:
         self._serving, self._pauses, self._slots, self._monitor = serving, pauses, slots, monitor
 
     async def to(self, follower: Follower, version: VersionInfo, *, leased: bool = True) -> bool:
-        """Switch a stream to `version`. Without `leased`, return False if that needs the version's files.
+        """Switch a stream to `version`, and return whether it was done.
 
+        It is not done if the slots must be hashed first, or if it needs the version's files and `leased` is False.
         Raises EngineError, GroupNotReadyError, LocalError or GatewayStoppingError.
         """
         began_s, target, context = time.monotonic(), follower.target, self._context
         async with contextlib.AsyncExitStack() as holds:
             lease = await holds.enter_async_context(context.group.holding(version)) if leased else None
             async with context.lock:
+                if self._slots.suspect and not target.adapter:
+                    return False  # a verification found a mismatch while this update waited for the lock
                 held_s = time.monotonic()
                 before = self._gate.applied(version.stream)
                 load = Load(version.stream, str(lease.path) if lease else "", identity(version), before, target.adapter)

@@ -167,7 +167,8 @@ class Updater:
                     follower.ahead = None  # its commit brings it up again
                     return
                 async with self.verifier.after_update(follower, version):
-                    await self.switch.to(follower, version)
+                    if not await self.switch.to(follower, version):
+                        return  # the next attempt has the slots hashed
         except GatewayStoppingError:
             self.context.machine.take(Event.ABANDONED)
         except EngineAsleepError as error:

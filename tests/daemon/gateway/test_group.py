@@ -194,3 +194,20 @@ async def test_the_hold_of_a_killed_leader_expires_at_once_and_a_stopping_member
     attached.cancel()
     await second[0].until(lambda: second[0].log[-1] == "expired qwen 1")
     await stopping
+
+
+async def test_an_update_that_waited_for_a_failing_verification_has_the_slots_hashed_first(leader, node, second):
+    async def verify(_stream, *, repair):
+        hashed.append((repair, len(leader.status.moves)))
+        return []
+
+    hashed = []
+    node.verify = second[0].verify = verify
+    await both(node, second, 1)
+    await leader.at(1)
+    async with leader.updater.context.lock:  # as a pass holds it
+        await both(node, second, 2)
+        await second[0].until(lambda: "leased qwen 2" in second[0].log)
+        leader.updater.slots.mismatch("a tensor differs")
+    await leader.at(2)
+    assert hashed == [(True, 1)] * 2

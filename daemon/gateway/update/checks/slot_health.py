@@ -1,7 +1,8 @@
 """Collect the doubts of all hosts about their slots, and have the slots hashed when the engine differs from them.
 
 Invariant: after a mismatch between the engine and a slot, every host hashes its slots before the model is loaded from
-them again, because either side may be the damaged one.
+them again, because either side may be the damaged one. Only the reload after a failed delta goes ahead without that,
+if the gateway lacks the permission.
 
 Locking: this module takes no lock of its own, and its callers may hold the engine lock. `watch` is one task per stream,
 and can withdraw a version at any await of an update.
@@ -31,7 +32,7 @@ class SlotHealth:
     def __init__(self, context: UpdateContext, serving: ServingState) -> None:
         self._gate, self._group, self._watch_s = context.gate, context.group, context.watch_s
         self._serving = serving
-        self._suspect = False
+        self.suspect = False
         """Whether the slots must be hashed before the next load of the model."""
         self._group.on_voided = self._voided
 
@@ -56,14 +57,14 @@ class SlotHealth:
 
     def mismatch(self, why: str) -> None:
         """Stop serving the model, whose weights differ from a slot, and suspect the slots too."""
-        self._suspect = True
+        self.suspect = True
         self._serving.distrust(self._serving.model.target, why)
 
     async def repair_if_suspect(self, version: VersionInfo) -> None:
         """Have suspect slots hashed and repaired. Raises GroupNotReadyError or LocalError."""
-        if self._suspect:
+        if self.suspect:
             await self._group.repair(version)
-            self._suspect = False
+            self.suspect = False
 
     async def finds_damage(self, follower: Follower, version: VersionInfo) -> bool:
         """Have the slots hashed, so that a reload does not copy damage from them. Return whether it still might."""
@@ -73,7 +74,7 @@ class SlotHealth:
         except (GroupNotReadyError, LocalError) as error:
             _log.warning("slots not hashed before the reload", version=version.version, reason=str(error))
             if not isinstance(error, ForbiddenError):  # without the permission, no later try would do better
-                self._suspect = True
+                self.suspect = True
                 return True
         return bool(await self.latest_doubts(follower) - before)
 
