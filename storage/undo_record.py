@@ -12,8 +12,8 @@ from typing import Final
 import msgspec
 import numpy as np
 
-from ..protocol.codec.decode.changes import RecordChanges
-from ..protocol.codec.format.pieces import Resolve
+from ..protocol.codec.decode.apply import Resolve, Views
+from ..protocol.codec.decode.batches import Batch
 from ..protocol.codec.format.record import Segment
 from ..protocol.dtypes import Kind, width_bytes
 from ..protocol.wire.layout import BLOCK_BYTES
@@ -33,13 +33,13 @@ class Undo(msgspec.Struct, frozen=True, array_like=True):
     positions: memoryview | None
     values: memoryview
 
-    def changes(self) -> RecordChanges:
+    def changes(self) -> Batch:
         """Return the changes that restore the values. Their segments name files instead of regions."""
-        segments = tuple(Segment(*each) if len(each) == 3 else Segment(0, *each) for each in self.ranges)
+        segments = [each if len(each) == 3 else (0, *each) for each in self.ranges]
         if self.positions is None:
-            return RecordChanges(Kind.BYTES, segments, None, None, np.frombuffer(self.values, np.uint8).copy())
+            return Batch.unordered(Kind.BYTES, segments, None, None, np.frombuffer(self.values, np.uint8).copy())
         values = np.frombuffer(self.values, f"u{width_bytes(self.kind)}").copy()  # the copies are aligned
-        return RecordChanges(self.kind, segments, np.frombuffer(self.positions, np.uint32).copy(), None, values)
+        return Batch.unordered(self.kind, segments, np.frombuffer(self.positions, np.uint32).copy(), None, values)
 
     def encoded(self) -> tuple[bytes | memoryview, ...]:
         """Return the MessagePack encoding in parts, of which the large ones are the fields themselves."""
@@ -50,7 +50,7 @@ class Undo(msgspec.Struct, frozen=True, array_like=True):
 
     def restore(self, batch: Bytes) -> None:
         """Write the values back, given the one file that all ranges lie in."""
-        self.changes().apply(lambda _, offset, size: batch[offset : offset + size])
+        self.changes().write(Views(lambda _, offset, size: batch[offset : offset + size]))
 
 
 def bin_header(size: int) -> bytes:
@@ -59,15 +59,6 @@ def bin_header(size: int) -> bytes:
         if size < 1 << 8 * width:
             return marker + size.to_bytes(width, "big")
     return b"\xc6" + size.to_bytes(4, "big")
-
-
-def undo_of_record(record: RecordChanges, place: Callable[[Segment], Range], resolve: Resolve) -> Iterator[Undo]:
-    """Yield what `record` is about to overwrite. The results may be views, so store them before applying it."""
-    if record.positions is None or record.old is None or record.changed > BLOCK_BYTES:
-        for segment in record.segments:
-            yield from undo_of_segment(segment, place, resolve)
-    else:
-        yield Undo(record.kind, [place(each) for each in record.segments], record.positions.data, record.old.data)
 
 
 def undo_of_segment(segment: Segment, place: Callable[[Segment], Range], resolve: Resolve) -> Iterator[Undo]:

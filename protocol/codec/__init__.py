@@ -1,1 +1,1 @@
-"""Chunk contents: bit-exact differences between two checkpoints, and full regions."""
+"""Encode and decode chunks, which hold exact differences between two checkpoints or whole ranges of one."""

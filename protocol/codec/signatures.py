@@ -1,4 +1,7 @@
-"""List every kernel of the codec with the argument types for which it is compiled."""
+"""List every kernel of the codec that Python calls, with the argument types for which it is compiled.
+
+A kernel that only other kernels call is compiled into them, and is not listed.
+"""
 
 from __future__ import annotations
 
@@ -7,14 +10,12 @@ from typing import Any
 import numba
 from numba import types
 
-from .decode import batches, chunk_index, locate, merge
-from .encode import bands
+from .decode import batches, chunk_index, merge
 from .encode.differences import list_differences
 from .encode.events import Events
-from .encode.job import Pass, Window, encode_blocks
 from .encode.joining import copy_parts
 from .encode.sparse import OpenChunk, encode_ranges, write_records
-from .format import bitstream, dense, huffman, planes, scan, ulp
+from .format import planes, ulp
 from .format.plane_coder import code_planes, decode_planes
 from .hashing.leaf_sum import sum_each
 from .hashing.ranges import hash_each
@@ -37,64 +38,37 @@ def signatures() -> list[tuple[Any, tuple[Any, ...]]]:
     i64 = scratch(_I64)
     rows = scratch(types.uint32, 2)
     pairs = scratch(_I64, 2)
+    chunk, events = _numba.typeof(OpenChunk.allocate(1, 1)), _numba.typeof(Events.allocate(1, 1))
     out: list[tuple[Any, tuple[Any, ...]]] = [
         (hash_each, (i64, i64, _I64, _I64)),
         (sum_each, (i64, i64, scratch(types.uint64), scratch(types.uint64, 2))),
         (ulp.spread_nibbles, (given(types.uint8), u8)),
         (ulp.join_nibbles, (given(types.uint8), u8)),
-        (huffman.quantise, (i64, u8)),
-        (huffman.build_encoder, (u8, u8, u32)),
-        (huffman.build_decoder, (u8, u8, u32)),
         (planes.count_bytes, (given(types.uint8), u32, i64)),
         (planes.assign_lengths, (i64, u8)),
         (planes.assign_codes, (u8, u32)),
         (planes.pair_codes, (u32, u32)),
         (planes.write_plane, (given(types.uint8), u32, u32, i64, u8, i64)),
-        (planes.read_body, (u8, u8)),
         (code_planes, (_I64, _I64, _I64, _I64, u8, scratch(types.uint8, 2), i64)),
         (decode_planes, (i64, i64, _I64, _I64, scratch(types.uint8, 2), u8)),
         (copy_parts, (pairs, _I64)),
         (list_differences, (pairs, _I64, _I64, _I64)),
-        (bands.best_cuts, (scratch(types.float64), scratch(types.float64), _I64, i64)),
-        (bands.symbol_costs, (pairs, pairs, scratch(types.float64))),
-        (bands.cheapest_table, (pairs, pairs, scratch(types.float64, 2), _I64)),
         (chunk_index.read_framing, (given(types.uint8), pairs, pairs, u8, rows)),
         (batches.take_segments, (pairs, pairs, pairs)),
         (batches.place_segments, (pairs, i64, i64, i64, pairs)),
         (merge.list_changes, (pairs, pairs, pairs, pairs, i64)),
-        (locate.shift_places, (u32, i64, i64, _I64)),
-    ]
-    typeof, named = _numba.typeof, _numba.types.NamedTuple
-    chunk, events, hashes = typeof(OpenChunk.allocate(1, 1)), typeof(Events.allocate(1, 1)), scratch(types.uint8, 2)
-    shared = named((pairs, pairs, scratch(types.int8), hashes, hashes, hashes, hashes), Pass)
-    out += [
         (write_records, (chunk, events)),
         (encode_ranges, (chunk, events, pairs, _I64, _I64)),
-        (encode_blocks, (shared, named((pairs, pairs, u8, u8), Window), chunk, events, *[_I64] * 5)),
     ]
     for w in _WIDTHS:
-        old, own, table = given(w), scratch(w), scratch(w, 2)
+        old, own = given(w), scratch(w)
         out += [
-            (bands.sample_levels, (old, old, w, w, w, _I64, _I64, i64, i64)),
-            (scan.scan_plain, (old, old, pairs, u32, table, _I64)),
-            (scan.scan_bands, (old, old, w, w, w, u8, pairs, u32, table, _I64)),
-            (scan.arrange, (u32, table, w, _I64, i64, u32, own, own, own, pairs, pairs)),
-            (bitstream.write_events, (i64, u32, own, rows, _I64, u8)),
-            (bitstream.read_events, (u8, _I64, _I64, i64, rows, _I64, _I64, u32, own)),
-            (locate.locate_plain, (old, own, w, _I64, i64, i64, u32, own, own)),
-            (
-                locate.locate_bands,
-                (old, own, w, w, w, u8, w, _I64, i64, i64, i64, u32, own, own),
-            ),
             (
                 batches.decode_events,
-                (given(types.uint8), pairs, pairs, i64, u8, rows, _I64, w, w, w, w, u8, u32, own, own),
+                (given(types.uint8), pairs, pairs, i64, u8, rows, _I64, w, w, w, w, u8, u32, own, own, types.boolean),
             ),
             (batches.write_events, (pairs, i64, _I64, given(types.uint32), old)),
-            (locate.put_values, (own, u32, own, _I64, _I64)),
-            (locate.scatter, (own, _I64, given(types.uint32), old)),
-            (locate.sort_events, (given(types.uint32), old, old, _I64, u32, own, own)),
-            (dense.zigzag_steps, (old, old, w, _I64, own)),
-            (dense.unzigzag_steps, (old, own, w, _I64, own)),
+            (ulp.zigzag_steps, (old, old, w, _I64, own)),
+            (ulp.unzigzag_steps, (old, own, w, _I64, own)),
         ]
     return out

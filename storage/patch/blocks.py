@@ -16,9 +16,18 @@ from typing import Final
 import numpy as np
 
 from ...protocol.codec.chunk import ChunkBuilder, Span
-from ...protocol.codec.encode import job
 from ...protocol.codec.encode.events import ELEMENT_BITS, KINDS, LEFT, MOST_EVENTS, TILE_BYTES, WIDTH, Events
-from ...protocol.codec.encode.job import (
+from ...protocol.codec.kernels.memory import address_of
+from ...protocol.dtypes import Kind
+from ...protocol.wire.layout import BLOCK_BYTES, Layout, match_regions
+from ..checkpoint.base import BaseSource
+from ..checkpoint.mapped_files import Bytes, MappedFiles, RegionTable
+from ..checkpoint.reader import Source, aligned_buffer
+from ..errors import SlotDamagedError, StorageError
+from ..slots.writer import SlotWriter
+from ..verify import DIGEST_BYTES, block_checksum, hash_ranges
+from . import job
+from .job import (
     ADDRESS,
     BASE,
     EXTRA,
@@ -34,15 +43,6 @@ from ...protocol.codec.encode.job import (
     START,
     STRADDLE,
 )
-from ...protocol.codec.kernels.memory import address_of
-from ...protocol.dtypes import Kind
-from ...protocol.wire.layout import BLOCK_BYTES, Layout, match_regions
-from ..checkpoint.base import BaseSource
-from ..checkpoint.mapped_files import Bytes, MappedFiles, RegionTable
-from ..checkpoint.reader import Source, aligned_buffer
-from ..errors import SlotDamagedError, StorageError
-from ..slots.writer import SlotWriter
-from ..verify import DIGEST_BYTES, block_checksum, hash_ranges
 from .scratch import Scratch
 from .sources import (
     CHECK_BYTES,

@@ -22,7 +22,6 @@ from functools import cached_property
 from typing import Final
 
 from ...protocol.codec.chunk import ChunkBuilder, CodecOptions, EncodedChunk, Span, encode_spans
-from ...protocol.codec.encode.job import STRADDLE as STRADDLE  # noqa: PLC0414 -- released under this path
 from ...protocol.codec.format.record import MAX_RECORD_BYTES
 from ...protocol.codec.kernels.memory import address_of
 from ...protocol.swarm.patch_state import MAX_CHUNKS
@@ -32,9 +31,9 @@ from ..chunk_store import ChunkStore
 from ..errors import StorageError
 from ..slots.writer import SlotWriter
 from .blocks import BlockPass, BlockReader, Run
-from .scratch import Scratch as Scratch  # noqa: PLC0414 -- released under this path
-from .sources import NewBytes as NewBytes  # noqa: PLC0414 -- released under this path
-from .sources import Parent, c_function
+from .job import STRADDLE
+from .scratch import Scratch
+from .sources import NewBytes, Parent, c_function
 
 MAX_CONTENTS: Final = 4 * 1024 * 1024
 """Most bytes of contents in one chunk."""
@@ -280,7 +279,7 @@ def _pieces(span: Span, most: int) -> Iterator[Span]:
     count = -(-len(span.new) // most)
     each = -(-len(span.new) // count // STRADDLE) * STRADDLE
     for at in range(0, len(span.new), each):
-        yield Span(span.region, span.kind, span.offset + at, None, span.new[at : at + each])
+        yield span.part(at, at + each)
 
 
 def _groups(spans: Sequence[Span], most: int) -> Iterator[tuple[list[Span], int]]:

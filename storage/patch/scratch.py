@@ -8,10 +8,10 @@ from collections.abc import Sequence
 import numpy as np
 
 from ...protocol.codec.chunk import apply_chunk
-from ...protocol.codec.encode.job import STRADDLE
 from ...protocol.errors import BaseMismatchError, CodecError
 from ..checkpoint.mapped_files import Bytes, RegionTable
 from ..verify import Block
+from .job import STRADDLE
 
 
 class Scratch:

@@ -18,12 +18,12 @@ from typing import Final, NamedTuple, Protocol
 import numpy as np
 import xxhash
 
-from ...protocol.codec.encode.job import DAMAGED, SOUND, UNKNOWN
 from ...protocol.wire.layout import BLOCK_BYTES, Layout
 from ..checkpoint.mapped_files import Bytes, MappedFiles, RegionTable
 from ..checkpoint.reader import Source
 from ..errors import SlotDamagedError
 from ..verify import DIGEST_BYTES, block_digest
+from .job import DAMAGED, SOUND, UNKNOWN
 
 CHECK_BYTES: Final = 16
 Checker: Final = xxhash.xxh3_128
@@ -45,7 +45,7 @@ class NewBytes(Protocol):
 
 
 class Tap(NamedTuple):
-    """How the encoder's kernel gets a file's bytes without Python. `codec.encode.job` explains the fields."""
+    """How the encoder's kernel gets a file's bytes without Python. `job` explains the fields."""
 
     read: int
     handle: int

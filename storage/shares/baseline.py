@@ -17,6 +17,7 @@ import msgspec
 import numpy as np
 import xxhash
 
+from ...protocol.codec.decode.apply import Views
 from ..checkpoint.mapped_files import Bytes
 from ..files import Files, named, write_file
 from ..memory_map import map_array
@@ -154,7 +155,7 @@ class Baseline:
     def _restore(self, keys: list[str], sizes: list[int], undo: Undo) -> None:
         found = zip(map(self._map, keys, sizes), sizes, strict=True)
         batches = [np.empty(size, np.uint8) if batch is None else batch for batch, size in found]
-        undo.changes().apply(lambda number, offset, size: batches[number][offset : offset + size])
+        undo.changes().write(Views(lambda number, offset, size: batches[number][offset : offset + size]))
 
     def _clear_undo(self) -> None:
         self._undo.clear()

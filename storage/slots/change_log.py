@@ -21,7 +21,6 @@ import xxhash
 from numpy.typing import NDArray
 
 from ...protocol.codec.decode.batches import Batch
-from ...protocol.codec.decode.changes import RecordChanges
 from ...protocol.dtypes import Kind, width_bytes
 from ...protocol.wire.layout import Layout
 from ...protocol.wire.manifest import Transition
@@ -73,9 +72,9 @@ class ChangeLog:
     def __len__(self) -> int:
         return len(self._entries)
 
-    def append(self, record: RecordChanges | Batch) -> bool:
+    def append(self, record: Batch) -> bool:
         """Add changes. Returns False if there is no room for them; the log is useless then."""
-        batch = record if isinstance(record, Batch) else Batch.of(record)
+        batch = Batch.of(record)
         arrays = [each for each in (batch.new, batch.positions, batch.old) if each is not None]
         parts = [part for each in arrays for part in (each.data, bytes(-each.nbytes % _ALIGN))]
         size, hasher = sum(map(_aligned, (each.nbytes for each in arrays))), xxhash.xxh3_64()
@@ -131,10 +130,6 @@ class ChangeLog:
         if shows_zeros(self._data):
             raise LoadInFullError(_DAMAGED)
 
-    def record(self, number: int) -> RecordChanges:
-        """Return one entry as `batch` does, with its segments as tuples."""
-        return self.batch(number).as_record()
-
 
 def _aligned(size_bytes: int) -> int:
     return size_bytes + -size_bytes % _ALIGN
@@ -163,7 +158,7 @@ class ChangeRecorder:
         except OSError:
             self.discard()
 
-    def append(self, record: RecordChanges | Batch) -> None:
+    def append(self, record: Batch) -> None:
         """Add changes to the current log."""
         if self._folder is not None and not self._logs[-1].append(record):
             self.discard()

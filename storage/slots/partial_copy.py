@@ -15,7 +15,7 @@ from typing import Final
 
 import numpy as np
 
-from ...protocol.codec.chunk import apply_chunk
+from ...protocol.codec.decode.batches import write_chunk
 from ...protocol.codec.format.record import Reader, Record
 from ...protocol.codec.kernels.memory import address_of
 from ...protocol.errors import BaseMismatchError
@@ -180,7 +180,7 @@ class PartialCopy:
             else:
                 skipped += blocks
         try:
-            apply_chunk(b"".join(parts), self._mapped.resolve)
+            write_chunk(b"".join(parts), self._mapped)
         except BaseMismatchError:
             return skipped + applied
         return skipped

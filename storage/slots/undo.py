@@ -17,15 +17,15 @@ from typing import Final
 import msgspec
 import numpy as np
 
+from ...protocol.codec.decode.apply import Views
 from ...protocol.codec.decode.batches import Batch
-from ...protocol.codec.decode.changes import RecordChanges
 from ...protocol.codec.format.record import Segment
 from ...protocol.dtypes import BITS
 from ...protocol.wire.layout import BLOCK_BYTES, Layout
 from ..checkpoint.mapped_files import Bytes, MappedFiles
 from ..errors import SlotStateError
 from ..files import Files, exists, make_folders, remove_file
-from ..undo_record import Range, Undo, undo_of_record, undo_of_segment
+from ..undo_record import Range, Undo, undo_of_segment
 from .journal import WHOLE, Journal, Touched, read_backwards, read_from
 from .relayout import undo
 from .state import BACKUP_NAME, JOURNAL_NAME, LAYOUT_NAME, write_layout
@@ -51,15 +51,12 @@ class UndoLog:
         self._originals = {file.path: number for number, file in enumerate(layout.files)}
         self._lock = threading.Lock()
 
-    def save(self, record: RecordChanges, mapped: MappedFiles) -> None:
+    def save(self, record: Batch, mapped: MappedFiles) -> None:
         """Save the values that `record` is about to overwrite. Raises NoSpaceError."""
-        for old in undo_of_record(record, partial(self._range, mapped), mapped.resolve):
-            self._append(old)
-
-    def save_batch(self, batch: Batch, mapped: MappedFiles) -> None:
-        """Save the values that `batch` is about to overwrite. Raises NoSpaceError."""
+        batch = Batch.of(record)
         if batch.positions is None or batch.old is None or batch.old.size > BLOCK_BYTES:
-            self.save(batch.as_record(), mapped)
+            for row in batch.segments.tolist():
+                self.save_range(Segment(*row), mapped)
         elif batch.old.size:
             files = mapped.layout.files
             ranges: list[Range] = [
@@ -142,7 +139,7 @@ class UndoReader:
                     self._position = Path(touched.path), 0
                     self._index_new_entries()
                     return
-                ranges = _decode(touched.undo).segments if touched.undo.startswith(_OLD_VALUES) else ()
+                ranges = _decode(touched.undo).segments.tolist() if touched.undo.startswith(_OLD_VALUES) else ()
                 spans = (
                     (file, start // BLOCK_BYTES, (start + size - 1) // BLOCK_BYTES) for file, start, size in ranges
                 )
@@ -151,10 +148,10 @@ class UndoReader:
             self._position = path, end
 
 
-def _undo_in_block(record: RecordChanges, file: int, offset: int, block: Bytes) -> None:
+def _undo_in_block(record: Batch, file: int, offset: int, block: Bytes) -> None:
     """Apply the part of an undo record that lies in `block`, which starts at `offset` of `file`."""
     record = _near(record, file, offset, len(block))
-    buffers = {segment: np.empty(segment.size, np.uint8) for segment in record.segments}
+    buffers = {tuple(segment): np.empty(segment[2], np.uint8) for segment in record.segments.tolist()}
     overlaps = []
     for (number, start, size), buffer in buffers.items():
         low, high = max(start, offset), min(start + size, offset + len(block))
@@ -162,29 +159,24 @@ def _undo_in_block(record: RecordChanges, file: int, offset: int, block: Bytes) 
             overlaps.append((buffer[low - start : high - start], block[low - offset : high - offset]))
     for in_buffer, in_block in overlaps:
         in_buffer[:] = in_block
-    record.apply(lambda *segment: buffers[Segment(*segment)])
+    record.write(Views(lambda *segment: buffers[segment]))
     for in_buffer, in_block in overlaps:
         in_block[:] = in_buffer
 
 
-def _near(record: RecordChanges, file: int, offset: int, size: int) -> RecordChanges:
+def _near(record: Batch, file: int, offset: int, size: int) -> Batch:
     """Leave out the segments before and after those that overlap a range. A record can cover a hundred blocks."""
-    found = [
-        number
-        for number, each in enumerate(record.segments)
-        if each.region == file and each.offset < offset + size and offset < each.offset + each.size
-    ]
-    if record.positions is None or not found:
+    files, starts, sizes = record.segments.T
+    found = np.flatnonzero((files == file) & (starts < offset + size) & (offset < starts + sizes))
+    if record.positions is None or not found.size:
         return record
-    start, end = (
-        sum(each.size for each in record.segments[:n]) * 8 // BITS[record.kind] for n in (found[0], found[-1] + 1)
-    )
+    start, end = (int(sizes[:n].sum()) * 8 // BITS[record.kind] for n in (found[0], found[-1] + 1))
     inside = (record.positions >= start) & (record.positions < end)
     positions = record.positions[inside] - np.uint32(start)
-    return RecordChanges(record.kind, record.segments[found[0] : found[-1] + 1], positions, None, record.new[inside])
+    return Batch(record.kind, record.segments[found[0] : found[-1] + 1], positions, None, record.new[inside])
 
 
-def _decode(undo_data: bytes) -> RecordChanges:
+def _decode(undo_data: bytes) -> Batch:
     return msgspec.msgpack.decode(undo_data[1:], type=Undo).changes()
 
 
@@ -216,6 +208,6 @@ def _undo_journal(path: Path, mapped: MappedFiles, files: Files) -> None:
                     raise SlotStateError(f"{touched.path} is missing, so the interrupted update cannot be rolled back")
                 _undo_journal(Path(touched.path), mapped, files)
             elif touched.undo.startswith(_OLD_VALUES):
-                _decode(touched.undo).apply(resolve)
+                _decode(touched.undo).write(Views(resolve))
             elif touched.size != WHOLE:
                 undo(files, mapped.directory, [touched])  # written by the first release

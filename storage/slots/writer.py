@@ -15,10 +15,7 @@ from typing import Final, Protocol
 import numpy as np
 from numpy.typing import NDArray
 
-from ...protocol.codec.chunk import AppliedChunk
-from ...protocol.codec.decode.batches import Batch, decode_chunk
-from ...protocol.codec.decode.changes import RecordChanges
-from ...protocol.codec.format.record import Segment
+from ...protocol.codec.decode.batches import AppliedChunk, Batch, decode_chunk
 from ...protocol.codec.kernels.memory import address_of
 from ...protocol.dtypes import BITS, Kind
 from ...protocol.errors import BaseMismatchError
@@ -178,19 +175,18 @@ class SlotWriter:
                 return False
             return True
 
-    def replay(self, record: RecordChanges | Batch, *, logged: bool = False) -> None:
+    def replay(self, record: Batch, *, logged: bool = False) -> None:
         """Apply changes that are already decoded, without checking the old values.
 
         With `logged`, they come from a log that the recorder has adopted.
         """
         with self._working() as mapped:
-            batch = record if isinstance(record, Batch) else Batch.of(record)
-            self._write(mapped, batch, hashing=False, logged=logged)
+            self._write(mapped, Batch.of(record), hashing=False, logged=logged)
 
     def fill(self, region: int, offset: int, data: Bytes) -> None:
         """Overwrite a range of a region with `data`."""
         self.recorder.discard()
-        self.replay(RecordChanges(Kind.BYTES, (Segment(region, offset, len(data)),), None, None, data))
+        self.replay(Batch(Kind.BYTES, np.array([(region, offset, len(data))], np.int64), None, None, data))
 
     def hash_with(self, hash_block: BlockHash) -> None:
         """Choose the hash that `apply` computes; `block_digest` by default. Not while a chunk is being applied."""
@@ -201,18 +197,14 @@ class SlotWriter:
         done = AppliedChunk()
         for batch in decode_chunk(contents, mapped):
             self._write(mapped, batch, hashing=hashing, logged=False)
-            size_bytes = batch.size_bytes
-            done.elements += size_bytes * 8 // BITS[batch.kind]
-            done.changed += batch.new.size
-            done.raw_bytes += size_bytes
-            done.records += batch.records
+            done.add(batch.kind, batch.size_bytes * 8 // BITS[batch.kind], batch.new.size, batch.records)
         return done
 
     def _write(self, mapped: MappedFiles, batch: Batch, *, hashing: bool, logged: bool) -> None:
         """Journal, write and log a batch, and hash the blocks that it completes."""
         ranges = mapped.table.places(batch.segments)
         if self.keep_old:
-            self.undo.save_batch(batch, mapped)
+            self.undo.save(batch, mapped)
         else:
             self._journal_extents(ranges)
         if batch.positions is None:

@@ -9,7 +9,7 @@ import pytest
 
 REPOSITORY = Path(__file__).parents[2]
 SOUND = {
-    "protocol/ids.py": "import struct\n",
+    "protocol/ids.py": "import struct\nget_or_insert_function(module, kind, f'llvm.ctpop.i{bits}')\n",
     "protocol/codec/__init__.py": "",
     "protocol/codec/bits.py": "from ..ids import digest\n",
     "storage/files.py": "import os\nfrom ..protocol.codec import bits\n",
@@ -52,6 +52,13 @@ def test_a_sound_house_passes(tmp_path):
         ("protocol/ids.py", "import os.path\n", "protocol/ids.py:1: .*imports os"),
         ("protocol/ids.py", "from time import time\n", "protocol/ids.py:1: .*imports time"),
         ("protocol/ids.py", "\nopen('f')\n", "protocol/ids.py:2: .*calls open"),
+        ("protocol/ids.py", "read = types.ExternalFunction('pread', kind)\n", "protocol/ids.py:1: .*ExternalFunction"),
+        ("protocol/ids.py", "from numba.types import ExternalFunction as F\n", "protocol/ids.py:1: .*ExternalFunction"),
+        ("protocol/ids.py", "cgutils.get_or_insert_function(module, kind, 'recv')\n", "protocol/ids.py:1: .*'recv'"),
+        ("protocol/ids.py", "ir.Function(module, kind, name=chosen)\n", "protocol/ids.py:1: .*function chosen"),
+        ("protocol/ids.py", "ir.FunctionType(word, []).as_pointer()\n", "protocol/ids.py:1: .*function pointer"),
+        ("protocol/ids.py", "kind = ir.FunctionType(word, [])\nkind.as_pointer()\n", "protocol/ids.py:2: .*pointer"),
+        ("protocol/ids.py", "builder.asm(kind, 'syscall', '', [], True)\n", "protocol/ids.py:1: .*uses asm"),
         (
             "protocol/ids.py",
             "import numpy as np\nnp.random.default_rng()\n",

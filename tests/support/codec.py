@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import numpy as np
 
-from patchswarm.protocol.codec.chunk import Span
-from patchswarm.protocol.dtypes import BITS, Kind
+from patchswarm.protocol.codec.chunk import Span, apply_chunk, covered_ranges
+from patchswarm.protocol.codec.decode.apply import Views
+from patchswarm.protocol.codec.decode.batches import decode_chunk
+from patchswarm.protocol.dtypes import BITS, Kind, width_bytes
 from patchswarm.protocol.errors import CodecError
 
 
@@ -20,6 +22,26 @@ class Slot:
         if data is None or offset + size > data.size:
             raise CodecError(f"region {region} has no bytes {offset} to {offset + size}")
         return data[offset : offset + size]
+
+
+def write_batches(data, resolve):
+    """Apply a chunk as a host does: decode a batch, then write it."""
+    memory = Views(resolve)
+    for batch in decode_chunk(data, memory):
+        batch.write(memory)
+
+
+def apply_both(data, resolve):
+    """Apply a chunk in batches and again in place, and require the same bytes of both."""
+    views = [resolve(*each) for each in covered_ranges(data)]
+    before = [view.copy() for view in views]
+    write_batches(data, resolve)
+    after = [view.tobytes() for view in views]
+    for view, old in zip(views, before, strict=True):
+        view[:] = old
+    done = apply_chunk(data, resolve)
+    assert [view.tobytes() for view in views] == after
+    return done
 
 
 def random_bytes(kind: Kind, elements: int, seed: int) -> np.ndarray:
@@ -58,3 +80,11 @@ def spans_of(kind: Kind, before: dict[int, np.ndarray], after: dict[int, np.ndar
         for region in after
         for at in range(0, after[region].size, cut)
     ]
+
+
+def stepped(kind, old, seed):
+    """Change only elements of some magnitudes, as training does. Only then does the encoder use bands."""
+    width = width_bytes(kind)
+    sizes = old & 0x66 if BITS[kind] == 4 else old.view(f"u{width}") << 1
+    chosen = np.repeat(sizes <= np.sort(sizes)[len(sizes) // 5 :][:1], width)
+    return np.where(chosen, changed_copy(kind, old, 0.1, seed=seed), old)

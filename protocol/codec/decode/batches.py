@@ -1,8 +1,12 @@
-"""Decode a whole chunk in a few calls without the GIL, into batches of changes that can be logged and written."""
+"""Decode a whole chunk in a few calls without the GIL.
+
+`decode_chunk` returns the changes as batches, which a host journals, writes and logs. `write_chunk` runs the same
+kernel, but lets it write in place, for callers that need only the resulting bytes.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Container, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, Protocol
 
@@ -12,14 +16,11 @@ from numpy.typing import NDArray
 from ...dtypes import BITS, Kind
 from ...errors import BaseMismatchError, CodecError
 from ..format.bitstream import read_events
-from ..format.pieces import slot_pieces
-from ..format.record import SPARSE, STEPS, Reader, Segment
-from ..format.ulp import frozen, order_of, pack_nibbles, spread_nibbles
+from ..format.record import SPARSE, STEPS, Reader
+from ..format.ulp import bytes_of, frozen, order_of, spread_nibbles
 from ..hashing.xxh3 import xxh3_64
 from ..kernels.bits import kernel, leaf_kernel
 from ..kernels.memory import array_at, copy_bytes, frozen_at, start_of
-from .apply import dense_values
-from .changes import RecordChanges
 from .chunk_index import (
     BAND,
     BANDS,
@@ -37,7 +38,8 @@ from .chunk_index import (
     ChunkIndex,
     index_chunk,
 )
-from .locate import locate_bands, locate_plain, scatter, shift_places, sort_events
+from .dense import decode_checked
+from .positions import locate_bands, locate_plain, scatter, shift_places, sort_events
 
 MAX_EVENTS: Final = 1 << 20
 """A batch has at most this many changes, unless it is a single record. This bounds the decoder's memory."""
@@ -64,9 +66,12 @@ class Memory(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Batch:
-    """What one dense record, or several sparse records of one kind, change.
+    """The changes of one dense record, or of several sparse records of one kind.
 
-    The fields are those of `RecordChanges`, except that `segments` is an (n, 3) array and that positions rise.
+    `segments` (n, 3) has rows of region, offset and size. For sparse records, `positions` are rising element numbers
+    over the concatenated segments, and `old` and `new` are the values there. For a dense record, `new` has every
+    element, and `positions` and `old` are None. Values are unsigned integers of the element's width, and a nibble is
+    the upper half of a uint8. The arrays are contiguous and aligned, and may be read-only.
     """
 
     kind: Kind
@@ -79,18 +84,26 @@ class Batch:
     """Positions were found by sorting the old values into bands, so damage to any old value may have shifted them."""
 
     @classmethod
-    def of(cls, record: RecordChanges) -> Batch:
-        """Return the batch with one record's changes."""
-        positions, old, new = record.positions, record.old, record.new
-        if positions is not None:
+    def of(cls, changes: Any) -> Batch:
+        """Return a batch as it is, or make one from another object with its first five fields, as `unordered` does."""
+        if isinstance(changes, Batch):
+            return changes
+        return cls.unordered(changes.kind, changes.segments, changes.positions, changes.old, changes.new)
+
+    @classmethod
+    def unordered(
+        cls,
+        kind: Kind,
+        segments: Sequence[Sequence[int]],
+        positions: NDArray[np.uint32] | None,
+        old: NDArray[Any] | None,
+        new: NDArray[Any],
+    ) -> Batch:
+        """Make a batch from positions in any order, as the journals of earlier releases have them."""
+        if positions is not None and (positions[1:] < positions[:-1]).any():
             order = positions.argsort(kind="stable")
             positions, old, new = positions[order], None if old is None else old[order], new[order]
-        return cls(record.kind, np.array(record.segments, np.int64).reshape(-1, 3), positions, old, new)
-
-    def as_record(self) -> RecordChanges:
-        """Return the same changes with their segments as tuples."""
-        segments = tuple(map(Segment._make, self.segments.tolist()))
-        return RecordChanges(self.kind, segments, self.positions, self.old, self.new)
+        return cls(kind, np.array(segments, np.int64).reshape(-1, 3), positions, old, new)
 
     @property
     def size_bytes(self) -> int:
@@ -98,15 +111,32 @@ class Batch:
         return int(self.segments[:, 2].sum())
 
     def write(self, memory: Memory) -> None:
-        """Write the new values, without checking the old ones."""
+        """Write the new values, without checking the old ones. Nothing is written if a segment is out of range."""
         if self.positions is None:
-            data, at = pack_nibbles(self.new) if BITS[self.kind] == 4 else self.new.view(np.uint8), 0
-            for region, offset, size in self.segments.tolist():
-                memory.resolve(region, offset, size)[:] = data[at : at + size]
-                at += size
+            data, at = bytes_of(self.new, order_of(self.kind)), 0
+            for view in [memory.resolve(*row) for row in self.segments.tolist()]:
+                view[:] = data[at : at + view.size]
+                at += view.size
         elif self.positions.size:
             addresses, _owner = memory.addresses(self.segments)
             write_events(self.segments, addresses, BITS[self.kind], frozen(self.positions), frozen(self.new))
+
+
+@dataclass(slots=True)
+class AppliedChunk:
+    """The elements that a chunk's records cover, how many of them it wrote, the bytes covered, and the records."""
+
+    elements: int = 0
+    changed: int = 0
+    raw_bytes: int = 0
+    records: int = 0
+
+    def add(self, kind: Kind, elements: int, changed: int, records: int) -> None:
+        """Count some records of one kind."""
+        self.elements += elements
+        self.changed += changed
+        self.raw_bytes += elements * BITS[kind] // 8
+        self.records += records
 
 
 def decode_chunk(contents: bytes | bytearray | memoryview, memory: Memory) -> Iterator[Batch]:
@@ -115,50 +145,87 @@ def decode_chunk(contents: bytes | bytearray | memoryview, memory: Memory) -> It
     Raises BaseMismatchError if a record was encoded against other values, and CodecError if it is malformed.
     """
     index = index_chunk(contents)
-    groups: dict[int, _Group] = {}
-    for number, (type_, kind, events, elements, bands) in enumerate(index.records[:, : BANDS + 1].tolist()):
-        if type_ != SPARSE:
-            record = Reader(index.data[index.records[number, START] :].data).record(())
-            olds = slot_pieces(record.segments, memory.resolve, order_of(record.kind)) if type_ == STEPS else []
-            values = dense_values(record, olds)
-            yield Batch(record.kind, index.segments[slice(*index.records[number, FIRST : END + 1])], None, None, values)
-            continue
-        group = groups.get(kind)
-        if group is None or group.events + events > MAX_EVENTS or group.elements + elements > _MAX_ELEMENTS:
-            if group is not None:
-                yield _decode(index, Kind(kind), group, memory)
-            group = groups[kind] = _Group([])
-        group.records.append(number)
-        group.events += events
-        group.elements += elements
-        group.scanned |= bands > 1 and events > 0
-    for kind, group in groups.items():
-        yield _decode(index, Kind(kind), group, memory)
+    for group in _groups(index, None):
+        yield _dense(index, group, memory) if group.is_dense else _sparse(index, group, memory, write=False)
+
+
+def write_chunk(
+    contents: bytes | bytearray | memoryview, memory: Memory, regions: Container[int] | None = None
+) -> AppliedChunk:
+    """Decode a chunk straight into `memory`. This is faster than writing the batches of `decode_chunk`.
+
+    With `regions`, only the records that touch one of them are applied. Raises as `decode_chunk` does. The record at
+    fault then leaves its bytes as they were, but other records may have been written.
+    """
+    index, done = index_chunk(contents), AppliedChunk()
+    for group in _groups(index, regions):
+        if group.is_dense:
+            _dense(index, group, memory).write(memory)
+        else:
+            _sparse(index, group, memory, write=True)
+        done.add(group.kind, group.elements, group.events, len(group.records))
+    return done
 
 
 @dataclass(slots=True)
 class _Group:
+    """The records that make one batch, as rows of a `ChunkIndex`."""
+
+    kind: Kind
     records: list[int]
     events: int = 0
     elements: int = 0
+    is_dense: bool = False
     scanned: bool = False
 
 
-def _decode(index: ChunkIndex, kind: Kind, group: _Group, memory: Memory) -> Batch:
-    order, records = order_of(kind), index.records[group.records]
+def _groups(index: ChunkIndex, regions: Container[int] | None) -> Iterator[_Group]:
+    groups: dict[int, _Group] = {}
+    for number, (type_, kind, events, elements, bands) in enumerate(index.records[:, : BANDS + 1].tolist()):
+        if regions is not None and not any(region in regions for region in _segments(index, number)[:, 0].tolist()):
+            continue
+        if type_ != SPARSE:
+            yield _Group(Kind(kind), [number], elements, elements, is_dense=True)
+            continue
+        group = groups.get(kind)
+        if group is None or group.events + events > MAX_EVENTS or group.elements + elements > _MAX_ELEMENTS:
+            if group is not None:
+                yield group
+            group = groups[kind] = _Group(Kind(kind), [])
+        group.records.append(number)
+        group.events += events
+        group.elements += elements
+        group.scanned |= bands > 1 and events > 0
+    yield from groups.values()
+
+
+def _segments(index: ChunkIndex, number: int) -> NDArray[np.int64]:
+    return index.segments[index.records[number, FIRST] : index.records[number, END]]
+
+
+def _dense(index: ChunkIndex, group: _Group, memory: Memory) -> Batch:
+    (number,) = group.records
+    record = Reader(index.data[index.records[number, START] :].data).record(())
+    olds = [memory.resolve(*segment) for segment in record.segments] if record.type == STEPS else []
+    return Batch(group.kind, _segments(index, number), None, None, decode_checked(record, olds))
+
+
+def _sparse(index: ChunkIndex, group: _Group, memory: Memory, *, write: bool) -> Batch:
+    """Run `decode_events`. With `write`, the arrays of the result were only scratch space."""
+    order, records = order_of(group.kind), index.records[group.records]
     segments = np.empty_like(index.segments)
     segments = segments[: take_segments(records, index.segments, segments)]
     addresses, _owner = memory.addresses(segments)
-    positions = np.empty(group.events, np.uint32)
-    old, new = np.empty((2, group.events), order.dtype)
+    positions = np.empty(records[:, EVENTS].max() if write else group.events, np.uint32)
+    old, new = np.empty((2, positions.size), order.dtype)
     unpacked = np.empty(2 * segments[:, 2].max(initial=0) if order.step_shift else 0, np.uint8)
     error = decode_events(
-        index.data, records, segments, addresses, index.cuts, index.entries, BITS[kind],
-        order.key_mask, order.key_low, order.level_shift, order.flip, unpacked, positions, old, new,
+        index.data, records, segments, addresses, index.cuts, index.entries, BITS[group.kind],
+        order.key_mask, order.key_low, order.level_shift, order.flip, unpacked, positions, old, new, write,
     )  # fmt: skip
     if error:
         raise _ERRORS[error][0](_ERRORS[error][1])
-    return Batch(kind, segments, positions, old, new, len(records), group.scanned)
+    return Batch(group.kind, segments, positions, old, new, len(records), group.scanned)
 
 
 @leaf_kernel
@@ -173,7 +240,10 @@ def take_segments(records: Any, segments: Any, out: Any) -> Any:
 
 @leaf_kernel
 def place_segments(segments: Any, files: Any, offsets: Any, sizes: Any, out: Any) -> Any:
-    """Look segments up in a table of regions. Return the row of the first that is outside its region, or -1."""
+    """Translate (region, offset, size) rows into (file, offset, size) rows of `out`.
+
+    `files`, `offsets` and `sizes` have an entry per region. Returns the first row that is outside its region, or -1.
+    """
     for each in range(len(segments)):
         region, offset, size = segments[each, 0], segments[each, 1], segments[each, 2]
         if not (0 <= region < sizes.size and offset >= 0 and 0 <= size <= sizes[region] - offset):
@@ -184,12 +254,16 @@ def place_segments(segments: Any, files: Any, offsets: Any, sizes: Any, out: Any
 
 @leaf_kernel
 def _check(values: Any) -> Any:
+    """Return the 32-bit check of a contiguous array."""
     return np.int64(xxh3_64(start_of(values), values.nbytes) & np.uint64(0xFFFFFFFF))
 
 
 @leaf_kernel
 def _unpack_changed(address: Any, ranks: Any, start: Any, count: Any, out: Any) -> None:
-    """Unpack only those of `count` nibbles that `ranks` name. The first nibble has the rank `start`."""
+    """Unpack to `out` only the nibbles that the rising `ranks` name.
+
+    `address` must point to `count` packed nibbles, the first of which has the rank `start`.
+    """
     packed = frozen_at(address, count >> 1, np.uint8)
     for rank in ranks:
         place = np.int64(rank) - start
@@ -215,16 +289,21 @@ def decode_events(
     positions: Any,
     old: Any,
     new: Any,
+    write: Any,
 ) -> Any:
-    """Decode sparse records of one kind into a `Batch`'s arrays. Return 0, or a key of `_ERRORS`.
+    """Decode sparse records of one kind into the arrays of a `Batch`. Return 0, or a key of `_ERRORS`.
 
-    `segments` and `addresses` are those of these records only. For nibbles, `unpacked` has room for any one segment.
+    `segments` has the rows of these records only, and `addresses[i]` must point to the old bytes of `segments[i]`. For
+    nibbles, `unpacked` needs room for the elements of the largest segment.
+
+    With `write`, those bytes must be writable and get the new values, and the arrays are scratch space for the largest
+    record. A record that fails its checks then leaves its bytes as they were.
     """
     step_shift = 4 if bits == 4 else 0
     class_bits = 3
     while 1 << class_bits <= bits:
         class_bits += 1
-    nowhere = old[:0]
+    in_place = write and not step_shift
     done = origin = segment = 0
     for row in records:
         part, own = slice(done, done + row[EVENTS]), slice(row[BAND], row[BAND] + row[BANDS])
@@ -239,38 +318,45 @@ def decode_events(
         for band in range(counts.size):
             cursor[band] = ends[band - 1] if band else 0
             ends[band] = cursor[band] + counts[band]
-        start = 0
-        for each in range(segment, segment + row[END] - row[FIRST] if ranks.size else segment):
+        start, stop = np.int64(0), segment + row[END] - row[FIRST]
+        for each in range(segment, stop if ranks.size else segment):
             address, count = addresses[each], segments[each, 2] * 8 // bits
             if step_shift and counts.size == 1:
                 _unpack_changed(address, ranks[cursor[0] :], start, count, unpacked)
             elif step_shift:
                 spread_nibbles(frozen_at(address, count >> 1, np.uint8), unpacked)
             values = frozen_at(start_of(unpacked) if step_shift else address, count, old)
+            target = array_at(address, count if in_place else 0, old)
             copy_bytes(start_of(before), start_of(cursor), cursor.nbytes)
             if counts.size == 1:
-                locate_plain(values, nowhere, flip, step_shift, seen, cursor, ranks, olds, news)
+                locate_plain(values, target, flip, step_shift, seen, cursor, ranks, olds, news)
             else:
                 locate_bands(
-                    values, nowhere, mask, low, shift, cuts[own], flip, step_shift,
+                    values, target, mask, low, shift, cuts[own], flip, step_shift,
                     seen, cursor, ends, ranks, olds, news,
                 )  # fmt: skip
             shift_places(ranks, before, cursor, start + origin if counts.size == 1 else start)
             start += count
+        error = _OTHER_OLD if _check(olds) != row[OLD] else _OTHER_NEW if _check(news) != row[NEW] else 0
         for band in range(counts.size):
-            if cursor[band] != ends[band]:
-                return _NO_ELEMENT
-        if _check(olds) != row[OLD]:
-            return _OTHER_OLD
-        if _check(news) != row[NEW]:
-            return _OTHER_NEW
+            error = error if cursor[band] == ends[band] else _NO_ELEMENT
+        found = frozen_at(start_of(ranks), ranks.size, ranks)
+        was, now = frozen_at(start_of(olds), olds.size, old), frozen_at(start_of(news), news.size, new)
+        # Whole elements are already written, and are restored after an error. Nibbles are written only now.
+        if in_place if error else write and not in_place:
+            values = was if error else now
+            _write_bands(segments[segment:stop], addresses[segment:stop], bits, start, counts, cursor, found, values)
+        if error:
+            return error
+        segment = stop
+        if write:
+            continue
         if counts.size > 1 and ranks.size:
             places, first, second = np.empty_like(ranks), np.empty_like(olds), np.empty_like(news)
-            given = frozen_at(start_of(olds), olds.size, old), frozen_at(start_of(news), news.size, new)
-            sort_events(frozen_at(start_of(ranks), ranks.size, ranks), *given, row[ELEMENTS], places, first, second)
+            sort_events(found, was, now, row[ELEMENTS], places, first, second)
             for j in range(ranks.size):
                 ranks[j], olds[j], news[j] = places[j] + origin, first[j], second[j]
-        done, origin, segment = done + ranks.size, origin + row[ELEMENTS], segment + row[END] - row[FIRST]
+        done, origin = done + ranks.size, origin + row[ELEMENTS]
     return 0
 
 
@@ -286,18 +372,46 @@ def first_at_least(positions: Any, position: Any) -> Any:
 
 @leaf_kernel
 def write_events(segments: Any, addresses: Any, bits: Any, positions: Any, values: Any) -> None:
-    """Write `values` to the rising `positions` of the joined segments. A position outside them is left out."""
-    start = first = 0
+    """Write `values` to the rising `positions` of the joined segments, whose elements have `bits` bits.
+
+    `addresses[i]` must point to the writable bytes of `segments[i]`. A position outside the segments is left out.
+    """
+    start = first = np.int64(0)  # numba would compile the callee again for a literal
     for each in range(len(segments)):
         count = segments[each, 2] * 8 // bits
         end = first + first_at_least(positions[first:], start + count)
-        if bits > 4:
-            scatter(array_at(addresses[each], count, values), start, positions[first:end], values[first:end])
-        else:
-            packed = array_at(addresses[each], count >> 1, np.uint8)
-            for j in range(first, min(end, values.size)):
-                place = np.int64(positions[j]) - start
-                if 0 <= place < count:
-                    shift = 4 * (place & 1)
-                    packed[place >> 1] = packed[place >> 1] & 0xF0 >> shift | np.int64(values[j]) >> 4 << shift
+        _write_segment(addresses[each], count, bits, start, positions[first:end], values[first:end])
         start, first = start + count, end
+
+
+@leaf_kernel
+def _write_bands(
+    segments: Any, addresses: Any, bits: Any, end: Any, counts: Any, cursor: Any, positions: Any, values: Any
+) -> None:
+    """Like `write_events`, for one record of `end` elements whose positions rise only within each band.
+
+    Band c has `counts[c]` events, of which those before index `cursor[c]` are written. The last segment is written
+    first, so that old values are restored exactly even if the segments of a malformed record overlap.
+    """
+    for each in range(len(segments) - 1, -1, -1):
+        count, first = segments[each, 2] * 8 // bits, 0
+        for band in range(counts.size):
+            own = positions[first : cursor[band]]
+            part = slice(first + first_at_least(own, end - count), first + first_at_least(own, end))
+            _write_segment(addresses[each], count, bits, end - count, positions[part], values[part])
+            first += counts[band]
+        end -= count
+
+
+@leaf_kernel
+def _write_segment(address: Any, count: Any, bits: Any, start: Any, positions: Any, values: Any) -> None:
+    """Write `values` to the `count` elements at `address`, the first of which has the position `start`."""
+    if bits > 4:
+        scatter(array_at(address, count, values), start, positions, values)
+        return
+    packed = array_at(address, count >> 1, np.uint8)
+    for j in range(min(positions.size, values.size)):
+        place = np.int64(positions[j]) - start
+        if 0 <= place < count:
+            shift = 4 * (place & 1)
+            packed[place >> 1] = packed[place >> 1] & 0xF0 >> shift | np.int64(values[j]) >> 4 << shift

@@ -1,4 +1,7 @@
-"""Read a chunk's framing into arrays, without the GIL. `record` describes the format and explains errors."""
+"""Parse a chunk's framing into arrays, without the GIL.
+
+`format.record` describes the framing. Its `Reader` supplies the error message for a chunk that is refused here.
+"""
 
 from __future__ import annotations
 
@@ -71,16 +74,19 @@ def index_chunk(contents: bytes | bytearray | memoryview) -> ChunkIndex:
 
 @leaf_kernel
 def _byte(data: Any, at: Any) -> Any:
+    """Read one byte."""
     return (np.int64(data[at]) if at < data.size else 0), at + 1
 
 
 @leaf_kernel
 def _check(data: Any, at: Any) -> Any:
+    """Read a 32-bit check."""
     return (np.int64(load_at(start_of(data) + at, np.uint32)) if at + 4 <= data.size else 0), at + 4
 
 
 @leaf_kernel
 def _varint(data: Any, at: Any) -> Any:
+    """Read a LEB128 number below `_MAX_NUMBER`."""
     value = 0
     for shift in range(0, 70, 7):
         byte, at = _byte(data, at)
@@ -94,6 +100,7 @@ def _varint(data: Any, at: Any) -> Any:
 
 @leaf_kernel
 def _weights(data: Any, at: Any, row: Any) -> Any:
+    """Read a row of weights into `row`, which must be zero."""
     first, at = _byte(data, at)
     count, at = _byte(data, at)
     if first + count > row.size:
@@ -112,7 +119,7 @@ def _weights(data: Any, at: Any, row: Any) -> Any:
 
 @leaf_kernel
 def _segments(data: Any, at: Any, width: Any, segments: Any, first: Any) -> Any:
-    """Read a list of segments into the rows from `first` on that exist. Also return the next row and their bytes."""
+    """Read a list of segments into the rows from `first` on, if they exist. Also return the next row and the size."""
     count, at = _varint(data, at)
     if count > data.size - at:
         return data.size + 1, first, 0
@@ -178,9 +185,10 @@ def _record(data: Any, at: Any, tables: Any, row: Any, segments: Any) -> Any:
 
 @kernel
 def read_framing(data: Any, records: Any, segments: Any, cuts: Any, entries: Any) -> Any:
-    """Fill the arrays of a `ChunkIndex` as far as they have room, and return the rows that records, segments and
-    bands need. The first is -1 for a malformed chunk.
-    """  # noqa: D205
+    """Parse the chunk `data` into the arrays of a `ChunkIndex`, as far as they have room.
+
+    Returns the rows that the records, the segments and the bands need. The first is -1 for a malformed chunk.
+    """
     header, at = _check(data, np.int64(0))
     count, at = _varint(data, at)
     if header != _HEADER or count > MAX_TABLES:

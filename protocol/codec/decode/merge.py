@@ -6,9 +6,8 @@ from typing import Any, Final
 
 import numpy as np
 
-from ..encode.events import element_at
 from ..kernels.bits import LANES, kernel, leaf_kernel, lowest_bit
-from ..kernels.memory import array_at, copy_bytes, frozen_at, start_of
+from ..kernels.memory import array_at, copy_bytes, element_at, frozen_at, start_of, store_element
 from .batches import first_at_least
 
 TILE_BYTES: Final = 2 << 20
@@ -21,18 +20,6 @@ OFFSET, SIZE, ORIGIN, ELEMENT_BITS, POSITIONS, VALUES, EVENTS = range(7)
 # The columns of a tensor. Its runs are in order of patch and offset. OLD and NEW are its addresses in two slots, or 0:
 # elements that equal OLD are left out where patches meet, and values are read from NEW instead of the batches.
 WIDTH, INDEX_WIDTH, FIRST_RUN, END_RUN, OLD, NEW = range(6)
-
-
-@leaf_kernel
-def _store(address: Any, width: Any, value: Any) -> None:
-    if width == 2:
-        array_at(address, 1, np.uint16)[0] = value
-    elif width == 1:
-        array_at(address, 1, np.uint8)[0] = value
-    elif width == 4:
-        array_at(address, 1, np.uint32)[0] = value
-    else:
-        array_at(address, 1, np.uint64)[0] = value
 
 
 @leaf_kernel
@@ -62,6 +49,7 @@ def _in_order(runs: Any, first: Any, end: Any) -> Any:
 
 @leaf_kernel
 def _copy(tensor: Any, runs: Any, first: Any, end: Any, indices: Any, values: Any) -> Any:
+    """Do the work of `list_changes` for a tile whose runs are in order, by copying them. Return the count."""
     width, count = tensor[WIDTH], 0
     for run in runs:
         low, high = _events(run, first, end)
@@ -83,6 +71,10 @@ def _copy(tensor: Any, runs: Any, first: Any, end: Any, indices: Any, values: An
 
 @leaf_kernel
 def _merge(tensor: Any, runs: Any, first: Any, end: Any, indices: Any, values: Any, marks: Any, scratch: Any) -> Any:
+    """Do the work of `list_changes` for any tile, and return the count.
+
+    `marks` is a bitmap of the tile's elements, which is zero before and after. `scratch` has the size of a tile.
+    """
     width, one = tensor[WIDTH], np.uint64(1)
     element_bits = lowest_bit(np.uint64(8 * width))
     for run in runs:
@@ -94,7 +86,7 @@ def _merge(tensor: Any, runs: Any, first: Any, end: Any, indices: Any, values: A
             if 0 <= place * width < end - first:
                 marks[place >> 6] |= one << np.uint64(place & 63)
                 if not tensor[NEW]:
-                    _store(start_of(scratch) + place * width, width, element_at(run[VALUES] + j * width, width))
+                    store_element(start_of(scratch) + place * width, width, element_at(run[VALUES] + j * width, width))
     source, count = tensor[NEW] + first if tensor[NEW] else start_of(scratch), 0
     for q in range(((end - first) // width + LANES - 1) // LANES):
         word, marks[q] = marks[q], 0
@@ -104,19 +96,21 @@ def _merge(tensor: Any, runs: Any, first: Any, end: Any, indices: Any, values: A
             value = element_at(source + place * width, width)
             if not tensor[OLD] or value != element_at(tensor[OLD] + first + place * width, width):
                 if indices:
-                    _store(
+                    store_element(
                         indices + count * tensor[INDEX_WIDTH], tensor[INDEX_WIDTH], np.uint64(first // width + place)
                     )
-                    _store(values + count * width, width, value)
+                    store_element(values + count * width, width, value)
                 count += 1
     return count
 
 
 @kernel
 def list_changes(tiles: Any, tensors: Any, runs: Any, targets: Any, counts: Any) -> None:
-    """Count the changed elements of each (tensor, first byte, end byte) tile.
+    """Count the changed elements of each (tensor, first byte, end byte) tile into `counts`.
 
-    If `targets` has a row for each tile, also write their indices and values to the two addresses in it.
+    A run's VALUES, and its POSITIONS unless that is 0, must point to its batch's arrays. A tensor's OLD and NEW are 0
+    or must point to all its bytes. If `targets` has a row for each tile, the tile's indices and values are also written
+    to the two addresses in it, which must have room for the count that an earlier call returned.
     """
     marks, scratch = np.zeros(TILE_BYTES // LANES, np.uint64), np.empty(TILE_BYTES, np.uint8)
     for each in range(len(tiles)):

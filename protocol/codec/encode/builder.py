@@ -4,16 +4,17 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Sequence
+from typing import Final
 
 import numpy as np
 from numpy.typing import NDArray
 
-from ..format.record import MAGIC, MAX_TABLES, SPARSE, VERSION
-from ..format.spans import CodecOptions, EncodedChunk, Span
+from ..format.record import MAGIC, MAX_OVERHEAD, MAX_RECORD_BYTES, VERSION
 from ..kernels.memory import address_of
-from .events import LEFT, MOST_EVENTS, SIZE, TILE_BYTES, Events
+from .dense import DenseRecord, dense_records, is_dense_smaller
+from .events import FEW_EVENTS, LEFT, MOST_EVENTS, NEVER_SPARSE, SIZE, TILE_BYTES, Events
 from .joining import joined
-from .records import EncodedRecord, KindEncoder, group_spans
+from .spans import CodecOptions, EncodedChunk, Span, SpanGroup, bounded_groups, group_spans
 from .sparse import (
     CHANGED,
     ELEMENTS,
@@ -31,12 +32,25 @@ from .sparse import (
     write_records,
 )
 
+GROUP_BYTES: Final = 4 << 20
+"""The most input with old bytes for which `add_left` chooses between sparse and dense records at once."""
+
+_ALWAYS_SPARSE: Final = 25  # a dense record is considered only if more than one element in so many changed
+_FRAMING_BYTES: Final = 1024  # the part of a chunk that a dense record leaves free
+
+
+def encode_spans(spans: Sequence[Span], options: CodecOptions, max_size: int) -> list[EncodedChunk]:
+    """Run a `ChunkBuilder` on `spans` alone, and return its chunks. There are none if nothing changed."""
+    builder = ChunkBuilder(options, max_size)
+    builder.queue(spans)
+    return builder.take(flush=True)
+
 
 class ChunkBuilder:
-    """Builds chunks of at most `max_size` bytes from spans that arrive a few at a time. Not thread-safe.
+    """Builds chunks of at most `max_size` bytes, 32 KiB or more, from spans that arrive a few at a time.
 
-    Unlike `encode_spans`, it needs no span after the call that encodes it, so a chunk can cover any amount of input
-    in constant memory. Later records reuse earlier code tables where that is cheaper than a new table.
+    It needs no span after the call that encodes it, so a chunk can cover any amount of input in constant memory. Later
+    records reuse earlier code tables where that is cheaper than a new table. It is not thread-safe.
     """
 
     def __init__(self, options: CodecOptions, max_size: int) -> None:
@@ -44,8 +58,9 @@ class ChunkBuilder:
         """The chunk that kernels write to."""
         self._options = options
         self._max_size = max_size
+        self._record_bytes = min(max_size - _FRAMING_BYTES, MAX_RECORD_BYTES)
         self._events: Events | None = None
-        self._others: list[bytes | memoryview] = []  # the open chunk's records that no kernel wrote
+        self._others: list[bytes | memoryview] = []  # the open chunk's dense records
         self._full: list[EncodedChunk] = []
         self._trials: list[EncodedChunk] = []
         self._tried = np.zeros_like(self.open.counts)  # the open chunk's counts when trials were last taken
@@ -59,14 +74,12 @@ class ChunkBuilder:
     def add(self, spans: Sequence[Span]) -> list[EncodedChunk]:
         """Encode `spans` and queue the records. Return them as chunks of their own, for the caller to verify."""
         self.take_trials()
-        matched = [(span, span.old) for span in spans if span.old is not None and span.new.size]
-        rows = [(s.region, s.kind, s.offset, s.new.size, address_of(old), address_of(s.new)) for s, old in matched]
-        left = [span for span in spans if span.old is None]
-        for number, start, size in self.add_ranges(np.array(rows, np.uint64).view(np.int64).reshape(-1, NEW + 1)):
-            (span, old), end = matched[number], start + size
-            left.append(Span(span.region, span.kind, span.offset + start, old[start:end], span.new[start:end]))
-        self.add_left(left)
+        self.queue(spans)
         return self.take_trials()
+
+    def queue(self, spans: Sequence[Span]) -> None:
+        """Encode `spans`, which may come in any order but must not overlap, and queue the records for `take`."""
+        self.add_left([*(span for span in spans if span.old is None), *self._add_sparse(spans)])
 
     def add_ranges(self, ranges: NDArray[np.int64]) -> list[tuple[int, int, int]]:
         """Write sparse records for ranges of memory, in one call without the GIL. The caller keeps the memory alive.
@@ -92,14 +105,12 @@ class ChunkBuilder:
         return _within_rows(left, ranges) if len(left) else []
 
     def add_left(self, spans: Sequence[Span]) -> int:
-        """Encode spans that the kernels have left, each in the way that suits it. Returns the records' bytes."""
-        size = 0
-        for (kind, incremental), members in group_spans(spans).items():
-            encoder = KindEncoder(kind, self._options, self._max_size)
-            for record in encoder.encode_changes(members) if incremental else encoder.encode_full(members):
-                self._append(record)
-                size += record.size
-        return size
+        """Encode spans that have no old bytes or that `add_ranges` has left. Returns the bytes that this adds."""
+        before = self._size_bytes()
+        for (_, has_old), members in group_spans(spans).items():
+            for group in bounded_groups(members, GROUP_BYTES if has_old else self._record_bytes - MAX_OVERHEAD):
+                self._add_group(group)
+        return self._size_bytes() - before
 
     def finish_batch(self, events: Events) -> None:
         """Write the records that a kernel could not, because the open chunk was full."""
@@ -119,21 +130,44 @@ class ChunkBuilder:
         chunks, self._full, self._trials = self._full, [], []
         return chunks
 
-    def _append(self, record: EncodedRecord) -> None:
-        counts, table = self.open.counts, record.table or b""
-        size = HEADER_BYTES + counts[TABLES_END] + counts[RECORDS_END] + len(table) + record.size
-        if size > counts[ROOM] or (table and counts[TABLES] == MAX_TABLES):
+    def _add_sparse(self, spans: Sequence[Span]) -> list[Span]:
+        """Run `add_ranges` on the spans that have old bytes, and return the parts that it leaves."""
+        matched = [(span, span.old) for span in spans if span.old is not None and span.new.size]
+        rows = [(s.region, s.kind, s.offset, s.new.size, address_of(old), address_of(s.new)) for s, old in matched]
+        left = self.add_ranges(np.array(rows, np.uint64).view(np.int64).reshape(-1, NEW + 1))
+        return [matched[number][0].part(start, start + size) for number, start, size in left]
+
+    def _add_group(self, group: SpanGroup) -> None:
+        """Write dense records if they suit a group. Otherwise halve it until its sparse records fit a chunk."""
+        if self._suits_dense(group):
+            for record in dense_records(group, self._options, self._record_bytes):
+                self._append(record)
+            return
+        # A change takes about a byte, so more changes than the chunk has bytes are not worth an attempt.
+        left = self._add_sparse(group.spans) if group.changed <= self._max_size else group.spans
+        if left:
+            rest = SpanGroup(left)
+            for part in rest.halves() if rest.size == group.size else [rest]:
+                self._add_group(part)
+
+    def _suits_dense(self, group: SpanGroup) -> bool:
+        if group.old is None or group.new.size <= 2 or group.changed > max(group.new.size // NEVER_SPARSE, FEW_EVENTS):
+            return True
+        return group.changed > group.new.size // _ALWAYS_SPARSE and is_dense_smaller(group, self._options)
+
+    def _append(self, record: DenseRecord) -> None:
+        counts = self.open.counts
+        if HEADER_BYTES + counts[TABLES_END] + counts[RECORDS_END] + len(record.body) > counts[ROOM]:
             self._close()
-        if table:
-            self._others.append(bytes((SPARSE, counts[TABLES])))
-            self.open.tables[counts[TABLES_END] :][: len(table)] = np.frombuffer(table, np.uint8)
-            self.open.keys[counts[TABLES]] = 0
-            counts[TABLES] += 1
-            counts[TABLES_END] += len(table)
         self._others.append(record.body)
-        counts[ROOM] -= record.size
-        added = record.elements, record.changed, record.raw_bytes, record.payload_bytes, 1
-        counts[[ELEMENTS, CHANGED, RAW_BYTES, PAYLOAD_BYTES, RECORDS]] += added
+        counts[ROOM] -= len(record.body)
+        counts[[ELEMENTS, CHANGED, RAW_BYTES, PAYLOAD_BYTES, RECORDS]] += (*record[1:], 1)
+
+    def _size_bytes(self) -> int:
+        """Return the bytes of the full chunks and of the open chunk's tables and records."""
+        counts = self.open.counts
+        in_open = counts[TABLES_END] + counts[RECORDS_END] + self._max_size - counts[ROOM]
+        return sum(len(chunk.data) for chunk in self._full) + int(in_open)
 
     def _close(self) -> None:
         whole = self._pack(np.zeros_like(self._tried), 0)

@@ -19,6 +19,7 @@ _AHEAD_BYTES: Final = 2048  # a processor's own read-ahead stops at every page
 
 @helper
 def _copy_element(target: Any, source: Any, width: Any) -> None:
+    """Copy one element of `width` bytes from the address `source` to the address `target`."""
     if width == 2:
         array_at(target, 1, np.uint16)[0] = load_at(source, np.uint16)
     elif width == 1:
@@ -31,11 +32,12 @@ def _copy_element(target: Any, source: Any, width: Any) -> None:
 
 @leaf_kernel
 def list_differences(rows: Any, indices: int, values: int, room: int) -> int:
-    """Compare the SIZE bytes at the addresses OLD and NEW of each row, as elements of WIDTH bytes.
+    """List the elements that differ between the two ranges of each row, and return the room that this needs.
 
-    The COUNT elements that differ go to byte VALUES_AT of `values`, and their numbers, from FIRST on and of INDEX_WIDTH
-    bytes, to byte INDICES_AT of `indices`. Returns the bytes that the larger of these needs. Each has `room` bytes; if
-    that is less, their contents are incomplete.
+    A row's OLD and NEW must each point to SIZE bytes, which are compared as elements of WIDTH bytes. `indices` and
+    `values` must each point to `room` writable bytes. The COUNT new values go to byte VALUES_AT of `values`. Their
+    element numbers, counted from FIRST and INDEX_WIDTH bytes wide, go to byte INDICES_AT of `indices`. If the result
+    exceeds `room`, both lists are incomplete.
     """
     index_at = value_at = 0
     for number in range(len(rows)):

@@ -13,22 +13,24 @@ from numpy.typing import NDArray
 from ...dtypes import BITS, Kind, width_bytes
 from ..format.ulp import order_of
 from ..kernels.bits import LANES, differ64, helper, leaf_kernel, lowest_bit, prefetch
-from ..kernels.memory import frozen_at, load_at
+from ..kernels.memory import element_at, frozen_at
 
 TILE_BYTES: Final = 128 << 10
-"""The most that is compared at once. The old and the new bytes of a tile fit a core's L2 cache together."""
+"""The most bytes that are compared at once. The old and the new bytes of a tile fit a core's L2 cache together."""
 
 FEW_EVENTS: Final = 4096
-"""So many changes in a tile are always tried as a sparse record, however few elements they are among."""
+"""A tile with at most this many changes is always tried as a sparse record, however small it is."""
+
+NEVER_SPARSE: Final = 4
+"""Beyond that, a tile is left to a dense record if more than one element in this many changed."""
 
 MANY_EVENTS: Final = 1 << 17
-"""A batch ends early once it has so many events, which bounds the memory that a dense step takes."""
+"""A batch ends early once it has this many events, which bounds the memory that a dense step takes."""
 
 MOST_EVENTS: Final = MANY_EVENTS + (1 << 20)
-"""Room for them, and for a quarter of the bytes of one more block."""
+"""The capacity of a batch: MANY_EVENTS, and one event for every four bytes of one more block."""
 
 _PROBE_BYTES: Final = 4096
-_NEVER_SPARSE: Final = 4  # a tile is left to a dense record if more than one element in so many changed
 _LINES: Final = 64
 
 # Columns of a range. OLD is the address of the parent's bytes, or 0 if there are none.
@@ -67,27 +69,18 @@ class Events(NamedTuple):
 
     @classmethod
     def allocate(cls, ranges: int, events: int) -> Events:
-        """Make room for a batch with so many ranges and events. Pages that stay unused cost no memory."""
+        """Allocate a batch for this many ranges and events. Pages that stay unused cost no memory."""
         pieces, left = np.empty((2, ranges, END + 1), np.int64)
         places, values = np.empty(events, np.uint32), np.empty((events, 2), np.uint64)
         return cls(np.zeros(SCANNED + 1, np.int64), pieces, left, np.zeros(len(KINDS), np.int64), places, values)
 
 
-@helper
-def element_at(address: Any, width: Any) -> Any:
-    """The element of `width` bytes at an address, as uint64."""
-    if width == 2:
-        return load_at(address, np.uint16)
-    if width == 1:
-        return load_at(address, np.uint8)
-    return load_at(address, np.uint32) if width == 4 else load_at(address, np.uint64)
-
-
 @leaf_kernel
 def _compare(old: int, new: int, size: int, kind: int, first: int, places: Any, values: Any, at: int, end: int) -> int:
-    """Note the events of `size` bytes from index `at` on, counting elements from `first`.
+    """Append the elements that differ to `places` and `values` from index `at` on, numbering elements from `first`.
 
-    Returns the next free index, or -1 once that is beyond `end`. The arrays have room for 128 more.
+    `old` and `new` must each point to `size` bytes of the element kind `kind`. Returns the next free index, or -1 once
+    that is beyond `end`. The arrays need room for 128 events beyond `end`.
     """
     one = np.uint64(1)
     width, packed = KINDS[kind, WIDTH], KINDS[kind, STEP_SHIFT] > 0
@@ -132,6 +125,7 @@ def _compare(old: int, new: int, size: int, kind: int, first: int, places: Any, 
 
 @helper
 def _continues(row: Any, region: Any, offset: Any, old: Any) -> Any:
+    """Return whether a range follows `row` directly, both in its region and in the parent's memory."""
     adjacent = row[REGION] == region and row[OFFSET] + row[SIZE] == offset
     return adjacent and old == (row[OLD] + row[SIZE] if row[OLD] else 0)
 
@@ -150,9 +144,11 @@ def leave(events: Any, region: int, kind: int, offset: int, size: int, old: int)
 
 @leaf_kernel
 def scan_range(events: Any, region: int, kind: int, offset: int, size: int, old: int, new: int) -> None:
-    """Add about a tile of a region to the batch. The bytes at `new` are not needed afterwards; those at `old` are.
+    """Compare about one tile of a region, and add its events to the batch, or the range to `events.left`.
 
-    Each call may use one row of `events.pieces` or `events.left`. A batch has at most MAX_RECORD_BYTES.
+    `new` must point to `size` bytes, which are not needed afterwards. `old` is 0, or must point to the parent's `size`
+    bytes until the batch has been written. Each call may use one row of `events.pieces` or `events.left`. A batch may
+    cover at most MAX_RECORD_BYTES.
     """
     counts = events.counts
     counts[SCANNED] += size
@@ -164,10 +160,10 @@ def scan_range(events: Any, region: int, kind: int, offset: int, size: int, old:
     end = found if old else -1
     if old and size > _PROBE_BYTES and counts[LEFT] and _continues(events.left[counts[LEFT] - 1], region, offset, old):
         probe = np.int64(_PROBE_BYTES)  # the tile before was dense, so a sample may spare the work of giving up
-        most = min(found + probe * 8 // bits // _NEVER_SPARSE, room)
+        most = min(found + probe * 8 // bits // NEVER_SPARSE, room)
         end = _compare(old, new, probe, kind, first, events.places, events.values, found, most)
     if end >= 0:
-        most = min(found + max(elements // _NEVER_SPARSE, FEW_EVENTS), room)
+        most = min(found + max(elements // NEVER_SPARSE, FEW_EVENTS), room)
         end = _compare(old, new, size, kind, first, events.places, events.values, found, most)
     if end < 0:
         leave(events, region, kind, offset, size, old)

@@ -1,4 +1,4 @@
-"""Join large buffers without the GIL, which `bytes.join` holds for anything but large bytes."""
+"""Join large buffers without the GIL. `bytes.join` would hold it, because some parts are memoryviews."""
 
 from __future__ import annotations
 
@@ -41,7 +41,10 @@ def _fill(out: NDArray[np.uint8], parts: Sequence[bytes | memoryview]) -> None:
 
 @leaf_kernel
 def copy_parts(parts: Any, target: int) -> None:
-    """Copy the ranges with addresses `parts[0]` and sizes `parts[1]`, one behind the other."""
+    """Concatenate the ranges that have the addresses `parts[0]` and the sizes `parts[1]`.
+
+    `target` must point to writable memory for the sum of the sizes.
+    """
     for number in range(parts.shape[1]):
         copy_bytes(target, parts[0, number], parts[1, number])
         target += parts[1, number]

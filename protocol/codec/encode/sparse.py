@@ -12,14 +12,13 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ..format.bitstream import write_events
-from ..format.huffman import ESCAPE, GAP_BUCKETS, STEP_CLASSES, build_encoder, quantise
-from ..format.record import MAX_RECORD_BYTES, MAX_TABLES, SPARSE
-from ..format.scan import gap_bucket, step_between, step_class
+from ..format.huffman import ESCAPE, GAP_BUCKETS, STEP_CLASSES, build_encoder, gap_bucket, quantise, step_class
+from ..format.record import MAX_OVERHEAD, MAX_RECORD_BYTES, MAX_TABLES, SPARSE
 from ..format.tiles import NOWHERE, ROW, TILE, WORDS, band_tile
-from ..format.ulp import LEVELS, spread_nibbles
+from ..format.ulp import LEVELS, spread_nibbles, step_between
 from ..hashing.xxh3 import xxh3_64
 from ..kernels.bits import helper, kernel, leaf_kernel, popcount, store_word
-from ..kernels.memory import array_at, copy_bytes, frozen_at, load_at, start_of
+from ..kernels.memory import array_at, copy_bytes, element_at, frozen_at, load_at, start_of
 from .bands import TABLE_BITS, best_cuts, cheapest_table, symbol_costs
 from .events import (
     CLASS_BITS,
@@ -43,15 +42,13 @@ from .events import (
     STEP_SHIFT,
     TILE_BYTES,
     WIDTH,
-    element_at,
     leave,
     scan_range,
 )
 
 HEADER_BYTES: Final = 8
-"""The most that a chunk has before its tables."""
+"""An upper bound of the bytes that precede a chunk's tables."""
 
-_OVERHEAD: Final = 64  # bytes that a record may be larger than what it covers
 _SYMBOLS: Final = GAP_BUCKETS + STEP_CLASSES
 _TABLE_BYTES: Final = 3 * _SYMBOLS // 2 + 8  # per band, at most
 _REPLAN_BYTES: Final = 64 << 20
@@ -76,7 +73,7 @@ class OpenChunk(NamedTuple):
     tables: NDArray[np.uint8]
     records: NDArray[np.uint8]
     keys: NDArray[np.int64]
-    """Per table, a hash of its kind and cuts, or 0 if it is not to be reused."""
+    """For each table, a hash of its kind and cuts."""
     costs: NDArray[np.float64]
     codes: NDArray[np.uint32]
     plans: NDArray[np.int64]
@@ -95,13 +92,17 @@ class OpenChunk(NamedTuple):
 
 @helper
 def _level(value: Any, kind: Any) -> Any:
+    """Return the level of a value, which decides its band."""
     key = (np.int64(value) & KINDS[kind, KEY_MASK]) - KINDS[kind, KEY_LOW]
     return (key >> KINDS[kind, LEVEL_SHIFT]) & (15 if KINDS[kind, STEP_SHIFT] else LEVELS - 1)
 
 
 @leaf_kernel
 def _count_levels(pieces: Any, values: Any, kind: int, covered: int, present: Any, changed: Any) -> None:
-    """Count the events by the level of their old value, and estimate the same for all elements from a sample."""
+    """Count the events by the level of their old value, and estimate the same for all elements from a sample.
+
+    Each piece's OLD must point to its SIZE old bytes. The counts are added to `changed` and `present` (256,).
+    """
     width, packed = KINDS[kind, WIDTH], KINDS[kind, STEP_SHIFT] > 0
     stride = max(1, covered // width // _SAMPLES)
     for piece in pieces:
@@ -122,7 +123,7 @@ def _count_levels(pieces: Any, values: Any, kind: int, covered: int, present: An
 
 @helper
 def _classify(address: Any, size: Any, kind: Any, cuts: Any, levels: Any, flags: Any, counts: Any) -> None:
-    """Run `band_tile` on `size` elements of a kind."""
+    """Run `band_tile` on the `size` elements of a kind at `address`. Nibbles must be unpacked."""
     mask, low, shift, width = KINDS[kind, KEY_MASK], KINDS[kind, KEY_LOW], KINDS[kind, LEVEL_SHIFT], KINDS[kind, WIDTH]
     zero = np.int64(0)
     if width == 1:
@@ -144,7 +145,10 @@ def _classify(address: Any, size: Any, kind: Any, cuts: Any, levels: Any, flags:
 
 @kernel
 def _rank(pieces: Any, places: Any, kind: int, cuts: Any, bands: Any, ranks: Any) -> None:
-    """Find each event's band, and how many elements of that band precede it in the record."""
+    """Write each event's band to `bands`, and the number of that band's elements before it to `ranks`.
+
+    Each piece's OLD must point to its SIZE old bytes.
+    """
     one = np.uint64(1)
     bits = KINDS[kind, ELEMENT_BITS]
     seen = np.zeros(cuts.size, np.int64)
@@ -210,6 +214,7 @@ def _arrange(
 
 @leaf_kernel
 def _put_varint(out: Any, at: int, value: int) -> int:
+    """Write `value` as LEB128 to `out` at index `at`, and return the next index."""
     rest: Any = np.uint64(value)
     while rest > np.uint64(127):
         out[at] = rest | np.uint64(128)
@@ -221,18 +226,21 @@ def _put_varint(out: Any, at: int, value: int) -> int:
 
 @leaf_kernel
 def _put_bytes(out: Any, at: int, data: Any) -> Any:
+    """Copy `data` to `out` at index `at`, and return the next index."""
     copy_bytes(start_of(out) + at, start_of(data), data.size)
     return at + data.size
 
 
 @leaf_kernel
 def _put_check(out: Any, at: int, values: Any, size: int) -> int:
+    """Write the check of the first `size` bytes of `values`, and return the next index. `out` needs 8 bytes."""
     store_word(out, at, xxh3_64(start_of(values), size))
     return at + 4
 
 
 @leaf_kernel
 def _put_segments(out: Any, at: int, pieces: Any, width: int) -> int:
+    """Write the pieces as a list of segments, and return the next index."""
     at = _put_varint(out, at, len(pieces))
     region, end, size = 0, 0, -1
     for piece in pieces:
@@ -249,7 +257,7 @@ def _put_segments(out: Any, at: int, pieces: Any, width: int) -> int:
 
 @leaf_kernel
 def _put_weights(out: Any, at: int, row: Any) -> int:
-    """Write a row of weights as `pack_weights` does, to bytes that are zero."""
+    """Write a row of weights to bytes of `out` that are zero, and return the next index."""
     first, end = 0, row.size
     while end and not row[end - 1]:
         end -= 1
@@ -318,7 +326,7 @@ def _choose_table(chunk: Any, kind: int, cuts: Any, histograms: Any, out: Any) -
 
 @helper
 def _write_record(chunk: Any, events: Any, pieces: Any, kind: Any, found: Any, covered: Any) -> Any:
-    """Append a record to the chunk. Returns 1 if it did, 0 if the chunk is too full, and -1 if no chunk will do."""
+    """Append one record to the chunk. Return 1 on success, 0 if the chunk is full, and -1 if it fits no chunk."""
     counts, width = chunk.counts, KINDS[kind, WIDTH]
     cuts = _plan_cuts(chunk, pieces, events.values, kind, found, covered)
     ranked = found if cuts.size > 1 else 0
@@ -355,7 +363,7 @@ def _write_record(chunk: Any, events: Any, pieces: Any, kind: Any, found: Any, c
     at = _put_varint(head, _put_varint(head, at, first), second)
 
     size = at + first + second
-    if size > covered + _OVERHEAD:
+    if size > covered + MAX_OVERHEAD:
         return -1
     if HEADER_BYTES + counts[TABLES_END] + table_size + counts[RECORDS_END] + size > counts[ROOM]:
         return 0 if counts[RECORDS] else -1
@@ -373,9 +381,10 @@ def _write_record(chunk: Any, events: Any, pieces: Any, kind: Any, found: Any, c
 
 @kernel
 def write_records(chunk: Any, events: Any) -> bool:
-    """End the batch, and move the pieces that suit no sparse record to `events.left`.
+    """Write the batch as one sparse record per kind, and move the pieces that suit none to `events.left`.
 
-    Returns False if the chunk is full. Call again with an empty one, before scanning more.
+    The old bytes that `scan_range` was given must still be there. Returns False if the chunk is full. In that case,
+    call again with an empty chunk before scanning more.
     """
     pieces = np.empty((events.counts[PIECES], END + 1), np.int64)
     for kind in range(len(KINDS)):
@@ -396,7 +405,10 @@ def write_records(chunk: Any, events: Any) -> bool:
 
 @kernel
 def encode_ranges(chunk: Any, events: Any, ranges: Any, row: int, at: int) -> Any:
-    """Encode `ranges` from byte `at` of `row` on. Returns where to go on, and whether the chunk has room."""
+    """Encode `ranges` from byte `at` of `row` on. Return the next row and byte, and whether the chunk has room.
+
+    In each row, NEW must point to SIZE bytes, and so must OLD unless it is 0. `events` needs a row for each tile.
+    """
     while row < len(ranges):
         each = ranges[row]
         size = min(TILE_BYTES, each[SIZE] - at)

@@ -12,17 +12,16 @@ from typing import Any
 import numpy as np
 
 from ..kernels.bits import kernel, load_word, store_word
-from .huffman import CODE_BITS, ENTRY_ESCAPE, ENTRY_RARE, ESCAPE, ESCAPE_GAP_BITS, STEP_CLASSES
-from .scan import gap_bucket, step_class
+from .huffman import CODE_BITS, ENTRY_ESCAPE, ENTRY_RARE, ESCAPE, ESCAPE_GAP_BITS, STEP_CLASSES, gap_bucket, step_class
 
 
 @kernel
 def write_events(counts: Any, gaps: Any, steps: Any, codes: Any, class_bits: Any, out: Any) -> Any:
-    """Write a record's events, sorted by band, to `out` uint8: the first stream from its start, the other its middle.
+    """Write a record's events, sorted by band, to two bit streams. Return the length of each in bits.
 
-    Each half has 13 bytes per event it holds and 16 more. Returns the bits of the first stream and of the second.
-    `counts` (bands,) int64; `gaps` uint32; `steps` of the elements' dtype; `codes` (bands, 8193) uint32 from
-    `build_encoder`.
+    The first stream begins at the start of `out` (uint8) and the second in its middle. Each half needs 13 bytes per
+    event in it, and 16 more. `counts` (bands,) int64 has the events per band, `gaps` (uint32) and `steps` (unsigned)
+    have an entry per event, and `codes` (bands, 8193) comes from `build_encoder`.
     """
     one = np.uint64(1)
     away = np.int64(64 - 8 * steps.itemsize)
@@ -93,11 +92,11 @@ def write_events(counts: Any, gaps: Any, steps: Any, codes: Any, class_bits: Any
 def read_events(
     data: Any, split: Any, size: Any, counts: Any, entries: Any, class_bits: Any, limit: Any, ranks: Any, steps: Any
 ) -> Any:
-    """Read a record's events: ranks within their band to `ranks` uint32, steps to `steps`, sorted by band.
+    """Read a record's events, sorted by band: each one's rank within its band to `ranks`, and its step to `steps`.
 
-    `data` uint8 holds the streams' `size` bytes, of which the first `split` <= size are the first stream's, and 32
-    more; `entries` (bands, 4096) uint32 from `build_decoder`. False for a stream that ends early, has no such code, or
-    counts past `limit` elements.
+    `data` (uint8) holds the `size` bytes of both streams and 32 bytes of padding. The second stream begins at byte
+    `split`. `counts` (bands,) has the events per band, and `entries` (bands, 4096) comes from `build_decoder`. Returns
+    False if a stream ends early, has an invalid code, or reaches a rank of `limit`.
     """
     one = np.uint64(1)
     at = np.int64(0)

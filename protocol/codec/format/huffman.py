@@ -1,9 +1,8 @@
 """Build identical Huffman codes in the encoder and the decoder from histograms of gaps and steps.
 
-An event is one symbol: (gap bucket, step class). Within a band the two are nearly independent, so a table travels as
-two short rows of weights, not as a code length per pair: sender and receiver multiply them and build the same
-length-limited Huffman code from the products, in integers only. Pairs too rare to deserve a code share one escape
-symbol.
+An event is one symbol: (gap bucket, step class). Within a band the two are nearly independent, so a table is stored as
+two short rows of weights, not as a code length per pair. The encoder and the decoder multiply them and build the same
+length-limited Huffman code from the products, in integer arithmetic. Rare pairs share one escape symbol.
 
 Gap g: s = g + 2, bucket = 2 * nb + (second bit of s) with nb = bits(s) - 2; nb raw bits follow.
 Step d != 0: class = 2 * nv + (1 if d < 0), nv = bits(|d|) - 1; nv raw bits follow.
@@ -18,7 +17,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ...errors import CodecError
-from ..kernels.bits import kernel
+from ..kernels.bits import helper, highest_bit, kernel
 
 GAP_BUCKETS: Final = 64
 STEP_CLASSES: Final = 128
@@ -28,27 +27,48 @@ ESCAPE_GAP_BITS: Final = 6
 ESCAPE: Final = GAP_BUCKETS * STEP_CLASSES  # symbol number of the escape
 
 # An entry of the decoding table, uint32: bits the whole event takes (escape: the code alone) | code bits << 8 |
-# gap bucket << 12 | step class << 18 | escape << 30 | rare << 31. Rare are escapes, events of more than 57 bits, and
-# what is no code: that has no code bits either.
+# gap bucket << 12 | step class << 18 | escape << 30 | rare << 31. The rare flag marks escapes, events of more than 57
+# bits, and invalid codes. An invalid code has a length of 0.
 _ENTRY_CODE: Final = 8
 _ENTRY_GAP: Final = 12
 _ENTRY_STEP: Final = 18
 ENTRY_ESCAPE: Final = 1 << 30
 ENTRY_RARE: Final = 1 << 31
-AT_ONCE: Final = 57  # bits of a word that are there wherever in a byte an event starts
+AT_ONCE: Final = 57  # bits that one 64-bit load yields at any bit offset
 
 
 @dataclass(frozen=True, slots=True)
 class BandWeights:
-    """Quantised weights of one band: gaps (64,) uint8 and steps (128,) uint8, 0 for absent, else 1 + 4 log2 roughly."""
+    """The quantised weights of one band's gap buckets (64,) and step classes (128,), as uint8.
+
+    A weight is 0 for an absent symbol, and otherwise about 1 + 4 log2(count).
+    """
 
     gaps: NDArray[np.uint8]
     steps: NDArray[np.uint8]
 
 
+@helper
+def gap_bucket(gap: Any) -> Any:
+    """Return the bucket of a gap below 2^32."""
+    s = np.uint64(gap + 2)
+    nb = highest_bit(s) - 1
+    return 2 * nb + np.int64((s >> np.uint64(nb)) & np.uint64(1))
+
+
+@helper
+def step_class(step: Any) -> Any:
+    """Return the class of a step that is not zero."""
+    negative = np.int64(step < 0)
+    return 2 * highest_bit(np.uint64((step ^ -negative) + negative)) + negative
+
+
 @kernel
 def quantise(counts: Any, out: Any) -> None:
-    """Counts (n,) int64 to weights (n,) uint8 with `expand(out)` within 12% of four times the count; 0 stays 0."""
+    """Turn `counts` (n,) int64 into the weights `out` (n,) uint8.
+
+    A count of 0 gets the weight 0. For any other, `expand` of the weight is within 12% of four times the count.
+    """
     for i in range(counts.size):
         best = np.int64(0)
         if counts[i] > 0:
@@ -61,16 +81,16 @@ def quantise(counts: Any, out: Any) -> None:
 
 @kernel
 def expand(weight: Any) -> Any:
-    """The integer that weight 1..126 stands for: a four-step scale per octave, (4..7) * 2^((weight - 1) // 4)."""
+    """Return the integer that a weight of 1 to 126 stands for: (4 to 7) * 2^((weight - 1) // 4)."""
     return np.int64(4 + ((weight - 1) & 3)) << np.int64((weight - 1) >> 2)
 
 
 @kernel
 def code_lengths(gaps: Any, steps: Any, symbols: Any, lengths: Any) -> Any:
-    """Build the code of one band.
+    """Compute the code lengths of one band from its weights `gaps` (64,) and `steps` (128,).
 
-    `gaps` (64,) and `steps` (128,) are weights. Fills `symbols` (int64) and `lengths` (int64), both of 8193 entries or
-    more, with the kept pairs in order of (bucket, class) and last the escape; returns how many.
+    Fills `symbols` and `lengths`, both int64 with at least 8193 entries, and returns how many it used. The pairs that
+    get a code are in order of (bucket, class), and the escape is last.
     """
     total_gap = np.int64(0)
     total_step = np.int64(0)
@@ -111,9 +131,10 @@ def code_lengths(gaps: Any, steps: Any, symbols: Any, lengths: Any) -> Any:
 
 @kernel
 def _huffman(weights: Any, n: Any, lengths: Any) -> None:
-    """Huffman code lengths of `weights[:n]`, cut to CODE_BITS and made to satisfy Kraft's inequality.
+    """Fill `lengths` with Huffman code lengths for `weights[:n]`, limited to CODE_BITS.
 
-    The two lightest nodes merge, ties going to the lower number; leaves are numbered first, then merged nodes as made.
+    The two lightest nodes merge, and ties go to the lower number. Leaves are numbered first, and then merged nodes in
+    the order of their creation.
     """
     if n == 1:
         lengths[0] = 1
@@ -162,7 +183,7 @@ def _huffman(weights: Any, n: Any, lengths: Any) -> None:
 
 @kernel
 def _canonical(lengths: Any, n: Any, codes: Any) -> None:
-    """Canonical codes (by length, then by symbol order), bit-reversed so that they are read from the low end."""
+    """Fill `codes` with the canonical codes for `lengths[:n]`, bit-reversed for reading from the low end."""
     code = np.int64(0)
     for length in range(1, CODE_BITS + 1):
         for i in range(n):
@@ -177,7 +198,10 @@ def _canonical(lengths: Any, n: Any, codes: Any) -> None:
 
 @kernel
 def build_encoder(gaps: Any, steps: Any, codes: Any) -> None:
-    """Fill `codes` (8193,) uint32 with code | length << 16 per symbol number, 0 where the symbol must be escaped."""
+    """Build the encoding table of one band from its weights `gaps` (64,) and `steps` (128,).
+
+    `codes` (8193,) uint32 gets code | length << 16 for each symbol, or 0 if the symbol must be escaped.
+    """
     symbols = np.empty(8193, np.int64)
     lengths = np.empty(8193, np.int64)
     n = code_lengths(gaps, steps, symbols, lengths)
@@ -190,7 +214,10 @@ def build_encoder(gaps: Any, steps: Any, codes: Any) -> None:
 
 @kernel
 def build_decoder(gaps: Any, steps: Any, entries: Any) -> None:
-    """Fill `entries` (4096,) uint32, indexed by the next 12 bits of the stream."""
+    """Build the decoding table of one band from its weights `gaps` (64,) and `steps` (128,).
+
+    `entries` (4096,) uint32 is indexed by the next 12 bits of a stream.
+    """
     symbols = np.empty(8193, np.int64)
     lengths = np.empty(8193, np.int64)
     n = code_lengths(gaps, steps, symbols, lengths)
@@ -214,32 +241,8 @@ def build_decoder(gaps: Any, steps: Any, entries: Any) -> None:
             at += np.int64(1) << length
 
 
-def pack_weights(row: NDArray[np.uint8]) -> bytes:
-    """One row of weights as bytes: first index, count, then nibbles.
-
-    A nibble 0..14 adds -7..7 to the previous weight (4 before the first); 15 is followed by the weight in two nibbles.
-    """
-    used = np.flatnonzero(row)
-    if used.size == 0:
-        return bytes((0, 0))
-    first, last = int(used[0]), int(used[-1])
-    nibbles: list[int] = []
-    previous = 4
-    for weight in row[first : last + 1].tolist():
-        delta = weight - previous
-        if -7 <= delta <= 7:
-            nibbles.append(delta + 7)
-        else:
-            nibbles += (15, weight & 15, weight >> 4)
-        previous = weight
-    if len(nibbles) % 2:
-        nibbles.append(0)
-    body = bytes(a | b << 4 for a, b in zip(nibbles[0::2], nibbles[1::2], strict=True))
-    return bytes((first, last - first + 1)) + body
-
-
 def unpack_weights(data: memoryview, at: int, size: int) -> tuple[NDArray[np.uint8], int]:
-    """Read one row of `size` weights from `data[at:]`; returns it and where it ended. CodecError if it is malformed."""
+    """Read a row of `size` weights from `data[at:]`, and return it with its end offset. Raises CodecError."""
     row = np.zeros(size, np.uint8)
     if at + 2 > len(data):
         raise CodecError("a code table is truncated")

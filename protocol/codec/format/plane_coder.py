@@ -9,6 +9,7 @@ import numpy as np
 from llvmlite import ir  # type: ignore[import-untyped]
 from numba import types
 
+from ...dtypes import Kind
 from ..kernels.bits import LANES, cgutils, helper, intrinsic, kernel, load_word, plane64
 from ..kernels.memory import array_at, frozen_at, load_at, start_of
 from .planes import (
@@ -23,7 +24,7 @@ from .planes import (
 )
 
 PROBE_BYTES: Final = 16384
-"""So much from the middle of a plane decides how the plane is compressed."""
+"""A sample of this size from the middle of a plane decides how the plane is compressed."""
 
 WORTH: Final = 0.97
 """A plane is stored unless its probe shrinks to this share."""
@@ -33,6 +34,11 @@ STORE, UNDECIDED = 0, -1
 _HASH_BITS: Final = 12
 _MULTIPLIER: Final = np.uint64(0x9E3779B97F4A7C15)
 _FEW_REPEATS: Final = PROBE_BYTES // 32
+
+
+def rotates(kind: Kind) -> bool:
+    """Return whether the VALUES planes of a kind hold values that are rotated left by one bit."""
+    return kind in (Kind.F16, Kind.BF16, Kind.F32, Kind.F64)
 
 
 @kernel
@@ -77,11 +83,11 @@ def _repeats(probe: Any, window_bytes: Any, seen: Any) -> Any:
 
 @kernel
 def code_planes(values: int, count: int, width: int, turn: int, planes: Any, bodies: Any, sizes: Any) -> None:
-    """Split the `count` elements at the address `values` into `planes`, and code those that have no repeats.
+    """Split elements into byte planes, and Huffman-code the planes that have no repeated sequences.
 
-    `sizes[b]` becomes the size of the Huffman body in `bodies[b]`, which has `count` + 8 bytes. It becomes STORE for
-    noise, and UNDECIDED for a plane that a general compressor may do better on. Elements of one byte are their own
-    plane, and leave `planes` unused.
+    `values` must point to `count` elements of `width` bytes, which are rotated left by `turn` bits. `planes` has as
+    many bytes, and stays unused if `width` is 1. `sizes[b]` becomes the size of the Huffman body in `bodies[b]`, which
+    has `count` + 8 bytes. It becomes STORE for noise, and UNDECIDED for a plane that zstd or lz4 may compress better.
     """
     if width == 2:
         fill_planes(frozen_at(values, count, np.uint16), turn, planes)
@@ -146,10 +152,10 @@ def _join64(context: Any, starts: Any, index: Any, turn: Any, out: Any, like: An
 
 @kernel
 def decode_planes(starts: Any, sizes: Any, count: int, turn: int, scratch: Any, out: Any) -> int:
-    """Join planes into `count` elements, rotated right by 0 or 1 bits, in the uint8 array `out`.
+    """Join byte planes into `count` elements in `out` (uint8), and rotate them right by `turn` bits.
 
-    Plane b is at the address `starts[b]`, as a Huffman body of `sizes[b]` bytes, or stored if that is negative.
-    `scratch` (width, count) and `starts` are overwritten. Returns 0, or the first error of `read_body`.
+    `starts[b]` must point to plane b: a Huffman body of `sizes[b]` bytes, or `count` stored bytes if that size is
+    negative. `scratch` (width, count) and `starts` are overwritten. Returns 0, or the first error of `read_body`.
     """
     width = starts.size
     for b in range(width):

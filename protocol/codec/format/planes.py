@@ -1,8 +1,8 @@
 """Order-0 Huffman coding of a byte plane. Weight exponents have skewed frequencies but no repeated sequences.
 
-A plane is cut into four parts of 8 * ceil(n / 32) bytes (the last ones of what is left), each a stream of its own of
-codes of at most 11 bits, filled from the low end. Four streams because where a code starts is known only once the one
-before it has been looked up. One look at 11 bits yields up to six bytes at once.
+A plane is cut into four parts of 8 * ceil(n / 32) bytes, of which the last ones may be shorter. Each part is a stream
+of codes of at most 11 bits, filled from the low end. Four streams let the CPU overlap their sequential decoding.
+One table lookup of 11 bits yields up to six bytes.
 
     body   = 128 bytes: code lengths, a nibble each, low one first; 4 x u32 stream sizes; the streams
 """
@@ -14,13 +14,12 @@ from typing import Any, Final
 import numpy as np
 from numpy.typing import NDArray
 
-from ...errors import CodecError
 from ..kernels.bits import helper, kernel, load_word, store_word
 from ..kernels.memory import load_at, start_of
 from .ulp import frozen
 
 STREAMS: Final = 4
-LONGEST: Final = 11  # bits of a code: five fit the 57 that one load is sure to bring
+LONGEST: Final = 11  # bits of the longest code; five codes fit the 57 bits that one load yields
 HEAD_BYTES: Final = 128 + 4 * STREAMS
 BODY_ERRORS: Final = {
     1: "a plane's code is cut short",
@@ -28,15 +27,15 @@ BODY_ERRORS: Final = {
     3: "a plane's streams do not fill it",
     4: "a plane's streams do not decode",
 }
-"""What the results of `read_body` mean."""
+"""The message for each error code of `read_body`."""
 
 _LOOK: Final = 1 << LONGEST
-_MOST: Final = 6  # bytes that one look yields at most
+_MOST: Final = 6  # bytes that one lookup yields at most
 
 
 @helper
 def part_size(size: Any) -> Any:
-    """Bytes of each part but the last ones: a multiple of eight."""
+    """Return the size of a full part of a plane of `size` bytes, which is a multiple of eight."""
     return (size + 8 * STREAMS - 1) // (8 * STREAMS) * 8
 
 
@@ -44,7 +43,7 @@ def part_size(size: Any) -> Any:
 def count_bytes(plane: Any, pairs: Any, counts: Any) -> None:
     """Add the frequency of every byte of `plane` (n,) uint8 to `counts` (256,) int64.
 
-    `pairs` (65536,) uint32, all zero: two neighbours are counted at once.
+    `pairs` (65536,) uint32 is scratch space for counting two neighbors at once, and must be all zero.
     """
     whole = plane.size & ~7
     low = np.uint64(0xFFFF)
@@ -68,7 +67,10 @@ def count_bytes(plane: Any, pairs: Any, counts: Any) -> None:
 
 @kernel
 def assign_lengths(counts: Any, lengths: Any) -> None:
-    """Huffman code lengths (256,) uint8 of at most LONGEST bits for `counts` (256,) int64; 0 for what is absent."""
+    """Fill `lengths` (256,) uint8 with Huffman code lengths for `counts` (256,) int64.
+
+    No code is longer than LONGEST bits, and a byte that does not occur gets the length 0.
+    """
     lengths[:] = 0
     order, n = np.empty(256, np.int64), np.int64(0)
     for symbol in range(256):  # a stable insertion sort of the bytes that occur, rarest first
@@ -125,9 +127,9 @@ def assign_lengths(counts: Any, lengths: Any) -> None:
 
 @kernel
 def assign_codes(lengths: Any, codes: Any) -> Any:
-    """Fill `codes` (256,) uint32 with code | length << 16; canonical, by length and then by byte, lowest bit first.
+    """Fill `codes` (256,) uint32 with code | length << 16. Return False if `lengths` (256,) form no prefix code.
 
-    False when the lengths (256,) uint8 are those of no code.
+    Codes are canonical, ordered by length and then by byte, and stored lowest bit first.
     """
     code = np.int64(0)
     for length in range(1, LONGEST + 1):
@@ -146,7 +148,7 @@ def assign_codes(lengths: Any, codes: Any) -> Any:
 
 @kernel
 def pair_codes(codes: Any, pairs: Any) -> None:
-    """Fill pairs[b << 8 | a] (65536,) uint32 with the code of a, then that of b | length of both << 22."""
+    """Set pairs[b << 8 | a] (65536,) uint32 to the code of a followed by that of b | their length << 22."""
     for second in range(256):
         late = np.int64(codes[second])
         if late:
@@ -159,9 +161,10 @@ def pair_codes(codes: Any, pairs: Any) -> None:
 
 @kernel
 def write_plane(plane: Any, codes: Any, pairs: Any, starts: Any, out: Any, sizes: Any) -> None:
-    """Write the streams of `plane`: the one of part k from out[starts[k]] on, which has room; fills `sizes` (4,) int64.
+    """Write the four streams of `plane` to `out`, and their sizes to `sizes` (4,) int64.
 
-    A stream never starts before the previous one ends. `codes` (256,) as of `assign_codes`, `pairs` as of `pair_codes`.
+    Stream k begins at `starts[k]`, or at the end of the stream before if that is later. `out` must have room for the
+    streams and 8 more bytes. `codes` comes from `assign_codes`, and `pairs` from `pair_codes`.
     """
     quarter = part_size(plane.size)
     low = np.uint64(0xFFFF)
@@ -205,9 +208,9 @@ def write_plane(plane: Any, codes: Any, pairs: Any, starts: Any, out: Any, sizes
 
 @kernel
 def fill_looks(codes: Any, looks: Any) -> None:
-    """Fill `looks` (2048,) uint64, by the next 11 bits: up to six bytes | how many << 48 | their bits << 56.
+    """Build the decoding table `looks` (2048,) uint64, which is indexed by the next 11 bits of a stream.
 
-    0 where no code starts.
+    An entry is up to six decoded bytes | their number << 48 | their bits << 56, or 0 for an invalid code.
     """
     single = np.zeros(_LOOK, np.int64)  # byte | length << 8
     for symbol in range(256):
@@ -234,10 +237,10 @@ def fill_looks(codes: Any, looks: Any) -> None:
 
 @kernel
 def read_plane(data: Any, starts: Any, ends: Any, looks: Any, lengths: Any, size: Any, plane: Any) -> Any:
-    """Read `size` bytes to `plane` uint8 from the streams data[starts[k] : ends[k]]. `data` has at least 8 bytes.
+    """Decode `size` bytes to `plane` from the streams data[starts[k] : ends[k]]. `data` has at least 8 bytes.
 
-    `lengths` (2048,) uint8: bits of the first code in each look. False when a stream is shorter or longer than its
-    part, or has no such code.
+    `lengths` (2048,) uint8 has the length of the first code of each entry of `looks`. Returns False if a stream is
+    shorter or longer than its part, or has an invalid code.
     """
     quarter = part_size(size)
     mask = np.uint64(_LOOK - 1)
@@ -252,7 +255,7 @@ def read_plane(data: Any, starts: Any, ends: Any, looks: Any, lengths: Any, size
     at0, at1, at2, at3 = bit[0], bit[1], bit[2], bit[3]
     near0, near1, near2, near3 = ends[0] * 8 - 64, ends[1] * 8 - 64, ends[2] * 8 - 64, ends[3] * 8 - 64
     room0, room1, room2, room3 = stop[0] - 32, stop[1] - 32, stop[2] - 32, stop[3] - 32
-    # a whole word is left of every stream, and 32 bytes of every part: nothing to watch for the next five looks
+    # While every stream has a whole word left and every part 32 bytes, five lookups need no bounds check.
     while True:
         inside = (at0 <= near0) & (at1 <= near1) & (at2 <= near2) & (at3 <= near3)
         if not (inside & (to0 <= room0) & (to1 <= room1) & (to2 <= room2) & (to3 <= room3)):
@@ -329,7 +332,7 @@ def read_body(body: Any, plane: Any) -> int:
 
 
 def plan_lengths(plane: NDArray[np.uint8]) -> tuple[NDArray[np.uint8], int]:
-    """Code lengths (256,) uint8 for the bytes of `plane`, and how many bytes it takes coded with them."""
+    """Return code lengths (256,) uint8 for the bytes of `plane`, and an upper bound of its coded size."""
     counts = np.zeros(256, np.int64)
     count_bytes(frozen(plane), np.zeros(1 << 16, np.uint32), counts)
     lengths = np.zeros(256, np.uint8)
@@ -338,7 +341,7 @@ def plan_lengths(plane: NDArray[np.uint8]) -> tuple[NDArray[np.uint8], int]:
 
 
 def huffman_parts(plane: NDArray[np.uint8], lengths: NDArray[np.uint8]) -> list[bytes | memoryview]:
-    """The body of a plane (n,) coded with `lengths`, which has a code for every byte of it, as parts to be joined."""
+    """Return the body of a plane as parts to be joined. `lengths` must have a code for every byte in it."""
     codes = np.zeros(256, np.uint32)
     assign_codes(lengths, codes)
     pairs = np.empty(1 << 16, np.uint32)
@@ -350,11 +353,3 @@ def huffman_parts(plane: NDArray[np.uint8], lengths: NDArray[np.uint8]) -> list[
     write_plane(frozen(plane), codes, pairs, starts, out, sizes)
     head = (lengths[0::2] | lengths[1::2] << np.uint8(4)).tobytes() + sizes.astype("<u4").tobytes()
     return [head, *(out[s : s + n].data for s, n in zip(starts.tolist(), sizes.tolist(), strict=True))]
-
-
-def expand_huffman(body: memoryview, size: int) -> NDArray[np.uint8]:
-    """The `size` bytes of a plane. CodecError when the body holds anything else."""
-    plane = np.empty(size, np.uint8)
-    if error := read_body(np.array(body, np.uint8), plane):
-        raise CodecError(BODY_ERRORS[error])
-    return plane

@@ -1,7 +1,7 @@
 """Read and write a chunk's framing: header, code tables and records, except their entropy-coded payloads.
 
     chunk  = "PSC" version=1, varint tables, tables, records to the end
-    table  = u8 kind, u8 bands, bands - 1 cut levels u8, per band: gap weights, step weights (huffman.pack_weights)
+    table  = u8 kind, u8 bands, bands - 1 cut levels u8, per band: gap weights, step weights
     record = u8 type, then
         SPARSE: varint table, segments, bands x varint events, u32 check of old, u32 check of new, varint n, varint m,
                 n bytes, m bytes
@@ -30,7 +30,7 @@ from numpy.typing import NDArray
 
 from ...dtypes import Kind, width_bytes
 from ...errors import CodecError
-from .huffman import GAP_BUCKETS, STEP_CLASSES, BandWeights, pack_weights, unpack_weights, weights_length
+from .huffman import GAP_BUCKETS, STEP_CLASSES, BandWeights, unpack_weights, weights_length
 
 MAGIC: Final = b"PSC"
 VERSION: Final = 1
@@ -45,7 +45,8 @@ ZSTD: Final = 1
 LZ4: Final = 2
 HUFFMAN: Final = 3
 
-MAX_RECORD_BYTES: Final = 16 << 20  # input a record may cover; what a decoder has to hold at once
+MAX_RECORD_BYTES: Final = 16 << 20  # the input that a record may cover, which bounds the memory of a decoder
+MAX_OVERHEAD: Final = 64  # bytes by which a record that we write may exceed the input that it covers
 MAX_BANDS: Final = 16
 MAX_TABLES: Final = 64
 MAX_REGION: Final = (1 << 32) - 1
@@ -61,7 +62,7 @@ class Segment(NamedTuple):
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Table:
-    """Cuts and weights of the bands of one element kind."""
+    """The band cuts and the code weights for one element kind."""
 
     kind: Kind
     cuts: NDArray[np.uint8]  # (bands,): levels at which they start, the first 0, strictly rising
@@ -70,7 +71,7 @@ class Table:
 
 @dataclass(frozen=True, slots=True)
 class Record:
-    """One record, its payload still encoded."""
+    """A parsed record whose payload is still encoded."""
 
     type: int
     kind: Kind
@@ -84,17 +85,17 @@ class Record:
 
     @property
     def size(self) -> int:
-        """Bytes that the segments cover together."""
+        """The bytes that the segments cover together."""
         return sum(segment.size for segment in self.segments)
 
 
 def check_of(values: NDArray[np.generic]) -> int:
-    """The 32-bit check of a contiguous array."""
+    """Return the 32-bit check of a contiguous array."""
     return int(xxhash.xxh3_64_intdigest(values.data) & 0xFFFFFFFF)
 
 
 def varint(value: int) -> bytes:
-    """`value` >= 0 as LEB128."""
+    """Encode a number that is not negative as LEB128."""
     out = bytearray()
     while value > 127:
         out.append(value & 127 | 128)
@@ -104,7 +105,7 @@ def varint(value: int) -> bytes:
 
 
 def write_segments(segments: Sequence[Segment], width: int) -> bytes:
-    """Segments as bytes; offsets and sizes are multiples of `width`."""
+    """Encode a list of segments whose offsets and sizes are multiples of `width`."""
     out = bytearray(varint(len(segments)))
     region, end, size = 0, 0, -1
     for segment in segments:
@@ -121,23 +122,8 @@ def write_segments(segments: Sequence[Segment], width: int) -> bytes:
     return bytes(out)
 
 
-def write_table(table: Table) -> bytes:
-    """A table as bytes."""
-    out = bytearray((table.kind, len(table.bands)))
-    out += table.cuts[1:].tobytes()
-    for band in table.bands:
-        out += pack_weights(band.gaps)
-        out += pack_weights(band.steps)
-    return bytes(out)
-
-
-def write_header(tables: Sequence[bytes]) -> bytes:
-    """The start of a chunk whose tables are given as bytes."""
-    return MAGIC + bytes((VERSION,)) + varint(len(tables)) + b"".join(tables)
-
-
 class Reader:
-    """Reads a chunk's bytes in order; every method raises CodecError rather than read past the end."""
+    """Reads a chunk's bytes in order. Every method raises CodecError for malformed or missing bytes."""
 
     __slots__ = ("_at", "_data")
 
@@ -147,7 +133,7 @@ class Reader:
 
     @property
     def done(self) -> bool:
-        """True when no byte is left."""
+        """Whether every byte has been read."""
         return self._at >= len(self._data)
 
     @property
@@ -156,7 +142,7 @@ class Reader:
         return self._at
 
     def take(self, size: int) -> memoryview:
-        """The next `size` bytes."""
+        """Read `size` bytes."""
         if size > len(self._data) - self._at:
             raise CodecError(f"chunk ends {size - len(self._data) + self._at} bytes early")
         part = self._data[self._at : self._at + size]
@@ -164,7 +150,7 @@ class Reader:
         return part
 
     def byte(self) -> int:
-        """The next byte."""
+        """Read one byte."""
         try:
             value = self._data[self._at]
         except IndexError:
@@ -173,11 +159,11 @@ class Reader:
         return value
 
     def u32(self) -> int:
-        """The next four bytes as a number."""
+        """Read a little-endian 32-bit number."""
         return int.from_bytes(self.take(4), "little")
 
     def varint(self) -> int:
-        """The next LEB128 number, below 2^64."""
+        """Read a LEB128 number below 2^64."""
         value = shift = 0
         while True:
             byte = self.byte()
@@ -192,7 +178,7 @@ class Reader:
         return value
 
     def kind(self) -> Kind:
-        """The next byte as an element kind."""
+        """Read an element kind."""
         value = self.byte()
         try:
             return Kind(value)
@@ -200,12 +186,12 @@ class Reader:
             raise CodecError(f"unknown element kind {value}") from None
 
     def weights(self, size: int) -> NDArray[np.uint8]:
-        """The next row of weights."""
+        """Read a row of `size` weights."""
         row, self._at = unpack_weights(self._data, self._at, size)
         return row
 
     def table(self) -> Table:
-        """The next table. Equal bytes give the same object while it is cached."""
+        """Read a table. Equal bytes give the same object while it is cached."""
         start = self._at
         self.byte()
         count = self.byte()
@@ -216,7 +202,7 @@ class Reader:
         return _parse_table(bytes(self._data[start : self._at]))
 
     def tables(self) -> tuple[Table, ...]:
-        """The chunk's header and tables."""
+        """Read the chunk's header and tables."""
         if bytes(self.take(3)) != MAGIC:
             raise CodecError("not a chunk: it does not start with PSC")
         version = self.byte()
@@ -228,7 +214,7 @@ class Reader:
         return tuple(self.table() for _ in range(count))
 
     def segments(self, kind: Kind) -> tuple[Segment, ...]:
-        """The next list of segments, of at most MAX_RECORD_BYTES together."""
+        """Read a list of segments that cover at most MAX_RECORD_BYTES together."""
         width = width_bytes(kind)
         count = self.varint()
         if count > len(self._data) - self._at:
@@ -258,7 +244,7 @@ class Reader:
         return tuple(out)
 
     def record(self, tables: Sequence[Table]) -> Record:
-        """The next record."""
+        """Read a record."""
         kind_of_record = self.byte()
         if kind_of_record == SPARSE:
             index = self.varint()

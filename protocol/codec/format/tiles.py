@@ -13,11 +13,9 @@ import numpy as np
 from ..kernels.bits import (
     LANES,
     atleast64,
-    differ64,
     helper,
     leaf_kernel,
     level64,
-    lowest_bit,
     popcount,
     prefetch64,
     running_counts,
@@ -26,13 +24,13 @@ from ..kernels.bits import (
 NOWHERE: Final = 65535
 TILE: Final = 4096  # elements; a count of them fits uint16
 WORDS: Final = TILE // LANES
-AHEAD: Final = TILE  # elements between asking for a cache line and reading it
+AHEAD: Final = TILE  # the prefetch distance in elements
 ROW: Final = LANES + 8  # entries of one band's running counts, the first of them 0
 
 
 @helper
 def key_bits(values: Any) -> Any:
-    """All bits of one element of `values`, as int64 (-1 for eight bytes)."""
+    """Return a mask of all bits of one element of `values`, as int64."""
     if values.itemsize == 8:
         return np.int64(-1)
     return (np.int64(1) << np.int64(8 * values.itemsize)) - np.int64(1)
@@ -40,7 +38,7 @@ def key_bits(values: Any) -> Any:
 
 @helper
 def flag_bands(levels: Any, q: Any, cuts: Any, flags: Any) -> None:
-    """Flags of the 64 elements of word q in every band."""
+    """Set word `q` of every band in `flags` from the 64 `levels` of that word."""
     # Two loops: if one carries a comparison's mask to its next iteration, LLVM keeps it as 64 one-bit lanes, and
     # without AVX-512 mask registers it moves them one at a time.
     flags[np.uint64(q)] = ~np.uint64(0)
@@ -66,7 +64,7 @@ def _flag_four_bands(levels: Any, q: Any, cuts: Any, flags: Any) -> None:
 def band_tail(
     values: Any, base: Any, size: Any, mask: Any, low: Any, shift: Any, cuts: Any, levels: Any, flags: Any
 ) -> None:
-    """Levels and flags of the last, incomplete word of a tile, one element at a time."""
+    """Compute the levels and flags of the last, incomplete word of a tile, one element at a time."""
     start = size // LANES * LANES
     bits = key_bits(values)
     for c in range(cuts.size):
@@ -83,7 +81,10 @@ def band_tail(
 
 @leaf_kernel
 def count_bands(flags: Any, bands: Any, words: Any, counts: Any) -> None:
-    """counts[72 c + q] (uint16): elements of band c before word q of a tile of `words` words; 65535 after the last."""
+    """Set counts[72 c + q] (uint16) to the number of elements of band c before word q.
+
+    The tile has `words` words. The entries after its total are set to NOWHERE.
+    """
     if words == WORDS:
         for c in range(bands):
             counts[c * ROW] = 0
@@ -113,12 +114,12 @@ def band_tile(
     flags: Any,
     counts: Any,
 ) -> None:
-    """Sort the elements values[base : base + size], at most TILE, into the bands that start at levels `cuts`.
+    """Sort the elements values[base : base + size], at most TILE, into the bands that start at the levels `cuts`.
 
-    `values` (n,) unsigned, `mask`, `low` and `shift` of its dtype; `cuts` (bands,) uint8 with cuts[0] = 0. Fills
-    `levels` (4096,) uint8; `flags` (bands * 64,) uint64: bit t of flags[64 c + q] for element 64 q + t in band c;
-    `counts` (bands * 72,) uint16 by `count_bands`. One loop reads memory and does all the work on it: a processor's
-    read-ahead follows a steady stream, not bursts.
+    `values` (n,) is unsigned, and `mask`, `low` and `shift` have its dtype. `cuts` (bands,) is uint8 and begins with 0.
+    `levels` (4096,) uint8 gets each element's level. In `flags` (bands * 64,) uint64, bit t of entry 64 c + q is set if
+    element 64 q + t is in band c. `counts` (bands * 72,) is filled by `count_bands`. A single loop does all the work on
+    the input, because hardware prefetching needs a steady stream of reads.
     """
     whole = size // LANES
     three = (cuts[1], cuts[2], cuts[3]) if cuts.size == 4 else (cuts[0], cuts[0], cuts[0])
@@ -134,70 +135,3 @@ def band_tile(
         band_tail(values, base, size, mask, low, shift, cuts, levels, flags)
         words += 1
     count_bands(flags, cuts.size, words, counts)
-
-
-@leaf_kernel
-def differ_tile(
-    old: Any,
-    new: Any,
-    base: Any,
-    size: Any,
-    mask: Any,
-    low: Any,
-    shift: Any,
-    cuts: Any,
-    levels: Any,
-    flags: Any,
-    counts: Any,
-    words: Any,
-) -> None:
-    """`band_tile` of `old`, and bit t of words[q] (64,) uint64 where element 64 q + t differs from `new`'s."""
-    whole = size // LANES
-    three = (cuts[1], cuts[2], cuts[3]) if cuts.size == 4 else (cuts[0], cuts[0], cuts[0])
-    for q in range(whole):
-        prefetch64(old, base + q * LANES + AHEAD)
-        prefetch64(new, base + q * LANES + AHEAD)
-        words[q] = differ64(old, new, base + q * LANES)
-        level64(old, base + q * LANES, mask, low, shift, levels, q * LANES)
-        if cuts.size == 4:
-            _flag_four_bands(levels, q, three, flags)
-        else:
-            flag_bands(levels, q, cuts, flags)
-    last = whole
-    if whole * LANES < size:
-        words[whole] = differ_tail(old, new, base, size)
-        band_tail(old, base, size, mask, low, shift, cuts, levels, flags)
-        last += 1
-    count_bands(flags, cuts.size, last, counts)
-
-
-@leaf_kernel
-def differ_tail(old: Any, new: Any, base: Any, size: Any) -> Any:
-    """Flags of the differing elements of a tile's last, incomplete word."""
-    word = np.uint64(0)
-    start = size // LANES * LANES
-    for t in range(start, size):
-        word |= np.uint64(old[base + t] != new[base + t]) << np.uint64(t - start)
-    return word
-
-
-@leaf_kernel
-def list_places(words: Any, count: Any, places: Any) -> Any:
-    """Places (4096 + 64,) uint16 of the set bits of words[:count]; returns how many."""
-    one = np.uint64(1)
-    found = np.uint64(0)
-    for q in range(count):
-        word = words[q]
-        start = q * LANES
-        # two places are written whether or not they exist: most words hold fewer, and no branch is there to guess wrong
-        places[found] = start + lowest_bit(word)
-        more = word & (word - one)
-        places[found + one] = start + lowest_bit(more)
-        more &= more - one
-        at = found + one + one
-        while more:
-            places[at] = start + lowest_bit(more)
-            more &= more - one
-            at += one
-        found += np.uint64(popcount(word))
-    return np.int64(found)

@@ -1,10 +1,9 @@
 """Map each element kind to ordered integers, so that a change is a number of steps (ULPs).
 
-A float's bits, read as sign and magnitude, map to a monotone two's complement integer by flipping the magnitude bits
-of negative values: ``y = x ^ (flip if x has its sign bit else 0)``. The map is its own inverse and a bijection over
-all bit patterns, so NaN payloads, infinities and both zeros survive. Integers (and E8M0, which has no sign) are their
-own order: flip is 0 and the step is the wrapping difference. Packed nibbles are handled one to a byte, in its upper
-half.
+A float's bits, read as sign and magnitude, map to a monotone two's complement integer by flipping the magnitude bits of
+negative values: ``y = x ^ (flip if x has its sign bit else 0)``. The map is its own inverse and a bijection over all
+bit patterns, so NaN payloads, infinities and both zeros survive. Integers and the unsigned E8M0 are already ordered:
+their flip is 0, and a step is the wrapping difference. Packed nibbles are unpacked to the upper halves of bytes.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ...dtypes import BITS, FLOAT_FIELDS, Kind
-from ..kernels.bits import kernel
+from ..kernels.bits import helper, kernel
 
 _SIGNED = frozenset({Kind.I4, Kind.I8, Kind.I16, Kind.I32, Kind.I64})
 LEVELS = 256  # classes of the old value that band cuts may fall between
@@ -25,7 +24,7 @@ LEVELS = 256  # classes of the old value that band cuts may fall between
 
 @dataclass(frozen=True, slots=True)
 class Order:
-    """Constants of one kind for the kernels; the numpy scalars have the dtype of the kernel's elements."""
+    """The constants that kernels need for one element kind. The NumPy scalars have the type `dtype`."""
 
     dtype: np.dtype[Any]  # unsigned elements the kernels see: uint8 (also for nibbles), uint16, uint32, uint64
     flip: Any  # bits flipped when the sign bit is set
@@ -38,9 +37,9 @@ class Order:
 
 @cache
 def order_of(kind: Kind) -> Order:
-    """The constants of `kind`.
+    """Return the constants of `kind`.
 
-    A level is an exponent where exponents have at most eight bits and a finer magnitude where there is room.
+    A level is the top eight bits of a float's magnitude or of an integer. For BF16 and F32, that is the exponent.
     """
     bits = BITS[kind]
     packed = bits < 8
@@ -70,7 +69,7 @@ def order_of(kind: Kind) -> Order:
 
 @kernel
 def spread_nibbles(packed: Any, out: Any) -> None:
-    """Bytes (n,) to elements `out` (2n,), low nibble first, each in the upper half of its byte."""
+    """Unpack the bytes `packed` (n,) to `out` (2n,), low nibble first, each into the upper half of a byte."""
     for i in range(packed.size):
         byte = np.int64(packed[i])
         out[2 * i] = (byte << 4) & 0xF0
@@ -79,27 +78,87 @@ def spread_nibbles(packed: Any, out: Any) -> None:
 
 @kernel
 def join_nibbles(elements: Any, out: Any) -> None:
-    """Inverse of `spread_nibbles`: elements (2n,) to bytes `out` (n,)."""
+    """Pack `elements` (2n,) to the bytes `out` (n,). This is the inverse of `spread_nibbles`."""
     for i in range(out.size):
         out[i] = (np.int64(elements[2 * i]) >> 4) | np.int64(elements[2 * i + 1])
 
 
 def frozen(values: NDArray[Any]) -> NDArray[Any]:
-    """A read-only view: kernels are compiled for inputs of that one type."""
+    """Return a read-only view, because kernels are compiled only for read-only inputs."""
     out = values.view()
     out.setflags(write=False)
     return out
 
 
 def unpack_nibbles(packed: NDArray[np.uint8]) -> NDArray[np.uint8]:
-    """Bytes (n,) uint8 to elements (2n,) uint8, low nibble first, each in the upper half of its byte."""
+    """Return the nibbles of `packed` (n,) as (2n,) uint8, low nibble first, each in the upper half of a byte."""
     out = np.empty(packed.size * 2, np.uint8)
     spread_nibbles(frozen(packed), out)
     return out
 
 
 def pack_nibbles(elements: NDArray[np.uint8]) -> NDArray[np.uint8]:
-    """Inverse of `unpack_nibbles`: elements (2n,) to bytes (n,)."""
+    """Return `elements` (2n,) as packed bytes (n,). This is the inverse of `unpack_nibbles`."""
     out = np.empty(elements.size // 2, np.uint8)
     join_nibbles(frozen(elements), out)
     return out
+
+
+@helper
+def ordered(value: Any, flip: Any, size: Any) -> Any:
+    """Map a value of `size` bytes to its ordered integer, or back. Only the low `size` bytes of the result count."""
+    sign = (np.int64(value) << np.int64(64 - 8 * size)) >> np.int64(63)
+    return np.int64(value) ^ (np.int64(flip) & sign)
+
+
+@helper
+def step_between(old: Any, new: Any, flip: Any, step_shift: Any, size: Any) -> Any:
+    """Return the signed number of steps from `old` to `new`, wrapped to the width of `size` bytes."""
+    away = np.int64(64 - 8 * size)
+    return ((ordered(new, flip, size) - ordered(old, flip, size)) << away) >> (away + step_shift)
+
+
+@kernel
+def zigzag_steps(old: Any, new: Any, flip: Any, step_shift: Any, out: Any) -> None:
+    """Set out[i] to the zigzagged step from old[i] to new[i]. All arrays are (n,) of one unsigned dtype."""
+    size = old.itemsize
+    sign = np.int64(8 * size - 1)
+    unit = np.int64(1) << step_shift
+    for i in range(old.size):
+        step = step_between(old[i], new[i], flip, step_shift, size) << step_shift
+        out[i] = ((step << np.int64(1)) ^ (step >> sign)) & ~(unit - 1)
+
+
+@kernel
+def unzigzag_steps(old: Any, zigzag: Any, flip: Any, step_shift: Any, out: Any) -> None:
+    """Set out[i] to old[i] moved by the step zigzag[i]. This is the inverse of `zigzag_steps`."""
+    size = old.itemsize
+    sign = np.int64(1) << np.int64(8 * size - 1)
+    bits = np.int64(-1) if size == 8 else (np.int64(1) << np.int64(8 * size)) - np.int64(1)
+    unit = np.int64(1) << step_shift
+    for i in range(old.size):
+        z = np.int64(zigzag[i]) & bits
+        half = np.int64(np.uint64(z) >> np.uint64(1))
+        step = half & ~(unit - 1)
+        if z & unit:
+            step = ~half & ~(unit - 1)
+        place = ordered(old[i], flip, size) + step
+        if place & sign:
+            place ^= np.int64(flip)
+        out[i] = place
+
+
+def elements_of(data: NDArray[np.uint8], order: Order) -> NDArray[Any]:
+    """Return contiguous bytes as read-only elements. They are copied only if they are unaligned or packed."""
+    if order.step_shift:
+        out: NDArray[Any] = unpack_nibbles(data)
+    else:
+        out = data.view(order.dtype)
+        if not out.flags.aligned:
+            out = out.copy()
+    return frozen(out)
+
+
+def bytes_of(elements: NDArray[Any], order: Order) -> NDArray[np.uint8]:
+    """Return the bytes of contiguous elements. This is the inverse of `elements_of`."""
+    return pack_nibbles(elements) if order.step_shift else elements.view(np.uint8)

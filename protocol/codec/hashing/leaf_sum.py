@@ -31,7 +31,10 @@ _LAST_KEY: Final = 121
 
 @intrinsic
 def _absorb_leaf(typing_context: Any, address: Any, state: Any) -> Any:
-    """Write XXH3's accumulators for a whole leaf to the address `state`. `xxh3_128` takes twice as long for it."""
+    """Write XXH3's accumulators for the 1 KiB at `address` to the 64 bytes at `state`.
+
+    The general `xxh3_128` takes twice as long for a whole leaf.
+    """
 
     def generate(context: Any, builder: Any, signature: Any, args: Any) -> Any:
         sums = ir.Constant(_LANES, _FIRST.tolist())
@@ -46,9 +49,10 @@ def _absorb_leaf(typing_context: Any, address: Any, state: Any) -> Any:
 
 @leaf_kernel
 def add_leaves(address: Any, size: Any, first_leaf: Any, weight: Any, scratch: Any, total: Any) -> None:
-    """Add `weight` times the terms of the leaves at `address`, from leaf `first_leaf` of a block, to `total`.
+    """Add `weight` times the terms of some leaves to `total`.
 
-    `total` (2,) and `scratch` (SCRATCH_WORDS,) are uint64.
+    `address` must point to `size` bytes that begin at leaf `first_leaf` of a block. `total` (2,) and `scratch`
+    (SCRATCH_WORDS,) are uint64.
     """
     data = array_at(address, size, np.uint8)
     state, length = scratch[5:], np.uint64(LEAF_BYTES)
@@ -69,7 +73,7 @@ def add_leaves(address: Any, size: Any, first_leaf: Any, weight: Any, scratch: A
 
 @leaf_kernel
 def sum_each(addresses: Any, sizes: Any, scratch: Any, out: Any) -> None:
-    """Add the leaf sum of each block to its row of `out` (n, 2)."""
+    """Add the leaf sum of the `sizes[i]` bytes at `addresses[i]` to row i of `out` (n, 2) uint64."""
     for number in range(len(addresses)):
         add_leaves(addresses[number], sizes[number], np.int64(0), np.int64(1), scratch, out[number])
 

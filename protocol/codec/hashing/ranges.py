@@ -13,9 +13,10 @@ CHECKSUM_BYTES: Final = 16
 
 @leaf_kernel
 def hash_each(addresses: Any, sizes: Any, scratch: int, out: int) -> None:
-    """Write the hash of each range to `out`: BLAKE3 if `scratch` is an address, and XXH3-128 if it is 0.
+    """Hash each range: with BLAKE3 if `scratch` is an address, and with XXH3-128 if it is 0.
 
-    `scratch` has `values_bytes` of the largest range.
+    `addresses[i]` must point to `sizes[i]` bytes, `scratch` to `values_bytes` of the largest size, and `out` to 32 or
+    16 bytes for each range.
     """
     for number in range(len(addresses)):
         if scratch:

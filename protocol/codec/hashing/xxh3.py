@@ -71,7 +71,7 @@ def _state(context: Any, builder: Any, signature: Any, args: Any) -> Any:
 
 @intrinsic
 def _add_group(typing_context: Any, state: Any, address: Any) -> Any:
-    """Accumulate 16 stripes and scramble the state."""
+    """Accumulate the 16 stripes (GROUP_BYTES) at `address`, and scramble the state."""
 
     def generate(context: Any, builder: Any, signature: Any, args: Any) -> Any:
         pointer, byte = _state(context, builder, signature, args), ir.IntType(8).as_pointer()
@@ -92,7 +92,7 @@ def _add_group(typing_context: Any, state: Any, address: Any) -> Any:
 
 @intrinsic
 def _product(typing_context: Any, left: Any, right: Any) -> Any:
-    """The low and the high half of a 128-bit product."""
+    """Return the low and the high half of a 128-bit product."""
     pair = types.UniTuple(types.uint64, 2)  # type: ignore[no-untyped-call]
 
     def generate(context: Any, builder: Any, signature: Any, args: Any) -> Any:
@@ -105,13 +105,13 @@ def _product(typing_context: Any, left: Any, right: Any) -> Any:
 
 @intrinsic
 def _swapped(typing_context: Any, word: Any) -> Any:
-    """A uint64 with its bytes in reverse order."""
+    """Return a uint64 with its bytes in reverse order."""
     return types.uint64(types.uint64), lambda _context, builder, _signature, args: builder.bswap(args[0])
 
 
 @intrinsic
 def _stack_state(typing_context: Any) -> Any:
-    """The address of room for a state on the calling kernel's stack."""
+    """Return the address of room for a state on the calling kernel's stack."""
 
     def generate(context: Any, builder: Any, signature: Any, args: Any) -> Any:
         return builder.ptrtoint(cgutils.alloca_once(builder, _I64, size=STATE_WORDS), _I64)
@@ -121,18 +121,21 @@ def _stack_state(typing_context: Any) -> Any:
 
 @leaf_kernel
 def _fold(left: Any, right: Any) -> Any:
+    """Return the XOR of both halves of a 128-bit product."""
     low, high = _product(left, right)
     return low ^ high
 
 
 @leaf_kernel
 def _avalanche(word: Any) -> Any:
+    """Apply XXH3's final mix to a word."""
     word = (word ^ word >> _U(37)) * _MIX_1
     return word ^ word >> _HALF
 
 
 @leaf_kernel
 def _avalanche_xxh64(word: Any) -> Any:
+    """Apply XXH64's final mix to a word."""
     word = (word ^ word >> _U(33)) * _P64_2
     word = (word ^ word >> _U(29)) * _P64_3
     return word ^ word >> _HALF
@@ -140,6 +143,7 @@ def _avalanche_xxh64(word: Any) -> Any:
 
 @leaf_kernel
 def _mix16(address: Any, key: Any) -> Any:
+    """Mix the 16 bytes at `address` with the secret from byte `key` on."""
     return _fold(load_at(address, _U) ^ _KEY[key], load_at(address + 8, _U) ^ _KEY[key + 8])
 
 
@@ -152,6 +156,7 @@ def _three_bytes(address: Any, size: Any) -> Any:
 
 @leaf_kernel
 def _short_64(address: Any, size: Any) -> Any:
+    """Return XXH3-64 of the `size` bytes at `address`, at most SHORT_BYTES."""
     end, length = address + size, _U(size)
     if size == 0:
         return _avalanche_xxh64(_KEY[56] ^ _KEY[64])
@@ -179,6 +184,7 @@ def _short_64(address: Any, size: Any) -> Any:
 
 @leaf_kernel
 def _mix32(low: Any, high: Any, first: Any, second: Any, key: Any) -> Any:
+    """Mix the 16 bytes at each of the addresses `first` and `second` into both halves of a 128-bit sum."""
     low = low + _mix16(first, key) ^ load_at(second, _U) + load_at(second + 8, _U)
     high = high + _mix16(second, key + 16) ^ load_at(first, _U) + load_at(first + 8, _U)
     return low, high
@@ -186,6 +192,7 @@ def _mix32(low: Any, high: Any, first: Any, second: Any, key: Any) -> Any:
 
 @leaf_kernel
 def _tiny_128(address: Any, size: Any) -> Any:
+    """Return the low and the high half of XXH3-128 of the `size` bytes at `address`, at most 16."""
     end, length = address + size, _U(size)
     if size == 0:
         return _avalanche_xxh64(_KEY[64] ^ _KEY[72]), _avalanche_xxh64(_KEY[80] ^ _KEY[88])
@@ -211,6 +218,7 @@ def _tiny_128(address: Any, size: Any) -> Any:
 
 @leaf_kernel
 def _short_128(address: Any, size: Any) -> Any:
+    """Return the low and the high half of XXH3-128 of the `size` bytes at `address`, at most SHORT_BYTES."""
     if size <= 16:
         return _tiny_128(address, size)
     end, length = address + size, _U(size)
@@ -236,13 +244,14 @@ def begin(state: Any) -> None:
 
 @leaf_kernel
 def absorb(state: Any, address: Any, size: Any) -> None:
-    """Hash the next `size` bytes, a multiple of GROUP_BYTES. The input's last 64 bytes must be left for the finish."""
+    """Hash the `size` bytes at `address`, a multiple of GROUP_BYTES. Leave the last 64 bytes to `finish_128`."""
     for at in range(address, address + size, GROUP_BYTES):
         _add_group(state, at)
 
 
 @leaf_kernel
 def _absorb_last(state: Any, address: Any, size: Any) -> None:
+    """Accumulate the input's last `size` bytes at `address`. The 64 bytes before their end must be readable."""
     whole = (size - 1) // GROUP_BYTES * GROUP_BYTES
     absorb(state, address, whole)
     stripes = (size - 1 - whole) // _STRIPE
@@ -258,6 +267,7 @@ def _absorb_last(state: Any, address: Any, size: Any) -> None:
 
 @leaf_kernel
 def _merge(state: Any, total: Any, key: Any) -> Any:
+    """Fold the accumulators into 64 bits, starting from `total` and with the secret from byte `key` on."""
     for lane in range(0, STATE_WORDS, 2):
         total += _fold(state[lane] ^ _KEY[key + 8 * lane], state[lane + 1] ^ _KEY[key + 8 * lane + 8])
     return _avalanche(total)
@@ -265,13 +275,14 @@ def _merge(state: Any, total: Any, key: Any) -> Any:
 
 @leaf_kernel
 def _store_128(out: Any, low: Any, high: Any) -> None:
+    """Write a digest to the 16 bytes at `out`, in big-endian order."""
     words = array_at(out, 2, _U)
     words[0], words[1] = _swapped(high), _swapped(low)
 
 
 @leaf_kernel
 def finish_128(state: Any, address: Any, size: Any, total: Any, out: Any) -> None:
-    """Hash the last `size` of `total` bytes, and write the 16-byte digest to the address `out`.
+    """Hash the `size` bytes at `address`, which end an input of `total` bytes, to the 16 bytes at `out`.
 
     If `size` is below 64, the bytes before `address` must be the input's preceding ones.
     """
@@ -283,7 +294,7 @@ def finish_128(state: Any, address: Any, size: Any, total: Any, out: Any) -> Non
 
 @leaf_kernel
 def xxh3_128(address: Any, size: Any, out: Any) -> None:
-    """Write the 16-byte XXH3-128 digest of `size` bytes to the address `out`."""
+    """Write XXH3-128 of the `size` bytes at `address` to the 16 bytes at `out`."""
     if size <= SHORT_BYTES:
         low, high = _short_128(address, size)
         _store_128(out, low, high)
@@ -295,7 +306,7 @@ def xxh3_128(address: Any, size: Any, out: Any) -> None:
 
 @leaf_kernel
 def xxh3_64(address: Any, size: Any) -> Any:
-    """Return XXH3-64 of `size` bytes, as uint64."""
+    """Return XXH3-64 of the `size` bytes at `address`, as uint64."""
     if size <= SHORT_BYTES:
         return _short_64(address, size)
     state = array_at(_stack_state(), STATE_WORDS, _U)

@@ -1,1 +1,1 @@
-"""What every compiled kernel needs: decorators, intrinsics, raw memory access and the cache on disk."""
+"""Decorators, intrinsics, raw memory access and the disk cache for compiled kernels."""

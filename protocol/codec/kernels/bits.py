@@ -13,17 +13,15 @@ import numpy as np
 from llvmlite import ir  # type: ignore[import-untyped]
 from numba import njit, types
 from numba.core import cgutils as numba_cgutils
-from numba.core.caching import FunctionCache as NumbaCache
 from numba.extending import intrinsic as numba_intrinsic
 
 from .kernel_cache import KernelCache, has_fast_pdep
 
 LANES = 64  # elements per word of flags
 
-# mypy has nothing to say about compiled code: kernels are Any, the functions around them are typed
+# mypy cannot check compiled code, so kernels are Any. The functions around them are typed.
 intrinsic: Any = numba_intrinsic
 cgutils: Any = numba_cgutils
-FunctionCache: Any = NumbaCache
 helper: Any = njit(nogil=True, inline="always")
 
 _I64 = ir.IntType(64)
@@ -48,7 +46,7 @@ def _compile(function: Any, **options: Any) -> Any:
 
 
 def _load_lanes(builder: Any, context: Any, array_type: Any, array: Any, index: Any) -> Any:
-    """64 elements of `array` from `index` on, as one vector; the caller keeps index + 64 within the array."""
+    """Load 64 elements of `array` from `index` on, as one vector. The caller keeps them within the array."""
     element = ir.IntType(array_type.dtype.bitwidth)
     struct = cgutils.create_struct_proxy(array_type)(context, builder, array)
     address = builder.gep(struct.data, [index])
@@ -57,7 +55,7 @@ def _load_lanes(builder: Any, context: Any, array_type: Any, array: Any, index: 
 
 
 def _splat(builder: Any, value: Any) -> Any:
-    """`value` in all 64 lanes."""
+    """Return a vector with `value` in all 64 lanes."""
     vector = ir.VectorType(value.type, LANES)
     one = builder.insert_element(ir.Constant(vector, ir.Undefined), value, ir.Constant(ir.IntType(32), 0))
     lanes = ir.Constant(ir.VectorType(ir.IntType(32), LANES), [0] * LANES)
@@ -66,7 +64,7 @@ def _splat(builder: Any, value: Any) -> Any:
 
 @intrinsic
 def differ64(typing_context: Any, old: Any, new: Any, index: Any) -> Any:
-    """uint64 with bit t set where old[index + t] != new[index + t]; both arrays hold index + 64 elements or more."""
+    """Return a uint64 with bit t set where old[index + t] != new[index + t]. Both need index + 64 elements."""
 
     def generate(context: Any, builder: Any, signature: Any, args: Any) -> Any:
         left = _load_lanes(builder, context, signature.args[0], args[0], args[2])
@@ -78,7 +76,7 @@ def differ64(typing_context: Any, old: Any, new: Any, index: Any) -> Any:
 
 @intrinsic
 def atleast64(typing_context: Any, values: Any, index: Any, least: Any) -> Any:
-    """uint64 with bit t set where values[index + t] >= least, which has the element type, for 64 elements."""
+    """Return a uint64 with bit t set where values[index + t] >= least. `values` needs index + 64 elements."""
 
     def generate(context: Any, builder: Any, signature: Any, args: Any) -> Any:
         value = _load_lanes(builder, context, signature.args[0], args[0], args[1])
@@ -89,7 +87,7 @@ def atleast64(typing_context: Any, values: Any, index: Any, least: Any) -> Any:
 
 @intrinsic
 def popcount(typing_context: Any, word: Any) -> Any:
-    """Number of set bits of a uint64, as int64."""
+    """Return the number of set bits of a uint64, as int64."""
 
     def generate(context: Any, builder: Any, signature: Any, args: Any) -> Any:
         return builder.ctpop(args[0])
@@ -99,7 +97,7 @@ def popcount(typing_context: Any, word: Any) -> Any:
 
 @intrinsic
 def running_counts(typing_context: Any, words: Any, index: Any, counts: Any, at: Any) -> Any:
-    """counts[at + t] (uint16) = set bits of words[index] to words[index + t], for 64 words; both arrays hold them."""
+    """Set counts[at + t] (uint16) to the set bits in words[index : index + t + 1], for every t below 64."""
 
     def generate(context: Any, builder: Any, signature: Any, args: Any) -> Any:
         words = _load_lanes(builder, context, signature.args[0], args[0], args[1])
@@ -109,7 +107,7 @@ def running_counts(typing_context: Any, words: Any, index: Any, counts: Any, at:
         wide = builder.trunc(builder.call(ones, [words]), lanes)
         zeros = ir.Constant(lanes, [0] * LANES)
         step = 1
-        while step < LANES:  # to each lane the one `step` below it
+        while step < LANES:  # add to each lane the one `step` below it
             lower = [LANES + lane - step if lane >= step else lane for lane in range(LANES)]
             mask = ir.Constant(ir.VectorType(ir.IntType(32), LANES), lower)
             wide = builder.add(wide, builder.shuffle_vector(zeros, wide, mask))
@@ -124,7 +122,7 @@ def running_counts(typing_context: Any, words: Any, index: Any, counts: Any, at:
 
 @intrinsic
 def lowest_bit(typing_context: Any, word: Any) -> Any:
-    """Index of the lowest set bit of a uint64, as int64; 64 for zero."""
+    """Return the index of the lowest set bit of a uint64, as int64, or 64 for zero."""
 
     def generate(context: Any, builder: Any, signature: Any, args: Any) -> Any:
         return builder.cttz(args[0], ir.Constant(ir.IntType(1), 0))
@@ -134,7 +132,7 @@ def lowest_bit(typing_context: Any, word: Any) -> Any:
 
 @intrinsic
 def highest_bit(typing_context: Any, word: Any) -> Any:
-    """Index of the highest set bit of a uint64 that is not zero, as int64."""
+    """Return the index of the highest set bit of a uint64 that is not zero, as int64."""
 
     def generate(context: Any, builder: Any, signature: Any, args: Any) -> Any:
         return builder.sub(ir.Constant(_I64, 63), builder.ctlz(args[0], ir.Constant(ir.IntType(1), 1)))
@@ -144,7 +142,7 @@ def highest_bit(typing_context: Any, word: Any) -> Any:
 
 @intrinsic
 def load_word(typing_context: Any, data: Any, offset: Any) -> Any:
-    """Eight bytes of a uint8 array from byte `offset` on, little-endian, as uint64; the caller keeps them inside."""
+    """Load a little-endian uint64 from byte `offset` of a uint8 array. The caller keeps it within the array."""
 
     def generate(context: Any, builder: Any, signature: Any, args: Any) -> Any:
         struct = cgutils.create_struct_proxy(signature.args[0])(context, builder, args[0])
@@ -156,7 +154,7 @@ def load_word(typing_context: Any, data: Any, offset: Any) -> Any:
 
 @intrinsic
 def store_word(typing_context: Any, data: Any, offset: Any, word: Any) -> Any:
-    """Write a uint64 to a uint8 array from byte `offset` on, little-endian; the caller keeps the eight bytes inside."""
+    """Store a little-endian uint64 at byte `offset` of a uint8 array. The caller keeps it within the array."""
 
     def generate(context: Any, builder: Any, signature: Any, args: Any) -> Any:
         struct = cgutils.create_struct_proxy(signature.args[0])(context, builder, args[0])
@@ -169,7 +167,7 @@ def store_word(typing_context: Any, data: Any, offset: Any, word: Any) -> Any:
 
 @intrinsic
 def prefetch(typing_context: Any, values: Any, index: Any) -> Any:
-    """Ask for the cache line of values[index]; an index outside the array is harmless."""
+    """Prefetch the cache line of values[index]. An index outside the array is harmless."""
 
     def generate(context: Any, builder: Any, signature: Any, args: Any) -> Any:
         struct = cgutils.create_struct_proxy(signature.args[0])(context, builder, args[0])
@@ -185,7 +183,7 @@ def prefetch(typing_context: Any, values: Any, index: Any) -> Any:
 
 @intrinsic
 def prefetch64(typing_context: Any, values: Any, index: Any) -> Any:
-    """Ask for 64 elements from `index` on: a processor's own read-ahead stops at every page."""
+    """Prefetch 64 elements from `index` on, because hardware prefetching stops at every page boundary."""
 
     def generate(context: Any, builder: Any, signature: Any, args: Any) -> Any:
         struct = cgutils.create_struct_proxy(signature.args[0])(context, builder, args[0])
@@ -204,9 +202,9 @@ def prefetch64(typing_context: Any, values: Any, index: Any) -> Any:
 
 @intrinsic
 def level64(typing_context: Any, values: Any, index: Any, mask: Any, low: Any, shift: Any, out: Any, at: Any) -> Any:
-    """out[at + t] = (((values[index + t] & mask) - low) mod 2^w) >> shift, as uint8, for 64 elements.
+    """Set out[at + t] (uint8) to the level of values[index + t], for every t below 64.
 
-    `mask`, `low` and `shift` have the element type; both arrays are long enough.
+    The level is ((value & mask) - low) >> shift, computed in the element type, which all three must have.
     """
 
     def generate(context: Any, builder: Any, signature: Any, args: Any) -> Any:
@@ -228,7 +226,7 @@ def level64(typing_context: Any, values: Any, index: Any, mask: Any, low: Any, s
 
 @intrinsic
 def plane64(typing_context: Any, values: Any, index: Any, turn: Any, shift: Any, out: Any, at: Any) -> Any:
-    """out[at + t] = the low byte of (values[index + t] rotated left by `turn` bits) >> shift, for 64 elements."""
+    """Set out[at + t] to the low byte of (values[index + t] rotated left by `turn`) >> shift, for t below 64."""
 
     def generate(context: Any, builder: Any, signature: Any, args: Any) -> Any:
         value = _load_lanes(builder, context, signature.args[0], args[0], args[1])
@@ -250,7 +248,7 @@ def plane64(typing_context: Any, values: Any, index: Any, turn: Any, shift: Any,
 
 
 def _byte_table() -> np.ndarray[Any, np.dtype[np.uint8]]:
-    """Position of the set bit with `rank` set bits below it in `byte`, at [rank * 256 + byte]."""
+    """Return a table with, at [rank * 256 + byte], the index of the set bit that has `rank` set bits below it."""
     table = np.zeros(2048, np.uint8)
     for byte in range(256):
         places = [bit for bit in range(8) if byte >> bit & 1]
@@ -264,10 +262,11 @@ _IN_BYTE = _byte_table()
 
 @helper
 def select64_portable(word: Any, rank: Any) -> Any:
-    """Position (uint64) of the set bit of `word` that has exactly `rank` set bits below it, both uint64.
+    """Return the index of the set bit of `word` that has `rank` set bits below it. All three are uint64.
 
-    `word` has more than `rank` set bits. Prefix sums of the bytes' bit counts by multiplication, all eight compared
-    with the rank at once, then a table within the byte (Vigna, Broadword implementation of rank/select queries, 2008).
+    `word` must have more than `rank` set bits. A multiplication sums the bit counts of the bytes, all eight sums are
+    compared with the rank at once, and a table finds the bit within its byte (Vigna, Broadword implementation of
+    rank/select queries, 2008).
     """
     ones = np.uint64(0x0101010101010101)
     tops = np.uint64(0x8080808080808080)
@@ -283,7 +282,7 @@ def select64_portable(word: Any, rank: Any) -> Any:
 
 @intrinsic
 def _deposit(typing_context: Any, bits: Any, mask: Any) -> Any:
-    """Low bits of `bits` put where `mask` has ones: x86-64's PDEP."""
+    """Scatter the low bits of `bits` to the set bits of `mask`, with the PDEP instruction of x86-64."""
 
     def generate(context: Any, builder: Any, signature: Any, args: Any) -> Any:
         kind = ir.FunctionType(_I64, [_I64, _I64])
@@ -295,9 +294,8 @@ def _deposit(typing_context: Any, bits: Any, mask: Any) -> Any:
 
 @helper
 def select64_deposit(word: Any, rank: Any) -> Any:
-    """As `select64_portable`, in two instructions instead of thirty."""
+    """Compute the same as `select64_portable`, in two instructions instead of thirty."""
     return np.uint64(lowest_bit(_deposit(np.uint64(1) << rank, word)))
 
 
-can_deposit = has_fast_pdep
-select64: Any = select64_deposit if can_deposit() else select64_portable
+select64: Any = select64_deposit if has_fast_pdep() else select64_portable

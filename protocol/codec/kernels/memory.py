@@ -9,12 +9,13 @@ from __future__ import annotations
 
 from typing import Any
 
+import numpy as np
 from llvmlite import ir  # type: ignore[import-untyped]
 from numba import types
 from numba.np import arrayobj as numba_arrays
 from numpy.typing import NDArray
 
-from .bits import cgutils, intrinsic
+from .bits import cgutils, helper, intrinsic, leaf_kernel
 
 _arrays: Any = numba_arrays
 _BYTES = ir.IntType(8).as_pointer()
@@ -27,7 +28,7 @@ def address_of(array: NDArray[Any]) -> int:
 
 @intrinsic
 def start_of(typing_context: Any, array: Any) -> Any:
-    """The address of an array's first element, as int64."""
+    """Return the address of an array's first element, as int64."""
 
     def generate(context: Any, builder: Any, signature: Any, args: Any) -> Any:
         struct = cgutils.create_struct_proxy(signature.args[0])(context, builder, args[0])
@@ -75,10 +76,33 @@ def copy_bytes(typing_context: Any, target: Any, source: Any, size: Any) -> Any:
 
 @intrinsic
 def load_at(typing_context: Any, address: Any, like: Any) -> Any:
-    """The integer of the numpy type `like` at an address of any alignment, as uint64."""
+    """Load an integer of the NumPy type `like` from an address of any alignment, as uint64."""
 
     def generate(context: Any, builder: Any, signature: Any, args: Any) -> Any:
         value = builder.load(builder.inttoptr(args[0], ir.IntType(like.dtype.bitwidth).as_pointer()), align=1)
         return value if like.dtype.bitwidth == 64 else builder.zext(value, ir.IntType(64))
 
     return types.uint64(types.int64, like), generate
+
+
+@helper
+def element_at(address: Any, width: Any) -> Any:
+    """Load the element of `width` bytes at `address`, as uint64."""
+    if width == 2:
+        return load_at(address, np.uint16)
+    if width == 1:
+        return load_at(address, np.uint8)
+    return load_at(address, np.uint32) if width == 4 else load_at(address, np.uint64)
+
+
+@leaf_kernel
+def store_element(address: Any, width: Any, value: Any) -> None:
+    """Store `value` as an element of `width` bytes at `address`."""
+    if width == 2:
+        array_at(address, 1, np.uint16)[0] = value
+    elif width == 1:
+        array_at(address, 1, np.uint8)[0] = value
+    elif width == 4:
+        array_at(address, 1, np.uint32)[0] = value
+    else:
+        array_at(address, 1, np.uint64)[0] = value

@@ -22,7 +22,9 @@ import numpy as np
 from targets import Target, close
 
 from patchswarm.protocol.change_stats import bound_bytes
-from patchswarm.protocol.codec.chunk import ChunkBuilder, CodecOptions, Span, apply_chunk, warm_up
+from patchswarm.protocol.codec.chunk import ChunkBuilder, CodecOptions, Span, warm_up
+from patchswarm.protocol.codec.decode.apply import Views
+from patchswarm.protocol.codec.decode.batches import decode_chunk
 from patchswarm.protocol.dtypes import Kind
 
 from .codec_arc import run_arc
@@ -79,9 +81,11 @@ def encode(calls: list[list[Span]], options: CodecOptions) -> list[Any]:
 
 
 def apply(chunks: list[Any], targets: list[np.ndarray]) -> None:
-    """Apply chunks to regions in memory."""
+    """Apply chunks to regions in memory as a host does: decode a batch, then write it."""
+    memory = Views(lambda region, offset, size: targets[region][offset : offset + size])
     for chunk in chunks:
-        apply_chunk(chunk.data, lambda region, offset, size: targets[region][offset : offset + size])
+        for batch in decode_chunk(chunk.data, memory):
+            batch.write(memory)
 
 
 def measure(tensors: list[codec_data.Tensor], options: CodecOptions, repeats: int) -> dict[str, Any]:

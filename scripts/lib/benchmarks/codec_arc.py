@@ -22,7 +22,8 @@ import zstandard
 from targets import Target
 
 from patchswarm.daemon.publish.chunk_sizing import plan_sizes
-from patchswarm.protocol.codec.chunk import CodecOptions, apply_chunk
+from patchswarm.protocol.codec.chunk import CodecOptions
+from patchswarm.protocol.codec.decode.batches import decode_chunk
 from patchswarm.protocol.scheduler.relay_assignment import MIN_CHUNKS
 from patchswarm.storage.checkpoint.mapped_files import MappedFiles
 from patchswarm.storage.checkpoint.reader import scan
@@ -125,7 +126,8 @@ def encode_ours(old: Path, new: Path, work: Path) -> Patch:
     def apply(folder: Path) -> None:
         files = MappedFiles(folder, layout, Files(), writable=True)
         for chunk in result.chunks:
-            apply_chunk(store.get(chunk.name), files.resolve)
+            for batch in decode_chunk(store.get(chunk.name), files):
+                batch.write(files)
         if b"".join(Checker(files.view(*block).data).digest() for block in layout.blocks()) != result.checks:
             raise SystemExit("the block checksums do not match")
 

@@ -14,7 +14,9 @@ import zstandard
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-from patchswarm.protocol.codec.chunk import CodecOptions, Span, apply_chunk, chunk_events, covered_ranges, encode_spans
+from patchswarm.protocol.codec.chunk import CodecOptions, Span, apply_chunk, covered_ranges, encode_spans
+from patchswarm.protocol.codec.decode.apply import Views
+from patchswarm.protocol.codec.decode.batches import decode_chunk
 from patchswarm.protocol.dtypes import Kind
 from patchswarm.protocol.errors import CodecError, FrameError, LayoutError, MessageError, ProtocolError, SealError
 from patchswarm.protocol.gossip.state import Gossip
@@ -205,11 +207,12 @@ def chunks(mutator: Mutator) -> Iterator[Case]:
     good: list[tuple[np.ndarray, bytes]] = []
     for kind in kinds:
         before = numbers.integers(0, 255, 48_000, dtype=np.uint8)
-        for share in (0.01, 0.6):
+        for share in (0.04, 0.6):
             after = before.copy()
-            after[numbers.random(before.size) < share] += 1
-            span = Span(0, kind, 0, before, after)
-            good += [(before, each.data) for each in encode_spans([span], CodecOptions(4), 1 << 20)]
+            after[(numbers.random(before.size) < share) & ((before & 127 < 32) | (share > 0.5))] += 1
+            spans = [Span(0, kind, at, before[at:end], after[at:end]) for at, end in ((0, 800), (1_000, before.size))]
+            for bands in (1, 4):
+                good += [(before, each.data) for each in encode_spans(spans, CodecOptions(bands), 1 << 20)]
         good += [
             (before, each.data) for each in encode_spans([Span(0, kind, 0, None, before)], CodecOptions(), 1 << 20)
         ]
@@ -224,8 +227,14 @@ def chunks(mutator: Mutator) -> Iterator[Case]:
             return target[offset : offset + size]
 
         yield partial(covered_ranges, bad)
-        yield partial(chunk_events, bad, resolve)
+        yield partial(_write_batches, bad, Views(partial(resolve, target=before.copy())))
         yield partial(apply_chunk, bad, resolve)
+
+
+def _write_batches(contents: bytes, memory: Views) -> None:
+    """Apply a chunk as a host does."""
+    for batch in decode_chunk(contents, memory):
+        batch.write(memory)
 
 
 def lanes(mutator: Mutator) -> Iterator[Case]:

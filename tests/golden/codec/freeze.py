@@ -16,10 +16,12 @@ sys.path.insert(0, str(Path(__file__).parents[2]))
 
 from support.codec import changed_copy, random_bytes
 
+from patchswarm.daemon.compat.codec_encoding import write_header
+from patchswarm.daemon.compat.codec_kernels import step_planes, value_planes
 from patchswarm.protocol.codec.chunk import CodecOptions, Span, encode_spans
-from patchswarm.protocol.codec.format import dense, record
-from patchswarm.protocol.codec.format.pieces import elements_of
-from patchswarm.protocol.codec.format.ulp import order_of
+from patchswarm.protocol.codec.encode import dense
+from patchswarm.protocol.codec.format import record
+from patchswarm.protocol.codec.format.ulp import elements_of, order_of
 from patchswarm.protocol.dtypes import Kind, width_bytes
 
 
@@ -33,11 +35,11 @@ def dense_chunk(kind: Kind, old: np.ndarray, new: np.ndarray, name: str) -> byte
     if name == "RAW":
         body = check + new.tobytes()
     elif name == "VALUES":
-        body = check + b"".join(dense.write_planes(dense.value_planes(after, kind, order), record.ZSTD, 1))
+        body = check + b"".join(dense.write_planes(value_planes(after, kind, order), record.ZSTD, 1))
     else:
         body = record.check_of(before).to_bytes(4, "little") + check
-        body += b"".join(dense.write_planes(dense.step_planes(before, after, order), record.LZ4, 0))
-    return record.write_header([]) + head + body
+        body += b"".join(dense.write_planes(step_planes(before, after, order), record.LZ4, 0))
+    return write_header([]) + head + body
 
 
 def main() -> None:

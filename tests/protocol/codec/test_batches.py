@@ -1,13 +1,13 @@
-"""Decoding a whole chunk at once gives what decoding it record by record gives, whatever its bytes."""
+"""Decoding a chunk into batches gives what writing it in place gives, whatever its bytes."""
 
 import numpy as np
 import pytest
-from support.codec import changed_copy, random_bytes, spans_of
+from support.codec import random_bytes, spans_of, stepped
 
-from patchswarm.protocol.codec.chunk import CodecOptions, apply_chunk, covered_ranges, decode_records, encode_spans
+from patchswarm.protocol.codec.chunk import CodecOptions, apply_chunk, covered_ranges, encode_spans
 from patchswarm.protocol.codec.decode import batches as _batches
 from patchswarm.protocol.codec.kernels.memory import address_of
-from patchswarm.protocol.dtypes import BITS, Kind, width_bytes
+from patchswarm.protocol.dtypes import Kind
 from patchswarm.protocol.errors import BaseMismatchError, CodecError
 
 from .test_hostile import GuardedSlot, attack, valid_chunks
@@ -22,14 +22,6 @@ class Memory(GuardedSlot):
 
     def contents(self):
         return {region: data.tobytes() for region, data in self.backing.items()}
-
-
-def stepped(kind, old, seed):
-    """Change only elements of some magnitudes, as training does. Only then does the encoder use bands."""
-    width = width_bytes(kind)
-    sizes = old & 0x66 if BITS[kind] == 4 else old.view(f"u{width}") << 1
-    chosen = np.repeat(sizes <= np.sort(sizes)[len(sizes) // 5 :][:1], width)
-    return np.where(chosen, changed_copy(kind, old, 0.1, seed=seed), old)
 
 
 def by_batches(before, data):
@@ -84,13 +76,12 @@ def test_mutated_chunks_are_accepted_and_refused_alike():
         data = attack(random, data) if random.random() < 0.5 else one_bit_off(random, data)
         memory = Memory(before)
         try:
-            covered_ranges(data)
-            list(decode_records(data, memory.resolve, write=False))
+            apply_chunk(data, memory.resolve)
         except CodecError:
             with pytest.raises(CodecError):
                 by_batches(before, data)
         else:
-            apply_chunk(data, memory.resolve)
+            covered_ranges(data)  # the two parsers of the framing agree
             assert by_batches(before, data) == memory.contents()
             accepted += 1
     assert accepted

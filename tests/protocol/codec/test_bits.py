@@ -7,7 +7,8 @@ import pytest
 from numba import njit
 from numpy.typing import NDArray
 
-from patchswarm.protocol.codec.kernels.bits import can_deposit, running_counts, select64_deposit, select64_portable
+from patchswarm.protocol.codec.kernels.bits import running_counts, select64_deposit, select64_portable
+from patchswarm.protocol.codec.kernels.kernel_cache import has_fast_pdep
 
 rng = np.random.default_rng(7)
 WORDS = [1, 1 << 63, (1 << 64) - 1, 0x8000000000000001, *(int(w) for w in rng.integers(1, 1 << 63, 200, np.uint64))]
@@ -32,7 +33,7 @@ def _counts(words: NDArray[np.uint64], counts: NDArray[np.uint16]) -> None:
     "select",
     [
         _portable,
-        pytest.param(_deposit, marks=pytest.mark.skipif(not can_deposit(), reason="this processor has no PDEP")),
+        pytest.param(_deposit, marks=pytest.mark.skipif(not has_fast_pdep(), reason="this processor has no PDEP")),
     ],
 )
 def test_select_finds_the_bit_with_so_many_below_it(select):

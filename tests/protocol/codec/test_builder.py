@@ -3,9 +3,9 @@
 import numpy as np
 import pytest
 from support import codec_reference
-from support.codec import Slot, changed_copy, random_bytes
+from support.codec import Slot, apply_both, changed_copy, random_bytes
 
-from patchswarm.protocol.codec.chunk import ChunkBuilder, CodecOptions, Span, apply_chunk, encode_spans
+from patchswarm.protocol.codec.chunk import ChunkBuilder, CodecOptions, Span, encode_spans
 from patchswarm.protocol.codec.format.record import MAX_TABLES, Reader
 from patchswarm.protocol.codec.format.ulp import order_of
 from patchswarm.protocol.dtypes import Kind
@@ -30,7 +30,7 @@ def build(spans, max_size):
         regions = [np.zeros_like(span.new) if span.old is None else span.old.copy() for span in spans]
         for chunk in patch:
             assert len(chunk.data) <= max_size
-            apply_chunk(chunk.data, lambda region, offset, size, into=regions: into[region][offset : offset + size])
+            apply_both(chunk.data, lambda region, offset, size, into=regions: into[region][offset : offset + size])
         assert all(np.array_equal(regions[span.region], span.new) for span in spans)
     return chunks
 
@@ -93,7 +93,7 @@ def test_bands_pay_off_for_every_width(kind):
     span, sizes = Span(0, kind, 0, old, new.view(np.uint8)), []
     for bands in (1, 4):
         (chunk,), slot = ChunkBuilder(CodecOptions(bands), 1 << 20).add([span]), Slot({0: old.copy()})
-        apply_chunk(chunk.data, slot.resolve)
+        apply_both(chunk.data, slot.resolve)
         assert np.array_equal(slot.resolve(0, 0, old.size), span.new)
         sizes.append(len(chunk.data))
     assert sizes[1] < 0.93 * sizes[0]
@@ -109,7 +109,7 @@ def test_ranges_are_cut_into_records_and_what_is_not_sparse_is_handed_back():
     builder = ChunkBuilder(CodecOptions(), 1 << 20)
     assert builder.add_ranges(rows) == [(0, 1 << 20, 1 << 19), (1, 0, 1 << 19), (2, 0, 1 << 20)]
     (chunk,) = builder.take(flush=True)
-    apply_chunk(chunk.data, Slot({0: old}).resolve)
+    apply_both(chunk.data, Slot({0: old}).resolve)
     new[1 << 20 : 2 << 20] = new[19 << 20 :] = 0
     assert chunk.records == 2
     assert np.array_equal(old, new)

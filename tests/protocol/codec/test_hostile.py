@@ -14,9 +14,9 @@ import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from support.codec import Slot, changed_copy, random_bytes, spans_of
+from support.codec import Slot, changed_copy, random_bytes, spans_of, write_batches
 
-from patchswarm.protocol.codec.chunk import CodecOptions, Span, apply_chunk, chunk_events, covered_ranges, encode_spans
+from patchswarm.protocol.codec.chunk import CodecOptions, Span, apply_chunk, covered_ranges, encode_spans
 from patchswarm.protocol.codec.format.record import MAX_RECORD_BYTES, RAW, SPARSE, VALUES, varint
 from patchswarm.protocol.dtypes import Kind
 from patchswarm.protocol.errors import CodecError
@@ -93,7 +93,7 @@ def survive(before, data):
     slot = GuardedSlot(before)
     for use in (
         lambda: covered_ranges(data),
-        lambda: chunk_events(data, slot.resolve),
+        lambda: write_batches(data, slot.resolve),
         lambda: apply_chunk(data, slot.resolve),
     ):
         with contextlib.suppress(CodecError):

@@ -6,16 +6,18 @@ import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from support.codec import apply_both
 from support.codec_reference import apply as reference_apply
 from support.codec_reference import huffman as reference_huffman
 
-from patchswarm.protocol.codec.chunk import CodecOptions, Span, apply_chunk, encode_spans
+from patchswarm.daemon.compat.codec_kernels import value_planes
+from patchswarm.protocol.codec.chunk import CodecOptions, Span, encode_spans
+from patchswarm.protocol.codec.decode.dense import read_elements
+from patchswarm.protocol.codec.encode import dense
 from patchswarm.protocol.codec.encode.joining import gathered, joined
-from patchswarm.protocol.codec.format import dense
-from patchswarm.protocol.codec.format.pieces import elements_of
-from patchswarm.protocol.codec.format.planes import LONGEST, assign_lengths, expand_huffman, huffman_parts, plan_lengths
-from patchswarm.protocol.codec.format.record import ZSTD
-from patchswarm.protocol.codec.format.ulp import order_of
+from patchswarm.protocol.codec.format.planes import LONGEST, assign_lengths, huffman_parts, plan_lengths
+from patchswarm.protocol.codec.format.record import HUFFMAN, ZSTD
+from patchswarm.protocol.codec.format.ulp import elements_of, order_of
 from patchswarm.protocol.dtypes import Kind
 from patchswarm.protocol.errors import CodecError
 
@@ -25,6 +27,10 @@ def coded(plane: np.ndarray) -> bytes:
     body = b"".join(huffman_parts(plane, lengths))
     assert abs(len(body) - size) <= 8
     return body
+
+
+def expand_huffman(body, size):
+    return read_elements([(HUFFMAN, body)], size, rotated=False)
 
 
 def skewed(size: int, spread: float, seed: int = 0) -> np.ndarray:
@@ -72,7 +78,7 @@ def test_first_versions_of_weights_take_it_and_read_back():
     (chunk,) = encode_spans([Span(0, Kind.BF16, 0, None, new)], CodecOptions(), 1 << 20)
     assert len(chunk.data) < 0.70 * new.size
     target = np.zeros_like(new)
-    apply_chunk(chunk.data, lambda _, offset, size: target[offset : offset + size])
+    apply_both(chunk.data, lambda _, offset, size: target[offset : offset + size])
     assert np.array_equal(target, new)
     plain = {0: bytearray(new.size)}
     reference_apply(chunk.data, plain)
@@ -121,11 +127,11 @@ def weights(dtype, count=40_003):
 )
 def test_large_planes_are_as_small_as_if_every_method_had_been_tried(kind, new):
     order = order_of(kind)
-    tried = dense.write_planes(dense.value_planes(elements_of(new, order), kind, order), ZSTD, 1)
+    tried = dense.write_planes(value_planes(elements_of(new, order), kind, order), ZSTD, 1)
     (chunk,) = encode_spans([Span(0, kind, 0, None, new)], CodecOptions(), 1 << 20)
     assert chunk.payload_bytes <= 1.01 * dense.total_size(tried)
     target = np.ones_like(new)
-    apply_chunk(chunk.data, lambda _, offset, size: target[offset : offset + size])
+    apply_both(chunk.data, lambda _, offset, size: target[offset : offset + size])
     assert np.array_equal(target, new)
 
 
@@ -136,17 +142,6 @@ def test_a_plain_decoder_reads_planes_that_were_coded_in_one_call():
     plain = {0: bytearray(new.size)}
     reference_apply(chunk.data, plain)
     assert plain[0] == new.tobytes()
-
-
-@pytest.mark.parametrize("dtype", [np.uint16, np.uint32, np.uint64])
-@pytest.mark.parametrize("rotated", [False, True])
-def test_planes_join_to_the_elements_that_were_split(dtype, rotated):
-    values = np.random.default_rng(5).integers(0, np.iinfo(dtype).max, 64 + 37, dtype)
-    planes, one_by_one = dense.split_planes(values, rotated=rotated), np.empty_like(values)
-    assert np.array_equal(dense.join_planes(planes, values.dtype, rotated=rotated), values)
-    for b, plane in enumerate(planes):
-        dense.put_plane(plane, b, int(rotated and b == len(planes) - 1), one_by_one)
-    assert np.array_equal(one_by_one, values)
 
 
 def test_large_parts_join_like_small_ones():

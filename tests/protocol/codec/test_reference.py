@@ -9,9 +9,9 @@ from pathlib import Path
 import numpy as np
 import pytest
 from support import codec_reference
-from support.codec import Slot, changed_copy, random_bytes, spans_of
+from support.codec import Slot, apply_both, changed_copy, random_bytes, spans_of
 
-from patchswarm.protocol.codec.chunk import CodecOptions, Span, apply_chunk, encode_spans
+from patchswarm.protocol.codec.chunk import ChunkBuilder, CodecOptions, Span, encode_spans
 from patchswarm.protocol.dtypes import Kind
 
 GOLDEN = Path(__file__).parents[2] / "golden" / "codec"
@@ -30,9 +30,12 @@ def test_a_plain_decoder_reads_what_we_write(kind, bands, share):
     before = {i: random_bytes(kind, n, seed=i) for i, n in ((2, 900), (3, 40), (9, 4_000))}
     after = {i: changed_copy(kind, data, share, seed=7) for i, data in before.items()}
     chunks = encode_spans(spans_of(kind, before, after, cut=1_600), CodecOptions(bands=bands), 32 << 10)
-    result = reference([chunk.data for chunk in chunks], before)
-    for region, data in after.items():
-        assert np.array_equal(result[region], data)
+    builder = ChunkBuilder(CodecOptions(bands=bands), 32 << 10)
+    builder.add_left(spans_of(kind, before, after, cut=1_600))  # this makes dense records even of small spans
+    for patch in (chunks, builder.take(flush=True)):
+        result = reference([chunk.data for chunk in patch], before)
+        for region, data in after.items():
+            assert np.array_equal(result[region], data)
 
 
 @pytest.mark.parametrize("kind", [Kind.BF16, Kind.I8, Kind.F64, Kind.I4])
@@ -59,7 +62,7 @@ def test_golden_chunks_still_decode(path):
     for case in json.loads(path.read_text()):
         old, new, chunk = (np.frombuffer(base64.b64decode(case[name]), np.uint8) for name in ("old", "new", "chunk"))
         slot = Slot({0: old.copy()})
-        apply_chunk(chunk.tobytes(), slot.resolve)
+        apply_both(chunk.tobytes(), slot.resolve)
         assert np.array_equal(slot.regions[0], new), case["record"]
         assert np.array_equal(reference([chunk.tobytes()], {0: old})[0], new), case["record"]
 

@@ -6,30 +6,25 @@ import subprocess
 import sys
 
 import numpy as np
-from support.codec import Slot, changed_copy, random_bytes
+from support.codec import Slot, apply_both, changed_copy, random_bytes
 
 from patchswarm.protocol.codec.chunk import (
     ChunkBuilder,
     CodecOptions,
     Span,
-    apply_chunk,
-    chunk_events,
-    decode_records,
     encode_spans,
     warm_up,
 )
-from patchswarm.protocol.codec.decode import locate
-from patchswarm.protocol.codec.encode import bands
-from patchswarm.protocol.codec.format import bitstream, dense, huffman, planes, scan
 from patchswarm.protocol.dtypes import Kind
 
 
 def specialisations() -> dict[str, int]:
     return {
         f"{module.__name__}.{name}": len(kernel.signatures)
-        for module in (bands, dense, locate, planes, scan, bitstream, huffman)
+        for path, module in list(sys.modules.items())
+        if path.startswith("patchswarm.protocol.codec.")
         for name, kernel in vars(module).items()
-        if hasattr(kernel, "signatures")
+        if hasattr(kernel, "py_func")
     }
 
 
@@ -50,11 +45,7 @@ def test_every_kind_and_record_runs_on_what_warm_up_compiled():
                 ]
                 slot = Slot({0: old.copy(), 1: old[:64].copy(), 2: np.zeros_like(old)})
                 for chunk in encode_spans(spans, CodecOptions(bands=count), 1 << 20):
-                    chunk_events(chunk.data, slot.resolve)
-                    changes = list(decode_records(chunk.data, slot.resolve, write=False))
-                    apply_chunk(chunk.data, slot.resolve)
-                    for each in changes:
-                        each.sorted().apply(slot.resolve)
+                    apply_both(chunk.data, slot.resolve)
                 builder = ChunkBuilder(CodecOptions(bands=count), 1 << 20)
                 builder.add(spans)
                 builder.add(spans)

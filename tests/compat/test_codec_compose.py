@@ -10,9 +10,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from support.codec import Slot, changed_copy, random_bytes, spans_of
 
-from patchswarm.protocol.codec.chunk import CodecOptions, Span, apply_chunk, chunk_events, compose, encode_spans
-from patchswarm.protocol.codec.decode.compose import RegionEvents, merge
-from patchswarm.protocol.dtypes import Kind
+from patchswarm.daemon.compat.codec_decoding import RegionEvents, chunk_events, compose, merge
+from patchswarm.protocol.codec.chunk import CodecOptions, Span, apply_chunk, encode_spans
+from patchswarm.protocol.dtypes import BITS, Kind
 from patchswarm.protocol.errors import BaseMismatchError
 
 KINDS = [Kind.BF16, Kind.F8_E4M3, Kind.I4, Kind.F32, Kind.U64, Kind.BYTES]
@@ -81,3 +81,20 @@ def test_a_skip_made_of_composed_events_is_an_ordinary_transition():
     for chunk in encode_spans([Span(0, Kind.BF16, 0, versions[0], target)], CodecOptions(), 1 << 20):
         apply_chunk(chunk.data, slot.resolve)
     assert np.array_equal(slot.regions[0], versions[-1])
+
+
+def test_events_are_what_changed():
+    for kind in (Kind.BF16, Kind.I4, Kind.F32, Kind.F8_E4M3):
+        for share in (0.01, 1.0):
+            old = random_bytes(kind, 30_000, seed=1)
+            new = changed_copy(kind, old, share, seed=2)
+            slot = Slot({5: old.copy()})
+            chunks = encode_spans(spans_of(kind, {5: old}, {5: new}, cut=8_000), CodecOptions(), 32 << 10)
+            events = [e for chunk in chunks for e in chunk_events(chunk.data, slot.resolve)]
+            assert np.array_equal(slot.regions[5], old)
+            assert sum(e.positions.size for e in events) == sum(
+                int(np.count_nonzero(np.unpackbits(old ^ new).reshape(-1, BITS[kind]).any(axis=1))) for _ in range(1)
+            )
+            for e in events:
+                assert np.all(np.diff(e.positions) > 0)
+                assert np.all(e.old != e.new)

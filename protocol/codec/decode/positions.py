@@ -1,7 +1,7 @@
 """Kernels that turn a sparse record's per-band ranks into positions and write the new values.
 
 Bands depend on the old values, so a tile is classified before any of its elements is written. Positions come from set
-bits of masks within the piece, so a malformed stream cannot address memory outside it. The lookup is branch-free: one
+bits of masks within the segment, so a malformed stream cannot address memory outside it. The lookup is branch-free: one
 vector comparison with 64 prefix counts finds the word, and `select64` finds the bit.
 """
 
@@ -11,16 +11,16 @@ from typing import Any, Final
 
 import numpy as np
 
-from ..format.scan import ordered
 from ..format.tiles import NOWHERE, ROW, TILE, WORDS, band_tile
+from ..format.ulp import ordered
 from ..kernels.bits import LANES, atleast64, helper, kernel, popcount, prefetch, select64
 
-AHEAD: Final = 32  # events between asking for a value and using it
+AHEAD: Final = 32  # the prefetch distance in events
 
 
 @helper
 def moved(value: Any, step: Any, flip: Any, step_shift: Any, size: Any) -> Any:
-    """The value `step` steps further, wrapping at the element's width (`size` bytes); bits above it are noise."""
+    """Return `value` moved by `step` steps. Only the low `size` bytes of the result count."""
     return ordered(ordered(value, flip, size) + (np.int64(step) << step_shift), flip, size)
 
 
@@ -36,12 +36,12 @@ def locate_plain(
     steps: Any,
     news: Any,
 ) -> None:
-    """Find the events of one piece when there is one band, and write them to `target` unless that is empty.
+    """Find the events of one segment of a record that has one band.
 
-    `values` (n,) unsigned: the old elements, of which `target` may be the same memory. `seen` and `cursor` (1,) int64:
-    elements before this piece and events found, carried from piece to piece. For each event found fills `news`, and
-    puts the index within the piece in place of its rank (uint32) and the old value in place of its step: fewer streams
-    of memory.
+    `values` (n,) has the old elements. If `target` has the same size, it gets the new values, and it may be the same
+    memory. `seen` and `cursor` (1,) int64 carry the elements and the events so far from segment to segment. For each
+    event in the segment, `news` gets the new value, `ranks` (uint32) the index within the segment, and `steps` the old
+    value. Reusing these two arrays saves memory traffic.
     """
     n = values.size
     size = values.itemsize
@@ -83,7 +83,10 @@ def locate_bands(
     steps: Any,
     news: Any,
 ) -> None:
-    """As `locate_plain` with the bands of `band_tile`; band c has the events from `cursor[c]` up to `ends[c]`."""
+    """Like `locate_plain`, for the bands of `band_tile`.
+
+    `seen`, `cursor` and `ends` have an entry per band. Band c has the events from `cursor[c]` up to `ends[c]`.
+    """
     n = values.size
     size = values.itemsize
     write = target.size == n
@@ -102,7 +105,7 @@ def locate_bands(
             before = np.uint64(seen[c])
             inside = np.uint64(counts[row + words])
             seen[c] += np.int64(inside)
-            # indices are unsigned: numba then leaves out the question whether they count from the end
+            # With unsigned indices, numba omits the check for negative ones.
             first = np.uint64(row)
             flag = np.uint64(c * WORDS)
             j = np.uint64(cursor[c])
@@ -123,15 +126,6 @@ def locate_bands(
                     target[place] = new
                 j += one
             cursor[c] = np.int64(j)
-
-
-@kernel
-def put_values(values: Any, places: Any, put: Any, first: Any, last: Any) -> None:
-    """values[places[j]] = put[j] for j in first..last-1; a place outside `values` is left out."""
-    for j in range(first, last):
-        place = np.int64(places[j])
-        if place < values.size:
-            values[place] = put[j]
 
 
 @kernel
@@ -160,9 +154,9 @@ def shift_places(places: Any, firsts: Any, lasts: Any, by: Any) -> None:
 def sort_events(
     positions: Any, old: Any, new: Any, elements: Any, out_positions: Any, out_old: Any, out_new: Any
 ) -> Any:
-    """Sort events by position. Return False unless the positions are distinct and below `elements`.
+    """Sort events by position into the `out_` arrays. Return False if a position repeats or is out of range.
 
-    An event's index is its rank in a bitmap of all positions, which needs no comparisons for the CPU to mispredict.
+    An event's index is its rank in a bitmap of all `elements`, which needs no comparisons for the CPU to mispredict.
     """
     one = np.uint64(1)
     bitmap = np.zeros(elements // LANES + 1, np.uint64)

@@ -9,6 +9,7 @@ caller chooses the I/O, as the addresses of two C functions, `read` and `ask`, e
 """
 
 # ruff: noqa: ARG001 - numba calls an intrinsic with arguments of which it only needs the types
+# mypy: allow-untyped-decorators
 from __future__ import annotations
 
 from typing import Any, Final, NamedTuple
@@ -18,14 +19,31 @@ from llvmlite import ir  # type: ignore[import-untyped]
 from numba import types
 from numpy.typing import NDArray
 
-from ...wire.layout import BLOCK_BYTES
-from ..format.record import MAX_RECORD_BYTES
-from ..hashing.blake3 import LEAF_BYTES, VALUE_BYTES, blake3_at, blake3_join, blake3_leaves_fetching, values_bytes
-from ..hashing.xxh3 import STATE_WORDS, absorb, begin, finish_128, xxh3_128
-from ..kernels.bits import helper, intrinsic, kernel, leaf_kernel
-from ..kernels.memory import array_at, copy_bytes, load_at, start_of
-from .events import FOUND, KINDS, LEFT, MANY_EVENTS, SCANNED, TILE_BYTES, WIDTH, scan_range
-from .sparse import RECORDS_END, ROOM, write_records
+from ...protocol.codec.encode.events import (
+    FOUND,
+    KINDS,
+    LEFT,
+    MANY_EVENTS,
+    SCANNED,
+    TILE_BYTES,
+    WIDTH,
+    Events,
+    scan_range,
+)
+from ...protocol.codec.encode.sparse import RECORDS_END, ROOM, OpenChunk, write_records
+from ...protocol.codec.format.record import MAX_RECORD_BYTES
+from ...protocol.codec.hashing.blake3 import (
+    LEAF_BYTES,
+    VALUE_BYTES,
+    blake3_at,
+    blake3_join,
+    blake3_leaves_fetching,
+    values_bytes,
+)
+from ...protocol.codec.hashing.xxh3 import STATE_WORDS, absorb, begin, finish_128, xxh3_128
+from ...protocol.codec.kernels.bits import helper, intrinsic, kernel, leaf_kernel
+from ...protocol.codec.kernels.memory import array_at, copy_bytes, load_at, start_of
+from ...protocol.wire.layout import BLOCK_BYTES
 
 STRADDLE: Final = 8
 """An element that begins in a block may end this many bytes behind it."""
@@ -67,7 +85,7 @@ STOPPED, UNREADABLE, NEARLY_FULL, _MISLED = range(4)
 
 
 class Pass(NamedTuple):
-    """What all jobs of a patch share. The arrays from `digests` on receive a row per block."""
+    """The tables that all jobs of a patch share. The arrays from `digests` on receive a row per block."""
 
     blocks: NDArray[np.int64]
     regions: NDArray[np.int64]
@@ -82,7 +100,7 @@ class Pass(NamedTuple):
 
 
 class Window(NamedTuple):
-    """Where one job finds the files that it is working on."""
+    """One job's tables of the files that it is working on, and its buffers."""
 
     files: NDArray[np.int64]
     old_files: NDArray[np.int64]
@@ -105,7 +123,7 @@ def _call(typing_context: Any, function: Any, handle: Any, address: Any, size: A
 
 @leaf_kernel
 def _transfer(function: int, handle: int, address: int, size: int, offset: int) -> bool:
-    """Return whether all of `size` bytes could be moved."""
+    """Call `function` until it has moved the `size` bytes at `address`. Return False if it keeps failing."""
     done = failures = 0
     while done < size and failures < _TRIES:
         moved = _call(function, handle, address + done, size - done, offset + done)
@@ -115,7 +133,7 @@ def _transfer(function: int, handle: int, address: int, size: int, offset: int) 
 
 @leaf_kernel
 def _judge(shared: Any, number: int, found: int) -> None:
-    """Note whether a block of the parent has the hash at the address `found`."""
+    """Mark block `number` of the parent SOUND or DAMAGED, by the hash that the address `found` points to."""
     state = SOUND
     for at in range(shared.expected.shape[1]):
         state = state if load_at(found + at, np.uint8) == shared.expected[number, at] else DAMAGED
@@ -239,10 +257,14 @@ def _encode_block(shared: Any, window: Any, events: Any, read: Any, ask: Any, nu
 def encode_blocks(
     shared: Any, window: Any, chunk: Any, events: Any, read: int, ask: int, number: int, stop: int, batch_bytes: int
 ) -> Any:
-    """Encode the blocks from `number` up to `stop`. Returns the last batch's first block, the next one, and the reason.
+    """Encode the blocks from `number` up to `stop`. Return the last batch's start and end, and why it stopped.
 
-    It stops early after a batch that has left ranges, or that leaves too little room in the chunk for another like it.
-    The batch's records may then still have to be written.
+    `read` and `ask` are 0 or the addresses of C functions. In `window.files`, BASE and OLD_BASE plus an offset in the
+    file must point to that byte, for all of these blocks. With `ask`, BASE must instead point to a buffer of one block.
+    An ADDRESS in `window.old_files` is 0, or must point to the start of that file.
+
+    The kernel stops early after a batch that has left ranges, or that leaves too little room in the chunk for another
+    like it. The batch's records may then still have to be written.
     """
     blocks, first, last_first = shared.blocks, number, number
     while number < stop:
@@ -269,3 +291,11 @@ def encode_blocks(
         if events.counts[LEFT]:
             break
     return last_first, number, STOPPED
+
+
+def signatures() -> list[tuple[Any, tuple[Any, ...]]]:
+    """Return each kernel with its argument types, for compiling ahead of time."""
+    table, rows, data = np.empty((0, 0), np.int64), np.empty((0, 0), np.uint8), np.empty(0, np.uint8)
+    shared, window = Pass(table, table, np.empty(0, np.int8), rows, rows, rows, rows), Window(table, table, data, data)
+    arguments = shared, window, OpenChunk.allocate(1, 1), Events.allocate(1, 1), 0, 0, 0, 0, 0
+    return [(encode_blocks, tuple(map(encode_blocks.typeof_pyval, arguments)))]
