@@ -59,7 +59,7 @@ class KernelLoader:
         self._variants = variants
         self._widths = _element_widths(variants)
         self._likely_widths = {0}
-        self._likely_packages = {"hashing", "encode" if encodes else "decode"}
+        self._likely_packages = {"hashing", "encode", "patch"} if encodes else {"hashing", "decode"}
         self._quota = budget.quota
         self._most_urgent = max(1, min(budget.processes, budget.affordable // 2))
         cores = budget.cores if budget.quota is None else max(1, int(budget.quota / 2))

@@ -70,8 +70,9 @@ def all_variants() -> list[Variant]:
     from ...protocol.codec import signatures
     from ...protocol.sharding import blake3_tree
     from ...storage import file_hashing
+    from ...storage.patch import job
 
-    return [Variant(*pair) for module in (signatures, file_hashing, blake3_tree) for pair in module.signatures()]
+    return [Variant(*pair) for module in (signatures, job, file_hashing, blake3_tree) for pair in module.signatures()]
 
 
 class Budget(NamedTuple):
