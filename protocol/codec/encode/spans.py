@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from functools import cached_property
 from typing import Any, Final
 
 import numpy as np
@@ -79,27 +78,36 @@ class SpanGroup:
         self.spans = spans
         self.kind = spans[0].kind
         self.size = sum(span.new.size for span in spans)
+        # In Python 3.11, `cached_property` would make all threads share one lock.
+        self._old: NDArray[Any] | None = None
+        self._new: NDArray[Any] | None = None
+        self._changed: int | None = None
 
     @property
     def segments(self) -> list[Segment]:
         """The ranges that the spans cover."""
         return [Segment(span.region, span.offset, span.new.size) for span in self.spans]
 
-    @cached_property
+    @property
     def old(self) -> NDArray[Any] | None:
         """The old elements of all spans as one array, or None if there are none."""
-        olds = [span.old for span in self.spans if span.old is not None]
-        return self._elements(olds) if olds else None
+        if self._old is None and self.spans[0].old is not None:
+            self._old = self._elements([span.old for span in self.spans if span.old is not None])
+        return self._old
 
-    @cached_property
+    @property
     def new(self) -> NDArray[Any]:
         """The new elements of all spans as one array."""
-        return self._elements([span.new for span in self.spans])
+        if self._new is None:
+            self._new = self._elements([span.new for span in self.spans])
+        return self._new
 
-    @cached_property
+    @property
     def changed(self) -> int:
         """The number of elements that differ. Without old bytes, that is all of them."""
-        return self.new.size if self.old is None else int(np.count_nonzero(self.old != self.new))
+        if self._changed is None:
+            self._changed = self.new.size if self.old is None else int(np.count_nonzero(self.old != self.new))
+        return self._changed
 
     def halves(self) -> list[SpanGroup]:
         """Return two groups of about equal size, or one if this is a single element."""

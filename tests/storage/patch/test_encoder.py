@@ -276,8 +276,8 @@ def test_the_chunks_do_not_depend_on_the_number_of_threads(tmp_path, job_blocks)
 
 
 def test_an_encoder_fault_is_caught_before_any_chunk_is_stored(head, monkeypatch):
-    monkeypatch.setattr(ChunkBuilder, "_pack", lambda *_: encode_spans([stray], CodecOptions(), BLOCK_BYTES))
-    stray = Span(0, Kind.BYTES, 0, None, np.zeros(1, np.uint8))
+    stray = encode_spans([Span(0, Kind.BYTES, 0, None, np.zeros(1, np.uint8))], CodecOptions(), BLOCK_BYTES)
+    monkeypatch.setattr(ChunkBuilder, "_pack", lambda *_: list(stray))
     with pytest.raises(StorageError, match="does not decode"):
         head.publish(job_bytes=64 * BLOCK_BYTES)
     assert head.made == []
