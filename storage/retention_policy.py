@@ -52,18 +52,6 @@ def surplus(kept: Iterable[Kept], limits: Limits, pinned: Collection[bytes], now
     return gone
 
 
-def space_needed(kept: Iterable[Kept], pinned: Collection[bytes], size_bytes: int) -> list[Kept]:
-    """The oldest unpinned things that together free at least `size_bytes`; all of them when that is not enough."""
-    gone, freed = [], 0
-    for each in sorted(kept, key=lambda each: (each.order, each.made_at, each.key)):
-        if freed >= size_bytes:
-            break
-        if each.key not in pinned:
-            gone.append(each)
-            freed += each.size_bytes
-    return gone
-
-
 def sweep(store: ChunkStore, wanted: Callable[[bytes], bool]) -> int:
     """Remove every chunk that is not wanted, e.g. after a crash between two deletions: bytes freed.
 

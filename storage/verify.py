@@ -32,8 +32,6 @@ _RUNS_PER_THREAD: Final = 8
 RUN_BLOCKS: Final = 16
 """The most blocks that one thread hashes in one call."""
 
-PIECE_BYTES: Final = 1 << 19
-"""Unused; kept for programs that import it."""
 
 Block = tuple[int, int, int]
 """File, offset, size."""

@@ -607,6 +607,7 @@ ALIASES: Final = {
     "daemon.net.uploader": _to(
         "daemon.net.data.uploader", LANE_WAIT_S="TLS_FALLBACK_S", UNSURE_BYTES="UNCONFIRMED_BYTES"
     ),
+    "daemon.publish.snapshots": _to("daemon.publish.snapshots", "daemon.publish.bases"),
     "daemon.replica.bootstrap": _to(
         "daemon.replica.bootstrap", PATIENCE_LOOKS="PATIENCE_POLLS", STRANDED_LOOKS="STRANDED_POLLS"
     ),
@@ -643,5 +644,8 @@ ALIASES: Final = {
     "protocol.swarm.peer": _to("protocol.swarm.peer", HOPE_S="FORWARD_WAIT_S", MIN_FLIGHTS="MIN_REQUESTS"),
     "protocol.swarm.peer_score": _to("protocol.swarm.peer_score", BENCH_S="PENALTY_S", MAX_BENCH_S="MAX_PENALTY_S"),
     "protocol.swarm.request_window": _to("protocol.swarm.request_window", MIN_FLIGHTS="MIN_REQUESTS"),
+    "storage.retention_policy": _to("storage.retention_policy", "daemon.compat.storage_upkeep"),
+    "storage.scrub": _to("storage.scrub", "daemon.compat.storage_upkeep"),
+    "storage.verify": _to("storage.verify", "daemon.compat.storage_upkeep"),
 }
 """Aliases by their path below `patchswarm`."""

@@ -40,7 +40,6 @@ from ..replica.replica import Replica
 from ..runtime.threads import finish
 from .announcement import Announcer
 from .bases import Bases
-from .bases import base_setting as base_setting  # noqa: PLC0414 -- released under this path
 from .chunk_sizing import plan_sizes
 from .context import PublishContext
 from .lost_metadata import LostMetadata

@@ -12,7 +12,7 @@ import structlog
 
 from ...storage.chunk_store import ChunkStore
 from ...storage.errors import StorageError
-from ...storage.scrub import ScrubReport, scrub_chunks
+from ...storage.scrub import ChunkScrub, scrub_chunks
 from ...storage.slots.manager import Slot
 from ..config.schema import Storage
 from ..net.driver import SwarmDriver
@@ -111,7 +111,7 @@ class Maintenance:
         """Hash every chunk again now and then; a damaged one is taken away, and fetched again where it is wanted."""
         while True:
             await asyncio.sleep(self._storage.verify_every_s or LEASE_CHECK_S)
-            report = ScrubReport()
+            report = ChunkScrub()
             with going_on("chunks not checked"):
                 await in_thread(partial(scrub_chunks, self._store, report=report), self._storage.upkeep_share)
             if report.damaged_chunks:

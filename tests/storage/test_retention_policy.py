@@ -4,10 +4,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from patchswarm.daemon.compat.storage_upkeep import space_needed
 from patchswarm.protocol.ids import digest
 from patchswarm.storage.chunk_store import ChunkStore
 from patchswarm.storage.errors import StorageError
-from patchswarm.storage.retention_policy import Kept, Limits, space_needed, surplus, sweep
+from patchswarm.storage.retention_policy import Kept, Limits, surplus, sweep
 
 
 def things(count=5, size=10):

@@ -3,9 +3,10 @@
 import pytest
 from support.streams import Stream, manifest_of, model
 
+from patchswarm.daemon.compat.storage_upkeep import ScrubReport, scrub_slots
 from patchswarm.protocol.ids import digest
 from patchswarm.storage.chunk_store import ChunkStore
-from patchswarm.storage.scrub import ScrubReport, scrub_chunks, scrub_slots
+from patchswarm.storage.scrub import scrub_chunks
 from patchswarm.storage.verify import block_digests
 
 
