@@ -245,6 +245,28 @@ RENAMED: Final[dict[str, dict[str, _Old]]] = {
     "daemon.replica.maintenance": {
         "Maintenance": _Old(arguments="fleet=driver"),
     },
+    "daemon.engines.placement.parameter_patcher": {
+        "WeightMap": _Old(extras="daemon.compat.weight_map.WeightMapMembers everything"),
+    },
+    "daemon.gateway.drivers.openai": {
+        "OpenAiEngine": _Old(extras="daemon.compat.gateway.DriverMembers blocked_routes"),
+    },
+    "daemon.gateway.drivers.sglang": {
+        "SglangEngine": _Old(extras="daemon.compat.gateway.DriverMembers blocked_routes"),
+    },
+    "daemon.gateway.drivers.vllm": {
+        "VllmEngine": _Old(extras="daemon.compat.gateway.DriverMembers blocked_routes"),
+    },
+    "daemon.gateway.update.follower": {
+        "Follower": _Old(extras="daemon.compat.gateway.FollowerMembers withdrew"),
+    },
+    "daemon.gateway.update.updater": {
+        "Updater": _Old(
+            members="wake=serving.wake followers=serving.followers engine_failure=serving.engine_failure "
+            "refusal=attempts.refusal failure=attempts.failure target=attempts.target look=monitor.look "
+            "mistrust=monitor.mistrust verify=verifier.verify moves=switch.reports machine=context.machine",
+        ),
+    },
     "daemon.mirror.parts": {
         "PartUploader": _Old(arguments="fleet=driver"),
         "RemoteParts": _Old(arguments="fleet=driver"),
