@@ -623,7 +623,19 @@ ALIASES: Final = {
     "daemon.replica.bootstrap": _to(
         "daemon.replica.bootstrap", PATIENCE_LOOKS="PATIENCE_POLLS", STRANDED_LOOKS="STRANDED_POLLS"
     ),
-    "daemon.replica.builder": _to("daemon.replica.builder", APPLIED_LEGS="MAX_STANDBY_PATCHES"),
+    "daemon.replica.builder": _to("daemon.replica.builder", "daemon.compat.slots", APPLIED_LEGS="MAX_STANDBY_PATCHES"),
+    "daemon.replica.replica": _to(
+        "daemon.replica.replica",
+        "daemon.replica.failures",
+        "daemon.replica.schedule",
+        "daemon.replica.monitor",
+        "daemon.replica.read_gate",
+        "daemon.compat.slots",
+    ),
+    "daemon.service.delta_cache": _to("daemon.service.delta_cache", "daemon.compat.slots"),
+    "storage.slots.journal": _to("storage.slots.journal", "daemon.compat.slots"),
+    "storage.slots.repair": _to("storage.slots.repair", "storage.slots.table", RepairableSlots="SlotTable"),
+    "storage.slots.table": _to("storage.slots.table", "storage.slots.leasing"),
     "daemon.replica.scrubber": _to(
         "daemon.replica.scrubber", LISTS_WAIT_S="DIGESTS_WAIT_S", MEND_BLOCKS="REPAIR_BLOCKS"
     ),

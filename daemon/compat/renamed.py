@@ -400,8 +400,13 @@ RENAMED: Final[dict[str, dict[str, _Old]]] = {
     },
     "daemon.replica.replica": {
         "Replica": _Old(
-            members="lists=metadata lists_here=metadata_arrived chunk_came=chunk_stored make_twin_of=update_standby "
-            "quietly=exclusive look_after_slots=maintain_slots slots_looked_after=slots_maintained",
+            members="lists=metadata lists_here=metadata_arrived chunk_came=chunk_stored quietly=exclusive "
+            "failure=failures.last report=failures.report rebuilding=schedule.rebuilding in_use=schedule.in_use "
+            "slot_freed=schedule.slot_freed needed=schedule.needed make_twin_of=schedule.update_standby "
+            "changes=versions.changes committed=versions.committed committed_at=versions.committed_at "
+            "checked=versions.checked unchecked=versions.unchecked lost=versions.lost withdraw=versions.withdraw "
+            "compares_base=versions.compares_base audit=monitor.audit look_after_slots=monitor.maintain "
+            "slots_looked_after=monitor.maintained lease_when_served=gate.lease_when_served verified=gate.verified",
             arguments="fleet=driver",
         ),
     },
@@ -615,6 +620,16 @@ RENAMED: Final[dict[str, dict[str, _Old]]] = {
         "Uploader": _Old(
             members="crossings=egress asked=handle_request cancelled=handle_cancel waited_for=demanded lost=peer_lost",
             arguments="stock=inventory links=peers brings=expects_soon telling=fanout link=peer series=patch",
+        ),
+    },
+    "storage.slots.table": {
+        "SlotTable": _Old(
+            members="pin=inventory.pin unpin=inventory.unpin drop=inventory.drop "
+            "delete_through=inventory.delete_through audit=auditor.audit forget_vanished=auditor.forget_vanished "
+            "on_modified=auditor.on_modified verify_slot=verifier.verify_slot mark_proven=verifier.mark_proven "
+            "repair=repairer.repair refit=repairer.refit lease=leases.take try_lease=leases.try_take "
+            "renew=leases.renew release=leases.release expire=leases.expire is_leased=leases.is_leased "
+            "lease_count=leases.count problem=leases.problem",
         ),
     },
 }

@@ -41,11 +41,11 @@ def scrub_slots(
         if digests is None:
             continue
         try:
-            bad = slots.verify_slot(slot, digests, 1, count)
+            bad = slots.verifier.verify_slot(slot, digests, 1, count)
             if bad:
                 _mend(slots, slot, bad, digests, report)
             elif slot.withdrawn or slot.suspect or not slot.proven:
-                slots.mark_proven(slot)
+                slots.verifier.mark_proven(slot)
         except (SlotGoneError, SlotsBusyError):
             continue  # it made way for a newer version, or is being read: the next scrub sees what is there then
         except VerifyStoppedError:
@@ -54,11 +54,11 @@ def scrub_slots(
 
 def _mend(slots: StreamSlots, slot: Slot, bad: list[int], digests: bytes, report: ScrubReport) -> None:
     withdrawn = slots.withdraw(slot)
-    left = slots.repair(withdrawn, bad, digests)
+    left = slots.repairer.repair(withdrawn, bad, digests)
     if left:
         report.withdrawn.append((withdrawn, left))
         return
-    report.mended.append(slots.mark_proven(withdrawn))
+    report.mended.append(slots.verifier.mark_proven(withdrawn))
 
 
 def space_needed(kept: Iterable[Kept], pinned: Collection[bytes], size_bytes: int) -> list[Kept]:

@@ -283,7 +283,7 @@ class Node:
         slots = StreamSlots(
             storage.slot_dir / stream, stream, self._catalog, count=count, threads=self._threads, space=self._slot_space
         )
-        slots.hash_on_read = storage.verify == "on_read"
+        slots.leases.hash_on_read = storage.verify == "on_read"
         slots.open()
         options = self.config.stream.get(stream, Stream())
         pause_s = 0.0 if self._slot_dir.in_memory else None
@@ -337,7 +337,7 @@ class Node:
             task.cancel()
         await asyncio.wait(tasks)
         await self._chores.let_go()
-        replica.changes().set()  # whoever waits for a version learns that none will come
+        replica.versions.changes().set()  # whoever waits for a version learns that none will come
         self.driver.unfollow(stream)
         self.service.stream_removed(stream)
 
@@ -382,7 +382,7 @@ class Node:
     def _report(self, stream: str, what: str) -> None:
         """Put what went wrong with a stream where the operator sees it."""
         if stream in self.replicas:
-            self.replicas[stream].report(what)
+            self.replicas[stream].failures.report(what)
 
     def _remove_soon(self, dropped: Dropped) -> None:
         work = asyncio.to_thread(self._remove, dropped)

@@ -118,7 +118,6 @@ class Replica:
         self.hasher = ReadHasher(slots, driver.view, self.builder, self.building_lock, versions, failures)
         self.gate = ReadGate(slots, schedule, deltas, versions, self.monitor, self.hasher, failures)
         self._fault_check = FaultCheck(slots, self.metadata, versions.withdraw, partial(driver.mark_bad, stream))
-        self.changes, self.report = versions.changes, failures.report  # for `Node`
 
     def current(self) -> Slot | None:
         """Return the committed version that may be served."""

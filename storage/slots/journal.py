@@ -158,16 +158,11 @@ def _read(files: Files, fd: int, offset: int, size: int) -> bytearray:
     return data
 
 
-def difference(old: Bytes, new: Bytes) -> bytes:
-    """Encode old bytes as the first release did: zstd of a u32 count, u32 gaps, and the bytes."""
-    where = np.flatnonzero(old != new)
-    gaps = np.diff(where, prepend=0).astype("<u4")
-    raw = len(where).to_bytes(4, "little") + gaps.tobytes() + old[where].tobytes()
-    return zstandard.ZstdCompressor(level=1).compress(raw)
-
-
 def undo_difference(target: Bytes, undo: bytes) -> None:
-    """Write the old bytes that `difference` kept back into `target`. Raises SlotStateError for damaged ones."""
+    """Write the old bytes from an undo record of the first release into `target`.
+
+    The record is zstd of a u32 count, u32 gaps, and the bytes. Raises SlotStateError if it is damaged.
+    """
     try:
         raw = zstandard.ZstdDecompressor().decompress(undo, max_output_size=4 + 5 * len(target))
     except zstandard.ZstdError as error:

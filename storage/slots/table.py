@@ -83,17 +83,6 @@ class SlotTable:
         self.verifier = Verifier(self.inventory, self.auditor, files, self._threads)
         self.repairer = Repairer(self.inventory, files)
         self.leases = Leases(stream, self.inventory, self.auditor, self.mark, self.doubts, catalog, files)
-        self.verify_slot, self.mark_proven = self.verifier.verify_slot, self.verifier.mark_proven  # for `scrub_slots`
-        self.repair = self.repairer.repair
-
-    @property
-    def hash_on_read(self) -> bool:
-        """`Leases.hash_on_read`, for `Node`."""
-        return self.leases.hash_on_read
-
-    @hash_on_read.setter
-    def hash_on_read(self, value: bool) -> None:
-        self.leases.hash_on_read = value
 
     def open(self) -> None:
         """Read what is there and finish, undo or drop what a crash left half-done.

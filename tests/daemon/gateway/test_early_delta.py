@@ -53,7 +53,7 @@ async def fleet(root, vllm, request):
     ):
         made = Fleet(root, head, member, gateway, vllm)
         assert [(await made.step(version)).method for version in (1, 2)] == ["full", "delta"]
-        await until(lambda: made.replica._stage_until_s)
+        await until(lambda: made.replica.deltas._stage_until_s)
         yield made
 
 

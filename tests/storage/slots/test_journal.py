@@ -5,13 +5,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from patchswarm.daemon.compat.slots import difference
 from patchswarm.storage.errors import SlotStateError
 from patchswarm.storage.files import Files
 from patchswarm.storage.slots.journal import (
     WHOLE,
     Journal,
     Touched,
-    difference,
     encode_entry,
     read_journal,
     undo_difference,

@@ -4,9 +4,10 @@ import numpy as np
 import pytest
 from support.streams import Stream, manifest_of, model
 
+from patchswarm.daemon.compat.slots import difference
 from patchswarm.storage.files import Files
 from patchswarm.storage.slots import undo
-from patchswarm.storage.slots.journal import Touched, difference
+from patchswarm.storage.slots.journal import Touched
 
 SHARD = "model-00001.safetensors"
 UPDATES = {

@@ -1,0 +1,76 @@
+"""The released members of `SlotTable` and `Replica` reach the parts that do their work now."""
+
+import asyncio
+import importlib
+import time
+from unittest import mock
+
+import pytest
+from daemon.single import head_of, short_path
+from support.streams import Stream, model, write_tree
+
+from patchswarm.daemon.replica import read_gate
+from patchswarm.storage.errors import SlotsBusyError
+from patchswarm.storage.verify import block_digests
+
+pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")
+
+
+def test_a_released_table_leases_verifies_repairs_and_drops(tmp_path):
+    stream = Stream(tmp_path)
+    stream.add(1, model(1))
+    stream.commit(None, 1)
+    with stream.source(1) as source:
+        digests = block_digests(source, 1)
+    kind = importlib.import_module("patchswarm.storage.slots.repair").RepairableSlots
+    table, findings = kind(stream.slots.directory, "qwen", stream.catalog), []
+    table.on_modified = findings.append
+    table.open()
+
+    lease = table.renew(table.lease(None, 10, 0).id, 20, 1)
+    assert (lease.expires_at, table.lease_count(), table.problem) == (21, 1, "")
+    slot = table.current()
+    with pytest.raises(SlotsBusyError):
+        table.drop(slot)
+    table.release(lease.id)
+
+    path = slot.path / slot.layout.files[0].path
+    good = path.read_bytes()
+    path.write_bytes(bytes([good[0] ^ 1]) + good[1:])
+    table.audit()
+    assert (table.current(), len(findings)) == (None, 1)
+    assert table.verify_slot(slot, digests) == table.repair(slot, [0], digests) == [0]
+    assert table.repair(slot, [0], digests, lambda _: good) == []
+    assert table.mark_proven(slot) == table.current()
+    table.drop(slot)
+    assert table.slots() == []
+
+
+async def test_a_released_replica_leases_withdraws_and_reports(tmp_path):
+    with short_path() as root:
+        async with head_of(root) as head:
+            await head.publish("qwen", write_tree(tmp_path / "model", model(1)))
+            slot, replica = await head.committed("qwen", 1), head.node.replicas["qwen"]
+            assert replica.committed_at(slot) <= time.time()
+            assert (replica.rebuilding, replica.unchecked(), replica.compares_base) == (None, None, False)
+            lease = await replica.lease_when_served(
+                lambda: asyncio.to_thread(replica.slots.lease, None, 60, time.time())
+            )
+            assert lease.manifest == slot.manifest
+
+            replica.report("the disk is slow")
+            assert replica.failure.detail == "the disk is slow"
+            replica.failure = None
+            assert replica.failures.last is None
+
+            changed = replica.changes()
+            assert (await asyncio.to_thread(replica.withdraw, slot)).withdrawn
+            await changed.wait()
+            assert replica.slots.lease_count() == 0
+
+
+def test_a_constant_that_is_patched_under_its_released_path_reaches_its_part():
+    before = read_gate.LEASE_WAIT_S
+    with mock.patch("patchswarm.daemon.replica.replica.LEASE_WAIT_S", 1.5):
+        assert read_gate.LEASE_WAIT_S == 1.5
+    assert before == read_gate.LEASE_WAIT_S
