@@ -86,14 +86,19 @@ class _AliasModule(ModuleType):
 
     def __setattr__(self, name: str, value: Any) -> None:
         # A patch applied through an old path must reach the code that uses the name.
-        module, name = self._holder(name)
-        vars(module)[name] = value
+        module, current = self._holder(name)
+        if (module, current) != (self, name) and current in vars(module):
+            vars(self).setdefault("__replaced__", {}).setdefault(name, []).append(vars(module)[current])
+        vars(module)[current] = value
 
     def __delattr__(self, name: str) -> None:
         module, current = self._holder(name)
-        ModuleType.__delattr__(module, current)
-        # unittest.mock undoes a patch by deleting the name and then setting it again.
-        vars(self).setdefault("__deleted__", {})[name] = module, current
+        # unittest.mock and pytest take a forwarded name for an inherited one, and undo their patch by deleting it.
+        if replaced := vars(self).get("__replaced__", {}).get(name):
+            vars(module)[current] = replaced.pop()
+        else:
+            ModuleType.__delattr__(module, current)
+            vars(self).setdefault("__deleted__", {})[name] = module, current
 
     def _holder(self, name: str) -> tuple[ModuleType, str]:
         if name in vars(self):

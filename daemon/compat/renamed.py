@@ -49,9 +49,10 @@ def _warn(old: str, current: str) -> None:
     warnings.warn(f"{old} is deprecated: it is now {current}", DeprecationWarning, stacklevel=3)
 
 
-def _assign(instance: object, path: str, value: object) -> None:
+def _holder(instance: object, path: str) -> tuple[object, str]:
+    """Return the object or part that has the member at `path`, and the member's name there."""
     part, _, name = path.rpartition(".")
-    setattr(attrgetter(part)(instance) if part else instance, name, value)
+    return attrgetter(part)(instance) if part else instance, name
 
 
 def _with_old_arguments(function: Callable[..., Any], arguments: dict[str, str]) -> Callable[..., Any]:
@@ -90,7 +91,7 @@ def _with_old_fields(init: Callable[..., None], fields: list[str], members: dict
         current = {members.get(name, name): value for name, value in given.items()}
         init(self, **{name: value for name, value in current.items() if "." not in name})
         for name in [name for name in current if "." in name]:
-            _assign(self, name, current[name])
+            setattr(*_holder(self, name), current[name])
 
     kind = inspect.Parameter.POSITIONAL_OR_KEYWORD
     parameters = [inspect.Parameter(name, kind, default=...) for name in ("self", *fields)]
@@ -115,14 +116,15 @@ class _OldMember:
         for kind in type(instance).__mro__:  # reached through super() from an override, which must not call itself
             if getattr(vars(kind).get(self._current), "forwards_to_old_name", False):
                 target = super(kind, instance)
-        return _with_old_arguments(attrgetter(self._current)(target), self._arguments)
+        member = attrgetter(self._current)(target)
+        return _with_old_arguments(getattr(member, "overridden", member), self._arguments)
 
     def __set__(self, instance: object, value: object) -> None:
         _warn(self._name, self._current)
-        _assign(instance, self._current, value)
+        setattr(*_holder(instance, self._current), value)
 
     def __delete__(self, instance: object) -> None:
-        delattr(instance, self._current)
+        delattr(*_holder(instance, self._current))
 
     def _of_class(self, owner: Any) -> Any:
         """Return the unbound method, or this descriptor for a data attribute."""
@@ -179,12 +181,32 @@ def _honor_old_overrides(owner: Any, members: dict[str, str], arguments: dict[st
         vars(method)["forwards_to_old_name"] = True
         return method
 
+    def redirect_parts(kind: Any, moved: list[str]) -> None:
+        """Make the parts of each new instance call the overrides of the methods that moved to them."""
+        init = kind.__init__
+
+        @functools.wraps(init)
+        def wrapper(self: object, /, *args: Any, **kwargs: Any) -> None:
+            init(self, *args, **kwargs)
+            for old in moved:
+                part, name = _holder(self, members[old])
+                method, override = getattr(part, name), functools.partial(forwarder(old), self)
+                vars(override)["overridden"] = getattr(method, "overridden", method)
+                if hasattr(part, "__dict__"):  # the parts of a `Plan` have slots
+                    vars(part)[name] = override
+
+        kind.__init__ = wrapper
+
     def init_subclass(kind: type, /, **options: Any) -> None:
         super(owner, kind).__init_subclass__(**options)
-        for old, current in members.items():
-            if isinstance(vars(kind).get(old), FunctionType) and "." not in current and current not in vars(kind):
+        overridden = [old for old in members if isinstance(vars(kind).get(old), FunctionType)]
+        for old in overridden:
+            if (current := members[old]) not in vars(kind):
                 _warn(f"{owner.__name__}.{old}", current)
-                setattr(kind, current, forwarder(old))
+                if "." not in current:
+                    setattr(kind, current, forwarder(old))
+        if moved := [old for old in overridden if "." in members[old]]:
+            redirect_parts(kind, moved)
 
     owner.__init_subclass__ = classmethod(init_subclass)
 

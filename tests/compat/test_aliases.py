@@ -45,6 +45,17 @@ def test_patching_through_an_old_path_reaches_the_code_and_is_undone():
     assert before == state.WINDOW
 
 
+def test_nested_patches_by_pytest_through_an_old_path_are_undone():
+    before = state.WINDOW
+    with pytest.MonkeyPatch.context() as outer:
+        outer.setattr("patchswarm.protocol.gossip.WINDOW", 3)
+        with pytest.MonkeyPatch.context() as inner:
+            inner.setattr("patchswarm.protocol.gossip.WINDOW", 4)
+            assert state.WINDOW == 4
+        assert state.WINDOW == 3
+    assert before == state.WINDOW
+
+
 def test_old_pickles_and_star_imports_find_renamed_classes():
     assert pickle.loads(b"cpatchswarm.storage.building\nBuilding\n.") is SlotWriter
     assert run("from patchswarm.daemon.fleet.shun import *; print(Shunned.__name__)") == "BanList"

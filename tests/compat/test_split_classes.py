@@ -46,6 +46,31 @@ def test_a_released_table_leases_verifies_repairs_and_drops(tmp_path):
     assert table.slots() == []
 
 
+def test_a_method_that_moved_to_a_part_can_be_overridden_and_patched(tmp_path):
+    stream, calls = Stream(tmp_path), []
+    stream.add(1, model(1))
+    stream.commit(None, 1)
+
+    class Counting(type(stream.slots).__base__):
+        def audit(self, *args, **kwargs):
+            calls.append("counted")
+            return super().audit(*args, **kwargs)
+
+    class Logging(Counting):
+        def audit(self, *args, **kwargs):
+            calls.append("logged")
+            return super().audit(*args, **kwargs)
+
+    table = Logging(stream.slots.directory, "qwen", stream.catalog)
+    table.open()
+    calls.clear()
+    table.auditor.audit()
+    assert calls == ["logged", "counted"]
+    with mock.patch.object(table, "lease_count", return_value=7):
+        assert table.leases.count() == 7
+    assert table.leases.count() == 0
+
+
 async def test_a_released_replica_leases_withdraws_and_reports(tmp_path):
     with short_path() as root:
         async with head_of(root) as head:
