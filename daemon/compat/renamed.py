@@ -459,6 +459,15 @@ RENAMED: Final[dict[str, dict[str, _Old]]] = {
     "daemon.telemetry.recorder": {
         "TimelineRecorder": _Old(arguments="fleet=driver"),
     },
+    "daemon.trainer.sharded.publisher": {
+        "ShardedPublisher": _Old(extras="daemon.compat.trainer.ShardedPublisherMembers publish"),
+    },
+    "daemon.trainer.tensors.arrays": {
+        "Cast": _Old(extras="daemon.compat.trainer.CastMembers applies"),
+    },
+    "daemon.trainer.tensors.shard_writer": {
+        "Writer": _Old(extras="daemon.compat.trainer.WriterMembers write"),
+    },
     "protocol.chain.planner": {
         "FollowedStream": _Old(
             members="lists_of=metadata_of lists_first=metadata_first",
