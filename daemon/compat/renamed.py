@@ -324,6 +324,9 @@ RENAMED: Final[dict[str, dict[str, _Old]]] = {
         ),
         "Congestion": _Old(members="begin_anew=restart_bbr"),
     },
+    "storage.slots.change_log": {
+        "ChangeLog": _Old(extras="daemon.compat.codec_decoding.ChangeLogMembers record"),
+    },
     "daemon.net.connection_pool": {
         "ConnectionMonitor": _Old(arguments="lanes=connections precedence=priority"),
     },
