@@ -32,7 +32,7 @@ def test_every_module_imports_unless_it_needs_a_framework():
     missing = set()
     for path in files:
         parts = path.relative_to(ROOT).with_suffix("").parts
-        if "__main__" not in parts and "_public" not in parts:
+        if "__main__" not in parts and "public" not in parts:
             try:
                 importlib.import_module(".".join(("patchswarm", *parts)).removesuffix(".__init__"))
             except ModuleNotFoundError as error:

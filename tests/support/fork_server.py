@@ -17,7 +17,7 @@ import sys
 import tempfile
 import time
 
-PRELOAD = ["patchswarm.daemon.cli", "patchswarm.daemon.node.node", "rich.console", "uvloop"]
+PRELOAD = ["patchswarm.daemon.cli", "patchswarm.daemon.node", "rich.console", "uvloop"]
 MESSAGE_BYTES = 1 << 20
 
 
@@ -86,6 +86,8 @@ def main():
     gc.disable()
     for name in PRELOAD:
         importlib.import_module(name)
+    if hasattr(sys.modules["patchswarm.daemon.node"], "__path__"):  # a single module up to 0.2.0
+        importlib.import_module("patchswarm.daemon.node.node")
     importlib.import_module("patchswarm.protocol.codec.chunk").warm_up()
     with contextlib.suppress(ImportError):  # releases up to 0.2.0 load no others at their start
         for variant in importlib.import_module("patchswarm.daemon.runtime.compiler").all_variants():
