@@ -101,17 +101,17 @@ def parse_header(text: bytes, file_size: float = inf) -> Header:
     contradicts dtype and shape. The size of a tensor of an unknown dtype is not checked.
     """
     header, start = _decode_usual(text) or _decode_any(text), LENGTH_BYTES + len(text)
-    bits = {name: each.bits for name, each in SAFETENSORS_DTYPES.items()}
+    bits, room = {name: each.bits for name, each in SAFETENSORS_DTYPES.items()}, file_size - start
+    no_dtype, no_shape = _DEFAULTS.dtype, _DEFAULTS.shape
     for name, entry in header.tensors.items():
-        dtype, shape, begin, end = entry.dtype, entry.shape, entry.data_offsets.begin, entry.data_offsets.end
-        if dtype is _DEFAULTS.dtype or shape is _DEFAULTS.shape or end < begin:
+        span = entry.data_offsets
+        dtype, shape, size = entry.dtype, entry.shape, span.end - span.begin
+        if dtype is no_dtype or shape is no_shape or size < 0:
             raise _impossible(name)
-        if dtype in bits and bits[dtype] * prod(shape) != 8 * (end - begin):
-            raise HeaderError(
-                f"is malformed: tensor {name!r} is {dtype} of shape {list(shape)} but has {end - begin} bytes"
-            )
-        if start + end > file_size:
-            raise HeaderError(f"is truncated: tensor {name!r} ends at byte {start + end}, the file at {file_size}")
+        if dtype in bits and bits[dtype] * prod(shape) != 8 * size:
+            raise HeaderError(f"is malformed: tensor {name!r} is {dtype} of shape {list(shape)} but has {size} bytes")
+        if span.end > room:
+            raise HeaderError(f"is truncated: tensor {name!r} ends at byte {start + span.end}, the file at {file_size}")
     return header
 
 
