@@ -1,0 +1,62 @@
+"""The benchmarks that need vLLM, Megatron, ARC or a downloaded model run at a tiny size: scripts/test_benchmarks."""
+
+import os
+import subprocess
+from pathlib import Path
+
+import codec_data
+import pytest
+from support import tiny_runs
+
+pytestmark = [
+    pytest.mark.skipif(not os.environ.get("PATCHSWARM_TEST_BENCHMARKS"), reason="run by scripts/test_benchmarks"),
+    pytest.mark.timeout(1200),  # the first run installs the engine and the frameworks
+]
+
+SCRIPTS = Path(__file__).parents[2] / "scripts"
+
+
+@pytest.fixture
+def file(tmp_path):
+    return tmp_path / "figures.json"
+
+
+@pytest.fixture
+def tiny_model(tmp_path):
+    from real_engines.models import write_model
+
+    return write_model(tmp_path / "model")
+
+
+def script(name, arguments, file):
+    done = subprocess.run(
+        [SCRIPTS / name, *arguments.split(), "--json", file], stdout=subprocess.PIPE, text=True, check=False
+    )
+    return tiny_runs.checked(done.returncode, done.stdout, file)
+
+
+def test_engine_pause(tiny_model, file):
+    (found,) = script("bench_pause", f"--steps 1 --model {tiny_model}", file)["steps"]
+    assert found["changed_percent"] > 0
+
+
+def test_publishing_from_every_trainer_node(file):
+    if subprocess.run(["unshare", "--map-root-user", "--net", "true"], check=False).returncode:
+        pytest.skip("network namespaces are not allowed here")
+    found = script("bench_sharded", "--mib 1 --steps 1", file)
+    assert found.keys() > {f"{each} {mode}" for each in ("fsdp2", "megatron") for mode in ("blocking", "async", "fp8")}
+
+
+def test_codec_on_training_steps(monkeypatch, file):
+    steps = codec_data.last_transition(1e-5, 1)
+    first_layer = [{name: each for name, each in weights.items() if ".layer.0." in name} for weights in steps]
+    monkeypatch.setattr(codec_data, "last_transition", lambda *_: first_layer)
+    found = tiny_runs.run("benchmarks.codec", "--quick --only real", file)["MiniLM lr 1e-05 BF16"]
+    assert 0 < found["bands 4"]["bytes"] < found["total"]
+
+
+def test_codec_beside_arc(tiny_model, monkeypatch, file):
+    monkeypatch.setattr("benchmarks.codec_arc.MODEL", str(tiny_model))
+    monkeypatch.setattr("benchmarks.codec_arc.WARM_UP_STEPS", 1)
+    found = tiny_runs.run("benchmarks.codec", "--quick --only arc", file)["SmolLM2 step-2"]
+    assert list(found["BF16"]) == ["patchswarm", "arc_v2", "arc_v3", "xor_zstd"]
