@@ -74,14 +74,13 @@ async def logprobs(driver: VllmEngine) -> Any:
     return answer["choices"][0]["logprobs"]
 
 
-async def reload_s(head: Node, driver: VllmEngine) -> float:
-    """Time vLLM's own reload from the slot. This driver never uses the plugin, so our checks are not counted."""
-    with head.client.lease(STREAM) as lease:
-        began_s = time.monotonic()
-        await driver.pause(idle=False)
-        await driver.load(Load(STREAM, str(lease.path), Applied(0, lease.version, ""), None), full=False)
-        await driver.resume()
-        return time.monotonic() - began_s
+async def reload_s(driver: VllmEngine, folder: Path, version: int) -> float:
+    """Time vLLM's own reload. This driver never uses the plugin, so our checks are not counted."""
+    began_s = time.monotonic()
+    await driver.pause(idle=False)
+    await driver.load(Load(STREAM, str(folder), Applied(0, version, ""), None), full=False)
+    await driver.resume()
+    return time.monotonic() - began_s
 
 
 async def memory_growth(engine: RealEngine, work: asyncio.Task[MoveInfo]) -> int:
@@ -107,20 +106,23 @@ async def measure(
     config = GatewayConfig(
         engine="vllm", engine_url=engine.url, listen=("127.0.0.1", 0), socket=socket, stream=STREAM, delta_check=False
     )
-    rows = []
-    async with serve_gateway(config) as gateway, VllmEngine(engine.url, load_timeout_s=600) as driver:
-        await update(head, gateway, steps[0][0])
-        for folder, changed in steps[1:-1]:
-            report = await update(head, gateway, folder)
-            patched = await logprobs(driver)
-            full_s = await reload_s(head, driver)
-            if await logprobs(driver) != patched:
+    rows, patched = [], []
+    async with VllmEngine(engine.url, load_timeout_s=600) as driver:
+        async with serve_gateway(config) as gateway:
+            await update(head, gateway, steps[0][0])
+            for folder, changed in steps[1:-1]:
+                patched.append((folder, changed, await update(head, gateway, folder), await logprobs(driver)))
+            # Memory gets its own step, because sampling would disturb the timings.
+            growth = await memory_growth(engine, asyncio.create_task(update(head, gateway, steps[-1][0])))
+        # The reloads come last, because a gateway distrusts weights that someone else has loaded.
+        for folder, changed, report, expected in patched:
+            full_s = await reload_s(driver, folder, report.version)
+            if await logprobs(driver) != expected:
                 raise RuntimeError(f"version {report.version}: the delta and the reload give different logprobs")
             row = {"changed_percent": 100 * changed, "prepared_s": report.prepared_s}
             rows.append(row | {"delta_pause_s": report.paused_s, "full_pause_s": full_s})
             print("  ".join(f"{name} {value:.3f}" for name, value in rows[-1].items()), flush=True)
-        # Memory gets its own step, because sampling would disturb the timings.
-        return rows, await memory_growth(engine, asyncio.create_task(update(head, gateway, steps[-1][0])))
+    return rows, growth
 
 
 def main() -> int:
