@@ -119,6 +119,12 @@ def test_inside_an_engine(run, monkeypatch, part):
     assert "pause at 1.0%, ms" in found
 
 
+def test_first_start(run, monkeypatch):
+    """The copy of the package keeps its kernels, because compiling all of them takes minutes."""
+    monkeypatch.setattr(shutil, "ignore_patterns", lambda *_: None)
+    assert len(run("benchmarks.first_start", "--size 2 --steps 1")["targets"]) == 3
+
+
 def test_gateway(run, monkeypatch):
     monkeypatch.setattr("benchmarks.gateway.RAMP_S", 0.05)
     assert len(run("benchmarks.gateway", "--streams 2 --seconds 0.5 --rounds 1")["targets"]) == 4

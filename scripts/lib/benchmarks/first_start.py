@@ -20,7 +20,7 @@ from .scale.daemons import STREAM, WAIT_S, Trainer, enrol
 SLOTS = 2
 NOISE_S = 0.05
 """The difference between two medians of a few steps that does not count as a delay."""
-ENDED = "background compiling ended"
+BEGAN, ENDED = "compiling kernels in the background", "background compiling ended"
 
 
 def fresh_install(folder: Path) -> tuple[str, ...]:
@@ -97,9 +97,9 @@ def measure(root: Path, size_bytes: int, steps: int) -> dict[str, float]:
         figures["step_while_compiling_s"] = step_s(trainer, head, host, steps)
         if ENDED in host.log.read_text():
             print("The background ended before the steps did, so some of them ran after it.")
-        while ENDED not in host.log.read_text():
+        while BEGAN in (log := host.log.read_text()) and ENDED not in log:
             if time.monotonic() - began_s > WAIT_S:
-                raise TimeoutError(f"the background has not ended:\n{host.log.read_text()[-4000:]}")
+                raise TimeoutError(f"the background has not ended:\n{log[-4000:]}")
             time.sleep(0.5)
         figures["all_compiled_s"] = time.monotonic() - began_s
         figures["step_afterwards_s"] = step_s(trainer, head, host, steps)
