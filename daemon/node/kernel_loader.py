@@ -40,6 +40,8 @@ from ..runtime.compiler import Budget, Compiler, Variant
 _LINGER_S: Final = 10.0
 """How long an urgent child waits for the next call. Starting another takes a second."""
 _POLL_S: Final = 0.1
+_EXIT_S: Final = 2.0
+"""How long `close` waits for killed children. On a busy host, one with idle priority is slow even to die."""
 _URGENT_ATTEMPTS: Final = 2
 _BACKGROUND_FAILURES: Final = 3
 """After so many, the remaining kernels are compiled when they are called."""
@@ -113,14 +115,15 @@ class KernelLoader:
         with self._changed:
             self._stopped = True
             for worker in (*self._urgent, *self._background):
-                worker.signal(signal.SIGKILL)
+                worker.kill()
             self._changed.notify_all()
 
     def close(self) -> None:
-        """Stop, wait until the children are gone, and let kernels compile in this process again."""
+        """Stop, wait for the children to end, and let kernels compile in this process again."""
         self.stop()
+        end_s = time.monotonic() + _EXIT_S
         for thread in self._threads:
-            thread.join()
+            thread.join(max(0.0, end_s - time.monotonic()))
         for kernel in self._hooked:
             vars(kernel).pop("compile", None)
 
@@ -156,7 +159,7 @@ class KernelLoader:
             self._urgent[worker := _Worker(idle=False)] = None
             self._spawn(partial(self._work, worker, self._urgent, self._next_called))
         elif losers:
-            losers[0].signal(signal.SIGKILL)
+            losers[0].kill()
 
     def _next_called(self) -> Variant | None:
         def untaken() -> Variant | None:
@@ -192,9 +195,11 @@ class KernelLoader:
                         del team[worker]
                         return
                 try:
+                    if worker.is_killed:  # just after it had answered
+                        worker.close()
                     if not variant.is_compiled():
-                        with self._changed:  # so that `stop` misses no child
-                            if self._stopped:
+                        with self._changed:  # so that `kill` misses no child
+                            if self._stopped or variant in self._settled:
                                 continue
                             compiler = worker.compiler()
                         variant.cache.unsaved.update(compiler.compile(variant).unsaved)
@@ -204,10 +209,13 @@ class KernelLoader:
                     worker.close()
                     self._failed(variant, error, idle=worker.idle)
                 else:
-                    self._settle(variant)
+                    self._settle(variant, worker)
 
-    def _settle(self, variant: Variant) -> None:
+    def _settle(self, variant: Variant, winner: _Worker | None = None) -> None:
         with self._changed:
+            for worker, begun in self._background.items():
+                if begun == variant and worker is not winner:
+                    worker.kill()
             self._settled.add(variant)
             if variant in self._called:
                 self._called.remove(variant)
@@ -247,7 +255,7 @@ class KernelLoader:
             cores = (time.process_time() - used_before_s) / (time.monotonic() - before_s) + len(self._called)
             is_short = cores > max(self._quota - len(self._background), self._quota / 4)
             for worker in self._background:
-                worker.signal(signal.SIGSTOP if is_short else signal.SIGCONT)
+                worker.pause(is_short)
 
     @contextlib.contextmanager
     def _alone(self) -> Iterator[None]:
@@ -272,18 +280,24 @@ class _Worker:
 
     def __init__(self, *, idle: bool) -> None:
         self.idle = idle
+        self.is_killed = False
         self._compiler: Compiler | None = None
 
     def compiler(self) -> Compiler:
         self._compiler = self._compiler or Compiler(idle=self.idle)
         return self._compiler
 
-    def signal(self, number: signal.Signals) -> None:
-        if (compiler := self._compiler) is not None and (compiler.is_ready or number == signal.SIGKILL):
-            compiler.signal(number)
+    def pause(self, paused: bool) -> None:
+        if (compiler := self._compiler) is not None and compiler.is_ready:
+            compiler.signal(signal.SIGSTOP if paused else signal.SIGCONT)
+
+    def kill(self) -> None:
+        if (compiler := self._compiler) is not None:
+            self.is_killed = True
+            compiler.signal(signal.SIGKILL)
 
     def close(self) -> None:
-        compiler, self._compiler = self._compiler, None
+        compiler, self._compiler, self.is_killed = self._compiler, None, False
         if compiler is not None:
             compiler.close()
 

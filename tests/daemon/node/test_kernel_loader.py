@@ -15,6 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 from numba import types
@@ -141,6 +142,7 @@ def until(log, message):
 
 
 def test_a_first_start_compiles_in_children_and_the_next_starts_none(tiny, opened, log, monkeypatch):
+    monkeypatch.setattr(kernel_loader, "Compiler", lambda idle: Compiler())  # an idle one starves beside other tests
     module = tiny()
     variants = [Variant(module.quadruple, INT), Variant(module.double, (types.float64,))]
     loader = opened(variants, Budget(1, None, 8 * GIB))
@@ -175,7 +177,8 @@ def test_a_call_waits_neither_for_the_background_nor_for_another_call(tiny, open
     module = tiny()
     loader = opened([Variant(module.double, INT)])
     loader.start()
-    assert children.get().child.idle
+    background = children.get().child
+    assert background.idle
     other = call(module.quadruple, 1)
     children.get()
     answer = call(module.double, 1)
@@ -185,6 +188,7 @@ def test_a_call_waits_neither_for_the_background_nor_for_another_call(tiny, open
     request.child.outcome.put("compiled")
     assert answer.result() == 2
     assert not other.done()
+    assert background.signals.get() == signal.SIGKILL, "it has lost the race"
 
 
 def test_a_child_that_lost_against_the_background_gives_way(tiny, opened, children, call):
@@ -288,11 +292,13 @@ def test_cores_quota_and_memory_bound_the_children(budget, processes, urgent, ba
     assert (budget.processes, loader._most_urgent, loader._most_background) == (processes, urgent, background)
 
 
-def test_a_child_has_idle_priority_and_its_failures_are_reported(tiny):
-    module = tiny()
+def test_a_child_has_idle_priority_and_its_failures_are_reported(tiny, monkeypatch):
+    module, priorities = tiny(), []
+    monkeypatch.setattr(os, "setpriority", lambda *arguments: priorities.append(arguments))
+    monkeypatch.setattr(os, "sched_setscheduler", Mock(side_effect=PermissionError))  # as in an older systemd unit
     compiler = Compiler(idle=True)
     try:
-        assert os.getpriority(os.PRIO_PROCESS, compiler.pid) == 19
+        assert priorities == [(os.PRIO_PROCESS, compiler.pid, 19)]
         compiler.signal(signal.SIGKILL)
         with pytest.raises(CompilerError, match="killed by signal 9"):
             compiler.compile(Variant(module.double, INT))
