@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import subprocess
 import sys
+from types import SimpleNamespace
 
 import numpy as np
+import pytest
 from support.codec import Slot, apply_both, changed_copy, random_bytes
 
+from patchswarm.protocol.codec import precompile
 from patchswarm.protocol.codec.chunk import (
     ChunkBuilder,
     CodecOptions,
@@ -70,3 +73,17 @@ print(*sorted(set(sys.modules) - before))
 
 def test_the_first_chunk_waits_for_no_import():
     assert subprocess.run([sys.executable, "-P", "-c", FIRST_CHUNK], check=True, capture_output=True).stdout == b"\n"
+
+
+@pytest.mark.parametrize(
+    ("misses", "expected"), [((0, 1, 1), ["kernel", "kernel", "told", "kernel"]), ((0, 0), ["kernel", "kernel"])]
+)
+def test_warm_up_tells_once_that_it_compiles_and_never_that_it_loads(monkeypatch, misses, expected):
+    done = []
+    kernels = [
+        SimpleNamespace(compile=lambda _: done.append("kernel"), stats=SimpleNamespace(cache_misses=each))
+        for each in misses
+    ]
+    monkeypatch.setattr(precompile, "signatures", lambda: [(kernel, ()) for kernel in kernels])
+    warm_up(lambda: done.append("told"))
+    assert done == expected
