@@ -29,7 +29,7 @@ from ..client.text import check_label
 from ..errors import BadInputError
 from . import collective, ranks, staging
 from .calls import calls_of
-from .errors import BadTensorError, LayoutChangedError
+from .errors import BadTensorError, LayoutChangedError, StagingError
 from .export.model_export import ModelExporter, unwrap
 from .export.precision import (
     HALVES,
@@ -511,14 +511,16 @@ class Publisher:
     def _with_side_files(self, export: Export, request: _Request) -> Export:
         return export if export.side_files else replace(export, side_files=self._base_files(export.specs, request))
 
-    def _base_files(self, specs: Mapping[str, Spec], request: _Request) -> dict[str, bytes]:
-        """Return the base checkpoint's side files as they go into a version with these tensors."""
+    def _base_files(
+        self, specs: Mapping[str, Spec], request: _Request, failure: type[BadInputError | StagingError] = BadInputError
+    ) -> dict[str, bytes]:
+        """Return the base's side files for a version with these tensors. Raises `failure` if one is unreadable."""
         if (base := self._side_files) is None:
             return {}
         try:
             files = {path: (base / path).read_bytes() for path in side_files_in(base)}
         except OSError as error:
-            raise BadInputError(
+            raise failure(
                 f"cannot read {error.filename}: {error.strerror}", remedy="check the path and its permissions"
             ) from None
         if CONFIG in files and is_auto(request.dtype):
@@ -616,7 +618,7 @@ class Publisher:
     ) -> _Staged:
         """Make a checkpoint of the weight files: name them, and add the index and the side files."""
         files, specs = folder / "files", ranks.specs_of(written)
-        side_files = export.side_files if export and export.side_files else self._base_files(specs, request)
+        side_files = (export and export.side_files) or self._base_files(specs, request, StagingError)
         with staging.reporting(folder):
             files.mkdir(exist_ok=True)
             ranks.assemble(written, files, export.stem if export else "model")

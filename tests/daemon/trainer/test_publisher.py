@@ -259,6 +259,27 @@ def test_side_files_go_with_every_version_and_weights_do_not(head, staging, tmp_
     assert (head.path() / "config.json").read_text() == "config.json"
 
 
+@pytest.mark.parametrize("way", ["pairs", "background", "ranks"])
+def test_an_unreadable_side_file_fails_a_staged_publish_with_a_staging_error(way, head, staging, tmp_path, random):
+    (base := tmp_path / "base").mkdir()
+    (base / "tokenizer.json").symlink_to(tmp_path / "gone")
+    publisher, state = Publisher(STREAM, client=head.client, staging=staging, side_files=base), weights(random, up=(3,))
+
+    def through_ranks():
+        publisher.stage(state, rank=0, world=1, label="step 1")
+        publisher.commit(world=1, label="step 1")
+
+    ways = {
+        "pairs": lambda: publisher.publish(iter(state.items())),
+        "background": lambda: publisher.publish_async(state),
+        "ranks": through_ranks,
+    }
+    with pytest.raises(StagingError, match=r"cannot read .*tokenizer\.json"):
+        ways[way]()
+    assert head.labels() == []
+    assert left(staging) == []
+
+
 def test_a_directory_is_published_as_it_is(publisher, head, staging, tmp_path, random):
     folder = tmp_path / "checkpoint"
     folder.mkdir()
