@@ -179,7 +179,7 @@ def choose(export: Export, model: Any, block: int, *, power_of_two: bool = False
 
 
 def _choose(export: Export, model: Any, block: int) -> tuple[set[str], dict[str, list[str]]]:
-    """Return the outputs to quantize, and the linear weights that stay unquantized, grouped by the reason."""
+    """Return the outputs to quantize, and by reason the projections whose kind of layer or shape rules that out."""
     modules = {prefix[:-1]: module for prefix, _, module in plain_modules(model)}
     decoder = {id(each) for each in model.get_decoder().modules()}
     in_fp32 = tuple(getattr(model, "_keep_in_fp32_modules", None) or ())

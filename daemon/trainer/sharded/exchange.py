@@ -30,7 +30,7 @@ _Bytes = NDArray[np.uint8]
 _SAMPLE_ELEMENTS: Final = 16
 _PEAKS: Final = Spec("F32", (), 4, 4)
 _STATUS_BYTES: Final = 8
-"""The size of the status that begins each message. If it is not zero, the sender has failed and the rest is invalid."""
+"""The size of the status that begins each message. A nonzero status means that the sender failed: ignore the rest."""
 
 
 class Buffer:

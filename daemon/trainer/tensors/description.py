@@ -96,7 +96,7 @@ class Export:
     """The weight file's name without suffix. An "adapter_model" must be a single file."""
     side_files: Mapping[str, bytes] = field(default_factory=dict)
     omitted: frozenset[str] = frozenset()
-    """Tensors of a base checkpoint whose absence here is intended, such as a tied head."""
+    """Tensors that a version may have or lack: tied ones, and those of the base that the model does not load."""
     warnings: Sequence[str] = ()
     quantization: Quantization | None = None
 

@@ -121,7 +121,7 @@ class Writer:
     def write_planned(
         self, specs: Mapping[str, Spec], tensors: Iterable[tuple[str, Any]], metadata: Mapping[str, str]
     ) -> list[Written]:
-        """Write tensors that are produced in the order of `specs`, the widest first and with no spare header room."""
+        """Write tensors that arrive in the order of `specs`. Each file has its widest first, and a tight header."""
         written, remaining = [], iter(tensors)
         for names in plan(specs, self._shard_bytes):
             file = self._new(header_bytes({name: specs[name] for name in names}, metadata), metadata)
