@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from . import calls
 from .calls import ApiCall
 from .connection import DaemonAddress, read_json
-from .errors import BarrierTimeoutError, LocalError, NotReadyError, UnknownVersionError, VersionNotReadyError
+from .errors import BarrierTimeoutError, NotReadyError, UnknownVersionError, VersionNotReadyError
 from .fleet import (
     BarrierCall,
     BarrierResult,
@@ -54,8 +54,6 @@ from .schemas import (
 if TYPE_CHECKING:
     from .delta import Delta
     from .tensors import Tensors
-
-__all__ = ["Client", "Lease", "LocalError"]
 
 T = TypeVar("T")
 

@@ -22,7 +22,7 @@ import minilm
 from local_fleet import CommandError, LocalFleet, Node, termination_as_exit
 from trainer import Trainer
 
-from patchswarm.daemon.client.client import LocalError
+from patchswarm import LocalError
 
 STREAM = "minilm"
 SITES = ("us-east/a", "eu-west/b")

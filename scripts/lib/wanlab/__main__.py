@@ -14,7 +14,7 @@ import tmpfs
 from local_fleet import CommandError, termination_as_exit
 from targets import close
 
-from patchswarm.daemon.client.client import LocalError
+from patchswarm import LocalError
 
 from . import baselines, report
 from .baselines import LIBTORRENT, BaselineError

@@ -23,7 +23,7 @@ from rich.console import Console
 from rich.table import Table
 from targets import Target, close
 
-from patchswarm.daemon.client.client import LocalError
+from patchswarm import LocalError
 
 from .attacker import ATTACKS
 from .beside import Beside

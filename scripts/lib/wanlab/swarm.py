@@ -17,7 +17,7 @@ from typing import Self
 
 from local_fleet import CommandError, LocalFleet, Node
 
-from patchswarm.daemon.client.client import LocalError
+from patchswarm import LocalError
 
 from .lab import Lab
 from .machine import cpu_s_of
