@@ -3,16 +3,7 @@
 Invariant: `current` returns only a committed version that is intact as far as is known, and never one that is older
 than a version committed here before. Bytes that `hold` yields are not written until the context ends.
 
-Each other job has a part, which callers use directly. A part uses only the parts above it in this list:
-
-    doubts     DoubtLog       versions that may have reached a reader with wrong bytes
-    mark       HighWaterMark  the highest version that was ever committed
-    exposure   Exposure       what readers may have received
-    inventory  Inventory      which slots exist, who holds them, and which are removed
-    auditor    Auditor        changes by other processes
-    verifier   Verifier       hashing
-    repairer   Repairer       replacing wrong blocks
-    leases     Leases         readers' holds
+Each other job has a part, which callers use directly. A part uses only those that are declared before it.
 
 Locking: any thread may call the table and its parts. They share one reentrant lock, the *slot lock*, because each of
 their decisions depends on who holds a slot. The lock of `DoubtLog` comes after it, and the catalog's lock last.
@@ -36,12 +27,11 @@ from ..files import Files
 from .checks import Auditor, Verifier
 from .directories import Directories
 from .doubts import DoubtLog, Exposure
-from .inventory import HighWaterMark, Inventory, Slot, shown
+from .inventory import HighWaterMark, Inventory, shown
+from .inventory import Slot as Slot  # noqa: PLC0414 -- `__all__` would hide the released names from a star import
 from .leases import LeaseBook
 from .leasing import Leases
 from .repair import Repairer
-
-__all__ = ["Slot", "SlotTable"]
 
 
 class SlotTable:
