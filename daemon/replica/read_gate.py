@@ -1,10 +1,10 @@
 """Make readers wait until a stream's version can be read, and hash it for them if the slots hash on read.
 
-Invariant: a version that fails its hash is withdrawn before its reader gets an answer. A wait for an update or a repair
-of a slot has a time limit.
+Invariant: a version that fails its hash is withdrawn before its reader gets an answer. A wait for a version that cannot
+be read has a time limit. Hashing has none: it first waits for the build or repair that is running.
 
 Locking: every method runs on the event loop, in the reader's task. Hashing holds the build lock, so the caller must
-hold neither that lock nor one that a build takes. No lock is held during a wait.
+hold neither that lock nor one that a build takes. The other waits hold no lock.
 """
 
 from __future__ import annotations
@@ -33,8 +33,8 @@ VERIFY_BYTES_PER_S: Final = 200e6
 """A publish waits for its parent's verification as long as that takes at this rate, and then sends a snapshot."""
 
 
-class ReadHasher:
-    """Hashes a version that was committed unproven, when a reader first needs its files."""
+class ReadGate:
+    """Holds back leases and publishes while one stream's newest version cannot be read."""
 
     def __init__(
         self,
@@ -42,17 +42,68 @@ class ReadHasher:
         view: View,
         builder: VersionBuilder,
         building_lock: asyncio.Lock,
+        schedule: BuildSchedule,
+        deltas: DeltaFeed,
         versions: HeldVersions,
+        monitor: SlotMonitor,
         failures: Failures,
     ) -> None:
         self._slots = slots
         self._view = view
         self._builder = builder
         self._building_lock = building_lock
+        self._schedule = schedule
+        self._deltas = deltas
         self._versions = versions
+        self._monitor = monitor
         self._failures = failures
 
-    async def lease(self, take: Callable[[], Awaitable[Lease]], version: int | None) -> Lease:
+    async def lease_when_served(
+        self, take: Callable[[], Awaitable[Lease]], *, latest: bool = False, version: int | None = None
+    ) -> Lease:
+        """Return `take()`, retrying while the newest version is staged, or being updated, verified or repaired.
+
+        A request for the `latest` version lets a waiting update of a single slot go first, or a busy reader could hold
+        it off for ever. Raises SlotGoneError if the version is not here, or is unavailable after LEASE_WAIT_S.
+        If the slots hash on read, `version` (None for the current one) is hashed first.
+        """
+        self._schedule.in_use()
+        if latest and self._slots.count == 1 and self._schedule.is_due():
+            await wait_briefly(self._versions.changes())
+        deadline_s = time.monotonic() + LEASE_WAIT_S
+        while True:
+            changed = self._versions.changes()
+            was_unavailable = self._is_unavailable() or self._deltas.is_staged(version)
+            try:
+                lease = await self._take_hashed(take, version)
+            except SlotGoneError:
+                if not (was_unavailable or self._is_unavailable()) or time.monotonic() >= deadline_s:
+                    raise
+                await wait_briefly(changed)
+            else:
+                self._failures.report_lease_problem(self._slots.leases.problem)
+                return lease
+
+    async def verified(self) -> None:
+        """Wait, for a limited time, until the next version can be built from the newest one. Hold no lock meanwhile.
+
+        Foreign changes have to be repaired first, and the readers of a single slot have to finish.
+        """
+        await self._monitor.audit()
+        size = max((slot.layout.size for slot in self._slots.slots()), default=0)
+        deadline_s = time.monotonic() + LEASE_WAIT_S + size / VERIFY_BYTES_PER_S
+        while self._is_unavailable() and time.monotonic() < deadline_s:
+            await wait_briefly(self._versions.changes())
+        deadline_s = time.monotonic() + LEASE_WAIT_S
+        while self._slots.count == 1 and self._slots.leases.count() and time.monotonic() < deadline_s:
+            await self._schedule.wait_for_slot()
+
+    def _is_unavailable(self) -> bool:
+        if self._slots.current() is not None:
+            return False
+        return self._slots.is_updating_in_place or any(slot.suspect or slot.withdrawn for slot in self._slots.slots())
+
+    async def _take_hashed(self, take: Callable[[], Awaitable[Lease]], version: int | None) -> Lease:
         """Return `take()`, after hashing `version` (None for the current one) if it is refused as unhashed."""
         with suppress(SlotUnhashedError):
             return await take()
@@ -92,70 +143,3 @@ class ReadHasher:
                 f"version {slot.version} of {self._slots.stream} is damaged on this host and is being repaired"
             )
         self._versions.notify()
-
-
-class ReadGate:
-    """Holds back leases and publishes while one stream's newest version cannot be read."""
-
-    def __init__(
-        self,
-        slots: StreamSlots,
-        schedule: BuildSchedule,
-        deltas: DeltaFeed,
-        versions: HeldVersions,
-        monitor: SlotMonitor,
-        hasher: ReadHasher,
-        failures: Failures,
-    ) -> None:
-        self._slots = slots
-        self._schedule = schedule
-        self._deltas = deltas
-        self._versions = versions
-        self._monitor = monitor
-        self._hasher = hasher
-        self._failures = failures
-
-    async def lease_when_served(
-        self, take: Callable[[], Awaitable[Lease]], *, latest: bool = False, version: int | None = None
-    ) -> Lease:
-        """Return `take()`, retrying while the newest version is staged, or being updated, verified or repaired.
-
-        A request for the `latest` version lets a waiting update of a single slot go first, or a busy reader could hold
-        it off for ever. Raises SlotGoneError if the version is not here, or is unavailable after LEASE_WAIT_S.
-        If the slots hash on read, `version` (None for the current one) is hashed first.
-        """
-        self._schedule.in_use()
-        if latest and self._slots.count == 1 and self._schedule.is_due():
-            await wait_briefly(self._versions.changes())
-        deadline_s = time.monotonic() + LEASE_WAIT_S
-        while True:
-            changed = self._versions.changes()
-            was_unavailable = self._is_unavailable() or self._deltas.is_staged(version)
-            try:
-                lease = await self._hasher.lease(take, version)
-            except SlotGoneError:
-                if not (was_unavailable or self._is_unavailable()) or time.monotonic() >= deadline_s:
-                    raise
-                await wait_briefly(changed)
-            else:
-                self._failures.report_lease_problem(self._slots.leases.problem)
-                return lease
-
-    async def verified(self) -> None:
-        """Wait, for a limited time, until the next version can be built from the newest one. Hold no lock meanwhile.
-
-        Foreign changes have to be repaired first, and the readers of a single slot have to finish.
-        """
-        await self._monitor.audit()
-        size = max((slot.layout.size for slot in self._slots.slots()), default=0)
-        deadline_s = time.monotonic() + LEASE_WAIT_S + size / VERIFY_BYTES_PER_S
-        while self._is_unavailable() and time.monotonic() < deadline_s:
-            await wait_briefly(self._versions.changes())
-        deadline_s = time.monotonic() + LEASE_WAIT_S
-        while self._slots.count == 1 and self._slots.leases.count() and time.monotonic() < deadline_s:
-            await self._schedule.wait_for_slot()
-
-    def _is_unavailable(self) -> bool:
-        if self._slots.current() is not None:
-            return False
-        return self._slots.is_updating_in_place or any(slot.suspect or slot.withdrawn for slot in self._slots.slots())

@@ -6,15 +6,8 @@ becomes the standby, so that the next step has only one patch to apply. `scrubbe
 Invariant: one build at a time writes to the slots, and only a version that is newer than the current one is committed.
 A build that fails commits nothing, and is retried or planned again.
 
-`Replica` runs the builds. Each other job has a part, which callers use directly. A part uses only those above it:
-
-    failures  Failures       the last error
-    schedule  BuildSchedule  what is to be built, and when
-    deltas    DeltaFeed      changes that readers get before the commit
-    versions  HeldVersions   what the swarm and waiting tasks are told
-    monitor   SlotMonitor    expired leases, and changes by other processes
-    hasher    ReadHasher     hashing on read
-    gate      ReadGate       readers that wait for a version
+`Replica` runs the builds. Each other job has a part, which callers use directly. A part uses only those that are
+declared before it.
 
 Locking: this state belongs to the event loop, and `run` is the stream's only task that follows patch chains. Blocking
 work runs in threads, and a cancelled build keeps its lock until its thread has ended. Locks are taken in this order:
@@ -60,7 +53,7 @@ from .fault_check import FaultCheck
 from .local_base import LocalBase
 from .monitor import SlotMonitor
 from .patch_reader import MetadataReader
-from .read_gate import ReadGate, ReadHasher
+from .read_gate import ReadGate
 from .readers import Readers
 from .schedule import BuildSchedule
 from .staging import Staging
@@ -77,7 +70,6 @@ class Replica:
     deltas: DeltaFeed
     versions: HeldVersions
     monitor: SlotMonitor
-    hasher: ReadHasher
     gate: ReadGate
 
     def __init__(
@@ -115,8 +107,9 @@ class Replica:
         self.deltas = deltas = DeltaFeed(slots, Staging(slots, store, scratch, threads), self.builder.early, schedule)
         self.versions = versions = HeldVersions(slots, self.base, driver, schedule, deltas, self.readers)
         self.monitor = SlotMonitor(slots, versions, schedule, failures)
-        self.hasher = ReadHasher(slots, driver.view, self.builder, self.building_lock, versions, failures)
-        self.gate = ReadGate(slots, schedule, deltas, versions, self.monitor, self.hasher, failures)
+        self.gate = ReadGate(
+            slots, driver.view, self.builder, self.building_lock, schedule, deltas, versions, self.monitor, failures
+        )
         self._fault_check = FaultCheck(slots, self.metadata, versions.withdraw, partial(driver.mark_bad, stream))
 
     def current(self) -> Slot | None:

@@ -160,7 +160,7 @@ class DeltaCache:
                         raise UnavailableError(f"wrong bytes were found in {replica.stream}", remedy="try again")
                     return begin, finish, os.dup(kept.file.fileno())
             try:  # outside the turn, which a staged step takes while it holds the build lock
-                await replica.hasher.proven(read if left else ())
+                await replica.gate.proven(read if left else ())
             except SlotGoneError as error:
                 raise UnavailableError(str(error), remedy="try again") from None
         raise UnavailableError(f"{replica.stream} moved on while it was hashed for a delta", remedy="try again")

@@ -1,7 +1,7 @@
 """Grant, renew and end readers' leases on a stream's versions. `leases.py` stores them.
 
 Invariant: a lease is granted only on a slot that may be served, in the same hold of the lock that found it so. From
-then on the slot counts as exposed, and it is not written until the lease has ended.
+then on the slot counts as exposed, and until the lease has ended only its holder may update it in place.
 
 Locking: any thread may call `Leases`. Every method but `problem` and `restore` takes the stream's slot lock and may
 write the catalog under it, so the event loop grants leases only through `try_take`, which does not wait.
