@@ -16,12 +16,9 @@ from .events import FEW_EVENTS, LEFT, MOST_EVENTS, NEVER_SPARSE, SIZE, TILE_BYTE
 from .joining import joined
 from .spans import CodecOptions, EncodedChunk, Span, SpanGroup, bounded_groups, group_spans
 from .sparse import (
-    CHANGED,
     ELEMENTS,
     HEADER_BYTES,
     NEW,
-    PAYLOAD_BYTES,
-    RAW_BYTES,
     RECORDS,
     RECORDS_END,
     ROOM,
@@ -133,6 +130,8 @@ class ChunkBuilder:
     def _add_sparse(self, spans: Sequence[Span]) -> list[Span]:
         """Run `add_ranges` on the spans that have old bytes, and return the parts that it leaves."""
         matched = [(span, span.old) for span in spans if span.old is not None and span.new.size]
+        if not matched:
+            return []
         rows = [(s.region, s.kind, s.offset, s.new.size, address_of(old), address_of(s.new)) for s, old in matched]
         left = self.add_ranges(np.array(rows, np.uint64).view(np.int64).reshape(-1, NEW + 1))
         return [matched[number][0].part(start, start + size) for number, start, size in left]
@@ -161,7 +160,7 @@ class ChunkBuilder:
             self._close()
         self._others.append(record.body)
         counts[ROOM] -= len(record.body)
-        counts[[ELEMENTS, CHANGED, RAW_BYTES, PAYLOAD_BYTES, RECORDS]] += (*record[1:], 1)
+        counts[ELEMENTS:] += (record.elements, record.changed, record.raw_bytes, record.payload_bytes, 1)
 
     def _size_bytes(self) -> int:
         """Return the bytes of the full chunks and of the open chunk's tables and records."""
