@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from functools import partial
 from itertools import pairwise
 from pathlib import Path
@@ -21,7 +21,7 @@ from ..files import Files, write_at
 from ..parallel import for_each
 from ..slots.change_log import ChangeLog, Changes
 from .delta_file import TensorTable, delta_file
-from .tensor_delta import Change, Tensor, Work, common_tensors
+from .tensor_delta import Change, common_tensors
 
 WORK_BYTES: Final = 1 << 30
 """The most bytes of tensors that one call of the kernel covers."""
@@ -160,10 +160,3 @@ class LoggedDelta:
         count = np.empty(1, np.int64)
         self._list(slice(tile, tile + 1), np.array([(address_of(indices), address_of(values))]), count)
         return [Change(number, indices[: count[0]], values[: count[0]])]
-
-
-def from_logs(tensors: Sequence[Tensor], changes: Changes, old: MappedFiles | None, new: MappedFiles) -> Iterator[Work]:
-    """Yield a `LoggedDelta` as work for `write_delta`. `tensors` are those that both versions have."""
-    delta = LoggedDelta(changes, old, new)
-    for tile in range(sum(-(-tensor.size_bytes // merge.TILE_BYTES) for tensor in tensors)):
-        yield partial(delta.changes, tile)

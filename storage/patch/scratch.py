@@ -32,10 +32,6 @@ class Scratch:
         sizes = (ends[file] - offset + STRADDLE for file, offset in self._starts)
         self._runs = [np.zeros(size, np.uint8) if memory is None else memory[:size] for size in sizes]
 
-    def begin(self, file: int, offset: int, data: Bytes) -> None:
-        """Say what a block holds before its first whole element, which the block before brings."""
-        self.view(file, offset, min(STRADDLE, len(data)))[:] = data[:STRADDLE]
-
     def fill(self, region: int, offset: int, data: Bytes) -> None:
         """Put in the parent's bytes of a region."""
         self._resolve(region, offset, len(data))[:] = data

@@ -8,6 +8,7 @@ from patchswarm.daemon.compat import codec_decoding as decoding
 from patchswarm.daemon.compat import codec_encoding as encoding
 from patchswarm.daemon.compat import codec_kernels as kernels
 from patchswarm.daemon.compat.codec_decoding import RecordChanges, chunk_events, decode_records
+from patchswarm.daemon.compat.patches import ScratchMembers
 from patchswarm.protocol.codec.chunk import ChunkBuilder, CodecOptions, Span, apply_chunk, encode_spans
 from patchswarm.protocol.codec.format.bitstream import write_events
 from patchswarm.protocol.codec.format.huffman import build_encoder
@@ -15,6 +16,9 @@ from patchswarm.protocol.codec.format.record import Reader, Segment, check_of
 from patchswarm.protocol.codec.format.ulp import elements_of, order_of
 from patchswarm.protocol.dtypes import Kind
 from patchswarm.protocol.errors import BaseMismatchError
+from patchswarm.protocol.wire.layout import Layout
+from patchswarm.storage.checkpoint.mapped_files import RegionTable
+from patchswarm.storage.patch.scratch import Scratch
 
 kinds = pytest.mark.parametrize("kind", [Kind.BF16, Kind.I4])
 
@@ -167,3 +171,9 @@ def test_planes_join_to_the_elements_that_were_split(dtype, rotated):
     for b, plane in enumerate(planes):
         kernels.put_plane(plane, b, int(rotated and b == len(planes) - 1), one_by_one)
     assert np.array_equal(one_by_one, values)
+
+
+def test_scratch_memory_takes_the_first_bytes_of_a_block():
+    scratch = Scratch([(0, 64, 32)], RegionTable(Layout(())))
+    ScratchMembers.begin(scratch, 0, 64, np.ones(32, np.uint8))
+    assert scratch.view(0, 64, 10).tolist() == [1] * 8 + [0] * 2

@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 from support.streams import Stream, manifest_of, safetensors_bytes
 
+from patchswarm.daemon.compat.patches import from_logs
 from patchswarm.storage.checkpoint.mapped_files import MappedFiles
 from patchswarm.storage.files import Files
 from patchswarm.storage.patch import logged_delta
@@ -48,13 +49,13 @@ def test_logs_give_every_changed_element_in_order(tmp_path, monkeypatch, work_by
         tensors = common_tensors(old.layout, new.layout)
         changes = stream.slots.history.since(pair[0], manifest_of(pair[1]))
         expected = elements(compare(tensors, old, new))
-        assert expected == elements(logged_delta.from_logs(tensors, changes, old, new))
+        assert expected == elements(from_logs(tensors, changes, old, new))
         with (
             logged_delta.LoggedDelta(changes, old, new, 2).write(tmp_path, {"from": 'a "b"'}) as logged,
             write_delta(tensors, compare(tensors, old, new), tmp_path, {"from": 'a "b"'}, 1) as compared,
         ):
             assert os.pread(logged.fileno(), 1 << 22, 0) == os.pread(compared.fileno(), 1 << 22, 0)
-        superset = elements(logged_delta.from_logs(tensors, changes, None, new))
+        superset = elements(from_logs(tensors, changes, None, new))
         assert superset == sorted({*superset, *expected})
         final = [new.region(each.new, 0, each.size_bytes).view(f"u{each.width}") for each in tensors]
         assert all(final[tensor][position] == value for tensor, position, value in superset)
