@@ -160,7 +160,7 @@ def count_changes(
 ) -> None:
     """Add the elements of `old`, and those of them that differ in `new`, to the counts of a tensor.
 
-    `flip` as in `codec.order.Order`; `bits` are those of an element; `shift` leads to its context.
+    `flip` as in `codec.format.ulp.Order`; `bits` are those of an element; `shift` leads to its context.
     """
     lift = 64 - 8 * old.itemsize
     last = np.uint64(present.size - 1)
