@@ -117,7 +117,7 @@ class _OldMember:
             if getattr(vars(kind).get(self._current), "forwards_to_old_name", False):
                 target = super(kind, instance)
         member = attrgetter(self._current)(target)
-        return _with_old_arguments(getattr(member, "overridden", member), self._arguments)
+        return _with_old_arguments(getattr(member, "__overridden__", member), self._arguments)
 
     def __set__(self, instance: object, value: object) -> None:
         _warn(self._name, self._current)
@@ -191,7 +191,7 @@ def _honor_old_overrides(owner: Any, members: dict[str, str], arguments: dict[st
             for old in moved:
                 part, name = _holder(self, members[old])
                 method, override = getattr(part, name), functools.partial(forwarder(old), self)
-                vars(override)["overridden"] = getattr(method, "overridden", method)
+                vars(override)["__overridden__"] = getattr(method, "__overridden__", method)
                 if hasattr(part, "__dict__"):  # the parts of a `Plan` have slots
                     vars(part)[name] = override
 

@@ -66,8 +66,9 @@ def test_a_method_that_moved_to_a_part_can_be_overridden_and_patched(tmp_path):
     calls.clear()
     table.auditor.audit()
     assert calls == ["logged", "counted"]
-    with mock.patch.object(table, "lease_count", return_value=7):
-        assert table.leases.count() == 7
+    with mock.patch.object(table, "lease_count", return_value=7) as patched:
+        assert table.leases.count() == table.lease_count() == 7
+        assert table.lease_count is patched
     assert table.leases.count() == 0
 
 
@@ -92,6 +93,12 @@ async def test_a_released_replica_leases_withdraws_and_reports(tmp_path):
             assert (await asyncio.to_thread(replica.withdraw, slot)).withdrawn
             await changed.wait()
             assert replica.slots.lease_count() == 0
+
+
+def test_a_star_import_of_the_table_gives_the_names_that_moved():
+    names = {}
+    exec("from patchswarm.storage.slots.table import *", names)
+    assert {"Lease", "QUICK_AUDIT_FILES", "Slot", "SlotTable"} <= names.keys()
 
 
 def test_a_constant_that_is_patched_under_its_released_path_reaches_its_part():
