@@ -264,7 +264,7 @@ class Node:
                 drained()
 
     def reconfigure(self, config: Config) -> None:
-        """Go on with another configuration, of which `reloading.RELOADABLE` may differ."""
+        """Go on with another configuration, of which `config.reload.RELOADABLE` may differ."""
         self.config = config
         self.driver.peers.chunk_io.set_limits(config.limits)
         self._chores.set_limits(config.storage)

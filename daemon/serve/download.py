@@ -1,6 +1,6 @@
 """Download a Hugging Face repository into its cache, and print the folder or the error as JSON.
 
-    python -P _download.py REPOSITORY REVISION
+    python -P download.py REPOSITORY REVISION
 
 This file may run in the engine's environment, so it imports nothing of patchswarm.
 """

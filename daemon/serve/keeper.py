@@ -1,6 +1,6 @@
 """Run one command, and make sure that none of its processes outlives it or its owner.
 
-    python -I -S _keeper.py STOP_SECONDS COMMAND...
+    python -I -S keeper.py STOP_SECONDS COMMAND...
 
 Engines start workers that survive their parent and keep the GPUs. The keeper is a subreaper, so every such orphan
 becomes its child, whatever session it is in. Standard input is a pipe from the owner, which closes even after kill -9.
