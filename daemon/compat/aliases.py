@@ -463,7 +463,7 @@ ALIASES: Final = {
     # Paths of commit 907d539.
     "daemon.local": _to(),
     "daemon.local.calls": _to("daemon.client.calls"),
-    "daemon.local.client": _to("daemon.client.client"),
+    "daemon.local.client": _to("daemon.client.client", "daemon.client.errors"),
     "daemon.local.connection": _to("daemon.client.connection", "daemon.client.discovery", "daemon.compat.client"),
     "daemon.local.delta": _to("daemon.client.delta"),
     "daemon.local.engines": _to(),
