@@ -668,6 +668,7 @@ ALIASES: Final = {
         "daemon.replica.scrubber", LISTS_WAIT_S="DIGESTS_WAIT_S", MEND_BLOCKS="REPAIR_BLOCKS"
     ),
     "protocol.codec.chunk": _to("protocol.codec.chunk", "daemon.compat.codec_decoding"),
+    "storage.patch.logged_delta": _to("storage.patch.logged_delta", "daemon.compat.patches"),
     "protocol.scheduler.downloader": _to("protocol.scheduler.downloader", AGAIN_S="RETRY_S", TURN_S="CHECK_S"),
     "protocol.scheduler.endgame": _to(
         "protocol.scheduler.endgame",

@@ -324,6 +324,7 @@ RENAMED: Final[dict[str, dict[str, _Old]]] = {
         ),
         "Congestion": _Old(members="begin_anew=restart_bbr"),
     },
+    "storage.patch.scratch": {"Scratch": _Old(extras="daemon.compat.patches.ScratchMembers begin")},
     "storage.slots.change_log": {
         "ChangeLog": _Old(extras="daemon.compat.codec_decoding.ChangeLogMembers record"),
     },
