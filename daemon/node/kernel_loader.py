@@ -139,16 +139,19 @@ class KernelLoader:
 
     def _wait_for(self, variant: Variant) -> None:
         with self._changed:
-            if not self._stopped and variant not in self._settled and variant not in self._called:
+            if self._is_wanted(variant) and variant not in self._called:
                 _log.info("waiting for a kernel to be compiled", kernel=variant.name)
                 self._called.append(variant)
                 self._likely_widths.add(self._widths.get(variant, 0))
                 self._likely_packages.add(_package(variant))
                 self._make_room()
                 self._changed.notify_all()
-            self._changed.wait_for(lambda: self._stopped or variant in self._settled)
+            self._changed.wait_for(lambda: not self._is_wanted(variant))
             if self._stopped:
                 raise asyncio.CancelledError
+
+    def _is_wanted(self, variant: Variant) -> bool:
+        return not self._stopped and variant not in self._settled
 
     def _make_room(self) -> None:
         """Find an urgent worker for a new call. One that has lost a race against the background gives way."""
@@ -199,7 +202,7 @@ class KernelLoader:
                         worker.close()
                     if not variant.is_compiled():
                         with self._changed:  # so that `kill` misses no child
-                            if self._stopped or variant in self._settled:
+                            if not self._is_wanted(variant):
                                 continue
                             compiler = worker.compiler()
                         variant.cache.unsaved.update(compiler.compile(variant).unsaved)
@@ -223,7 +226,7 @@ class KernelLoader:
 
     def _failed(self, variant: Variant, error: Exception, *, idle: bool) -> None:
         with self._changed:
-            if self._stopped or variant in self._settled:
+            if not self._is_wanted(variant):
                 return
             _log.warning("a kernel was not compiled", kernel=variant.name, reason=str(error), background=idle)
             if idle:
