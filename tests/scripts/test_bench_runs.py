@@ -1,4 +1,7 @@
-"""Every benchmark and each of its parts runs at a tiny size. test_bench_downloads.py has those that need downloads."""
+"""Every benchmark and each of its parts runs at a tiny size.
+
+test_bench_downloads.py has those that need downloads, and test_bench_start.py has the first start.
+"""
 
 import importlib.util
 import re
@@ -117,12 +120,6 @@ def test_inside_an_engine(run, monkeypatch, part):
     monkeypatch.setattr("benchmarks.engine_cost.SHARES", (0.01,))
     (found,) = run("benchmarks.engine", f"--inside --only {part} --scale 0.01")["models"].values()
     assert "pause at 1.0%, ms" in found
-
-
-def test_first_start(run, monkeypatch):
-    """The copy of the package keeps its kernels, because compiling all of them takes minutes."""
-    monkeypatch.setattr(shutil, "ignore_patterns", lambda *_: None)
-    assert len(run("benchmarks.first_start", "--size 2 --steps 1")["targets"]) == 3
 
 
 def test_gateway(run, monkeypatch):

@@ -71,6 +71,13 @@ class Fleet:
         """Wait until every slot behind has the version as well: the next step then begins at once."""
         settle((self.head, *self.hosts), STREAM, version)
 
+    def check(self, directory: Path) -> None:
+        """Exit unless every host holds the files of `directory`."""
+        for host in self.hosts:
+            with host.client.lease(STREAM) as lease:
+                if not same(directory, Path(lease.path)):
+                    raise SystemExit(f"bench_end_to_end: {host.name} holds other bytes than the trainer")
+
     def limit(self, rate: float) -> None:
         """Limit what the head sends, in bytes per second; 0 for no limit."""
         config = self.head.home / "config.toml"
@@ -116,6 +123,7 @@ def streaming(size: int, rounds: int, say: Say) -> list[Target]:
             seconds, stages, _ = fleet.publish(trainer.directory, streamed=streamed)
             took[streamed].append(seconds)
             say("streamed" if streamed else "not streamed", {name: round(value, 2) for name, value in stages.items()})
+        fleet.check(trainer.directory)
         ratio = statistics.median(took[True]) / statistics.median(took[False])
     say("streamed, seconds", statistics.median(took[True]))
     say("not streamed, seconds", statistics.median(took[False]))
@@ -137,6 +145,7 @@ def local(size: int, hosts: int, rounds: int, say: Say) -> list[Target]:
                 seconds, _, result = fleet.publish(trainer.directory)
                 if number:
                     ours.append(seconds)
+            fleet.check(trainer.directory)
         say("patchswarm, MB", result.patch_bytes / 1e6)
         shutil.rmtree(root / "fleet")
         old = root / "old"

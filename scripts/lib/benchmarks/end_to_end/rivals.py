@@ -32,7 +32,8 @@ from aiohttp import web
 from wanlab import baselines, worker
 
 WAIT_S = 600.0
-BLOCK = 8 << 20
+BLOCK = 1 << 20
+"""A block that stays in the CPU's cache between zstd and the XOR."""
 
 
 def full_copy(directory: Path, hosts: Iterable[Path]) -> float:
