@@ -9,6 +9,7 @@ from typing import Final
 import numpy as np
 from numpy.typing import NDArray
 
+from ...dtypes import width_bytes
 from ..format.record import MAGIC, MAX_OVERHEAD, MAX_RECORD_BYTES, VERSION
 from ..kernels.memory import address_of
 from .dense import DenseRecord, dense_records, is_dense_smaller
@@ -75,7 +76,18 @@ class ChunkBuilder:
         return self.take_trials()
 
     def queue(self, spans: Sequence[Span]) -> None:
-        """Encode `spans`, which may come in any order but must not overlap, and queue the records for `take`."""
+        """Encode `spans`, which may come in any order but must not overlap, and queue the records for `take`.
+
+        Raises ValueError for a span whose old and new bytes are not the same number of contiguous elements.
+        """
+        for span in spans:  # the kernels read them by address
+            old, new = span.old, span.new
+            if old is not None and (
+                old.nbytes != new.nbytes
+                or new.nbytes % width_bytes(span.kind)
+                or not (old.flags.c_contiguous and new.flags.c_contiguous)
+            ):
+                raise ValueError(f"the old and new bytes of region {span.region} are not the same contiguous elements")
         self.add_left([*(span for span in spans if span.old is None), *self._add_sparse(spans)])
 
     def add_ranges(self, ranges: NDArray[np.int64]) -> list[tuple[int, int, int]]:

@@ -113,3 +113,18 @@ def test_ranges_are_cut_into_records_and_what_is_not_sparse_is_handed_back():
     new[1 << 20 : 2 << 20] = new[19 << 20 :] = 0
     assert chunk.records == 2
     assert np.array_equal(old, new)
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        (slice(100), slice(1000)),
+        (slice(901), slice(901)),
+        (slice(0, 2000, 2), slice(1000)),
+        (slice(1000), slice(999, None, -1)),
+    ],
+)
+def test_a_span_that_would_be_read_outside_its_arrays_is_refused(old, new):
+    span = Span(7, Kind.BF16, 0, np.zeros(4000, np.uint8)[old], np.ones(4000, np.uint8)[new])
+    with pytest.raises(ValueError, match="region 7"):
+        encode_spans([span], CodecOptions(), 1 << 20)
