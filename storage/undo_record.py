@@ -12,12 +12,11 @@ from typing import Final
 import msgspec
 import numpy as np
 
-from ..protocol.codec.decode.apply import Resolve, Views
+from ..protocol.codec.decode.apply import Resolve
 from ..protocol.codec.decode.batches import Batch
 from ..protocol.codec.format.record import Segment
 from ..protocol.dtypes import Kind, width_bytes
 from ..protocol.wire.layout import BLOCK_BYTES
-from .checkpoint.mapped_files import Bytes
 
 _NIL: Final = b"\xc0"
 
@@ -47,10 +46,6 @@ class Undo(msgspec.Struct, frozen=True, array_like=True):
         if self.positions is None:
             return head + _NIL + bin_header(self.values.nbytes), self.values
         return head + bin_header(self.positions.nbytes), self.positions, bin_header(self.values.nbytes), self.values
-
-    def restore(self, batch: Bytes) -> None:
-        """Write the values back, given the one file that all ranges lie in."""
-        self.changes().write(Views(lambda _, offset, size: batch[offset : offset + size]))
 
 
 def bin_header(size: int) -> bytes:

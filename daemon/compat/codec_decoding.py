@@ -53,7 +53,9 @@ class RecordChanges:
 
     def apply(self, resolve: Resolve) -> None:
         """Write the new values through `resolve`, without checking the old ones."""
-        Batch.of(self).write(Views(resolve))
+        # The kernel takes the width of its stores from the values.
+        values = self.new.astype(order_of(self.kind).dtype, copy=False)
+        Batch.unordered(self.kind, self.segments, self.positions, None, values).write(Views(resolve))
 
     def undo(self, resolve: Resolve) -> None:
         """Write the old values back. Raises ValueError if there are none."""

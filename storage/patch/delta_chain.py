@@ -17,7 +17,8 @@ from ...protocol.codec.chunk import apply_chunk, covered_ranges
 from ...protocol.wire.layout import Layout
 from ..checkpoint.mapped_files import Bytes, MappedFiles
 from ..errors import LoadInFullError, StorageError
-from .tensor_delta import Change, Tensor, Work, changes_of, common_tensors
+from .delta_file import Tensor
+from .tensor_delta import Change, Work, changes_of, common_tensors
 
 MAX_WINDOW_BYTES: Final = 1 << 30
 

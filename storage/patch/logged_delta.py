@@ -21,7 +21,7 @@ from ..files import Files, write_at
 from ..parallel import for_each
 from ..slots.change_log import ChangeLog, Changes
 from .delta_file import TensorTable, delta_file
-from .tensor_delta import Change, common_tensors
+from .tensor_delta import common_tensors
 
 WORK_BYTES: Final = 1 << 30
 """The most bytes of tensors that one call of the kernel covers."""
@@ -151,12 +151,3 @@ class LoggedDelta:
         self._list(tiles, np.ascontiguousarray(targets.reshape(2, -1).T), np.empty(len(ends) // 2, np.int64))
         for first, end in pairwise([0, *(np.flatnonzero(np.diff(places - ends + lengths)) + 1).tolist(), len(ends)]):
             write_at(Files(), descriptor, buffer[ends[first] - lengths[first] : ends[end - 1]].data, int(places[first]))
-
-    def changes(self, tile: int) -> list[Change]:
-        """Return the changes of one tile."""
-        number, first, end = self._tiles.rows[tile].tolist()
-        index_width, width = self._tiles.table.widths[:, number].tolist()
-        indices, values = np.empty(end - first, f"i{index_width}"), np.empty(end - first, f"u{width}")
-        count = np.empty(1, np.int64)
-        self._list(slice(tile, tile + 1), np.array([(address_of(indices), address_of(values))]), count)
-        return [Change(number, indices[: count[0]], values[: count[0]])]

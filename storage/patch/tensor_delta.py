@@ -30,8 +30,6 @@ from ..checkpoint.mapped_files import MappedFiles
 from ..errors import LoadInFullError
 from .delta_file import Tensor, TensorTable, delta_file, storing
 
-__all__ = ["Change", "Tensor", "Work", "changes_of", "common_tensors", "compare", "write_delta"]
-
 _TILE_BYTES: Final = 16 << 20
 """So much is compared in one call. It bounds the memory that the differences take."""
 _COPY_BYTES: Final = 1 << 30

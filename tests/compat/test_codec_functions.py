@@ -8,7 +8,7 @@ from patchswarm.daemon.compat import codec_decoding as decoding
 from patchswarm.daemon.compat import codec_encoding as encoding
 from patchswarm.daemon.compat import codec_kernels as kernels
 from patchswarm.daemon.compat.codec_decoding import RecordChanges, chunk_events, decode_records
-from patchswarm.daemon.compat.patches import ScratchMembers
+from patchswarm.daemon.compat.patches import ScratchMembers, UndoMembers
 from patchswarm.protocol.codec.chunk import ChunkBuilder, CodecOptions, Span, apply_chunk, encode_spans
 from patchswarm.protocol.codec.format.bitstream import write_events
 from patchswarm.protocol.codec.format.huffman import build_encoder
@@ -19,6 +19,7 @@ from patchswarm.protocol.errors import BaseMismatchError
 from patchswarm.protocol.wire.layout import Layout
 from patchswarm.storage.checkpoint.mapped_files import RegionTable
 from patchswarm.storage.patch.scratch import Scratch
+from patchswarm.storage.undo_record import Undo
 
 kinds = pytest.mark.parametrize("kind", [Kind.BF16, Kind.I4])
 
@@ -177,3 +178,23 @@ def test_scratch_memory_takes_the_first_bytes_of_a_block():
     scratch = Scratch([(0, 64, 32)], RegionTable(Layout(())))
     ScratchMembers.begin(scratch, 0, 64, np.ones(32, np.uint8))
     assert scratch.view(0, 64, 10).tolist() == [1] * 8 + [0] * 2
+
+
+def test_an_undo_record_restores_a_batch():
+    batch, positions, values = np.zeros(12, np.uint8), np.array([3, 0], np.uint32), np.array([7, 9], np.uint16)
+    UndoMembers.restore(Undo(Kind.BF16, [(2, 8)], positions.data.cast("B"), values.data.cast("B")), batch)
+    assert batch.view(np.uint16).tolist() == [0, 9, 0, 0, 7, 0]
+
+
+def test_values_of_a_wider_type_are_written_within_their_segment():
+    memory = np.zeros(16, np.uint16)
+    changes = RecordChanges(Kind.BF16, (Segment(0, 0, 8),), np.array([3], np.uint32), None, np.array([5], np.int64))
+    changes.apply(Slot({0: memory.view(np.uint8)}).resolve)
+    assert memory.tolist() == [0, 0, 0, 5] + [0] * 12
+
+
+def test_a_star_import_of_tensor_delta_gives_its_released_names():
+    names = {}
+    with pytest.deprecated_call():
+        exec("from patchswarm.storage.patch.tensor_delta import *", names)
+    assert {"MAX_HEADER_BYTES", "Tensor", "write_delta"} <= names.keys()

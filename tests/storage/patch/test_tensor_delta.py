@@ -13,6 +13,7 @@ from patchswarm.protocol.errors import BaseMismatchError
 from patchswarm.storage.errors import LoadInFullError
 from patchswarm.storage.patch import delta_chain, tensor_delta
 from patchswarm.storage.patch.delta_chain import Leg, compose_legs
+from patchswarm.storage.patch.delta_file import Tensor
 from patchswarm.storage.patch.tensor_delta import common_tensors, compare, write_delta
 
 BYTEWISE = {"F4", "F6_E2M3", "F6_E3M2"}
@@ -272,8 +273,8 @@ def test_tiles_follow_each_other_whatever_thread_finds_them(stream, tmp_path, mo
 
 
 def test_indices_of_a_tensor_over_two_to_the_31_elements_are_wide():
-    small = tensor_delta.Tensor("w", "BF16", (2**31 - 1,), 2 * (2**31 - 1), 0, 0)
-    large = tensor_delta.Tensor("w", "BF16", (2**31,), 2 * 2**31, 0, 0)
+    small = Tensor("w", "BF16", (2**31 - 1,), 2 * (2**31 - 1), 0, 0)
+    large = Tensor("w", "BF16", (2**31,), 2 * 2**31, 0, 0)
     assert (small.index_width, large.index_width) == (4, 8)
 
 
@@ -284,7 +285,7 @@ def test_changes_are_those_that_numpy_finds(dtype, share, first):
     rng, width = np.random.default_rng(0), BITS[dtype] // 8
     before = rng.integers(0, 256, 1 + 1003 * width, np.uint8)[1:]
     after = before ^ (rng.random(before.size) < share).astype(np.uint8)
-    tensor = tensor_delta.Tensor("w", dtype, (), first + before.size, 0, 0)
+    tensor = Tensor("w", dtype, (), first + before.size, 0, 0)
     places = np.flatnonzero(before.view(f"u{width}") != after.view(f"u{width}"))
     expected = [(3, (places + first // width).tolist(), after.view(f"u{width}")[places].tolist())] if share else []
     found = tensor_delta.changes_of(3, tensor, first, before, after)
