@@ -33,7 +33,8 @@ from .sparse import (
 GROUP_BYTES: Final = 4 << 20
 """The most input with old bytes for which `add_left` chooses between sparse and dense records at once."""
 
-_ALWAYS_SPARSE: Final = 25  # a dense record is considered only if more than one element in so many changed
+_ALWAYS_SPARSE: Final = 0.04  # the share of changed elements up to which no dense record is considered
+_DENSER: Final = 1.25  # how much denser than its group a part must be to be considered again
 _FRAMING_BYTES: Final = 1024  # the part of a chunk that a dense record leaves free
 
 
@@ -148,9 +149,12 @@ class ChunkBuilder:
         left = self.add_ranges(np.array(rows, np.uint64).view(np.int64).reshape(-1, NEW + 1))
         return [matched[number][0].part(start, start + size) for number, start, size in left]
 
-    def _add_group(self, group: SpanGroup) -> None:
-        """Write dense records if they suit a group. Otherwise halve it until its sparse records fit a chunk."""
-        if self._suits_dense(group):
+    def _add_group(self, group: SpanGroup, sparse_share: float = _ALWAYS_SPARSE) -> None:
+        """Write dense records if they suit a group. Otherwise halve it until its sparse records fit a chunk.
+
+        Up to `sparse_share` of changed elements, sparse records are taken to be smaller without compressing a sample.
+        """
+        if self._suits_dense(group, sparse_share):
             for record in dense_records(group, self._options, self._record_bytes):
                 self._append(record)
             return
@@ -159,12 +163,12 @@ class ChunkBuilder:
         if left:
             rest = SpanGroup(left)
             for part in rest.halves() if rest.size == group.size else [rest]:
-                self._add_group(part)
+                self._add_group(part, max(sparse_share, _DENSER * group.changed / group.new.size))
 
-    def _suits_dense(self, group: SpanGroup) -> bool:
+    def _suits_dense(self, group: SpanGroup, sparse_share: float) -> bool:
         if group.old is None or group.new.size <= 2 or group.changed > max(group.new.size // NEVER_SPARSE, FEW_EVENTS):
             return True
-        return group.changed > group.new.size // _ALWAYS_SPARSE and is_dense_smaller(group, self._options)
+        return group.changed > sparse_share * group.new.size and is_dense_smaller(group, self._options)
 
     def _append(self, record: DenseRecord) -> None:
         counts = self.open.counts

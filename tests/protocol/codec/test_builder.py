@@ -1,11 +1,14 @@
 """Chunks built block by block are exact, and about as small as chunks encoded at once."""
 
+from unittest import mock
+
 import numpy as np
 import pytest
 from support import codec_reference
 from support.codec import Slot, apply_both, changed_copy, random_bytes
 
 from patchswarm.protocol.codec.chunk import ChunkBuilder, CodecOptions, Span, encode_spans
+from patchswarm.protocol.codec.encode.dense import is_dense_smaller
 from patchswarm.protocol.codec.format.record import MAX_TABLES, Reader
 from patchswarm.protocol.codec.format.ulp import order_of
 from patchswarm.protocol.dtypes import Kind
@@ -128,3 +131,9 @@ def test_a_span_that_would_be_read_outside_its_arrays_is_refused(old, new):
     span = Span(7, Kind.BF16, 0, np.zeros(4000, np.uint8)[old], np.ones(4000, np.uint8)[new])
     with pytest.raises(ValueError, match="region 7"):
         encode_spans([span], CodecOptions(), 1 << 20)
+
+
+def test_a_range_that_is_halved_to_fit_is_sampled_for_dense_records_once():
+    with mock.patch("patchswarm.protocol.codec.encode.builder.is_dense_smaller", wraps=is_dense_smaller) as sampled:
+        assert len(build([step(0, 6e-4)], 32 << 10)) > 1
+    assert sampled.call_count == 1
