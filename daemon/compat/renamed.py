@@ -325,6 +325,7 @@ RENAMED: Final[dict[str, dict[str, _Old]]] = {
         "Congestion": _Old(members="begin_anew=restart_bbr"),
     },
     "storage.patch.scratch": {"Scratch": _Old(extras="daemon.compat.patches.ScratchMembers begin")},
+    "storage.undo_record": {"Undo": _Old(extras="daemon.compat.patches.UndoMembers restore")},
     "storage.slots.change_log": {
         "ChangeLog": _Old(extras="daemon.compat.codec_decoding.ChangeLogMembers record"),
     },
