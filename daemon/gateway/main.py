@@ -13,7 +13,7 @@ from ..config.units import format_address
 from ..errors import ConfigError, reason
 from ..runtime import allocator
 from ..runtime.descriptors import raise_open_file_limit
-from ..runtime.signals import on_stop
+from ..runtime.signals import serve_until_stopped
 from ..telemetry import logs
 from .access import Access
 from .server import GatewayConfig, listen_address, serve_gateway
@@ -96,15 +96,4 @@ def run(section: Gateway, socket: Path | str, log: Log, log_format: logs.LogForm
     logs.configure(log.level, log_format or log.format)
     allocator.keep_loaded()  # looking through it again and again would stop tokens for tens of milliseconds
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-        runner.run(_until_told(config))
-
-
-async def _until_told(config: GatewayConfig) -> None:
-    stop = asyncio.Event()
-    serving = asyncio.ensure_future(keep_gateway(config, stop))
-    on_stop(stop.set, serving.cancel)
-    try:
-        await serving
-    except asyncio.CancelledError:
-        if not stop.is_set():
-            raise
+        runner.run(serve_until_stopped(lambda stop: keep_gateway(config, stop)))

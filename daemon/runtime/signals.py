@@ -6,10 +6,13 @@ import contextlib
 import os
 import signal
 import threading
-from collections.abc import Callable, Iterator
-from typing import Final, NoReturn
+from collections.abc import Awaitable, Callable, Iterator
+from typing import TYPE_CHECKING, Final, NoReturn
 
 from ..errors import Exit
+
+if TYPE_CHECKING:
+    from asyncio import Event
 
 SIGNALS: Final = (signal.SIGTERM, signal.SIGINT)
 _CLEAN_UP_S: Final = 3.0
@@ -43,6 +46,20 @@ def on_stop(first: Callable[[], object], second: Callable[[], object] | None = N
 
     for number in SIGNALS:
         loop.add_signal_handler(number, stop)
+
+
+async def serve_until_stopped(serve: Callable[[Event], Awaitable[None]]) -> None:
+    """Run `serve` with an event that the first signal sets. The second signal cancels it."""
+    import asyncio
+
+    stop = asyncio.Event()
+    serving = asyncio.ensure_future(serve(stop))
+    on_stop(stop.set, serving.cancel)
+    try:
+        await serving
+    except asyncio.CancelledError:
+        if not stop.is_set():
+            raise
 
 
 def exit_at_next_signal() -> None:

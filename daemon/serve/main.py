@@ -19,7 +19,7 @@ from ..gateway.server import GatewayConfig, RunningGateway, serve_gateway
 from ..gateway.update.supervised import SupervisedUpdater
 from ..node.systemd import ServiceManager
 from ..runtime import allocator
-from ..runtime.signals import on_stop
+from ..runtime.signals import serve_until_stopped
 from . import model_folder
 from .base import Repository
 from .daemon import DaemonSupervisor, tell_of_foreign_daemon
@@ -55,18 +55,7 @@ def run(settings: Settings) -> None:
         model_folder.reserve(settings.home, settings.engine.stream) as folder,
         asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner,
     ):
-        runner.run(_until_told(settings, port, folder))
-
-
-async def _until_told(settings: Settings, port: int, folder: Path) -> None:
-    stop = asyncio.Event()
-    serving = asyncio.ensure_future(_serve(settings, port, folder, stop))
-    on_stop(stop.set, serving.cancel)
-    try:
-        await serving
-    except asyncio.CancelledError:
-        if not stop.is_set():
-            raise
+        runner.run(serve_until_stopped(lambda stop: _serve(settings, port, folder, stop)))
 
 
 async def _serve(settings: Settings, port: int, folder: Path, stop: asyncio.Event) -> None:
