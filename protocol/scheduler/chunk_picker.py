@@ -12,7 +12,7 @@ from ..chain.planner import ChainPlanner
 from ..rng import Rng
 from ..swarm.effects import Effect, Send
 from ..swarm.patch_state import ChunkSet, PatchState
-from ..swarm.peer import FORWARD_WAIT_S, PeerState
+from ..swarm.peer import FORWARD_WAIT_S, PeerState, offered_by
 from ..swarm.uploader import Uploader
 from ..wire.messages import META_ORDINAL, Claim, Request
 from .endgame import WARM_UP_S, steal
@@ -154,7 +154,7 @@ class Requester:
         if not (meta or bits) or peer.is_stuck or not peer.has_room():
             return
         if peer.score.is_penalized:
-            others = self._offered_by_others(patch)
+            others = offered_by(self._peers.values(), patch.attempt)
             meta &= ~others.meta
             bits &= ~others.data
         if deferred := peer.offers.deferred(patch.attempt):
@@ -274,16 +274,6 @@ class Requester:
                 deferred = other.offers.deferred(patch.attempt)
                 sooner |= theirs & ~(deferred.data if deferred else 0)
         return sooner
-
-    def _offered_by_others(self, patch: PatchState) -> ChunkSet:
-        """Return the chunks offered by any peer that is not doubtful."""
-        union = ChunkSet()
-        for peer in self._peers.values():
-            offered = None if peer.is_doubtful else peer.offers.of(patch.attempt)
-            if offered is not None:
-                union.data |= offered.data
-                union.meta |= offered.meta
-        return union
 
     def _steal(self, peer: PeerState, patch: PatchState, plan: Plan, bits: int, now_s: float) -> None:
         """Request chunks assigned to other relays that only the origin's site has, while `peer` has room."""

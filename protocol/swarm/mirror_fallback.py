@@ -12,8 +12,8 @@ from ..bitmap import iterate
 from ..chain.planner import ChainPlanner
 from ..rng import Rng
 from ..wire.messages import META_ORDINAL
-from .patch_state import ChunkSet, PatchState
-from .peer import PeerState
+from .patch_state import PatchState
+from .peer import PeerState, offered_by
 
 PATIENCE_S: Final = 3.0
 """While peers are connected, a chunk is taken from the mirror only after none has offered it for this long."""
@@ -128,7 +128,7 @@ class MirrorFallback:
         for attempt in [attempt for attempt in self._unoffered_since_s if attempt not in wanted]:
             del self._unoffered_since_s[attempt]
         for patch, with_data in wanted.values():
-            offered = self._offered(patch.attempt)
+            offered = offered_by(self._peers.values(), patch.attempt)
             meta = patch.missing_meta() & ~patch.asked.meta & ~offered.meta
             data = patch.missing_data() & ~patch.asked.data & ~offered.data if with_data else 0
             if not meta and not data:
@@ -138,15 +138,6 @@ class MirrorFallback:
             since_s = self._unoffered_since_s.setdefault(patch.attempt, now_s)
             if not connected or now_s - since_s >= PATIENCE_S:
                 yield patch, meta, data
-
-    def _offered(self, attempt: bytes) -> ChunkSet:
-        union = ChunkSet()
-        for peer in self._peers.values():
-            offered = peer.offers.of(attempt)
-            if offered is not None and not peer.is_doubtful:
-                union.data |= offered.data
-                union.meta |= offered.meta
-        return union
 
     def _shuffled(self, bits: int) -> Iterator[int]:
         if bits:

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Final
 
 from ..wire.manifest import NodeRecord
 from ..wire.messages import Reach
 from .availability import Availability
+from .patch_state import ChunkSet
 from .peer_score import PeerScore
 from .request_window import (
     BUSY_S,
@@ -310,3 +311,14 @@ class PeerState:
     def strike(self, now_s: float) -> None:
         """Penalize the peer for being late or sending corrupt data."""
         self.score.strike(now_s)
+
+
+def offered_by(peers: Iterable[PeerState], attempt: bytes) -> ChunkSet:
+    """Return the chunks of a patch that are offered by any peer that is not doubtful."""
+    union = ChunkSet()
+    for peer in peers:
+        offered = None if peer.is_doubtful else peer.offers.of(attempt)
+        if offered is not None:
+            union.data |= offered.data
+            union.meta |= offered.meta
+    return union
