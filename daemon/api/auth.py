@@ -16,6 +16,7 @@ from enum import Flag
 from typing import Final
 
 from aiohttp import web
+from aiohttp.typedefs import Handler
 
 from ..client.errors import ForbiddenError, UnauthorizedError
 from .problems import problem_response
@@ -23,7 +24,6 @@ from .problems import problem_response
 _PEER: Final = struct.Struct("3i")
 """pid, uid and gid of the process that connected: struct ucred of unix(7)."""
 
-Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 Guard = Callable[[web.Request, Handler], Awaitable[web.StreamResponse]]
 
 

@@ -15,6 +15,7 @@ from typing import Final, Literal, TypeVar
 import msgspec
 import structlog
 from aiohttp import web
+from aiohttp.typedefs import Handler
 
 from ..client.aio_client import AsyncClient
 from ..client.errors import LocalError
@@ -55,7 +56,6 @@ _log: Final = structlog.get_logger(__name__)
 
 EngineKind = Literal["sglang", "vllm", "openai", "none"]
 
-Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 T = TypeVar("T", bound=msgspec.Struct)
 
 _SHUTDOWN_S: Final = 1.0
@@ -449,8 +449,8 @@ def _add_status(app: web.Application, status: Callable[[], Status], proxy: Proxy
     app.router.add_get("/patchswarm/metrics", metrics)
 
 
-def _json(value: msgspec.Struct, status: int = 200) -> web.Response:
-    return web.Response(status=status, body=msgspec.json.encode(value), content_type="application/json")
+def _json(value: msgspec.Struct) -> web.Response:
+    return web.Response(body=msgspec.json.encode(value), content_type="application/json")
 
 
 @contextlib.contextmanager

@@ -80,7 +80,6 @@ class Downloader:
         self._gossip = gossip
         self._peers = peers
         self._emit = emit
-        self._has = has
         self._node = node
         self.site = site
         self.uploader = Uploader(self.inventory, peers, emit, has, self._expects_soon, self._local_site, fanout)

@@ -23,10 +23,10 @@ from ...client.schemas import PublishResult, RollbackRequest, VersionInfo
 from ..auth import Right
 from ..backend import LocalService
 from ..router import Call, Endpoint, Nothing
+from .files import VERSION
 from .streams import STREAM
 
 _TAR: Final = "application/x-tar"
-_VERSION: Final = STREAM + "/versions/{version}"
 _PROBLEMS: Final = (UnknownStreamError, UnknownVersionError, InvalidRequestError, UnavailableError, StorageFailedError)
 _PIECE_BYTES: Final = 1 << 20
 _READER_TIMEOUT_S: Final = 60.0
@@ -54,7 +54,7 @@ class HistoryEndpoints:
             ),
             Endpoint(
                 "PUT",
-                _VERSION + "/pin",
+                VERSION + "/pin",
                 "Keep a version on this node beyond retention",
                 self.pin,
                 Nothing,
@@ -65,7 +65,7 @@ class HistoryEndpoints:
             ),
             Endpoint(
                 "DELETE",
-                _VERSION + "/pin",
+                VERSION + "/pin",
                 "Delete a pinned copy",
                 self.unpin,
                 Nothing,
@@ -76,7 +76,7 @@ class HistoryEndpoints:
             ),
             Endpoint(
                 "GET",
-                _VERSION + "/archive",
+                VERSION + "/archive",
                 "Rebuild a retained version and send it as a tar archive",
                 self.archive,
                 Nothing,

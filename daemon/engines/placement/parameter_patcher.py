@@ -22,14 +22,13 @@ from .device_memory import Memory
 from .layout import Checkpoint, Layout
 from .repacker import Repacker
 from .table import Kind, PlacementTable
-from .tracing import Indices, Placement, as_integers, encode, model_tensors, tensor_format
+from .tracing import INTEGERS, Indices, Placement, as_integers, encode, model_tensors, tensor_format
 from .verification import Verified, Verifier
 
 SAMPLE_REGIONS: Final = 128
 SAMPLE_ELEMENTS: Final = 256
 _SAMPLE_RUN: Final = 64
 SLICE_ELEMENTS: Final = 1 << 27
-_INTEGERS: Final = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 
 @dataclass(frozen=True, slots=True)
@@ -130,7 +129,7 @@ class _Group:
         """Encode checkpoint values as writes to `targets`. Low and high nibbles are separate, as they share bytes."""
         origins = _Origins(self.table.placements, rows, ends, self.memory)
         width = max(1, self.kind.bits // 8)
-        span = self.span[: len(self.span) // width * width].view(_INTEGERS[width])
+        span = self.span[: len(self.span) // width * width].view(INTEGERS[width])
         units = encode(values, self.kind.target, self.kind.field)
         whole = Elements(origins.tensor(0), span, torch.from_numpy(targets), units, 0, origins)
         if self.kind.bits != 4:

@@ -28,7 +28,7 @@ from ..slices import breathe, due
 Indices = NDArray[np.int64]
 Parameters = Mapping[torch.nn.Module, Mapping[str, torch.Tensor]]
 _MAX_PASSES: Final = 64
-_INTEGERS: Final = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
+INTEGERS: Final = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 
 class Axis(NamedTuple):
@@ -99,7 +99,7 @@ class Placement:
 
 def as_integers(tensor: torch.Tensor) -> torch.Tensor:
     """View a tensor's elements as integers, so that NaN payloads and -0.0 survive copies and comparisons."""
-    return tensor.view(_INTEGERS[tensor.element_size()])
+    return tensor.view(INTEGERS[tensor.element_size()])
 
 
 def encode(values: torch.Tensor, dtype: torch.dtype, field: Field | None) -> torch.Tensor:
@@ -107,13 +107,13 @@ def encode(values: torch.Tensor, dtype: torch.dtype, field: Field | None) -> tor
     if field is None:
         return as_integers(values.to(dtype))
     shifted = as_integers(values.to(field.dtype)) >> field.shift
-    return (shifted & 15 if field.bits == 4 else shifted).to(_INTEGERS[max(1, field.bits // 8)])
+    return (shifted & 15 if field.bits == 4 else shifted).to(INTEGERS[max(1, field.bits // 8)])
 
 
 def units(parameter: torch.Tensor, field: Field | None) -> torch.Tensor:
     """Return a flat integer view of a parameter's memory. For a field of 4 bits, each byte holds two units."""
     flat = parameter.data.as_strided((extent(parameter),), (1,))
-    return as_integers(flat) if field is None else flat.view(_INTEGERS[max(1, field.bits // 8)])
+    return as_integers(flat) if field is None else flat.view(INTEGERS[max(1, field.bits // 8)])
 
 
 def read_units(parameter: torch.Tensor, field: Field | None, targets: torch.Tensor) -> torch.Tensor:
