@@ -11,7 +11,6 @@ import os
 import select
 import signal
 import socket
-import struct
 import time
 from pathlib import Path
 from typing import Final
@@ -26,6 +25,7 @@ from ..errors import InUseError, RefusedError
 from ..net.offline_record import announce_left
 from ..pki.identity import Identity
 from ..pki.stored import open_catalog, query, read_gossip, stored_gossip
+from ..runtime.peer_credentials import peer_credentials
 from ..trainer.transport.messages import socket_path
 from .copies import Copies
 from .inventory import Inventory, delete
@@ -107,7 +107,7 @@ def _stop_daemon(path: Path) -> None:
             connection.connect(str(path))
         except OSError:
             return
-        pid, _, _ = struct.unpack("3i", connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
+        pid, _, _ = peer_credentials(connection)
     if pid <= 1:  # in another PID namespace, or its exit would end this process too
         raise InUseError("the daemon runs in a container: stop it, then run 'patchswarm leave' on its volumes")
     process = os.pidfd_open(pid)

@@ -8,8 +8,6 @@ from __future__ import annotations
 
 import hmac
 import os
-import socket
-import struct
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextvars import ContextVar
 from enum import Flag
@@ -19,10 +17,8 @@ from aiohttp import web
 from aiohttp.typedefs import Handler
 
 from ..client.errors import ForbiddenError, UnauthorizedError
+from ..runtime.peer_credentials import peer_credentials
 from .problems import problem_response
-
-_PEER: Final = struct.Struct("3i")
-"""pid, uid and gid of the process that connected: struct ucred of unix(7)."""
 
 Guard = Callable[[web.Request, Handler], Awaitable[web.StreamResponse]]
 
@@ -109,5 +105,4 @@ def _user(request: web.Request) -> int:
     connection = request.get_extra_info("socket")
     if connection is None:
         return -1
-    peer = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _PEER.size)
-    return int(_PEER.unpack(peer)[1])
+    return peer_credentials(connection)[1]

@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 import os
 import socket
-import struct
 from collections.abc import AsyncIterator
 from typing import Final
 
@@ -29,6 +28,7 @@ from ...client.errors import (
 )
 from ...client.schemas import PublishProgress
 from ...errors import ConfigError, ConflictError, InUseError, NotRisingError
+from ...runtime.peer_credentials import peer_credentials
 from ...trainer.transport import messages
 from ..views import publish_result
 from .connection import Connection
@@ -40,7 +40,6 @@ _log: Final = structlog.get_logger(__name__)
 
 MAX_BUFFERS: Final = 64
 _HELLO_BYTES: Final = 1024
-_CREDENTIALS: Final = struct.Struct("3i")
 
 
 class TensorServer:
@@ -92,7 +91,7 @@ class TensorServer:
             if writer.is_closing():
                 return
             try:
-                client, allowed = _credentials(writer), self._may_publish(writer)
+                client, allowed = peer_credentials(writer.get_extra_info("socket")), self._may_publish(writer)
                 stack.callback(self._spare.give_back, client, memory := self._spare.take(client))
                 connection = Connection(reader, writer, self._buffers, memory)
             except OSError as error:
@@ -170,13 +169,7 @@ class TensorServer:
 
 
 def _user(writer: asyncio.StreamWriter) -> int:
-    return _credentials(writer)[1]
-
-
-def _credentials(writer: asyncio.StreamWriter) -> tuple[int, ...]:
-    """Return the client's process, user and group. The process is 0 if it is in another PID namespace."""
-    peer = writer.get_extra_info("socket").getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
-    return _CREDENTIALS.unpack(peer)
+    return peer_credentials(writer.get_extra_info("socket"))[1]
 
 
 def _as_local(error: Exception) -> LocalError:
