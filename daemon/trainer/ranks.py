@@ -18,7 +18,7 @@ from typing import Any, Final
 
 from .calls import Call, common_call
 from .errors import BadTensorError, OutOfStepError, RankMissingError, StagingError
-from .staging import reporting
+from .staging import rank_path, reporting
 from .tensors.arrays import Spec
 from .tensors.shard_writer import Written
 
@@ -54,7 +54,7 @@ _TURNS: Final[dict[tuple[Path, str, int], Turn]] = {}
 
 def begin_turn(folder: Path, stream: str, rank: int, label: str) -> Turn:
     """Count a call in which a rank stages its part of the version in `folder`."""
-    key, own = (folder.parent, stream, rank), _rank_folder(folder, rank)
+    key, own = (folder.parent, stream, rank), rank_path(folder, rank)
     if key not in _TURNS or _TURNS[key].folder != own:
         _TURNS[key] = Turn(own, label)
     turn = _TURNS[key]
@@ -85,7 +85,7 @@ def take_parts(folder: Path, world: int, timeout_s: float) -> tuple[list[Written
     Returns their files in the order of the ranks, and whether all were cast with dtype="auto". Raises the errors of
     `wait_for` and `join_parts`.
     """
-    folders = [_rank_folder(folder, rank) for rank in range(world)]
+    folders = [rank_path(folder, rank) for rank in range(world)]
     wait_for(folders, timeout_s)
     taken = [_take(own, rank) for rank, own in enumerate(folders)]
     return join_parts(taken), all(marker.get("auto") for _, marker in taken)
@@ -153,10 +153,6 @@ def shard_index(weight_map: Mapping[str, str], size_bytes: int) -> bytes:
 def specs_of(written: Sequence[Written]) -> dict[str, Spec]:
     """All tensors by name."""
     return {name: spec for each in written for name, spec in each.specs.items()}
-
-
-def _rank_folder(folder: Path, rank: int) -> Path:
-    return folder / f"rank-{rank:05}"
 
 
 def _take(own: Path, rank: int) -> tuple[Path, Mapping[str, Any]]:

@@ -80,9 +80,14 @@ def ranks_folder(root: Path, stream: str, label: str, attempt: str) -> Path:
     return folder
 
 
+def rank_path(folder: Path, rank: int) -> Path:
+    """Return where a rank stages its files, and where the commit looks for them."""
+    return folder / f"rank-{rank:05}"
+
+
 def rank_folder(folder: Path, rank: int) -> Path:
     """An empty folder for a rank's files: what an earlier try of the rank left in it is removed."""
-    mine = folder / f"rank-{rank:05}"
+    mine = rank_path(folder, rank)
     with reporting(folder):
         shutil.rmtree(mine, ignore_errors=True)
         mine.mkdir()
