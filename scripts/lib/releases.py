@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import fcntl
 import os
-import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -24,7 +23,7 @@ class UnknownCommitError(Exception):
     """The git history lacks a commit."""
 
 
-def python_of(commit: str, *, lend_kernels: bool = True) -> tuple[str, ...]:
+def python_of(commit: str) -> tuple[str, ...]:
     """Return the arguments that run a Python in which `patchswarm` is that commit. Raises UnknownCommitError.
 
     The source comes from the git history. It stays in the user's cache folder, so its kernels compile at most once.
@@ -42,12 +41,8 @@ def python_of(commit: str, *, lend_kernels: bool = True) -> tuple[str, ...]:
                 raise UnknownCommitError(f"needs commit {commit} in the git history: {archive.stderr.decode().strip()}")
             subprocess.run(["tar", "-xC", package], input=archive.stdout, check=True)
             subprocess.run([*python, "-m", "compileall", "-q", package], check=True)
-            if lend_kernels:
-                _lend_kernels(package)
             compile_kernels(python)
             (folder / "complete").touch()
-        elif lend_kernels:  # some are compiled only at their first use
-            _lend_kernels(package)
     return python
 
 
@@ -59,12 +54,3 @@ def python_in(folder: Path) -> tuple[str, ...]:
 def compile_kernels(python: tuple[str, ...]) -> None:
     """Compile the kernels, unless they are cached. Releases up to 0.2.0 can only do so on one core."""
     subprocess.run([*python, "-c", _COMPILE], check=True)
-
-
-def _lend_kernels(package: Path) -> None:
-    """Copy our compiled kernels. Their names hold a hash of their source, so the commit loads only its own code."""
-    pattern = f"**/__pycache__/*-{'[0-9a-f]' * 24}*.nb[ci]"
-    for kernel in (each for layer in _LAYERS for each in (ROOT / layer).glob(pattern)):
-        copy = package / kernel.relative_to(ROOT)
-        if copy.parent.is_dir() and not copy.exists():
-            shutil.copy(kernel, copy)
