@@ -127,7 +127,7 @@ class Service:
 
     def forget_kernel(self, kernel):
         """Delete one compiled kernel in the manager's overlay; return the unit's cache directory."""
-        self.manager.run("find", str(ROOT / "protocol/codec/__pycache__"), "-name", f"*.{kernel}-*", "-delete")
+        self.manager.run("find", str(ROOT / "protocol"), "-name", f"*.{kernel}-*.nbc", "-delete")
         return self.manager.root / "var/cache/patchswarm"
 
     def configure(self, name, text):
@@ -180,21 +180,24 @@ def service(manager):
 @pytest.mark.timeout(400)
 @pytest.mark.skipif(bool(missing()), reason=f"a service manager of its own needs {missing()}")
 def test_a_manager_starts_watches_reloads_and_stops_the_daemon(service):
-    kernels = service.forget_kernel("pair_codes")  # one shows that the unit lets the daemon compile; all take long
+    kernels = service.forget_kernel("hash_each")  # one shows that the unit lets the daemon compile; all take long
     service.control("start")
     assert service.client.streams() == []  # it answers as soon as it says that it is ready
-    assert list(kernels.rglob("*.pair_codes-*.nbi"))
+    write(service.manager.root / "srv/model", model())
+    service.run("publish", "/srv/model", "--stream", "qwen")  # it needs the kernel; the background may get no CPU time
+    assert list(kernels.rglob("*.hash_each-*.nbc"))
+    assert "was not compiled" not in service.log, "a child has compiled it"
     assert service.log.count("compiling kernels") == 1
 
     first = service.pid
     service.manager.kill("patchswarm", signal.SIGKILL)
     service.restarted(first)
-    assert service.client.streams() == []
+    assert service.client.status("qwen").stream == "qwen"
 
     second = service.pid
     service.manager.kill("patchswarm", signal.SIGSTOP)  # lives, and does nothing: what the watchdog is for
     service.restarted(second)
-    assert service.client.streams() == []
+    assert service.client.status("qwen").stream == "qwen"
 
     config = service.manager.root / HOME / "config.toml"
     config.write_text(
@@ -210,7 +213,7 @@ def test_a_manager_starts_watches_reloads_and_stops_the_daemon(service):
     service.control("stop")
     assert service.manager.show("patchswarm", "Result") == "success", "it stopped within TimeoutStopSec"
     service.control("start")
-    assert service.client.streams() == []
+    assert service.client.status("qwen").stream == "qwen"
     assert service.log.count("compiling kernels") == 1, "what was compiled is kept"
 
 
