@@ -25,6 +25,7 @@ import threading
 import time
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Any, Final
 
@@ -73,16 +74,19 @@ class KernelLoader:
         """What a thread waits for. A variant stays here until it is settled."""
         self._settled: set[Variant] = set()
         """What is compiled, or is left to its callers."""
-        self._urgent: dict[_Worker, Variant | None] = {}
-        self._background: dict[_Worker, Variant | None] = {}
+        self._urgent: _Team = {}
+        self._background: _Team = {}
         self._attempts: Counter[Variant] = Counter()
         self._failures = 0
         self._threads: list[threading.Thread] = []
+        self._starter = ThreadPoolExecutor(1, "kernels")
+        """Starts all threads. They and their children inherit its priority, and not a caller's, which may be low."""
         self._hooked: list[Any] = []
         self._stopped = False
 
     def open(self) -> None:
         """Load the stored kernels, and intercept calls of the others."""
+        self._starter.submit(lambda: None)  # creates its thread
         for variant in self._variants:
             if variant.is_compiled():
                 variant.load()
@@ -121,6 +125,7 @@ class KernelLoader:
     def close(self) -> None:
         """Stop, wait for the children to end, and let kernels compile in this process again."""
         self.stop()
+        self._starter.shutdown()
         end_s = time.monotonic() + _EXIT_S
         for thread in self._threads:
             thread.join(max(0.0, end_s - time.monotonic()))
@@ -145,6 +150,8 @@ class KernelLoader:
                 self._likely_widths.add(self._widths.get(variant, 0))
                 self._likely_packages.add(_package(variant))
                 self._make_room()
+                if not self._urgent:  # no thread could be started
+                    self._settle(variant)
                 self._changed.notify_all()
             self._changed.wait_for(lambda: not self._is_wanted(variant))
             if self._stopped:
@@ -159,8 +166,7 @@ class KernelLoader:
         if len(self._called) <= len(self._urgent) - len(losers):
             return
         if len(self._urgent) < self._most_urgent:
-            self._urgent[worker := _Worker(idle=False)] = None
-            self._spawn(partial(self._work, worker, self._urgent, self._next_called))
+            self._add_worker(_Worker(idle=False), self._urgent, self._next_called)
         elif losers:
             losers[0].kill()
 
@@ -187,7 +193,11 @@ class KernelLoader:
         self._missing.remove(variant := min(self._missing, key=rank))
         return variant
 
-    def _work(self, worker: _Worker, team: dict[_Worker, Variant | None], take: Callable[[], Variant | None]) -> None:
+    def _add_worker(self, worker: _Worker, team: _Team, take: Callable[[], Variant | None]) -> None:
+        if self._spawn(partial(self._work, worker, team, take)):
+            team[worker] = None
+
+    def _work(self, worker: _Worker, team: _Team, take: Callable[[], Variant | None]) -> None:
         """Compile what `take` returns until that is None. `take` is called with the lock."""
         with contextlib.closing(worker):
             while True:
@@ -241,8 +251,7 @@ class KernelLoader:
         began_s = time.monotonic()
         with self._alone(), self._changed:
             for _ in range(0 if self._stopped else min(self._most_background, len(self._missing))):
-                self._background[worker := _Worker(idle=True)] = None
-                self._spawn(partial(self._work, worker, self._background, self._next_missing))
+                self._add_worker(_Worker(idle=True), self._background, self._next_missing)
             while self._background and not self._stopped:
                 self._share_quota()
             if not self._stopped:
@@ -272,10 +281,16 @@ class KernelLoader:
                         self._changed.wait_for(lambda: self._stopped, _POLL_S)
             yield
 
-    def _spawn(self, work: Callable[[], None]) -> None:
+    def _spawn(self, work: Callable[[], None]) -> bool:
+        """Run `work` in a new thread. Returns False if there can be no more threads."""
         thread = threading.Thread(target=work, name="kernels", daemon=True)
-        thread.start()
+        try:
+            self._starter.submit(thread.start).result()
+        except RuntimeError as error:
+            _log.warning("no compiler was started", reason=str(error))
+            return False
         self._threads = [*filter(threading.Thread.is_alive, self._threads), thread]
+        return True
 
 
 class _Worker:
@@ -303,6 +318,10 @@ class _Worker:
         compiler, self._compiler, self.is_killed = self._compiler, None, False
         if compiler is not None:
             compiler.close()
+
+
+_Team = dict[_Worker, Variant | None]
+"""Workers, each with the variant that it is compiling."""
 
 
 def _try_lock(descriptor: int) -> bool:

@@ -110,6 +110,7 @@ def children(monkeypatch):
 
         def __init__(self, *, idle):
             self.idle, self.outcome, self.signals = idle, queue.SimpleQueue(), queue.SimpleQueue()
+            self.inherited_nice = os.nice(0)
 
         def compile(self, variant):
             requests.put(SimpleNamespace(child=self, variant=variant))
@@ -216,6 +217,27 @@ def test_a_caller_compiles_the_kernel_itself_after_two_children_died(tiny, opene
     assert children.empty()
 
 
+def test_an_urgent_child_does_not_inherit_a_callers_low_priority(tiny, opened, children, call):
+    module = tiny()
+    opened([Variant(module.double, INT)])
+
+    def encode_a_snapshot():
+        os.setpriority(os.PRIO_PROCESS, threading.get_native_id(), 19)
+        return module.double(5)
+
+    call(encode_a_snapshot)
+    assert children.get().child.inherited_nice == os.nice(0)
+
+
+def test_a_caller_compiles_the_kernel_itself_if_no_thread_can_be_started(tiny, opened, children, monkeypatch):
+    module = tiny()
+    loader = opened([Variant(module.double, INT)])
+    monkeypatch.setattr(threading.Thread, "start", Mock(side_effect=RuntimeError("can't start new thread")))
+    loader.start()
+    assert module.double(5) == 10
+    assert children.empty()
+
+
 def test_the_background_gives_up_on_children_that_keep_dying(tiny, opened, children, log):
     opened([Variant(tiny().double, INT)]).start()
     for _ in range(3):
@@ -234,7 +256,7 @@ def test_stopping_cancels_the_calls_that_wait(tiny, opened, children, call):
     assert request.child.signals.get() == signal.SIGKILL
     loader.close()
     assert module.double(5) == 10
-    assert not [each for each in threading.enumerate() if each.name == "kernels"]
+    assert not [each for each in threading.enumerate() if each.name.startswith("kernels")]
 
 
 def test_the_background_begins_with_the_width_that_work_has_called(tiny, opened, children, call):
