@@ -110,6 +110,7 @@ async def serve(root: Path, config: Config, identity: Identity, manager: Service
             )
         _tell(slot_dir)
         node = Node(config, identity, Issuer.of(home, identity, config), store, catalog, slot_dir, home.chunks)
+        node.service.kernel_warnings = kernels.warnings
 
         async def once_ready() -> None:
             kernels.start()

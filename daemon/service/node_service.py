@@ -80,6 +80,7 @@ class NodeService:
     hosts: FleetBackend
     history: HistoryBackend
     lifecycle: LifecycleBackend
+    kernel_warnings: Callable[[], list[str]] = list
 
     def __init__(
         self,
@@ -438,7 +439,7 @@ class NodeService:
             node=driver.node.hex(),
             site=driver.site,
             certificate_ends_at=driver.renewal.ends_at,
-            warnings=list(driver.view.warnings()),
+            warnings=[*driver.view.warnings(), *self.kernel_warnings()],
             problems=[
                 *driver.renewal.problems(),
                 *driver.problems(),

@@ -18,14 +18,19 @@ from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
+from daemon.nodes import make_head
 from numba import types
 
 import patchswarm
+from daemon import single
+from patchswarm.daemon.client.aio_client import AsyncClient
 from patchswarm.daemon.compat import precompile
 from patchswarm.daemon.engines.placement import kernels as placement
 from patchswarm.daemon.engines.placement.signatures import signatures as placement_signatures
-from patchswarm.daemon.node import kernel_loader
+from patchswarm.daemon.node import kernel_loader, node
 from patchswarm.daemon.node.kernel_loader import KernelLoader
+from patchswarm.daemon.node.systemd import ServiceManager
+from patchswarm.daemon.pki.identity import Identity
 from patchswarm.daemon.runtime.compiler import Budget, Compiler, CompilerError, Variant, all_variants, store_all
 
 GIB = 1 << 30
@@ -162,6 +167,24 @@ def test_a_first_start_compiles_in_children_and_the_next_starts_none(tiny, opene
     opened([Variant(module.quadruple, INT)]).start()
     assert module.quadruple.signatures == [INT]
     assert log.empty()
+
+
+async def test_a_daemon_answers_and_warns_while_it_compiles(tiny, children, tmp_path, monkeypatch):
+    monkeypatch.setattr(node, "all_variants", lambda: [Variant(tiny().double, INT)])
+    monkeypatch.setattr(Budget, "of_this_process", lambda: TWO_CORES)
+    monkeypatch.setattr(node, "allocator", Mock())  # it would change this whole process
+    head = make_head(tmp_path / "head")
+    serving = asyncio.create_task(node.serve(head.home.root, head.config, Identity.load(head.home), ServiceManager()))
+    try:
+        await single.until(lambda: not children.empty())
+        async with AsyncClient(head.config.local.socket) as client:
+            (warning,) = (await client.node()).warnings
+    finally:
+        serving.cancel()
+        await asyncio.wait([serving])
+    assert warning.startswith("compiling kernels, 1 to go")
+    assert serving.cancelled()
+    assert children.get().child.signals.get() == signal.SIGKILL
 
 
 def test_code_comes_through_the_pipe_if_the_cache_is_read_only(tiny, opened, tmp_path):
