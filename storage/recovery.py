@@ -20,9 +20,9 @@ from .catalog.database import Catalog, LeaseRow, Mark, log_path
 from .catalog.signed_log import SETTING, SignedLog
 from .errors import CatalogError, HomeError, NotNewerError, SlotStateError
 from .files import Files, exists, remove_file, sync_folder
+from .slots.disk.root import HOME_KEY, home_of
+from .slots.disk.state import Phase, SlotState, read_state
 from .slots.leases import LeaseState
-from .slots.root import HOME_KEY, home_of
-from .slots.state import Phase, SlotState, read_state
 
 
 @dataclass(frozen=True, slots=True)

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Final
 
 from ...protocol.wire.messages import ObjectKind
-from ...storage.slots.root import HOME_KEY, home_of
+from ...storage.slots.disk.root import HOME_KEY, home_of
 from ..client.client import Client
 from ..client.errors import LocalError
 from ..config.home import Home

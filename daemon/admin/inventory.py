@@ -13,8 +13,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from ...storage.slots.root import MARKER_NAME
-from ...storage.slots.state import STATE_NAME
+from ...storage.slots.disk.root import MARKER_NAME
+from ...storage.slots.disk.state import STATE_NAME
 from ..config.home import RESTORED, SERVE, TOKENS, WATCH
 from ..trainer import staging
 

@@ -40,10 +40,12 @@ def _targets(path: str) -> Iterator[ModuleType]:
 
 def _locate(alias: ModuleType, name: str) -> tuple[ModuleType, str] | None:
     """Return the module that holds `name` and the name it has there. Submodules of the alias are not forwarded."""
-    path = alias.__name__
-    if name.startswith("__") or PathFinder.find_spec(f"{path}.{name}", vars(alias).get("__path__", [])):
+    path = alias.__name__.removeprefix(_PREFIX)
+    if name.startswith("__") or f"{path}.{name}" in ALIASES:
         return None
-    current = ALIASES[path.removeprefix(_PREFIX)].renamed.get(name, name)
+    if PathFinder.find_spec(f"{alias.__name__}.{name}", vars(alias).get("__path__", [])):
+        return None
+    current = ALIASES[path].renamed.get(name, name)
     for module in _targets(path):
         if current in vars(module):
             return module, current
@@ -195,13 +197,13 @@ ALIASES: Final = {
     "integrations.trl": _to("daemon.integrations.trl"),
     "integrations.verl": _to("daemon.integrations.verl"),
     # Paths and names of commit b788435.
-    "daemon.ahead": _to("daemon.replica.builder", Ahead="EarlyBuild"),
+    "daemon.ahead": _to("daemon.replica.building.builder", Ahead="EarlyBuild"),
     "daemon.anchors": _to("daemon.publish.snapshots", Anchors="Snapshots"),
     "daemon.attending": _to("daemon.node.systemd"),
     "daemon.background": _to("daemon.runtime.threads"),
     "daemon.beacons": _to("daemon.publish.heartbeat", Beacons="Heartbeat"),
     "daemon.blocks": _to("daemon.replica.block_reader"),
-    "daemon.chores": _to("daemon.replica.maintenance", Chores="Maintenance"),
+    "daemon.chores": _to("daemon.replica.upkeep.maintenance", Chores="Maintenance"),
     "daemon.completing": _to("daemon.cli.completers"),
     "daemon.completion": _to("daemon.cli.completion"),
     "daemon.config": _to("daemon.config.schema"),
@@ -266,8 +268,8 @@ ALIASES: Final = {
     "daemon.governing": _to("daemon.cli.cluster.keys"),
     "daemon.inspecting": _to("daemon.cli.weights.inspect"),
     "daemon.joining": _to("daemon.replica.bootstrap", Joining="Bootstrap"),
-    "daemon.judging": _to("daemon.replica.fault_check", Judging="FaultCheck"),
-    "daemon.lists": _to("daemon.replica.patch_reader", Lists="MetadataReader"),
+    "daemon.judging": _to("daemon.replica.building.fault_check", Judging="FaultCheck"),
+    "daemon.lists": _to("daemon.replica.building.patch_reader", Lists="MetadataReader"),
     "daemon.lives": _to("daemon.telemetry.timeline", Lives="Timelines", Moment="TimelineEvent"),
     "daemon.local.aio_client": _to("daemon.client.aio_client"),
     "daemon.local.aio_connection": _to("daemon.client.aio_client"),
@@ -335,7 +337,7 @@ ALIASES: Final = {
     "daemon.local.trainer.selecting": _to("daemon.trainer.file_filter", "daemon.compat.trainer"),
     "daemon.local.trainer.watching": _to("daemon.trainer.watch.watcher"),
     "daemon.local.trainer.writing": _to("daemon.trainer.tensors.shard_writer"),
-    "daemon.local_base": _to("daemon.replica.local_base"),
+    "daemon.local_base": _to("daemon.replica.building.local_base"),
     "daemon.locking": _to("daemon.runtime.file_lock"),
     "daemon.logs": _to("daemon.telemetry.logs"),
     "daemon.making": _to("daemon.publish.version_encoder", "daemon.publish.chunk_sizing", Making="VersionEncoder"),
@@ -350,19 +352,26 @@ ALIASES: Final = {
     "daemon.plotting": _to("daemon.cli.weights.plots"),
     "daemon.publisher": _to("daemon.publish.publisher"),
     "daemon.readers": _to("daemon.replica.readers"),
-    "daemon.rebuilding": _to("daemon.replica.builder", Rebuilder="VersionBuilder"),
+    "daemon.rebuilding": _to(
+        "daemon.replica.building.builder",
+        "daemon.compat.slots",
+        Rebuilder="VersionBuilder",
+        APPLIED_LEGS="MAX_STANDBY_PATCHES",
+    ),
     "daemon.reloading": _to("daemon.config.reload"),
     "daemon.replica": _to("daemon.replica.replica"),
-    "daemon.retention": _to("daemon.replica.retention"),
-    "daemon.room": _to("daemon.replica.reservations", Room="Reservations"),
+    "daemon.retention": _to("daemon.replica.upkeep.retention"),
+    "daemon.room": _to("daemon.replica.upkeep.reservations", Room="Reservations"),
     "daemon.run": _to("daemon.node.main"),
     "daemon.screen": _to("daemon.cli.monitoring.status_screen"),
     "daemon.service": _to("daemon.service.node_service"),
     "daemon.tables": _to("daemon.config.toml"),
     "daemon.threads": _to("daemon.runtime.threads"),
-    "daemon.transition": _to("daemon.replica.patch_reader"),
+    "daemon.transition": _to("daemon.replica.building.patch_reader"),
     "daemon.units": _to("daemon.config.units"),
-    "daemon.upkeep": _to("daemon.replica.scrubber", Upkeep="Scrubber"),
+    "daemon.upkeep": _to(
+        "daemon.replica.upkeep.scrubber", Upkeep="Scrubber", LISTS_WAIT_S="DIGESTS_WAIT_S", MEND_BLOCKS="REPAIR_BLOCKS"
+    ),
     "daemon.watch": _to("daemon.telemetry.alerts", Watch="Alerts"),
     "daemon.weights": _to(
         "daemon.cli.weights.publish",
@@ -442,22 +451,22 @@ ALIASES: Final = {
     "storage.cut_files": _to("storage.checkpoint.sigbus"),
     "storage.delta": _to("storage.patch.tensor_delta"),
     "storage.diff": _to("storage.patch.encoder", Diff="PatchEncoder", Made="StoredChunk"),
-    "storage.directories": _to("storage.slots.directories"),
+    "storage.directories": _to("storage.slots.disk.directories"),
     "storage.entries": _to("storage.log_records"),
     "storage.held": _to("storage.patch.sources"),
-    "storage.journal": _to("storage.slots.journal"),
+    "storage.journal": _to("storage.slots.disk.journal", "daemon.compat.slots"),
     "storage.leases": _to("storage.slots.leases"),
     "storage.mapped": _to("storage.checkpoint.mapped_files"),
-    "storage.rebuild": _to("storage.slots.relayout"),
+    "storage.rebuild": _to("storage.slots.disk.relayout"),
     "storage.safetensors": _to("storage.checkpoint.safetensors"),
     "storage.retention": _to("storage.retention_policy"),
     "storage.scratch": _to("storage.patch.encoder"),
     "storage.settled": _to("storage.slots.writer"),
     "storage.signed_log": _to("storage.catalog.signed_log"),
-    "storage.slot_dir": _to("storage.slots.root"),
+    "storage.slot_dir": _to("storage.slots.disk.root"),
     "storage.slot_table": _to("storage.slots.table"),
     "storage.slots": _to("storage.slots.manager"),
-    "storage.state": _to("storage.slots.state"),
+    "storage.state": _to("storage.slots.disk.state"),
     "storage.stillness": _to("storage.patch.change_stats", Stillness="ChangeStats"),
     "storage.trust": _to("storage.patch.sources", Trust="ParentVerifier"),
     # Paths of commit 907d539.
@@ -588,7 +597,7 @@ ALIASES: Final = {
     "daemon.group_access": _to("daemon.node.group_access"),
     "daemon.home": _to("daemon.config.home"),
     "daemon.main": _to("daemon.node.main"),
-    "daemon.maintenance": _to("daemon.replica.maintenance"),
+    "daemon.maintenance": _to("daemon.replica.upkeep.maintenance"),
     "daemon.net.chunk_io": _to("daemon.net.data.chunk_io"),
     "daemon.net.data_connection": _to("daemon.net.data.data_connection"),
     "daemon.net.pool_size": _to("daemon.net.data.pool_size"),
@@ -637,7 +646,18 @@ ALIASES: Final = {
     "protocol.codec.targets": _to("protocol.codec.kernels.targets"),
     "protocol.codec.tiles": _to("protocol.codec.format.tiles", "daemon.compat.codec_kernels"),
     "protocol.codec.ulp": _to("protocol.codec.format.ulp"),
-    # Modules that kept their paths, with names that changed after commit 907d539.
+    "daemon.replica.fault_check": _to("daemon.replica.building.fault_check"),
+    "daemon.replica.local_base": _to("daemon.replica.building.local_base"),
+    "daemon.replica.patch_reader": _to("daemon.replica.building.patch_reader"),
+    "daemon.replica.reservations": _to("daemon.replica.upkeep.reservations"),
+    "daemon.replica.retention": _to("daemon.replica.upkeep.retention"),
+    "storage.slots.directories": _to("storage.slots.disk.directories"),
+    "storage.slots.integrity": _to("storage.slots.disk.integrity"),
+    "storage.slots.relayout": _to("storage.slots.disk.relayout"),
+    "storage.slots.root": _to("storage.slots.disk.root"),
+    "storage.slots.state": _to("storage.slots.disk.state"),
+    "storage.slots.undo": _to("storage.slots.disk.undo"),
+    # Modules with names that changed or moved after commit 907d539.
     "daemon.net.congestion": _to("daemon.net.data.congestion", hold_little="limit_unsent"),
     "daemon.net.handshake": _to(
         "daemon.net.control_connection", "daemon.net.dial_policy", MAX_LINKS="MAX_CONNECTIONS_PER_NODE"
@@ -651,7 +671,9 @@ ALIASES: Final = {
     "daemon.replica.bootstrap": _to(
         "daemon.replica.bootstrap", PATIENCE_LOOKS="PATIENCE_POLLS", STRANDED_LOOKS="STRANDED_POLLS"
     ),
-    "daemon.replica.builder": _to("daemon.replica.builder", "daemon.compat.slots", APPLIED_LEGS="MAX_STANDBY_PATCHES"),
+    "daemon.replica.builder": _to(
+        "daemon.replica.building.builder", "daemon.compat.slots", APPLIED_LEGS="MAX_STANDBY_PATCHES"
+    ),
     "daemon.replica.replica": _to(
         "daemon.replica.replica",
         "daemon.replica.failures",
@@ -661,11 +683,11 @@ ALIASES: Final = {
         "daemon.compat.slots",
     ),
     "daemon.service.delta_cache": _to("daemon.service.delta_cache", "daemon.compat.slots"),
-    "storage.slots.journal": _to("storage.slots.journal", "daemon.compat.slots"),
+    "storage.slots.journal": _to("storage.slots.disk.journal", "daemon.compat.slots"),
     "storage.slots.repair": _to("storage.slots.repair", "storage.slots.table", RepairableSlots="SlotTable"),
     "storage.slots.table": _to("storage.slots.table", "storage.slots.leasing"),
     "daemon.replica.scrubber": _to(
-        "daemon.replica.scrubber", LISTS_WAIT_S="DIGESTS_WAIT_S", MEND_BLOCKS="REPAIR_BLOCKS"
+        "daemon.replica.upkeep.scrubber", LISTS_WAIT_S="DIGESTS_WAIT_S", MEND_BLOCKS="REPAIR_BLOCKS"
     ),
     "protocol.codec.chunk": _to("protocol.codec.chunk", "daemon.compat.codec_decoding"),
     "storage.patch.logged_delta": _to("storage.patch.logged_delta", "daemon.compat.patches"),

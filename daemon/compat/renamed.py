@@ -264,7 +264,7 @@ def install() -> None:
 
 
 RENAMED: Final[dict[str, dict[str, _Old]]] = {
-    "daemon.replica.maintenance": {
+    "daemon.replica.upkeep.maintenance": {
         "Maintenance": _Old(arguments="fleet=driver"),
     },
     "daemon.engines.placement.parameter_patcher": {
@@ -418,11 +418,11 @@ RENAMED: Final[dict[str, dict[str, _Old]]] = {
     "daemon.replica.bootstrap": {
         "Bootstrap": _Old(arguments="fleet=driver"),
     },
-    "daemon.replica.builder": {
+    "daemon.replica.building.builder": {
         "EarlyBuild": _Old(members="go_on=apply give_up=roll_back", arguments="leg=patch"),
         "VersionBuilder": _Old(members="ahead=early twin=update_standby"),
     },
-    "daemon.replica.fault_check": {
+    "daemon.replica.building.fault_check": {
         "FaultCheck": _Old(arguments="lists=metadata leg=patch"),
     },
     "daemon.replica.replica": {
@@ -437,10 +437,10 @@ RENAMED: Final[dict[str, dict[str, _Old]]] = {
             arguments="fleet=driver",
         ),
     },
-    "daemon.replica.retention": {
+    "daemon.replica.upkeep.retention": {
         "Retention": _Old(arguments="fleet=driver"),
     },
-    "daemon.replica.scrubber": {
+    "daemon.replica.upkeep.scrubber": {
         "Scrubber": _Old(arguments="mend=repair"),
     },
     "daemon.service.delta_cache": {

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from ...storage.files import Files
-from ...storage.slots.root import check_fit, slot_count
+from ...storage.slots.disk.root import check_fit, slot_count
 from ..errors import BadInputError
 from .schema import Storage
 from .units import format_size

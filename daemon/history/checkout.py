@@ -23,10 +23,10 @@ from ..client.errors import UnknownVersionError
 from ..config.schema import Config, Stream
 from ..publish.bases import Bases
 from ..publish.context import PublishContext
-from ..replica.builder import VersionBuilder
-from ..replica.patch_reader import read_digests
+from ..replica.building.builder import VersionBuilder
+from ..replica.building.patch_reader import read_digests
 from ..replica.replica import Replica
-from ..replica.retention import Retention
+from ..replica.upkeep.retention import Retention
 from ..runtime.threads import finish
 
 STALL_S: Final = 30.0

@@ -28,8 +28,8 @@ from ...storage.chunk_store import ChunkStore
 from ...storage.errors import StorageError
 from ...storage.pins import PinStore
 from ...storage.recovery import open_catalog
+from ...storage.slots.disk.root import Found, SlotDirectory, open_slot_dir, slot_count
 from ...storage.slots.manager import StreamSlots
-from ...storage.slots.root import Found, SlotDirectory, open_slot_dir, slot_count
 from ...storage.space import Space
 from ..api.auth import Right
 from ..api.server import LocalConfig, serve_local
@@ -54,12 +54,12 @@ from ..publish.snapshots import Snapshots
 from ..replica.block_reader import BlockReader
 from ..replica.block_relay import BlockRelay
 from ..replica.bootstrap import Bootstrap
-from ..replica.maintenance import Maintenance, going_on
-from ..replica.patch_reader import read_blob
+from ..replica.building.patch_reader import read_blob
 from ..replica.replica import Replica
-from ..replica.reservations import Reservations
-from ..replica.retention import Retention
-from ..replica.scrubber import Scrubber
+from ..replica.upkeep.maintenance import Maintenance, going_on
+from ..replica.upkeep.reservations import Reservations
+from ..replica.upkeep.retention import Retention
+from ..replica.upkeep.scrubber import Scrubber
 from ..runtime import allocator
 from ..runtime.compiler import Budget, all_variants
 from ..service.fleet_service import FleetService

@@ -35,7 +35,7 @@ from ...storage.patch.sources import HeldSlot, Parent
 from ...storage.slots.manager import Slot
 from ...storage.space import Reservation
 from ..config.schema import Stream
-from ..replica.patch_reader import read_digests, read_layout
+from ..replica.building.patch_reader import read_digests, read_layout
 from ..replica.replica import Replica
 from ..runtime.threads import finish
 from .announcement import Announcer

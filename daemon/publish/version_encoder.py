@@ -44,11 +44,11 @@ from ...storage.errors import (
 from ...storage.patch.diagnosis import explain_large_patch
 from ...storage.patch.encoder import DiffResult, PatchEncoder, batch_bytes
 from ...storage.patch.sources import OverwrittenParent, Parent, ParentVerifier
+from ...storage.slots.disk.relayout import plan
 from ...storage.slots.manager import Slot
-from ...storage.slots.relayout import plan
 from ...storage.slots.writer import SlotWriter
 from ...storage.verify import block_digests
-from ..replica.patch_reader import read_digests
+from ..replica.building.patch_reader import read_digests
 from ..replica.replica import Replica
 from ..runtime.threads import finish, hand_over, owned
 from .announcement import Announcer

@@ -19,10 +19,10 @@ from ...protocol.ids import digest
 from ...protocol.wire.layout import BLOCK_BYTES
 from ...storage.errors import SlotGoneError, StorageError
 from ...storage.files import Files
+from ...storage.slots.disk.state import BACKUP_NAME
+from ...storage.slots.disk.undo import UndoReader
 from ...storage.slots.manager import Slot
 from ...storage.slots.partial_copy import first_blocks
-from ...storage.slots.state import BACKUP_NAME
-from ...storage.slots.undo import UndoReader
 from ...storage.verify import DIGEST_BYTES
 from .replica import Replica
 

@@ -26,8 +26,8 @@ from ...storage.slots.partial_copy import DIRECTORY_NAME, PartialCopy
 from ..net.block_transfer import Body
 from ..net.driver import SwarmDriver
 from ..runtime.threads import finish
-from .local_base import PartialBase
-from .patch_reader import chunk_readers, read_digests, read_layout
+from .building.local_base import PartialBase
+from .building.patch_reader import chunk_readers, read_digests, read_layout
 from .replica import Replica
 
 _log: Final = structlog.get_logger(__name__)

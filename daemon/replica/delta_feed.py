@@ -22,9 +22,9 @@ from ...storage.slots.change_log import Changes
 from ...storage.slots.doubts import Order
 from ...storage.slots.manager import Slot, StreamSlots
 from ..runtime.threads import finish
-from .builder import EarlyBuild
+from .building.builder import EarlyBuild
+from .building.staging import Staging
 from .schedule import BuildSchedule
-from .staging import Staging
 
 _FOLLOW_S: Final = 60.0
 """Steps are staged for this long after a reader stopped waiting for a delta, since it waits again after its update."""

@@ -19,7 +19,7 @@ from ...storage.errors import SlotDamagedError, SlotGoneError, SlotUnhashedError
 from ...storage.slots.manager import Lease, Slot, StreamSlots
 from ..net.view import View
 from ..runtime.threads import finish
-from .builder import VersionBuilder
+from .building.builder import VersionBuilder
 from .delta_feed import DeltaFeed
 from .failures import Failures
 from .monitor import SlotMonitor

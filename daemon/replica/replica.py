@@ -46,17 +46,17 @@ from ...storage.errors import (
 from ...storage.slots.manager import Slot, StreamSlots
 from ..net.driver import SwarmDriver
 from ..runtime.threads import finish
-from .builder import AT_A_TIME, VersionBuilder
+from .building.builder import AT_A_TIME, VersionBuilder
+from .building.fault_check import FaultCheck
+from .building.local_base import LocalBase
+from .building.patch_reader import MetadataReader
+from .building.staging import Staging
 from .delta_feed import DeltaFeed
 from .failures import Failures
-from .fault_check import FaultCheck
-from .local_base import LocalBase
 from .monitor import SlotMonitor
-from .patch_reader import MetadataReader
 from .read_gate import ReadGate
 from .readers import Readers
 from .schedule import BuildSchedule
-from .staging import Staging
 from .versions import HeldVersions
 
 _log: Final = structlog.get_logger(__name__)

@@ -15,8 +15,8 @@ import time
 from ...protocol.wire.manifest import Head
 from ...storage.slots.manager import Slot, StreamSlots
 from ..net.driver import SwarmDriver
+from .building.local_base import LocalBase
 from .delta_feed import DeltaFeed
-from .local_base import LocalBase
 from .readers import Readers
 from .schedule import BuildSchedule
 

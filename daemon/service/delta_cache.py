@@ -35,7 +35,7 @@ from ..api.backend import OpenDelta
 from ..client.errors import LoadInFullError, LocalError, UnavailableError, UnknownVersionError
 from ..client.schemas import NextDelta
 from ..net.driver import SwarmDriver
-from ..replica.patch_reader import chunk_readers, read_layout
+from ..replica.building.patch_reader import chunk_readers, read_layout
 from ..replica.replica import Replica
 from ..runtime.threads import Reserved
 

@@ -58,7 +58,7 @@ from ..net.driver import SwarmDriver
 from ..publish.publisher import Publisher
 from ..publish.restore_guard import Backup
 from ..replica.replica import Replica
-from ..replica.scrubber import Scrubber
+from ..replica.upkeep.scrubber import Scrubber
 from ..runtime.threads import Reserved, finish
 from ..telemetry.alerts import Alerts
 from ..telemetry.metrics import Metrics

@@ -17,7 +17,7 @@ from ...storage.errors import ChunkMissingError
 from ..api.routes.events import ChunkMap, GroupChange, PatchContents, PatchInfo
 from ..client.errors import UnknownVersionError
 from ..net.driver import SwarmDriver
-from ..replica.patch_reader import chunk_readers, read_layout
+from ..replica.building.patch_reader import chunk_readers, read_layout
 
 MAX_READ_BYTES: Final = 256 * 1024 * 1024
 """A larger patch is not opened only to look at it."""

@@ -21,7 +21,7 @@ from ..config.schema import Config
 from ..publish.context import PublishContext
 from ..publish.restore_guard import is_catching_up
 from ..replica.replica import Replica
-from ..replica.retention import delete_chunks
+from ..replica.upkeep.retention import delete_chunks
 from ..runtime.threads import finish
 
 _log: Final = structlog.get_logger(__name__)

@@ -11,7 +11,7 @@ from ..client.schemas import LeaseInfo, PeerHead, PeerStatus, PublishResult, Slo
 from ..net.driver import SwarmDriver
 from ..publish.version_encoder import Published
 from ..replica.replica import Replica
-from ..replica.scrubber import Checked
+from ..replica.upkeep.scrubber import Checked
 
 
 def version_info(replica: Replica, slot: Slot) -> VersionInfo:

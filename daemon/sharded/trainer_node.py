@@ -24,9 +24,9 @@ from ...storage.shares.encoder import SlotParent
 from ..config.schema import Config, Stream
 from ..errors import ConflictError, RefusedError
 from ..publish.context import PublishContext
-from ..replica.maintenance import going_on
 from ..replica.replica import Replica
-from ..replica.retention import delete_chunks
+from ..replica.upkeep.maintenance import going_on
+from ..replica.upkeep.retention import delete_chunks
 from ..runtime.threads import finish
 from .part import Part
 

@@ -20,10 +20,10 @@ from ..checkpoint.mapped_files import MappedFiles
 from ..errors import NoSpaceError, SlotDamagedError, SlotGoneError, VerifyStoppedError
 from ..files import Files, make_folders
 from ..verify import RUN_BLOCKS, checked_blocks, compare_blocks, hashers
-from .directories import Directory
+from .disk.directories import Directory
+from .disk.state import Phase, write_layout
 from .doubts import Exposure
 from .inventory import Inventory, Slot, shown
-from .state import Phase, write_layout
 
 
 class Auditor:

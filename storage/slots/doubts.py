@@ -21,7 +21,7 @@ import msgspec
 
 from ..catalog.database import Catalog
 from ..errors import StorageError
-from .directories import Directory
+from .disk.directories import Directory
 
 Order = tuple[int, int]
 """(epoch, version)."""

@@ -22,10 +22,10 @@ from ...protocol.wire.layout import Layout
 from ..catalog.database import Catalog, Mark
 from ..checkpoint.mapped_files import MappedFiles
 from ..errors import NoSpaceError, NotNewerError, SlotGoneError, SlotsBusyError
-from .directories import Directories, Directory
+from .disk.directories import Directories, Directory
+from .disk.state import Phase
 from .doubts import Exposure, Order
 from .leases import LeaseBook
-from .state import Phase
 
 
 @dataclass(frozen=True, slots=True)

@@ -19,7 +19,7 @@ from ..catalog.database import Catalog
 from ..errors import NoSpaceError, SlotGoneError, SlotUnhashedError
 from ..files import Files, mode_of
 from .checks import Auditor
-from .directories import Directory
+from .disk.directories import Directory
 from .doubts import DoubtLog
 from .inventory import HighWaterMark, Inventory, Slot
 from .leases import Held

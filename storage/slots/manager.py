@@ -25,12 +25,12 @@ from ..files import Files, remove_file, remove_tree
 from ..space import SetAside, Space
 from ..verify import ByteSource
 from .change_log import ChangeHistory, ChangeRecorder, Changes
-from .directories import Directory
+from .disk.directories import Directory
+from .disk.journal import Journal
+from .disk.relayout import Plan, plan, reshape
+from .disk.state import JOURNAL_NAME, STATE_NAME, Phase
 from .inventory import Slot, shown
-from .journal import Journal
 from .leasing import Lease
-from .relayout import Plan, plan, reshape
-from .state import JOURNAL_NAME, STATE_NAME, Phase
 from .table import SlotTable
 from .write_watch import WriteWatch
 from .writer import SlotWriter

@@ -25,7 +25,7 @@ from ..files import Files, make_folders, remove_file, remove_tree
 from ..memory_map import prefault
 from ..parallel import for_each
 from ..verify import DIGEST_BYTES, hash_blocks
-from .relayout import make_anew
+from .disk.relayout import make_anew
 
 DIRECTORY_NAME: Final = ".join"
 _MANIFEST_NAME: Final = ".patchswarm-manifest"

@@ -14,9 +14,9 @@ from functools import partial
 from ..errors import SlotDamagedError, SlotGoneError, SlotsBusyError, StorageError
 from ..files import Files
 from ..verify import DIGEST_BYTES, good_block
-from .directories import Directory
+from .disk.directories import Directory
+from .disk.relayout import make_anew
 from .inventory import Inventory, Slot
-from .relayout import make_anew
 
 
 class Repairer:

@@ -25,7 +25,7 @@ from ..checkpoint.mapped_files import MappedFiles
 from ..errors import SlotGoneError, StorageError
 from ..files import Files
 from .checks import Auditor, Verifier
-from .directories import Directories
+from .disk.directories import Directories
 from .doubts import DoubtLog, Exposure
 from .inventory import HighWaterMark, Inventory, shown
 from .inventory import Slot as Slot  # noqa: PLC0414 -- `__all__` would hide the released names from a star import

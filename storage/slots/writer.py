@@ -27,12 +27,12 @@ from ..files import Files, make_folders
 from ..memory_map import prefault
 from ..verify import BlockHash, block_checksum, block_digest, block_digests, hash_ranges
 from .change_log import ChangeRecorder
-from .integrity import SlotTree
-from .journal import Journal, Touched
-from .relayout import Plan, plan, reshape
-from .state import JOURNAL_NAME
+from .disk.integrity import SlotTree
+from .disk.journal import Journal, Touched
+from .disk.relayout import Plan, plan, reshape
+from .disk.state import JOURNAL_NAME
+from .disk.undo import UndoLog
 from .table import Slot
-from .undo import UndoLog
 from .write_watch import WriteWatch
 
 _PREFAULT_BYTES: Final = 256 << 10

@@ -101,7 +101,7 @@ def test_a_documented_path_is_silent(path):
 
 
 def test_a_package_that_was_a_module_is_silent_about_its_own_modules():
-    python("-Werror", "-c", "from patchswarm.daemon.config import units; from patchswarm.storage.slots import state")
+    python("-Werror", "-c", "from patchswarm.daemon.config import units; from patchswarm.storage.slots import table")
 
 
 def test_our_own_code_names_no_deprecated_path():

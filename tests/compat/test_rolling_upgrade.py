@@ -14,7 +14,7 @@ from support.checkpoints import files_of, model, stepped, write
 from support.released import FIRST, RELEASES, SECOND, THIRD, released_command
 
 from patchswarm.daemon.config.home import Home
-from patchswarm.daemon.replica.patch_reader import chunk_readers
+from patchswarm.daemon.replica.building.patch_reader import chunk_readers
 from patchswarm.protocol.codec.format.record import Reader
 from patchswarm.protocol.wire.manifest import Transition
 from patchswarm.protocol.wire.messages import ObjectKind

@@ -20,7 +20,7 @@ from patchswarm.daemon.pki.enrollment import Issuer
 from patchswarm.daemon.pki.identity import Identity
 from patchswarm.storage.catalog.database import Catalog
 from patchswarm.storage.chunk_store import ChunkStore
-from patchswarm.storage.slots.root import open_slot_dir
+from patchswarm.storage.slots.disk.root import open_slot_dir
 
 from .nodes import UTC_NOW, Head, free_port, make_head, make_member
 

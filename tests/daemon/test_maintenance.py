@@ -4,7 +4,7 @@ import pytest
 from daemon.single import head_of, short_path, until
 from support.checkpoints import model, write
 
-from patchswarm.daemon.replica import maintenance
+from patchswarm.daemon.replica.upkeep import maintenance
 from patchswarm.storage.errors import StorageError
 
 

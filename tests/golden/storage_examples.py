@@ -7,9 +7,9 @@ from typing import Any, NamedTuple
 from patchswarm.protocol.ids import digest
 from patchswarm.protocol.wire.serialization import unpack
 from patchswarm.storage.catalog.signed_log import FORGOTTEN, SETTING, Entry, decode_log, encode_log
-from patchswarm.storage.slots.journal import WHOLE, Touched, encode_entry
-from patchswarm.storage.slots.root import Marker, decode_marker, encode_marker
-from patchswarm.storage.slots.state import Phase, SlotState, decode_state, encode_state
+from patchswarm.storage.slots.disk.journal import WHOLE, Touched, encode_entry
+from patchswarm.storage.slots.disk.root import Marker, decode_marker, encode_marker
+from patchswarm.storage.slots.disk.state import Phase, SlotState, decode_state, encode_state
 
 FOLDER = Path(__file__).parent / "storage"
 

@@ -18,7 +18,8 @@ from support.tampering import OPERATIONS, exact_tree
 
 from patchswarm.daemon.client.client import Client
 from patchswarm.daemon.client.errors import LocalError, UnknownVersionError
-from patchswarm.daemon.replica import maintenance, monitor, schedule, scrubber
+from patchswarm.daemon.replica import monitor, schedule
+from patchswarm.daemon.replica.upkeep import maintenance, scrubber
 from patchswarm.storage.errors import LeaseGoneError
 
 STREAM = "qwen"

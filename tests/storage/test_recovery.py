@@ -8,8 +8,8 @@ from patchswarm.protocol.wire.messages import ObjectKind
 from patchswarm.storage.catalog.database import Catalog, Mark
 from patchswarm.storage.errors import CatalogError, SlotsBusyError
 from patchswarm.storage.recovery import open_catalog
+from patchswarm.storage.slots.disk.root import open_slot_dir
 from patchswarm.storage.slots.manager import StreamSlots
-from patchswarm.storage.slots.root import open_slot_dir
 
 
 @pytest.fixture

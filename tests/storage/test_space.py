@@ -9,8 +9,8 @@ from patchswarm.storage.catalog.database import Catalog
 from patchswarm.storage.checkpoint.reader import scan
 from patchswarm.storage.errors import HomeError, NoSpaceError
 from patchswarm.storage.files import Files
+from patchswarm.storage.slots.disk.root import MARKER_NAME, Found, check_fit, home_of, open_slot_dir
 from patchswarm.storage.slots.manager import StreamSlots
-from patchswarm.storage.slots.root import MARKER_NAME, Found, check_fit, home_of, open_slot_dir
 from patchswarm.storage.space import SetAside, Space
 
 

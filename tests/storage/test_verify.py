@@ -13,7 +13,7 @@ from patchswarm.storage.checkpoint.mapped_files import MappedFiles
 from patchswarm.storage.checkpoint.reader import scan
 from patchswarm.storage.errors import SourceChangedError
 from patchswarm.storage.files import Files
-from patchswarm.storage.slots.relayout import copy_regions
+from patchswarm.storage.slots.disk.relayout import copy_regions
 from patchswarm.storage.verify import (
     bad_blocks,
     block_checksum,

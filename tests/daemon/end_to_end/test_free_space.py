@@ -17,7 +17,7 @@ from support.checkpoints import files_of, model, stepped, write
 
 from patchswarm.daemon.errors import Exit
 from patchswarm.storage.files import Files
-from patchswarm.storage.slots.state import read_state, write_state
+from patchswarm.storage.slots.disk.state import read_state, write_state
 
 pytestmark = pytest.mark.extended
 

@@ -26,7 +26,7 @@ from patchswarm.daemon.gateway.update.group_lease import Group
 from patchswarm.daemon.gateway.update.loader import Loader
 from patchswarm.daemon.replica import bootstrap, schedule
 from patchswarm.daemon.replica.block_reader import BlockReader
-from patchswarm.daemon.replica.builder import VersionBuilder
+from patchswarm.daemon.replica.building.builder import VersionBuilder
 from patchswarm.daemon.service.delta_cache import DeltaCache
 from patchswarm.daemon.trainer.slime.exporter import Exporter, Options
 from patchswarm.storage.catalog.database import Catalog

@@ -12,7 +12,7 @@ from daemon.engines.sharded_model import Model, ModelWorker, checkpoint, save
 from daemon.single import head_of, member_of, until
 
 from daemon.gateway import host
-from patchswarm.daemon.replica.builder import VersionBuilder
+from patchswarm.daemon.replica.building.builder import VersionBuilder
 
 
 def weights(version):

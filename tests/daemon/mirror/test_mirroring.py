@@ -27,7 +27,7 @@ from patchswarm.daemon.net.data.chunk_io import Kept
 from patchswarm.daemon.pki import enrollment
 from patchswarm.daemon.pki.identity import Identity
 from patchswarm.daemon.publish import heartbeat
-from patchswarm.daemon.replica import maintenance
+from patchswarm.daemon.replica.upkeep import maintenance
 from patchswarm.protocol.errors import SealError
 from patchswarm.protocol.swarm import mirror_fallback
 from patchswarm.protocol.wire.manifest import Revocation, StreamRecord

@@ -17,7 +17,7 @@ from patchswarm.protocol.scheduler.relay_assignment import MIN_CHUNKS
 from patchswarm.protocol.wire.manifest import Route
 from patchswarm.storage.chunk_store import ChunkStore
 from patchswarm.storage.errors import NoSpaceError, NotACheckpointError, SlotsBusyError
-from patchswarm.storage.slots.directories import Directories
+from patchswarm.storage.slots.disk.directories import Directories
 from patchswarm.storage.slots.manager import StreamSlots
 
 STREAM = "qwen"

@@ -14,11 +14,13 @@ from support.versions import Publisher
 
 from patchswarm.daemon.net.node_record import OwnRecord
 from patchswarm.daemon.publish import version_encoder
-from patchswarm.daemon.replica import builder, maintenance, schedule
+from patchswarm.daemon.replica import schedule
+from patchswarm.daemon.replica.building import builder
+from patchswarm.daemon.replica.upkeep import maintenance
 from patchswarm.protocol.swarm.effects import Dropped, StreamKnown
 from patchswarm.storage.errors import CatalogError, SlotsBusyError
 from patchswarm.storage.patch.sources import Parent
-from patchswarm.storage.slots.directories import Directories
+from patchswarm.storage.slots.disk.directories import Directories
 from patchswarm.storage.slots.leasing import Leases
 from patchswarm.storage.slots.manager import StreamSlots
 
@@ -251,7 +253,7 @@ async def test_a_catalog_that_fails_for_a_moment_does_not_end_the_daemon(head, r
 
     with monkeypatch.context() as patch:
         patch.setattr(Leases, "expire", failing)
-        patch.setattr("patchswarm.daemon.replica.retention.delete_chunks", failing)
+        patch.setattr("patchswarm.daemon.replica.upkeep.retention.delete_chunks", failing)
         await until(lambda: len(failures) > 3)
     made = await published(head, root, 1)
     assert made.slot.version == 2

@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 from support.versions import Publisher
 
-from patchswarm.daemon.replica.retention import delete_chunks, entry_routes, surplus
+from patchswarm.daemon.replica.upkeep.retention import delete_chunks, entry_routes, surplus
 from patchswarm.protocol.ids import digest
 from patchswarm.protocol.wire.manifest import Route
 from patchswarm.storage.chunk_store import ChunkStore

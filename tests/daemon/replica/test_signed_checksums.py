@@ -5,7 +5,7 @@ import pytest
 from golden.protocol_examples import TRANSITION
 from msgspec.structs import replace
 
-from patchswarm.daemon.replica.signed_checksums import cheapest_hash, confirms
+from patchswarm.daemon.replica.building.signed_checksums import cheapest_hash, confirms
 from patchswarm.protocol.codec.hashing.leaf_sum import version_sum
 from patchswarm.storage.verify import block_checksum, block_sum
 

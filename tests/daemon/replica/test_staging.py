@@ -18,7 +18,7 @@ from patchswarm.daemon.client.errors import UnavailableError, UnknownVersionErro
 from patchswarm.daemon.client.schemas import NextDelta
 from patchswarm.daemon.config.schema import Stream
 from patchswarm.daemon.publish.version_encoder import VersionEncoder
-from patchswarm.daemon.replica.builder import VersionBuilder
+from patchswarm.daemon.replica.building.builder import VersionBuilder
 from patchswarm.storage.slots.writer import SlotWriter
 
 

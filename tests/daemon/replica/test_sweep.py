@@ -4,7 +4,7 @@ import pytest
 from daemon.single import Single, head_of, member_of, until
 from support.streams import model, write_tree
 
-from patchswarm.daemon.replica import maintenance, retention
+from patchswarm.daemon.replica.upkeep import maintenance, retention
 from patchswarm.protocol.ids import digest
 from patchswarm.storage.chunk_store import ChunkStore
 

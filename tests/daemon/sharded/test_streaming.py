@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from support.socket_ranks import Ranks, steps
 
 from patchswarm.daemon.client.errors import InvalidRequestError
-from patchswarm.daemon.replica import builder
+from patchswarm.daemon.replica.building import builder
 from patchswarm.protocol.errors import MessageError
 from patchswarm.protocol.wire.encryption import INDEX_ENTRY
 from patchswarm.protocol.wire.messages import NewChunks

@@ -13,7 +13,7 @@ from patchswarm.storage.chunk_store import ChunkStore
 from patchswarm.storage.errors import SourceChangedError, StorageError
 from patchswarm.storage.patch.encoder import DiffStoppedError, PatchEncoder
 from patchswarm.storage.patch.sources import Checker, Parent
-from patchswarm.storage.slots.directories import Directories
+from patchswarm.storage.slots.disk.directories import Directories
 from patchswarm.storage.verify import block_digests
 
 

@@ -29,8 +29,8 @@ from patchswarm.storage.files import Files
 from patchswarm.storage.recovery import open_catalog
 from patchswarm.storage.retention_policy import sweep
 from patchswarm.storage.slots import writer as building_module
-from patchswarm.storage.slots.integrity import SlotTree
-from patchswarm.storage.slots.state import read_layout, read_state, write_state
+from patchswarm.storage.slots.disk.integrity import SlotTree
+from patchswarm.storage.slots.disk.state import read_layout, read_state, write_state
 from patchswarm.storage.verify import block_digests
 
 pytestmark = pytest.mark.extended

@@ -11,7 +11,7 @@ from support.streams import Stream, manifest_of, model
 
 from patchswarm.storage.errors import SlotDamagedError, SlotGoneError, SlotsBusyError
 from patchswarm.storage.files import Files
-from patchswarm.storage.slots.state import read_state, write_state
+from patchswarm.storage.slots.disk.state import read_state, write_state
 from patchswarm.storage.verify import block_digests
 
 SHARD = "model-00001.safetensors"

@@ -8,14 +8,7 @@ from hypothesis import strategies as st
 from patchswarm.daemon.compat.slots import difference
 from patchswarm.storage.errors import SlotStateError
 from patchswarm.storage.files import Files
-from patchswarm.storage.slots.journal import (
-    WHOLE,
-    Journal,
-    Touched,
-    encode_entry,
-    read_journal,
-    undo_difference,
-)
+from patchswarm.storage.slots.disk.journal import WHOLE, Journal, Touched, encode_entry, read_journal, undo_difference
 
 ENTRIES = [
     [Touched("a", 0, 10)],

@@ -24,8 +24,8 @@ from patchswarm.storage.errors import (
     UnknownLeaseError,
 )
 from patchswarm.storage.files import Files
+from patchswarm.storage.slots.disk.state import encode_state, read_state
 from patchswarm.storage.slots.manager import StreamSlots
-from patchswarm.storage.slots.state import encode_state, read_state
 from patchswarm.storage.verify import block_digests
 
 

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from support.structs import instances
 
 from patchswarm.storage.errors import HomeError, SlotStateError
-from patchswarm.storage.slots.state import SlotState, decode_state, encode_state
+from patchswarm.storage.slots.disk.state import SlotState, decode_state, encode_state
 
 STATE = EXAMPLES["slot-state"].value
 DATA = encode_state(STATE)

@@ -6,8 +6,8 @@ from support.streams import Stream, manifest_of, model
 
 from patchswarm.daemon.compat.slots import difference
 from patchswarm.storage.files import Files
-from patchswarm.storage.slots import undo
-from patchswarm.storage.slots.journal import Touched
+from patchswarm.storage.slots.disk import undo
+from patchswarm.storage.slots.disk.journal import Touched
 
 SHARD = "model-00001.safetensors"
 UPDATES = {

@@ -8,9 +8,9 @@ from typing import Final
 
 import structlog
 
-from ...storage.errors import StorageError
-from ...storage.slots.manager import StreamSlots
-from ...storage.space import SetAside, Space
+from ....storage.errors import StorageError
+from ....storage.slots.manager import StreamSlots
+from ....storage.space import SetAside, Space
 
 _log: Final = structlog.get_logger(__name__)
 

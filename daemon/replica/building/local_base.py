@@ -10,13 +10,13 @@ from typing import Final
 
 import structlog
 
-from ...protocol.chain.snapshot_policy import size_of
-from ...protocol.wire.manifest import Route, Transition
-from ...storage.checkpoint.base import BaseSource, verify_base
-from ...storage.checkpoint.base_blocks import BaseBlocks
-from ...storage.chunk_store import ChunkStore
-from ...storage.errors import ChunkCorruptError, ChunkMissingError, StorageError
-from ..net.view import View
+from ....protocol.chain.snapshot_policy import size_of
+from ....protocol.wire.manifest import Route, Transition
+from ....storage.checkpoint.base import BaseSource, verify_base
+from ....storage.checkpoint.base_blocks import BaseBlocks
+from ....storage.chunk_store import ChunkStore
+from ....storage.errors import ChunkCorruptError, ChunkMissingError, StorageError
+from ...net.view import View
 from .patch_reader import read_digests, read_layout
 
 _log: Final = structlog.get_logger(__name__)

@@ -29,10 +29,10 @@ from typing import Final
 
 import msgspec
 
-from ...protocol.wire.layout import Layout
-from ..checkpoint.mapped_files import MappedFiles
-from ..errors import HomeError, NoSpaceError, SlotStateError, StorageError
-from ..files import Files, make_folders, mode_of, remove_file, remove_tree
+from ....protocol.wire.layout import Layout
+from ...checkpoint.mapped_files import MappedFiles
+from ...errors import HomeError, NoSpaceError, SlotStateError, StorageError
+from ...files import Files, make_folders, mode_of, remove_file, remove_tree
 from .integrity import SlotTree
 from .journal import WHOLE, read_journal
 from .relayout import renew_inodes, restore

@@ -18,8 +18,8 @@ from typing import Final
 
 import structlog
 
-from ...protocol.errors import ProtocolError
-from ...storage.errors import (
+from ....protocol.errors import ProtocolError
+from ....storage.errors import (
     NoSpaceError,
     SlotDamagedError,
     SlotGoneError,
@@ -27,9 +27,9 @@ from ...storage.errors import (
     StorageError,
     VerifyStoppedError,
 )
-from ...storage.slots.manager import Slot
-from ..runtime.threads import in_thread
-from .replica import Replica
+from ....storage.slots.manager import Slot
+from ...runtime.threads import in_thread
+from ..replica import Replica
 
 _log: Final = structlog.get_logger(__name__)
 

@@ -19,13 +19,13 @@ from typing import Final
 
 import msgspec
 
-from ...protocol.errors import LayoutError, MessageError
-from ...protocol.ids import Attempt, Counter, Digest, MaybeDigest, StreamName, digest
-from ...protocol.wire.layout import MAX_LAYOUT_BYTES, Layout, decode_layout
-from ...protocol.wire.manifest import Label
-from ...protocol.wire.serialization import pack, unpack_as
-from ..errors import HomeError, SlotStateError
-from ..files import Files, is_regular, read_file, write_file
+from ....protocol.errors import LayoutError, MessageError
+from ....protocol.ids import Attempt, Counter, Digest, MaybeDigest, StreamName, digest
+from ....protocol.wire.layout import MAX_LAYOUT_BYTES, Layout, decode_layout
+from ....protocol.wire.manifest import Label
+from ....protocol.wire.serialization import pack, unpack_as
+from ...errors import HomeError, SlotStateError
+from ...files import Files, is_regular, read_file, write_file
 
 STATE_NAME: Final = ".patchswarm-slot"
 LAYOUT_NAME: Final = ".patchswarm-layout"

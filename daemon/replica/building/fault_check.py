@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from ...protocol.wire.manifest import Transition
-from ...storage.errors import SlotDamagedError
-from ...storage.slots.manager import Slot, StreamSlots
+from ....protocol.wire.manifest import Transition
+from ....storage.errors import SlotDamagedError
+from ....storage.slots.manager import Slot, StreamSlots
 from .patch_reader import MetadataReader
 
 

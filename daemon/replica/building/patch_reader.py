@@ -8,17 +8,17 @@ from collections.abc import Callable, Iterable, Iterator
 from functools import cache, partial
 from typing import TypeVar
 
-from ...protocol.bitmap import iterate
-from ...protocol.errors import SealError
-from ...protocol.ids import short
-from ...protocol.wire.encryption import ChunkSealer, index_entries, open_blob
-from ...protocol.wire.layout import Layout, Role, decode_layout, known_layout
-from ...protocol.wire.manifest import BlobRef, Opening, Transition
-from ...storage.chunk_store import ChunkStore
-from ...storage.errors import ChunkCorruptError, ChunkMissingError
-from ...storage.slots.partial_copy import first_blocks
-from ...storage.verify import DIGEST_BYTES
-from ..net.view import View
+from ....protocol.bitmap import iterate
+from ....protocol.errors import SealError
+from ....protocol.ids import short
+from ....protocol.wire.encryption import ChunkSealer, index_entries, open_blob
+from ....protocol.wire.layout import Layout, Role, decode_layout, known_layout
+from ....protocol.wire.manifest import BlobRef, Opening, Transition
+from ....storage.chunk_store import ChunkStore
+from ....storage.errors import ChunkCorruptError, ChunkMissingError
+from ....storage.slots.partial_copy import first_blocks
+from ....storage.verify import DIGEST_BYTES
+from ...net.view import View
 
 T = TypeVar("T")
 

@@ -16,9 +16,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from ...protocol.ids import digest
-from ...protocol.wire.layout import Layout
-from ..files import Files, remove_file, remove_tree
+from ....protocol.ids import digest
+from ....protocol.wire.layout import Layout
+from ...files import Files, remove_file, remove_tree
 from .state import LAYOUT_NAME, STATE_NAME
 
 _UNREACHABLE: Final = {errno.ENOENT, errno.ENOTDIR, errno.EACCES, errno.ELOOP}

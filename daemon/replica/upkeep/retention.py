@@ -16,19 +16,19 @@ from typing import Final
 
 import structlog
 
-from ...protocol.chain.shortest_path import plan_route
-from ...protocol.chain.snapshot_policy import size_of
-from ...protocol.errors import SealError
-from ...protocol.sharding.bootstrap_chain import bootstrap_chain
-from ...protocol.wire.manifest import Route, Transition
-from ...storage.chunk_store import ChunkStore
-from ...storage.errors import StorageError
-from ...storage.retention_policy import Kept, Limits
-from ...storage.retention_policy import surplus as surplus_of
-from ..config.schema import Storage
-from ..net.driver import SwarmDriver
-from .patch_reader import chunk_names
-from .replica import Replica
+from ....protocol.chain.shortest_path import plan_route
+from ....protocol.chain.snapshot_policy import size_of
+from ....protocol.errors import SealError
+from ....protocol.sharding.bootstrap_chain import bootstrap_chain
+from ....protocol.wire.manifest import Route, Transition
+from ....storage.chunk_store import ChunkStore
+from ....storage.errors import StorageError
+from ....storage.retention_policy import Kept, Limits
+from ....storage.retention_policy import surplus as surplus_of
+from ...config.schema import Storage
+from ...net.driver import SwarmDriver
+from ..building.patch_reader import chunk_names
+from ..replica import Replica
 
 _log: Final = structlog.get_logger(__name__)
 

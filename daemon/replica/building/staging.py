@@ -14,16 +14,16 @@ from typing import Final
 
 import structlog
 
-from ...protocol.bitmap import bits_of
-from ...protocol.codec.decode.batches import decode_chunk
-from ...protocol.errors import BaseMismatchError, ProtocolError
-from ...protocol.wire.manifest import Opening, Transition
-from ...storage.chunk_store import ChunkStore
-from ...storage.errors import StorageError
-from ...storage.parallel import for_each
-from ...storage.patch.logged_delta import needs_slot
-from ...storage.slots.change_log import ChangeLog, Changes, budget_bytes
-from ...storage.slots.manager import Slot, StreamSlots
+from ....protocol.bitmap import bits_of
+from ....protocol.codec.decode.batches import decode_chunk
+from ....protocol.errors import BaseMismatchError, ProtocolError
+from ....protocol.wire.manifest import Opening, Transition
+from ....storage.chunk_store import ChunkStore
+from ....storage.errors import StorageError
+from ....storage.parallel import for_each
+from ....storage.patch.logged_delta import needs_slot
+from ....storage.slots.change_log import ChangeLog, Changes, budget_bytes
+from ....storage.slots.manager import Slot, StreamSlots
 from .patch_reader import Chunk, chunk_openers, chunk_readers, read_layout
 
 _log: Final = structlog.get_logger(__name__)

@@ -18,13 +18,13 @@ from typing import Final
 
 import structlog
 
-from ...protocol.bitmap import bits_of
-from ...protocol.errors import BaseMismatchError
-from ...protocol.ids import short
-from ...protocol.wire.manifest import Manifest, Opening, Route, Transition
-from ...storage.checkpoint.base import BaseSource
-from ...storage.chunk_store import ChunkStore
-from ...storage.errors import (
+from ....protocol.bitmap import bits_of
+from ....protocol.errors import BaseMismatchError
+from ....protocol.ids import short
+from ....protocol.wire.manifest import Manifest, Opening, Route, Transition
+from ....storage.checkpoint.base import BaseSource
+from ....storage.chunk_store import ChunkStore
+from ....storage.errors import (
     ChunkCorruptError,
     ChunkMissingError,
     LoadInFullError,
@@ -33,11 +33,11 @@ from ...storage.errors import (
     SlotsBusyError,
     StorageError,
 )
-from ...storage.parallel import for_each
-from ...storage.slots.change_log import ChangeLog, Changes
-from ...storage.slots.manager import Slot, StreamSlots
-from ...storage.slots.writer import SlotWriter
-from ...storage.verify import BlockHash, ByteSource, block_checksum, block_digest, block_digests
+from ....storage.parallel import for_each
+from ....storage.slots.change_log import ChangeLog, Changes
+from ....storage.slots.manager import Slot, StreamSlots
+from ....storage.slots.writer import SlotWriter
+from ....storage.verify import BlockHash, ByteSource, block_checksum, block_digest, block_digests
 from .patch_reader import chunk_openers, chunk_readers, read_digests, read_layout
 from .signed_checksums import cheapest_hash, confirms
 

@@ -14,12 +14,12 @@ from typing import Final
 
 import msgspec
 
-from ...protocol.errors import MessageError
-from ...protocol.ids import Attempt
-from ...protocol.wire.serialization import pack, unpack_as
-from ..catalog.database import Catalog
-from ..errors import HomeError
-from ..files import Files, exists, make_folders, read_file, write_file
+from ....protocol.errors import MessageError
+from ....protocol.ids import Attempt
+from ....protocol.wire.serialization import pack, unpack_as
+from ...catalog.database import Catalog
+from ...errors import HomeError
+from ...files import Files, exists, make_folders, read_file, write_file
 
 MARKER_NAME: Final = ".patchswarm-home"
 _SEEN_KEY: Final = "slot_dir"

@@ -12,12 +12,12 @@ from typing import Final
 
 import numpy as np
 
-from ...protocol.wire.layout import BLOCK_BYTES, File, Layout, match_regions
-from ..checkpoint.mapped_files import MappedFiles, RegionTable
-from ..errors import NoSpaceError, SlotDamagedError
-from ..files import Files, exists, make_folders, named, read_at, remove_file, remove_tree, write_at
-from ..parallel import for_each
-from ..verify import ByteSource, FileSource
+from ....protocol.wire.layout import BLOCK_BYTES, File, Layout, match_regions
+from ...checkpoint.mapped_files import MappedFiles, RegionTable
+from ...errors import NoSpaceError, SlotDamagedError
+from ...files import Files, exists, make_folders, named, read_at, remove_file, remove_tree, write_at
+from ...parallel import for_each
+from ...verify import ByteSource, FileSource
 from .journal import WHOLE, Journal, Touched, undo_difference
 from .state import FRESH_NAME
 

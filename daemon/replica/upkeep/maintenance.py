@@ -10,14 +10,14 @@ from typing import Final
 
 import structlog
 
-from ...storage.chunk_store import ChunkStore
-from ...storage.errors import StorageError
-from ...storage.scrub import ChunkScrub, scrub_chunks
-from ...storage.slots.manager import Slot
-from ..config.schema import Storage
-from ..net.driver import SwarmDriver
-from ..runtime.threads import in_thread
-from .replica import Replica
+from ....storage.chunk_store import ChunkStore
+from ....storage.errors import StorageError
+from ....storage.scrub import ChunkScrub, scrub_chunks
+from ....storage.slots.manager import Slot
+from ...config.schema import Storage
+from ...net.driver import SwarmDriver
+from ...runtime.threads import in_thread
+from ..replica import Replica
 from .reservations import Reservations
 from .retention import Retention
 

@@ -17,15 +17,15 @@ from typing import Final
 import msgspec
 import numpy as np
 
-from ...protocol.codec.decode.apply import Views
-from ...protocol.codec.decode.batches import Batch
-from ...protocol.codec.format.record import Segment
-from ...protocol.dtypes import BITS
-from ...protocol.wire.layout import BLOCK_BYTES, Layout
-from ..checkpoint.mapped_files import Bytes, MappedFiles
-from ..errors import SlotStateError
-from ..files import Files, exists, make_folders, remove_file
-from ..undo_record import Range, Undo, undo_of_segment
+from ....protocol.codec.decode.apply import Views
+from ....protocol.codec.decode.batches import Batch
+from ....protocol.codec.format.record import Segment
+from ....protocol.dtypes import BITS
+from ....protocol.wire.layout import BLOCK_BYTES, Layout
+from ...checkpoint.mapped_files import Bytes, MappedFiles
+from ...errors import SlotStateError
+from ...files import Files, exists, make_folders, remove_file
+from ...undo_record import Range, Undo, undo_of_segment
 from .journal import WHOLE, Journal, Touched, read_backwards, read_from
 from .relayout import undo
 from .state import BACKUP_NAME, JOURNAL_NAME, LAYOUT_NAME, write_layout

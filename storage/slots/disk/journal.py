@@ -17,14 +17,14 @@ import msgspec
 import numpy as np
 import zstandard
 
-from ...protocol.errors import MessageError
-from ...protocol.ids import Counter
-from ...protocol.wire.serialization import pack, unpack
-from ..checkpoint.mapped_files import Bytes
-from ..errors import SlotStateError
-from ..files import Files, named, read_at, remove_file, write_at
-from ..log_records import LIMIT, frame_of, framed, whole_entries
-from ..undo_record import bin_header
+from ....protocol.errors import MessageError
+from ....protocol.ids import Counter
+from ....protocol.wire.serialization import pack, unpack
+from ...checkpoint.mapped_files import Bytes
+from ...errors import SlotStateError
+from ...files import Files, named, read_at, remove_file, write_at
+from ...log_records import LIMIT, frame_of, framed, whole_entries
+from ...undo_record import bin_header
 
 WHOLE: Final = -1
 """As a size: the file was made, replaced or removed."""

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from ...protocol.codec.hashing.leaf_sum import version_sum
-from ...protocol.ids import digest
-from ...protocol.wire.manifest import Opening, Transition
-from ...storage.verify import BlockHash, block_checksum, block_digest, block_sum
+from ....protocol.codec.hashing.leaf_sum import version_sum
+from ....protocol.ids import digest
+from ....protocol.wire.manifest import Opening, Transition
+from ....storage.verify import BlockHash, block_checksum, block_digest, block_sum
 
 
 def cheapest_hash(of: Opening | Transition, last_step: BlockHash) -> BlockHash:

@@ -1,0 +1,1 @@
+"""Turn stored patches into the next version."""

@@ -1,0 +1,1 @@
+"""Work beside the updates: scrubbing, retention and disk space."""
