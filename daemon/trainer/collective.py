@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import pickle
 import sys
 import time
 import weakref
@@ -15,6 +14,7 @@ from ..errors import BadInputError, DaemonError
 from .calls import calls_of
 from .errors import LeaderLostError, ShardedPublishError
 from .link import Link
+from .pickling import dumps
 from .transport.channel import Channel
 
 T = TypeVar("T")
@@ -47,7 +47,7 @@ def _from_all_ranks(link: Link, value: T, check: Callable[[], None] = lambda: No
     deadline = time.monotonic() + _JOIN_S
     try:
         if link.rank:
-            link.send(pickle.dumps(value), 0, deadline)
+            link.send(dumps(value), 0, deadline)
         others = [] if link.rank else [link.receive(rank, deadline) for rank in range(1, link.size)]
     except RuntimeError as error:
         link.close()
@@ -117,7 +117,7 @@ def _on_rank(root: int, step: Callable[[], T], gathers: Iterable[object]) -> T:
     if link.rank == root:
         for rank in set(range(link.size)) - {root}:
             with contextlib.suppress(RuntimeError):  # the training group reports a dead rank
-                link.send(pickle.dumps(outcome), rank, deadline)
+                link.send(dumps(outcome), rank, deadline)
     else:
         try:
             outcome = link.receive(root, deadline)

@@ -8,7 +8,6 @@ ends the job while a rank waits in it. torch does not know of it, so a backgroun
 from __future__ import annotations
 
 import datetime as dt
-import pickle
 import socket
 import sys
 import time
@@ -17,6 +16,7 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from .errors import ShardedPublishError
+from .pickling import loads
 from .tensors.boxes import named_ranks
 
 _OBJECTS: Final = 0
@@ -61,7 +61,7 @@ class Link:
         self._group = None
 
     def send(self, data: bytes, rank: int, deadline: float) -> None:
-        """Send a pickled object. Raises RuntimeError if the rank is dead or late."""
+        """Send the result of `pickling.dumps`. Raises RuntimeError if the rank is dead or late."""
         for part in (len(data).to_bytes(8, "little"), data):
             _wait(self._start(self._group.send, bytearray(part), rank, _OBJECTS), deadline)
 
@@ -70,7 +70,7 @@ class Link:
         _wait(self._start(self._group.recv, size := bytearray(8), rank, _OBJECTS), deadline)
         data = bytearray(int.from_bytes(size, "little"))
         _wait(self._start(self._group.recv, data, rank, _OBJECTS), deadline)
-        return pickle.loads(data)  # noqa: S301 - as torch's own object collectives do between ranks
+        return loads(data)
 
     def swap(self, sends: Mapping[int, Any], receives: Mapping[int, Any], deadline: float) -> list[int]:
         """Send and fill buffers, by rank, all at once. Return the ranks that are dead or late."""

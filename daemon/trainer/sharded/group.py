@@ -6,7 +6,6 @@ The ranks talk point to point with one root, because a collective cannot report 
 from __future__ import annotations
 
 import contextlib
-import pickle
 import socket
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -15,6 +14,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 from ...errors import BadInputError, DaemonError
 from ..errors import DaemonUnavailableError, LeaderLostError, ShardedPublishError
 from ..link import Link
+from ..pickling import dumps
 from ..retry import TRANSIENT
 
 T = TypeVar("T")
@@ -114,17 +114,17 @@ class RankGroup:
     def _broadcast(self, outcome: object, *, broken: bool) -> Any:
         """Send every other rank its outcome, and return this one's."""
         own = outcome.by_rank if isinstance(outcome, _Scattered) else ()
-        common, deadline = b"" if own else pickle.dumps((outcome, broken)), time.monotonic() + self.timeout_s
+        common, deadline = b"" if own else dumps((outcome, broken)), time.monotonic() + self.timeout_s
         for rank in range(self.size):
             if rank != self.rank:
                 with contextlib.suppress(RuntimeError):  # the next phase reports it, if the rank is still needed
-                    self._link.send(common or pickle.dumps((own[rank], broken)), rank, deadline)
+                    self._link.send(common or dumps((own[rank], broken)), rank, deadline)
         return own[self.rank] if own else outcome
 
     def _ask(self, own: object, doing: str) -> Any:
         deadline = time.monotonic() + self.timeout_s + 2 * _GRACE_S
         try:
-            self._link.send(pickle.dumps(own), self.root, deadline)
+            self._link.send(dumps(own), self.root, deadline)
             return self._link.receive(self.root, deadline)
         except RuntimeError:
             remedy = "it leads the publish, so if it is alive, its error names the rank that it waited for"

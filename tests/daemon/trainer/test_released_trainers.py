@@ -10,6 +10,11 @@ from support.released import THIRD, released_python
 from support.trainer_head import tensors_of
 
 from patchswarm import Publisher
+from patchswarm.daemon.trainer import pickling
+from patchswarm.daemon.trainer.sharded.assignment import Piece
+from patchswarm.daemon.trainer.sharded.schedule import Cut, Inventory, Round, Schedule, Task
+from patchswarm.daemon.trainer.tensors.arrays import Spec
+from patchswarm.daemon.trainer.tensors.boxes import Box
 
 from support.fp8_bases import BLOCK, PARTIAL, deepseek, save_fp8_base  # isort: skip
 
@@ -66,6 +71,23 @@ def test_ranks_of_both_releases_publish_together(head, environment, tmp_path, re
         for rank in ranks:
             rank.kill()
     assert tensors_of(head.path()).keys() == {"half0", "half1"}
+
+
+def test_every_class_of_a_plan_reaches_a_released_rank_and_returns():
+    box, specs = Box((0, 0), (2, 4)), {"a": Spec("BF16", (4, 4))}
+    cut = Cut("a", box)
+    task = Task((Piece("a", 0, 16),), {cut: [(1, box)]})
+    sent = (
+        Inventory(specs, {}, {"a": [box]}, {}, True, {cut: b"sample"}),
+        Schedule([Round({1: [cut]}, {}, [task])], [cut], {}, specs),
+    )
+    echo = "import pickle, sys; pickle.dump(pickle.load(sys.stdin.buffer), sys.stdout.buffer)"
+    data = pickling.dumps(sent)
+    returned = subprocess.run([*released_python(THIRD), "-c", echo], input=data, capture_output=True, check=True).stdout
+    for received in map(pickling.loads, (data, returned)):
+        assert received == sent
+        assert repr(received) == repr(sent)
+        assert type(received[1].rounds[0].tasks[0].pieces[0]) is Piece
 
 
 def test_streams_keep_the_fp32_and_the_bf16_attention_that_they_began_with(publisher, head, environment, tmp_path):

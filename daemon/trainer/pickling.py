@@ -1,0 +1,48 @@
+"""Pickle the objects that ranks send each other, so that ranks of 0.2.0 and of later releases can share a job.
+
+A pickle names each class by its module. The classes that have moved since 0.2.0 therefore travel under their old names.
+"""
+
+from __future__ import annotations
+
+import io
+import pickle
+import pkgutil
+from typing import Any, Final
+
+_SENT_AS: Final = {
+    f"{__package__}.{current}": f"{__package__}.{released}"
+    for current, released in {
+        "sharded.assignment": "sharded.holdings",
+        "sharded.schedule": "sharded._schedule",
+        "tensors.arrays": "arrays",
+        "tensors.boxes": "_boxes",
+    }.items()
+}
+_RECEIVED_AS: Final = {released: current for current, released in _SENT_AS.items()}
+
+
+def dumps(value: object) -> bytes:
+    """Pickle a value for another rank."""
+    _Pickler(buffer := io.BytesIO()).dump(value)
+    return buffer.getvalue()
+
+
+def loads(data: bytes | bytearray) -> Any:
+    """Return the value that another rank sent. Ranks trust each other, as in torch's own object collectives."""
+    return _Unpickler(io.BytesIO(data)).load()
+
+
+class _Pickler(pickle.Pickler):
+    def reducer_override(self, value: Any) -> Any:
+        # pickle refuses to write a class under a name that it does not have, so the receiver looks the name up.
+        if isinstance(value, type) and value.__module__ in _SENT_AS:
+            return pkgutil.resolve_name, (f"{_SENT_AS[value.__module__]}:{value.__qualname__}",)
+        return NotImplemented
+
+
+class _Unpickler(pickle.Unpickler):
+    def find_class(self, module: str, name: str) -> Any:
+        if (module, name) == ("pkgutil", "resolve_name"):
+            return lambda path: self.find_class(*path.split(":"))
+        return super().find_class(_RECEIVED_AS.get(module, module), name)
