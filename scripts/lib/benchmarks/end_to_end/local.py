@@ -63,7 +63,9 @@ class Fleet:
                 raise SystemExit(f"bench_end_to_end: {host.name} has not got version {result.version}")
         took = time.time() - began
         lives = [moments(host, result.version) for host in self.hosts]
-        last = {name: max(life[name] for life in lives) - began for name in lives[0]}
+        last = {
+            name: max(life[name] for life in lives) - began for name in lives[0] if all(name in life for life in lives)
+        }
         self.settle(result.version)
         return took, {"encode": result.seconds["total"], **last}, result
 
@@ -98,8 +100,13 @@ def settle(nodes: Iterable[Node], stream: str, version: int) -> None:
 
 
 def moments(node: Node, version: int) -> dict[str, float]:
-    """When what happened to a version on a node: Unix seconds."""
-    return next(life.moments for life in node.client.lives(STREAM) if life.version == version)
+    """Return a version's timeline on a node, in Unix seconds. The commit is noted just after readers learn of it."""
+    until = time.monotonic() + WAIT_S
+    while True:
+        found = next(life.moments for life in node.client.lives(STREAM) if life.version == version)
+        if "committed" in found or time.monotonic() > until:
+            return found
+        time.sleep(0.01)
 
 
 def streaming(size: int, rounds: int, say: Say) -> list[Target]:
