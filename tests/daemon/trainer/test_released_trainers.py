@@ -74,7 +74,7 @@ def test_ranks_of_both_releases_publish_together(head, environment, tmp_path, re
 
 
 def test_every_class_of_a_plan_reaches_a_released_rank_and_returns():
-    box, specs = Box((0, 0), (2, 4)), {"a": Spec("BF16", (4, 4))}
+    box, specs = Box((0, 0), (2, 4)), {"a": Spec("BF16", (4, 4), 32, 2)}
     cut = Cut("a", box)
     task = Task((Piece("a", 0, 16),), {cut: [(1, box)]})
     sent = (
