@@ -5,10 +5,13 @@ A pickle names each class by its module. The classes that have moved since 0.2.0
 
 from __future__ import annotations
 
+import importlib
 import io
 import pickle
 import pkgutil
 from typing import Any, Final
+
+from . import errors
 
 _SENT_AS: Final = {
     f"{__package__}.{current}": f"{__package__}.{released}"
@@ -38,6 +41,10 @@ class _Pickler(pickle.Pickler):
         # pickle refuses to write a class under a name that it does not have, so the receiver looks the name up.
         if isinstance(value, type) and value.__module__ in _SENT_AS:
             return pkgutil.resolve_name, (f"{_SENT_AS[value.__module__]}:{value.__qualname__}",)
+        if value is errors.OutOfStepError:  # a rank of 0.2.0 lacks it, and gets its base class
+            return getattr, (errors, value.__name__, errors.ShardedPublishError)
+        if value is errors:
+            return importlib.import_module, (errors.__name__,)
         return NotImplemented
 
 

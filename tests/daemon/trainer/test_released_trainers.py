@@ -11,6 +11,7 @@ from support.trainer_head import tensors_of
 
 from patchswarm import Publisher
 from patchswarm.daemon.trainer import pickling
+from patchswarm.daemon.trainer.errors import OutOfStepError
 from patchswarm.daemon.trainer.sharded.assignment import Piece
 from patchswarm.daemon.trainer.sharded.schedule import Cut, Inventory, Round, Schedule, Task
 from patchswarm.daemon.trainer.tensors.arrays import Spec
@@ -88,6 +89,14 @@ def test_every_class_of_a_plan_reaches_a_released_rank_and_returns():
         assert received == sent
         assert repr(received) == repr(sent)
         assert type(received[1].rounds[0].tasks[0].pieces[0]) is Piece
+
+
+def test_a_released_rank_gets_a_new_error_as_its_base_class():
+    data = pickling.dumps(OutOfStepError("rank 2 is late"))
+    assert type(pickling.loads(data)) is OutOfStepError
+    show = "import pickle, sys; print(repr(pickle.load(sys.stdin.buffer)))"
+    shown = subprocess.run([*released_python(THIRD), "-c", show], input=data, capture_output=True, check=True).stdout
+    assert shown == b"ShardedPublishError('rank 2 is late')\n"
 
 
 def test_streams_keep_the_fp32_and_the_bf16_attention_that_they_began_with(publisher, head, environment, tmp_path):
