@@ -21,6 +21,7 @@ from patchswarm.protocol.chain import snapshot_policy
 from patchswarm.protocol.chain.snapshot_policy import due_renewals
 from patchswarm.protocol.gossip import state
 from patchswarm.protocol.wire.manifest import Route
+from patchswarm.storage.checkpoint.base import BaseSource
 from patchswarm.storage.errors import NoSpaceError
 from patchswarm.storage.space import Space
 
@@ -166,7 +167,8 @@ async def test_later_cumulative_patches_use_checksums_and_still_notice_a_damaged
     class Noted(snapshots.PatchEncoder):
         def run(self):
             found = super().run()
-            passes.append((bool(self._parent.checks), len(found.digests), found.distrusted_blocks))
+            if isinstance(self._parent.files, BaseSource):  # patches from the frozen version are made as time allows
+                passes.append((bool(self._parent.checks), len(found.digests), found.distrusted_blocks))
             return found
 
     monkeypatch.setattr(snapshots, "PatchEncoder", Noted)
