@@ -79,6 +79,7 @@ class CertificateRenewal:
         self.is_head = own.publisher_key is not None
         self._say_record = say_record
         self._certificate = own.certificate
+        self._taking = asyncio.Lock()  # several issuers may answer at once
         self._asked_s = 0.0
         self._issued: dict[bytes, float] = {}  # node -> when it last got a certificate
         self._rivals: set[bytes] = set()
@@ -163,8 +164,7 @@ class CertificateRenewal:
     async def _renew(self, now: dt.datetime) -> None:
         if self._own.issuing is not None and self._can_issue(now):
             certificates, membership = self._own.issuing.issue(self._own.node_public_key, now)
-            if self._is_better(certificates[0], dt.timedelta(hours=1)):
-                await self._take(certificates, membership)
+            if await self._take_if_better(certificates, membership, dt.timedelta(hours=1)):
                 return
         peers = list(self._swarm.connected())
         if time.monotonic() - self._asked_s >= ASK_EVERY_S or not self._asked_s:
@@ -198,20 +198,26 @@ class CertificateRenewal:
             certificates = check_issued(
                 message.certificate, message.membership, own.node_public_key, own.ca_certificate
             )
-            if self._is_better(certificates[0], dt.timedelta(0)):
-                await self._take(certificates, message.membership)
+            await self._take_if_better(certificates, message.membership, dt.timedelta(0))
         except DaemonError as error:
             _log.warning("certificate not renewed", reason=str(error))
 
-    async def _take(self, certificates: list[x509.Certificate], membership: bytes) -> None:
+    async def _take_if_better(
+        self, certificates: list[x509.Certificate], membership: bytes, margin: dt.timedelta
+    ) -> bool:
+        """Store and present a certificate if it is better than the current one, and return whether it was."""
         keys: Path = self._own.keys
-        await asyncio.to_thread(identity.write_membership, keys, certificates, membership)
-        self._certificate = certificates[0]
-        self._record.membership = membership
-        for context in self._contexts:
-            tls.show(context, keys / identity.NODE_CERTIFICATE, keys / identity.NODE_KEY)
+        async with self._taking:
+            if not self._is_better(certificates[0], margin):
+                return False
+            await asyncio.to_thread(identity.write_membership, keys, certificates, membership)
+            self._certificate = certificates[0]
+            self._record.membership = membership
+            for context in self._contexts:
+                tls.show(context, keys / identity.NODE_CERTIFICATE, keys / identity.NODE_KEY)
         _log.info("certificate renewed", until=f"{self._certificate.not_valid_after_utc:%Y-%m-%d}")
         self._say_record()
+        return True
 
     # -- others' --------------------------------------------------------------------------------------------
 

@@ -2,9 +2,12 @@
 
 import contextlib
 import os
+import stat
 import subprocess
 import sys
 import tempfile
+import threading
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -190,6 +193,21 @@ def test_private_files_are_replaced_whole_and_never_readable_by_others(tmp_path)
     assert path.read_bytes() == b"second"
     assert path.stat().st_mode & 0o777 == 0o600
     assert [entry.name for entry in tmp_path.iterdir()] == ["node.key"]
+
+
+def test_two_threads_may_replace_one_private_file_at_once(tmp_path, monkeypatch):
+    path, both, fsync = tmp_path / "node.crt", threading.Barrier(2, timeout=20), os.fsync
+
+    def together(handle):
+        if stat.S_ISREG(os.fstat(handle).st_mode):
+            both.wait()
+        fsync(handle)
+
+    monkeypatch.setattr(os, "fsync", together)
+    with ThreadPoolExecutor(2) as pool:
+        list(pool.map(write_private, [path, path], [b"a long text", b"short"]))
+    assert path.read_bytes() in {b"a long text", b"short"}
+    assert [entry.name for entry in tmp_path.iterdir()] == ["node.crt"]
 
 
 def test_a_file_that_cannot_be_written_is_named_and_the_old_one_stays(tmp_path, monkeypatch):

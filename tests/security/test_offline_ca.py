@@ -15,7 +15,7 @@ from patchswarm.daemon.pki.identity import Identity
 from patchswarm.protocol.errors import SignatureError
 from patchswarm.protocol.gossip.membership import verify_membership
 from patchswarm.protocol.wire.manifest import Issuer, StreamRecord
-from patchswarm.protocol.wire.messages import ObjectKind
+from patchswarm.protocol.wire.messages import ObjectKind, Renewed
 from patchswarm.protocol.wire.signatures import peek, sign
 
 pytestmark = pytest.mark.timeout(120)
@@ -59,14 +59,12 @@ async def test_with_the_ca_away_nodes_are_enrolled_renewed_and_revoked(made, roo
             await until(lambda: list(member.driver.swarm.connected()))
             with pytest.raises(RefusedError, match="publisher adopt qwen --ca-dir DIR"):
                 await head.publish("qwen", next(checkpoints))
-            # Renewed: as by an issuer that is asked over the link.
+            # Renewed: with the answer of an issuer.
             before = (member.home.keys / "node.crt").read_bytes()
-            member.driver.renewal._asked_s = 0.0
-            head.driver.renewal.asked(next(iter(head.driver.swarm.peers)))
             certificates, membership = head.identity.issuing.issue(
-                member.identity.node_public_key, NOW + dt.timedelta(days=2)
+                member.identity.node_public_key, dt.datetime.now(dt.UTC) + dt.timedelta(minutes=1)
             )
-            await member.driver.renewal._take(certificates, membership)
+            await member.driver.renewal.renewed(Renewed(ca.to_der(certificates), membership))
             assert (member.home.keys / "node.crt").read_bytes() != before
             assert len(Identity.load(member.home).certificates) == 2
             # Revoked.

@@ -1,5 +1,6 @@
 """Standing: certificates renew by themselves over the link to whoever issues; nobody else's word is taken for one."""
 
+import asyncio
 import datetime as dt
 import re
 
@@ -73,6 +74,18 @@ async def test_a_certificate_for_another_key_or_by_another_ca_is_not_taken(root)
             await member.driver.renewal.renewed(Renewed(ca.to_der(certificates), membership))
         await member.driver.renewal.renewed(Renewed(b"\x30\x82\x00\x01", member.identity.membership))
         assert (member.home.keys / "node.crt").read_bytes() == before
+
+
+async def test_of_two_answers_that_arrive_together_the_longer_certificate_stays(root):
+    async with head_of(root) as head:
+        node, now = head.identity.node_public_key, dt.datetime.now(dt.UTC)
+        issued = [head.identity.issuing.issue(node, now + dt.timedelta(minutes=later)) for later in (2, 1)]
+        answers = [Renewed(ca.to_der(certificates), membership) for certificates, membership in issued]
+        await asyncio.gather(*map(head.driver.renewal.renewed, answers))
+        (longer,), membership = issued[0]
+        stored = Identity.load(head.home)
+        assert (stored.certificate, stored.membership) == (longer, membership)
+        assert head.driver.renewal.ends_at == longer.not_valid_after_utc.timestamp()
 
 
 async def test_an_issuer_gives_one_node_one_certificate_at_a_time(root):
