@@ -21,7 +21,6 @@ from patchswarm.protocol.chain import snapshot_policy
 from patchswarm.protocol.chain.snapshot_policy import due_renewals
 from patchswarm.protocol.gossip import state
 from patchswarm.protocol.wire.manifest import Route
-from patchswarm.storage.checkpoint.base import BaseSource
 from patchswarm.storage.errors import NoSpaceError
 from patchswarm.storage.space import Space
 
@@ -167,11 +166,12 @@ async def test_later_cumulative_patches_use_checksums_and_still_notice_a_damaged
     class Noted(snapshots.PatchEncoder):
         def run(self):
             found = super().run()
-            if isinstance(self._parent.files, BaseSource):  # patches from the frozen version are made as time allows
-                passes.append((bool(self._parent.checks), len(found.digests), found.distrusted_blocks))
+            passes.append((bool(self._parent.checks), len(found.digests), found.distrusted_blocks))
             return found
 
     monkeypatch.setattr(snapshots, "PatchEncoder", Noted)
+    # Patches from a frozen version would be made between the publishes, as time allows.
+    monkeypatch.setattr(snapshots.Snapshots, "_freeze", lambda *_: None)
     made = make_head(root / "head")
     config = msgspec.structs.replace(made.config, stream={STREAM: Stream(anchor_every=1)})
     async with Single(made.home, config).running() as head:
