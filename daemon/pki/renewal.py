@@ -207,6 +207,8 @@ class CertificateRenewal:
     ) -> bool:
         """Store and present a certificate if it is better than the current one, and return whether it was."""
         keys: Path = self._own.keys
+        if not self._is_better(certificates[0], margin):  # or a peer that repeats an answer could fill the lock's queue
+            return False
         async with self._taking:
             if not self._is_better(certificates[0], margin):
                 return False
