@@ -80,9 +80,9 @@ def test_an_interrupted_demo_stops_its_daemons(checkpoint, short_folder, number)
 def processes_of(folder):
     """Command lines of all processes that name a path below `folder`."""
     lines = []
-    for entry in Path("/proc").glob("[0-9]*/cmdline"):
+    for entry in Path("/proc").glob("[0-9]*"):
         with contextlib.suppress(OSError):  # it ended meanwhile
-            lines.append(entry.read_bytes().replace(b"\0", b" ").decode(errors="replace"))
+            lines.append((entry / "cmdline").read_bytes().replace(b"\0", b" ").decode(errors="replace"))
     return [line for line in lines if f"{folder}/" in line]
 
 

@@ -14,11 +14,11 @@ from local_fleet import COMMAND, free_port
 def parents():
     """Return the parent of each live process."""
     found = {}
-    for stat in Path("/proc").glob("[0-9]*/stat"):
+    for entry in Path("/proc").glob("[0-9]*"):
         with contextlib.suppress(OSError, ValueError):
-            state, parent = stat.read_bytes().rpartition(b")")[2].split()[:2]
+            state, parent = (entry / "stat").read_bytes().rpartition(b")")[2].split()[:2]
             if state != b"Z":
-                found[int(stat.parent.name)] = int(parent)
+                found[int(entry.name)] = int(parent)
     return found
 
 

@@ -37,13 +37,13 @@ def fresh_install(folder: Path) -> tuple[str, ...]:
 def cpu_s(pid: int) -> tuple[float, float]:
     """Return the CPU seconds of a daemon, and of its living children that have its priority."""
     own = children = 0.0
-    for path in Path("/proc").glob("[0-9]*/stat"):
+    for path in Path("/proc").glob("[0-9]*"):
         try:
-            fields = path.read_text().rpartition(")")[2].split()
+            fields = (path / "stat").read_text().rpartition(")")[2].split()
         except OSError:  # the process has ended
             continue
         used_s = (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
-        if path.parent.name == str(pid):
+        if path.name == str(pid):
             own = used_s
         elif int(fields[1]) == pid and int(fields[16]) < 19:
             children += used_s

@@ -83,6 +83,14 @@ async def reload_s(driver: VllmEngine, folder: Path, version: int) -> float:
     return time.monotonic() - began_s
 
 
+def _anonymous_pages(statm: Path) -> int:
+    try:
+        _, resident, shared, *_ = statm.read_text().split()
+    except (FileNotFoundError, ProcessLookupError):  # the process has ended
+        return 0
+    return int(resident) - int(shared)
+
+
 async def memory_growth(engine: RealEngine, work: asyncio.Task[MoveInfo]) -> int:
     """Return the peak growth of the engine's anonymous memory during `work`, sampled every 2 ms."""
     assert engine.process is not None
@@ -93,7 +101,7 @@ async def memory_growth(engine: RealEngine, work: asyncio.Task[MoveInfo]) -> int
                 files.append(Path(f"/proc/{pid}/statm"))
     samples = []
     while not work.done():
-        samples.append(sum(int(row[1]) - int(row[2]) for row in (file.read_text().split() for file in files)))
+        samples.append(sum(map(_anonymous_pages, files)))
         await asyncio.sleep(0.002)
     await work
     return (max(samples) - samples[0]) * os.sysconf("SC_PAGE_SIZE")

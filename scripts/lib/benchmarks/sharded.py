@@ -13,6 +13,7 @@ connections that stay inside a node or lead to the rollout host. So this needs a
 from __future__ import annotations
 
 import argparse
+import contextlib
 import json
 import re
 import struct
@@ -34,6 +35,8 @@ from safetensors import safe_open
 from targets import Target, close
 
 from patchswarm import Publisher, Shard
+
+from .step.footprint import files_in
 
 STREAM = "bench"
 MIB = 1 << 20
@@ -145,8 +148,11 @@ def publish(job: Any, mode: str) -> tuple[Any, float, float, float]:
     """Return the result of a publish, and the CPU seconds of the calling thread, the rank and its training groups."""
     call = job.publisher.publish_model_async if mode == "async" else job.publisher.publish_model
     if job.publisher.last is None:
-        threads = Path("/proc/self/task").iterdir()
-        job.pollers = [int(each.name) for each in threads if (each / "comm").read_text().startswith("gloo_tcp_loop")]
+        job.pollers = []
+        for each in Path("/proc/self/task").iterdir():
+            with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # another thread has just ended
+                if (each / "comm").read_text().startswith("gloo_tcp_loop"):
+                    job.pollers.append(int(each.name))
 
     def polling_s() -> float:
         return sum(time.clock_gettime(~thread << 3 | 6) for thread in job.pollers)  # pthread_getcpuclockid(3)
@@ -196,8 +202,8 @@ def other_traffic(node_of: Mapping[int, int]) -> dict[tuple[str, str], int]:
 
 def storage_bytes(node: Node) -> int:
     """Return the bytes of a node's home and slots."""
-    paths = {*node.home.rglob("*"), *Path(node.client.node().slot_dir).rglob("*")}
-    return sum(path.lstat().st_blocks * 512 for path in paths)
+    files = files_in(node.home) | files_in(Path(node.client.node().slot_dir))
+    return sum(file.st_blocks * 512 for file in files.values())
 
 
 def tensors_digest(host: Node) -> str:

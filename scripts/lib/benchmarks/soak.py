@@ -262,7 +262,11 @@ async def _until(condition: Callable[[], bool], failure: str) -> None:
 
 
 def _children(pid: int) -> list[int]:
-    return [int(each) for file in Path(f"/proc/{pid}/task").glob("*/children") for each in file.read_text().split()]
+    found: list[int] = []
+    for file in Path(f"/proc/{pid}/task").glob("*/children"):
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # the thread has just ended
+            found += map(int, file.read_text().split())
+    return found
 
 
 def _resident_bytes(pid: int) -> int:

@@ -2,6 +2,7 @@
 
 import numpy as np
 import pytest
+from benchmarks.step.footprint import files_in
 from support.checkpoints import files_of, model, stepped, write
 
 from patchswarm.daemon.client.errors import UnknownStreamError
@@ -16,7 +17,7 @@ def random():
 
 def size_of(folder):
     """Bytes of all files below a folder."""
-    return sum(path.stat().st_size for path in folder.rglob("*") if path.is_file())
+    return sum(file.st_size for file in files_in(folder).values())
 
 
 def test_the_head_dies_after_one_copy_is_out_and_the_others_finish_from_each_other(own_fleet, stream, tmp_path, random):

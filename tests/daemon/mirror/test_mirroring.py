@@ -11,6 +11,7 @@ import urllib.request
 
 import msgspec
 import pytest
+from benchmarks.step.footprint import files_in
 from daemon.nodes import Head, make_head, make_member
 from daemon.single import Single, until
 from support.checkpoints import model as tensors_of
@@ -59,7 +60,11 @@ class Place:
 
     @property
     def files(self):
-        return {path: path.read_bytes() for path in self.folder.rglob("*") if path.is_file()}
+        found = {}
+        for path in files_in(self.folder):
+            with contextlib.suppress(FileNotFoundError):  # the head has just deleted or renamed it
+                found[path] = path.read_bytes()
+        return found
 
     @property
     def chunks(self):

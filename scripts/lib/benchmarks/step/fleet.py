@@ -28,6 +28,7 @@ from patchswarm.daemon.client.delta import Delta
 from patchswarm.daemon.client.schemas import PublishResult
 
 from . import meter, ranks
+from .footprint import allocated_bytes, files_in
 from .meter import Meter, Usage
 from .model import Model, name_of
 
@@ -114,7 +115,7 @@ class Fleet:
             figures |= _spent(name, began[name], each.read(), count)
             status = Path(f"/proc/{each.pid}/status").read_text()
             figures[f"{name} heap MiB"] = int(re.findall(r"RssAnon:\s+(\d+)", status)[0]) / 1024
-            figures[f"{name} copies"] = _allocated_bytes(self._memory / name) / self.model.size_bytes
+            figures[f"{name} copies"] = allocated_bytes(self._memory / name) / self.model.size_bytes
         return figures | {"bytes": self.model.size_bytes}
 
     def catch_up(self, missed: int) -> Figures:
@@ -226,17 +227,6 @@ def _suspended(node: Node) -> Iterator[None]:
         os.kill(node.pid, signal.SIGCONT)
 
 
-def _files(folder: Path) -> Iterator[os.stat_result]:
-    for parent, _, names in os.walk(folder):
-        for name in names:
-            with contextlib.suppress(FileNotFoundError):
-                yield Path(parent, name).lstat()
-
-
-def _allocated_bytes(folder: Path) -> int:
-    return sum({file.st_ino: file.st_blocks * 512 for file in _files(folder)}.values())
-
-
 def _stored_bytes(node: Node, since: float, until: float) -> int:
     """Return the size of the chunks that a node stored between two Unix times."""
-    return sum(file.st_size for file in _files(node.home / "chunks") if since <= file.st_mtime <= until)
+    return sum(file.st_size for file in files_in(node.home / "chunks").values() if since <= file.st_mtime <= until)
