@@ -13,6 +13,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from ..config.schema import Mirror
 from ..errors import BadInputError, DaemonError
 from ..publish.context import PublishContext
+from ..runtime.threads import cancellable
 
 RETRY_S: Final = 10.0
 
@@ -93,7 +94,7 @@ class MirrorService:
     async def _supervise(self, name: str, run: Callable[[], Awaitable[None]]) -> None:
         while True:
             try:
-                await run()
+                await cancellable(run())
             except Exception:
                 _log.exception("mirror task failed; restarting it", task=name)
                 self._failures[name] = f"the mirror {name} failed and will restart; see the daemon's log"

@@ -126,6 +126,15 @@ async def finish(work: Awaitable[T], hurry: Callable[[], object] = lambda: None)
     return task.result()
 
 
+async def cancellable(work: Awaitable[T]) -> T:
+    """Await `work`. A cancellation stops it, and is passed on even if it fails while stopping.
+
+    A task group raises its tasks' errors instead of a cancellation, so a loop that survives errors would never end.
+    """
+    task = asyncio.ensure_future(work)
+    return await finish(task, task.cancel)
+
+
 async def owned(work: Callable[[], T], give_back: Callable[[T], None]) -> T:
     """Do `work` in a thread to its end; what it made is given back when the caller was cancelled meanwhile."""
     working = asyncio.ensure_future(asyncio.to_thread(work))

@@ -15,6 +15,7 @@ from ...protocol.backoff import doubled
 from ...protocol.ids import digest, short
 from ..net.driver import SwarmDriver
 from ..pki import tls
+from ..runtime.threads import cancellable
 from .multiplexer import Tunnel
 
 _log: Final = structlog.get_logger(__name__)
@@ -91,7 +92,7 @@ class TunnelDialer:
                 self.failures.pop(node, None)
                 tunnel = self.tunnels[node] = Tunnel(streams, partial(self._locate, node))
                 try:
-                    reason = await tunnel.run()
+                    reason = await cancellable(tunnel.run())
                 except Exception:  # a bug that a member triggers must end this tunnel, not the node
                     _log.exception("tunnel failed", router=short(node))
                 else:

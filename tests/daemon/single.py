@@ -76,6 +76,7 @@ class Single:
             with contextlib.suppress(asyncio.CancelledError):
                 await self._task
         finally:
+            self.driver.peers.chunk_io._threads.join()  # as the end of a process does; they may be storing a chunk
             self.catalog.close()
 
 

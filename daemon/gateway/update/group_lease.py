@@ -28,6 +28,7 @@ from ...client.aio_client import AsyncClient, AsyncLease
 from ...client.errors import ConnectionLostError, LeaseGoneError, LocalError, NotRunningError
 from ...client.lease import REATTACH_S
 from ...client.schemas import Doubt, VersionInfo
+from ...runtime.threads import cancellable
 from ..errors import GroupNotReadyError
 
 PATH: Final = "/patchswarm/holds"
@@ -208,10 +209,14 @@ class Group:
 
 async def _all(works: Iterable[Coroutine[Any, Any, object]]) -> None:
     """Await coroutines together; the first failure ends the others and is raised as it is."""
-    try:
+
+    async def together() -> None:
         async with asyncio.TaskGroup() as tasks:
             for work in works:
                 tasks.create_task(work)
+
+    try:
+        await cancellable(together())
     except BaseExceptionGroup as group:
         raise group.exceptions[0] from None
 

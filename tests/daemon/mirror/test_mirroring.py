@@ -721,6 +721,30 @@ async def test_a_crashed_writer_restarts(root, place, monkeypatch):
         await mirrored_up_to(head, 1)
 
 
+async def test_a_daemon_stops_although_a_chunk_arrives_from_the_mirror_just_then(root, place, monkeypatch):
+    _, (home, config) = await with_one_version(root, place)
+    for lost in ("chunks", "slots"):
+        shutil.rmtree(home.root / lost)
+    member, arriving, closed = Single(home, config), asyncio.Event(), asyncio.Event()
+    chunk_io = member.driver.peers.chunk_io
+    keep, close = chunk_io.keep, chunk_io.close
+
+    async def keep_late(name, body):
+        arriving.set()
+        await closed.wait()
+        return await keep(name, body)
+
+    monkeypatch.setattr(chunk_io, "keep", keep_late)
+    monkeypatch.setattr(chunk_io, "close", lambda: (close(), closed.set()))
+    async with member.running():
+        await arriving.wait()
+        member._task.cancel()
+        _, running = await asyncio.wait([member._task], timeout=20)
+        for task in asyncio.all_tasks() - {asyncio.current_task()} if running else ():
+            task.cancel()  # so that the test fails instead of hanging
+        assert not running
+
+
 async def test_a_stream_deleted_while_the_mirror_was_away_is_removed_later(root, place):
     head, _ = await with_one_version(root, place)
     away = place.folder.rename(root / "away")

@@ -226,6 +226,27 @@ async def test_a_revocation_closes_the_tunnel_and_keeps_it_closed(fleet, root, r
             assert not member.node._routing._dialer._tasks
 
 
+async def test_a_tunnel_that_breaks_while_it_is_stopped_is_not_dialed_again(fleet, root):
+    await fleet.router()
+    async with member_of(fleet.head, root) as member, gateway_of(member, fleet):
+        await serving(fleet)
+        dialer = member.node._routing._dialer
+        ((node, tunnel),) = dialer.tunnels.items()
+
+        async def break_at_the_end():
+            try:
+                await asyncio.Event().wait()
+            finally:
+                raise ConnectionResetError
+
+        tunnel._tasks.create_task(break_at_the_end())
+        await asyncio.sleep(0)
+        keeping = dialer._tasks[node]
+        keeping.cancel()
+        await until(keeping.done)
+        assert not dialer.tunnels
+
+
 async def test_a_daemon_that_stops_lets_the_requests_in_its_tunnels_finish(fleet, root):
     endpoint = await fleet.router()
     async with member_of(fleet.head, root) as member, gateway_of(member, fleet):

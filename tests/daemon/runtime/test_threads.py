@@ -10,7 +10,7 @@ from functools import partial
 
 import pytest
 
-from patchswarm.daemon.runtime.threads import Workers
+from patchswarm.daemon.runtime.threads import Workers, cancellable
 
 
 @pytest.fixture
@@ -69,6 +69,27 @@ async def test_a_thread_that_has_nothing_to_do_keeps_nothing_of_what_it_did(work
     await workers.do(lambda: None)  # the loop, too, has let go of the call by then
     gc.collect()
     assert gone() is None
+
+
+async def test_a_cancellation_is_passed_on_although_a_task_group_fails_while_stopping():
+    began = asyncio.Event()
+
+    async def fail_at_the_end():
+        began.set()
+        try:
+            await asyncio.Event().wait()
+        finally:
+            raise OSError("reset")
+
+    async def group():
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(fail_at_the_end())
+
+    task = asyncio.create_task(cancellable(group()))
+    await began.wait()
+    task.cancel()
+    await asyncio.wait([task])
+    assert task.cancelled()
 
 
 async def test_closed_threads_finish_what_they_have_and_take_no_more():
