@@ -248,6 +248,7 @@ def _serves(target: Target, floor: Order | None) -> bool:
 
 async def _until(event: asyncio.Event, timeout_s: float) -> None:
     try:
-        await asyncio.wait_for(event.wait(), timeout_s)
+        async with asyncio.timeout(timeout_s):
+            await event.wait()
     except TimeoutError:
         return

@@ -54,7 +54,8 @@ class Process:
     async def wait_for(self, timeout_s: float) -> int | None:
         """Like `wait`, but return None after this time."""
         with contextlib.suppress(TimeoutError):
-            return await asyncio.wait_for(self.wait(), timeout_s)
+            async with asyncio.timeout(timeout_s):
+                return await self.wait()
         return None
 
 

@@ -192,7 +192,8 @@ class GenerationControl:
         deadline_s = time.monotonic() + (_ABORT_S if self._engine.pauses else 0)
         while self._gate.active and time.monotonic() < deadline_s:
             try:
-                await asyncio.wait_for(self._emptied(), _REPEAT_S)
+                async with asyncio.timeout(_REPEAT_S):
+                    await self._emptied()
             except TimeoutError:
                 await self._engine.abort_all()
         self._gate.cut_all(_aborted())

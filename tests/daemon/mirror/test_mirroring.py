@@ -737,7 +737,7 @@ async def test_a_daemon_stops_although_a_chunk_arrives_from_the_mirror_just_then
     monkeypatch.setattr(chunk_io, "keep", keep_late)
     monkeypatch.setattr(chunk_io, "close", lambda: (close(), closed.set()))
     async with member.running():
-        await arriving.wait()
+        await until(arriving.is_set)
         member._task.cancel()
         _, running = await asyncio.wait([member._task], timeout=20)
         for task in asyncio.all_tasks() - {asyncio.current_task()} if running else ():

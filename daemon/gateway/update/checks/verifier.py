@@ -130,7 +130,8 @@ class Verifier:
         until_s = time.monotonic() + LEASE_S
         while True:
             try:  # the update that has the lock may be waiting for this slot
-                await asyncio.wait_for(self._lock.acquire(), _LOCK_S)
+                async with asyncio.timeout(_LOCK_S):
+                    await self._lock.acquire()
             except TimeoutError:
                 raise _NotNowError("the engine is busy with an update") from None
             try:
