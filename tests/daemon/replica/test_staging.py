@@ -117,13 +117,17 @@ async def test_chunks_are_decoded_as_they_arrive_but_no_delta_is_given_without_t
 @pytest.mark.parametrize("verify", ["background", "on_read"])
 @pytest.mark.parametrize("bands", [1, 4])
 @pytest.mark.parametrize("changed", [False, True])
-async def test_damage_to_the_slot_reaches_neither_a_delta_nor_a_lease(verify, bands, changed):
+async def test_damage_to_the_slot_reaches_neither_a_delta_nor_a_lease(verify, bands, changed, monkeypatch):
     async with fleet_of(slots=1, verify=verify, bands=bands) as (steps, member, client):
         waiting = await awaited(member, client, 1)
+        go, rebuild = threading.Event(), VersionBuilder.rebuild
+        if is_staged := bands == 1 and not changed:  # the rebuild finds the damage and withdraws the delta
+            monkeypatch.setattr(VersionBuilder, "rebuild", lambda *given: go.wait(30) and rebuild(*given))
         await steps.step(damage(member, steps, changed=changed))
-        if bands == 1 and not changed:
+        if is_staged:
             await waiting
             assert leads(await read(member, 1, 2), *steps.versions)
+            go.set()
         elif isinstance((await asyncio.gather(waiting, return_exceptions=True))[0], NextDelta):
             with contextlib.suppress(UnknownVersionError):  # the damaged version may be gone
                 assert leads(await read(member, 1, 2), *steps.versions)
