@@ -123,14 +123,16 @@ async def test_damage_to_the_slot_reaches_neither_a_delta_nor_a_lease(verify, ba
         go, rebuild = threading.Event(), VersionBuilder.rebuild
         if is_staged := bands == 1 and not changed:  # the rebuild finds the damage and withdraws the delta
             monkeypatch.setattr(VersionBuilder, "rebuild", lambda *given: go.wait(30) and rebuild(*given))
-        await steps.step(damage(member, steps, changed=changed))
-        if is_staged:
-            await waiting
-            assert leads(await read(member, 1, 2), *steps.versions)
-            go.set()
-        elif isinstance((await asyncio.gather(waiting, return_exceptions=True))[0], NextDelta):
-            with contextlib.suppress(UnknownVersionError):  # the damaged version may be gone
+        try:
+            await steps.step(damage(member, steps, changed=changed))
+            if is_staged:
+                await waiting
                 assert leads(await read(member, 1, 2), *steps.versions)
+            elif isinstance((await asyncio.gather(waiting, return_exceptions=True))[0], NextDelta):
+                with contextlib.suppress(UnknownVersionError):  # the damaged version may be gone
+                    assert leads(await read(member, 1, 2), *steps.versions)
+        finally:
+            go.set()
         slot = await member.committed(STREAM, 2)
         assert not slot.proven or files_of(slot.path) == files_of(steps.folder)
         async with client.lease(STREAM, 2) as lease:
