@@ -32,6 +32,7 @@ from .schemas import (
     StreamList,
     StreamStatus,
     TensorList,
+    TensorSums,
     VerifyReport,
     VerifyRequest,
     VersionInfo,
@@ -106,18 +107,30 @@ def _ids(doubts: Doubts) -> str | None:
     return ",".join(each if isinstance(each, str) else each.id for each in listed) or None
 
 
-def delta(stream: str, start: int, end: int | None, after_doubts: Doubts = ()) -> ApiCall[bytes]:
+def delta(
+    stream: str, start: int, end: int | None, after_doubts: Doubts = (), *, relative: bool = False
+) -> ApiCall[bytes]:
     """What changes from one version to another, the current one for None; making it takes a while."""
-    query = {"from": start, "to": end, "after_doubts": _ids(after_doubts)}
+    query = {"from": start, "to": end, "after_doubts": _ids(after_doubts)} | _relative(relative=relative)
     return ApiCall("GET", stream_path(stream, "delta"), bytes, query, wait_s=None)
 
 
 def next_delta(
-    stream: str, start: int, end: int | None, wait_s: float, after_doubts: Doubts = ()
+    stream: str, start: int, end: int | None, wait_s: float, after_doubts: Doubts = (), *, relative: bool = False
 ) -> ApiCall[NextDelta]:
     """Wait for a delta. Making it may take longer than `wait_s`."""
     query = {"from": start, "to": end, "wait": wait_s, "after_doubts": _ids(after_doubts)}
-    return ApiCall("GET", stream_path(stream, "next-delta"), NextDelta, query, wait_s=None)
+    path = stream_path(stream, "next-delta")
+    return ApiCall("GET", path, NextDelta, query | _relative(relative=relative), wait_s=None)
+
+
+def _relative(*, relative: bool) -> dict[str, str]:
+    return {"relative": "true"} if relative else {}  # an earlier daemon refuses the parameter
+
+
+def sums(stream: str, number: int) -> ApiCall[TensorSums]:
+    """The signed element sums of a version."""
+    return ApiCall("GET", stream_path(stream, "sums"), TensorSums, {"version": number})
 
 
 def lease(stream: str, number: int | None, ttl_s: float, group: Sequence[str]) -> ApiCall[LeaseInfo]:

@@ -40,6 +40,8 @@ class VersionInfo(msgspec.Struct, frozen=True, kw_only=True):
     """In the list of versions: whether this node keeps a copy beyond retention."""
     content: str = ""
     """In the list of versions: the digest of its digest table, which is equal for versions with the same bytes."""
+    on_demand: bool = False
+    """It is committed here without files. A lease has them rebuilt."""
 
 
 class NextDelta(msgspec.Struct, frozen=True, kw_only=True):
@@ -58,6 +60,19 @@ class NextDelta(msgspec.Struct, frozen=True, kw_only=True):
     """The size of the whole checkpoint."""
     changed_files: list[str] | None
     """The files without tensors that changed too, such as `config.json`. Null if that is not known."""
+    relative: bool = False
+    """Whether it has steps instead of values."""
+
+
+class TensorSums(msgspec.Struct, frozen=True, kw_only=True):
+    """Answer of GET …/sums: the signed element sums of a version."""
+
+    stream: str
+    epoch: int
+    version: int
+    manifest: str
+    sums: dict[str, str]
+    """Each tensor's sum as 16 hexadecimal digits, by name."""
 
 
 class RollbackRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -169,6 +184,18 @@ class Doubt(msgspec.Struct, frozen=True, kw_only=True):
         return self.first <= (epoch, version) <= self.last
 
 
+class StreamFiles(msgspec.Struct, frozen=True, kw_only=True):
+    """How far the files are behind on a node that rebuilds on demand."""
+
+    version: int | None
+    """The newest version in a slot."""
+    pending_steps: int
+    pending_bytes: int
+    """The size of the patches between that version and the current one."""
+    rebuild_reason: str = ""
+    """Why the files were last rebuilt, or are being rebuilt."""
+
+
 class StreamStatus(msgspec.Struct, frozen=True, kw_only=True):
     """One stream as this node sees it."""
 
@@ -190,6 +217,8 @@ class StreamStatus(msgspec.Struct, frozen=True, kw_only=True):
     """Seconds since the publisher last said which version is the newest; None while it has not been heard."""
     doubts: list[Doubt] | None = None
     """The latest findings of wrong bytes that readers may have got. Null if the daemon is too old to say."""
+    files: StreamFiles | None = None
+    """The state of the slot if this node rebuilds on demand, and otherwise null."""
 
 
 class StreamList(msgspec.Struct, frozen=True):

@@ -69,9 +69,9 @@ class PublishContext:
         for kind, _, data in objects:
             self.driver.publish(kind, data)
 
-    def keep_blob(self, data: bytes, *, sync: bool = True) -> BlobRef:
+    def keep_blob(self, data: bytes, *, sync: bool = True, trailer: bytes = b"") -> BlobRef:
         """Encrypt a metadata blob under a fresh key and store its chunks; with `sync`, durably."""
-        ref, pieces = seal_blob(data, secrets.token_bytes(32))
+        ref, pieces = seal_blob(data, secrets.token_bytes(32), trailer)
         for (name, _), piece in zip(ref.chunks, pieces, strict=True):
             self.store.put(name, piece, sync=sync)
         return ref

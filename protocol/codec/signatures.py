@@ -17,6 +17,7 @@ from .encode.joining import copy_parts
 from .encode.sparse import OpenChunk, encode_ranges, write_records
 from .format import planes, ulp
 from .format.plane_coder import code_planes, decode_planes
+from .hashing.element_sum import sum_changes, sum_ranges
 from .hashing.leaf_sum import sum_each
 from .hashing.ranges import hash_each
 
@@ -42,6 +43,8 @@ def signatures() -> list[tuple[Any, tuple[Any, ...]]]:
     out: list[tuple[Any, tuple[Any, ...]]] = [
         (hash_each, (i64, i64, _I64, _I64)),
         (sum_each, (i64, i64, scratch(types.uint64), scratch(types.uint64, 2))),
+        (sum_ranges, (pairs, scratch(types.uint64))),
+        (sum_changes, (pairs, _I64, given(types.uint32), _I64, _I64, scratch(types.uint64))),
         (ulp.spread_nibbles, (given(types.uint8), u8)),
         (ulp.join_nibbles, (given(types.uint8), u8)),
         (planes.count_bytes, (given(types.uint8), u32, i64)),

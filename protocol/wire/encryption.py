@@ -31,6 +31,11 @@ INDEX_ENTRY: Final = struct.Struct("<32sI")
 _BLOB_PIECE: Final = 4 * 1024 * 1024
 _MAX_WINDOW: Final = 8 * 1024 * 1024
 
+_SKIPPABLE_MAGIC: Final = 0x184D2A50  # RFC 8878, section 3.1.2
+_SKIPPABLE_HEADER: Final = struct.Struct("<II")
+_TRAILER_MAGIC: Final = b"PSTRAIL1"
+_TRAILER_END: Final = struct.Struct("<I8s")
+
 
 class ChunkSealer:
     """Encrypts and decrypts the chunks of one part of a patch.
@@ -68,12 +73,18 @@ def unfilled(size: int) -> memoryview:
     return np.empty(size, np.uint8).data
 
 
-def seal_blob(data: bytes, key: bytes) -> tuple[BlobRef, list[bytes]]:
-    """Encrypt `data` under a fresh 32-byte `key`, and return its reference and its chunks."""
-    if len(data) > MAX_BLOB_BYTES:
-        raise SealError(f"metadata blob of {len(data)} bytes is over the limit of {MAX_BLOB_BYTES}")
+def seal_blob(data: bytes, key: bytes, trailer: bytes = b"") -> tuple[BlobRef, list[bytes]]:
+    """Encrypt `data` under a fresh 32-byte `key`, and return its reference and its chunks.
+
+    A `trailer` follows the data as a skippable zstd frame, so that earlier releases relay it without reading it. The
+    reference's root does not cover it, but the names of the chunks do.
+    """
+    if (size := max(len(data), len(trailer))) > MAX_BLOB_BYTES:
+        raise SealError(f"metadata blob of {size} bytes is over the limit of {MAX_BLOB_BYTES}")
     root = digest(data)
     packed = zstandard.ZstdCompressor(level=3).compress(data)
+    if trailer:
+        packed += _trailer_header(len(trailer)) + trailer + _TRAILER_END.pack(len(trailer), _TRAILER_MAGIC)
     aead = AESGCM(key)
     pieces = [
         aead.encrypt((at // _BLOB_PIECE).to_bytes(12, "big"), packed[at : at + _BLOB_PIECE], _blob_aad(root))
@@ -87,18 +98,43 @@ def open_blob(ref: BlobRef, pieces: Sequence[bytes | memoryview]) -> bytes:
     """Return the blob that `ref` names, from its encrypted chunks in order. Raises SealError on a mismatch."""
     if ref.size > MAX_BLOB_BYTES:
         raise SealError(f"metadata blob of {ref.size} bytes is over the limit of {MAX_BLOB_BYTES}")
-    aead = AESGCM(ref.key)
+    packed = _decrypt_blob(ref, pieces)
     try:
-        packed = b"".join(
-            aead.decrypt(number.to_bytes(12, "big"), piece, _blob_aad(ref.root)) for number, piece in enumerate(pieces)
-        )
         with zstandard.ZstdDecompressor(max_window_size=_MAX_WINDOW).stream_reader(packed) as reader:
             data = reader.read(ref.size + 1)  # bounded, whatever size the zstd frame declares
-    except (InvalidTag, zstandard.ZstdError):
+    except zstandard.ZstdError:
         raise SealError(f"metadata blob {short(ref.root)} does not open") from None
     if len(data) != ref.size or digest(data) != ref.root:
         raise SealError(f"metadata blob {short(ref.root)} opens to other contents")
     return data
+
+
+def open_trailer(ref: BlobRef, pieces: Sequence[bytes | memoryview]) -> bytes:
+    """Return a blob's trailer, which is empty if it has none. Raises SealError."""
+    if [digest(piece) for piece in pieces] != [name for name, _ in ref.chunks]:
+        raise SealError(f"metadata blob {short(ref.root)} has other chunks than its reference names")
+    packed = _decrypt_blob(ref, pieces)
+    end = len(packed) - _TRAILER_END.size
+    if end < 0 or not packed.endswith(_TRAILER_MAGIC):
+        return b""
+    size, _ = _TRAILER_END.unpack_from(packed, end)
+    if size > min(end, MAX_BLOB_BYTES) or not packed.endswith(_trailer_header(size), 0, end - size):
+        raise SealError(f"metadata blob {short(ref.root)} has a malformed trailer")
+    return packed[end - size : end]
+
+
+def _trailer_header(size: int) -> bytes:
+    return _SKIPPABLE_HEADER.pack(_SKIPPABLE_MAGIC, size + _TRAILER_END.size)
+
+
+def _decrypt_blob(ref: BlobRef, pieces: Sequence[bytes | memoryview]) -> bytes:
+    aead = AESGCM(ref.key)
+    try:
+        return b"".join(
+            aead.decrypt(number.to_bytes(12, "big"), piece, _blob_aad(ref.root)) for number, piece in enumerate(pieces)
+        )
+    except InvalidTag:
+        raise SealError(f"metadata blob {short(ref.root)} does not open") from None
 
 
 def _blob_aad(root: bytes) -> bytes:

@@ -134,6 +134,8 @@ class NodeRecord(msgspec.Struct, frozen=True, array_like=True, omit_defaults=Tru
     """The streams that have a router on this node. Hosts with a gateway for one of them open a tunnel to it."""
     controllers: Annotated[tuple[Digest, ...], msgspec.Meta(max_length=MAX_CONTROLLERS)] = ()
     """The nodes to which this one grants the right to control generation. It counts only in an issuer's record."""
+    on_demand: bool = False
+    """The node rebuilds files on demand, so it needs patches with one band."""
 
     @property
     def all_heads(self) -> tuple[Head, ...]:

@@ -11,7 +11,7 @@ from typing import TypeVar
 from ....protocol.bitmap import iterate
 from ....protocol.errors import SealError
 from ....protocol.ids import short
-from ....protocol.wire.encryption import ChunkSealer, index_entries, open_blob
+from ....protocol.wire.encryption import ChunkSealer, index_entries, open_blob, open_trailer
 from ....protocol.wire.layout import Layout, Role, decode_layout, known_layout
 from ....protocol.wire.manifest import BlobRef, Opening, Transition
 from ....storage.chunk_store import ChunkStore
@@ -43,6 +43,15 @@ def read_layout(store: ChunkStore, transition: Opening | Transition) -> Layout:
 def read_digests(store: ChunkStore, transition: Transition) -> bytes:
     """Return the digest table of the version that a patch leads to: 32 bytes per block."""
     return b"".join(read_blob(store, part.digests) for part in transition.parts)
+
+
+def read_sums(store: ChunkStore, transition: Transition) -> bytes:
+    """Return the element sums of the version that a patch leads to, or nothing if its publisher signed none.
+
+    Each region of the layout has 8 little-endian bytes, which are zero unless it is a tensor.
+    """
+    ref = transition.parts[0].digests
+    return open_trailer(ref, [store.get(name) for name, _ in ref.chunks])
 
 
 def chunk_names(store: ChunkStore, transition: Transition) -> list[bytes]:

@@ -1,5 +1,7 @@
 """Sealed chunks and lists: they open where they belong, untouched, within their limits, or not at all."""
 
+import os
+
 import msgspec
 import pytest
 import zstandard
@@ -10,7 +12,14 @@ from hypothesis import strategies as st
 from patchswarm.protocol.errors import SealError
 from patchswarm.protocol.ids import MAX_CHUNK_BYTES, digest
 from patchswarm.protocol.wire import encryption
-from patchswarm.protocol.wire.encryption import INDEX_ENTRY, ChunkSealer, index_entries, open_blob, seal_blob
+from patchswarm.protocol.wire.encryption import (
+    INDEX_ENTRY,
+    ChunkSealer,
+    index_entries,
+    open_blob,
+    open_trailer,
+    seal_blob,
+)
 from patchswarm.protocol.wire.manifest import BlobRef, Opening, OpeningPart, Route, Transition, TransitionPart
 
 KEY = bytes(range(32))
@@ -173,3 +182,17 @@ def test_a_torn_index_is_refused():
 def test_an_index_with_an_impossible_chunk_is_refused(size):
     with pytest.raises(SealError, match=f"{size} bytes, outside 16 to {MAX_CHUNK_BYTES}"):
         index_entries(INDEX_ENTRY.pack(bytes(32), size))
+
+
+@pytest.mark.parametrize("data", [b"", b"digests" * 999])
+@pytest.mark.parametrize("size", [0, 8, 5 << 20])
+def test_a_trailer_comes_back_and_leaves_the_blob_as_it_is(data, size):
+    trailer = os.urandom(size)
+    ref, pieces = seal_blob(data, bytes(32), trailer)
+    assert (open_blob(ref, pieces), open_trailer(ref, pieces)) == (data, trailer)
+
+
+def test_a_trailer_is_taken_only_from_the_chunks_that_were_signed():
+    ref, _ = seal_blob(b"digests", bytes(32), b"signed")
+    with pytest.raises(SealError, match="other chunks"):
+        open_trailer(ref, seal_blob(b"digests", bytes(32), b"forged")[1])
