@@ -1,7 +1,7 @@
 """On the head, authorise the trainer nodes for one publish and sign the version that their parts make.
 
-Part 0 of a patch carries the whole layout and digest table, and the others only chunks. Receivers concatenate the
-parts' metadata, so they see an ordinary checkpoint.
+Part 0 of a patch carries the whole layout, digest table and element sums, and the others only chunks. Receivers
+concatenate the parts' metadata, so they see an ordinary checkpoint.
 
 A *streamed* patch is announced before it is encoded. Each node has a reserved range of chunk indexes, and tells the
 head of its new chunks, which the head lists in index pages. If a node runs out of indexes, the nodes number and encrypt
@@ -28,7 +28,7 @@ from ...protocol.sharding.block_hashes import PartialHashes
 from ...protocol.sharding.bootstrap_chain import bootstrap_chain
 from ...protocol.sharding.records import MAX_NODES, Grant, Mode, Numbering, PartReceipt, PartReport, SignedPart
 from ...protocol.swarm.patch_state import MAX_CHUNKS
-from ...protocol.wire.encryption import INDEX_ENTRY, index_entries
+from ...protocol.wire.encryption import INDEX_ENTRY, index_entries, open_trailer
 from ...protocol.wire.layout import Layout
 from ...protocol.wire.manifest import (
     BlobRef,
@@ -255,7 +255,8 @@ class Assembly:
             raise MessageError("the trainer nodes encoded different kinds of patch")
         hasher = self._layout.hasher
         hashes = hasher.merge([PartialHashes(each.subtrees, each.edges, each.leaf_sum) for each in reports])
-        tables = [self._blob(hasher.digests([hashes])), *(self._blob(b"") for _ in reports[1:])]
+        sums = self._layout.version_sums([each.element_sums for each in reports])
+        tables = [self._blob(hasher.digests([hashes]), sums), *(self._blob(b"") for _ in reports[1:])]
         metadata, leaf_sum = list(zip(self._layout_blobs(), tables, strict=True)), hasher.leaf_sum(hashes)
         roots = tuple(ManifestPart(layout.root, digests.root) for layout, digests in metadata)
         version = grant.stream, grant.epoch, grant.version
@@ -281,11 +282,18 @@ class Assembly:
     def _layout_blobs(self) -> list[BlobRef]:
         return [self._blob(self._layout.encoded), *(self._blob(Layout(()).encode()) for _ in self._nodes[1:])]
 
-    def _blob(self, data: bytes) -> BlobRef:
-        """Store a blob, or reuse the parent's if it is equal, so that hosts need not fetch it again."""
-        known = self._blobs.get(digest(data))
-        if known is None or not all(self._context.store.check(name) for name, _ in known.chunks):
-            known = self._context.keep_blob(data, sync=False)
+    def _blob(self, data: bytes, trailer: bytes | None = None) -> BlobRef:
+        """Store a blob, or reuse the parent's if it is equal, so that hosts need not fetch it again.
+
+        A root does not cover the trailer, so a `trailer` is compared too, even an empty one.
+        """
+        known, store = self._blobs.get(digest(data)), self._context.store
+        if (
+            known is None
+            or not all(store.check(name) for name, _ in known.chunks)
+            or (trailer is not None and open_trailer(known, [store.get(name) for name, _ in known.chunks]) != trailer)
+        ):
+            known = self._context.keep_blob(data, sync=False, trailer=trailer or b"")
             self._blobs[known.root] = known
             self._stored += [name for name, _ in known.chunks]
         return known

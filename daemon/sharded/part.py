@@ -204,12 +204,13 @@ class Part:
                 raise StorageError(f"encoded chunks were removed from {self._baseline.folder} during the publish")
         names = self._stored + (stream.names if stream else [])
         self._context.store.sync(names)
-        self._baseline.prepare(State(kinds[0][0], self.grant.parent, encoder.checksums, names))
+        kept_sums, sums = encoder.element_sums()
+        self._baseline.prepare(State(kinds[0][0], self.grant.parent, encoder.checksums, names, kept_sums))
         self._stored, self._stream_stands = [], stream is not None
         hashes, counts = self._layout.hasher.merge(encoder.hashes), (encoder.elements, encoder.patches[0].changed)
         return pack(
             PartReport(
-                encoder.mode, patches, hashes.subtrees, hashes.edges, *counts, hashes.leaf_sum, stream is not None
+                encoder.mode, patches, hashes.subtrees, hashes.edges, *counts, hashes.leaf_sum, stream is not None, sums
             )
         )
 

@@ -94,6 +94,9 @@ class PartReport(msgspec.Struct, frozen=True, array_like=True):
     changed: Counter
     leaf_sum: bytes = b""
     streamed: bool = False
+    element_sums: bytes | None = None
+    """Pairs of a region's number and the sum of the node's elements of it, as little-endian u64. None if the node is of
+    an earlier release."""
 
 
 class PartReceipt(msgspec.Struct, frozen=True, array_like=True):

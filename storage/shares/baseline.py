@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import os
 import shutil
-from collections.abc import Container, Iterator, Sequence
+from collections.abc import Container, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -37,6 +37,8 @@ class State(msgspec.Struct, frozen=True):
     checksums: dict[str, bytes] = {}
     chunks: list[bytes] = []
     """The chunks that this node stored for it."""
+    sums: bytes = b""
+    """The batches' element sums, from `pack_sums`. An earlier release kept none."""
 
 
 def checksum(data: Bytes | bytes) -> bytes:
@@ -44,8 +46,14 @@ def checksum(data: Bytes | bytes) -> bytes:
     return bytes(xxhash.xxh3_128_digest(data if isinstance(data, bytes) else data.data))
 
 
-def _intact(log: Spool) -> Iterator[bytes]:
-    """Yield the bodies of an undo log's entries, up to the first damaged one."""
+def pack_sums(sums: dict[str, bytes]) -> bytes:
+    """Encode each batch's element sums, one u64 per extent, behind a checksum, since nothing else would show damage."""
+    body = msgspec.msgpack.encode(sums)
+    return checksum(body) + body
+
+
+def _intact(log: Iterable[bytes]) -> Iterator[bytes]:
+    """Yield the bodies of checksummed entries, up to the first damaged one."""
     for entry in log:
         if checksum(body := entry[_CHECKSUM_BYTES:]) != entry[:_CHECKSUM_BYTES]:
             return
@@ -65,6 +73,7 @@ class Baseline:
         self._undo_across = Spool(folder / "undo-across")
         self._mapped: dict[str, Bytes] = {}
         self._checksums: dict[str, bytes] = {}
+        self._sums: dict[str, bytes] = {}
         self.pending = self._read("pending")
         """A finished part whose version may or may not have been committed. Its attempt is empty if there is none."""
 
@@ -85,6 +94,8 @@ class Baseline:
         self.pending, state = State(), self._read("committed")
         stored = set(self._stored_keys()) if state.attempt == attempt else set()
         self._checksums = {key: each for key, each in state.checksums.items() if key in stored}
+        body = next(_intact([state.sums]), None) if stored else None
+        self._sums = msgspec.msgpack.decode(body, type=dict[str, bytes]) if body else {}
 
     def prepare(self, state: State) -> None:
         """Record a finished part."""
@@ -107,6 +118,10 @@ class Baseline:
     def has(self, key: str) -> bool:
         """Return whether the parent version's bytes of a batch were stored here."""
         return key in self._checksums
+
+    def sums_of(self, key: str) -> bytes:
+        """Return the element sums of a batch's extents in the parent version, or nothing if they are unknown."""
+        return self._sums.get(key, b"")
 
     def open(self, key: str, size: int) -> Bytes | None:
         """Return the parent's bytes of a batch, writable, or None if they are missing or damaged."""

@@ -11,6 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from ...protocol.codec.chunk import Span
+from ...protocol.codec.hashing.element_sum import range_sums
 from ...protocol.dtypes import BITS, Kind, width_bytes
 from ...protocol.errors import CodecError, MessageError
 from ...protocol.ids import digest
@@ -59,6 +60,11 @@ class PlacedBatch:
         """The bytes between extents, which must be zero."""
         return [slice(at + size, at + padded(size)) for _, _, size, at, _, _ in self.extents.values() if size % 8]
 
+    def sums_at(self, address: int) -> NDArray[np.uint64]:
+        """Return the element sum of each extent, given the address of the batch's bytes."""
+        rows = [(address + each.at, each.offset, each.size, BITS[each.kind]) for each in self.extents.values()]
+        return range_sums(np.array(rows, np.int64))
+
     def locate(self, region: int, offset: int, size: int) -> int:
         """Return where a range of a region lies in the batch. Raises CodecError if it does not."""
         extent = self.extents.get(region)
@@ -86,6 +92,7 @@ class BatchLayout:
         self.hasher = BlockHasher(sizes)
         self._regions = list(self.layout.placed())
         self.region_starts = np.cumsum([0, *(each.region.size for each in self._regions)], dtype=np.int64)
+        self._is_tensor = np.array([each.region.role is Role.TENSOR for each in self._regions], np.bool_)
         self._placed: dict[tuple[int, int, int], tuple[Sequence[Batch], list[PlacedBatch]]] = {}
         self._hash_plans: dict[str, HashPlan] = {}
 
@@ -98,6 +105,30 @@ class BatchLayout:
                 self._placed, self._hash_plans = {}, {}
             known = self._placed[first] = batches, [self.place(batch) for batch in batches]
         return known[1]
+
+    def part_sums(self, regions: NDArray[np.int64], sums: NDArray[np.uint64]) -> bytes:
+        """Add up the element sums of extents of these regions, for `PartReport.element_sums`."""
+        table = self._added(regions, sums)
+        (used,) = table.nonzero()
+        return np.column_stack((used.astype(np.uint64), table[used])).astype("<u8").tobytes()
+
+    def version_sums(self, parts: Sequence[bytes | None]) -> bytes:
+        """Return the table of all regions' element sums, or nothing if a part has none. Raises MessageError."""
+        known = [part for part in parts if part is not None]
+        if len(known) < len(parts):
+            return b""
+        if any(len(part) % 16 for part in known):
+            raise MessageError("a part's element sums are truncated")
+        regions, sums = np.frombuffer(b"".join(known), "<u8").reshape(-1, 2).T
+        if (regions >= len(self._regions)).any():
+            raise MessageError("a part has the element sum of a region that the layout lacks")
+        return self._added(regions.astype(np.int64), sums).astype("<u8").tobytes()
+
+    def _added(self, regions: NDArray[np.int64], sums: NDArray[np.uint64]) -> NDArray[np.uint64]:
+        table = np.zeros(len(self._regions), np.uint64)
+        np.add.at(table, regions, sums)
+        table[~self._is_tensor] = 0
+        return table
 
     def hash_plan(self, batch: PlacedBatch) -> HashPlan:
         """Return how `hasher` hashes a batch."""

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from typing import Final
 
 import numpy as np
+from numpy.typing import NDArray
 
 from ...protocol.codec.chunk import ChunkBuilder, CodecOptions, EncodedChunk, Span, apply_chunk
 from ...protocol.codec.kernels.memory import address_of
@@ -22,7 +23,7 @@ from ..checkpoint.mapped_files import Bytes
 from ..errors import StorageError
 from ..parallel import for_each
 from ..patch.sources import Parent, ParentVerifier
-from .baseline import Baseline
+from .baseline import Baseline, pack_sums
 from .batches import BatchLayout, PlacedBatch
 from .in_place import NOT_REPRODUCED, Compared, InPlaceChunk, checksums_at
 from .spool import Spool
@@ -157,6 +158,7 @@ class ShareEncoder:
         self.checksums: dict[str, bytes] = {}
         self.hashes: list[PartialHashes] = []
         self.elements = 0
+        self._sums: list[tuple[PlacedBatch, NDArray[np.uint64]]] = []
         self._layout = layout
         self._baseline = baseline
         self._slot = slot
@@ -179,8 +181,15 @@ class ShareEncoder:
         hashes = self._layout.hasher.hash_planned([*zip(map(self._layout.hash_plan, batches), news, strict=True)])
         addresses = [*map(address_of, news)]
         checksums, olds = checksums_at(addresses, batches), self._intact(batches)
+        sums = [
+            self._old_sums(batch, olds[n][1]) if n in olds else batch.sums_at(addresses[n])
+            for n, batch in enumerate(batches)
+        ]
         if olds:
-            run = [Compared(batches[n], old, news[n], at, addresses[n], checksums[n]) for n, (old, at) in olds.items()]
+            run = [
+                Compared(batches[n], old, news[n], at, addresses[n], checksums[n], sums[n])
+                for n, (old, at) in olds.items()
+            ]
             self._encode_in_place(run, close=close)
         for number, (batch, new) in enumerate(zip(batches, news, strict=True)):
             if number not in olds:
@@ -191,6 +200,7 @@ class ShareEncoder:
                 _encode_apart(self.patches[1], batch, None, new)
         with self._lock:
             self.hashes.append(hashes)
+            self._sums += zip(batches, sums, strict=True)
             self.elements += sum(batch.elements for batch in batches)
             self.checksums.update(zip((batch.key for batch in batches), checksums, strict=True))
 
@@ -199,6 +209,17 @@ class ShareEncoder:
         idle, self._idle = self._idle, []
         for_each(lambda chunk: self.patches[0].keep(chunk.close()), idle, threads)
         return [patch.flush() for patch in self.patches]
+
+    def element_sums(self) -> tuple[bytes, bytes]:
+        """Return the sums after `flush`, for the share's `State` and for the `PartReport`."""
+        regions = np.array([region for batch, _ in self._sums for region in batch.extents], np.int64)
+        sums = np.concatenate([np.empty(0, np.uint64), *(each for _, each in self._sums)])
+        kept = pack_sums({batch.key: each.tobytes() for batch, each in self._sums})
+        return kept, self._layout.part_sums(regions, sums)
+
+    def _old_sums(self, batch: PlacedBatch, address: int) -> NDArray[np.uint64]:
+        kept = self._baseline.sums_of(batch.key)
+        return np.frombuffer(kept, np.uint64).copy() if kept else batch.sums_at(address)
 
     def _intact(self, batches: Sequence[PlacedBatch]) -> dict[int, tuple[Bytes, int]]:
         """Return the parent's bytes and their address for each batch that the baseline has undamaged, by its number."""

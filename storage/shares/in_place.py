@@ -15,7 +15,8 @@ from numpy.typing import NDArray
 from ...protocol.codec.chunk import ChunkBuilder, EncodedChunk, Span
 from ...protocol.codec.decode.batches import Batch, decode_chunk
 from ...protocol.codec.encode.sparse import PAYLOAD_BYTES
-from ...protocol.dtypes import Kind
+from ...protocol.codec.hashing.element_sum import change_sums, range_sums
+from ...protocol.dtypes import BITS, Kind
 from ...protocol.errors import CodecError
 from ..checkpoint.mapped_files import Bytes
 from ..errors import StorageError
@@ -44,6 +45,8 @@ class Compared(NamedTuple):
     old_address: int
     new_address: int
     checksum: bytes
+    sums: NDArray[np.uint64]
+    """The element sums of the extents in the share, which move with it."""
 
 
 class InPlaceChunk:
@@ -58,6 +61,7 @@ class InPlaceChunk:
         self._olds: list[Bytes] = []
         self._addresses: list[int] = []
         self._checksums: list[bytes] = []
+        self._sums: list[NDArray[np.uint64]] = []
 
     @property
     def size_bytes(self) -> int:
@@ -66,7 +70,7 @@ class InPlaceChunk:
 
     def add(self, run: Sequence[Compared]) -> None:
         """Encode batches, whose new bytes are not needed afterwards."""
-        batches, olds, news, addresses, _, checksums = zip(*run, strict=True)
+        batches, olds, news, addresses, _, checksums, sums = zip(*run, strict=True)
         first = 0
         for end in range(1, len(run) + 1):
             # The encoder joins ranges that touch in memory, but a record's segment has to lie within one batch.
@@ -77,6 +81,7 @@ class InPlaceChunk:
         self._olds += olds
         self._addresses += addresses
         self._checksums += checksums
+        self._sums += sums
         self.covered_bytes += sum(map(len, news))
 
     def close(self) -> list[EncodedChunk]:
@@ -87,10 +92,13 @@ class InPlaceChunk:
             for chunk in chunks:
                 for changes in decode_chunk(chunk.data, share):
                     self._baseline.log_across(*share.undo(changes))
-                    changes.write(share)
+                    share.write(changes)
+            for sums, moved in zip(self._sums, np.split(share.moved, np.cumsum([*map(len, self._sums)])), strict=False):
+                np.add(sums, moved, out=sums)
         if checksums_at(self._addresses, self._batches) != self._checksums:
             raise StorageError(NOT_REPRODUCED)
         self._batches, self._olds, self._addresses, self._checksums, self.covered_bytes = [], [], [], [], 0
+        self._sums = []
         return chunks
 
     def _encode(self, run: Sequence[Compared]) -> None:
@@ -120,6 +128,24 @@ class _Share:
         positions = starts[rows[:, _REGION]] + rows[:, _OFFSET]
         order = positions.argsort()
         self._rows, self._owners, self._positions = rows[order], owners[order], positions[order]
+        self._order = order
+        self.moved = np.zeros(len(rows), np.uint64)
+        """How much `write` has changed the element sum of each extent."""
+
+    def write(self, changes: Batch) -> None:
+        """Write the new values."""
+        segments = changes.segments
+        if changes.positions is None or changes.old is None:
+            bits = np.full(len(segments), BITS[changes.kind])
+            ranges = np.column_stack((self.addresses(segments)[0], segments[:, 1:], bits))
+            before = range_sums(ranges)
+            changes.write(self)
+            moved = range_sums(ranges) - before
+        else:
+            moved = change_sums(changes.kind, segments, changes.positions, changes.old, changes.new)
+            changes.write(self)
+        starts = self._region_starts[segments[:, 0]] + segments[:, 1]
+        np.add.at(self.moved, self._order[self._positions.searchsorted(starts, "right") - 1], moved)
 
     def resolve(self, region: int, offset: int, size: int, /) -> Bytes:
         (owner,), (at,) = self._locate(np.array([(region, offset, size)], np.int64))

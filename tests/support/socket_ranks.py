@@ -28,7 +28,7 @@ def steps():
 class Ranks(contextlib.ExitStack):
     """One rank beside each of two daemons, the head's first. Each has four batches. `indexes` limits the second."""
 
-    def __init__(self, sockets, data, indexes=None):
+    def __init__(self, sockets, data, indexes=None, mode=None):
         super().__init__()
         self.data, self.counts = data, [None, None]
         self.channels = [self.enter_context(Channel(socket, "s", 60)) for socket in sockets]
@@ -38,7 +38,8 @@ class Ranks(contextlib.ExitStack):
             channel.call(m.Join(granted, LAYOUT, [[(0, at, BATCH)] for at in self.offsets(rank)]), m.Joined)
             for rank, channel in enumerate(self.channels)
         ]
-        mode = Mode.INCREMENTAL if all(each.known_bytes for each in joined) else Mode.SNAPSHOT
+        if mode is None:
+            mode = Mode.INCREMENTAL if all(each.known_bytes for each in joined) else Mode.SNAPSHOT
         self.numberings = _reserve_indexes([[each] for each in joined], mode)
         if indexes is not None:
             self.numberings[1] = replace(self.numberings[1], count=indexes)

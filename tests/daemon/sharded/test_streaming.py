@@ -2,17 +2,23 @@
 
 import asyncio
 import contextlib
+import shutil
 from types import SimpleNamespace
 
+import msgspec
 import pytest
 from daemon.nodes import free_port
 from daemon.single import member_of, until
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
+from support.plain_sums import sums_of_files
 from support.socket_ranks import Ranks, steps
 
 from patchswarm.daemon.client.errors import InvalidRequestError
 from patchswarm.daemon.replica.building import builder
+from patchswarm.daemon.replica.building.patch_reader import read_layout, read_sums
+from patchswarm.daemon.sharded import part
 from patchswarm.protocol.errors import MessageError
+from patchswarm.protocol.sharding.records import Mode
 from patchswarm.protocol.wire.encryption import INDEX_ENTRY
 from patchswarm.protocol.wire.messages import NewChunks
 
@@ -29,9 +35,13 @@ async def fleet(head, root):
         finally:
             await asyncio.to_thread(ranks.close)
 
-    async def commit(ranks, parts=None):
+    async def commit(ranks, parts=None, *, has_sums=True):
         result = await asyncio.to_thread(ranks.commit, parts)
-        assert ((await host.committed("s", result.version)).path / "weights").read_bytes() == ranks.data
+        folder = (await host.committed("s", result.version)).path
+        assert (folder / "weights").read_bytes() == ranks.data
+        made = [each for each in head.driver.swarm.gossip.routes("s") if each.version == result.version]
+        expected = sums_of_files(read_layout(head.store, made[0]), folder) if has_sums else b""
+        assert {read_sums(head.store, patch) for patch in made} == {expected}
         return result
 
     async def download(ranks):
@@ -66,6 +76,25 @@ async def test_a_host_downloads_one_part_before_another_is_encoded_and_needs_no_
         assert set(names) < {name for name, _ in patch.chunks.values()}
         assert (result.version, result.patch_bytes < len(data) / 20) == (version, version > 1)
         assert fleet.host.node.replicas["s"].current().proven
+
+
+async def test_sums_stay_right_in_every_mode_and_after_a_share_is_lost(fleet):
+    for mode, data in zip((None, Mode.BOTH, Mode.SNAPSHOT, None, Mode.INCREMENTAL, None), steps(), strict=False):
+        if mode is Mode.INCREMENTAL:
+            shutil.rmtree(fleet.member.config.storage.slot_dir / ".shares")
+        async with fleet.publishing(data, mode=mode) as ranks:
+            await fleet.commit(ranks)
+
+
+async def test_an_unchanged_version_has_sums_exactly_if_every_node_reports_them(fleet, monkeypatch):
+    data = next(steps())
+    for has_sums in (False, True, True, False):
+        async with fleet.publishing(data) as ranks:
+            with monkeypatch.context() as patched:
+                if not has_sums:
+                    packs = iter([part.pack, lambda report: msgspec.msgpack.encode(astuple(report)[:8])])
+                    patched.setattr(part, "pack", lambda report, packs=packs: next(packs)(report))
+                await fleet.commit(ranks, has_sums=has_sums)
 
 
 async def test_a_node_that_runs_out_of_indexes_has_the_patch_numbered_again(head, fleet):

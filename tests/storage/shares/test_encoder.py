@@ -2,14 +2,16 @@
 
 import numpy as np
 import pytest
+from support.plain_sums import plain_sum
 
 from patchswarm.protocol.codec.chunk import ChunkBuilder, CodecOptions, apply_chunk
-from patchswarm.protocol.dtypes import Kind
+from patchswarm.protocol.dtypes import BITS, Kind
+from patchswarm.protocol.errors import MessageError
 from patchswarm.protocol.sharding.records import Mode
 from patchswarm.protocol.wire.layout import File, Layout, Region, Role
 from patchswarm.storage.errors import StorageError
 from patchswarm.storage.shares.baseline import Baseline, State
-from patchswarm.storage.shares.batches import BatchLayout
+from patchswarm.storage.shares.batches import BatchLayout, PlacedBatch
 from patchswarm.storage.shares.encoder import ShareEncoder
 from patchswarm.storage.undo_record import Undo
 
@@ -20,7 +22,7 @@ class Share:
     """Opens its files anew for each publish, as after a restart."""
 
     def __init__(self, folder, kind):
-        self.folder = folder
+        self.folder, self.kind, self.keeps_sums = folder, kind, True
         regions = tuple(Region(Role.TENSOR, kind, 2 * size, f"t{size}") for size in SIZES)
         self.layout = BatchLayout(Layout((File("f", regions),)).encode())
         self.batch = self.layout.place([(number, size, size) for number, size in enumerate(SIZES)])
@@ -31,8 +33,12 @@ class Share:
         encoder = ShareEncoder(self.layout, baseline, None, Mode.INCREMENTAL, codec=CodecOptions(), chunks=4)
         encoder.add(self.batch, data)
         encoder.patches[0].flush()
+        kept, reported = encoder.element_sums()
+        parts = np.split(data, np.cumsum(SIZES)[:-1])
+        expected = [plain_sum(part, BITS[self.kind], len(part)) for part in parts]
+        assert np.frombuffer(self.layout.version_sums([reported]), "<u8").tolist() == expected
         if attempt:
-            baseline.prepare(State(attempt, b"", encoder.checksums))
+            baseline.prepare(State(attempt, b"", encoder.checksums, [], kept if self.keeps_sums else b""))
         return list(encoder.patches[0].chunks)
 
     def applied(self, chunks, old):
@@ -72,6 +78,28 @@ def test_files_torn_by_a_power_loss_cost_bytes_but_never_exactness(tmp_path, nam
     path.write_bytes(damage(path.read_bytes()))
 
     assert np.array_equal(share.applied(share.encode(second, b"one"), first), second)
+
+
+@pytest.mark.parametrize("loss", [None, "earlier release", "damage"])
+def test_the_sums_of_a_whole_batch_are_computed_only_once_after_they_are_lost(tmp_path, monkeypatch, loss):
+    share, (first, second) = Share(tmp_path, Kind.BF16), versions(0.01)
+    share.keeps_sums = loss != "earlier release"
+    share.encode(first, b"", b"one")
+    if loss == "damage":
+        path = tmp_path / "state/pending"
+        path.write_bytes(path.read_bytes()[:-4] + bytes(4))
+    share.keeps_sums, calls, sums_at = True, [], PlacedBatch.sums_at
+    monkeypatch.setattr(PlacedBatch, "sums_at", lambda *arguments: calls.append(1) or sums_at(*arguments))
+
+    assert sum(map(len, share.encode(second, b"one", b"two"))) < len(first) / 10
+    share.encode(first, b"two", b"three")
+    assert len(calls) == (loss is not None)
+
+
+@pytest.mark.parametrize("part", [bytes(15), np.array([3, 1], "<u8").tobytes(), b"\xff" * 16])
+def test_malformed_sums_are_refused(tmp_path, part):
+    with pytest.raises(MessageError, match="element sum"):
+        Share(tmp_path, Kind.BF16).layout.version_sums([b"", part])
 
 
 class Rows:
