@@ -39,6 +39,8 @@ class Loaded(msgspec.Struct, frozen=True, tag=True):
     """Reply `pending` once a sample has matched, and leave the rest of the calibration to `Continue`."""
     started: bool = False
     """The load was the engine's own start, which the plugin did not watch. Every unquantized matrix must then match."""
+    keep: bool = False
+    """Prepare for relative deltas, which includes a host copy of the tensors that cannot be read back."""
 
 
 class Continue(msgspec.Struct, frozen=True, tag=True):
@@ -64,6 +66,10 @@ class Stage(msgspec.Struct, frozen=True, tag=True, kw_only=True):
     max_bytes: int | None = None
     after_doubts: tuple[str, ...] = ()
     """IDs of the doubts about `start` that predate its load. The daemon refuses the delta if it has any other."""
+    keep: bool = False
+    """Stay prepared for relative deltas. A worker that is not prepares from `path`. See `Loaded.keep`."""
+    relative: bool = False
+    """Fetch steps instead of values, and reply with the sums that prove them. Only for workers that are `relative`."""
 
 
 class Commit(msgspec.Struct, frozen=True, tag=True):
@@ -92,7 +98,45 @@ class Compare(msgspec.Struct, frozen=True, tag=True):
     """Identifies the pass. Its slices may see different versions."""
 
 
-Command = Describe | Inspect | Reload | Loaded | Continue | Stage | Commit | Verify | Compare
+class CompareSums(msgspec.Struct, frozen=True, tag=True, kw_only=True):
+    """Like `Compare`, but against a version's signed sums instead of its files. The last reply has the `buckets`."""
+
+    socket: str
+    stream: str
+    version: int
+    manifest: str
+    name: str
+
+
+class Forget(msgspec.Struct, frozen=True, tag=True):
+    """Hold no known version any more, because the sums of all ranks together did not match."""
+
+
+Command = Describe | Inspect | Reload | Loaded | Continue | Stage | Commit | Verify | Compare | CompareSums | Forget
+
+
+class Region(msgspec.Struct, frozen=True, array_like=True):
+    """The part of each of a bucket's tensors that a rank holds."""
+
+    signature: str
+    """It is equal on ranks that hold the same elements."""
+    elements: int
+    sum: str
+    """The folded sum of these elements in hexadecimal, or after `Stage`, how much the delta moves it."""
+
+
+class Bucket(msgspec.Struct, frozen=True, array_like=True):
+    """Tensors of one shape, of which a rank holds the same regions. Their sums are folded into one number."""
+
+    names: str
+    """A digest of the tensors' names."""
+    label: str
+    """The name of the only tensor, or the pattern of all names."""
+    elements: int
+    """The size of one whole tensor."""
+    signed: str
+    """What the regions of all ranks must add up to."""
+    regions: tuple[Region, ...]
 
 
 class Reply(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
@@ -124,3 +168,9 @@ class Reply(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
     """Modules that the delta check found different. Their weights are reloaded in every update."""
     asleep: bool = False
     """The engine has released its memory, and takes no other command."""
+    relative: bool = False
+    """The worker takes relative deltas and `CompareSums` now."""
+    relative_problem: str = ""
+    """Why it does not. An older plugin gives no reason."""
+    buckets: tuple[Bucket, ...] = ()
+    """The sums of the tensors that this rank holds only in part."""

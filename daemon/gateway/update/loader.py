@@ -11,11 +11,26 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, Literal
 
+import msgspec
+
 from ...client.discovery import find_daemon
-from ...engines import tensor_names
-from ...engines.plugin_protocol import Commit, Compare, Continue, Describe, Inspect, Loaded, Reply, Stage, Verify
+from ...engines import proof, tensor_names
+from ...engines.plugin_protocol import (
+    Commit,
+    Compare,
+    CompareSums,
+    Continue,
+    Describe,
+    Forget,
+    Inspect,
+    Loaded,
+    Reply,
+    Stage,
+    Verify,
+)
 from ...errors import BadInputError
 from ..drivers.base import Engine, EngineAnswerError, EngineError, EngineRefusedError, Load
+from ..version_policy import Applied
 from . import model_config
 
 UpdateMode = Literal["auto", "delta", "full"]
@@ -34,6 +49,12 @@ class VersionRefusedError(EngineError):
     remedy = "publish tensors with the names and shapes of the checkpoint that the engine started with"
 
 
+class WeightsDifferError(EngineError):
+    """The engine's weights and a relative delta do not give the signed sums. Nothing was written."""
+
+    remedy = "load the version in full"
+
+
 @dataclass(frozen=True, slots=True)
 class Plan:
     """How a version is loaded, and why."""
@@ -46,6 +67,8 @@ class Plan:
     """Running requests can keep their KV cache."""
     check: bool = False
     """The delta is followed by a full reload, and the workers compare the two results."""
+    relative: bool = False
+    """The delta has steps instead of values, and the signed sums have proven the result."""
 
 
 class Loader:
@@ -72,6 +95,14 @@ class Loader:
         """Whether the last update was a delta that reloaded nothing, so that the next may need no files at all."""
         self.vet: Callable[[Load], Awaitable[None]] | None = None
         """Sees each version of the model whose files are needed, before it is planned. It may raise EngineError."""
+        self.on_demand = False
+        """Set this before a load if the host rebuilds its files on demand. The workers then prepare for relative
+        deltas in that load, or in the next update that has the version's files."""
+        self.files_reason = ""
+        """Why `plan_without_files` last returned None."""
+        self._relative_problem = "the engine holds no known version"
+        self._ranks = 0
+        """How many workers replied when the engine was last loaded or examined."""
         self._sliced = True
         """False after a calibration has failed late. The next one then ends before the engine serves again."""
         self._no_plugin = "the engine has not been checked yet"
@@ -87,7 +118,7 @@ class Loader:
         await self._probe()
         if self._no_plugin:
             return None
-        return all(reply.manifest == manifest for reply in await self._engine.call_plugin(Describe()))
+        return all(reply.manifest == manifest for reply in self._note(await self._engine.call_plugin(Describe())))
 
     async def adopt(self, load: Load) -> None:
         """Check and label an engine that has just started on the files of `load`, in place of loading them again.
@@ -100,14 +131,31 @@ class Loader:
         if missing := max((reply.missing for reply in inspected), default=""):
             raise VersionRefusedError(f"version {load.applied.version} has no tensor for the model's {missing!r}")
         if not self._no_plugin:
-            loaded = Loaded(load.path, load.applied.manifest, sliced=True, started=True)
-            await self._finish(await self._engine.call_plugin(loaded))
+            loaded = Loaded(load.path, load.applied.manifest, sliced=True, started=True, keep=self.on_demand)
+            self._note(await self._finish(await self._engine.call_plugin(loaded)))
         await self._label(load)
 
     @property
     def plugin_problem(self) -> str:
         """Why the engine's plugin cannot be used, or ""."""
         return self._no_plugin
+
+    @property
+    def relative_problem(self) -> str:
+        """Why the engine cannot take relative deltas or `compare_sums` now, or ""."""
+        return "--update full" if self.mode == "full" else self._no_plugin or self._relative_problem
+
+    def _note(self, replies: list[Reply]) -> list[Reply]:
+        """Record whether the workers take relative deltas, from their replies to a load, a commit or `Describe`."""
+        self._ranks = len(replies)
+        if any(reply.pending for reply in replies):
+            self._relative_problem = "the workers are still calibrating"
+        else:
+            too_old = "the engine's plugin is too old for relative deltas"
+            self._relative_problem = next(
+                (each.relative_problem or too_old for each in replies if not each.relative), ""
+            )
+        return replies
 
     async def plan(self, load: Load, size_bytes: int, after_doubts: tuple[str, ...] = ()) -> Plan:
         """Do all that is possible before the pause. Raises VersionRefusedError for a version that must not load.
@@ -129,13 +177,27 @@ class Loader:
         self._settings = self._settings or settings
         return plan
 
-    async def plan_without_files(self, load: Load, size_bytes: int, after_doubts: tuple[str, ...] = ()) -> Plan | None:
-        """Stage a delta for a `load` that has no path. Returns None if the update needs the version's files."""
+    async def plan_without_files(
+        self, load: Load, size_bytes: int, after_doubts: tuple[str, ...] = (), *, relative: bool = False
+    ) -> Plan | None:
+        """Stage a delta for a `load` that has no path. Returns None, and sets `files_reason`, if it needs the files.
+
+        A `relative` delta is proven here. Raises WeightsDifferError if that fails: the engine then holds no known
+        version.
+        """
+        self.files_reason = self.relative_problem if relative else ""
+        if self.files_reason:
+            return None
         try:
-            plan = await self._stage(load, size_bytes, after_doubts)
-        except (EngineAnswerError, EngineRefusedError):
-            return None  # `plan` meets the same failure, and gives its reason
-        return None if plan.reload or plan.check else plan
+            plan = await self._stage(load, size_bytes, after_doubts, relative=relative)
+        except (EngineAnswerError, EngineRefusedError) as error:
+            self.files_reason = error.args[0]
+            return None
+        if plan.check:
+            self.files_reason = "the delta check compares this update with a full reload"
+        elif plan.reload and not relative:
+            self.files_reason = plan.reason
+        return None if self.files_reason else plan
 
     async def _choose(self, load: Load, size_bytes: int, after_doubts: tuple[str, ...]) -> Plan:
         if self._no_plugin and self.mode == "delta":
@@ -158,7 +220,7 @@ class Loader:
     async def apply_delta(self, load: Load, plan: Plan) -> None:
         """Apply the staged delta, and label the engine once every worker has checked a sample."""
         replies = await self._engine.call_plugin(Commit(load.applied.manifest, plan.reload, plan.check, self._sliced))
-        self.calibrating = any(reply.pending for reply in replies)
+        self.calibrating = any(reply.pending for reply in self._note(replies))
         self.may_skip_files = not plan.reload and all(reply.compares or reply.pending for reply in replies)
         await self._label(load)
 
@@ -174,13 +236,14 @@ class Loader:
         await self._engine.load(load, full=reset)
         await self._engine.confirm(load)
         if not (load.adapter or self._no_plugin):
-            replies = await self._engine.call_plugin(Loaded(load.path, load.applied.manifest, self._sliced))
+            loaded = Loaded(load.path, load.applied.manifest, self._sliced, keep=self.on_demand)
+            replies = self._note(await self._engine.call_plugin(loaded))
             self.calibrating, self._sliced = any(reply.pending for reply in replies), True
 
     async def calibrate(self) -> None:
         """Let the workers finish comparing the engine with the version that it has loaded, while it generates."""
         self.calibrating = self._sliced = False
-        await self._finish([Reply(pending=True)])
+        self._note(await self._finish([Reply(pending=True)]))
         self._sliced = True
 
     async def _finish(self, replies: list[Reply]) -> list[Reply]:
@@ -199,6 +262,39 @@ class Loader:
         """Do the next slice of `verify`, in the pass with this name."""
         return await self._engine.call_plugin(Compare(path, name))
 
+    async def compare_sums(self, stream: str, applied: Applied, name: str) -> list[Reply]:
+        """Do the next slice of the pass with this name, against the signed sums of the version that the engine holds.
+
+        A difference that only all ranks together show is in the first reply. Raises EngineAnswerError if the sums
+        cannot prove the weights. If that will not change before the next load, it becomes the `relative_problem`.
+        """
+        if self.relative_problem:
+            raise EngineAnswerError(self.relative_problem)
+        command = CompareSums(
+            socket=self._socket, stream=stream, version=applied.version, manifest=applied.manifest, name=name
+        )
+        replies = await self._engine.call_plugin(command)
+        if any(reply.pending for reply in replies) and not any(reply.mismatched for reply in replies):
+            return replies
+        mismatched = await self._prove(replies)
+        if any(reply.mismatched for reply in replies):
+            return replies
+        return [msgspec.structs.replace(replies[0], mismatched=tuple(mismatched)), *replies[1:]]
+
+    async def _prove(self, replies: list[Reply]) -> list[str]:
+        """Return what differs from the signed sums. Raises EngineAnswerError if the replies do not cover the model."""
+        verdict = proof.combine(replies)
+        if mismatched := [name for reply in replies for name in reply.mismatched] or verdict.mismatched:
+            self._relative_problem = "the engine holds no known version"
+            await self._engine.call_plugin(Forget())
+            return mismatched
+        if len(replies) != self._ranks:  # a missing pipeline stage or replica leaves no gap in any tensor
+            raise EngineAnswerError(f"{len(replies)} workers replied instead of {self._ranks}")
+        if verdict.uncovered:
+            self._relative_problem = f"the ranks' parts of {verdict.uncovered[0]!r} do not add up to the whole tensor"
+            raise EngineAnswerError(self._relative_problem)
+        return []
+
     async def _probe(self) -> None:
         """Examine an engine that may have restarted."""
         self._no_plugin = await self._engine.probe_plugin()
@@ -212,7 +308,9 @@ class Loader:
                 self._base, dtypes = await asyncio.to_thread(_tensors, folder)
                 self._dtypes = dtypes or self._dtypes
 
-    async def _stage(self, load: Load, size_bytes: int, after_doubts: tuple[str, ...]) -> Plan:
+    async def _stage(
+        self, load: Load, size_bytes: int, after_doubts: tuple[str, ...], *, relative: bool = False
+    ) -> Plan:
         assert load.before is not None
         command = Stage(
             attempt=uuid.uuid4().hex,
@@ -225,6 +323,8 @@ class Loader:
             path=load.path,
             max_bytes=None if self.mode == "delta" else max(_SMALL_DELTA_BYTES, int(size_bytes * _MAX_DELTA_SHARE)),
             after_doubts=after_doubts,
+            keep=self.on_demand or relative,
+            relative=relative,
         )
         began_s = time.monotonic()
         while True:
@@ -235,11 +335,17 @@ class Loader:
             if waited_s > self._timeout_s:
                 raise EngineAnswerError(f"the workers did not prepare it within {self._timeout_s:g} s")
             await asyncio.sleep(_POLL_S + waited_s / 20)  # an RPC that waited would stop generation
+        if relative and (mismatched := await self._prove(replies)):
+            raise WeightsDifferError(
+                f"tensor {mismatched[0]!r} in the engine differs from version {command.start}: "
+                f"the delta does not lead to the signed sums of version {command.end}"
+            )
         check = self._delta_check and any(reply.check for reply in replies)
         if repacked := max(reply.repacked for reply in replies):
-            return Plan("delta", f"{repacked} tensors that the engine repacks are reloaded", reload=True, check=check)
+            reason = f"{repacked} tensors that the engine repacks are reloaded"
+            return Plan("delta", reason, reload=True, check=check, relative=relative)
         keep_cache = not check and all(reply.text_only for reply in replies)
-        return Plan("delta", "the engine has the plugin", keep_cache=keep_cache, check=check)
+        return Plan("delta", "the engine has the plugin", keep_cache=keep_cache, check=check, relative=relative)
 
     async def _check(self, load: Load, *, reloads: bool = True) -> list[Reply]:
         """Raise VersionRefusedError unless a version fits the model. Return what the workers found in it."""
