@@ -3,6 +3,8 @@
 STEPS planes hold the zigzagged ULP differences to the parent. VALUES planes hold the values themselves, with floats
 rotated by one bit so that the exponent fills a byte of its own. Plane b holds byte b of every element. Each plane is
 compressed separately, or stored if that does not help, as with mantissa bytes.
+
+With one band, a range with old bytes always gets STEPS, so that the whole patch can be applied as a relative delta.
 """
 
 from __future__ import annotations
@@ -69,10 +71,11 @@ def encode_record(group: SpanGroup, options: CodecOptions) -> tuple[bytes, list[
     kind, old, new, order = group.kind, group.old, group.new, order_of(group.kind)
     head = bytes((kind,)) + write_segments(group.segments, width_bytes(kind))
     check = check_of(new).to_bytes(4, "little")
-    best = VALUES if old is None else _cheapest(_sample(old), _sample(new), kind, options)[0]
+    relative = options.bands == 1
+    best = VALUES if old is None else STEPS if relative else _cheapest(_sample(old), _sample(new), kind, options)[0]
     if best == STEPS and old is not None:
         payload = _encode(steps_of(old, new, order), order, options, rotated=False)
-        if total_size(payload) < group.size:
+        if relative or total_size(payload) < group.size:
             return bytes((STEPS,)) + head + check_of(old).to_bytes(4, "little") + check, payload
     if best == VALUES:
         payload = _encode(new, order, options, rotated=rotates(kind))
@@ -109,12 +112,15 @@ def _sample(values: NDArray[Any]) -> NDArray[Any]:
 
 
 def _cheapest(old: NDArray[Any], new: NDArray[Any], kind: Kind, options: CodecOptions) -> tuple[int, int]:
-    """Return the record type that encodes a sample in the fewest bytes, and that size."""
+    """Return the permitted record type that encodes a sample in the fewest bytes, and that size."""
     order = order_of(kind)
+    steps = total_size(_encode(steps_of(old, new, order), order, options, rotated=False))
+    if options.bands == 1:
+        return STEPS, steps
     sizes = {
         RAW: new.nbytes >> (order.step_shift // 4),
         VALUES: total_size(_encode(new, order, options, rotated=rotates(kind))),
-        STEPS: total_size(_encode(steps_of(old, new, order), order, options, rotated=False)),
+        STEPS: steps,
     }
     return min(sizes.items(), key=lambda item: item[1])
 

@@ -9,7 +9,7 @@ from support.codec import Slot, apply_both, changed_copy, random_bytes
 
 from patchswarm.protocol.codec.chunk import ChunkBuilder, CodecOptions, Span, encode_spans
 from patchswarm.protocol.codec.encode.dense import is_dense_smaller
-from patchswarm.protocol.codec.format.record import MAX_TABLES, Reader
+from patchswarm.protocol.codec.format.record import MAX_OVERHEAD, MAX_TABLES, SPARSE, STEPS, Reader
 from patchswarm.protocol.codec.format.ulp import order_of
 from patchswarm.protocol.dtypes import Kind
 
@@ -21,8 +21,8 @@ def step(region, update):
     return Span(region, Kind.BF16, 0, old, new)
 
 
-def build(spans, max_size):
-    builder, trials, chunks = ChunkBuilder(CodecOptions(), max_size), [], []
+def build(spans, max_size, bands=4):
+    builder, trials, chunks = ChunkBuilder(CodecOptions(bands), max_size), [], []
     for span in spans:
         buffer = span.new.copy()
         trials += builder.add([Span(span.region, span.kind, 0, span.old, buffer)])
@@ -137,3 +137,19 @@ def test_a_range_that_is_halved_to_fit_is_sampled_for_dense_records_once():
     with mock.patch("patchswarm.protocol.codec.encode.builder.is_dense_smaller", wraps=is_dense_smaller) as sampled:
         assert len(build([step(0, 6e-4)], 32 << 10)) > 1
     assert sampled.call_count == 1
+
+
+@pytest.mark.parametrize("kind", [Kind.F4, Kind.F8_E4M3, Kind.BF16, Kind.F32, Kind.I64])
+@pytest.mark.parametrize("sizes", [[8], [8] * 300, [100_000]], ids=["tiny", "many", "large"])
+@pytest.mark.parametrize("zeros", [False, True], ids=["to noise", "to zeros"])
+def test_with_one_band_every_range_with_old_bytes_gets_steps_in_records_of_bounded_size(kind, sizes, zeros):
+    random = np.random.default_rng(kind)
+    pairs = [random.integers(1, 256, (2, size), np.uint8) for size in sizes]
+    spans = [Span(region, kind, 0, old, new * (not zeros)) for region, (old, new) in enumerate(pairs)]
+    for chunk in build(spans, 32 << 10, bands=1):
+        reader = Reader(chunk.data)
+        tables = reader.tables()
+        while not reader.done:
+            start, record = reader._at, reader.record(tables)
+            assert record.type in (SPARSE, STEPS)
+            assert reader._at - start <= sum(each.size for each in record.segments) + MAX_OVERHEAD
