@@ -21,7 +21,7 @@ from ..config.schema import Config, Stream
 from ..net.driver import SwarmDriver
 from ..net.link_rate import link_rate
 from .chunk_sizing import few_chunks, plan_sizes
-from .link_choice import is_cpu_bound
+from .link_choice import is_cpu_bound, needs_one_band
 
 Signed = tuple[ObjectKind, bytes, bytes]
 """Kind, digest and signed bytes of an object."""
@@ -44,7 +44,9 @@ class PublishContext:
         """Return the options for a patch of about `patch_share` of the model. Call it on the event loop."""
         bands = self.config().stream.get(stream, Stream()).bands
         if bands == "auto":
-            bands = 1 if self._is_cpu_bound(stream, model_bytes, patch_share) else self.codec.bands
+            swarm = self.driver.swarm
+            is_needed = needs_one_band(swarm.gossip, swarm.presence, stream)
+            bands = 1 if is_needed or self._is_cpu_bound(stream, model_bytes, patch_share) else self.codec.bands
         return replace(self.codec, bands=bands)
 
     def chunks_for(self, stream: str, model_bytes: int, patch_share: float, relays: Iterable[int]) -> int:

@@ -4,6 +4,10 @@ from __future__ import annotations
 
 from typing import Final
 
+from ...protocol.gossip.membership import said_at_s
+from ...protocol.gossip.presence import Presence, downloads
+from ...protocol.gossip.state import Gossip
+
 SLOW_RATE: Final = 250e6 / 8
 """Links of fewer bytes per second always get the smallest patch. Their bytes are often metered or shared."""
 
@@ -16,6 +20,19 @@ HOST_SCAN_S: Final = 0.076 / 2**30
 
 LEAST_GAIN_S: Final = 0.005
 """A smaller gain is lost in the noise, so a small model keeps the smaller patch."""
+
+ABSENCE_S: Final = 3600
+"""How long after its last record an offline host is expected back. One step with several bands costs it a rebuild."""
+
+
+def needs_one_band(gossip: Gossip, presence: Presence, stream: str) -> bool:
+    """Return whether a host that rebuilds on demand follows the stream, and is online or only briefly absent."""
+    since_s = gossip.members.unix_s - ABSENCE_S
+    return any(
+        downloads(record, stream) and not record.unlisted and (said_at_s(record) > since_s or presence.is_online(node))
+        for node, record in gossip.nodes.items()
+        if record.on_demand
+    )
 
 
 def is_cpu_bound(model_bytes: int, patch_share: float, link_rate: float, threads: int) -> bool:
