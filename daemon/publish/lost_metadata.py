@@ -1,4 +1,4 @@
-"""Recreate the latest version's layout and digest table after the head's chunk store lost them.
+"""Recreate the latest version's layout, digest table and element sums after the head's chunk store lost them.
 
 Without them no new host can join, not even block by block. Peers normally supply them again. If none does, the head
 recomputes them from its slot and publishes them with a snapshot.
@@ -15,8 +15,8 @@ from msgspec.structs import replace
 from ...protocol.ids import digest
 from ...protocol.wire.manifest import Transition
 from ...storage.errors import StorageError
+from ...storage.patch.sums import digests_and_sums
 from ...storage.slots.manager import Slot, StreamSlots
-from ...storage.verify import block_digests
 from ..runtime.threads import finish
 from .context import PublishContext
 
@@ -54,9 +54,9 @@ class LostMetadata:
 
     def _recreate(self, slot: Slot, record: Transition) -> Transition:
         with self._slots.hold(slot) as files:
-            digests = block_digests(files, self._context.threads)
+            digests, sums = digests_and_sums(files, self._context.threads)
         part, keep = record.parts[0], self._context.keep_blob
         if (slot.layout.root(), digest(digests)) != (part.layout.root, part.digests.root):
             raise StorageError(f"{slot.path} is damaged and its digest table is lost: publish the checkpoint again")
-        part = replace(part, layout=keep(slot.layout.encode()), digests=keep(digests))
+        part = replace(part, layout=keep(slot.layout.encode()), digests=keep(digests, trailer=sums))
         return replace(record, parts=(part, *record.parts[1:]))

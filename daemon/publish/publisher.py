@@ -66,8 +66,8 @@ class Publisher:
         self._replica = replica
         self._make_way = make_way
         self._busy: set[str] = set()
-        self._checks: dict[str, tuple[bytes, bytes]] = {}
-        """Per stream, the manifest digest and block checksums of the version that was published last."""
+        self._last: dict[str, tuple[bytes, bytes, bytes]] = {}
+        """Per stream, the manifest digest, block checksums and element sums of the version that was published last."""
 
     async def publish(
         self,
@@ -103,6 +103,7 @@ class Publisher:
                     await self._before_publish(stream)
                 async with replica.building_lock:
                     parent = self._parent(stream, replica)
+                    checks, sums = self._noted(stream, parent)
                     draft = Draft(
                         stream,
                         self._context.driver.swarm.gossip.streams[stream].epoch,
@@ -112,14 +113,15 @@ class Publisher:
                         secrets.token_bytes(32),
                         source,
                         parent,
-                        self._checks_of(stream, parent),
+                        checks,
                         streamed,
+                        sums,
                     )
                     making = VersionEncoder(
                         self._context, draft, replica, key, progress, partial(self._make_way, stream)
                     )
                     made = await making.run(register_only=register_only)
-                    self._checks[stream] = made.slot.manifest, made.checks
+                    self._last[stream] = made.slot.manifest, made.checks, made.sums
             if register_only and not isinstance(directory, Source):
                 # Cumulative patches from the base are made later, from these files.
                 remember_base(self._context.catalog, made.slot.manifest, directory, made.slot.layout)
@@ -266,9 +268,10 @@ class Publisher:
             self._context.announce([signed(ObjectKind.STREAM, record, self._identity.ca_key)])
         return self._context.driver.swarm.gossip.streams[stream].epoch
 
-    def _checks_of(self, stream: str, parent: Slot | None) -> bytes:
-        made, checks = self._checks.get(stream, (b"", b""))
-        return checks if parent is not None and parent.manifest == made else b""
+    def _noted(self, stream: str, parent: Slot | None) -> tuple[bytes, bytes]:
+        """Return the parent's block checksums and element sums. They are empty unless this process published it."""
+        made, checks, sums = self._last.get(stream, (b"", b"", b""))
+        return (checks, sums) if parent is not None and parent.manifest == made else (b"", b"")
 
     def _parent(self, stream: str, replica: Replica) -> Slot | None:
         """Return the slot with the latest version. Without one, the next version is a snapshot."""

@@ -18,6 +18,7 @@ from typing import Final
 import structlog
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
+from ...protocol.errors import SealError
 from ...protocol.ids import digest, short
 from ...protocol.scheduler.relay_assignment import assign_relays, chunks_for, newcomers
 from ...protocol.wire.encryption import INDEX_ENTRY, ChunkSealer
@@ -44,11 +45,12 @@ from ...storage.errors import (
 from ...storage.patch.diagnosis import explain_large_patch
 from ...storage.patch.encoder import DiffResult, PatchEncoder, batch_bytes
 from ...storage.patch.sources import OverwrittenParent, Parent, ParentVerifier
+from ...storage.patch.sums import digests_and_sums
 from ...storage.slots.disk.relayout import plan
 from ...storage.slots.manager import Slot
 from ...storage.slots.writer import SlotWriter
 from ...storage.verify import block_digests
-from ..replica.building.patch_reader import read_digests
+from ..replica.building.patch_reader import read_digests, read_sums
 from ..replica.replica import Replica
 from ..runtime.threads import finish, hand_over, owned
 from .announcement import Announcer
@@ -67,6 +69,7 @@ class Draft:
     """The version to publish. Without a `parent` it is a snapshot. If `streamed`, peers fetch during encoding.
 
     `parent_checks` are the parent's block checksums, or empty if it was published elsewhere or before a restart.
+    `parent_sums` are its element sums. If they are empty, they are read from the chunk store.
     """
 
     stream: str
@@ -79,6 +82,7 @@ class Draft:
     parent: Slot | None
     parent_checks: bytes
     streamed: bool
+    parent_sums: bytes = b""
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,6 +101,8 @@ class Published:
     """Its block checksums, which verify it as the next version's parent."""
     warnings: tuple[str, ...] = ()
     """Why the patch is unusually large, if it is."""
+    sums: bytes = b""
+    """Its element sums, from which those of the next version are derived."""
 
 
 class VersionEncoder:
@@ -169,8 +175,8 @@ class VersionEncoder:
                 return ref
         return self._keep_list(source.layout.encode())
 
-    def _keep_list(self, data: bytes) -> BlobRef:
-        ref = self._context.keep_blob(data)
+    def _keep_list(self, data: bytes, trailer: bytes = b"") -> BlobRef:
+        ref = self._context.keep_blob(data, trailer=trailer)
         self._lists += [name for name, _ in ref.chunks]
         return ref
 
@@ -193,7 +199,8 @@ class VersionEncoder:
         draft = self._draft
         building = self._replica.slots.begin(draft.source.layout, draft.source)
         try:
-            found = DiffResult(bytearray(building.digests(self._context.threads)))
+            digests, sums = digests_and_sums(building.mapped, self._context.threads)
+            found = DiffResult(bytearray(digests), sums=sums)
             draft.source.check_unchanged()
         except BaseException:
             building.abort()
@@ -308,10 +315,17 @@ class VersionEncoder:
         layout, threads = self._draft.source.layout, self._context.threads
         with self._replica.slots.hold(slot) as files:
             checks = self._draft.parent_checks
-            parent = Parent(files, b"" if checks else self._parent_digests(files), checks)
+            parent = Parent(files, b"" if checks else self._parent_digests(files), checks, sums=self._parent_sums())
             kept = {layout.files[file].path for file in plan(slot.layout, layout, same_bytes=True).kept}
             moved = [number for number, file in enumerate(slot.layout.files) if file.path not in kept]
             return replace(parent, verified=ParentVerifier(parent).verify_files(moved, threads))
+
+    def _parent_sums(self) -> bytes:
+        """Return the parent's signed element sums, or nothing if it has none or the chunk store lost them."""
+        if not self._draft.parent_sums and self._known is not None:
+            with contextlib.suppress(ChunkMissingError, ChunkCorruptError, SealError):
+                return read_sums(self._context.store, self._known)
+        return self._draft.parent_sums
 
     def _parent_digests(self, files: MappedFiles) -> bytes:
         """Read the parent's digest table, or recompute it if the chunk store lost it."""
@@ -370,7 +384,7 @@ class VersionEncoder:
         draft, context = self._draft, self._context
         assert self._layout is not None
         context.store.sync(made.name for made in found.chunks)
-        digests = self._keep_list(bytes(found.digests))
+        digests = self._keep_list(bytes(found.digests), found.sums)
         index = self._keep_list(b"".join(INDEX_ENTRY.pack(made.name, made.size) for made in found.chunks))
         part = TransitionPart(
             context.driver.node,
@@ -409,4 +423,5 @@ class VersionEncoder:
             found.seconds | self._seconds,
             bytes(found.checks),
             tuple(self._warnings),
+            found.sums,
         )

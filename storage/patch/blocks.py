@@ -56,6 +56,7 @@ from .sources import (
     TappedSource,
     c_function,
 )
+from .sums import RunningSums
 
 _RUN_BLOCKS: Final = 256
 """The most blocks in one call of the kernel, which cannot be cancelled. It takes under a second."""
@@ -109,7 +110,7 @@ class BlockPass:
         self.tables = tables = source.layout.derived(_Tables)
         self.elements = tables.elements
         self.trust = trust = ParentVerifier(parent) if parent else None
-        regions = tables.regions
+        regions, match = tables.regions, None
         self.has_same_layout = parent is not None and parent.files.layout == source.layout
         if not self.has_same_layout:
             regions = regions.copy()
@@ -126,7 +127,12 @@ class BlockPass:
             (0 if isinstance(source, HeldSlot) and not source.needs_digests else count, DIGEST_BYTES), np.uint8
         )
         checks, edges = np.zeros((count, CHECK_BYTES), np.uint8), np.zeros((count, 2 * STRADDLE), np.uint8)
-        self.shared = job.Pass(tables.blocks, regions, states, expected, digests, checks, edges)
+        self.sums, modes, partial = None, np.empty(0, np.int8), np.empty(0, np.uint64)
+        if building is not None:  # without one, the version has been published with its sums
+            old_layout, old_sums = (parent.files.layout, parent.sums) if parent else (None, b"")
+            self.sums = RunningSums(source.layout, old_layout, old_sums, match)
+            modes, partial = self.sums.modes, self.sums.partial
+        self.shared = job.Pass(tables.blocks, regions, states, expected, digests, checks, edges, modes, partial)
         self.old_checks = None
         if parent and parent.new_checks is not None and self.has_same_layout and tables.is_aligned and not building:
             parent.new_checks[:] = bytes(count * CHECK_BYTES)

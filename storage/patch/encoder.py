@@ -86,6 +86,8 @@ class DiffResult:
     seconds: dict[str, float] = field(default_factory=dict)
     file_bytes: Counter[int] = field(default_factory=Counter)
     """Approximate patch bytes by file number."""
+    sums: bytes = b""
+    """The element sums of the new version, if the pass wrote it to a slot."""
 
 
 class PatchEncoder:
@@ -161,6 +163,8 @@ class PatchEncoder:
         self._source.check_unchanged()
         result, shared = self._result, self._pass.shared
         result.digests, result.checks = bytearray(shared.digests.tobytes()), bytearray(shared.checks.tobytes())
+        if self._pass.sums is not None and self._building is not None:
+            result.sums = self._pass.sums.finish(self._building.mapped, shared.digests, self._threads)
         result.elements = self._pass.elements
         result.distrusted_blocks = self._pass.broken_blocks
         result.chunks.sort(key=lambda made: made.ordinal)

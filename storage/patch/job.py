@@ -20,10 +20,13 @@ from numba import types
 from numpy.typing import NDArray
 
 from ...protocol.codec.encode.events import (
+    ELEMENT_BITS,
     FOUND,
     KINDS,
     LEFT,
     MANY_EVENTS,
+    OFFSET,
+    PIECES,
     SCANNED,
     TILE_BYTES,
     WIDTH,
@@ -40,6 +43,7 @@ from ...protocol.codec.hashing.blake3 import (
     blake3_leaves_fetching,
     values_bytes,
 )
+from ...protocol.codec.hashing.element_sum import sum_ranges, term
 from ...protocol.codec.hashing.xxh3 import STATE_WORDS, absorb, begin, finish_128, xxh3_128
 from ...protocol.codec.kernels.bits import helper, intrinsic, kernel, leaf_kernel
 from ...protocol.codec.kernels.memory import array_at, copy_bytes, load_at, start_of
@@ -80,12 +84,15 @@ ADDRESS, FILE_SIZE, FIRST_BLOCK = range(3)
 # States of a parent's block.
 UNKNOWN, SOUND, DAMAGED = range(3)
 
+# How a region's element sum is made. FROM_PARENT becomes LOST where the parent's bytes turn out to be damaged.
+NO_SUM, FROM_BYTES, FROM_PARENT, LOST = range(4)
+
 # Why `encode_blocks` returned.
 STOPPED, UNREADABLE, NEARLY_FULL, _MISLED = range(4)
 
 
 class Pass(NamedTuple):
-    """The tables that all jobs of a patch share. The arrays from `digests` on receive a row per block."""
+    """The tables that all jobs of a patch share. `digests`, `checks` and `edges` receive a row per block."""
 
     blocks: NDArray[np.int64]
     regions: NDArray[np.int64]
@@ -97,6 +104,10 @@ class Pass(NamedTuple):
     checks: NDArray[np.uint8]
     edges: NDArray[np.uint8]
     """The SKIP bytes at a block's start, and from column STRADDLE on the EXTRA bytes behind it."""
+    sum_modes: NDArray[np.int8]
+    """It has an entry per region, or none if no element sums are wanted."""
+    sums: NDArray[np.uint64]
+    """At `block + region`: the sum of that region's elements in that block, or with FROM_PARENT how much it moved."""
 
 
 class Window(NamedTuple):
@@ -202,6 +213,46 @@ def _add_to_checksum(state: Any, tile: int, at: int, length: int, size: int, out
         absorb(state, tile, length)
 
 
+@leaf_kernel
+def _sum_at(window: Any, address: int, offset: int, size: int, bits: int) -> Any:
+    """Return the element sum of the `size` bytes at `address`, which begin at byte `offset` of their tensor."""
+    row = array_at(start_of(window.buffer) + _SMALL_AT, 4, np.int64)
+    out = array_at(start_of(window.buffer) + _SMALL_AT + 32, 1, np.uint64)
+    row[0], row[1], row[2], row[3] = address, offset, size, bits
+    sum_ranges(row.reshape(1, 4), out)
+    return out[0]
+
+
+@leaf_kernel
+def _sum_events(events: Any, since: int, bits: int) -> Any:
+    """Return how much the events from number `since` on, which all lie in the last piece, move its tensor's sum."""
+    origin = events.pieces[max(events.counts[PIECES] - 1, 0), OFFSET] * 8 // bits
+    total, shift = np.uint64(0), np.uint64(4 if bits == 4 else 0)
+    for event in range(since, events.counts[FOUND]):
+        position = origin + np.int64(events.places[event])
+        total += term(position, events.values[event, 1] >> shift) - term(position, events.values[event, 0] >> shift)
+    return total
+
+
+@helper
+def _scan(
+    shared: Any, window: Any, events: Any, number: Any, index: Any, at: Any, size: Any, old: Any, new: Any
+) -> None:
+    """Run `scan_range` on `size` bytes from byte `at` of region `index` in block `number`, and update its sum."""
+    kind = shared.regions[index, KIND]
+    found, compared, bits = events.counts[FOUND], events.elements[kind], KINDS[kind, ELEMENT_BITS]
+    scan_range(events, index, kind, at, size, old, new)
+    mode = shared.sum_modes[index] if len(shared.sum_modes) else NO_SUM
+    if mode == FROM_BYTES:
+        shared.sums[number + index] += _sum_at(window, new, at, size, bits)
+    elif mode == FROM_PARENT and not old:
+        shared.sum_modes[index] = LOST
+    elif mode == FROM_PARENT and events.elements[kind] > compared:
+        shared.sums[number + index] += _sum_events(events, found, bits)
+    elif mode == FROM_PARENT:  # too much changed for events
+        shared.sums[number + index] += _sum_at(window, new, at, size, bits) - _sum_at(window, old, at, size, bits)
+
+
 @helper
 def _encode_block(shared: Any, window: Any, events: Any, read: Any, ask: Any, number: Any) -> Any:
     """Hash a block and scan its elements. Returns STOPPED when it is done, UNREADABLE, or _MISLED.
@@ -219,6 +270,10 @@ def _encode_block(shared: Any, window: Any, events: Any, read: Any, ask: Any, nu
         if not (_transfer(ask, handle, small, REQUEST_BYTES, _ZERO) and _transfer(read, handle, small, _ONE, _ZERO)):
             return UNREADABLE
     twin, twin_address = _twin(shared, window, block)
+    if len(shared.sum_modes):  # a batch may begin again
+        last_region = shared.blocks[number + 1, FIRST_REGION] if number + 1 < len(shared.blocks) else len(regions) - 1
+        for each in range(number + index, number + last_region + 1):
+            shared.sums[each] = 0
     at = 0
     while at < size:
         length = TILE_BYTES if size - at >= TILE_BYTES + LEAF_BYTES else size - at
@@ -241,7 +296,8 @@ def _encode_block(shared: Any, window: Any, events: Any, read: Any, ask: Any, nu
             first, last = elements_in(region, start + at, start + at + length)
             if first < last:
                 old, new = _old_address(shared, window, region, block, twin), tile + region[START] - start - at
-                scan_range(events, index, region[KIND], first, last - first, old + first if old else 0, new + first)
+                old = old + first if old else 0
+                _scan(shared, window, events, number, index, first, last - first, old, new + first)
             if last < region[SIZE]:
                 break
             index += 1
@@ -296,6 +352,7 @@ def encode_blocks(
 def signatures() -> list[tuple[Any, tuple[Any, ...]]]:
     """Return each kernel with its argument types, for compiling ahead of time."""
     table, rows, data = np.empty((0, 0), np.int64), np.empty((0, 0), np.uint8), np.empty(0, np.uint8)
-    shared, window = Pass(table, table, np.empty(0, np.int8), rows, rows, rows, rows), Window(table, table, data, data)
+    states, window = np.empty(0, np.int8), Window(table, table, data, data)
+    shared = Pass(table, table, states, rows, rows, rows, rows, states, np.empty(0, np.uint64))
     arguments = shared, window, OpenChunk.allocate(1, 1), Events.allocate(1, 1), 0, 0, 0, 0, 0
     return [(encode_blocks, tuple(map(encode_blocks.typeof_pyval, arguments)))]

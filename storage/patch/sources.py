@@ -90,6 +90,8 @@ class Parent:
 
     A pass without a slot to build in fills `new_checks`, if given, with the checks of a parent of the same layout. They
     are right if it found no block damaged, and make the next pass over this parent faster.
+
+    `sums` are its signed element sums. Without them, those of the new version are computed in full.
     """
 
     files: OldBytes
@@ -97,6 +99,7 @@ class Parent:
     checks: bytes = b""
     verified: Mapping[int, bool] = field(default_factory=dict)
     new_checks: bytearray | None = None
+    sums: bytes = b""
 
 
 class ParentVerifier:

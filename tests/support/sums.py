@@ -1,0 +1,68 @@
+"""Element sums computed from their definition with NumPy alone, and checkpoints that have every kind of element."""
+
+import json
+
+import numpy as np
+from support.streams import safetensors_bytes
+
+from patchswarm.protocol.wire.layout import BLOCK_BYTES, Role
+
+# The bits of a summed element, which for C64 is one half of a value.
+ELEMENT_BITS = {"F4": 4, "F8_E4M3": 8, "U8": 8, "BF16": 16, "F32": 32, "C64": 32, "I64": 64}
+
+
+def sum_of(dtype, data):
+    """Return the element sum of one tensor's bytes."""
+    bits = ELEMENT_BITS[dtype]
+    values = np.frombuffer(data, f"<u{max(bits // 8, 1)}").astype(np.uint64)
+    if bits == 4:
+        values = np.column_stack((values & 15, values >> 4)).ravel()
+    x = np.arange(1, values.size + 1, dtype=np.uint64) * np.uint64(0x9E3779B97F4A7C15) + values
+    x = (x ^ x >> 30) * np.uint64(0xBF58476D1CE4E5B9)
+    x = (x ^ x >> 27) * np.uint64(0x94D049BB133111EB)
+    return int((x ^ x >> 31).sum())
+
+
+def sums_of_tree(tree):
+    """Return the sum of each tensor in a dict of paths to file contents, by name."""
+    sums = {}
+    for data in (data for path, data in tree.items() if path.endswith(".safetensors")):
+        start = 8 + int.from_bytes(data[:8], "little")
+        for name, entry in json.loads(data[8:start]).items():
+            if name != "__metadata__":
+                first, end = entry["data_offsets"]
+                sums[name] = sum_of(entry["dtype"], data[start + first : start + end])
+    return sums
+
+
+def named_sums(layout, table):
+    """Return a signed table by tensor name, after checking that all other regions have 0."""
+    pairs = list(zip((each.region for each in layout.placed()), np.frombuffer(table, "<u8").tolist(), strict=True))
+    assert not any(value for region, value in pairs if region.role is not Role.TENSOR)
+    return {region.name: value for region, value in pairs if region.role is Role.TENSOR}
+
+
+def every_kind(step, *, large=False, moved=False):
+    """Return files with tensors of every width, of which some are empty, unchanged or wholly replaced at each step.
+
+    With `large`, an unaligned tensor straddles two blocks. With `moved`, the tensors are in other files and in another
+    order, one is new, one is gone and one has another size.
+    """
+    sizes = {dtype: (dtype, 4000) for dtype in ELEMENT_BITS} | {"odd": ("U8", 3), "empty": ("F32", 0)}
+    sizes |= {"still": ("BF16", 600), "noise": ("BF16", 200_000), "wide": ("I64", BLOCK_BYTES if large else 800)}
+    sizes |= {"resized": ("F4", 70 if moved else 50), "new" if moved else "gone": ("F32", 40), "last": ("F32", 0)}
+    tensors = {}
+    for name, (dtype, size) in sizes.items():
+        rng = np.random.default_rng([*name.encode(), step if name == "noise" else 0])
+        data = np.frombuffer(rng.bytes(size), np.uint8).copy()
+        for _ in range(step if size and name != "still" else 0):
+            data[rng.integers(size, size=40)] += 0x13
+        if name == "wide":
+            data[-250_000::97] += step
+        count = size // 8 if dtype == "C64" else size * 8 // ELEMENT_BITS[dtype]
+        tensors[name] = dtype, (count,), data.tobytes()
+    items = list(tensors.items())[:: -1 if moved else 1]
+    files = {"a.safetensors": items[:5], "c.safetensors": items[5:]} if moved else {"b.safetensors": items}
+    return {"config.json": b"{}", "empty.txt": b""} | {
+        path: safetensors_bytes(dict(own)) for path, own in files.items()
+    }
