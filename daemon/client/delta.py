@@ -1,4 +1,4 @@
-"""Parse a delta into changed indices and new values per tensor, without copying."""
+"""Parse a delta into changed indices and new values, or steps, per tensor, without copying."""
 
 from __future__ import annotations
 
@@ -13,14 +13,16 @@ import msgspec
 import numpy as np
 from numpy.typing import NDArray
 
-from ...protocol.dtypes import SAFETENSORS_DTYPES, WIDTHS
+from ...protocol.dtypes import BITS, SAFETENSORS_DTYPES, WIDTHS, Kind
 from ...protocol.safetensors import LENGTH_BYTES, HeaderError, Place, decode_header, header_length
 from .errors import ConnectionLostError, LocalError
 
 FORMAT: Final = "patchswarm delta 1"
+RELATIVE_FORMAT: Final = "patchswarm relative delta 1"
 
 _INDEX_WIDTHS: Final = {"I32": 4, "I64": 8}
 _CHECKED: Final = 1 << 18
+_KIND_BITS: Final = np.array([BITS[kind] for kind in Kind])
 
 T = TypeVar("T")
 
@@ -34,6 +36,10 @@ class _Columns:
     index_widths: NDArray[np.int64]
     values_at: NDArray[np.int64]
     value_widths: NDArray[np.int64]
+    kinds: NDArray[np.int64]
+    """The `Kind` that defines each tensor's steps and sums. Only a relative delta has this and the signed sums."""
+    start_sums: NDArray[np.uint64]
+    end_sums: NDArray[np.uint64]
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,6 +48,7 @@ class Changed:
 
     `indices` (k,) int32 or int64 are row-major, rising element numbers; `values` (k,) are the elements' bits as
     unsigned integers of their width. `bytewise`: elements share bytes, so both speak of the tensor's bytes.
+    In a relative delta, `values` are the steps from the old elements to the new ones.
     """
 
     name: str
@@ -74,7 +81,9 @@ class Delta(Mapping[str, Changed]):
         except HeaderError as error:
             raise LocalError(f"the daemon sent a delta that {error}", remedy="try again") from None
         self._words = _decoded(metadata or b"{}", dict[str, str])
-        if self._words.get("format") != FORMAT:
+        self.relative = self._words.get("format") == RELATIVE_FORMAT
+        """Whether it has steps instead of values."""
+        if self._words.get("format") != FORMAT and not self.relative:
             raise LocalError(f"the daemon sent {self._words.get('format', 'something')!r}, not a {FORMAT!r}")
         self.body = raw[start:]
         """(n,) uint8: everything behind the header, the widest entries first."""
@@ -108,7 +117,20 @@ class Delta(Mapping[str, Changed]):
                 first, end = indices_at[rows] // width, indices_end[rows] // width
                 valid[rows] &= (numbers[first] >= 0) & (numbers[end - 1] < limits[rows]) & _rise(numbers, first, end)
         self._require(valid, "with invalid indices")
-        return _Columns(counts, indices_at, index_widths, values_at, value_widths)
+        kinds = self._column("kinds", ">u1").astype(np.int64)
+        if self.relative:
+            self._require(kinds < len(Kind), "with an unknown kind")
+            self._require(_KIND_BITS[kinds] <= 8 * value_widths, "with too wide a kind")
+        sums = (self._column(key, ">u8").astype(np.uint64) for key in ("from_sums", "to_sums"))
+        return _Columns(counts, indices_at, index_widths, values_at, value_widths, kinds, *sums)
+
+    def _column(self, key: str, dtype: str) -> NDArray[Any]:
+        """Read a relative delta's hexadecimal numbers, one for each changed tensor."""
+        try:
+            data = bytes.fromhex(self._words.get(key, "")) if self.relative else b""
+            return np.frombuffer(data, dtype).reshape(len(self) if self.relative else 0)
+        except ValueError:
+            raise LocalError(f"the daemon sent a relative delta with invalid {key!r}") from None
 
     def _require(self, valid: NDArray[np.bool_], problem: str) -> None:
         if not valid.all():

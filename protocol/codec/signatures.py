@@ -10,7 +10,7 @@ from typing import Any
 import numba
 from numba import types
 
-from .decode import batches, chunk_index, merge
+from .decode import batches, chunk_index, merge, stepping, steps
 from .encode.differences import list_differences
 from .encode.events import Events
 from .encode.joining import copy_parts
@@ -60,6 +60,8 @@ def signatures() -> list[tuple[Any, tuple[Any, ...]]]:
         (batches.take_segments, (pairs, pairs, pairs)),
         (batches.place_segments, (pairs, i64, i64, i64, pairs)),
         (merge.list_changes, (pairs, pairs, pairs, pairs, i64)),
+        (merge.list_steps, (pairs, pairs, pairs, pairs, i64)),
+        (stepping.move_rows, (pairs, scratch(types.uint64))),
         (write_records, (chunk, events)),
         (encode_ranges, (chunk, events, pairs, _I64, _I64)),
     ]
@@ -71,6 +73,7 @@ def signatures() -> list[tuple[Any, tuple[Any, ...]]]:
                 (given(types.uint8), pairs, pairs, i64, u8, rows, _I64, w, w, w, w, u8, u32, own, own, types.boolean),
             ),
             (batches.write_events, (pairs, i64, _I64, given(types.uint32), old)),
+            (steps.read_steps, (given(types.uint8), pairs, rows, _I64, u32, own)),
             (ulp.zigzag_steps, (old, old, w, _I64, own)),
             (ulp.unzigzag_steps, (old, own, w, _I64, own)),
         ]

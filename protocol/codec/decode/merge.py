@@ -1,4 +1,4 @@
-"""Merge the decoded changes of consecutive patches into rising indices and final values for each tensor."""
+"""Merge the decoded changes of consecutive patches into each tensor's rising indices, with values or steps."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from typing import Any, Final
 
 import numpy as np
 
-from ..kernels.bits import LANES, kernel, leaf_kernel, lowest_bit
+from ..kernels.bits import LANES, helper, kernel, leaf_kernel, lowest_bit
 from ..kernels.memory import array_at, copy_bytes, element_at, frozen_at, start_of, store_element
 from .batches import first_at_least
 
@@ -121,3 +121,86 @@ def list_changes(tiles: Any, tensors: Any, runs: Any, targets: Any, counts: Any)
             counts[each] = _copy(tensor, own, first, end, indices, values)
         else:
             counts[each] = _merge(tensor, own, first, end, indices, values, marks, scratch)
+
+
+@helper
+def _lane(run: Any, positions: Any, event: Any) -> Any:
+    """Return where an event's step belongs in its tensor, in bits, and the step."""
+    bits = run[ELEMENT_BITS]
+    width = max(bits >> 3, 1)
+    position = (np.int64(positions[event]) if run[POSITIONS] else event) - run[ORIGIN]
+    return position * bits + 8 * run[OFFSET], element_at(run[VALUES] + event * width, width) >> np.uint64(bits & 4)
+
+
+@leaf_kernel
+def _join_lanes(tensor: Any, runs: Any, first: Any, end: Any, indices: Any, values: Any) -> Any:
+    """Do the work of `list_steps` for a tile whose runs are in order, and whose elements have several lanes."""
+    width, index_width = tensor[WIDTH], tensor[INDEX_WIDTH]
+    element_bits, last, count, value = lowest_bit(np.uint64(8 * width)), -1, 0, np.uint64(0)
+    for run in runs:
+        low, high = _events(run, first, end)
+        positions = frozen_at(run[POSITIONS], run[EVENTS], np.uint32)
+        for j in range(low, high):
+            bit, step = _lane(run, positions, j)
+            place = bit >> element_bits
+            value = (value if place == last else np.uint64(0)) | step << np.uint64(bit & 8 * width - 1)
+            count, last = count + (place != last), place
+            if indices:
+                store_element(indices + (count - 1) * index_width, index_width, np.uint64(place))
+                store_element(values + (count - 1) * width, width, value)
+    return count
+
+
+@leaf_kernel
+def _add_up(tensor: Any, runs: Any, first: Any, end: Any, indices: Any, values: Any, marks: Any, tile: Any) -> Any:
+    """Do the work of `list_steps` for any tile.
+
+    `marks` is a bitmap of the tile's elements, and `tile` has the size of a tile. Both are zero before and after.
+    """
+    width, index_width, one = tensor[WIDTH], tensor[INDEX_WIDTH], np.uint64(1)
+    element_bits, count, sums = lowest_bit(np.uint64(8 * width)), 0, start_of(tile)
+    for run in runs:
+        low, high = _events(run, first, end)
+        positions = frozen_at(run[POSITIONS], run[EVENTS], np.uint32)
+        for j in range(low, high):
+            bit, step = _lane(run, positions, j)
+            place, shift = bit - 8 * first >> element_bits, np.uint64(bit & 8 * width - 1)
+            if step and 0 <= place * width < end - first:
+                marks[place >> 6] |= one << np.uint64(place & 63)
+                mask = ~np.uint64(0) >> np.uint64(64 - run[ELEMENT_BITS]) << shift
+                held = element_at(sums + place * width, width)
+                store_element(sums + place * width, width, held & ~mask | held + (step << shift) & mask)
+    origin = first // width
+    for q in range(((end - first) // width + LANES - 1) // LANES):
+        word = marks[q]
+        while word:
+            place = q * LANES + lowest_bit(word)
+            word &= word - one
+            marks[q], value = word, element_at(sums + place * width, width)
+            store_element(sums + place * width, width, np.uint64(0))
+            if value and indices:
+                store_element(indices + count * index_width, index_width, np.uint64(origin + place))
+                store_element(values + count * width, width, value)
+            count += value != 0
+    return count
+
+
+@kernel
+def list_steps(tiles: Any, tensors: Any, runs: Any, targets: Any, counts: Any) -> None:
+    """Like `list_changes`, for batches of steps, which add up lane by lane. Steps that cancel out are not listed.
+
+    A run's elements must be no wider than its tensor's. OLD and NEW are not used.
+    """
+    marks, sums = np.zeros(0, np.uint64), np.zeros(0, np.uint8)
+    for each in range(len(tiles)):
+        tensor, first, end = tensors[tiles[each, 0]], tiles[each, 1], tiles[each, 2]
+        own = runs[tensor[FIRST_RUN] : tensor[END_RUN]]
+        indices, values = (targets[each, 0], targets[each, 1]) if len(targets) else (0, 0)
+        if not _in_order(own, first, end):
+            if not sums.size:
+                marks, sums = np.zeros(TILE_BYTES // LANES, np.uint64), np.zeros(TILE_BYTES, np.uint8)
+            counts[each] = _add_up(tensor, own, first, end, indices, values, marks, sums)
+        elif len(own) and own[0, ELEMENT_BITS] < 8 * tensor[WIDTH]:
+            counts[each] = _join_lanes(tensor, own, first, end, indices, values)
+        else:
+            counts[each] = _copy(tensor, own, first, end, indices, values)
