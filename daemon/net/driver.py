@@ -105,6 +105,7 @@ class SwarmDriver:
         self.tunnel_tls = identity.client_tls()
         self.tunnel_tls.set_alpn_protocols([ALPN_TUNNEL])
         self._record = OwnRecord(identity, catalog, config.node.site, config.node.addresses)
+        self._record.on_demand = config.storage.rebuild == "on_demand" and identity.publisher_key is None
         self.renewal = CertificateRenewal(
             identity,
             self.swarm,
@@ -203,6 +204,11 @@ class SwarmDriver:
         """The site in this node's record."""
         return self._record.site
 
+    @property
+    def on_demand(self) -> bool:
+        """Whether this node rebuilds files on demand. A head never does, because it encodes against its files."""
+        return self._record.on_demand
+
     def problems(self) -> list[str]:
         """Return what keeps this node from connecting, downloading or using its TCP settings."""
         return [*self.handshaker.problems(), *self.view.problems(), *self.peers.uplink.problems()]
@@ -261,9 +267,16 @@ class SwarmDriver:
         self.swarm.downloader.give_up(attempt)
         self._run_effects()
 
-    def set_head(self, head: Head) -> None:
-        """Advertise a committed version in this node's record. In a large fleet, updates are delayed and batched."""
-        self._record.set_head(head)
+    async def persist(self) -> None:
+        """Return once every signed record that this node has learned is durable. Raises StorageError."""
+        await self._gossip_store.flush()
+
+    def set_head(self, head: Head, slot: Head | None = None) -> None:
+        """Advertise a committed version in this node's record, and the older one in its `slot` if it is pending.
+
+        In a large fleet, updates are delayed and batched.
+        """
+        self._record.set_head(head, slot)
         if self._record_due is None:
             wait_s = self.renewal.said_s + len(self.swarm.gossip.lively()) / NODES_PER_SECOND - self._now()
             self._record_due = asyncio.get_running_loop().call_later(max(wait_s, 0.0), self._announce_record)

@@ -24,6 +24,8 @@ class GossipStore:
         self._new: list[tuple[ObjectKind, bytes, bytes]] = []
         self._old: list[bytes] = []
         self._due = asyncio.Event()
+        self._writing = asyncio.Lock()
+        self._unsaved: dict[bytes, tuple[ObjectKind, bytes, bytes]] = {}  # by digest: what the catalog refused
 
     def keep(self, kind: ObjectKind, digest: bytes, data: bytes) -> None:
         """Queue an object to be stored."""
@@ -40,9 +42,21 @@ class GossipStore:
         try:
             while True:
                 await self._due.wait()
-                await finish(asyncio.to_thread(self._write, *self._take()))
+                await self._write_queued()
         finally:
             self._write(*self._take())
+
+    async def flush(self) -> None:
+        """Return once everything that was queued so far is durable. Raises StorageError."""
+        if error := await self._write_queued():
+            raise error
+
+    async def _write_queued(self) -> StorageError | None:
+        async with self._writing:
+            queued = self._take()
+            if not (any(queued) or self._unsaved):
+                return None
+            return await finish(asyncio.to_thread(self._write, *queued))
 
     def _take(self) -> tuple[list[tuple[ObjectKind, bytes, bytes]], list[bytes]]:
         """Return and clear the queued writes and deletions."""
@@ -51,12 +65,18 @@ class GossipStore:
         self._new, self._old = [], []
         return taken
 
-    def _write(self, new: list[tuple[ObjectKind, bytes, bytes]], old: list[bytes]) -> None:
+    def _write(self, new: list[tuple[ObjectKind, bytes, bytes]], old: list[bytes]) -> StorageError | None:
+        self._unsaved |= {item[1]: item for item in new}
+        for name in old:
+            self._unsaved.pop(name, None)
         try:
-            if new:
-                self._catalog.put_objects(new)
+            if self._unsaved:
+                self._catalog.put_objects(self._unsaved.values())
+                self._unsaved = {}
             if old:
                 self._catalog.forget(old)
         except StorageError as error:
-            # The node carries on from memory, and gossip restores the lost objects after a restart.
+            # The node carries on from memory. The next write tries again, and so does gossip after a restart.
             _log.error("could not write to the catalog", reason=str(error))
+            return error
+        return None

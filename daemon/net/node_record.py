@@ -50,6 +50,8 @@ class OwnRecord:
         self._incarnation = secrets.token_bytes(16)
         self._addresses = addresses
         self._heads: dict[str, Head] = {}
+        self._slots: dict[str, Head] = {}
+        self.on_demand = False
         self.site = site
         self.stopped = False
         self.follow: tuple[str, ...] = ("*",)
@@ -65,13 +67,17 @@ class OwnRecord:
         self._clock_offset_s = time.time() - time.monotonic()
         catalog.put(_SERIAL, (self._serial + _SERIALS_PER_START).to_bytes(8, "big"))
 
-    def set_head(self, head: Head) -> None:
-        """Note the newest version committed here in one stream."""
+    def set_head(self, head: Head, slot: Head | None = None) -> None:
+        """Note the newest version committed here in one stream, and the one in its `slot` if that is older."""
         self._heads[head.stream] = head
+        self._slots.pop(head.stream, None)
+        if slot is not None:
+            self._slots[head.stream] = slot
 
     def drop_head(self, stream: str) -> None:
         """Stop advertising a stream."""
         self._heads.pop(stream, None)
+        self._slots.pop(stream, None)
 
     def supersede(self, serial: int) -> None:
         """Make all future records newer than the one that another incarnation of this node signed with `serial`."""
@@ -106,6 +112,8 @@ class OwnRecord:
             seeding=self.seeding,
             routing=self.routing,
             controllers=self.controllers,
+            on_demand=self.on_demand,
+            slot_heads=tuple(self._slots[head.stream] for head in heads if head.stream in self._slots)[:_MAX_HEADS],
         )
         return sign(record, own.node_key)
 

@@ -285,6 +285,7 @@ class Node:
             storage.slot_dir / stream, stream, self._catalog, count=count, threads=self._threads, space=self._slot_space
         )
         slots.leases.hash_on_read = storage.verify == "on_read"
+        slots.on_demand = self.driver.on_demand
         slots.open()
         options = self.config.stream.get(stream, Stream())
         pause_s = 0.0 if self._slot_dir.in_memory else None
@@ -298,6 +299,7 @@ class Node:
             min_interval_s=pause_s if storage.min_interval_s == "auto" else storage.min_interval_s,
             threads=self._threads,
         )
+        made.rebuilds.pending_share = storage.pending_share
         self.replicas[stream] = made
         upkeep = Scrubber(
             made, self.driver.peers.blocks.fetch, every_s=storage.verify_every_s, share=storage.upkeep_share
@@ -311,6 +313,8 @@ class Node:
             self._witness.follow(made),
             Bootstrap(made, self.driver).run(),
         ]
+        if made.on_demand:
+            jobs.append(made.rebuilds.run())
         if self._key is not None:
             anchors = Snapshots(
                 made,

@@ -162,7 +162,9 @@ class Bootstrap:
                         how="blocks",
                     )
                     replica.failures.last = None
+                    replica.rebuilds.reason = "the files were copied from peers"
                     replica.versions.committed(slot)
+                    replica.rebuilds.built()
             await finish(asyncio.to_thread(copy.remove))
         finally:
             copy.close()
@@ -203,12 +205,13 @@ class Bootstrap:
         while True:
             self._show_progress()
             missing, pin = copy.missing(BATCH_BLOCKS), setbacks >= MAX_SETBACKS
-            if not missing:
+            stays = bool(missing) and self._is_at_rest() and time.monotonic() - progress_s < RETRY_S
+            if not missing and self._may_commit():
                 if await finish(asyncio.to_thread(copy.verify)):
                     return
-            elif (pin or not self._next_patch()) and await self._fetch(missing, pin=pin):
+            elif missing and (pin or stays or not self._next_patch()) and await self._fetch(missing, pin=pin):
                 progress_s = time.monotonic()
-            elif patch := self._next_patch():
+            elif not stays and (patch := self._next_patch()):
                 has_gained = copy.present > before
                 await finish(asyncio.to_thread(self._advance, patch))
                 driver.follow_partial(self._stream, copy.manifest)
@@ -222,6 +225,16 @@ class Bootstrap:
                 before, progress_s = copy.present, time.monotonic()
             else:
                 raise StorageError(f"no connected peer serves blocks of version {self._manifest().version}")
+
+    def _is_at_rest(self) -> bool:
+        """Whether a peer that rebuilds on demand has the copy's version, and so has no blocks of the next one."""
+        swarm = self._driver.swarm
+        return any(swarm.gossip.nodes[peer.node].on_demand for peer in swarm.blocks.holders(self._copy.manifest))
+
+    def _may_commit(self) -> bool:
+        """Whether the copy's version can take a slot. If this host has served a later one, patches come first."""
+        manifest, slots = self._manifest(), self._replica.slots
+        return slots.on_demand or not slots.mark.is_above((manifest.epoch, manifest.version))
 
     async def _fetch(self, missing: list[int], *, pin: bool) -> int:
         """Download one round of blocks, writing several at a time. Returns how many came."""
@@ -268,7 +281,7 @@ class Bootstrap:
 
     def _newest_of(self, records: Iterable[NodeRecord]) -> bytes:
         manifests = self._driver.swarm.gossip.manifests
-        names = {head.manifest for record in records for head in record.all_heads}
+        names = {head.manifest for record in records for head in record.block_heads}
         known = [name for name in names if name in manifests and manifests[name].stream == self._stream]
         return max(known, key=lambda name: (manifests[name].epoch, manifests[name].version), default=b"")
 

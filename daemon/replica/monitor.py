@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Final
 
@@ -46,13 +47,16 @@ class SlotMonitor:
         slots.doubts.on_added = partial(hand_over, self._loop, self._doubted)
 
     def maintain(self) -> list[Slot]:
-        """Expire leases, and forget and return the slots that another process removed. Runs in a thread."""
+        """Expire leases, evict idle slots, and forget and return those that were removed. Runs in a thread."""
         self._slots.leases.expire(time.time())
         if self._slots.retry_rollback():
             self._loop.call_soon_threadsafe(self._versions.checked)
         gone = self._slots.auditor.forget_vanished()
         if time.monotonic() >= self._next_audit_s:
             self._audit()
+        if self._slots.on_demand:
+            with suppress(OSError):  # a verification finds a file that cannot be read
+                self._slots.evict()
         return gone
 
     def maintained(self, gone: Sequence[Slot]) -> None:

@@ -1,7 +1,7 @@
 """Make readers wait until a stream's version can be read, and hash it for them if the slots hash on read.
 
 Invariant: a version that fails its hash is withdrawn before its reader gets an answer. A wait for a version that cannot
-be read has a time limit. Hashing has none: it first waits for the build or repair that is running.
+be read has a time limit. Hashing and a rebuild on demand have none: they also wait for the build that is running.
 
 Locking: every method runs on the event loop, in the reader's task. Hashing holds the build lock, so the caller must
 hold neither that lock nor one that a build takes. The other waits hold no lock.
@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
+from contextlib import AbstractAsyncContextManager, suppress
 from typing import Final
 
 from ...storage.errors import SlotDamagedError, SlotGoneError, SlotUnhashedError
@@ -23,6 +23,7 @@ from .building.builder import VersionBuilder
 from .delta_feed import DeltaFeed
 from .failures import Failures
 from .monitor import SlotMonitor
+from .on_demand import OnDemand
 from .schedule import BuildSchedule, wait_briefly
 from .versions import HeldVersions
 
@@ -47,7 +48,9 @@ class ReadGate:
         versions: HeldVersions,
         monitor: SlotMonitor,
         failures: Failures,
+        rebuilds: OnDemand,
     ) -> None:
+        self._rebuilds = rebuilds
         self._slots = slots
         self._view = view
         self._builder = builder
@@ -57,6 +60,20 @@ class ReadGate:
         self._versions = versions
         self._monitor = monitor
         self._failures = failures
+
+    def in_slot(self, version: int | None, reason: str) -> AbstractAsyncContextManager[int | None]:
+        """Rebuild a pending version, or the latest one for None, and keep it in its slot while the context lasts.
+
+        The context yields the version to lease. On a host that rebuilds at each step, that is `version`, at once.
+        Raises SlotGoneError if no rebuild can run for LEASE_WAIT_S, plus the time to verify a slot that needs it.
+        """
+        unchecked = sum(slot.layout.size for slot in self._slots.slots() if slot.suspect or slot.withdrawn)
+        return self._rebuilds.in_slot(version, reason, LEASE_WAIT_S + unchecked / VERIFY_BYTES_PER_S)
+
+    async def bring_forward(self, version: int | None, reason: str) -> None:
+        """Return once a pending version is in a slot. Raises as `in_slot` does. Hold no lock that a build takes."""
+        async with self.in_slot(version, reason):
+            pass
 
     async def lease_when_served(
         self, take: Callable[[], Awaitable[Lease]], *, latest: bool = False, version: int | None = None
@@ -101,7 +118,11 @@ class ReadGate:
     def _is_unavailable(self) -> bool:
         if self._slots.current() is not None:
             return False
-        return self._slots.is_updating_in_place or any(slot.suspect or slot.withdrawn for slot in self._slots.slots())
+        slots = self._slots.slots()
+        if self._slots.is_updating_in_place or any(slot.suspect or slot.withdrawn for slot in slots):
+            return True
+        # The steps that were pending before this host began to rebuild at each step are about to be applied.
+        return bool(slots) and not self._slots.on_demand and bool(self._view.planned(self._slots.stream))
 
     async def _take_hashed(self, take: Callable[[], Awaitable[Lease]], version: int | None) -> Lease:
         """Return `take()`, after hashing `version` (None for the current one) if it is refused as unhashed."""

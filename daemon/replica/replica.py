@@ -6,6 +6,8 @@ becomes the standby, so that the next step has only one patch to apply. `scrubbe
 Invariant: one build at a time writes to the slots, and only a version that is newer than the current one is committed.
 A build that fails commits nothing, and is retried or planned again.
 
+If the slots are rebuilt on demand, `OnDemand` commits steps without them, and chooses the chains that are built.
+
 `Replica` runs the builds. Each other job has a part, which callers use directly. A part uses only those that are
 declared before it.
 
@@ -38,6 +40,7 @@ from ...storage.chunk_store import ChunkStore
 from ...storage.errors import (
     ChunkCorruptError,
     ChunkMissingError,
+    NoSpaceError,
     ProofFailedError,
     SlotDamagedError,
     SlotsBusyError,
@@ -54,6 +57,8 @@ from .building.staging import Staging
 from .delta_feed import DeltaFeed
 from .failures import Failures
 from .monitor import SlotMonitor
+from .on_demand import OnDemand
+from .pending import PendingChain, PendingVersion
 from .read_gate import ReadGate
 from .readers import Readers
 from .schedule import BuildSchedule
@@ -68,7 +73,9 @@ class Replica:
     failures: Failures
     schedule: BuildSchedule
     deltas: DeltaFeed
+    pending: PendingChain
     versions: HeldVersions
+    rebuilds: OnDemand
     monitor: SlotMonitor
     gate: ReadGate
 
@@ -105,16 +112,36 @@ class Replica:
         self.failures = failures = Failures(stream)
         self.schedule = schedule = BuildSchedule(min_interval_s, single_slot=slots.count == 1)
         self.deltas = deltas = DeltaFeed(slots, Staging(slots, store, scratch, threads), self.builder.early, schedule)
-        self.versions = versions = HeldVersions(slots, self.base, driver, schedule, deltas, self.readers)
+        self.pending = pending = PendingChain(slots, store, driver)
+        self.versions = versions = HeldVersions(slots, self.base, driver, schedule, deltas, self.readers, pending)
+        self.rebuilds = rebuilds = OnDemand(slots, store, driver, schedule, versions, failures)
         self.monitor = SlotMonitor(slots, versions, schedule, failures)
         self.gate = ReadGate(
-            slots, driver.view, self.builder, self.building_lock, schedule, deltas, versions, self.monitor, failures
+            slots,
+            driver.view,
+            self.builder,
+            self.building_lock,
+            schedule,
+            deltas,
+            versions,
+            self.monitor,
+            failures,
+            rebuilds,
         )
         self._fault_check = FaultCheck(slots, self.metadata, versions.withdraw, partial(driver.mark_bad, stream))
 
     def current(self) -> Slot | None:
-        """Return the committed version that may be served."""
+        """Return the slot of the newest committed version, if it has one that may be served."""
         return self.slots.current()
+
+    def newest(self) -> Slot | PendingVersion | None:
+        """Return the newest committed version, which has no files yet if it is pending."""
+        return self.versions.newest()
+
+    @property
+    def on_demand(self) -> bool:
+        """Whether steps are committed without rebuilding the files."""
+        return self.slots.on_demand
 
     @asynccontextmanager
     async def exclusive(self) -> AsyncIterator[None]:
@@ -127,12 +154,16 @@ class Replica:
 
     def start(self) -> None:
         """Tell the swarm which versions this host holds, so that it plans a chain to the latest one."""
+        self.pending.restore()
         if self.versions.held():
             self.deltas.resume(list(self._driver.swarm.gossip.routes(self.stream)))
         self.versions.advertise_with_head()
 
     def route_ready(self, route: tuple[Transition, ...]) -> None:
         """Schedule the build of a patch chain whose chunks are all stored."""
+        if self.on_demand:
+            self.rebuilds.offer(route)
+            return
         self.schedule.route = route or None  # an empty chain means that the latest version is here
         self.schedule.wake()
 
@@ -168,6 +199,8 @@ class Replica:
             await self.schedule.woken()
             await self._try(self._compare_base)
             await self._try(self._serve_base)
+            if self.on_demand:
+                self.schedule.route = self.rebuilds.next_chain()
             route = self.schedule.route
             if route and self._may_follow(route):
                 self.schedule.route = None
@@ -175,7 +208,7 @@ class Replica:
                     self.schedule.route = route if self._can_follow(route) else None
             if self.schedule.standby_chain and self.schedule.route is None:
                 await self._try(self._update_standby)
-            if not self.schedule.route and not self.schedule.standby_chain:
+            if not (self.schedule.route or self.schedule.standby_chain or (self.on_demand and self.pending.base())):
                 await self._apply_early()
 
     async def _try(self, work: Callable[[], Awaitable[None]]) -> bool:
@@ -205,7 +238,7 @@ class Replica:
         if start and self.slots.find(start) is None and any(s.manifest == start for s in self.slots.slots()):
             return False  # its start is being verified or repaired; `HeldVersions.checked` wakes the task
         wait_s = self.schedule.pause_left_s()
-        if wait_s > 0:
+        if wait_s > 0 and not self.rebuilds.is_awaited:
             self._loop.call_later(wait_s, self.schedule.wake)  # newer patches are then applied in the same build
             return False
         return True
@@ -232,6 +265,9 @@ class Replica:
         except SlotsBusyError:
             is_postponed = True
             raise
+        except NoSpaceError:
+            self.rebuilds.lacked_space(len(route))
+            raise
         except (BaseMismatchError, ProofFailedError):
             self.deltas.doubt_failed(route, manifest.version)
             await self._fault_check.judge(route[0].source, self.builder.applying)
@@ -246,9 +282,10 @@ class Replica:
             self.versions.advertise()  # the slot that was used no longer holds its previous version
         self.failures.last = None
         _log.info("committed", stream=self.stream, version=slot.version, manifest=short(slot.manifest))
-        self.schedule.standby_chain = tuple(route)
+        self.schedule.standby_chain = () if self.on_demand else tuple(route)
         self.deltas.confirm(route)
         self.versions.committed(slot)
+        self.rebuilds.built()
 
     async def _update_standby(self) -> None:
         """Bring the standby slot to the committed version."""

@@ -17,6 +17,7 @@ from ...storage.slots.manager import Slot, StreamSlots
 from ..net.driver import SwarmDriver
 from .building.local_base import LocalBase
 from .delta_feed import DeltaFeed
+from .pending import PendingChain, PendingVersion
 from .readers import Readers
 from .schedule import BuildSchedule
 
@@ -32,7 +33,9 @@ class HeldVersions:
         schedule: BuildSchedule,
         deltas: DeltaFeed,
         readers: Readers,
+        pending: PendingChain,
     ) -> None:
+        self.pending = pending
         self._slots = slots
         self._base = base
         self._driver = driver
@@ -58,12 +61,16 @@ class HeldVersions:
             held.add(self._base.source.manifest)
         return frozenset(held)
 
+    def newest(self) -> Slot | PendingVersion | None:
+        """Return the newest committed version, in a slot that may be served or pending."""
+        return self._slots.current() or self.pending.tip()
+
     def unchecked(self) -> Slot | None:
         """Return the newest version if it must be verified before it is served, as after a reboot."""
         waiting = [slot for slot in self._slots.slots() if slot.suspect and not slot.twin and not slot.withdrawn]
         return waiting[-1] if waiting and self._slots.current() is None else None
 
-    def committed_at(self, slot: Slot) -> float | None:
+    def committed_at(self, slot: Slot | PendingVersion) -> float | None:
         """Return when this daemon committed a version, in Unix seconds."""
         return self._committed_at.get(slot.manifest)
 
@@ -91,24 +98,37 @@ class HeldVersions:
 
     def advertise(self) -> None:
         """Tell the swarm which versions a patch chain may start from."""
+        self.pending.trim()
         self._driver.hold(self._slots.stream, self.held(), metadata_first=self.awaits_base)
 
     def advertise_with_head(self) -> None:
         """Also tell the swarm which version is served."""
         self.advertise()
-        current = self._slots.current()
-        if current is not None:
-            self._driver.set_head(_head(current))
+        if (newest := self.newest()) is not None:
+            self._set_head(newest)
+
+    def _set_head(self, newest: Slot | PendingVersion) -> None:
+        base = self.pending.base() if isinstance(newest, PendingVersion) else None
+        self._driver.set_head(_head(newest), base and _head(base))
 
     def committed(self, slot: Slot) -> None:
         """Record and advertise that a version is committed here."""
         self._deltas.doubt_bypassed(slot)
         self._committed_at.setdefault(slot.manifest, time.time())
-        held = {each.manifest for each in self._slots.slots()}
+        held = {each.manifest for each in self._slots.slots()} | {step.target for step in self.pending.steps}
         self._committed_at = {manifest: at for manifest, at in self._committed_at.items() if manifest in held}
         self._schedule.pause(slot.layout.size)
         self.advertise()
-        self._driver.set_head(_head(slot))
+        if (newest := self.newest() if self._slots.mark.is_above(slot.order) else slot) is not None:
+            self._set_head(newest)
+        self.notify()
+
+    def committed_pending(self) -> None:
+        """Record and advertise that the pending chain has grown."""
+        now = time.time()
+        self._committed_at = {step.target: now for step in self.pending.steps} | self._committed_at
+        if (newest := self.newest()) is not None:
+            self._set_head(newest)
         self.notify()
 
     def checked(self) -> None:
@@ -136,5 +156,5 @@ class HeldVersions:
         self.notify()
 
 
-def _head(slot: Slot) -> Head:
+def _head(slot: Slot | PendingVersion) -> Head:
     return Head(slot.stream, slot.epoch, slot.version, slot.manifest)

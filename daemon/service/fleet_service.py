@@ -120,7 +120,7 @@ class FleetService:
             return StreamReport(stream, Role.NONE)
         else:
             role = Role.WORKER if self._gateways.has_worker() and not gateways else Role.ROLLOUT
-        current = replica.current() if replica else None
+        current = replica.newest() if replica else None
         committed = current.order if current else None
         failure = replica.failures.last if replica and committed != self._latest(stream) else None
         problem = shortened(failure.detail if failure else self._gateways.refusal(stream))

@@ -57,6 +57,7 @@ from ..errors import ConflictError, NotRisingError, RefusedError
 from ..net.driver import SwarmDriver
 from ..publish.publisher import Publisher
 from ..publish.restore_guard import Backup
+from ..replica.pending import PendingVersion
 from ..replica.replica import Replica
 from ..replica.upkeep.scrubber import Scrubber
 from ..runtime.threads import Reserved, finish
@@ -66,7 +67,7 @@ from ..telemetry.timeline import Timelines
 from .delta_cache import DeltaCache
 from .patch_info import PatchInspector
 from .readiness import readiness
-from .views import known_version, lease_info, peer_statuses, publish_result, slot_check, version_info
+from .views import known_version, lease_info, peer_statuses, publish_result, slot_check, stream_files, version_info
 
 _DETACHED_S: Final = 1.0
 """How long a lease outlives its connection. A daemon that closes the connection because it stops is gone by then."""
@@ -135,7 +136,7 @@ class NodeService:
         """One stream."""
         replica = self._replica(stream)
         gossip = self._driver.swarm.gossip
-        current = replica.current() or replica.slots.overwritten() or replica.current()  # a commit may fall between
+        current = replica.newest() or replica.slots.overwritten() or replica.newest()  # a commit may fall between
         head = gossip.head_header(stream)
         lag = self._driver.view.lag(stream, (current.epoch, current.version) if current else None)
         failure = replica.failures.last
@@ -152,9 +153,10 @@ class NodeService:
             last_error=LastError(at=failure.at, detail=failure.detail) if failure else None,
             head_age_s=self._watch.head_age_s(stream),
             doubts=msgspec.convert(replica.slots.doubts.all, list[Doubt], from_attributes=True),
+            files=stream_files(replica),
         )
 
-    def _state(self, replica: Replica, current: Slot | None) -> StreamState:
+    def _state(self, replica: Replica, current: Slot | PendingVersion | None) -> StreamState:
         head = self._driver.swarm.gossip.head_header(replica.stream)
         if self._publisher.is_publishing(replica.stream):
             return StreamState.PUBLISHING
@@ -186,7 +188,8 @@ class NodeService:
     async def versions(self, stream: str) -> list[VersionInfo]:
         """Committed versions that this node knows, newest first."""
         replica = self._replica(stream)
-        slots = {slot.manifest: slot for slot in replica.slots.slots() if not slot.twin}
+        slots: dict[bytes, Slot | PendingVersion] = {each.manifest: each for each in replica.pending.versions()}
+        slots |= {slot.manifest: slot for slot in replica.slots.slots() if not slot.twin}
         known = [
             msgspec.structs.replace(
                 version_info(replica, slots[name]) if name in slots else known_version(name, manifest),
@@ -220,7 +223,7 @@ class NodeService:
         while True:
             replica = self._replica(stream)
             changed = replica.versions.changes()
-            current = replica.current()
+            current = replica.newest()
             if current is not None and _reached(current, at_least, epoch):
                 return version_info(replica, current)
             try:
@@ -294,7 +297,14 @@ class NodeService:
         if len(found) != 1:
             what = f"names {len(found)} nodes" if found else "names no node that is known here"
             raise InvalidRequestError(f"group: {prefix!r} {what}", remedy="'patchswarm peers --json' shows their ids")
-        head = next((each for each in records[found[0]].all_heads if each.stream == lease.stream), None)
+        record = records[found[0]]
+        head, slot = (
+            next((each for each in heads if each.stream == lease.stream), None)
+            for heads in (record.all_heads, record.block_heads)
+        )
+        order = lease.epoch, lease.version
+        if head and slot and (slot.epoch, slot.version) <= order < (head.epoch, head.version):
+            return  # it can make every version from its slot's on, and steps go on arriving during a rebuild
         if head is None or head.manifest != lease.manifest:
             has = f"version {head.version}" if head else "nothing yet"
             raise VersionNotReadyError(
@@ -369,11 +379,12 @@ class NodeService:
 
     async def _take_lease(self, replica: Replica, version: int | None, ttl_s: float, *, durable: bool) -> Lease:
         try:
-            return await replica.gate.lease_when_served(
-                lambda: self._try_lease(replica, version, ttl_s, durable=durable),
-                latest=version is None,
-                version=version,
-            )
+            async with replica.gate.in_slot(version, "a lease" if durable else "a download") as number:
+                return await replica.gate.lease_when_served(
+                    lambda: self._try_lease(replica, number, ttl_s, durable=durable),
+                    latest=number is None,
+                    version=number,
+                )
         except SlotGoneError as error:
             if replica.stream in self._driver.swarm.downloader.planner.seeding:
                 raise UnknownVersionError(
@@ -482,7 +493,7 @@ class NodeService:
         return replica
 
 
-def _reached(current: Slot, at_least: int, epoch: int | None) -> bool:
+def _reached(current: Slot | PendingVersion, at_least: int, epoch: int | None) -> bool:
     if epoch is None:
         return current.version >= at_least
     return current.order >= (epoch, at_least)

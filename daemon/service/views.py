@@ -7,25 +7,40 @@ import time
 from ...protocol.swarm.peer import PeerState
 from ...protocol.wire.manifest import Manifest, NodeRecord
 from ...storage.slots.manager import Lease, Slot
-from ..client.schemas import LeaseInfo, PeerHead, PeerStatus, PublishResult, SlotCheck, VersionInfo
+from ..client.schemas import LeaseInfo, PeerHead, PeerStatus, PublishResult, SlotCheck, StreamFiles, VersionInfo
 from ..net.driver import SwarmDriver
 from ..publish.version_encoder import Published
+from ..replica.pending import PendingVersion
 from ..replica.replica import Replica
 from ..replica.upkeep.scrubber import Checked
 
 
-def version_info(replica: Replica, slot: Slot) -> VersionInfo:
-    """A version that stands in a slot."""
+def version_info(replica: Replica, slot: Slot | PendingVersion) -> VersionInfo:
+    """Describe a committed version, which is in a slot or pending."""
     return VersionInfo(
         stream=slot.stream,
         epoch=slot.epoch,
         version=slot.version,
         label=slot.label,
         manifest=slot.manifest.hex(),
-        size_bytes=slot.layout.size,
+        size_bytes=slot.layout.size if isinstance(slot, Slot) else slot.size_bytes,
         proven=slot.proven,
-        path=str(slot.path),
+        path=str(slot.path) if isinstance(slot, Slot) else None,
         committed_at=replica.versions.committed_at(slot),
+        on_demand=isinstance(slot, PendingVersion),
+    )
+
+
+def stream_files(replica: Replica) -> StreamFiles | None:
+    """Describe how far the files are behind, if they are rebuilt on demand."""
+    if not replica.on_demand:
+        return None
+    base = replica.pending.base()
+    return StreamFiles(
+        version=base.version if base else None,
+        pending_steps=len(replica.pending.steps),
+        pending_bytes=replica.pending.size_bytes,
+        rebuild_reason=replica.rebuilds.reason,
     )
 
 

@@ -95,7 +95,7 @@ class Metrics:
         proven = _gauge("proven", "1 when the committed version was verified against its signed hashes")
         failed = _gauge("failed_timestamp_seconds", "When something last went wrong with the stream; 0 for never")
         for stream, replica in self._replicas.items():
-            current = replica.current() or replica.slots.overwritten()
+            current = replica.newest() or replica.slots.overwritten()
             header = self._driver.swarm.gossip.head_header(stream)
             behind = self._driver.view.lag(stream, (current.epoch, current.version) if current else None)
             version.add_metric([stream], current.version if current else 0)
@@ -110,7 +110,9 @@ class Metrics:
         slots = GaugeMetricFamily("patchswarm_slots", "Slots by state", labels=["stream", "state"])
         leases = _gauge("leases", "Leases that hold slots")
         free = _gauge("disk_free_bytes", "Free bytes in the slot directory")
+        pending = _gauge("pending_steps", "Committed steps that the files lack")
         for stream, replica in self._replicas.items():
+            pending.add_metric([stream], len(replica.pending.steps))
             held = replica.slots.slots()
             for state, count in (
                 ("committed", sum(not slot.twin and not slot.withdrawn for slot in held)),
@@ -120,7 +122,7 @@ class Metrics:
                 slots.add_metric([stream, state], count)
             leases.add_metric([stream], replica.slots.leases.count())
             free.add_metric([stream], shutil.disk_usage(replica.slots.directory).free)
-        yield from (slots, leases, free)
+        yield from (slots, leases, free, pending)
 
 
 def _gauge(name: str, help_text: str) -> GaugeMetricFamily:

@@ -43,9 +43,9 @@ class TimelineRecorder:
         """Note what becomes of one stream's versions until cancelled. What an earlier run committed is no news."""
         manifests = self._driver.swarm.gossip.manifests
         replica.rebuilt = lambda manifest: self._note(manifests.get(manifest), TimelineEvent.REBUILT)
-        before = current.manifest if (current := replica.current()) else None
+        before = current.manifest if (current := replica.newest()) else None
         while True:
-            changed, current = replica.versions.changes(), replica.current()
+            changed, current = replica.versions.changes(), replica.newest()
             if current is not None and current.manifest != before:
                 self._note(manifests.get(current.manifest), TimelineEvent.COMMITTED)
                 if current.proven:

@@ -117,7 +117,8 @@ class BlockTransfer:
 
     def _advertises(self, peer: PeerState, manifest: bytes) -> bool:
         record = self._gossip.nodes.get(peer.node)
-        return peer.record is not None and record is not None and any(h.manifest == manifest for h in record.all_heads)
+        heads = record.block_heads if peer.record is not None and record is not None else ()
+        return any(head.manifest == manifest for head in heads)
 
     @staticmethod
     def _may_ask(peer: PeerState, wanted: _Wanted) -> bool:

@@ -136,6 +136,14 @@ class NodeRecord(msgspec.Struct, frozen=True, array_like=True, omit_defaults=Tru
     """The nodes to which this one grants the right to control generation. It counts only in an issuer's record."""
     on_demand: bool = False
     """The node rebuilds files on demand, so it needs patches with one band."""
+    slot_heads: Annotated[tuple[Head, ...], msgspec.Meta(max_length=64)] = ()
+    """The versions in the node's slots, for the streams whose head is pending."""
+
+    @property
+    def block_heads(self) -> tuple[Head, ...]:
+        """The newest version of each stream whose blocks the node can serve."""
+        behind = {head.stream: head for head in self.slot_heads}
+        return tuple(behind.get(head.stream, head) for head in self.all_heads) if behind else self.all_heads
 
     @property
     def all_heads(self) -> tuple[Head, ...]:

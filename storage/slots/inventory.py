@@ -73,7 +73,10 @@ def shown(found: Directory) -> Slot:
 
 
 class HighWaterMark:
-    """The highest version that was ever committed here. The catalog remembers it when its slot is lost."""
+    """The highest version that was ever committed here. The catalog remembers it when its slot is lost.
+
+    If slots are rebuilt on demand, the mark is the newest pending version, and slots are committed below it.
+    """
 
     def __init__(self, stream: str, catalog: Catalog, directories: Directories, lock: threading.RLock) -> None:
         self._stream = stream
@@ -81,6 +84,12 @@ class HighWaterMark:
         self._directories = directories
         self._lock = lock
         self._mark: Mark | None = None
+        self._built: Order = (0, -1)
+
+    @property
+    def saved(self) -> Mark | None:
+        """The mark as the catalog has it."""
+        return self._mark
 
     def load(self) -> bool:
         """Read the mark from the catalog, and return whether there is one."""
@@ -88,7 +97,16 @@ class HighWaterMark:
         return self._mark is not None
 
     def highest(self) -> Order:
-        """Return the highest version that was ever committed here. Takes the lock."""
+        """Return the highest version that a build has checked here, which is no pending one. Takes the lock."""
+        if not self._directories.on_demand:
+            return self.committed()
+        with self._lock:
+            newest = self._directories.newest()
+            self._built = max(self._built, newest.order if newest else self._built)
+            return self._built
+
+    def committed(self) -> Order:
+        """Return the highest version that was ever committed here, with or without files. Takes the lock."""
         with self._lock:
             newest, mark = self._directories.newest(), self._mark
             return max(newest.order if newest else (0, -1), (mark.epoch, mark.version) if mark else (0, -1))
@@ -102,20 +120,36 @@ class HighWaterMark:
     def raise_to(self, found: Directory) -> None:
         """Save a directory's version as the mark. Raises StorageError."""
         mark = Mark(*found.order, found.state.manifest)
+        self._built = max(self._built, found.order)
+        if not (self._directories.on_demand and self.is_above(found.order)):
+            self.save(mark)
+            self.note(mark)
+
+    def save(self, mark: Mark) -> None:
+        """Write a mark to the catalog, durably. Needs no lock. Raises NotNewerError or another StorageError."""
         self._catalog.raise_mark(self._stream, *mark)
-        self._mark = mark
+
+    def note(self, mark: Mark) -> None:
+        """Put a saved mark into effect. Takes the lock."""
+        with self._lock:
+            self._mark = max(self._mark or mark, mark)
 
     def is_above(self, order: Order) -> bool:
         """Whether the mark is higher than a version."""
         return self._mark is not None and order < (self._mark.epoch, self._mark.version)
 
     def check_newer(self, epoch: int, version: int, manifest: bytes) -> None:
-        """Raise NotNewerError unless a version is above the mark, or is the marked one and its slot was lost."""
+        """Raise NotNewerError unless a version is above the mark, or is the marked one and its slot was lost.
+
+        A slot that is rebuilt on demand may also take any version between the newest slot and the mark.
+        """
         newest = self._directories.newest()
         mark = self._mark
-        highest = self.highest()
+        highest, order = self.committed(), (epoch, version)
+        if self._directories.on_demand and order < highest and (newest is None or newest.order < order):
+            return
         again = mark is not None and mark == (epoch, version, manifest) and (newest is None or newest.order < highest)
-        if (epoch, version) <= highest and not again:
+        if order <= highest and not again:
             raise NotNewerError(
                 f"{self._stream} version {version} (epoch {epoch}) is not newer than version {highest[1]} "
                 f"(epoch {highest[0]}): raise the version"
@@ -159,10 +193,12 @@ class Inventory:
                 self.directories.restate(found, msgspec.structs.replace(found.state, **changes))
             return shown(found)
 
-    def is_servable(self, found: Directory) -> bool:
-        """Whether a directory may be given to readers."""
+    def is_servable(self, found: Directory, *, by_number: bool = False) -> bool:
+        """Whether a directory may be given to readers. One that pending steps have left behind only `by_number`."""
         if not (found.is_ready and found.is_whole) or self._is_deleted(found):
             return False
+        if by_number and self.directories.on_demand:
+            return True
         return found is not self.directories.newest() or not self._mark.is_above(found.order)
 
     # holds
@@ -181,6 +217,7 @@ class Inventory:
     def begin_read(self, found: Directory) -> None:
         """Keep a directory from being written or removed until `end_read`."""
         self._reads[found] += 1
+        found.cached = True
 
     def end_read(self, found: Directory) -> None:
         """End one read, and remove what it kept. Takes the lock, and must not be called with it held."""
@@ -254,7 +291,7 @@ class Inventory:
         for each in list(self.directories.all):
             if (self.is_tainted(each) and self.is_free(each)) or (self._is_deleted(each) and not self.is_held(each)):
                 self.remove(each)
-        while len(self.directories.all) > self._count:
+        while len(self.directories.all) > (1 if self.directories.on_demand else self._count):
             free = [each for each in self.directories.all if self.is_free(each)]
             if not free:
                 return

@@ -12,6 +12,7 @@ from __future__ import annotations
 import stat
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -93,13 +94,14 @@ class Leases:
                 found = [newest] if newest else []
             else:
                 found = [each for each in self._directories.all if each.state.version == version]
+            is_servable = partial(self._inventory.is_servable, by_number=version is not None)
             for each in sorted(found, key=lambda each: each.order, reverse=True):
-                if self._inventory.is_servable(each) and (durable or len(each.layout.files) <= QUICK_AUDIT_FILES):
+                if is_servable(each) and (durable or len(each.layout.files) <= QUICK_AUDIT_FILES):
                     self._auditor.inspect(each)
-                if self._inventory.is_servable(each) and self.hash_on_read and not each.state.proven:
+                if is_servable(each) and self.hash_on_read and not each.state.proven:
                     raise SlotUnhashedError(f"version {each.state.version} of {self._stream} has not been hashed yet")
-                if self._inventory.is_servable(each):
-                    each.exposed = True
+                if is_servable(each):
+                    each.exposed = each.cached = True
                     held = self._book.grant(*each.order, each.state.manifest, now + ttl_s, durable=durable)
                     self._flag_unsaved_leases()
                     return _lease(held, each)

@@ -1,7 +1,8 @@
 """Choose the slot to write next, and commit or abort what is written there.
 
 Invariants: one version is written at a time, into a slot that nobody else holds, and it is not listed until its commit.
-A commit never goes below the high-water mark. `directories.py` shows why a crash between any two steps is safe.
+A commit goes below the high-water mark only if the slots are rebuilt on demand. `directories.py` shows why a crash
+between any two steps is safe.
 
 Locking: any thread may call `StreamSlots`. It chooses a slot and commits under the slot lock that `table.py` describes.
 It fills and rolls back a slot without the lock, and holds the source as a read meanwhile. A `SlotWriter` takes its own
@@ -110,7 +111,7 @@ class StreamSlots(SlotTable):
         """
         with self._lock:
             here = len(self._directories.all) + len(self._directories.pending)
-            has_spare = self._building is not None or here >= self.count
+            has_spare = self._building is not None or here >= (1 if self.on_demand else self.count)
             if self._building is None:
                 self._next.keep(0 if has_spare else version_bytes)
 
@@ -139,6 +140,7 @@ class StreamSlots(SlotTable):
             building.recorder = ChangeRecorder(self._scratch if self._source else None)
             building.undo.overflow_path = self._scratch and self._overflow_path(self._scratch)
             building.watch = self._watch
+            building.durable = building.undo.durable = self.on_demand
             fill(building)
             building.advance(layout)
         except BaseException:
@@ -178,7 +180,8 @@ class StreamSlots(SlotTable):
         return fill, found
 
     def _fits_in_place(self, found: Directory, layout: Layout) -> bool:
-        return self.count == 1 and plan(found.layout, layout, same_bytes=True).is_minor
+        is_alone = self.count == 1 or (self.on_demand and not self.inventory.is_held(found))
+        return is_alone and plan(found.layout, layout, same_bytes=True).is_minor
 
     def _choose_in_place(self, found: Directory, layout: Layout, exclusive: str) -> Callable[[SlotWriter], None]:
         self._check_exclusive(found, exclusive)

@@ -26,6 +26,7 @@ from ..errors import SlotGoneError, StorageError
 from ..files import Files
 from .checks import Auditor, Verifier
 from .disk.directories import Directories
+from .disk.page_cache import drop_pages
 from .doubts import DoubtLog, Exposure
 from .inventory import HighWaterMark, Inventory, shown
 from .inventory import Slot as Slot  # noqa: PLC0414 -- `__all__` would hide the released names from a star import
@@ -67,12 +68,24 @@ class SlotTable:
         self._book = LeaseBook(stream, catalog, self._directories.boot)
         self.doubts = DoubtLog(stream, catalog)
         self.mark = HighWaterMark(stream, catalog, self._directories, self._lock)
-        self.exposure = Exposure(self.doubts, self.mark.highest)
+        self.exposure = Exposure(self.doubts, self.mark.committed)
         self.inventory = Inventory(self._directories, self._book, self.mark, self.exposure, self._lock, count)
         self.auditor = Auditor(self.inventory, self.exposure, files)
         self.verifier = Verifier(self.inventory, self.auditor, files, self._threads)
         self.repairer = Repairer(self.inventory, files)
         self.leases = Leases(stream, self.inventory, self.auditor, self.mark, self.doubts, catalog, files)
+
+    @property
+    def on_demand(self) -> bool:
+        """Whether the newest slot may lag behind the committed version. Set it before `open`.
+
+        Only one slot is then kept. It is updated in place unless it is being read and `count` allows another.
+        """
+        return self._directories.on_demand
+
+    @on_demand.setter
+    def on_demand(self, value: bool) -> None:
+        self._directories.on_demand = value
 
     def open(self) -> None:
         """Read what is there and finish, undo or drop what a crash left half-done.
@@ -127,6 +140,22 @@ class SlotTable:
                 with self._lock:
                     self.auditor.check_after_read(found)
             self.inventory.end_read(found)
+
+    def note_read(self) -> None:
+        """Note that a slot's files were read by path, so that `evict` drops their pages again."""
+        with self._lock:
+            for each in self._directories.all:
+                each.cached = True
+
+    def evict(self) -> None:
+        """Unmap the slots that nobody holds, and drop their pages from memory. Raises OSError."""
+        with self._lock:
+            idle = [each for each in self._directories.all if each.cached and not self.inventory.is_held(each)]
+            for each in idle:
+                each.cached = False
+        for each in idle:
+            each.mapped.close()  # the kernel keeps pages that are mapped
+            drop_pages(self._files, each.path, each.layout)
 
     def withdraw(self, slot: Slot) -> Slot:
         """Stop serving a slot in which a wrong block was found, and void the leases on it."""

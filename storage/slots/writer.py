@@ -29,6 +29,7 @@ from ..verify import BlockHash, block_checksum, block_digest, block_digests, has
 from .change_log import ChangeRecorder
 from .disk.integrity import SlotTree
 from .disk.journal import Journal, Touched
+from .disk.page_cache import write_back
 from .disk.relayout import Plan, plan, reshape
 from .disk.state import JOURNAL_NAME
 from .disk.undo import UndoLog
@@ -129,6 +130,8 @@ class SlotWriter:
         """Whether some positions depended on all old values, so that only a hash shows that they were right."""
         self.mismatched = False
         """Whether the slot's old bytes, or the result, were not what a patch expected."""
+        self.durable = False
+        """Whether the files are written back before the commit."""
         self.journal = Journal(mapped.directory / JOURNAL_NAME, files)
         self.undo = UndoLog(self.journal, mapped.layout, files)
         self.recorder = ChangeRecorder()
@@ -308,6 +311,8 @@ class SlotWriter:
         Raises NotNewerError, SlotsBusyError, NoSpaceError; then it may be tried again, or aborted.
         """
         with self._alone():
+            if self.durable:
+                write_back(self._files, self.directory, self.layout)
             slot = self._slots.commit_building(self, epoch, version, manifest, label, proven=proven)
             self._end()
             return slot

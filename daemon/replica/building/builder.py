@@ -204,7 +204,8 @@ class VersionBuilder:
         if time.monotonic() - self._hashed_s >= self.hash_every_s:
             # A scrub cannot finish between two fast steps. Versions take the slots in turn, so this covers each.
             self._hashed_s, self._hashes_owed = time.monotonic(), self._slots.count
-        return not self._slots.leases.hash_on_read or source is None or self._hashes_owed > 0
+        is_deferred = self._slots.leases.hash_on_read and not self._slots.on_demand
+        return not is_deferred or source is None or self._hashes_owed > 0
 
     def prove(self, slot: Slot, patch: Transition) -> bool:
         """Hash a version that was committed unproven, and return whether it is right. `patch` leads to it."""

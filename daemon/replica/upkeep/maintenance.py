@@ -10,6 +10,7 @@ from typing import Final
 
 import structlog
 
+from ....protocol.wire.manifest import Transition
 from ....storage.chunk_store import ChunkStore
 from ....storage.errors import StorageError
 from ....storage.scrub import ChunkScrub, scrub_chunks
@@ -83,7 +84,7 @@ class Maintenance:
             return
         for replica in list(self._replicas.values()):
             await self._retention.shrink(replica)
-        await self._retention.sweep(at_once=True)
+        await self._retention.sweep(at_once=True, pending=self._pending())
         for stream in list(self._room.short):
             self._driver.rescan(stream)  # asks for room once more
         for stream, what in self._room.short.items():
@@ -98,7 +99,10 @@ class Maintenance:
                 with going_on("old chunks not deleted"):
                     await self._retention.run(replica)
             with going_on("orphaned chunks not deleted"):
-                await self._retention.sweep()
+                await self._retention.sweep(pending=self._pending())
+
+    def _pending(self) -> list[Transition]:
+        return [step for replica in self._replicas.values() for step in replica.pending.steps]
 
     async def tending(self, replica: Replica) -> None:
         """After each commit: delete what is over the limits."""

@@ -22,7 +22,7 @@ from ....protocol.errors import SealError
 from ....protocol.sharding.bootstrap_chain import bootstrap_chain
 from ....protocol.wire.manifest import Route, Transition
 from ....storage.chunk_store import ChunkStore
-from ....storage.errors import StorageError
+from ....storage.errors import ChunkCorruptError, ChunkMissingError, StorageError
 from ....storage.retention_policy import Kept, Limits
 from ....storage.retention_policy import surplus as surplus_of
 from ...config.schema import Storage
@@ -166,6 +166,7 @@ class Retention:
         before = self._since.get(stream, {})
         since = self._since[stream] = {each.attempt: before.get(each.attempt, now) for each in here}
         pinned = view.planned(stream) | replica.schedule.needed() | self._protected.keys()
+        pinned |= {step.attempt for step in replica.pending.steps}
         # Each trainer node is the origin of its own parts.
         is_origin = self._publisher or any(part.node == self._driver.node for each in known for part in each.parts)
         if is_origin:
@@ -191,13 +192,19 @@ class Retention:
         if count:
             _log.info("old chunks deleted", stream=stream, transitions=len(gone), chunks=count)
 
-    async def sweep(self, *, at_once: bool = False) -> None:
+    async def sweep(self, *, at_once: bool = False, pending: Sequence[Transition] = ()) -> None:
         """Delete the chunks from an earlier run that no patch names, left by a crash during a publish or download.
 
         This waits until every stream is at its latest version or SWEEP_S has passed, unless `at_once` is set.
+        The chunks of the `pending` steps stay even if the swarm has not loaded their indexes yet.
         """
         if not self._unclaimed or not (at_once or self._is_settled() or time.monotonic() > self._began_s + SWEEP_S):
             return
+        for step in pending:
+            try:
+                self._unclaimed.difference_update(await asyncio.to_thread(chunk_names, self._store, step))
+            except (ChunkMissingError, ChunkCorruptError):
+                return  # until its index has been fetched again, any chunk may be one of its own
         inventory, count = self._driver.swarm.downloader.inventory, 0
         while self._unclaimed:
             some = [self._unclaimed.pop() for _ in range(min(SWEEP_CHUNKS, len(self._unclaimed)))]

@@ -35,6 +35,7 @@ from ...errors import HomeError, NoSpaceError, SlotStateError, StorageError
 from ...files import Files, make_folders, mode_of, remove_file, remove_tree
 from .integrity import SlotTree
 from .journal import WHOLE, read_journal
+from .page_cache import write_back
 from .relayout import renew_inodes, restore
 from .state import (
     BACKUP_NAME,
@@ -72,6 +73,8 @@ class Directory:
     """A reader may have bytes from it that no commit has hashed since, so damage that is found in it casts a doubt."""
     misread: bool = False
     """What makes it suspect may have reached a reader, so only a verification can spare that reader a doubt."""
+    cached: bool = True
+    """Its pages may be in memory."""
 
     @property
     def path(self) -> Path:
@@ -107,6 +110,8 @@ class Directories:
         self.boot = files.boot_id()
         self.all: list[Directory] = []
         self.pending: list[Directory] = []
+        self.on_demand = False
+        """Whether the slots are rebuilt on demand. Pending steps depend on them, so every write is made durable."""
         self._stream = stream
         self._files = files
         self._threads = threads
@@ -266,7 +271,7 @@ class Directories:
         state = msgspec.structs.replace(state, layout=root)
         write_state(self._files, found.path, state)
         found.state, found.mapped, found.suspect = state, mapped, state.boot != self.boot
-        found.verified = b""
+        found.verified, found.cached = b"", True
         remove_file(self._files, found.path / JOURNAL_NAME)
         self._to_trash(found.path / BACKUP_NAME)
         self._name(found)
@@ -292,6 +297,8 @@ class Directories:
                 self.normalize(self.tree(found), keep=(JOURNAL_NAME, BACKUP_NAME))
             if state.phase is Phase.UNDO:
                 roll_back(found.mapped, self._files)
+                if self.on_demand:
+                    write_back(self._files, found.path, found.layout)
                 return msgspec.structs.replace(state, phase=Phase.READY)
             if state.phase is not Phase.BUILDING:
                 return state  # a crash just before or after it was written: it is what it says

@@ -24,7 +24,7 @@ from ....protocol.dtypes import BITS
 from ....protocol.wire.layout import BLOCK_BYTES, Layout
 from ...checkpoint.mapped_files import Bytes, MappedFiles
 from ...errors import SlotStateError
-from ...files import Files, exists, make_folders, remove_file
+from ...files import Files, exists, make_folders, remove_file, sync_folder
 from ...undo_record import Range, Undo, undo_of_segment
 from .journal import WHOLE, Journal, Touched, read_backwards, read_from
 from .relayout import undo
@@ -42,7 +42,10 @@ class UndoLog:
 
     def __init__(self, journal: Journal, layout: Layout, files: Files) -> None:
         self.overflow_path: Path | None = None
+        self.durable = False
+        """Whether old values reach the disk before they are overwritten, so that a power cut can be rolled back."""
         self._journal = journal
+        self._synced: set[Path] = set()
         self._overflow: Journal | None = None
         self._directory = journal.path.parent
         self._layout = layout
@@ -104,7 +107,14 @@ class UndoLog:
                     overflow.remove()
                     raise
                 self._overflow = overflow
-            (self._overflow or self._journal).append_undo(_OLD_VALUES + head, *rest)
+            journal = self._overflow or self._journal
+            journal.append_undo(_OLD_VALUES + head, *rest)
+            if self.durable and journal.path not in self._synced:
+                self._journal.sync()  # it names the overflow file
+                sync_folder(self._files, journal.path.parent)
+                self._synced.add(journal.path)
+        if self.durable:
+            journal.sync()
 
 
 class UndoReader:

@@ -1,0 +1,239 @@
+"""Commit steps without touching a slot, and decide when the slot is brought forward.
+
+Invariants: only a local reader, a long chain or a step that needs files causes a rebuild, and a peer never does. A
+rebuild that has begun is finished even if its reader has gone, and none begins for a reader that has gone. A version
+that a reader has waited for stays in its slot until that reader has had its turn.
+
+Locking: everything runs on the event loop. `run` takes no lock, so steps are committed during a rebuild or a lease.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from typing import Final
+
+import structlog
+
+from ...protocol.errors import ProtocolError
+from ...protocol.ids import short
+from ...protocol.wire.manifest import Transition
+from ...storage.chunk_store import ChunkStore
+from ...storage.errors import ChunkCorruptError, ChunkMissingError, SlotGoneError, StorageError
+from ...storage.slots.doubts import Order
+from ...storage.slots.manager import Slot, StreamSlots
+from ..net.driver import SwarmDriver
+from .building.relative_steps import step_problem
+from .failures import Failures
+from .schedule import FAILURE_RETRY_S, BuildSchedule, wait_briefly
+from .versions import HeldVersions
+
+_log: Final = structlog.get_logger(__name__)
+
+MAX_PENDING_STEPS: Final = 512
+"""Half the gossip window, so that peers still know the slot's version and every step after it."""
+
+Chain = tuple[Transition, ...]
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class _Demand:
+    """A reader that waits for the version `order`, or for any later one unless it is `exact`."""
+
+    order: Order
+    exact: bool
+    reason: str
+
+
+class OnDemand:
+    """One stream's pending commits and the reasons to rebuild its files. `run` is its task.
+
+    The chain is long once its patches exceed `pending_share` of the model.
+    """
+
+    def __init__(
+        self,
+        slots: StreamSlots,
+        store: ChunkStore,
+        driver: SwarmDriver,
+        schedule: BuildSchedule,
+        versions: HeldVersions,
+        failures: Failures,
+    ) -> None:
+        self._slots = slots
+        self._store = store
+        self._driver = driver
+        self._schedule = schedule
+        self._versions = versions
+        self._pending = versions.pending
+        self._failures = failures
+        self._offered: Chain = ()
+        self._problem = b"", ""  # the publish ID of the first offered patch that needs files, and why
+        self._demands: list[_Demand] = []
+        self._most_steps = MAX_PENDING_STEPS * 2
+        self._wake = asyncio.Event()
+        self.pending_share = 0.05
+        self.reason = ""
+        """Why the files were last rebuilt, or are being rebuilt."""
+
+    # -- committing -----------------------------------------------------------------------------------------
+
+    def offer(self, route: Chain) -> None:
+        """Take the planned chain, whose chunks are all stored."""
+        self._offered = route
+        self._wake.set()
+
+    async def run(self) -> None:
+        """Commit the offered steps until cancelled."""
+        while True:
+            await self._wake.wait()
+            self._wake.clear()
+            try:
+                await self._commit()
+            except (StorageError, ProtocolError, OSError) as error:
+                self._failures.report_postponed(str(error))
+                asyncio.get_running_loop().call_later(FAILURE_RETRY_S, self._wake.set)
+                if isinstance(error, ChunkMissingError | ChunkCorruptError):
+                    self._driver.rescan(self._slots.stream)
+            self._schedule.wake()
+
+    async def _commit(self) -> None:
+        base, route = self._pending.base(), self._ahead()
+        known = {step.attempt for step in self._pending.steps}
+        count = 0
+        for step in route:
+            if step.attempt not in known and (problem := await self._problem_of(step, route[:count], base)):
+                self._problem = step.attempt, problem
+                break
+            count += 1
+        if all(step.attempt in known for step in route[:count]):
+            return
+        await self._pending.commit(route[:count])
+        if (tip := self._pending.tip()) is not None:
+            _log.info("committed", stream=tip.stream, version=tip.version, manifest=short(tip.manifest), how="pending")
+            if self._schedule.route is None:  # or the error is that of a rebuild which is still due
+                self._failures.last = None
+            self._versions.committed_pending()
+
+    def _ahead(self) -> Chain:
+        """Return the part of the offered chain that the newest slot has not taken."""
+        base = self._pending.base()
+        return tuple(step for step in self._offered if base is None or (step.epoch, step.version) > base.order)
+
+    async def _problem_of(self, step: Transition, before: Sequence[Transition], base: Slot | None) -> str:
+        """Return why a patch cannot stay pending, or nothing."""
+        if base is None:
+            return "this host had no files"
+        if step.attempt == self._problem[0]:
+            return self._problem[1]
+        if not before and step.source != base.manifest:
+            return f"version {step.version} came as a {'patch from another version' if step.source else 'snapshot'}"
+        parent = before[-1] if before else self._driver.view.transition_to(base.stream, base.manifest)
+        try:
+            return await asyncio.to_thread(step_problem, self._store, step, parent)
+        except ProtocolError as error:  # a rebuild finds out whether the patch is at fault
+            return f"the patch to version {step.version} cannot be read: {error}"
+
+    # -- rebuilding -----------------------------------------------------------------------------------------
+
+    @property
+    def is_awaited(self) -> bool:
+        """Whether a reader waits for files."""
+        return bool(self._demands)
+
+    def next_chain(self) -> Chain | None:
+        """Return the patches to apply now, if any, and note why."""
+        if any(self._slot_for(demand) for demand in self._demands):
+            return None
+        chain, reason = self._due()
+        if not chain or not self._driver.view.is_usable(self._slots.stream, chain):
+            return None
+        if not {step.attempt for step in chain} <= {s.attempt for s in self._driver.view.complete(self._slots.stream)}:
+            return None  # the chain is offered again once its lost chunks are back
+        self.reason = reason
+        return chain[: self._most_steps]
+
+    def _due(self) -> tuple[Chain, str]:
+        steps, ahead, base = self._pending.steps, self._ahead(), self._pending.base()
+        orders = [(step.epoch, step.version) for step in steps]
+        exact = [demand for demand in self._demands if demand.exact and demand.order in orders]
+        if exact and self._driver.view.is_usable(self._slots.stream, steps):
+            first = min(exact, key=lambda demand: demand.order)
+            return steps[: orders.index(first.order) + 1], first.reason
+        if any(step.attempt == self._problem[0] for step in ahead):
+            return ahead, self._problem[1]
+        if not steps or base is None:
+            return (), ""
+        if waiting := [demand for demand in self._demands if demand.order > base.order]:
+            return steps, waiting[0].reason
+        if len(steps) >= MAX_PENDING_STEPS:
+            return steps, f"{len(steps)} steps were pending"
+        if self._pending.size_bytes > self.pending_share * base.layout.size:
+            return steps, f"the pending patches exceeded {self.pending_share * 100:g}% of the model"
+        return (), ""
+
+    def built(self) -> None:
+        """Note that a slot was committed, so that the steps after it are looked at again."""
+        self._most_steps = min(2 * self._most_steps, 2 * MAX_PENDING_STEPS)
+        self._wake.set()
+
+    def lacked_space(self, steps: int) -> None:
+        """Apply fewer steps at a time, since the undo journal of this many did not fit."""
+        self._most_steps = max(steps // 2, 1)
+
+    # -- readers --------------------------------------------------------------------------------------------
+
+    @asynccontextmanager
+    async def in_slot(self, version: int | None, reason: str, patience_s: float) -> AsyncIterator[int | None]:
+        """Bring a pending version into a slot, keep it there while the context lasts, and yield its number.
+
+        None stands for the version that is the latest now, or a later one. Any version that is not pending is yielded
+        as it is. Raises SlotGoneError after `patience_s` in which no rebuild ran.
+        """
+        demand = self._demand(version, reason)
+        if demand is None:
+            while version is not None and self._slots.on_demand and self._schedule.rebuilding == version:
+                await wait_briefly(self._versions.changes())
+            yield version
+            return
+        self._demands.append(demand)
+        try:
+            yield await self._wait(demand, patience_s)
+        finally:
+            self._demands.remove(demand)
+            self._schedule.wake()
+
+    def _demand(self, version: int | None, reason: str) -> _Demand | None:
+        if not self._slots.on_demand:
+            return None
+        if version is None:
+            newest = self._versions.newest() or self._slots.overwritten()
+            return newest and _Demand(newest.order, False, reason)
+        orders = [(step.epoch, step.version) for step in self._pending.steps if step.version == version]
+        return _Demand(orders[-1], True, reason) if orders else None
+
+    async def _wait(self, demand: _Demand, patience_s: float) -> int:
+        self._schedule.wake()
+        while True:
+            changed, slot = self._versions.changes(), self._slot_for(demand)
+            if slot is not None and (demand.exact or self._schedule.rebuilding is None):
+                return slot.version
+            base = self._pending.base()
+            if demand.exact and base is not None and base.order > demand.order:
+                return demand.order[1]  # a rebuild that was already running went past it
+            if patience_s <= 0 and self._schedule.rebuilding is None:
+                cause = self._failures.last.detail if self._failures.last else "its slot or its patches are not ready"
+                raise SlotGoneError(f"version {demand.order[1]} of {self._slots.stream} cannot be rebuilt now: {cause}")
+            began_s, was_building = time.monotonic(), self._schedule.rebuilding is not None
+            await wait_briefly(changed)
+            if not was_building or self._schedule.rebuilding is None:
+                patience_s -= time.monotonic() - began_s
+
+    def _slot_for(self, demand: _Demand) -> Slot | None:
+        whole = (slot for slot in reversed(self._slots.slots()) if not (slot.twin or slot.suspect or slot.withdrawn))
+        return next(
+            (s for s in whole if s.order == demand.order or (s.order > demand.order and not demand.exact)), None
+        )
