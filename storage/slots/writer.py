@@ -7,7 +7,7 @@ is hashed as soon as it is complete. Python works once for each batch, not for e
 from __future__ import annotations
 
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final, Protocol
@@ -25,7 +25,7 @@ from ..checkpoint.mapped_files import Bytes, MappedFiles
 from ..errors import StorageError
 from ..files import Files, make_folders
 from ..memory_map import prefault
-from ..verify import BlockHash, block_checksum, block_digest, block_digests, hash_ranges
+from ..verify import BlockHash, block_checksum, block_digest, block_digests, hash_blocks, hash_ranges
 from .change_log import ChangeRecorder
 from .disk.integrity import SlotTree
 from .disk.journal import Journal, Touched
@@ -40,6 +40,8 @@ _PREFAULT_BYTES: Final = 256 << 10
 
 EXTENT_BYTES: Final = 16 * BLOCK_BYTES
 """The journal lists writes in units of this size, which an abort copies back from another slot."""
+
+Log = Callable[[Batch], None]
 
 
 class SlotOwner(Protocol):
@@ -95,6 +97,11 @@ class SettledBlocks:
         with self._lock:
             if self._left[number] == 0:
                 self._digests[number] = digest
+
+    def finished(self, number: int, digest: bytes) -> None:
+        """Keep the hash of a block that its caller knows to be complete. A later write still discards it."""
+        with self._lock:
+            self._left[number], self._digests[number] = 0, digest
 
     def block(self, number: int) -> tuple[int, int, int]:
         """(file, offset, size) of a block."""
@@ -158,14 +165,16 @@ class SlotWriter:
         """The layout of the version in the making."""
         return self.mapped.layout
 
-    def apply(self, contents: bytes | memoryview, *, hashing: bool = False) -> AppliedChunk:
+    def apply(self, contents: bytes | memoryview, *, hashing: bool = False, log: Log | None = None) -> AppliedChunk:
         """Apply a chunk in place. With `hashing`, hash each block as soon as it is complete and still in cache.
+
+        The changes go to `log` if it is given, and otherwise to the recorder.
 
         Raises CodecError or BaseMismatchError for a chunk that does not fit, and NoSpaceError when the journal cannot
         grow. After any failure only `abort` is allowed.
         """
         with self._working() as mapped:
-            return self._apply(mapped, contents, hashing=hashing)
+            return self._apply(mapped, contents, hashing=hashing, log=log)
 
     def try_apply(self, contents: bytes | memoryview) -> bool:
         """Like `apply`, but return False if the chunk was encoded against other bytes. `fill` can correct them."""
@@ -184,7 +193,7 @@ class SlotWriter:
         With `logged`, they come from a log that the recorder has adopted.
         """
         with self._working() as mapped:
-            self._write(mapped, Batch.of(record), hashing=False, logged=logged)
+            self._write(mapped, Batch.of(record), hashing=False, log=None if logged else self.recorder.append)
 
     def fill(self, region: int, offset: int, data: Bytes) -> None:
         """Overwrite a range of a region with `data`."""
@@ -196,14 +205,24 @@ class SlotWriter:
         if hash_block is not self._hash_block:
             self._hash_block, self._settled = hash_block, SettledBlocks(self.layout)
 
-    def _apply(self, mapped: MappedFiles, contents: bytes | memoryview, *, hashing: bool = False) -> AppliedChunk:
+    def hash_finished(self, blocks: NDArray[np.int64]) -> None:
+        """Hash the blocks with these numbers now, while they are in cache, because no further chunk writes to them."""
+        with self._alone():
+            self._hashing = True
+            digests = hash_blocks(self, blocks, self._threads, self._hash_block)
+            for number, digest in zip(blocks.tolist(), digests, strict=True):
+                self._settled.finished(number, digest.tobytes())
+
+    def _apply(
+        self, mapped: MappedFiles, contents: bytes | memoryview, *, hashing: bool = False, log: Log | None = None
+    ) -> AppliedChunk:
         done = AppliedChunk()
         for batch in decode_chunk(contents, mapped):
-            self._write(mapped, batch, hashing=hashing, logged=False)
+            self._write(mapped, batch, hashing=hashing, log=log or self.recorder.append)
             done.add(batch.kind, batch.size_bytes * 8 // BITS[batch.kind], batch.new.size, batch.records)
         return done
 
-    def _write(self, mapped: MappedFiles, batch: Batch, *, hashing: bool, logged: bool) -> None:
+    def _write(self, mapped: MappedFiles, batch: Batch, *, hashing: bool, log: Log | None) -> None:
         """Journal, write and log a batch, and hash the blocks that it completes."""
         ranges = mapped.table.places(batch.segments)
         if self.keep_old:
@@ -213,8 +232,8 @@ class SlotWriter:
         if batch.positions is None:
             _prefault(mapped, ranges)
         batch.write(mapped)
-        if not logged:
-            self.recorder.append(batch)
+        if log is not None:
+            log(batch)
         if batch.scanned:
             self.scanned = True
         if hashing:

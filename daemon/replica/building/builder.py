@@ -34,12 +34,13 @@ from ....storage.errors import (
     StorageError,
 )
 from ....storage.parallel import for_each
-from ....storage.slots.change_log import ChangeLog, Changes
+from ....storage.slots.change_log import MAX_STEPS, ChangeLog, Changes
 from ....storage.slots.manager import Slot, StreamSlots
 from ....storage.slots.writer import SlotWriter
 from ....storage.verify import BlockHash, ByteSource, block_checksum, block_digest, block_digests
 from .patch_reader import chunk_openers, chunk_readers, read_digests, read_layout
 from .signed_checksums import cheapest_hash, confirms
+from .single_pass import SinglePass, window_bytes
 
 AT_A_TIME: Final = 4
 """Up to this many chunks are applied in one thread, since starting more threads would cost more than the work."""
@@ -47,6 +48,9 @@ AT_A_TIME: Final = 4
 
 MAX_STANDBY_PATCHES: Final = 4
 """After a longer chain the standby slot is copied, because each patch costs a pass over the model, as a copy does."""
+
+_MAX_OPEN_LOGS: Final = 64
+"""A pass takes at most this many patches whose changes are logged, because each log holds a file descriptor."""
 
 _log: Final = structlog.get_logger(__name__)
 
@@ -152,6 +156,8 @@ class VersionBuilder:
         self.early = EarlyBuild(slots, store, threads)
         self.early.hash_for = self._hash_for
         self.early.hashes = self._hashes
+        self.window_bytes = window_bytes(threads)
+        """A chain is applied to this much of a larger model at a time."""
         self.hash_every_s = math.inf
         """If the slots hash on read, each of them is also hashed before a commit once in this time."""
         self._hashed_s = time.monotonic()
@@ -251,18 +257,43 @@ class VersionBuilder:
         self, route: Sequence[Transition], writer: SlotWriter, applied: int, *, hashing: bool = True
     ) -> SlotWriter:
         """Apply every chunk of a chain, except the chunks of its first patch in the bitmap `applied`."""
+        if not self._is_logged(route):
+            writer.recorder.discard()
         try:
-            for patch in route:
+            for patches in self._passes(route, is_begun=bool(applied)):
                 if not applied:
-                    writer.advance(read_layout(self._store, patch))
-                writer.hash_with(self._hash_for(patch))
-                self._apply_patch(patch, writer, applied, hashing=hashing and patch is route[-1])
-                writer.recorder.end_patch(patch)
+                    writer.advance(read_layout(self._store, patches[0]))
+                writer.hash_with(self._hash_for(patches[-1]))
+                is_hashed = hashing and patches[-1] is route[-1]
+                if len(patches) == 1:
+                    self._apply_patch(patches[0], writer, applied, hashing=is_hashed)
+                    writer.recorder.end_patch(patches[0])
+                else:
+                    folder = self._store.root.parent if self._is_logged(route) else None
+                    single = SinglePass(writer, self._store, patches, self.window_bytes, self._threads)
+                    single.run(partial(setattr, self, "applying"), folder, hashing=is_hashed)
                 applied = 0
         except BaseException:
             writer.abort()
             raise
         return writer
+
+    def _is_logged(self, route: Sequence[Transition]) -> bool:
+        """Whether a chain's changes are logged. Engines do not follow the long chains of an on-demand host by them."""
+        return not self._slots.on_demand or len(route) <= MAX_STEPS
+
+    def _passes(self, route: Sequence[Transition], *, is_begun: bool) -> list[list[Transition]]:
+        """Group a chain's patches by pass over the files. A model that fits one window needs no grouping."""
+        passes: list[list[Transition]] = []
+        most = _MAX_OPEN_LOGS if self._is_logged(route) else len(route)
+        for patch in route:
+            last = passes[-1] if len(passes) > is_begun else []
+            is_same = bool(last) and [p.layout.root for p in patch.parts] == [p.layout.root for p in last[0].parts]
+            if is_same and len(last) < most and read_layout(self._store, patch).size > self.window_bytes:
+                last.append(patch)
+            else:
+                passes.append([patch])
+        return passes
 
     def _apply_patch(self, patch: Transition, writer: SlotWriter, applied: int, *, hashing: bool) -> None:
         self.applying = patch

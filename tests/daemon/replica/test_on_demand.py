@@ -1,0 +1,215 @@
+"""When the files of an on-demand host are rebuilt, and how readers wait for that."""
+
+import asyncio
+import threading
+
+import numpy as np
+import pytest
+from daemon.single import head_of, member_of, until
+from support.checkpoints import files_of, model, stepped, weights, write
+
+from patchswarm.daemon.client.errors import UnknownVersionError
+from patchswarm.daemon.replica import on_demand, read_gate, schedule
+from patchswarm.daemon.replica.building.patch_reader import chunk_names
+from patchswarm.protocol.codec.decode.batches import Batch
+from patchswarm.protocol.wire.layout import BLOCK_BYTES
+from patchswarm.storage.errors import NoSpaceError
+from patchswarm.storage.slots import writer as slot_writer
+from patchswarm.storage.slots.disk.journal import Journal
+from patchswarm.storage.slots.writer import SlotWriter
+
+STREAM = "qwen"
+
+
+class Pair:
+    """A head and an on-demand host with one slot."""
+
+    def __init__(self, head, host, root):
+        self.head, self.host, self.root, self.service = head, host, root, host.node.service
+        self.random, self.tensors, self.truth = np.random.default_rng(5), model(layers=1), {}
+
+    @property
+    def replica(self):
+        return self.host.node.replicas[STREAM]
+
+    async def step(self, count=1):
+        for _ in range(count):
+            version, self.tensors = len(self.truth) + 1, stepped(self.tensors, self.random, 0.001)
+            directory = write(self.root / "trainer" / str(version), self.tensors, shards=2)
+            self.truth[version] = files_of(directory)
+            await self.head.publish(STREAM, directory)
+            assert await self.service.wait(STREAM, version, 60)
+
+    async def read(self, version=None):
+        async with self.service.open_version(STREAM, version) as opened:
+            number = self.replica.pending.base().version
+            assert files_of(opened.path) == self.truth[number]
+            return number
+
+    def hold_rebuilds(self):
+        """Return the list of rebuilt chains' lengths, and an event for which every rebuild waits."""
+        lengths, go, rebuild = [], threading.Event(), self.replica.builder.rebuild
+
+        def held(route, *arguments):
+            lengths.append(len(route))
+            assert go.wait(60)
+            return rebuild(route, *arguments)
+
+        self.replica.builder.rebuild = held
+        return lengths, go
+
+
+@pytest.fixture
+async def pair(root, monkeypatch):
+    monkeypatch.setattr(schedule, "BUSY_RETRY_S", 0.02)
+    monkeypatch.setattr(schedule, "FAILURE_RETRY_S", 0.02)
+    async with head_of(root, rebuild="on_demand", slots=1) as head, member_of(head, root) as host:
+        yield Pair(head, host, root)
+
+
+async def test_a_head_keeps_its_files_current_and_the_host_tells_the_fleet_both_versions(pair):
+    await pair.step(3)
+    assert pair.head.node.service.status(STREAM).files is None
+    nodes = pair.head.driver.swarm.gossip.nodes
+    await until(lambda: [head.version for head in nodes[pair.host.driver.node].heads] == [3])
+    record = nodes[pair.host.driver.node]
+    assert (record.on_demand, record.block_heads[0].version) == (True, 1)
+    assert b'patchswarm_version{stream="qwen"} 3.0' in pair.service.metrics()
+    assert (await pair.service.lease(STREAM, 2, 5, [pair.host.driver.node.hex()])).version == 2
+
+
+async def test_a_lease_waits_for_a_rebuild_beyond_its_limit_while_steps_are_committed(pair, monkeypatch):
+    await pair.step(3)
+    monkeypatch.setattr(read_gate, "LEASE_WAIT_S", 1.0)
+    clock = iter(range(10**9))  # each look at the clock takes a second
+    lengths, go = pair.hold_rebuilds()
+    pair.replica.rebuilds.pending_share = 1e-9
+    pair.replica.schedule.wake()
+    await until(lambda: lengths)
+    pair.replica.rebuilds.pending_share = 1
+    monkeypatch.setattr(on_demand, "time", type("Clock", (), {"monotonic": staticmethod(lambda: next(clock))}))
+    reading = asyncio.create_task(pair.read(3))
+    await pair.step()
+    await until(lambda: next(clock) > 100 or reading.done())
+    go.set()
+    assert (await reading, lengths, len(pair.replica.pending.steps)) == (3, [2], 1)
+
+
+async def test_a_rebuild_is_finished_once_after_its_reader_has_gone(pair):
+    await pair.step(3)
+    lengths, go = pair.hold_rebuilds()
+    reading = asyncio.create_task(pair.read())
+    await until(lambda: lengths)
+    reading.cancel()
+    await pair.step()
+    go.set()
+    await until(lambda: pair.replica.schedule.rebuilding is None)
+    await pair.step()
+    assert (pair.replica.pending.base().version, lengths, pair.replica.rebuilds.next_chain()) == (3, [2], None)
+
+
+async def test_readers_of_several_pending_versions_are_served_in_order(pair):
+    await pair.step(5)
+    assert await asyncio.gather(pair.read(4), pair.read(), pair.read(2)) == [4, 5, 2]
+
+
+async def test_a_leased_slot_is_never_handed_out_as_the_latest_version(pair, monkeypatch):
+    await pair.step()
+    lease = await pair.service.lease(STREAM, None, 600)
+    await pair.step()
+    with monkeypatch.context() as patched:
+        patched.setattr(read_gate, "LEASE_WAIT_S", 0.1)
+        with pytest.raises(UnknownVersionError, match="version 2 of qwen cannot be rebuilt now"):
+            await pair.read()
+    await pair.service.release(STREAM, lease.lease)
+    assert await pair.read() == 2
+
+
+async def test_many_pending_steps_cause_a_rebuild(pair, monkeypatch):
+    monkeypatch.setattr(on_demand, "MAX_PENDING_STEPS", 3)
+    await pair.step(4)
+    await pair.host.committed(STREAM, 4)
+    assert pair.service.status(STREAM).files.rebuild_reason == "3 steps were pending"
+
+
+async def test_a_full_disk_keeps_the_pending_chunks(pair):
+    await pair.step(4)
+    retention, store = pair.host.node._chores._retention, pair.host.store
+    names = {name for step in pair.replica.pending.steps for name in chunk_names(store, step)}
+    downloader = pair.host.driver.swarm.downloader
+    downloader.planner.following[STREAM].route = None  # as before the first plan of a new process
+    await retention.shrink(pair.replica)
+    retention._unclaimed, downloader.inventory.is_named = set(names), lambda _: False
+    await retention.sweep(at_once=True, pending=pair.replica.pending.steps)
+    assert all(map(store.has, names))
+
+
+async def test_fewer_steps_are_applied_at_a_time_if_their_journal_does_not_fit(pair):
+    await pair.step(5)
+    rebuild = pair.replica.builder.rebuild
+
+    def cramped(route, *arguments):
+        if len(route) > 2:
+            raise NoSpaceError("no space left for the journal")
+        return rebuild(route, *arguments)
+
+    pair.replica.builder.rebuild = cramped
+    assert await pair.read() == 5
+
+
+async def test_a_damaged_slot_under_pending_steps_reaches_no_reader(pair):
+    await pair.step(3)
+    await until(lambda: pair.replica.schedule.rebuilding is None)
+    with next(pair.replica.pending.base().path.glob("*.safetensors")).open("r+b") as file:
+        file.seek(5000)
+        file.write(bytes(100))
+    await pair.replica.monitor.audit()
+    await until(lambda: (slot := pair.replica.pending.base()) and slot.proven and pair.replica.newest(), 60)
+    assert await pair.read() == 3
+
+
+async def test_a_power_cut_finds_the_chunks_the_journal_and_the_files_on_disk_in_time(pair, monkeypatch):
+    await pair.step()
+    events = []
+
+    def note(owner, name, event):
+        call = getattr(owner, name)
+        monkeypatch.setattr(owner, name, lambda *given, **named: (events.append(event), call(*given, **named))[1])
+
+    note(pair.host.store, "sync", "chunks")
+    note(pair.replica.slots.mark, "save", "mark")
+    await pair.step()
+    assert events == ["chunks", "mark"]
+    assert pair.replica.newest().manifest in {name for _, name, _ in pair.host.catalog.objects()}
+    events.clear()
+    pair.replica.builder._threads = 1
+    note(Journal, "append_undo", "undo")
+    note(Journal, "sync", "sync")
+    note(Batch, "write", "write")
+    note(slot_writer, "write_back", "files")
+    note(pair.replica.slots, "commit_building", "commit")
+    await pair.read()
+    assert {events[at - 1] for at, event in enumerate(events) if event == "write"} == {"sync"}
+    assert [event for event in events if event != "mark"][-2:] == ["files", "commit"]
+
+
+@pytest.mark.parametrize("steps", [3, 9])
+async def test_a_chain_is_applied_and_hashed_in_one_pass_over_a_large_model(pair, monkeypatch, steps):
+    pair.tensors |= {f"big.{n}": weights((1500 + 300 * n, 1024), pair.random) for n in range(6)}
+    await pair.step(1 + steps)
+    pair.replica.builder.window_bytes = BLOCK_BYTES
+    events, hash_finished, write_batch = [], SlotWriter.hash_finished, Batch.write
+
+    def hashed(self, blocks):
+        hash_finished(self, blocks)
+        events.append(self.unhashed_bytes())
+
+    monkeypatch.setattr(SlotWriter, "hash_finished", hashed)
+    monkeypatch.setattr(Batch, "write", lambda *given: (events.append("write"), write_batch(*given)))
+    assert await pair.read() == 1 + steps
+    left = [event for event in events if event != "write"]
+    assert left[-1] == 0, "the verification had to read blocks again"
+    first_hash = next(at for at, event in enumerate(events) if event != "write" and event < left[0])
+    assert "write" in events[first_hash:], "the start of the files is finished before the end is written"
+    changes = pair.replica.slots.history.since(1, pair.replica.current().manifest)
+    assert (changes and [log.target.version for log in changes.logs]) == ([2, 3, 4] if steps == 3 else None)
