@@ -71,7 +71,7 @@ class GossipStore:
             self._unsaved.pop(name, None)
         try:
             if self._unsaved:
-                self._catalog.put_objects(self._unsaved.values())
+                self._catalog.put_objects(list(self._unsaved.values()))
                 self._unsaved = {}
             if old:
                 self._catalog.forget(old)

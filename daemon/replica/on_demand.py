@@ -36,6 +36,9 @@ _log: Final = structlog.get_logger(__name__)
 MAX_PENDING_STEPS: Final = 512
 """Half the gossip window, so that peers still know the slot's version and every step after it."""
 
+_CRAMPED_S: Final = 3600.0
+"""For this long after a rebuild ran out of space, shorter chains are applied."""
+
 Chain = tuple[Transition, ...]
 
 
@@ -73,7 +76,7 @@ class OnDemand:
         self._offered: Chain = ()
         self._problem = b"", ""  # the publish ID of the first offered patch that needs files, and why
         self._demands: list[_Demand] = []
-        self._most_steps = MAX_PENDING_STEPS * 2
+        self._most_steps, self._cramped_until_s = 0, 0.0
         self._wake = asyncio.Event()
         self.pending_share = 0.05
         self.reason = ""
@@ -154,7 +157,7 @@ class OnDemand:
         if not {step.attempt for step in chain} <= {s.attempt for s in self._driver.view.complete(self._slots.stream)}:
             return None  # the chain is offered again once its lost chunks are back
         self.reason = reason
-        return chain[: self._most_steps]
+        return chain[: self._most_steps] if time.monotonic() < self._cramped_until_s else chain
 
     def _due(self) -> tuple[Chain, str]:
         steps, ahead, base = self._pending.steps, self._ahead(), self._pending.base()
@@ -177,12 +180,11 @@ class OnDemand:
 
     def built(self) -> None:
         """Note that a slot was committed, so that the steps after it are looked at again."""
-        self._most_steps = min(2 * self._most_steps, 2 * MAX_PENDING_STEPS)
         self._wake.set()
 
     def lacked_space(self, steps: int) -> None:
         """Apply fewer steps at a time, since the undo journal of this many did not fit."""
-        self._most_steps = max(steps // 2, 1)
+        self._most_steps, self._cramped_until_s = max(steps // 2, 1), time.monotonic() + _CRAMPED_S
 
     # -- readers --------------------------------------------------------------------------------------------
 

@@ -1,0 +1,42 @@
+"""Released daemons follow and join through a host that rebuilds on demand, and the last release opens its home."""
+
+import pytest
+from daemon.conftest import WAIT_S, Fleet
+from daemon.end_to_end.test_on_demand_host import Run, add_host
+from local_fleet import Node
+from support.released import RELEASES, THIRD, released_command
+
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(600)]
+
+
+def test_the_last_release_opens_a_home_with_pending_steps_and_never_goes_backwards(root, tmp_path):
+    with Fleet(root) as fleet:
+        fleet.add_head()
+        host, run = add_host(fleet, "host"), Run(fleet, "qwen", tmp_path)
+        run.step(host, count=4)
+        assert run.files(host).pending_steps == 3
+        host.stop()
+        fleet.head.stop()
+        config = host.home / "config.toml"
+        config.write_text("".join(line for line in config.read_text().splitlines(True) if "rebuild" not in line))
+        host.use(released_command(THIRD))
+        host.start()
+        assert host.client.wait("qwen", 0, WAIT_S).version == 4
+        run.check(host, 4)
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_a_released_host_joins_through_an_on_demand_host_by_its_snapshot_and_patches(root, tmp_path, release):
+    with Fleet(root) as fleet:
+        fleet.add_head()
+        host, run = add_host(fleet, "host", retain_versions=16), Run(fleet, "qwen", tmp_path)
+        run.step(host, count=3)
+        late = fleet.nodes["late"] = Node(fleet.root, "late", "eu-west/b")
+        late.use(released_command(release))
+        late.join(fleet.head.invite())
+        config = late.home / "config.toml"
+        config.write_text(config.read_text().replace(fleet.head.address, host.address))
+        fleet.head.stop()
+        late.start()
+        fleet.check(late, "qwen", 3, run.truth[3])
+        assert (run.files(host).version, run.files(host).pending_steps) == (1, 2)
