@@ -261,6 +261,7 @@ EXAMPLES: dict[str, Example] = {
     "signed-revocation": signed(REVOCATION, CA),
     "signed-node": signed(RECORD, NODE),
     "signed-node-grants": signed(replace(RECORD, controllers=(named("node"),)), NODE),
+    "signed-node-on-demand": signed(replace(RECORD, on_demand=True), NODE),
     "signed-router-key": signed(ROUTER_KEY, NODE),
     "signed-control-call": signed(
         ControlCall(sign(ROUTER_KEY, NODE), named("host"), request_digest("POST", "/pause", b"{}"), ATTEMPT), PUBLISHER

@@ -2,7 +2,7 @@
 
 import msgspec
 import pytest
-from daemon.single import member_of
+from daemon.single import member_of, until
 from support.streams import read_tree
 from support.weight_formats import write_ranks
 
@@ -11,8 +11,9 @@ from patchswarm.daemon.config.units import Rate
 from patchswarm.daemon.net.data.congestion import Reading
 from patchswarm.daemon.net.link_rate import LAN_RATE, peer_rate
 from patchswarm.daemon.publish.chunk_sizing import MAX_CHUNK_BYTES, few_chunks, plan_sizes
-from patchswarm.daemon.publish.link_choice import is_cpu_bound
+from patchswarm.daemon.publish.link_choice import ABSENCE_S, is_cpu_bound
 from patchswarm.protocol.codec.encode.builder import ChunkBuilder
+from patchswarm.protocol.gossip.membership import said_at_s
 
 GIB = 1 << 30
 
@@ -74,3 +75,25 @@ async def test_the_choice_follows_the_peers_the_upload_limit_and_the_setting(hea
         await head.publish("s", write_ranks(root / "1", 1, [0]))
         assert used == {2}
         assert read_tree((await member.committed("s", 2)).path) == read_tree(root / "1")
+
+
+async def test_a_host_that_rebuilds_on_demand_gets_one_band_even_while_it_is_briefly_away(head, root, monkeypatch):
+    gossip = head.driver.swarm.gossip
+
+    def bands(now_s=None, **fields):
+        with monkeypatch.context() as patch:
+            patch.setitem(gossip.nodes, node, msgspec.structs.replace(gossip.nodes[node], **fields))
+            patch.setattr(gossip.members, "unix_s", now_s or gossip.members.unix_s)
+            return head.node._context.codec_for("s", 1000, 0.001).bands
+
+    async with member_of(head, root) as member:
+        node = member.driver.node
+        await until(lambda: node in gossip.nodes)
+        assert (bands(), bands(on_demand=True)) == (4, 1)
+        assert bands(on_demand=True, follow=("other",)) == bands(on_demand=True, seeding=("s",)) == 4
+    said_s = said_at_s(gossip.nodes[node])
+    assert bands(said_s + ABSENCE_S - 1, on_demand=True, stopped=True) == 1
+    assert bands(said_s + ABSENCE_S, on_demand=True, stopped=True) == 4
+    assert bands(on_demand=True, stopped=True, unlisted=True) == 4
+    head.node.reconfigure(msgspec.structs.replace(head.config, stream={"s": Stream(bands=4)}))
+    assert bands(on_demand=True) == 4

@@ -7,7 +7,7 @@ from golden.protocol_examples import CA, EXAMPLES, FOLDER, HEADER, MIRROR, PUBLI
 
 from patchswarm.protocol.ids import digest
 from patchswarm.protocol.wire import control, enrollment, manifest
-from patchswarm.protocol.wire.encryption import open_blob
+from patchswarm.protocol.wire.encryption import open_blob, open_trailer
 from patchswarm.protocol.wire.manifest import BlobRef
 from patchswarm.protocol.wire.messages import Message, ObjectKind
 from patchswarm.protocol.wire.mirror_index import open_list
@@ -37,7 +37,7 @@ def test_every_message_and_every_signed_object_has_an_example():
 
 
 def test_no_frozen_file_is_left_without_its_example():
-    assert {path.stem for path in FOLDER.glob("*.hex")} == {*EXAMPLES, "blob", "mirror-list"}
+    assert {path.stem for path in FOLDER.glob("*.hex")} == {*EXAMPLES, "blob", "blob-trailer", "mirror-list"}
 
 
 def test_a_frozen_list_still_opens():
@@ -46,6 +46,13 @@ def test_a_frozen_list_still_opens():
     data = EXAMPLES["layout"].encode(EXAMPLES["layout"].value)
     ref = BlobRef(digest(data), len(data), bytes(range(32)), ((digest(sealed), len(sealed)),))
     assert open_blob(ref, [sealed]) == data
+
+
+def test_a_frozen_digest_table_still_opens_with_its_element_sums():
+    sealed, digests = frozen("blob-trailer"), digest(b"block 0") + digest(b"block 1")
+    ref = BlobRef(digest(digests), len(digests), bytes(range(32)), ((digest(sealed), len(sealed)),))
+    sums = bytes(8) + (0xE220A8397B1DCDAF).to_bytes(8, "little")
+    assert (open_blob(ref, [sealed]), open_trailer(ref, [sealed])) == (digests, sums)
 
 
 def test_a_frozen_list_of_a_mirror_still_opens():
