@@ -1,26 +1,15 @@
-"""Element sums computed from their definition with NumPy alone, and checkpoints that have every kind of element."""
+"""Sum the tensors of safetensors files without the product's code, and make files with every kind of element."""
 
 import json
 
 import numpy as np
+from support.plain_sums import plain_sum
 from support.streams import safetensors_bytes
 
 from patchswarm.protocol.wire.layout import BLOCK_BYTES, Role
 
 # The bits of a summed element, which for C64 is one half of a value.
 ELEMENT_BITS = {"F4": 4, "F8_E4M3": 8, "U8": 8, "BF16": 16, "F32": 32, "C64": 32, "I64": 64}
-
-
-def sum_of(dtype, data):
-    """Return the element sum of one tensor's bytes."""
-    bits = ELEMENT_BITS[dtype]
-    values = np.frombuffer(data, f"<u{max(bits // 8, 1)}").astype(np.uint64)
-    if bits == 4:
-        values = np.column_stack((values & 15, values >> 4)).ravel()
-    x = np.arange(1, values.size + 1, dtype=np.uint64) * np.uint64(0x9E3779B97F4A7C15) + values
-    x = (x ^ x >> 30) * np.uint64(0xBF58476D1CE4E5B9)
-    x = (x ^ x >> 27) * np.uint64(0x94D049BB133111EB)
-    return int((x ^ x >> 31).sum())
 
 
 def sums_of_tree(tree):
@@ -31,7 +20,9 @@ def sums_of_tree(tree):
         for name, entry in json.loads(data[8:start]).items():
             if name != "__metadata__":
                 first, end = entry["data_offsets"]
-                sums[name] = sum_of(entry["dtype"], data[start + first : start + end])
+                sums[name] = plain_sum(
+                    np.frombuffer(data[start + first : start + end], np.uint8), ELEMENT_BITS[entry["dtype"]]
+                )
     return sums
 
 

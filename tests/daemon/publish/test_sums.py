@@ -6,9 +6,10 @@ import shutil
 import msgspec
 import pytest
 from daemon.nodes import make_head
-from daemon.publish.test_version_encoder import flip, silent_damage, twin_made  # noqa: F401
+from daemon.publish.test_version_encoder import flip, silent_damage  # noqa: F401
 from daemon.single import Single, head_of, member_of, until
-from support.streams import write_tree
+from support.socket_ranks import Ranks, steps
+from support.streams import safetensors_bytes, write_tree
 from support.sums import every_kind, named_sums, sums_of_tree
 
 from patchswarm import Client
@@ -19,7 +20,7 @@ from patchswarm.protocol.wire.manifest import Route
 from patchswarm.storage.patch.job import FROM_BYTES
 from patchswarm.storage.patch.sums import RunningSums
 
-STREAM = "qwen"
+STREAM = "s"
 
 
 @pytest.fixture
@@ -84,6 +85,22 @@ async def test_a_parent_without_sums_costs_one_full_sum(root, monkeypatch, summe
     assert summed_in_full[1:] == [len(sums_of_tree(tree)), 0]
 
 
+async def test_a_step_continues_from_the_sums_of_a_sharded_version(root, summed_in_full):
+    made, versions = make_head(root / "head"), steps()
+    config = msgspec.structs.replace(made.config, stream={STREAM: Stream(keep_replica=True)})
+    async with Single(made.home, config).running() as head, member_of(head, root, site=config.node.site) as member:
+
+        def publish_sharded():
+            with Ranks([config.local.socket, member.config.local.socket], next(versions)) as ranks:
+                ranks.commit()
+
+        await asyncio.to_thread(publish_sharded)
+        await head.committed(STREAM, 1)
+        data = next(versions)
+        await publish(head, root, {"model.safetensors": safetensors_bytes({"w": ("BF16", (len(data) // 2,), data)})})
+    assert summed_in_full == [0]
+
+
 async def test_snapshots_cumulative_patches_and_rollbacks_have_sums(root):
     made = make_head(root / "head")
     config = msgspec.structs.replace(made.config, stream={STREAM: Stream(anchor_every=1, full_every=2)})
@@ -102,9 +119,9 @@ async def test_snapshots_cumulative_patches_and_rollbacks_have_sums(root):
 async def test_a_flipped_bit_on_the_head_does_not_reach_the_sums(root, slots, twin):
     async with head_of(root, slots=slots) as head:
         await publish(head, root, every_kind(0))
-        if slots > 1:
-            await twin_made(head)
-        (slot,) = [each for each in head.node.replicas[STREAM].slots.slots() if each.twin is twin]
+        held = head.node.replicas[STREAM].slots.slots
+        await until(lambda: len(held()) == slots)
+        (slot,) = [each for each in held() if each.twin is twin]
         flip(slot.path / "b.safetensors")
         for step in (1, 2):
             await publish(head, root, every_kind(step))
