@@ -78,6 +78,7 @@ __all__ = [
     "StreamStatus",
     "TensorInfo",
     "TensorList",
+    "TensorSums",
     "Tensors",
     "UnauthorizedError",
     "UnavailableError",
@@ -93,6 +94,7 @@ __all__ = [
     "VersionNotReadyError",
     "VersionNotRisingError",
     "apply_delta",
+    "check_sums",
     "share",
 ]
 
@@ -110,6 +112,7 @@ _MODULE_OF = {
     "Shard": "daemon.trainer.tensors.shard",
     "Tensors": "daemon.client.tensors",
     "apply_delta": "daemon.client.applying",
+    "check_sums": "daemon.client.sums",
     "share": "daemon.trainer.publisher",
 }
 
@@ -181,9 +184,11 @@ if TYPE_CHECKING:
         StreamStatus,
         TensorInfo,
         TensorList,
+        TensorSums,
         VersionInfo,
         VersionLife,
     )
+    from .daemon.client.sums import check_sums
     from .daemon.client.tensors import Tensors
     from .daemon.errors import BadInputError
     from .daemon.integrations.trl_rollout import RolloutError

@@ -22,6 +22,7 @@ from ..client.schemas import (
     Readiness,
     SlotCheck,
     StreamStatus,
+    TensorSums,
     VersionInfo,
 )
 from .readiness_query import ReadinessQuery
@@ -166,7 +167,7 @@ class LocalService(AdminBackend, EventBackend, Protocol):
         ...
 
     async def next_delta(
-        self, stream: str, start: int, end: int | None, timeout_s: float, *after_doubts: str
+        self, stream: str, start: int, end: int | None, timeout_s: float, *after_doubts: str, relative: bool = False
     ) -> NextDelta | None:
         """Make the delta to `end`, or to the newest version after `start`, as soon as that is possible.
 
@@ -175,12 +176,19 @@ class LocalService(AdminBackend, EventBackend, Protocol):
         ...
 
     def open_delta(
-        self, stream: str, start: int, end: int | None, *after_doubts: str
+        self, stream: str, start: int, end: int | None, *after_doubts: str, relative: bool = False
     ) -> AbstractAsyncContextManager[OpenDelta]:
         """What changes from one version to another, the current one for None, as long as the context lasts.
 
         Raises UnknownVersionError when `start` is not held here or `end` is not to be had from it, and storage's
         LoadInFullError, also if a doubt other than `after_doubts` covers `start`.
+        """
+        ...
+
+    async def sums(self, stream: str, version: int | None) -> TensorSums:
+        """Return the signed element sums of a version, the current one for None.
+
+        Raises UnknownVersionError, and storage's LoadInFullError if its publisher signed none.
         """
         ...
 

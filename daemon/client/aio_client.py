@@ -59,6 +59,7 @@ from .schemas import (
     SlotCheck,
     StreamStatus,
     TensorList,
+    TensorSums,
     VersionInfo,
     VersionLife,
 )
@@ -367,10 +368,14 @@ class AsyncClient:
         *,
         end: int | None = None,
         after_doubts: calls.Doubts = (),
+        relative: bool = False,
     ) -> NextDelta | None:
         """Wait until the delta from `start` to a later version is ready, as `Client.next_delta`."""
         try:
-            return await self._connection.ask(calls.next_delta(stream, start, end, wait_s, after_doubts))
+            with calls.relative_deltas():
+                return await self._connection.ask(
+                    calls.next_delta(stream, start, end, wait_s, after_doubts, relative=relative)
+                )
         except VersionNotReadyError:
             return None
 
@@ -382,19 +387,32 @@ class AsyncClient:
         *,
         wait_s: float = 0.0,
         after_doubts: calls.Doubts = (),
+        relative: bool = False,
     ) -> Delta:
         """What changes from one version to another, as `Client.delta`."""
         from .delta import buffer_for, whole  # brings numpy
 
-        if wait_s:
-            end = (await self._connection.ask(calls.next_delta(stream, start, end, wait_s, after_doubts))).version
-        async with self._connection.exchange(calls.delta(stream, start, end, after_doubts)) as response:
-            buffer = buffer_for(response.content_length)
-            rest = buffer.data
-            async for chunk in response.content.iter_any():
-                rest[: len(chunk)] = chunk
-                rest = rest[len(chunk) :]
+        with calls.relative_deltas():
+            if wait_s:
+                end = (
+                    await self._connection.ask(
+                        calls.next_delta(stream, start, end, wait_s, after_doubts, relative=relative)
+                    )
+                ).version
+            async with self._connection.exchange(
+                calls.delta(stream, start, end, after_doubts, relative=relative)
+            ) as response:
+                buffer = buffer_for(response.content_length)
+                rest = buffer.data
+                async for chunk in response.content.iter_any():
+                    rest[: len(chunk)] = chunk
+                    rest = rest[len(chunk) :]
         return whole(buffer, len(rest))
+
+    async def sums(self, stream: str, version: int | None = None) -> TensorSums:
+        """Return a version's signed element sums, as `Client.sums`."""
+        with calls.relative_deltas():
+            return await self._connection.ask(calls.sums(stream, version))
 
     async def verify(self, stream: str, *, repair: bool = False) -> list[SlotCheck]:
         """Have every slot of a stream held against its digest table, and wrong blocks mended with `repair`."""

@@ -1,15 +1,17 @@
 """Apply a delta in place to torch tensors or NumPy arrays, whole or sharded.
 
-Values are written as integers, so NaN payloads and -0.0 survive. All checks run before the first write.
+Values are written as integers, so NaN payloads and -0.0 survive. All checks run before the first write. A relative
+delta is first turned into values, which proves it against the signed sums.
 """
 
 from __future__ import annotations
 
 import functools
+import itertools
 import os
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from math import prod
 from typing import TYPE_CHECKING, Any, Final
 
@@ -30,6 +32,9 @@ _PIECE: Final = 1 << 20
 
 _SAMPLE: Final = 256
 """Changed elements of a tensor that are held against the base, about."""
+
+AllReduce = Callable[[NDArray[np.int64]], Any]
+"""Adds up an array over all ranks, and returns the totals, or None if it has put them in the array."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,6 +110,22 @@ class _Write:
     shard: Shard | None
 
 
+@dataclass(frozen=True, slots=True)
+class _Own:
+    """Which changes of a `part` of a write lie `inside` this rank's share, and their element `numbers` there."""
+
+    part: slice
+    inside: slice | NDArray[np.bool_]
+    numbers: NDArray[Any]
+
+    @classmethod
+    def of(cls, write: _Write, part: slice) -> _Own:
+        places, shard = write.changed.indices[part], write.shard
+        if shard is not None and shard.span is None:
+            return cls(part, *shard.select(places.astype(np.int64)))
+        return cls(part, slice(None), places - shard.span[0] if shard and shard.span else places)
+
+
 def apply_delta(
     state_dict: Mapping[str, Any],
     delta: Delta,
@@ -115,6 +136,7 @@ def apply_delta(
     ignore_missing: bool = False,
     base: Mapping[str, NDArray[Any]] | None = None,
     threads: int | None = None,
+    all_reduce: AllReduce | None = None,
 ) -> int:
     """Update tensors in place from `delta.start` to `delta.version`.
 
@@ -127,15 +149,45 @@ def apply_delta(
         ignore_missing: Skip changed tensors that `state_dict` lacks.
         base: The tensors of `delta.start`, from `Client.tensors`. If given, a sample of the old values is checked.
         threads: CPU threads to use. The default is at most 4.
+        all_reduce: Adds up an int64 NumPy array over the `world` ranks, in place or as its result. A relative delta of
+            sharded tensors needs it, and calls it once on every rank. If one rank's check fails, all raise.
 
     Returns:
         The number of elements written.
 
     Raises:
-        BadInputError: A tensor is missing, has another dtype or shape, or differs from `base`. Nothing was written.
+        BadInputError: A tensor is missing, has another dtype or shape, or differs from `base`, or a relative delta does
+            not give the signed sums, as when it is applied twice. Nothing was written.
     """
     if not 0 <= rank < world:
         raise BadInputError(f"rank {rank} of {world}: use a rank from 0 to world - 1")
+    dims = shard_dims if shard_dims and world > 1 else {}
+    body, reduce = delta.body, all_reduce if delta.relative and world > 1 else None
+    with ThreadPoolExecutor(threads or min(4, os.cpu_count() or 1)) as pool:
+        try:
+            writes = _writes(state_dict, delta, rank, world, dims, ignore_missing=ignore_missing)
+            if base is not None:
+                _check_base(writes, base, delta.start)
+            if delta.relative:
+                if reduce is None and (name := next((each.changed.name for each in writes if each.shard), None)):
+                    raise BadInputError(f"tensor {name!r} is sharded, so one rank cannot check it: pass all_reduce")
+                body, writes, moved = _resolve(delta, writes, pool)
+                _check_moves(delta, {each.changed.name: moved[each.changed.name] for each in writes if not each.shard})
+        except BadInputError:
+            if reduce is not None:  # or the other ranks would wait for ever
+                _add_up(delta, {}, reduce, failed=True)
+            raise
+        if reduce is not None:
+            _check_moves(delta, _add_up(delta, {name: moved[name] for name in moved.keys() & dims.keys()}, reduce))
+        here = [write for write in writes if isinstance(write.target, np.ndarray)]
+        written = sum(pool.map(lambda piece: _put(*piece), (piece for write in here for piece in _pieces(write))))
+    there = [write for write in writes if not isinstance(write.target, np.ndarray)]
+    return written + (_apply_on_device(body, there) if there else 0)
+
+
+def _writes(
+    state_dict: Mapping[str, Any], delta: Delta, rank: int, world: int, dims: Mapping[str, int], *, ignore_missing: bool
+) -> list[_Write]:
     writes = []
     for name, changed in delta.items():
         target = state_dict.get(name)
@@ -143,16 +195,79 @@ def apply_delta(
             if ignore_missing:
                 continue
             raise BadInputError(f"tensor {name!r} has changed and is not in the state dict; pass ignore_missing=True")
-        dim = (shard_dims or {}).get(name) if world > 1 else None
+        dim = dims.get(name)
         shard = None if dim is None else Shard.of(name, _held_shape(changed), dim, rank, world)
         writes.append(_Write(changed, _as_integers(changed, target, shard), shard))
-    if base is not None:
-        _check_base(writes, base, delta.start)
-    here = [write for write in writes if isinstance(write.target, np.ndarray)]
-    with ThreadPoolExecutor(threads or min(4, os.cpu_count() or 1)) as pool:
-        written = sum(pool.map(lambda piece: _put(*piece), (piece for write in here for piece in _pieces(write))))
-    there = [write for write in writes if not isinstance(write.target, np.ndarray)]
-    return written + (_apply_on_device(delta, there) if there else 0)
+    return writes
+
+
+def _resolve(
+    delta: Delta, writes: list[_Write], pool: ThreadPoolExecutor
+) -> tuple[NDArray[np.uint8], list[_Write], dict[str, int]]:
+    """Take a relative delta's steps from the old values, without writing to a tensor.
+
+    Returns the body and the writes of the absolute delta, and how much this rank's changes move each tensor's sum. The
+    body has only what `_put` and `_put_on_device` use of it.
+    """
+    from ...protocol.codec.decode.stepping import stepped  # brings numba
+
+    body, kinds = np.empty_like(delta.body), dict(zip(delta, delta.columns.kinds.tolist(), strict=True))
+
+    def view(array: NDArray[Any], at: int) -> NDArray[Any]:
+        return body[at : at + array.nbytes].view(array.dtype)
+
+    def take(write: _Write, own: _Own, old: NDArray[Any]) -> tuple[str, int]:
+        changed = write.changed
+        steps = changed.values[own.part][own.inside]
+        new, moved = stepped(kinds[changed.name], changed.indices[own.part][own.inside], steps, old.view(steps.dtype))
+        view(changed.values, changed.values_at)[own.part][own.inside] = new
+        return changed.name, moved
+
+    def take_here(piece: tuple[_Write, slice]) -> tuple[str, int]:
+        own, target = _Own.of(*piece), piece[0].target
+        return take(piece[0], own, (target.reshape(-1) if target.flags.c_contiguous else target.flat)[own.numbers])
+
+    by_device: dict[object, list[tuple[_Write, slice]]] = {}
+    for write in writes:
+        device = None if isinstance(write.target, np.ndarray) else write.target.device
+        by_device.setdefault(device, []).extend(_pieces(write))
+        if device is not None:
+            view(write.changed.indices, write.changed.indices_at)[:] = write.changed.indices
+    results = list(pool.map(take_here, by_device.pop(None, ())))
+    for pieces in by_device.values():
+        rounds = np.cumsum([part.stop - part.start for _, part in pieces]) // (4 * _PIECE)
+        for _, group in itertools.groupby(zip(rounds.tolist(), pieces, strict=True), key=lambda each: each[0]):
+            owns = [(write, _Own.of(write, part)) for _, (write, part) in group]
+            found = _read_from_device([(write.target, own.numbers.astype(np.int64)) for write, own in owns])
+            results += [take(write, own, old) for (write, own), old in zip(owns, found, strict=True)]
+    moved = {write.changed.name: 0 for write in writes}
+    for name, difference in results:
+        moved[name] += difference
+    values = (view(write.changed.values, write.changed.values_at) for write in writes)
+    return body, [replace(w, changed=replace(w.changed, values=v)) for w, v in zip(writes, values, strict=True)], moved
+
+
+def _check_moves(delta: Delta, moved: Mapping[str, int]) -> None:
+    """Raise BadInputError unless the sums of these tensors move as the signed ones do."""
+    for name, signed in zip(delta, (delta.columns.end_sums - delta.columns.start_sums).tolist(), strict=True):
+        if moved.get(name, signed) % 2**64 != signed:
+            raise BadInputError(
+                f"tensor {name!r} does not hold version {delta.start}, or has taken this delta already: load in full"
+            )
+
+
+def _add_up(delta: Delta, moved: Mapping[str, int], all_reduce: AllReduce, *, failed: bool = False) -> dict[str, int]:
+    """Return how much all ranks together move the sums of the sharded tensors that any of them holds.
+
+    Each sum is sent in halves, so that no addition overflows. Raises BadInputError if only another rank has `failed`.
+    """
+    rows = [(1, moved[name] % 2**32, (moved[name] >> 32) % 2**32) if name in moved else (0, 0, 0) for name in delta]
+    numbers = np.array([(failed, 0, 0), *rows], np.int64).reshape(-1)
+    result = all_reduce(numbers)
+    (failures, _, _), *totals = np.reshape((numbers if result is None else result).tolist(), (-1, 3)).tolist()
+    if failures and not failed:
+        raise BadInputError(f"another rank cannot take the delta to version {delta.version}: load in full")
+    return {name: low + (high << 32) for name, (held, low, high) in zip(delta, totals, strict=True) if held}
 
 
 def _check_base(writes: list[_Write], base: Mapping[str, NDArray[Any]], version: int) -> None:
@@ -258,7 +373,7 @@ def _scatter(target: Any, places: Any, values: Any, shift: Any) -> None:
         target[places[k] - shift] = values[k]
 
 
-def _apply_on_device(delta: Delta, writes: list[_Write]) -> int:
+def _apply_on_device(body: NDArray[np.uint8], writes: list[_Write]) -> int:
     """The same where the tensors are: the delta's bytes go over once, and the rest happens there."""
     import torch
 
@@ -267,7 +382,7 @@ def _apply_on_device(delta: Delta, writes: list[_Write]) -> int:
     for write in writes:
         device = write.target.device
         if device not in bodies:
-            bodies[device], written[device] = torch.from_numpy(delta.body).to(device), 0
+            bodies[device], written[device] = torch.from_numpy(body).to(device), 0
         written[device] += _put_on_device(write, bodies[device])
     return sum(map(int, written.values()))
 

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final, Generic, TypeVar
@@ -12,7 +13,14 @@ from typing import Any, Final, Generic, TypeVar
 import msgspec
 
 from .connection import decode, stream_path
-from .errors import ConnectionLostError, LocalError, NotReadyError
+from .errors import (
+    ConnectionLostError,
+    InvalidRequestError,
+    LoadInFullError,
+    LocalError,
+    NotReadyError,
+    UnknownRouteError,
+)
 from .schemas import (
     ClusterStreams,
     Doubt,
@@ -128,7 +136,19 @@ def _relative(*, relative: bool) -> dict[str, str]:
     return {"relative": "true"} if relative else {}  # an earlier daemon refuses the parameter
 
 
-def sums(stream: str, number: int) -> ApiCall[TensorSums]:
+@contextmanager
+def relative_deltas() -> Iterator[None]:
+    """Raise LoadInFullError in place of what an earlier daemon answers to a request for a relative delta or sums."""
+    try:
+        yield
+    except (InvalidRequestError, UnknownRouteError) as error:
+        if ("`relative`" if isinstance(error, InvalidRequestError) else "/sums") not in str(error):
+            raise
+        remedy = "upgrade the daemon, or use absolute deltas"
+        raise LoadInFullError("the daemon is too old for relative deltas and element sums", remedy=remedy) from None
+
+
+def sums(stream: str, number: int | None) -> ApiCall[TensorSums]:
     """The signed element sums of a version."""
     return ApiCall("GET", stream_path(stream, "sums"), TensorSums, {"version": number})
 

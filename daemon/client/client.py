@@ -47,6 +47,7 @@ from .schemas import (
     SlotCheck,
     StreamStatus,
     TensorList,
+    TensorSums,
     VersionInfo,
     VersionLife,
 )
@@ -155,6 +156,7 @@ class Client:
         *,
         end: int | None = None,
         after_doubts: calls.Doubts = (),
+        relative: bool = False,
     ) -> NextDelta | None:
         """Wait until the delta from `start` to `end`, or to any later version, is ready, and describe it.
 
@@ -162,7 +164,8 @@ class Client:
         None after `wait_s`, and raises as `delta` does.
         """
         try:
-            return self._ask(calls.next_delta(stream, start, end, wait_s, after_doubts))
+            with calls.relative_deltas():
+                return self._ask(calls.next_delta(stream, start, end, wait_s, after_doubts, relative=relative))
         except VersionNotReadyError:
             return None
 
@@ -174,6 +177,7 @@ class Client:
         *,
         wait_s: float = 0.0,
         after_doubts: calls.Doubts = (),
+        relative: bool = False,
     ) -> Delta:
         """What changes from version `start`, which must be held here, to `end`, the current one for None; see `Delta`.
 
@@ -182,13 +186,24 @@ class Client:
         delta's memory. Raises UnknownVersionError, VersionNotReadyError, or LoadInFullError when no delta leads there.
         That includes a `start` that is in doubt, unless `after_doubts` has the stream's `doubts` from before
         the caller loaded it.
+
+        A `relative` delta has steps instead of values. The daemon makes it from the stored patches, without files.
         """
         from .delta_source import fetch_delta  # brings numpy
 
-        if wait_s:
-            end = self._ask(calls.next_delta(stream, start, end, wait_s, after_doubts)).version
-        ask = calls.delta(stream, start, end, after_doubts)
-        return fetch_delta(self._address, ask, ask.timeout_s(self._timeout_s))
+        with calls.relative_deltas():
+            if wait_s:
+                end = self._ask(calls.next_delta(stream, start, end, wait_s, after_doubts, relative=relative)).version
+            ask = calls.delta(stream, start, end, after_doubts, relative=relative)
+            return fetch_delta(self._address, ask, ask.timeout_s(self._timeout_s))
+
+    def sums(self, stream: str, version: int | None = None) -> TensorSums:
+        """Return the signed element sums of a version, the current one for None, for `check_sums`.
+
+        Raises UnknownVersionError, and LoadInFullError if the publisher or the daemon is too old to have sums.
+        """
+        with calls.relative_deltas():
+            return self._ask(calls.sums(stream, version))
 
     def tensor_list(self, stream: str, version: int | None = None) -> TensorList:
         """Names, dtypes, shapes and places of a version's tensors, of the current one without a number."""

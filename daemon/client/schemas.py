@@ -73,6 +73,8 @@ class TensorSums(msgspec.Struct, frozen=True, kw_only=True):
     manifest: str
     sums: dict[str, str]
     """Each tensor's sum as 16 hexadecimal digits, by name."""
+    element_bits: dict[str, int] = {}
+    """The bits of one term's element, for packed and complex tensors. In all others, it has the dtype's size."""
 
 
 class RollbackRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

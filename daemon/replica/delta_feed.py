@@ -4,6 +4,9 @@ Invariant: a patch that went into a delta before its build is remembered until a
 fails its check, or the version is reached without the patch, the delta is put in doubt. A version in doubt is never
 offered as staged.
 
+A relative delta is put in doubt by a failed build too, but not by a bypass, because its reader has checked the signed
+sums. A host that rebuilds on demand makes no other delta before a build.
+
 Locking: every method runs on the event loop. The replica's task calls `stage_early`, `stage` and `unstage` under the
 build lock, which keeps the threads of `Staging` to one call at a time. A reader's `prepare` runs under it too.
 """
@@ -39,6 +42,7 @@ class DeltaFeed:
         self._early = early
         self._schedule = schedule
         self._stage_until_s = 0.0
+        self._arrival = asyncio.Event()
         self._prepare_delta: Callable[[], Awaitable[object]] | None = None
         self._handed_out: dict[bytes, Order] = {}  # by publish ID: patches in deltas that no build has checked yet
 
@@ -63,6 +67,15 @@ class DeltaFeed:
             return staged
         before = self._slots.history.since(start, staged.source.manifest)
         return before and Changes(before.source, target, before.logs + staged.logs)
+
+    def arrival(self) -> asyncio.Event:
+        """Return an event that is set when the next chunk is stored."""
+        return self._arrival
+
+    def chunk_stored(self) -> None:
+        """Wake the readers that have steps decoded while they wait."""
+        self._arrival.set()
+        self._arrival = asyncio.Event()
 
     def expect(self, wait_s: float, prepare: Callable[[], Awaitable[object]]) -> None:
         """Note that a reader waits for a delta. Steps are then staged, and `prepare` runs before one is applied."""
@@ -99,7 +112,7 @@ class DeltaFeed:
 
     def _stages(self, attempt: bytes) -> bool:
         """Whether a patch is decoded for a reader's delta before it is applied."""
-        is_awaited = time.monotonic() < self._stage_until_s and self.staged is None
+        is_awaited = time.monotonic() < self._stage_until_s and self.staged is None and not self._slots.on_demand
         return is_awaited and self._staging.accepts(attempt) and self._early.attempt != attempt
 
     def trust_until_built(self, patches: Sequence[Transition]) -> None:
@@ -110,7 +123,8 @@ class DeltaFeed:
     def resume(self, known: Sequence[Transition]) -> None:
         """Assume that an earlier process made a delta from every step among the patches that it knew."""
         self._slots.exposure.handing_out(max(map(_order, known), default=(0, 0)))
-        self.trust_until_built([patch for patch in known if patch.kind is Route.STEP])
+        if not self._slots.on_demand:
+            self.trust_until_built([patch for patch in known if patch.kind is Route.STEP])
 
     def confirm(self, route: Sequence[Transition]) -> None:
         """Note that a build has applied these patches and was committed."""

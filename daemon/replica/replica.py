@@ -180,6 +180,7 @@ class Replica:
     def chunk_stored(self) -> None:
         """Note a newly stored chunk. An early build in progress is woken only for every AT_A_TIME chunks."""
         self._chunks_stored += 1
+        self.deltas.chunk_stored()
         if self._chunks_stored % AT_A_TIME == 0 or not self.builder.early.attempt:
             self.schedule.wake()
 

@@ -1,6 +1,8 @@
 """Produce engine deltas from change logs, from two slots, or from one slot and the patches that follow it.
 
-Each stream's latest delta is kept as an unlinked file, because all workers of an engine request the same one. It is
+A relative delta comes from the patches alone. A host that rebuilds on demand first rebuilds for any other.
+
+Each stream's latest delta of either sort is kept as an unlinked file, since all workers of an engine request it. It is
 dropped when another is requested or wrong bytes are found. A version in doubt (see `storage.slots.doubts`) starts no
 delta for a reader that loaded it before the finding, and ends one only once it is committed.
 """
@@ -12,7 +14,8 @@ import contextlib
 import os
 import threading
 import time
-from collections.abc import AsyncIterator, Collection, Iterable, Iterator
+from collections import defaultdict
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from functools import partial
@@ -21,23 +24,30 @@ from typing import IO, Final
 
 import structlog
 
+from ...protocol.bitmap import iterate
 from ...protocol.chain.shortest_path import plan_route
 from ...protocol.errors import ProtocolError
-from ...protocol.wire.manifest import Manifest, Transition
+from ...protocol.swarm.patch_state import PatchState
+from ...protocol.wire.layout import Layout
+from ...protocol.wire.manifest import Manifest, Route, Transition
 from ...storage.checkpoint.mapped_files import MappedFiles
 from ...storage.errors import ChunkCorruptError, ChunkMissingError, NoSpaceError, SlotGoneError, StorageError
 from ...storage.patch.delta_chain import Leg, compose_legs
 from ...storage.patch.logged_delta import LoggedDelta, needs_slot
 from ...storage.patch.tensor_delta import Work, common_tensors, compare, write_delta
 from ...storage.slots.change_log import Changes
+from ...storage.slots.doubts import Order
 from ...storage.slots.manager import Slot
 from ..api.backend import OpenDelta
+from ..client.delta import FORMAT, RELATIVE_FORMAT
 from ..client.errors import LoadInFullError, LocalError, UnavailableError, UnknownVersionError
-from ..client.schemas import NextDelta
+from ..client.schemas import NextDelta, TensorSums
 from ..net.driver import SwarmDriver
 from ..replica.building.patch_reader import chunk_readers, read_layout
+from ..replica.building.relative_steps import RelativeSteps
 from ..replica.replica import Replica
 from ..runtime.threads import Reserved
+from ..runtime.threads import finish as to_the_end
 
 _log: Final = structlog.get_logger(__name__)
 
@@ -76,53 +86,171 @@ class _Kept:
     file: IO[bytes]
 
 
+@dataclass(frozen=True)
+class _Made:
+    """A delta for one reader, who closes `descriptor`."""
+
+    start_manifest: bytes
+    layout: Layout
+    """That of the first version."""
+    end: _End
+    proven: bool
+    descriptor: int
+
+
 class DeltaCache:
     """The deltas of one node. Used on the event loop."""
 
     def __init__(self, driver: SwarmDriver) -> None:
         self._driver = driver
         self._threads = Reserved("deltas")
-        self._kept: dict[str, _Kept] = {}
-        self._turns: dict[str, asyncio.Lock] = {}
+        self._kept: dict[tuple[str, bool], _Kept] = {}  # by stream, and whether it is relative
+        self._turns: defaultdict[tuple[str, bool], asyncio.Lock] = defaultdict(asyncio.Lock)
+        self._steps: dict[str, RelativeSteps] = {}
 
     async def wait(
-        self, replica: Replica, start: int, end: int | None, timeout_s: float, after_doubts: Collection[str] = ()
+        self,
+        replica: Replica,
+        start: int,
+        end: int | None,
+        timeout_s: float,
+        after_doubts: Collection[str] = (),
+        *,
+        relative: bool = False,
     ) -> NextDelta | None:
         """Make the delta from `start` to `end`, or to the newest later version, as soon as that is possible.
 
-        That is before the commit if the step can be staged. Returns None after `timeout_s`. Raises as `open` does.
+        That is before the commit if the step can be staged. A relative delta is made while its step arrives, and
+        offered after the commit. Returns None after `timeout_s`. Raises as `open` does.
         """
         deadline_s = time.monotonic() + timeout_s
-        replica.deltas.expect(timeout_s, partial(self._prepare, replica))
+        if not relative:
+            replica.deltas.expect(timeout_s, partial(self._prepare, replica))
+        prepared: set[bytes] = set()
         while True:
-            changed, newest = replica.versions.changes(), self._newest(replica)
+            events, newest = [replica.versions.changes()], self._newest(replica, staged=not relative)
             if newest is not None and newest >= (start + 1 if end is None else end):
                 break
-            try:
-                async with asyncio.timeout(max(deadline_s - time.monotonic(), 0)):
-                    await changed.wait()
-            except TimeoutError:
+            if time.monotonic() >= deadline_s:
                 return None
-        begin, finish, descriptor = await self._file(replica, start, newest if end is None else end, after_doubts)
-        size_bytes = os.fstat(descriptor).st_size
-        os.close(descriptor)
+            if relative and newest == start:
+                events.append(replica.deltas.arrival())
+                await self._stage_steps(replica, start, after_doubts, prepared)
+            await _first_of(events, deadline_s - time.monotonic())
+        made = await self._get(replica, start, newest if end is None else end, after_doubts, relative=relative)
+        size_bytes, finish = os.fstat(made.descriptor).st_size, made.end
+        os.close(made.descriptor)
         return NextDelta(
             stream=replica.stream,
             start=start,
-            start_manifest=begin.manifest.hex(),
+            start_manifest=made.start_manifest.hex(),
             epoch=finish.epoch,
             version=finish.version,
             manifest=finish.manifest.hex(),
             label=finish.label,
             size_bytes=size_bytes,
-            full_bytes=begin.layout.size,
-            changed_files=await replica.metadata.changed_side_files(begin.layout, begin.manifest, finish.manifest),
+            full_bytes=made.layout.size,
+            changed_files=await replica.metadata.changed_side_files(made.layout, made.start_manifest, finish.manifest),
+            relative=relative,
         )
 
-    def _newest(self, replica: Replica) -> int | None:
-        """Return the newest version that is staged or served."""
-        found = [replica.current(), replica.deltas.staged.logs[-1].target if replica.deltas.staged else None]
+    async def sums(self, replica: Replica, version: int | None) -> TensorSums:
+        """Return a version's signed element sums. Raises UnknownVersionError, and LoadInFullError if it has none."""
+        version = self._newest(replica, staged=False) if version is None else version
+        for name, _ in self._manifests(replica, version):
+            if (patch := self._driver.view.transition_to(replica.stream, name)) is not None:
+                with contextlib.suppress(ChunkMissingError, ChunkCorruptError):
+                    return await self._threads.do(self._steps_of(replica).sums, patch)
+        raise UnknownVersionError(f"the metadata of version {version} of {replica.stream} is not stored here")
+
+    def _newest(self, replica: Replica, *, staged: bool = True) -> int | None:
+        """Return the newest version that is committed, with or without files, or else `staged`."""
+        changes = replica.deltas.staged if staged else None
+        found = [replica.newest(), changes.logs[-1].target if changes else None]
         return max(((each.epoch, each.version) for each in found if each), default=(0, None))[1]
+
+    async def _get(
+        self, replica: Replica, start: int, end: int | None, after_doubts: Collection[str], *, relative: bool
+    ) -> _Made:
+        if relative:
+            return await self._relative(replica, start, end, after_doubts)
+        try:
+            async with replica.gate.in_slot(end, "a reader asked for an absolute delta") as rebuilt:
+                return await self._file(replica, start, rebuilt, after_doubts)
+        except SlotGoneError as error:
+            if not replica.on_demand:
+                raise
+            raise UnavailableError(str(error), remedy="try again") from None
+
+    # -- relative deltas ------------------------------------------------------------------------------------
+
+    def _steps_of(self, replica: Replica) -> RelativeSteps:
+        return self._steps.setdefault(replica.stream, RelativeSteps(replica.store, replica.threads))
+
+    async def _stage_steps(
+        self, replica: Replica, start: int, after_doubts: Collection[str], prepared: set[bytes]
+    ) -> None:
+        """Decode what has arrived of the step after the newest version, `start`, and make its delta once all has.
+
+        `prepared` has the publish IDs of the steps for which this reader has tried that. It learns of a failure later.
+        """
+        newest, steps = replica.newest(), self._steps_of(replica)
+        patches = reversed(self._driver.swarm.downloader.inventory.patches.values())
+        coming = [each for each in patches if newest and each.source == newest.manifest and not each.lacks_layout()]
+        patch = min((each for each in coming if each.attempt not in prepared), key=_order, default=None)
+        if patch is None or (of := patch.transition or patch.opening) is None:
+            return
+        if patch.complete():
+            prepared.add(patch.attempt)
+            with contextlib.suppress(StorageError, LocalError, OSError):
+                os.close((await self._relative(replica, start, of.version, after_doubts)).descriptor)
+            return
+        async with self._turns[replica.stream, True]:
+            lacking = 0 if patch.complete() else steps.lacks(patch.attempt, patch.have.data)
+            if new := [(ordinal, patch.chunks[ordinal][0]) for ordinal in iterate(lacking)]:
+                await to_the_end(self._threads.do(steps.decode, of, new))
+
+    async def _relative(self, replica: Replica, start: int, end: int | None, after_doubts: Collection[str]) -> _Made:
+        key, steps = (replica.stream, True), self._steps_of(replica)
+        async with self._turns[key]:
+            findings = _findings(replica)
+            begin, last = self._chain(replica, start, self._newest(replica, staged=False) if end is None else end)
+            _check_doubts(replica, (begin.epoch, start), begin.target != last.manifest, after_doubts)
+            for patch in last.route:
+                doubt = replica.slots.doubts.covering((patch.epoch, patch.version))
+                if doubt is not None and (patch.epoch, patch.version) > replica.slots.mark.highest():
+                    raise LoadInFullError(f"the patch to version {patch.version} may be wrong: {doubt.reason}")
+            try:
+                layout = await self._threads.do(steps.layout_of, begin)
+                manifests, kept = (begin.target, last.manifest), self._kept.get(key)
+                if kept is None or (kept.manifests, kept.findings) != (manifests, findings):
+                    self._drop(key)
+                    replica.slots.exposure.handing_out((last.epoch, last.version))
+                    words = _words(replica, start, begin.target, last) | {"format": RELATIVE_FORMAT}
+                    made = await self._write(replica, partial(steps.write, begin, last.route, words))
+                    kept = self._keep(replica, key, _Kept(manifests, findings, made))
+                return _Made(begin.target, layout, last, False, os.dup(kept.file.fileno()))
+            except (ChunkMissingError, ChunkCorruptError, ProtocolError) as error:
+                raise LoadInFullError(f"the patches to version {last.version} cannot be read ({error})") from None
+
+    def _chain(self, replica: Replica, start: int, end: int | None) -> tuple[Transition, _End]:
+        """Return a patch that leads to `start`, and the stored patches from there to `end`. Steps are preferred."""
+        view, stream = self._driver.view, replica.stream
+        ends = self._manifests(replica, end)
+        if not ends or end is None or start > end:
+            raise UnknownVersionError(f"{stream} has no version {end} after {start} here", remedy="wait for it")
+        patches = [each for each in view.complete(stream) if each.source and view.is_usable(stream, [each])]
+        begins = [found for name, _ in self._manifests(replica, start) if (found := view.transition_to(stream, name))]
+        name, manifest = ends[0]
+        for begin in begins:
+            for legs in [each for each in patches if each.kind is Route.STEP], patches:
+                if (route := plan_route({begin.target}, name, legs, lambda _: 0)) is not None:
+                    return begin, _End(name, manifest.epoch, manifest.version, manifest.label, None, route)
+        if (newest := replica.newest()) is None or newest.order < (manifest.epoch, end):
+            raise UnknownVersionError(f"version {end} of {stream} has not arrived", remedy="wait until it is committed")
+        raise LoadInFullError(f"the patches from version {start} to version {end} are not stored here")
+
+    # -- absolute deltas ------------------------------------------------------------------------------------
 
     async def _prepare(self, replica: Replica) -> None:
         """Make the delta of the staged step. A reader that asks for it learns why it cannot be made."""
@@ -130,35 +258,31 @@ class DeltaCache:
         if staged is not None and version is not None:
             with contextlib.suppress(StorageError, LocalError, OSError):
                 known = [doubt.id for doubt in replica.slots.doubts.all]  # each reader is asked for its own
-                os.close((await self._file(replica, staged.source.version, version, known, may_hash=False))[2])
+                os.close((await self._file(replica, staged.source.version, version, known, may_hash=False)).descriptor)
 
     async def _file(
         self, replica: Replica, start: int, end: int | None, after_doubts: Collection[str], *, may_hash: bool = True
-    ) -> tuple[Slot, _End, int]:
-        """Return the two versions and a descriptor of their delta, which the caller closes."""
+    ) -> _Made:
+        key = replica.stream, False
         for left in reversed(range(_HASHINGS if may_hash else 1)):
-            async with self._turns.setdefault(replica.stream, asyncio.Lock()):
+            async with self._turns[key]:
                 replica.schedule.in_use()
                 await self._threads.do(replica.slots.auditor.audit)
                 findings = _findings(replica)
                 begin = self._start(replica, start, end)
                 finish = self._end(replica, begin, end)
-                manifests, kept = (begin.manifest, finish.manifest), self._kept.get(replica.stream)
-                doubt = replica.slots.doubts.covering(begin.order, after_doubts)
-                if doubt is not None and begin.manifest != finish.manifest:
-                    raise LoadInFullError(f"weights of version {start} from this host may be wrong: {doubt.reason}")
+                manifests, kept = (begin.manifest, finish.manifest), self._kept.get(key)
+                _check_doubts(replica, begin.order, begin.manifest != finish.manifest, after_doubts)
+                made = partial(_Made, begin.manifest, begin.layout, finish, begin.proven and finish.proven)
                 if kept is not None and (kept.manifests, kept.findings) == (manifests, findings):
-                    return begin, finish, os.dup(kept.file.fileno())
+                    return made(os.dup(kept.file.fileno()))
                 changes = replica.deltas.logged(begin.version, finish.manifest)
                 changes = changes if changes and changes.source.manifest == begin.manifest else None
                 read = _slots_read(begin, finish, changes)
                 if not replica.slots.leases.hash_on_read or all(slot.proven for slot in read):
-                    self.forget(replica.stream)
+                    self._drop(key)
                     kept = _Kept(manifests, findings, await self._make(replica, begin, finish, changes))
-                    self._kept[replica.stream] = kept
-                    if findings != _findings(replica):
-                        raise UnavailableError(f"wrong bytes were found in {replica.stream}", remedy="try again")
-                    return begin, finish, os.dup(kept.file.fileno())
+                    return made(os.dup(self._keep(replica, key, kept).file.fileno()))
             try:  # outside the turn, which a staged step takes while it holds the build lock
                 await replica.gate.proven(read if left else ())
             except SlotGoneError as error:
@@ -167,13 +291,20 @@ class DeltaCache:
 
     @asynccontextmanager
     async def open(
-        self, replica: Replica, start: int, end: int | None, after_doubts: Collection[str] = ()
+        self,
+        replica: Replica,
+        start: int,
+        end: int | None,
+        after_doubts: Collection[str] = (),
+        *,
+        relative: bool = False,
     ) -> AsyncIterator[OpenDelta]:
         """The delta between two versions, the current one for an `end` of None, as long as the context lasts.
 
         Raises UnknownVersionError when the first is not held here or the second not to be had; LoadInFullError.
         """
-        begin, finish, descriptor = await self._file(replica, start, end, after_doubts)
+        made = await self._get(replica, start, end, after_doubts, relative=relative)
+        finish, descriptor = made.end, made.descriptor
         voided = replica.readers.watch(finish.manifest)
         try:
             size = os.fstat(descriptor).st_size
@@ -181,11 +312,11 @@ class DeltaCache:
                 descriptor=descriptor,
                 size_bytes=size,
                 start=start,
-                start_manifest=begin.manifest.hex(),
+                start_manifest=made.start_manifest.hex(),
                 epoch=finish.epoch,
                 version=finish.version,
                 manifest=finish.manifest.hex(),
-                proven=begin.proven and finish.proven,
+                proven=made.proven,
                 voided=voided,
             )
         finally:
@@ -194,14 +325,25 @@ class DeltaCache:
 
     def close(self) -> None:
         """Forget all."""
-        for stream in list(self._kept):
+        for stream in {stream for stream, _ in self._kept} | self._steps.keys():
             self.forget(stream)
 
     def forget(self, stream: str) -> None:
-        """Drop a stream's cached delta."""
-        kept = self._kept.pop(stream, None)
+        """Drop a stream's cached deltas."""
+        self._steps.pop(stream, None)
+        self._drop((stream, False))
+        self._drop((stream, True))
+
+    def _drop(self, key: tuple[str, bool]) -> None:
+        kept = self._kept.pop(key, None)
         if kept is not None:
             kept.file.close()
+
+    def _keep(self, replica: Replica, key: tuple[str, bool], kept: _Kept) -> _Kept:
+        self._kept[key] = kept
+        if kept.findings != _findings(replica):
+            raise UnavailableError(f"wrong bytes were found in {replica.stream}", remedy="try again")
+        return kept
 
     def _start(self, replica: Replica, version: int, end: int | None) -> Slot:
         """Return the first version as its slot holds it, or held it before the logged steps up to `end`."""
@@ -226,7 +368,7 @@ class DeltaCache:
         for name, manifest in self._manifests(replica, version):
             if replica.deltas.logged(begin.version, name) and not needs_slot(begin.layout):
                 return _End(name, manifest.epoch, manifest.version, manifest.label, None)
-            steps = [leg for leg in self._driver.view.complete(replica.stream) if leg.source]
+            steps = [leg for leg in self._driver.view.complete(replica.stream) if leg.source and not replica.on_demand]
             steps = [leg for leg in steps if not replica.slots.doubts.covering((leg.epoch, leg.version))]
             route = plan_route({begin.manifest}, name, steps, lambda _: 0)
             if route is not None:
@@ -243,27 +385,56 @@ class DeltaCache:
         return sorted(found, key=_epoch, reverse=True)
 
     async def _make(self, replica: Replica, begin: Slot, end: _End, changes: Changes | None) -> IO[bytes]:
-        stop = threading.Event()
         replica.slots.exposure.handing_out((end.epoch, end.version))
         if end.slot is None:
             logged = [log.target for log in changes.logs if log.target] if changes else []
             replica.deltas.trust_until_built(end.route or logged)
-        making = self._threads.do(_write, replica, begin, end, changes, stop)
         try:
-            return await asyncio.shield(making)
+            return await self._write(replica, partial(_write_absolute, replica, begin, end, changes))
         except (ChunkMissingError, ChunkCorruptError) as error:
             raise UnavailableError(
                 f"chunks needed for version {end.version} are gone ({error})", remedy="try again"
             ) from None
         except ProtocolError as error:
             raise LoadInFullError(f"a patch to version {end.version} does not fit ({error})") from None
+        finally:
+            replica.schedule.slot_freed()
+
+    async def _write(self, replica: Replica, write: Callable[[Callable[[], None], Path], IO[bytes]]) -> IO[bytes]:
+        """Call `write(check, folder)` in a thread, for the home, or for the slots' folder if the home is full."""
+        stop = threading.Event()
+
+        def work() -> IO[bytes]:
+            try:
+                return write(partial(_check, stop), replica.store.root.parent)
+            except NoSpaceError:
+                return write(partial(_check, stop), replica.slots.directory)
+
+        making = self._threads.do(work)
+        try:
+            return await asyncio.shield(making)
         except asyncio.CancelledError:
             stop.set()
             with contextlib.suppress(Exception):  # the cancellation is what counts now
                 (await making).close()
             raise
-        finally:
-            replica.schedule.slot_freed()
+
+
+async def _first_of(events: Iterable[asyncio.Event], timeout_s: float) -> None:
+    async with asyncio.TaskGroup() as group:
+        waits = [group.create_task(event.wait()) for event in events]
+        await asyncio.wait(waits, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
+        for each in waits:
+            each.cancel()
+
+
+def _order(patch: PatchState) -> Order:
+    return patch.version
+
+
+def _check_doubts(replica: Replica, start: Order, moves: bool, after_doubts: Collection[str]) -> None:
+    if moves and (doubt := replica.slots.doubts.covering(start, after_doubts)) is not None:
+        raise LoadInFullError(f"weights of version {start[1]} from this host may be wrong: {doubt.reason}")
 
 
 def _findings(replica: Replica) -> object:
@@ -281,26 +452,22 @@ def _slots_read(begin: Slot, end: _End, changes: Changes | None) -> list[Slot]:
     return (ends if needs_slot(begin.layout) else []) if _is_logged(begin, end, changes) else [begin, *ends]
 
 
-def _write(replica: Replica, begin: Slot, end: _End, changes: Changes | None, stop: threading.Event) -> IO[bytes]:
-    """Write the delta in the home, or beside the slots if the home is full. Blocking."""
-    try:
-        return _write_in(replica.store.root.parent, replica, begin, end, changes, stop)
-    except NoSpaceError:
-        return _write_in(replica.slots.directory, replica, begin, end, changes, stop)
-
-
-def _write_in(
-    folder: Path, replica: Replica, begin: Slot, end: _End, changes: Changes | None, stop: threading.Event
-) -> IO[bytes]:
-    words = {
-        "format": "patchswarm delta 1",
+def _words(replica: Replica, start: int, start_manifest: bytes, end: _End) -> dict[str, str]:
+    return {
+        "format": FORMAT,
         "stream": replica.stream,
-        "from": str(begin.version),
-        "from_manifest": begin.manifest.hex(),
+        "from": str(start),
+        "from_manifest": start_manifest.hex(),
         "to": str(end.version),
         "to_manifest": end.manifest.hex(),
         "label": end.label,
     }
+
+
+def _write_absolute(
+    replica: Replica, begin: Slot, end: _End, changes: Changes | None, check: Callable[[], None], folder: Path
+) -> IO[bytes]:
+    words = _words(replica, begin.version, begin.manifest, end)
     threads, hold = replica.threads, partial(replica.slots.hold, expose=True)
     with contextlib.ExitStack() as stack:
         if changes is not None and _is_logged(begin, end, changes):
@@ -309,13 +476,13 @@ def _write_in(
             if _slot(replica, begin.version) == begin and replica.slots.leases.is_leased(begin):
                 with contextlib.suppress(SlotGoneError):
                     first = stack.enter_context(hold(begin))
-            made = LoggedDelta(changes, first, last, threads).write(folder, words, partial(_check, stop))
+            made = LoggedDelta(changes, first, last, threads).write(folder, words, check)
             return _unless_cut_short(made, *filter(None, (first, last)))
         old = stack.enter_context(hold(begin))
         if end.slot is not None:
             new = stack.enter_context(hold(end.slot))
             tensors = common_tensors(old.layout, new.layout)
-            made = write_delta(tensors, _until(compare(tensors, old, new), stop), folder, words, threads)
+            made = write_delta(tensors, _until(compare(tensors, old, new), check), folder, words, threads)
             return _unless_cut_short(made, old, new)
         legs = [Leg(read_layout(replica.store, leg), chunk_readers(replica.store, leg)) for leg in end.route]
         tensors = common_tensors(old.layout, legs[-1].layout if legs else old.layout)
@@ -326,7 +493,7 @@ def _write_in(
             end=end.version,
             legs=len(legs),
         )
-        made = write_delta(tensors, _until(compose_legs(tensors, old, legs), stop), folder, words, threads)
+        made = write_delta(tensors, _until(compose_legs(tensors, old, legs), check), folder, words, threads)
         return _unless_cut_short(made, old)
 
 
@@ -341,9 +508,9 @@ def _unless_cut_short(made: IO[bytes], *read: MappedFiles) -> IO[bytes]:
     return made
 
 
-def _until(works: Iterable[Work], stop: threading.Event) -> Iterator[Work]:
+def _until(works: Iterable[Work], check: Callable[[], None]) -> Iterator[Work]:
     for work in works:
-        _check(stop)
+        check()
         yield work
 
 

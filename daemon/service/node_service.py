@@ -50,6 +50,7 @@ from ..client.schemas import (
     SlotCheck,
     StreamState,
     StreamStatus,
+    TensorSums,
     VersionInfo,
     VersionLife,
 )
@@ -359,17 +360,21 @@ class NodeService:
 
     @asynccontextmanager
     async def open_delta(
-        self, stream: str, start: int, end: int | None, *after_doubts: str
+        self, stream: str, start: int, end: int | None, *after_doubts: str, relative: bool = False
     ) -> AsyncIterator[OpenDelta]:
         """What changes from one version to another."""
-        async with self._deltas.open(self._replica(stream), start, end, after_doubts) as opened:
+        async with self._deltas.open(self._replica(stream), start, end, after_doubts, relative=relative) as opened:
             yield opened
 
     async def next_delta(
-        self, stream: str, start: int, end: int | None, timeout_s: float, *after_doubts: str
+        self, stream: str, start: int, end: int | None, timeout_s: float, *after_doubts: str, relative: bool = False
     ) -> NextDelta | None:
         """Make a delta as soon as that is possible, or return None after `timeout_s`."""
-        return await self._deltas.wait(self._replica(stream), start, end, timeout_s, after_doubts)
+        return await self._deltas.wait(self._replica(stream), start, end, timeout_s, after_doubts, relative=relative)
+
+    async def sums(self, stream: str, version: int | None) -> TensorSums:
+        """Return a version's signed element sums."""
+        return await self._deltas.sums(self._replica(stream), version)
 
     async def _let_go(self, replica: Replica, lease: Lease) -> None:
         """End a reader's lease; it may be over already, by its time or with a withdrawn version."""

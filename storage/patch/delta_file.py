@@ -51,14 +51,17 @@ class Tensor:
 
 
 class TensorTable:
-    """What a delta's layout needs to know of its tensors, prepared once for all deltas between such versions."""
+    """What a delta's layout needs to know of its tensors, prepared once for all deltas between such versions.
 
-    def __init__(self, tensors: Sequence[Tensor]) -> None:
+    The values of a `relative` delta are unsigned integers.
+    """
+
+    def __init__(self, tensors: Sequence[Tensor], *, relative: bool = False) -> None:
         self.sizes = np.array([each.size_bytes for each in tensors], np.int64)
         self.widths = np.array([[each.index_width for each in tensors], [each.width for each in tensors]], np.int64)
         """(2, n): the bytes of each tensor's indices, and of its values."""
         self._limit_bytes = max(int(self.sizes.sum()), 1 << 16)
-        self.entries = [_entries(each) for each in tensors]
+        self.entries = [_entries(each, f"U{8 * each.width}" if relative else each.values_dtype) for each in tensors]
         self.listed = [_json(_json({each.name: (each.dtype, each.shape)})[1:-1])[1:-1] for each in tensors]
 
     def check_size(self, size_bytes: int) -> None:
@@ -71,10 +74,10 @@ def _json(value: object) -> str:
     return msgspec.json.encode(value).decode()
 
 
-def _entries(tensor: Tensor) -> str:
+def _entries(tensor: Tensor, values_dtype: str) -> str:
     """Return a tensor's two header entries as a template for the count, start and end of each."""
     indices = entry_template(f"{tensor.name}.indices", f"I{8 * tensor.index_width}")
-    return indices + entry_template(f"{tensor.name}.values", tensor.values_dtype)
+    return indices + entry_template(f"{tensor.name}.values", values_dtype)
 
 
 @contextmanager

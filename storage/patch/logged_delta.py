@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from itertools import pairwise
 from pathlib import Path
@@ -14,9 +14,10 @@ from numpy.typing import NDArray
 from ...protocol.codec.decode import merge
 from ...protocol.codec.decode.batches import Batch
 from ...protocol.codec.kernels.memory import address_of
-from ...protocol.dtypes import BITS
+from ...protocol.dtypes import BITS, Kind
 from ...protocol.wire.layout import Layout
 from ..checkpoint.mapped_files import MappedFiles
+from ..errors import LoadInFullError
 from ..files import Files, write_at
 from ..parallel import for_each
 from ..slots.change_log import ChangeLog, Changes
@@ -40,12 +41,14 @@ def needs_slot(layout: Layout) -> bool:
 class _Tiles:
     """A layout's tensors, cut into rows of (tensor, first byte, end byte)."""
 
-    def __init__(self, layout: Layout) -> None:
+    def __init__(self, layout: Layout, *, relative: bool = False) -> None:
         tensors = common_tensors(layout, layout)
-        self.table = TensorTable(tensors)
+        self.names = [tensor.name for tensor in tensors]
+        self.table = TensorTable(tensors, relative=relative)
         self.regions = np.array([tensor.old for tensor in tensors], np.int64)
-        bits = np.array([BITS[region.kind] for file in layout.files for region in file.regions], np.int64)
-        self.partial = bits[self.regions] != 8 * self.table.widths[1]
+        self.kinds = np.array([region.kind for file in layout.files for region in file.regions], np.uint8)[self.regions]
+        self.bits = np.array([BITS[kind] for kind in Kind])[self.kinds]
+        self.partial = self.bits != 8 * self.table.widths[1]
         counts = -(-self.table.sizes // merge.TILE_BYTES)
         self.firsts = np.concatenate(([0], np.cumsum(counts)))
         owners = np.repeat(np.arange(len(counts)), counts)
@@ -53,42 +56,30 @@ class _Tiles:
         self.rows = np.column_stack((owners, starts, np.minimum(starts + merge.TILE_BYTES, self.table.sizes[owners])))
 
 
-class LoggedDelta:
-    """The elements that `changes` write. `old` and `new` are the two versions' slots, which the caller holds.
+def _relative_tiles(layout: Layout) -> _Tiles:
+    return _Tiles(layout, relative=True)
 
-    `new` is read only if `needs_slot` says so. Without `old`, the delta also lists elements that were written but ended
-    up unchanged. Raises LoadInFullError if a step changed the tensors' names, dtypes or shapes, or a log is damaged.
-    """
 
-    def __init__(self, changes: Changes, old: MappedFiles | None, new: MappedFiles | None, threads: int = 1) -> None:
-        self._start = changes.source.layout
-        self._tiles = self._start.derived(_Tiles)
+class _Listing:
+    """Lists what some logs change in the tensors of `start`, tile by tile, and writes that as a delta."""
+
+    def __init__(self, start: Layout, tiles: _Tiles, logs: Sequence[ChangeLog], threads: int) -> None:
+        self._start = start
+        self._tiles = tiles
         self._threads = threads
-        self._logs = changes.logs
-        self._owners: list[object] = []
-        runs = np.concatenate([self._runs_of(log) for log in changes.logs])
+        self._logs = logs
+        runs = np.concatenate([np.empty((0, 8), np.int64), *map(self._runs_of, logs)])
         runs = runs[runs[:, 0].argsort(kind="stable")]
-        bounds = np.searchsorted(runs[:, 0], np.arange(len(self._tiles.regions) + 1))
+        bounds = np.searchsorted(runs[:, 0], np.arange(len(tiles.regions) + 1))
         self._runs = np.ascontiguousarray(runs[:, 1:])
-        if new is None and self._tiles.partial.any():
-            raise ValueError("a delta of packed or complex tensors needs the later version's slot")
-        index_widths, widths = self._tiles.table.widths
-        slots = self._addresses(old), self._addresses(new if self._tiles.partial.any() else None) * self._tiles.partial
-        self._tensors = np.column_stack((widths, index_widths, bounds[:-1], bounds[1:], *slots))
+        index_widths, widths = tiles.table.widths
+        self._tensors = np.column_stack((widths, index_widths, bounds[:-1], bounds[1:], 0 * widths, 0 * widths))
 
     def _regions(self, layout: Layout) -> _Ints:
         """Return the number of each tensor's region in `layout`."""
         if layout == self._start:
             return self._tiles.regions
         return np.array([tensor.new for tensor in common_tensors(self._start, layout)], np.int64)
-
-    def _addresses(self, files: MappedFiles | None) -> _Ints:
-        sizes = self._tiles.table.sizes
-        if files is None:
-            return np.zeros_like(sizes)
-        addresses, owner = files.addresses(np.column_stack((self._regions(files.layout), 0 * sizes, sizes)))
-        self._owners.append(owner)
-        return addresses
 
     def _runs_of(self, log: ChangeLog) -> _Ints:
         """Return a log's runs in tensors, in order of offset. Each row begins with the tensor's number."""
@@ -111,6 +102,10 @@ class LoggedDelta:
     def _list(self, tiles: slice, targets: _Ints, counts: _Ints) -> None:
         merge.list_changes(self._tiles.rows[tiles], self._tensors, self._runs, targets, counts)
 
+    def _words(self, counts: _Ints) -> dict[str, str]:  # noqa: ARG002
+        """Return more metadata, given how many elements of each tensor have changed."""
+        return {}
+
     def _spread(self, work: Callable[[slice], None], weights: _Ints, check: Callable[[], None]) -> None:
         """Call `work` in threads, for runs of tiles that weigh up to about WORK_BYTES."""
         each = max(int(weights.sum()) // self._threads, WORK_BYTES // 16)
@@ -129,7 +124,8 @@ class LoggedDelta:
         counts, nowhere = np.empty(len(rows), np.int64), np.empty((0, 2), np.int64)
         self._spread(lambda tiles: self._list(tiles, nowhere, counts[tiles]), rows[:, 2] - rows[:, 1], check)
         before = np.concatenate(([0], np.cumsum(counts)))
-        with delta_file(table, np.diff(before[firsts]), folder, words) as (out, starts):
+        changed = np.diff(before[firsts])
+        with delta_file(table, changed, folder, {**words, **self._words(changed)}) as (out, starts):
             widths = table.widths[:, rows[:, 0]]
             offsets = starts[:, rows[:, 0]] + (before[:-1] - before[firsts[rows[:, 0]]]) * widths
             sizes = counts * widths
@@ -151,3 +147,57 @@ class LoggedDelta:
         self._list(tiles, np.ascontiguousarray(targets.reshape(2, -1).T), np.empty(len(ends) // 2, np.int64))
         for first, end in pairwise([0, *(np.flatnonzero(np.diff(places - ends + lengths)) + 1).tolist(), len(ends)]):
             write_at(Files(), descriptor, buffer[ends[first] - lengths[first] : ends[end - 1]].data, int(places[first]))
+
+
+class LoggedDelta(_Listing):
+    """The elements that `changes` write. `old` and `new` are the two versions' slots, which the caller holds.
+
+    `new` is read only if `needs_slot` says so. Without `old`, the delta also lists elements that were written but ended
+    up unchanged. Raises LoadInFullError if a step changed the tensors' names, dtypes or shapes, or a log is damaged.
+    """
+
+    def __init__(self, changes: Changes, old: MappedFiles | None, new: MappedFiles | None, threads: int = 1) -> None:
+        layout = changes.source.layout
+        super().__init__(layout, layout.derived(_Tiles), changes.logs, threads)
+        self._owners: list[object] = []
+        is_partial = self._tiles.partial
+        if new is None and is_partial.any():
+            raise ValueError("a delta of packed or complex tensors needs the later version's slot")
+        self._tensors[:, merge.OLD] = self._addresses(old)
+        self._tensors[:, merge.NEW] = self._addresses(new if is_partial.any() else None) * is_partial
+
+    def _addresses(self, files: MappedFiles | None) -> _Ints:
+        sizes = self._tiles.table.sizes
+        if files is None:
+            return np.zeros_like(sizes)
+        addresses, owner = files.addresses(np.column_stack((self._regions(files.layout), 0 * sizes, sizes)))
+        self._owners.append(owner)
+        return addresses
+
+
+class RelativeDelta(_Listing):
+    """The sum of the steps in `logs`, which `decode_steps` gave for `layout`.
+
+    `sums` has the signed table of the first version and that of the last. Writing raises LoadInFullError if they differ
+    for a tensor without steps, since no reader would check that one.
+    """
+
+    def __init__(
+        self, layout: Layout, logs: Sequence[ChangeLog], sums: Sequence[NDArray[np.uint64]], threads: int = 1
+    ) -> None:
+        tiles = layout.derived(_relative_tiles)
+        if (wrong := tiles.bits > 8 * tiles.table.widths[1]).any():
+            raise LoadInFullError(f"tensor {tiles.names[wrong.argmax()]!r} is encoded in larger units than its dtype")
+        super().__init__(layout, tiles, logs, threads)
+        self._sums = [table[tiles.regions] for table in sums]
+
+    def _list(self, tiles: slice, targets: _Ints, counts: _Ints) -> None:
+        merge.list_steps(self._tiles.rows[tiles], self._tensors, self._runs, targets, counts)
+
+    def _words(self, counts: _Ints) -> dict[str, str]:
+        (before, after), changed = self._sums, counts > 0
+        if (wrong := (before != after) & ~changed).any():
+            name = self._tiles.names[wrong.argmax()]
+            raise LoadInFullError(f"the signed sum of tensor {name!r} has changed, but no patch changes the tensor")
+        columns = {"kinds": self._tiles.kinds, "from_sums": before.astype(">u8"), "to_sums": after.astype(">u8")}
+        return {key: column[changed].tobytes().hex() for key, column in columns.items()}

@@ -19,7 +19,7 @@ from ...client.errors import (
     UnsatisfiableRangeError,
     VersionNotReadyError,
 )
-from ...client.schemas import MAX_WAIT_S, NextDelta
+from ...client.schemas import MAX_WAIT_S, NextDelta, TensorSums
 from ..backend import LocalService
 from ..ranges import serve_span, strong_etag
 from ..router import MAX_VERSION, Call, Endpoint, Nothing
@@ -36,6 +36,13 @@ class DeltaQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     to: _Number | None = None
     after_doubts: str = ""
     """The IDs, joined by commas, of the stream's doubts from before the reader loaded the version `from`."""
+    relative: bool = False
+    """Ask for steps instead of values. Such a delta needs no files on the host."""
+
+    @property
+    def options(self) -> dict[str, bool]:
+        """The keyword arguments for the service. One that knows no relative deltas still serves the others."""
+        return {"relative": True} if self.relative else {}
 
     @property
     def doubts(self) -> list[str]:
@@ -49,8 +56,14 @@ class NextDeltaQuery(DeltaQuery, frozen=True, forbid_unknown_fields=True):
     wait: Annotated[float, msgspec.Meta(ge=0, le=MAX_WAIT_S)] = 0.0
 
 
+class SumsQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """Query of GET …/sums: which version; without it, the current one."""
+
+    version: _Number | None = None
+
+
 class DeltaEndpoint:
-    """GET …/delta and …/next-delta."""
+    """GET …/delta, …/next-delta and …/sums."""
 
     def __init__(self, service: LocalService, sender: FileSender) -> None:
         self._service = service
@@ -96,12 +109,28 @@ class DeltaEndpoint:
                     StorageFailedError,
                 ),
             ),
+            Endpoint(
+                "GET",
+                STREAM + "/sums",
+                "The signed element sum of each tensor of a version",
+                self.sums,
+                SumsQuery,
+                Nothing,
+                TensorSums,
+                problems=(UnknownStreamError, UnknownVersionError, InvalidRequestError, LoadInFullError),
+            ),
         )
+
+    async def sums(self, call: Call[SumsQuery, Nothing]) -> TensorSums:
+        """GET …/sums."""
+        return await self._service.sums(call.stream, call.query.version)
 
     async def next_delta(self, call: Call[NextDeltaQuery, Nothing]) -> NextDelta:
         """GET …/next-delta."""
         query = call.query
-        found = await self._service.next_delta(call.stream, query.start, query.to, query.wait, *query.doubts)
+        found = await self._service.next_delta(
+            call.stream, query.start, query.to, query.wait, *query.doubts, **query.options
+        )
         if found is None:
             wanted = f"no version after {query.start}" if query.to is None else f"no delta to version {query.to}"
             raise VersionNotReadyError(
@@ -112,7 +141,9 @@ class DeltaEndpoint:
     async def delta(self, call: Call[DeltaQuery, Nothing]) -> web.StreamResponse:
         """GET …/delta. The answer begins when the delta is made."""
         query = call.query
-        async with self._service.open_delta(call.stream, query.start, query.to, *query.doubts) as opened:
+        async with self._service.open_delta(
+            call.stream, query.start, query.to, *query.doubts, **query.options
+        ) as opened:
             headers = {
                 "Patchswarm-From": str(opened.start),
                 "Patchswarm-Epoch": str(opened.epoch),
@@ -123,6 +154,6 @@ class DeltaEndpoint:
                 response = web.StreamResponse(headers={**headers, DESCRIPTOR: "1"})
                 if await self._sender.share(call.request, response, opened.descriptor, opened.voided):
                     return response
-            etag = strong_etag(opened.start_manifest, "delta", opened.manifest)
+            etag = strong_etag(opened.start_manifest, "relative" if query.relative else "delta", opened.manifest)
             span = Span(opened.descriptor, 0, opened.size_bytes)
             return await serve_span(call.request, self._sender, span, etag, headers, opened.voided)

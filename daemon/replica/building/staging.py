@@ -8,14 +8,13 @@ with several bands, whose positions depend on every old value: such a patch is n
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
 from pathlib import Path
-from typing import Final
+from typing import Final, TypeVar
 
 import structlog
 
 from ....protocol.bitmap import bits_of
-from ....protocol.codec.decode.batches import decode_chunk
+from ....protocol.codec.decode.batches import Batch, decode_chunk
 from ....protocol.errors import BaseMismatchError, ProtocolError
 from ....protocol.wire.manifest import Opening, Transition
 from ....storage.chunk_store import ChunkStore
@@ -28,17 +27,48 @@ from .patch_reader import Chunk, chunk_openers, chunk_readers, read_layout
 
 _log: Final = structlog.get_logger(__name__)
 
-
-class _NotStagedError(StorageError):
-    """The patch has to be applied and verified before a delta can be made from it."""
+T = TypeVar("T")
 
 
-@dataclass(slots=True)
-class _Begun:
-    attempt: bytes
-    log: ChangeLog
-    decoded: int = 0
-    """Bitmap of ordinals."""
+class NotStagedError(StorageError):
+    """A patch cannot be decoded into a log. The message continues a sentence about the patch."""
+
+
+Decode = Callable[[memoryview], Iterable[Batch]]
+
+
+class Decoding:
+    """The log of one patch, which grows as chunks arrive. It is useless after a call has raised."""
+
+    def __init__(self, attempt: bytes, log: ChangeLog, store: ChunkStore, threads: int) -> None:
+        self.attempt = attempt
+        self.log = log
+        self.decoded = 0
+        """Bitmap of ordinals."""
+        self._store = store
+        self._threads = threads
+
+    def add(self, of: Opening | Transition, new: list[tuple[int, bytes]], decode: Decode) -> None:
+        """Decode some (ordinal, name) chunks."""
+        self._add(chunk_openers(self._store, of, new), decode)
+        self.decoded |= bits_of(ordinal for ordinal, _ in new)
+
+    def complete(self, patch: Transition, decode: Decode) -> ChangeLog:
+        """Decode the remaining chunks, and return the finished log."""
+        self._add(chunk_readers(self._store, patch, self.decoded), decode)
+        self.log.finish()
+        self.log.target = patch
+        return self.log
+
+    def _add(self, chunks: Iterable[Chunk], decode: Decode) -> None:
+        def add(read: Chunk) -> None:
+            for batch in decode(read()):
+                if batch.scanned:
+                    raise NotStagedError("has several bands")
+                if not self.log.append(batch):
+                    raise NotStagedError("has more changes than there is room to log")
+
+        for_each(add, chunks, self._threads)
 
 
 class Staging:
@@ -54,7 +84,7 @@ class Staging:
         self._store = store
         self._folder = folder
         self._threads = threads
-        self._begun: _Begun | None = None
+        self._begun: Decoding | None = None
         self._refused = b""
 
     def accepts(self, attempt: bytes) -> bool:
@@ -67,19 +97,14 @@ class Staging:
 
     def decode(self, of: Opening | Transition, source: Slot, new: list[tuple[int, bytes]]) -> None:
         """Decode the (ordinal, name) chunks of an incomplete patch that starts from `source`."""
-        if self._add(of, source, lambda _: chunk_openers(self._store, of, new)) and self._begun:
-            self._begun.decoded |= bits_of(ordinal for ordinal, _ in new)
+        self._work(of, source, lambda begun, decode: begun.add(of, new, decode))
 
     def complete(self, patch: Transition, source: Slot) -> bool:
         """Decode the remaining chunks of a signed patch, and set `staged`. Returns False if that is not possible."""
-        if not self._add(patch, source, lambda done: chunk_readers(self._store, patch, done)) or not self._begun:
+        log = self._work(patch, source, lambda begun, decode: begun.complete(patch, decode))
+        if log is None:
             return False
-        log, self._begun, self._refused = self._begun.log, None, patch.attempt  # a retry decodes it afresh
-        try:
-            log.finish()
-        except OSError:
-            return False
-        log.target = patch
+        self._begun, self._refused = None, patch.attempt  # a retry decodes it afresh
         self.staged = Changes(source, patch.target, (log,))
         return True
 
@@ -89,32 +114,24 @@ class Staging:
             self._begun.log.close()
         self._begun = self.staged = None
 
-    def _add(self, of: Opening | Transition, source: Slot, chunks: Callable[[int], Iterable[Chunk]]) -> bool:
+    def _work(self, of: Opening | Transition, source: Slot, work: Callable[[Decoding, Decode], T]) -> T | None:
         try:
             if self._begun is None or self._begun.attempt != of.attempt:
                 self.clear()
-                self._begun = _Begun(of.attempt, self._begin(of, source))
-            log = self._begun.log
+                self._begun = Decoding(of.attempt, self._begin(of, source), self._store, self._threads)
             with self._slots.hold(source) as files:
-
-                def decode(read: Chunk) -> None:
-                    for batch in decode_chunk(read(), files):
-                        if batch.scanned or not log.append(batch):
-                            raise _NotStagedError("it has several bands" if batch.scanned else "its log is too large")
-
-                for_each(decode, chunks(self._begun.decoded), self._threads)
+                return work(self._begun, lambda contents: decode_chunk(contents, files))
         except (StorageError, ProtocolError, OSError) as error:
             _log.debug("patch not staged", stream=of.stream, version=of.version, reason=str(error))
             if isinstance(error, BaseMismatchError):  # the step may still succeed, in the standby slot
                 self._slots.auditor.suspect(source, f"it does not fit the patch to version {of.version}")
             self._refused = of.attempt
             self.clear()
-            return False
-        return True
+            return None
 
     def _begin(self, of: Opening | Transition, source: Slot) -> ChangeLog:
         if self._slots.doubts.covering((of.epoch, of.version)):
-            raise _NotStagedError("its version is in doubt")
+            raise NotStagedError("leads to a version in doubt")
         if read_layout(self._store, of) != source.layout or needs_slot(source.layout):
-            raise _NotStagedError("it changes the layout, or has packed tensors")
+            raise NotStagedError("changes the layout, or has packed tensors")
         return ChangeLog(source.layout, self._folder, budget_bytes(source.layout))

@@ -1,0 +1,206 @@
+"""Relative deltas from real daemons, and absolute ones from a host that rebuilds on demand."""
+
+import asyncio
+import contextlib
+
+import numpy as np
+import pytest
+from support.checkpoints import BITS, Tensor, model, stepped, weights, write
+from support.deltas import as_numpy
+from support.relative import relative_delta
+
+from patchswarm import apply_delta, check_sums
+from patchswarm.daemon.client import calls
+from patchswarm.daemon.client.aio_client import AsyncClient
+from patchswarm.daemon.client.client import Client
+from patchswarm.daemon.client.errors import InvalidRequestError, LoadInFullError, UnknownRouteError, UnknownVersionError
+from patchswarm.daemon.config.schema import Stream
+from patchswarm.daemon.publish.version_encoder import VersionEncoder
+from patchswarm.daemon.replica.building import relative_steps
+from patchswarm.daemon.replica.building.builder import VersionBuilder
+
+from ..single import head_of, member_of, short_path, until
+
+STREAM = "qwen"
+
+
+def mixed():
+    """A model with every dtype, and with packed weights."""
+    random = np.random.default_rng(1)
+    named = [(dtype, dtype) for dtype in BITS] + [("a.qweight", "I32"), ("a.weight_packed", "U8")]
+    return model(1, layers=1, width=64) | {
+        name: Tensor(dtype, (64, 48), random.integers(0, 2 if dtype == "BOOL" else 256, 384 * BITS[dtype], np.uint8))
+        for name, dtype in named
+    }
+
+
+class Fleet:
+    """A head, a member, and the versions that were published."""
+
+    def __init__(self, head, member, client, root):
+        self.head, self.member, self.client, self.root = head, member, client, root
+        self.random = np.random.default_rng(5)
+        self.versions = {}
+
+    @property
+    def replica(self):
+        return self.member.node.replicas[STREAM]
+
+    async def step(self, tensors=None, fraction=0.01):
+        number = len(self.versions) + 1
+        self.versions[number] = tensors or stepped(self.versions[number - 1], self.random, fraction)
+        side = {"config.json": b"%4d" % number}
+        await self.head.publish(STREAM, write(self.root / f"c{number}", self.versions[number], shards=2, side=side))
+        await self.client.wait(STREAM, at_least=number, timeout_s=60)
+
+    def tensors(self, number):
+        return {name: (each.dtype, each.shape, each.data.tobytes()) for name, each in self.versions[number].items()}
+
+    def check(self, delta, start, end):
+        """Check that a delta leads from one version to the other."""
+        state = as_numpy(self.tensors(start))
+        apply_delta(state, delta)
+        assert (delta.start, delta.version) == (start, end)
+        assert {n: each.tobytes() for n, each in state.items()} == {n: t[2] for n, t in self.tensors(end).items()}
+        return state
+
+
+@contextlib.asynccontextmanager
+async def fleet_of(rebuild="on_demand", bands=1):
+    with short_path() as root:
+        async with head_of(root, min_interval_s=0.0) as head:
+            head.config.stream[STREAM] = Stream(bands=bands)
+            async with member_of(head, root, rebuild=rebuild) as member, AsyncClient(member.config.local.socket) as ask:
+                fleet = Fleet(head, member, ask, root)
+                await fleet.step(mixed())
+                fleet.replica.rebuilds.pending_share = 100.0
+                yield fleet
+
+
+def listed(delta):
+    rows = zip(delta.items(), delta.columns.kinds, delta.columns.start_sums, delta.columns.end_sums, strict=True)
+    return {name: (each.indices.tolist(), each.values.tolist(), *rest) for (name, each), *rest in rows}
+
+
+@pytest.mark.parametrize("rebuild", ["on_demand", "each_step"])
+async def test_steps_and_chains_of_every_kind_equal_the_reference(rebuild):
+    async with fleet_of(rebuild) as fleet:
+        for fraction in (0.005, 0.02, 0.005):
+            await fleet.step(fraction=fraction)
+        await fleet.step(fleet.versions[3])  # its steps cancel those before
+        dense = {name: fleet.versions[5][name] for name in ("F4", "C64", "a.qweight", "BF16")}
+        await fleet.step(fleet.versions[5] | stepped(dense, fleet.random, 2.0))
+        for start, end in [(1, 2), (2, 3), (1, 4), (3, 5), (5, 6), (1, 6), (6, 6)]:
+            delta = await fleet.client.delta(STREAM, start, end, relative=True)
+            assert listed(delta) == listed(relative_delta(fleet.tensors(start), fleet.tensors(end)))
+            check_sums(fleet.check(delta, start, end), await fleet.client.sums(STREAM, end))
+        client = Client(fleet.member.config.local.socket)
+        state = fleet.check(await asyncio.to_thread(client.delta, STREAM, 4, wait_s=5, relative=True), 4, 6)
+        check_sums(state, await asyncio.to_thread(client.sums, STREAM))
+        if rebuild == "on_demand":
+            assert [slot.version for slot in fleet.replica.slots.slots()] == [1]
+        for ask in (fleet.client.delta(STREAM, 6, 7, relative=True), fleet.client.sums(STREAM, 7)):
+            with pytest.raises(UnknownVersionError):
+                await ask
+
+
+async def test_chunks_are_decoded_once_as_they_arrive_and_without_the_build_lock(monkeypatch):
+    async with fleet_of() as fleet:
+        go, finish, decoded = asyncio.Event(), VersionEncoder._finish, []
+        decode = relative_steps.decode_steps
+
+        async def held(*given, **options):
+            await go.wait()
+            return await finish(*given, **options)
+
+        monkeypatch.setattr(VersionEncoder, "_finish", held)
+        monkeypatch.setattr(relative_steps, "decode_steps", lambda c, regions: decoded.append(c) or decode(c, regions))
+        async with fleet.replica.building_lock:
+            waiting = asyncio.create_task(fleet.client.next_delta(STREAM, 1, 60, relative=True))
+            publishing = asyncio.create_task(fleet.step())
+            await until(lambda: decoded)
+            assert not waiting.done()
+            go.set()
+            await publishing
+            ready = await waiting
+            assert (ready.version, ready.relative, ready.changed_files) == (2, True, ["config.json"])
+            fleet.check(await fleet.client.delta(STREAM, 1, 2, relative=True), 1, 2)
+        assert len(decoded) == len(set(map(bytes, decoded)))
+        assert await fleet.client.next_delta(STREAM, 2, 0.01, relative=True) is None
+
+
+async def test_a_step_that_needs_files_is_refused_with_its_cause(monkeypatch):
+    async with fleet_of(bands=4) as fleet:
+        await fleet.step(fleet.versions[1] | {"more": weights((2000, 256), fleet.random)})
+        small = fleet.versions[2]["more"].data.view(np.uint16)
+        moved = small + (fleet.random.random(small.size) < 0.3 * ((small >> 7 & 255) < 118))
+        await fleet.step(fleet.versions[2] | {"more": Tensor("BF16", (2000, 256), moved.view(np.uint8))})
+        for start, cause in (1, "version 2 has a new layout"), (2, "version 3 has several bands"):
+            with pytest.raises(LoadInFullError, match=cause):
+                await fleet.client.next_delta(STREAM, start, 5, end=start + 1, relative=True)
+        monkeypatch.setattr(relative_steps, "read_sums", lambda *_: b"")
+        for ask in (fleet.client.delta(STREAM, 2, relative=True), fleet.client.sums(STREAM)):
+            with pytest.raises(LoadInFullError, match="older head"):
+                await ask
+
+
+async def test_a_changed_sum_without_steps_and_lost_chunks_are_refused(monkeypatch):
+    async with fleet_of() as fleet:
+        await fleet.step()
+        with monkeypatch.context() as patched:
+            patched.setattr(relative_steps, "decode_steps", lambda *_, **__: ())
+            with pytest.raises(LoadInFullError, match="no patch changes the tensor"):
+                await fleet.client.delta(STREAM, 1, relative=True)
+        monkeypatch.setattr(fleet.member.node.driver.view, "complete", lambda _: [])
+        with pytest.raises(LoadInFullError, match="are not stored here"):
+            await fleet.client.delta(STREAM, 1, relative=True)
+
+
+async def test_a_failed_rebuild_puts_relative_deltas_in_doubt(monkeypatch):
+    async with fleet_of() as fleet:
+        await fleet.step()
+        await fleet.step()
+        await fleet.client.delta(STREAM, 1, 2, relative=True)
+        monkeypatch.setattr(VersionBuilder, "_matches", lambda *_: False)
+        rebuilding = asyncio.create_task(fleet.replica.gate.bring_forward(3, "a test"))
+        await until(lambda: fleet.replica.slots.doubts.all)
+        rebuilding.cancel()
+        with pytest.raises(LoadInFullError, match="weights of version 2 from this host may be wrong"):
+            await fleet.client.delta(STREAM, 2, 3, relative=True)
+        with pytest.raises(LoadInFullError):
+            await fleet.client.delta(STREAM, 1, 2, relative=True)
+
+
+async def test_a_bypassed_pending_step_is_no_reason_for_doubt():
+    async with fleet_of() as fleet:
+        await fleet.step()
+        await fleet.client.delta(STREAM, 1, relative=True)
+        deltas, slot = fleet.replica.deltas, fleet.replica.newest()
+        deltas.resume(fleet.replica.pending.steps)
+        deltas.doubt_bypassed(slot)
+        assert not fleet.replica.slots.doubts.all
+
+
+async def test_absolute_deltas_rebuild_a_host_that_has_pending_steps():
+    async with fleet_of() as fleet:
+        for start in (1, 2):
+            waiting = asyncio.create_task(fleet.client.delta(STREAM, start, wait_s=60))
+            await fleet.step()
+            fleet.check(await waiting, start, start + 1)
+        for _ in range(4):
+            await fleet.step()
+        fleet.check(await fleet.client.delta(STREAM, 4, 5), 4, 5)
+        fleet.check(await fleet.client.delta(STREAM, 5), 5, 7)
+        assert not fleet.replica.slots.doubts.all
+
+
+@pytest.mark.parametrize(
+    "answer",
+    [
+        InvalidRequestError("query: Object contains unknown field `relative`"),
+        UnknownRouteError("no such path: /a/sums"),
+    ],
+)
+def test_an_older_daemon_is_named_as_the_cause(answer):
+    with pytest.raises(LoadInFullError, match="daemon is too old"), calls.relative_deltas():
+        raise answer
