@@ -163,14 +163,14 @@ def apply_delta(
         raise BadInputError(f"rank {rank} of {world}: use a rank from 0 to world - 1")
     dims = shard_dims if shard_dims and world > 1 else {}
     body, reduce = delta.body, all_reduce if delta.relative and world > 1 else None
+    if delta.relative and reduce is None and (name := next((each for each in dims if each in delta), None)):
+        raise BadInputError(f"tensor {name!r} is sharded, so one rank cannot check it alone: pass all_reduce")
     with ThreadPoolExecutor(threads or min(4, os.cpu_count() or 1)) as pool:
         try:
             writes = _writes(state_dict, delta, rank, world, dims, ignore_missing=ignore_missing)
             if base is not None:
                 _check_base(writes, base, delta.start)
             if delta.relative:
-                if reduce is None and (name := next((each.changed.name for each in writes if each.shard), None)):
-                    raise BadInputError(f"tensor {name!r} is sharded, so one rank cannot check it: pass all_reduce")
                 body, writes, moved = _resolve(delta, writes, pool)
                 _check_moves(delta, {each.changed.name: moved[each.changed.name] for each in writes if not each.shard})
         except BadInputError:

@@ -133,12 +133,13 @@ def test_check_sums_finds_one_flipped_bit_and_a_missing_tensor():
     check_sums(state, signed(NEW), ignore_missing=True)
 
 
-@pytest.mark.parametrize(
-    "words", [{"kinds": "ff"}, {"kinds": "10"}, {"kinds": ""}, {"to_sums": "0"}, {"to_sums": "zz"}]
-)
-def test_invalid_kinds_and_sums_are_refused(words):
-    with pytest.raises(LocalError):
-        relative_delta({"w": OLD["BF16"]}, {"w": NEW["BF16"]}, **words)
+@pytest.mark.parametrize("damage", [b'"kinds": "ff"', b'"kinds": "10"', b'"kinds": ""  ', b'"kinds": "zz"'])
+def test_invalid_kinds_and_sums_are_refused(damage):
+    raw = relative_bytes({"w": OLD["BF16"]}, {"w": NEW["BF16"]}).replace(b'"kinds": "0c"', damage)
+    with pytest.raises(LocalError, match="kind"):
+        Delta(np.frombuffer(raw, np.uint8))
+    with pytest.raises(LocalError, match="to_sums"):
+        relative_delta({"w": OLD["BF16"]}, {"w": NEW["BF16"]}, to_sums="00")
 
 
 FEW = ["BF16", "a.qweight", "C64", "F4"]

@@ -5,6 +5,7 @@ import contextlib
 
 import numpy as np
 import pytest
+from msgspec.structs import replace
 from support.checkpoints import BITS, Tensor, model, stepped, weights, write
 from support.deltas import as_numpy
 from support.relative import relative_delta
@@ -70,7 +71,8 @@ async def fleet_of(rebuild="on_demand", bands=1):
     with short_path() as root:
         async with head_of(root, min_interval_s=0.0) as head:
             head.config.stream[STREAM] = Stream(bands=bands)
-            async with member_of(head, root, rebuild=rebuild) as member, AsyncClient(member.config.local.socket) as ask:
+            head.config = replace(head.config, storage=replace(head.config.storage, rebuild=rebuild))  # the member's
+            async with member_of(head, root) as member, AsyncClient(member.config.local.socket) as ask:
                 fleet = Fleet(head, member, ask, root)
                 await fleet.step(mixed())
                 fleet.replica.rebuilds.pending_share = 100.0
@@ -197,7 +199,7 @@ async def test_absolute_deltas_rebuild_a_host_that_has_pending_steps():
 @pytest.mark.parametrize(
     "answer",
     [
-        InvalidRequestError("query: Object contains unknown field `relative`"),
+        InvalidRequestError("query: unknown field `relative`"),
         UnknownRouteError("no such path: /a/sums"),
     ],
 )
