@@ -4,15 +4,16 @@ import asyncio
 import shutil
 
 import msgspec
+import numpy as np
 import pytest
 from daemon.nodes import make_head
 from daemon.publish.test_version_encoder import flip, silent_damage  # noqa: F401
 from daemon.single import Single, head_of, member_of, until
 from support.socket_ranks import Ranks, steps
-from support.streams import safetensors_bytes, write_tree
+from support.streams import read_tree, safetensors_bytes, write_tree
 from support.sums import every_kind, named_sums, sums_of_tree
 
-from patchswarm import Client
+from patchswarm import Client, Publisher
 from patchswarm.daemon.config.schema import Stream
 from patchswarm.daemon.publish.context import PublishContext
 from patchswarm.daemon.replica.building.patch_reader import read_layout, read_sums
@@ -99,6 +100,14 @@ async def test_a_step_continues_from_the_sums_of_a_sharded_version(root, summed_
         data = next(versions)
         await publish(head, root, {"model.safetensors": safetensors_bytes({"w": ("BF16", (len(data) // 2,), data)})})
     assert summed_in_full == [0]
+
+
+async def test_tensors_from_a_trainers_memory_have_sums(head):
+    publisher, weights = Publisher(STREAM, client=Client(head.config.local.socket)), np.ones(1_500_000, np.float32)
+    for version in (1, 2):
+        weights[::1000] += 1
+        await asyncio.to_thread(publisher.publish, {"w": weights, "steps": np.full(3, version, np.int64)}.items())
+        check(head, version, read_tree((await head.committed(STREAM, version)).path))
 
 
 async def test_snapshots_cumulative_patches_and_rollbacks_have_sums(root):
