@@ -64,6 +64,10 @@ class MoveInfo(msgspec.Struct, frozen=True):
     prepared_s: float = 0.0
     checked: bool = False
     """The delta was compared with a full reload, which the pause includes."""
+    relative: bool = False
+    """The delta had steps instead of values, and was checked against the signed sums."""
+    files_reason: str = ""
+    """Why the update needed the files, on a host that rebuilds them on demand."""
 
 
 class Status(msgspec.Struct, frozen=True, kw_only=True):
@@ -90,6 +94,10 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
     verification: VerificationInfo | None = None
     holding: str = ""
     """The one of `reasons` that says that an update holds all new requests, if there is one."""
+    files_reason: str = ""
+    """Why the running or last update needs the files, on a host that rebuilds them on demand."""
+    awaits_files: bool = False
+    """Whether an update waits for that rebuild."""
 
     @property
     def faults(self) -> list[str]:
@@ -108,6 +116,8 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
             reasons += _reasons(follower, info, staleness)
         if attempts.failure and (reasons or state == "error"):
             reasons.append(f"the last update failed: {attempts.failure}")
+        if mover.switch.awaits_files and reasons:
+            reasons.append("the files are being rebuilt")
         holding = _holding(gate)
         reasons += filter(None, [holding, _STOPPING if gate.stopping else ""])
         return cls(
@@ -127,6 +137,8 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
             stale_modules=mover.monitor.stale_modules,
             verification=mover.verifier.schedule.info,
             holding=holding,
+            files_reason=mover.switch.files_reason,
+            awaits_files=mover.switch.awaits_files,
         )
 
     @classmethod

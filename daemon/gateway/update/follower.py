@@ -11,7 +11,7 @@ from typing import Any, Final
 import msgspec
 
 from ...client.aio_client import AsyncClient
-from ...client.errors import LocalError
+from ...client.errors import LoadInFullError, LocalError, UnknownVersionError, VersionNotReadyError
 from ...client.schemas import NextDelta, StreamStatus, VersionInfo
 from ..version_policy import Applied, Order
 from .doubt_tracker import DoubtTracker
@@ -33,7 +33,10 @@ class Target:
 
 
 class Follower:
-    """Polls one stream. `status` is the latest status, and `held` lists the versions that can be leased."""
+    """Polls one stream. `status` is the latest status, and `held` lists the versions that can be leased.
+
+    On a host that rebuilds on demand, some of those have no path, and a lease on one of them has the files rebuilt.
+    """
 
     def __init__(self, client: AsyncClient, target: Target, changed: Callable[[], None]) -> None:
         self.target = target
@@ -63,6 +66,11 @@ class Follower:
         current = self.status.current if self.status else None
         return None if current is None else (current.epoch, current.version)
 
+    @property
+    def on_demand(self) -> bool:
+        """Whether this host rebuilds the stream's files only for a reader. Its deltas are then relative."""
+        return self.status is not None and self.status.files is not None
+
     async def run(self) -> None:
         """Look until cancelled."""
         while True:
@@ -87,7 +95,7 @@ class Follower:
             news = self.status is None or self.failure or _seen(status) != _seen(self.status)
             if news:
                 self.known = await self._client.versions(self.target.stream)
-                self.held = [each for each in self.known if each.path]
+                self.held = [each for each in self.known if each.path or each.on_demand]
         self.doubts.observe(status)
         before, self.status, self.failure = self.current, status, ""
         if self.current != before:
@@ -117,16 +125,30 @@ class Follower:
     async def delta_suffices(self, applied: Applied, version: VersionInfo) -> bool:
         """Return whether a delta leads to `version`, and the engine's config and tokenizer stay as they are."""
         try:
-            ready = await self._next_delta(applied, 0.0, version.version)
+            return not await self.delta_problem(applied, version)
         except LocalError:
             return False
-        if ready is None or (ready.start_manifest, ready.manifest) != (applied.manifest, version.manifest):
-            return False
-        return ready.changed_files is not None and not any(map(is_read_at_start, ready.changed_files))
+
+    async def delta_problem(self, applied: Applied, version: VersionInfo) -> str:
+        """Return why the delta to `version` cannot replace its files, or "". Raises LocalError if that is not known."""
+        try:
+            ready = await self._next_delta(applied, 0.0, version.version)
+        except (LoadInFullError, UnknownVersionError) as error:
+            return str(error.args[0])
+        if ready is None:
+            raise VersionNotReadyError(f"the delta to version {version.version} is not ready yet")
+        if (ready.start_manifest, ready.manifest) != (applied.manifest, version.manifest):
+            return f"version {version.version} does not descend from the engine's weights"
+        if ready.changed_files is None:
+            return f"version {version.version} may change files that the engine reads at its start"
+        name = next(filter(is_read_at_start, ready.changed_files), "")
+        return name and f"version {version.version} changes {name}, which the engine reads at its start"
 
     async def _next_delta(self, applied: Applied, wait_s: float, end: int | None = None) -> NextDelta | None:
         cleared = self.doubts.cleared(applied)
-        return await self._client.next_delta(self.target.stream, applied.version, wait_s, end=end, after_doubts=cleared)
+        return await self._client.next_delta(
+            self.target.stream, applied.version, wait_s, end=end, after_doubts=cleared, relative=self.on_demand
+        )
 
     async def await_commit(self, applied: Applied, timeout_s: float) -> None:
         """Give the daemon time to commit a version that the engine took ahead of it. Raises LocalError."""
@@ -157,6 +179,7 @@ def _seen(status: StreamStatus) -> tuple[object, ...]:
     return (
         status.state,
         status.doubts,
+        status.files and status.files.version,
         None if current is None else (current.epoch, current.version, current.manifest, current.path, current.proven),
         None if head is None else (head.epoch, head.version, head.manifest),
     )

@@ -38,7 +38,7 @@ HOLD_WAIT_S: Final = 20.0
 """How long a host may take to commit a version that the leader has."""
 ANSWER_S: Final = 10.0
 REPAIR_S: Final = 4 * 3600.0
-"""How long a host may take to hash two copies of a large model on a slow disk."""
+"""How long a host may take to hash two copies of a large model on a slow disk, or to rebuild one."""
 DETACHED_S: Final = 2.0
 """How long the leader has to replace a broken connection."""
 DAEMON_DOWN: Final = (NotRunningError, ConnectionLostError)
@@ -161,15 +161,26 @@ class Group:
         either when a hold was lost on the way. An error that is already under way is not replaced.
         """
         async with contextlib.AsyncExitStack() as stack:
-            lease = await stack.enter_async_context(self._leases.take(version.stream, version.version))
-            if lease.info.manifest != version.manifest:
-                raise GroupNotReadyError(f"version {version.version} of {version.stream} was replaced on this host")
-            remotes = [RemoteHold(self._open_session, member, version, str(lease.path)) for member in self._members]
+            here = await stack.enter_async_context(contextlib.AsyncExitStack())
+            remotes = [RemoteHold(self._open_session, member, version, "") for member in self._members]
             # Entered one after the other, asked all at once: what one of them refuses, none of them keeps.
             for remote in remotes:
                 await stack.enter_async_context(remote)
-            await _all(remote.take() for remote in remotes)
-            yield lease
+            leases: list[AsyncLease] = []
+
+            async def take_here() -> None:
+                leases.append(await here.enter_async_context(self._leases.take(version.stream, version.version)))
+                if leases[0].info.manifest != version.manifest:
+                    raise GroupNotReadyError(f"version {version.version} of {version.stream} was replaced on this host")
+
+            if version.on_demand:  # all hosts rebuild at the same time
+                await _all([take_here(), *(remote.take() for remote in remotes)])
+            else:
+                await take_here()
+                await _all(remote.take() for remote in remotes)
+            for remote in remotes:
+                remote.require(str(leases[0].path))
+            yield leases[0]
 
     async def repair(self, version: VersionInfo) -> None:
         """Have every host hash and repair its slots. Raises LocalError or GroupNotReadyError if one cannot."""
@@ -222,7 +233,10 @@ async def _all(works: Iterable[Coroutine[Any, Any, object]]) -> None:
 
 
 class RemoteHold:
-    """A hold on one other host: taken with `take`, renewed until its context is left, then released."""
+    """A hold on one other host: taken with `take`, renewed until its context is left, then released.
+
+    If `path` is empty, the caller checks the hold's path with `require`.
+    """
 
     def __init__(self, session: aiohttp.ClientSession, member: str, version: VersionInfo, path: str) -> None:
         self._session = session
@@ -240,14 +254,29 @@ class RemoteHold:
         """Ask for the hold. Raises GroupNotReadyError."""
         version = self._version
         ask = Hold(stream=version.stream, epoch=version.epoch, version=version.version, manifest=version.manifest)
-        self._held = await self._call("POST", PATH, ask, HOLD_WAIT_S + ANSWER_S)
-        if self._held.path != self._path or self._held.manifest != version.manifest:
+        asking = asyncio.create_task(self._call("POST", PATH, ask, REPAIR_S))
+        try:
+            while not (await asyncio.wait([asking], timeout=HOLD_WAIT_S))[0]:
+                # Its daemon may be rebuilding the files. The host gets the time for as long as it answers.
+                query, refusal = SlotQuery(version.stream), "does not hold the version"
+                await _call(self._session, self._member, "POST", SLOTS_PATH, query, ANSWER_S, list[Doubt], refusal)
+        finally:
+            asking.cancel()
+            if isinstance(answer := (await asyncio.gather(asking, return_exceptions=True))[0], Held):
+                self._held = answer
+        held = asking.result()
+        self.require(self._path or held.path)
+        # Owned by this context: __aexit__ cancels and awaits them.
+        self._tasks = [asyncio.create_task(self._renew()), asyncio.create_task(self._attach(held))]
+
+    def require(self, path: str) -> None:
+        """Raise GroupNotReadyError unless the hold that was taken is of the right version, at this path."""
+        assert self._held is not None
+        if self._held.path != path or self._held.manifest != self._version.manifest:
             raise GroupNotReadyError(
-                f"{self._member} holds version {version.version} at {self._held.path}, this host at {self._path}; "
+                f"{self._member} holds version {self._version.version} at {self._held.path}, this host at {path}; "
                 "give all hosts of a group the same storage.slot_dir"
             )
-        # Owned by this context: __aexit__ cancels and awaits them.
-        self._tasks = [asyncio.create_task(self._renew()), asyncio.create_task(self._attach(self._held))]
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None

@@ -23,6 +23,7 @@ from ..version_policy import Applied
 from .follower import Follower, Target
 
 _log: Final = structlog.get_logger(__name__)
+_REFUSED: Final = "; requests are refused until the weights are reloaded"
 
 
 class ServingState:
@@ -50,6 +51,11 @@ class ServingState:
     def model(self) -> Follower:
         """The follower of the model's own weights. The gateway must have one."""
         return next(each for each in self.followers if not each.target.adapter)
+
+    @property
+    def lost_cause(self) -> str:
+        """`lost` without its consequence for requests."""
+        return self.lost.removesuffix(_REFUSED)
 
     def path(self, stream: str) -> str | None:
         """Return the path that the engine should report for a served stream: that of its last full load."""
@@ -103,7 +109,7 @@ class ServingState:
     def lose(self, why: str) -> None:
         """Stop serving, because the engine's weights are unknown."""
         _log.warning("weights unknown", engine=self._engine_name, reason=why)
-        self.lost = f"{why}; requests are refused until the weights are reloaded"
+        self.lost = why + _REFUSED
         self.settle()
         self._forget_all(why)
 

@@ -73,6 +73,9 @@ class SupervisedUpdater(Updater):
             self._outdated.clear()
             try:
                 lease.check()
+                with contextlib.suppress(LocalError):  # the follower's own task has most likely heard the mode
+                    await self.serving.model.look()
+                self._tell_loader()
                 await self.loader.adopt(Load(held.stream, lease.info.path, identity(held), None))
                 path = (await self.context.engine.running()).path
                 doubts = await self.slots.latest_doubts(self.serving.model)
@@ -114,6 +117,8 @@ class SupervisedUpdater(Updater):
     @property
     def trouble(self) -> str:
         """Why nothing is served, unless that is on purpose: for an update, a drain, or somebody's sleep call."""
+        if self.switch.awaits_files and not self.serving.engine_failure:
+            return ""  # a new engine would wait for the same rebuild
         on_purpose = self.serving.down or self.serving.suspended or self.context.machine.state in MOVING
         return "" if on_purpose else self._gate.blocked
 

@@ -6,7 +6,7 @@ one that also aborts requests. If that fails too, the stream has no version unti
 
 Locking: only the update task switches. It takes the leases, then the engine lock, then closes the gate. The leases are
 released first, and the lock last, after any calibration. Two steps take a lease under the lock: the reload after a
-delta that had none, and the calibration.
+delta that had none, and the calibration. Neither does so if the lease would wait for a rebuild.
 """
 
 from __future__ import annotations
@@ -60,6 +60,8 @@ class UpdateReport:
     reason: str = ""
     prepared_s: float = 0.0
     checked: bool = False
+    relative: bool = False
+    files_reason: str = ""
 
 
 class VersionSwitch:
@@ -78,10 +80,33 @@ class VersionSwitch:
     ) -> None:
         self.reports: list[UpdateReport] = []
         """The last updates, newest last."""
+        self.files_reason = ""
+        """Why the running or last update needs files on a host that rebuilds on demand, or ""."""
+        self.awaits_files = False
+        """Whether an update waits for such files. The engine is left alone meanwhile."""
         self.drain_s = drain_s
+        self._rebuilt_s = 0.0
         self._quiesce = quiesce
         self._context, self._gate, self._loader = context, context.gate, context.loader
         self._serving, self._pauses, self._slots, self._monitor = serving, pauses, slots, monitor
+
+    @contextlib.asynccontextmanager
+    async def rebuilt(self, follower: Follower, version: VersionInfo) -> AsyncIterator[None]:
+        """Wait until a host that rebuilds on demand has a version's files, and keep them for the update in the block.
+
+        The lease outlasts the calibration, so that no later rebuild takes the files away before it.
+        """
+        holds, began_s = contextlib.AsyncExitStack(), time.monotonic()
+        try:
+            if follower.on_demand:
+                self.awaits_files = True
+                await holds.enter_async_context(self._context.group.holding(version))
+                self.awaits_files, self._rebuilt_s = False, time.monotonic() - began_s
+            yield
+        finally:
+            self.awaits_files, self._rebuilt_s = False, 0.0
+            with contextlib.suppress(LocalError, GroupNotReadyError):  # whatever was read had a lease of its own
+                await holds.aclose()
 
     async def to(self, follower: Follower, version: VersionInfo, *, leased: bool = True) -> bool:
         """Switch a stream to `version`, and return whether it was done.
@@ -89,7 +114,7 @@ class VersionSwitch:
         It is not done if the slots must be hashed first, or if it needs the version's files and `leased` is False.
         Raises EngineError, GroupNotReadyError, LocalError or GatewayStoppingError.
         """
-        began_s, target, context = time.monotonic(), follower.target, self._context
+        began_s, target, context = time.monotonic() - self._rebuilt_s, follower.target, self._context
         async with contextlib.AsyncExitStack() as holds:
             lease = await holds.enter_async_context(context.group.holding(version)) if leased else None
             async with context.lock:
@@ -100,11 +125,11 @@ class VersionSwitch:
                 load = Load(version.stream, str(lease.path) if lease else "", identity(version), before, target.adapter)
                 if lease is None and before is None:
                     return False
+                if before is not None and before.order >= load.applied.order:
+                    return True  # the engine was restarted on this version, or a later one, during the wait
                 doubts, cleared = follower.doubts.known(), follower.doubts.cleared(before) if before else ()
                 try:
-                    plan = await (self._loader.plan if lease else self._loader.plan_without_files)(
-                        load, version.size_bytes, cleared
-                    )
+                    plan = await self._plan(follower, load, version.size_bytes, cleared)
                 except VersionRefusedError:
                     await self._monitor.check_condition()  # a sleeping engine refuses every version
                     raise
@@ -139,11 +164,20 @@ class VersionSwitch:
                     method=plan.method,
                     reason=plan.reason,
                     checked=plan.check,
+                    relative=plan.relative,
+                    files_reason=self.files_reason if lease and follower.on_demand else "",
                 )
                 self.record(report)
                 if self._loader.calibrating:
-                    await self._calibrate(version)
+                    await self._calibrate(version, leased=leased or not follower.on_demand)
         return True
+
+    async def _plan(self, follower: Follower, load: Load, size_bytes: int, cleared: tuple[str, ...]) -> Plan | None:
+        if load.path:
+            return await self._loader.plan(load, size_bytes, cleared)
+        if follower.on_demand:
+            return await self._loader.plan_without_files(load, size_bytes, cleared, relative=True)
+        return await self._loader.plan_without_files(load, size_bytes, cleared)
 
     def record(self, report: UpdateReport) -> None:
         """Log a finished update, and keep its report for the status."""
@@ -155,6 +189,7 @@ class VersionSwitch:
             method=report.method,
             reason=report.reason,
             paused_s=round(report.paused_s, 3),
+            **({"files_reason": report.files_reason} if report.files_reason else {}),
         )
 
     def _drain(self, target: Target) -> Drain:
@@ -199,6 +234,8 @@ class VersionSwitch:
         """
         failure: DaemonError = EngineAnswerError("never tried")
         for attempt, full in enumerate(LOADS, start=1):
+            if attempt > 1 and lease is None and follower.on_demand:
+                break  # requests are refused, and not held, while the next attempt waits for the rebuild
             if attempt > 1:
                 self._context.machine.take(Event.RETRY)
                 _log.warning("load failed", version=load.applied.version, attempt=attempt - 1, reason=str(failure))
@@ -260,12 +297,13 @@ class VersionSwitch:
             self._serving.lose(f"the engine did not resume with version {version.version}")
             raise
 
-    async def _calibrate(self, version: VersionInfo) -> None:
+    async def _calibrate(self, version: VersionInfo, *, leased: bool) -> None:
         """Finish a large model's calibration while it serves. The weights count as unknown if that fails."""
         try:
             async with contextlib.AsyncExitStack() as holds:
                 with contextlib.suppress(*DAEMON_DOWN):  # nothing writes to the files then
-                    await holds.enter_async_context(self._context.group.holding(version))
+                    if leased:
+                        await holds.enter_async_context(self._context.group.holding(version))
                 await self._loader.calibrate()
         except (EngineError, GroupNotReadyError, LocalError) as error:
             self._serving.lose(f"version {version.version} could not be checked after its load: {error}")

@@ -12,6 +12,8 @@ verifier's wait for the lock, because its lease may keep the next version out of
 Proxied requests never take the lock.
 
 A delta that needs no files takes no lease, so it does not wait until the daemon has written and hashed the version.
+On a host that rebuilds on demand, a lease can cost a pass over the whole model. There, updates are relative deltas, and
+an update that takes a lease names its reason. It waits for the rebuild without the engine lock or a time limit.
 If a daemon later finds wrong bytes that the weights may descend from, they are reloaded (see `doubt_tracker`).
 """
 
@@ -30,11 +32,12 @@ from ..version_policy import Order, next_version
 from .attempts import Attempts
 from .checks.monitor import EngineMonitor
 from .checks.slot_health import SlotHealth
+from .checks.sum_health import SumHealth
 from .checks.verifier import Verifier
 from .context import UpdateContext
 from .follower import Follower
 from .group_lease import Group
-from .loader import Loader, VersionRefusedError
+from .loader import Loader, VersionRefusedError, WeightsDifferError
 from .pause import PauseControl
 from .serving import ServingState
 from .state_machine import Event, State
@@ -53,6 +56,7 @@ class Updater:
     attempts: Attempts
     pauses: PauseControl
     slots: SlotHealth
+    sums: SumHealth
     monitor: EngineMonitor
     switch: VersionSwitch
     verifier: Verifier
@@ -75,11 +79,12 @@ class Updater:
         self.attempts = Attempts()
         self.pauses = PauseControl(context)
         self.slots = SlotHealth(context, serving)
+        self.sums = SumHealth(self.loader, serving)
         self.monitor = EngineMonitor(context, serving, self.pauses, self.slots, self.attempts)
         self.switch = VersionSwitch(
             context, serving, self.pauses, self.slots, self.monitor, quiesce=quiesce, drain_s=drain_s
         )
-        self.verifier = Verifier(context, serving, self.slots, self.monitor, verify_period_s)
+        self.verifier = Verifier(context, serving, self.slots, self.monitor, verify_period_s, self.sums)
         self._gate = gate
 
     async def run(self) -> None:
@@ -107,7 +112,8 @@ class Updater:
         while True:
             self.serving.moved.clear()
             applied = self._gate.applied(follower.target.stream)
-            if applied is None or not self.loader.may_skip_files or await follower.await_delta(applied):
+            skips_files = self.sums.in_use(follower) if follower.on_demand else self.loader.may_skip_files
+            if applied is None or not skips_files or await follower.await_delta(applied):
                 await self.serving.moved.wait()
 
     async def _drive(self) -> None:
@@ -152,6 +158,10 @@ class Updater:
         order = next_version(None if applied is None else applied.order, usable, self._gate.waiting(stream))
         return None if order is None else follower.find(order) or follower.ahead
 
+    def _tell_loader(self) -> None:
+        """Have the next load prepare the workers for relative deltas, if the model's files are rebuilt on demand."""
+        self.loader.on_demand = any(each.on_demand for each in self.serving.followers if not each.target.adapter)
+
     def _is_behind(self, follower: Follower) -> bool:
         applied = self._gate.applied(follower.target.stream)
         return follower.head is not None and (applied is None or follower.head > applied.order)
@@ -159,26 +169,48 @@ class Updater:
     async def _try(self, follower: Follower, version: VersionInfo) -> None:
         """Attempt one update, and record how it ended."""
         self.attempts.target = version
+        self._tell_loader()
         try:
             if not follower.target.adapter:
                 await self.slots.repair_if_suspect(version)
-            if not await self._switch_without_files(follower, version):
-                if version.path is None:
+            switch = self._switch_relative if follower.on_demand else self._switch_without_files
+            if not await switch(follower, version):
+                if version.path is None and not version.on_demand:
                     follower.ahead = None  # its commit brings it up again
                     return
-                async with self.verifier.after_update(follower, version):
+                async with self.switch.rebuilt(follower, version), self.verifier.after_update(follower, version):
                     if not await self.switch.to(follower, version):
                         return  # the next attempt has the slots hashed
         except GatewayStoppingError:
             self.context.machine.take(Event.ABANDONED)
         except EngineAsleepError as error:
             self.serving.set_engine_failure(str(error))
+        except WeightsDifferError as error:
+            self.sums.mismatch("delta", error.args[0])
         except VersionRefusedError as error:
             self.attempts.refuse(version, error)
         except (EngineError, GroupNotReadyError, LocalError) as error:
             self.attempts.failed(version, error, back_off=self.context.machine.state is State.ERROR)
         else:
             self.attempts.succeeded()
+
+    async def _switch_relative(self, follower: Follower, version: VersionInfo) -> bool:
+        """Update by a relative delta. Returns False if the files are needed, and records why."""
+        if follower.target.adapter:
+            reason = "an adapter is loaded from its files"
+        elif (applied := self._gate.applied(version.stream)) is None:
+            reason = self.serving.lost_cause or "the engine holds no known version"
+        else:
+            reason = self.sums.problem() or await follower.delta_problem(applied, version)
+        if not reason:
+            self.switch.files_reason = ""
+            if await self.switch.to(follower, version, leased=False):
+                self.sums.passed("delta")
+                return True
+            lost = self._gate.applied(version.stream) is None
+            reason = (self.serving.lost_cause if lost else self.loader.files_reason) or "the engine's weights changed"
+        self.switch.files_reason = reason
+        return False
 
     async def _switch_without_files(self, follower: Follower, version: VersionInfo) -> bool:
         """Update by the delta alone if the files are not ready to be read. Returns False if they are needed."""

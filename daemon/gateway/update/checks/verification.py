@@ -86,6 +86,10 @@ class Verification:
         self.name = ""
         self._note(progress=None)
 
+    def hurry(self) -> None:
+        """Make the next pass due now."""
+        self._due_s = self._clock()
+
     def postpone(self, problem: str) -> None:
         """Record why a slice could not run."""
         self._note(problem=problem)

@@ -1,10 +1,12 @@
 """Compare an engine's parameters with the version that it serves, once per period and on request.
 
-Invariant: a slice compares the engine only with the leased files of the version that it serves at that moment, and a
-difference withdraws that version before the engine lock is released.
+Invariant: a slice compares the engine only with the version that it serves at that moment, and a difference withdraws
+that version before the engine lock is released. It reads the version's leased files or, on a host that rebuilds on
+demand, its signed sums. It never has files rebuilt.
 
 Locking: the task `run` takes a lease, then the engine lock for each slice, so that updates run between slices. It gives
-up the lease if the lock stays busy. `verify` takes the lock first, and holds it for the whole pass.
+up the lease if the lock stays busy. `verify` takes the lock first, and holds it for the whole pass. A slice
+that uses the sums takes only the lock.
 """
 
 from __future__ import annotations
@@ -12,7 +14,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
+from functools import partial
 from typing import Final
 
 import msgspec
@@ -21,14 +24,16 @@ from ....client.aio_client import AsyncLease
 from ....client.errors import LocalError
 from ....client.schemas import VersionInfo
 from ....engines.plugin_protocol import Reply
-from ...drivers.base import NO_PLUGIN, EngineError
+from ...drivers.base import NO_PLUGIN, EngineAnswerError, EngineError
 from ...errors import EngineUnavailableError, GroupNotReadyError
+from ...version_policy import Applied
 from ..context import UpdateContext
 from ..follower import Follower
 from ..group_lease import HOLD_WAIT_S
 from ..serving import ServingState
 from .monitor import EngineMonitor
 from .slot_health import SlotHealth
+from .sum_health import SumHealth
 from .verification import Verification
 
 LEASE_S: Final = 2.0
@@ -46,11 +51,22 @@ class Verifier:
     """Runs the verification passes of one engine."""
 
     def __init__(
-        self, context: UpdateContext, serving: ServingState, slots: SlotHealth, monitor: EngineMonitor, period_s: float
+        self,
+        context: UpdateContext,
+        serving: ServingState,
+        slots: SlotHealth,
+        monitor: EngineMonitor,
+        period_s: float,
+        sums: SumHealth | None = None,
     ) -> None:
         self.schedule = Verification(period_s)
         self._loader, self._gate, self._group, self._lock = context.loader, context.gate, context.group, context.lock
         self._serving, self._slots, self._monitor = serving, slots, monitor
+        self._sums = sums or SumHealth(context.loader, serving)
+        self._by_sums = False
+        """Whether the running pass uses the sums."""
+        self._sums_failed = False
+        """Whether the last try to use the sums failed, as it does if the head signs none."""
 
     async def run(self, follower: Follower) -> None:
         """Run a pass whenever one is due, until cancelled."""
@@ -59,6 +75,9 @@ class Verifier:
             if self.schedule.wait_s or self._gives_way(follower):
                 continue
             try:
+                if self._uses_sums(follower):
+                    await self._sum_slices(follower)
+                    continue
                 self._check_plugin()
                 version = self._served(follower)
                 async with self._group.holding(version) as lease:
@@ -86,7 +105,8 @@ class Verifier:
             yield
             try:  # the update has succeeded, even if this lease is lost now
                 async with held.pop_all():
-                    await self._slices(follower, version, lease)
+                    if not self._uses_sums(follower):
+                        await self._slices(follower, version, lease)
             except _FAILURES as error:
                 self.schedule.postpone(error.args[0])
 
@@ -102,22 +122,35 @@ class Verifier:
             try:
                 if applied := self._gate.applied(stream):
                     await follower.await_commit(applied, HOLD_WAIT_S)
-                version = self._served(follower)
-                async with self._group.holding(version) as lease:
-                    replies = await self._whole_pass(str(lease.path))
+                number, replies = await self._whole_pass(follower)
             except _FAILURES as error:
                 self.schedule.abandon()
                 raise EngineUnavailableError(f"cannot verify: {error}") from None
-            self._record(version, replies)
-        return version.version, replies
+            self._record(number, replies)
+        return number, replies
 
-    async def _whole_pass(self, path: str) -> list[Reply]:
-        self.schedule.begin()
-        if not self._is_sliced():
-            return await self._loader.verify(path)
-        slices = [await self._loader.compare(path, self.schedule.name)]
+    async def _whole_pass(self, follower: Follower) -> tuple[int, list[Reply]]:
+        if self._uses_sums(follower):
+            applied = self._applied(follower)
+            self._begin(by_sums=True)
+            try:
+                return applied.version, await self._all_slices(partial(self._compare_sums, follower, applied))
+            except EngineAnswerError:
+                if self._uses_sums(follower):
+                    raise
+        version = self._served(follower)
+        async with self._group.holding(version) as lease:
+            self._begin(by_sums=False)
+            if not self._is_sliced():
+                return version.version, await self._loader.verify(str(lease.path))
+            return version.version, await self._all_slices(partial(self._loader.compare, str(lease.path)))
+
+    async def _all_slices(self, compare: Callable[[str], Awaitable[list[Reply]]]) -> list[Reply]:
+        slices = [await compare(self.schedule.name)]
         while any(reply.pending for reply in slices[-1]):
-            slices.append(await self._loader.compare(path, self.schedule.name))
+            if self._by_sums and any(reply.mismatched for reply in slices[-1]):
+                break  # the workers have forgotten their version
+            slices.append(await compare(self.schedule.name))
         return [
             msgspec.structs.replace(rank[-1], mismatched=tuple(sorted({n for r in rank for n in r.mismatched})[:20]))
             for rank in zip(*slices, strict=True)
@@ -139,22 +172,63 @@ class Verifier:
                     raise _NotNowError(f"the engine no longer serves version {version.version}")
                 if self.schedule.wait_s:
                     return  # a pass on request has ended meanwhile
-                if not self.schedule.name:
-                    self.schedule.begin()
+                if not self.schedule.name or self._by_sums:
+                    self._begin(by_sums=False)
                 began_s = time.monotonic()
                 lease.check()
-                self._record(version, await self._loader.compare(str(lease.path), self.schedule.name))
+                self._record(version.version, await self._loader.compare(str(lease.path), self.schedule.name))
             finally:
                 self._lock.release()
             if not self.schedule.name or time.monotonic() > until_s or self._gives_way(follower):
                 return
             await asyncio.sleep(min(self.schedule.rest_s(time.monotonic() - began_s), LEASE_S))
 
-    def _record(self, version: VersionInfo, replies: list[Reply]) -> None:
+    async def _sum_slices(self, follower: Follower) -> None:
+        """Run slices against the signed sums, until the pass ends or gives way. Updates keep it valid."""
+        while True:
+            async with self._lock:
+                applied = self._applied(follower)
+                if self.schedule.wait_s or not self._uses_sums(follower):
+                    return
+                if not (self.schedule.name and self._by_sums):
+                    self._begin(by_sums=True)
+                began_s = time.monotonic()
+                self._record(applied.version, await self._compare_sums(follower, applied, self.schedule.name))
+            if not self.schedule.name or self._gives_way(follower):
+                return
+            await asyncio.sleep(min(self.schedule.rest_s(time.monotonic() - began_s), LEASE_S))
+
+    async def _compare_sums(self, follower: Follower, applied: Applied, name: str) -> list[Reply]:
+        try:
+            replies = await self._loader.compare_sums(follower.target.stream, applied, name)
+        except EngineAnswerError:
+            self._sums_failed = True
+            raise
+        self._sums_failed = False
+        return replies
+
+    def _uses_sums(self, follower: Follower) -> bool:
+        """Return whether the sums are compared. After they have failed, files that are there anyway serve instead."""
+        has_files = any(each.path and self._serves(each) for each in follower.held)
+        return self._sums.in_use(follower) and not (self._sums_failed and has_files)
+
+    def _begin(self, *, by_sums: bool) -> None:
+        self._by_sums = by_sums
+        self.schedule.begin()
+
+    def _record(self, version: int, replies: list[Reply]) -> None:
         """Record a slice, and stop serving if it found a difference."""
-        self.schedule.record(version.version, replies)
-        if mismatched := [name for reply in replies for name in reply.mismatched]:
-            self._slots.mismatch(f"tensor {mismatched[0]!r} in the engine differs from version {version.version}")
+        self.schedule.record(version, replies)
+        mismatched = next((name for reply in replies for name in reply.mismatched), None)
+        if mismatched is None:
+            if self._by_sums and not self.schedule.name:
+                self._sums.passed("pass")
+        elif self._by_sums:
+            why = f"tensor {mismatched!r} in the engine differs from the signed sums of version {version}"
+            self._sums.mismatch("pass", why)
+            self.schedule.hurry()  # only a pass right after the reload tells wrong sums from a second fault
+        else:
+            self._slots.mismatch(f"tensor {mismatched!r} in the engine differs from version {version}")
 
     def _gives_way(self, follower: Follower) -> bool:
         """Return whether a newer version is on its way, and the pass can afford to wait for it."""
@@ -165,10 +239,17 @@ class Verifier:
         applied = self._gate.applied(version.stream)
         return applied is not None and applied.manifest == version.manifest
 
+    def _applied(self, follower: Follower) -> Applied:
+        applied = self._gate.applied(follower.target.stream)
+        if self._gate.blocked or applied is None:
+            raise _NotNowError(self._gate.blocked or "the engine serves no version that this host holds")
+        return applied
+
     def _served(self, follower: Follower) -> VersionInfo:
-        if self._gate.blocked:
-            raise _NotNowError(self._gate.blocked)
+        self._applied(follower)
         if version := next(filter(self._serves, follower.held), None):
+            if version.path is None:
+                raise _NotNowError(f"version {version.version} has no files on this host, and {self._sums.problem()}")
             return version
         raise _NotNowError("the engine serves no version that this host holds")
 

@@ -1,0 +1,26 @@
+"""Describe a stream's files in the same words for `status` and for its live screen."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from ...config.units import format_size
+from .. import console
+
+if TYPE_CHECKING:
+    from ...client.schemas import StreamFiles, StreamStatus
+
+
+def proven(stream: StreamStatus) -> str:
+    """Return a stream's cell in the column PROVEN."""
+    if stream.current is None:
+        return "-"
+    return "on demand" if stream.current.on_demand else "yes" if stream.proven else "not yet"
+
+
+def files(state: StreamFiles) -> str:
+    """Say how far the files of a node that rebuilds on demand are behind, and why they were last rebuilt."""
+    text = "no files yet" if state.version is None else f"files at version {state.version}"
+    if steps := state.pending_steps:
+        text += f", {steps} {'step' if steps == 1 else 'steps'} behind ({format_size(state.pending_bytes)} of patches)"
+    return f"{text}; last rebuild: {console.printable(state.rebuild_reason)}" if state.rebuild_reason else text
