@@ -50,6 +50,12 @@ def _listen(text: str) -> str:
     return address
 
 
+def _rebuild(text: str) -> str:
+    if (when := text.replace("-", "_")) not in {"each_step", "on_demand"}:
+        raise ValueError(f"{text!r} is neither 'each-step' nor 'on-demand'")
+    return when
+
+
 DURATION: Final = Quantity("duration", parse_duration_s)
 """Seconds as a float, from "60", "60s", "30min" or "1h30m"."""
 POSITIVE_DURATION: Final = Quantity("duration", _positive_duration_s)
@@ -165,7 +171,14 @@ slot_dir = click.option(
     "--slot-dir",
     metavar="DIR",
     type=click.Path(path_type=Path),
-    help="Directory for checkpoints; use RAM (/dev/shm/NAME) for large models.  [default: 'slots' in the home]",
+    help="Directory for checkpoints; for large models, use RAM (/dev/shm/NAME) unless they are rebuilt on demand.  "
+    "[default: 'slots' in the home]",
+)
+rebuild = click.option(
+    "--rebuild",
+    type=Quantity("when", _rebuild),
+    help="When the files are updated: 'each-step', or 'on-demand', which keeps one slot and writes it only for a "
+    "reader.  [default: each-step; for 'serve', on-demand if the slots are on disk and the engine has the plugin]",
 )
 model_size = click.option(
     "--model-size",

@@ -26,9 +26,18 @@ def choose_slots(slot_dir: Path, home: Path, model_bytes: int, *, is_head: bool,
     raise BadInputError("; ".join(problems), remedy="choose another --slot-dir or --home, or raise the memory limit")
 
 
+def is_on_disk(slot_dir: Path, files: Files | None = None) -> bool:
+    """Return whether a slot directory, which need not exist yet, lies on a disk and not in RAM."""
+    return not (files or Files()).is_in_memory(_existing(slot_dir))
+
+
+def _existing(path: Path) -> Path:
+    return next(each for each in (path, *path.parents) if each.exists())
+
+
 def _check_free(slot_dir: Path, home: Path, model_bytes: int, copies: int, files: Files) -> list[str]:
     """Check the space that is free now, which the slots share with the chunks if both are on one file system."""
-    slots, chunks = (next(each for each in (path, *path.parents) if each.exists()) for path in (slot_dir, home))
+    slots, chunks = _existing(slot_dir), _existing(home)
     need = copies * model_bytes + (model_bytes * 5 // 4 if slots.stat().st_dev == chunks.stat().st_dev else 0)
     free = files.free_bytes(slots)
     return [f"{slot_dir} has {format_size(free)} free, but this model needs {format_size(need)}"] if need > free else []

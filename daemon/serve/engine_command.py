@@ -6,6 +6,7 @@ import os
 import re
 import secrets
 import shutil
+import subprocess
 import sys
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -34,6 +35,13 @@ _OTHER_SOURCES: Final = frozenset({"dummy", "ipc_cache", "remote", "remote_insta
 """Values of --load-format with which the engine does not read the folder."""
 _OFF: Final = frozenset({"false", "no", "off", "none", "null"})
 _YAML_KEY: Final = re.compile(r"""^["']?([\w-]+)["']?\s*:[ \t]*["']?([^\s"'#]*)""", re.MULTILINE)
+_PROBE: Final = """
+import importlib.metadata, importlib.util, sys
+registered = any(each.group.endswith("plugins") for each in importlib.metadata.distribution("patchswarm").entry_points)
+sys.exit(not (registered and importlib.util.find_spec("patchswarm.protocol.codec.hashing.element_sum")))
+"""
+"""Succeeds in an environment whose plugin knows element sums. It imports neither the engine nor the plugin."""
+_PROBE_S: Final = 60.0
 
 
 @dataclass(frozen=True)
@@ -71,6 +79,22 @@ class EngineCommand:
         start = [str(model)] if self.kind == "vllm" else ["--model-path", str(model)]
         return [str(self.program), "serve", *start, *self.arguments, "--host", HOST, "--port", str(port)]
 
+    def has_plugin(self) -> bool:
+        """Return whether the engine's environment has a plugin that takes relative deltas. It blocks for a moment."""
+        try:
+            line = [_interpreter(self.program), "-c", _PROBE]
+            ended = subprocess.run(  # noqa: S603 -- the engine's own interpreter
+                line,
+                env=self.environment(),
+                cwd=self.program.parent,
+                capture_output=True,
+                timeout=_PROBE_S,
+                check=False,
+            )
+        except (OSError, subprocess.TimeoutExpired):
+            return False
+        return ended.returncode == 0
+
     def environment(self) -> dict[str, str]:
         """Return the variables. The engine's own programs come first on PATH, as in an activated environment."""
         added = {"PATH": f"{self.program.parent}{os.pathsep}{os.environ.get('PATH', os.defpath)}"}
@@ -80,6 +104,13 @@ class EngineCommand:
             added["VLLM_SERVER_DEV_MODE"] = "1"
             added |= {"VLLM_ALLOW_RUNTIME_LORA_UPDATING": "True"} if self.adapters else {}
         return child_environment() | added
+
+
+def _interpreter(program: Path) -> Path:
+    """Return the Python that a program's first line names or, behind a shell wrapper, the one beside it."""
+    with program.open("rb") as file:
+        named = re.match(rb"#!\s*(/\S*/python[\d.]*)\s", file.readline(4096))
+    return Path(os.fsdecode(named[1])) if named else program.resolve().parent / "python3"
 
 
 def _find(kind: str, prefix: Path | None) -> Path:

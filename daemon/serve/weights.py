@@ -43,6 +43,8 @@ async def lease_current(
             try:
                 status = await client.status(stream)
                 if goal.is_reached(status):
+                    if status.current and status.current.on_demand:
+                        tell(f"rebuilding the files of version {status.current.version}", False)
                     return await holds.enter_async_context(client.lease(stream, attached=True))
             except UnknownStreamError:
                 tell(f"waiting for the first version of stream {stream}{await _other_streams(client, stream)}", False)

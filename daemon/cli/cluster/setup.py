@@ -122,6 +122,7 @@ def init(
 )
 @_socket
 @options.slot_dir
+@options.rebuild
 @options.model_size
 @options.json
 def join(*, token: str, home: Home, as_json: bool, **given: Any) -> None:
@@ -151,6 +152,7 @@ def enroll(
     slot_dir: Path | None,
     model_bytes: int,
     quiet: bool,
+    rebuild: str | None = None,
 ) -> tuple[bytes, Config]:
     """Make a home with the options of `join`. Returns the node's ID and configuration."""
     import asyncio
@@ -160,7 +162,7 @@ def enroll(
     from ...net.offline_record import announce_enrolled
     from ...pki import enrollment
 
-    storage = _storage(home, slot_dir, model_bytes, is_head=False)
+    storage = _storage(home, slot_dir, model_bytes, is_head=False, rebuild=rebuild)
     with console.steps(quiet=quiet) as told:
         joining = enrollment.join(
             token,
@@ -180,15 +182,25 @@ def enroll(
     return joined.node_id, joined.config
 
 
-def _storage(home: Home, slot_dir: Path | None, model_bytes: int, *, is_head: bool) -> dict[str, object]:
-    """Return the storage settings of a new home. Raises BadInputError if the model does not fit."""
+def slot_directory(home: Home, slot_dir: Path | None) -> Path:
+    """Return where a new home with this --slot-dir keeps its slots."""
     from ...config.schema import Storage
+
+    return slot_dir.expanduser().absolute() if slot_dir else home.root / Storage().slot_dir
+
+
+def _storage(
+    home: Home, slot_dir: Path | None, model_bytes: int, *, is_head: bool, rebuild: str | None = None
+) -> dict[str, object]:
+    """Return the storage settings of a new home. Raises BadInputError if the model does not fit."""
     from ...config.sizing import choose_slots
 
-    directory = slot_dir.expanduser().absolute() if slot_dir else home.root / Storage().slot_dir
+    directory = slot_directory(home, slot_dir)
     settings: dict[str, object] = {"slot_dir": directory} if slot_dir else {}
     if model_bytes and choose_slots(directory, home.root, model_bytes, is_head=is_head) == 1:
         settings["slots"] = 1
+    if rebuild == "on_demand":
+        settings |= {"rebuild": rebuild, "slots": 1}
     return settings
 
 
@@ -208,11 +220,14 @@ def _introduce(home: Home, node_id: bytes, config: Config, *, as_json: bool) -> 
                 "addresses": config.node.addresses,
                 "seeds": config.node.seeds,
                 "slots": config.storage.slots,
+                "rebuild": config.storage.rebuild,
             }
         )
         return
     click.echo(f"node {node_id.hex()} of site {console.printable(config.node.site)} created in {home.root}")
-    if config.storage.slots == 1:
+    if config.storage.rebuild == "on_demand":
+        click.echo("it keeps one slot, and rebuilds its files only when something reads them")
+    elif config.storage.slots == 1:
         click.echo("set storage.slots = 1, because two slots do not fit; updates are applied in place")
     if config.node.addresses:
         click.echo(f"others reach it at {', '.join(config.node.addresses)}")

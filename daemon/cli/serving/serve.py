@@ -19,6 +19,7 @@ from .gateway import gateway, section_of
 
 if TYPE_CHECKING:
     from ...config.schema import Config
+    from ...serve.engine_command import EngineCommand
 
 _JOIN_WAIT_S: Final = 120.0
 
@@ -153,6 +154,7 @@ def serve(
     if home.is_initialised():
         _check_joined(home, config, token, joining)
     elif token:
+        joining["rebuild"] = joining["rebuild"] or _choose_rebuild(home, joining["slot_dir"], command, early.update)
         _join(home, setup.read_token(token), socket, joining, as_json=as_json)
         config = connect.config_of(home)
     elif socket is None:
@@ -185,6 +187,14 @@ def serve(
 serve.params += [*_JOIN, *_GATEWAY]
 
 
+def _choose_rebuild(home: Home, slot_dir: Path | None, command: EngineCommand, update: str) -> str:
+    """Return `storage.rebuild` for a new home: on demand, if that spares a disk and the engine can do without files."""
+    from ...config.sizing import is_on_disk
+
+    spares = update != "full" and is_on_disk(setup.slot_directory(home, slot_dir)) and command.has_plugin()
+    return "on_demand" if spares else "each_step"
+
+
 def _join(home: Home, token: str, socket: Path | None, joining: dict[str, Any], *, as_json: bool) -> None:
     """Join, or wait while another `serve` does so for the same home."""
     import structlog
@@ -194,8 +204,9 @@ def _join(home: Home, token: str, socket: Path | None, joining: dict[str, Any], 
     until_s = time.monotonic() + _JOIN_WAIT_S
     while not home.is_initialised():
         try:
-            node_id, _ = setup.enroll(token, home, socket=socket, quiet=as_json, **joining)
-            structlog.get_logger().info("joined", node=node_id, site=joining["site"], home=home.root)
+            node_id, config = setup.enroll(token, home, socket=socket, quiet=as_json, **joining)
+            rebuild = config.storage.rebuild
+            structlog.get_logger().info("joined", node=node_id, site=joining["site"], home=home.root, rebuild=rebuild)
         except (InUseError, HomeError) as error:
             if not (home.is_initialised() or (isinstance(error, InUseError) and time.monotonic() < until_s)):
                 raise
@@ -218,7 +229,7 @@ def _check_joined(home: Home, config: Config, token: str | None, joining: dict[s
                 remedy = "choose another --home, or run 'patchswarm leave' first"
                 raise RefusedError(f"{home.root} belongs to another cluster than the token", remedy=remedy)
     stored = {name: getattr(config.node, name) for name in ("site", "listen", "advertise", "proxy")}
-    stored["slot_dir"] = config.storage.slot_dir
+    stored |= {"slot_dir": config.storage.slot_dir, "rebuild": config.storage.rebuild}
     wanted = joining | {"slot_dir": joining["slot_dir"] and joining["slot_dir"].expanduser().absolute()}
     unset = {"listen": (None,)}
     ignored = [name for name in stored if wanted[name] not in (stored[name], *unset.get(name, (None, "", ())))]

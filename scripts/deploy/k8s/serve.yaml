@@ -38,7 +38,6 @@ spec:
             - --site=us-east/provider-a
             - --stream=qwen
             - --engine=vllm
-            - --slot-dir=/dev/shm/patchswarm
             - --model-size=16GB
             - --gateway-listen=0.0.0.0:9000
             - --grace=25s
@@ -51,10 +50,11 @@ spec:
           ports:
             - {name: fleet, containerPort: 7340}
             - {name: gateway, containerPort: 9000}
-          # The slots count as memory: 2 x the model, plus 10% of it, plus 2 GiB, plus what the engine needs.
+          # The model's files stay in the home, on the node's disk, and are rebuilt on demand. So the memory is 2 GiB plus
+          # what the engine needs. Slots in /dev/shm would add 2.1 x the model.
           resources:
-            requests: {cpu: "8", memory: 64Gi}
-            limits: {memory: 64Gi, nvidia.com/gpu: 1}
+            requests: {cpu: "8", memory: 40Gi, ephemeral-storage: 40Gi} # 2.35 x the model
+            limits: {memory: 40Gi, nvidia.com/gpu: 1}
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true

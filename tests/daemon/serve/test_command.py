@@ -7,6 +7,7 @@ import os
 import shutil
 import signal
 import socket
+import sys
 
 import pytest
 from aiohttp import web
@@ -18,8 +19,13 @@ from support.homes import make_head
 from support.serving import Serve, alive, descendants
 
 from patchswarm.daemon.cli.app import main
+from patchswarm.daemon.config.home import Home
+from patchswarm.daemon.config.schema import Config
 from patchswarm.daemon.errors import Exit
 from patchswarm.daemon.pki import enrollment
+from patchswarm.daemon.serve import main as serve_main
+from patchswarm.daemon.telemetry import logs
+from patchswarm.storage.files import Files
 
 REQUEST = {"model": "qwen", "prompt": "a", "max_tokens": 1}
 
@@ -190,6 +196,36 @@ def test_bad_input_is_refused_before_the_token_is_spent(root, common, monkeypatc
     line = ["serve", *map(str, common), "--join", "unread", "--site", "b", "--engine", "vllm", *more]
     result = CliRunner().invoke(main, line)
     assert (result.exit_code, said in result.output) == (Exit.BAD_INPUT, True), result.output
+
+
+@pytest.mark.parametrize(
+    ("plugin", "in_memory", "more", "chosen"),
+    [
+        (True, False, [], ("on_demand", 1)),
+        (False, False, [], ("each_step", 2)),
+        (True, True, [], ("each_step", 2)),
+        (True, False, ["--update", "full"], ("each_step", 2)),
+        (True, False, ["--rebuild", "each-step"], ("each_step", 2)),
+        (False, True, ["--rebuild", "on-demand"], ("on_demand", 1)),
+    ],
+)
+async def test_a_new_home_on_disk_rebuilds_on_demand_if_the_engine_has_the_plugin(
+    head, root, common, monkeypatch, plugin, in_memory, more, chosen
+):
+    monkeypatch.setattr(serve_main, "run", lambda _settings: None)
+    monkeypatch.setattr(logs, "configure", lambda *_: None)
+    monkeypatch.setattr(Files, "is_in_memory", lambda *_: in_memory)
+    (root / "env/bin/python3").write_text(f'#!/bin/sh\nexec {sys.executable} {"" if plugin else "-I -S"} "$@"\n')
+    (root / "env/bin/python3").chmod(0o755)
+    token = enrollment.invite(head.home, head.identity, head.config, ttl_s=600, uses=1)
+    line = ["serve", *map(str, common), "--join", token, "--site", "b", "--listen", "", "--engine", "vllm"]
+    line += ["--gateway-listen", "127.0.0.1:0"]
+    other = "each_step" if chosen[0] == "on_demand" else "on_demand"
+    for flags in (more, ["--rebuild", other]):  # the second run finds a home, which stays as it is
+        result = await asyncio.to_thread(CliRunner().invoke, main, [*line, *flags])
+        assert result.exit_code == 0, result.output
+        storage = Config.load(Home.at(root / "host")).storage
+        assert (storage.rebuild, storage.slots) == chosen
 
 
 @pytest.mark.parametrize("option", ["--gateway-listen", "--engine-port"])
