@@ -40,7 +40,9 @@ def versions(ctx: click.Context, _parameter: click.Parameter, begun: str) -> Off
     if not stream:
         return []
     return _asked(
-        ctx, begun, lambda client: ((str(v.version), printable(v.label)) for v in client.versions(stream) if v.path)
+        ctx,
+        begun,
+        lambda client: ((str(v.version), printable(v.label)) for v in client.versions(stream) if v.path or v.on_demand),
     )
 
 

@@ -11,9 +11,10 @@ import click
 from ...config.home import Home
 from .. import completers, console, options
 from ..connect import client_of
+from . import wording
 
 if TYPE_CHECKING:
-    from ...client.schemas import PeerStatus, StreamStatus
+    from ...client.schemas import PeerStatus, StreamStatus, VersionInfo
 
 _DOUBTS_SHOWN_S = 24 * 3600
 
@@ -26,7 +27,8 @@ _DOUBTS_SHOWN_S = 24 * 3600
 def status(*, watching: bool, as_json: bool, home: Home, socket: Path | None) -> None:
     """Show the streams, how far behind they are, and the peers.
 
-    VERSION is the one on this node. PROVEN means that all its bytes matched the publisher's signed hashes.
+    VERSION is the one on this node. PROVEN means that all its bytes matched the publisher's signed hashes. It says
+    'on demand' if the version's files are rebuilt and hashed only when something reads them.
     """
     client = client_of(home, socket)
     if watching:
@@ -100,13 +102,19 @@ def versions(*, stream: str, label: str | None, as_json: bool, home: Home, socke
             v.label or "-",
             format_size(v.size_bytes),
             time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(v.committed_at)) if v.committed_at else "-",
-            ("proven" if v.proven else "unproven") if v.path else "pinned" if v.pinned else "not held",
+            _state(v),
             v.manifest[:10],
             *("yes" if v.pinned else "-" for _ in pinned),
         )
         for v in known
     ]
     console.print_columns(("VERSION", "LABEL", "SIZE", "COMMITTED", "STATE", "MANIFEST", *pinned), rows)
+
+
+def _state(version: VersionInfo) -> str:
+    if version.path:
+        return "proven" if version.proven else "unproven"
+    return "on demand" if version.on_demand else "pinned" if version.pinned else "not held"
 
 
 def _print_streams(streams: list[StreamStatus]) -> None:
@@ -117,13 +125,15 @@ def _print_streams(streams: list[StreamStatus]) -> None:
             str(s.current.version) if s.current else "-",
             str(s.head.version) if s.head else "-",
             f"{s.lag} ({s.lag_s:.0f} s)" if s.lag else "0",
-            ("yes" if s.proven else "not yet") if s.current else "-",
+            wording.proven(s),
             f"{s.progress.stage} {s.progress.done_bytes / max(1, s.progress.total_bytes):.0%}" if s.progress else "-",
         )
         for s in streams
     ]
     console.print_columns(("STREAM", "STATE", "VERSION", "LATEST", "LAG", "PROVEN", "PROGRESS"), rows)
     for s in streams:
+        if s.files:
+            click.echo(f"{s.stream}: {wording.files(s.files)}")
         if s.last_error:
             click.echo(f"{s.stream}: last error: {console.printable(s.last_error.detail)}")
         for doubt in (each for each in s.doubts or () if each.at > time.time() - _DOUBTS_SHOWN_S):

@@ -17,6 +17,7 @@ from rich.text import Text
 from ...config.units import format_size
 from ...errors import DaemonError
 from .. import console
+from . import wording
 
 if TYPE_CHECKING:
     from ...client.client import Client
@@ -68,6 +69,7 @@ def picture(
     ]
     parts += [Text(f"warning: {console.printable(warning)}", style="yellow") for warning in warnings]
     parts.append(_streams(streams) if streams else Text("no streams yet", style="dim"))
+    parts += [Text(f"{s.stream}: {wording.files(s.files)}", style="dim") for s in streams if s.files]
     parts += [
         Text(f"{s.stream}: {console.printable(s.last_error.detail)}", style="red") for s in streams if s.last_error
     ]
@@ -91,7 +93,7 @@ def _streams(streams: Sequence[StreamStatus]) -> Table:
             str(s.current.version) if s.current else "-",
             str(s.head.version) if s.head else "-",
             f"{s.lag} ({s.lag_s:.0f} s)" if s.lag else "no",
-            ("yes" if s.proven else "not yet") if s.current else "-",
+            wording.proven(s),
             progress,
         )
     return table

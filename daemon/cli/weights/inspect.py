@@ -122,15 +122,21 @@ def inspect(
 def _leased(client: Client, stream: str, numbers: Sequence[int], start: int | None) -> Iterator[list[Pair]]:
     """The versions to compare, under leases until the end. Raises UnknownVersionError for one that is not held here."""
     known = client.versions(stream)
-    held = [version.version for version in known if version.path]
+    held = [version.version for version in known if version.path or version.on_demand]
     steps = [(_before(known, number) if start is None else start, number) for number in sorted(numbers or held[:1])]
     if not steps or any(old == new or old not in held or new not in held for old, new in steps):
         raise _not_held(stream, held, steps)
+    wanted = sorted({number for step in steps for number in step})
+    if any(each.on_demand and each.version in wanted for each in known) and len(wanted) > client.node().slots:
+        from ...errors import BadInputError
+
+        # The lease on the older version would keep the newer one out of the slot for ever.
+        raise BadInputError(
+            f"this node rebuilds on demand, and has too few slots to hold {len(wanted)} versions of {stream!r} at once",
+            remedy="copy each with 'patchswarm pull --version N', and compare with --dirs",
+        )
     with contextlib.ExitStack() as leases:
-        paths = {
-            number: leases.enter_context(client.lease(stream, number)).path
-            for number in sorted({number for step in steps for number in step})
-        }
+        paths = {number: leases.enter_context(client.lease(stream, number)).path for number in wanted}
         yield [Pair(f"{stream} {old}", f"{stream} {new}", paths[old], paths[new]) for old, new in steps]
 
 

@@ -43,7 +43,10 @@ def pull(
     home: Home,
     socket: Path | None,
 ) -> None:
-    """Copy a version's files into a directory. An older version is rebuilt from retained patches."""
+    """Copy a version's files into a directory. An older version is rebuilt from retained patches.
+
+    A node that rebuilds on demand first brings its own files forward.
+    """
     from ...config.units import format_size
 
     client = client_of(home, socket)

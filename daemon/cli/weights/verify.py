@@ -29,7 +29,10 @@ _LOOK_S: Final = 0.2
 @options.home
 @options.socket
 def verify(*, stream: str, repair: bool, as_json: bool, home: Home, socket: Path | None) -> None:
-    """Verify a stream's local checkpoints against their signed hashes."""
+    """Verify a stream's local checkpoints against their signed hashes.
+
+    On a node that rebuilds on demand, it checks the files as they are, and does not bring them forward.
+    """
     from ...errors import DamagedError
 
     client = client_of(home, socket)
@@ -51,6 +54,8 @@ def verify(*, stream: str, repair: bool, as_json: bool, home: Home, socket: Path
             for slot in slots
         ]
         console.print_columns(("VERSION", "SLOT", "BLOCKS", "BAD", "REPAIRED", "NOT CHECKED", "PATH"), rows)
+        if (current := client.status(stream).current) and current.on_demand:
+            click.echo(f"version {current.version} has no files yet; they are verified when they are rebuilt")
     wrong = sum(slot.left for slot in slots)
     if wrong:
         raise DamagedError(f"{wrong} blocks of {stream} are damaged and not repaired yet; see 'patchswarm status'")

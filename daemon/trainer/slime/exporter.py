@@ -125,7 +125,9 @@ class Exporter:
         found = self._client.wait(self._stream, at_least, timeout_s, epoch=epoch)
         if found is None:
             return False
-        before = self._hold_last(last)
+        self._single_slot = self._client.node().slots == 1
+        # A lease on the last version would keep the new one from being rebuilt in the only slot.
+        before = None if self._single_slot and found.on_demand else self._hold_last(last)
         with contextlib.ExitStack() as stack:
             lease = stack.enter_context(self._client.lease(self._stream, ttl_s=LEASE_TTL_S, attached=True))
             folder = self._write(lease, before, last)
@@ -133,7 +135,6 @@ class Exporter:
             lease.check()
             if not folder.full:
                 self._held_check()
-            self._single_slot = self._client.node().slots == 1
             self._made = _Made(folder, lease, stack.pop_all())
         return True
 

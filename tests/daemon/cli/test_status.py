@@ -10,9 +10,23 @@ from support.streams import model, write_tree
 
 from patchswarm.daemon.cli.app import main
 from patchswarm.daemon.cli.monitoring.status_screen import picture
+from patchswarm.daemon.client.schemas import StreamFiles, StreamState, StreamStatus, VersionInfo
 
 TEXT = "[/b]é\x1b[2J\x9b\n\u202e"
 SHOWN = r"[/b]é\x1b[2J\x9b\n\u202e"
+
+
+def test_the_live_screen_says_how_far_the_files_are_behind_and_why_they_were_rebuilt():
+    current = VersionInfo(
+        stream="qwen", epoch=1, version=9, label="", manifest="m", size_bytes=1, proven=False, on_demand=True
+    )
+    files = StreamFiles(version=4, pending_steps=5, pending_bytes=500, rebuild_reason=TEXT)
+    status = StreamStatus(stream="qwen", state=StreamState.CURRENT, current=current, head=None, lag=0, files=files)
+    screen = Console(width=200, record=True)
+    screen.print(picture([status], [], []))
+    text = screen.export_text()
+    assert "on demand" in text
+    assert f"qwen: files at version 4, 5 steps behind (500 B of patches); last rebuild: {SHOWN}" in text
 
 
 async def test_control_characters_and_markup_are_shown_literally(root):
