@@ -108,6 +108,7 @@ async def member_of(
     site: str = "b",
     enrolled: dt.datetime = UTC_NOW,
     listen: str = "",
+    **own_storage,
 ) -> AsyncIterator[Single]:
     """A running member of the head's cluster that dials the head, and accepts nobody unless it has an address."""
     home = make_member(Head(head.home, head.config, head.identity), root / name, now=enrolled)
@@ -115,7 +116,7 @@ async def member_of(
         head.config.node, site=site, listen=listen, advertise=(), seeds=(head.config.node.listen,)
     )
     local = msgspec.structs.replace(head.config.local, socket=home.root / "s", tcp="")
-    storage = msgspec.structs.replace(head.config.storage, slot_dir=home.root / "slots")
+    storage = msgspec.structs.replace(head.config.storage, slot_dir=home.root / "slots", **own_storage)
     config = msgspec.structs.replace(head.config, node=node, local=local, storage=storage)
     async with Single(home, config).running() as member:
         yield member

@@ -10,6 +10,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import aiohttp
+import msgspec
 from daemon.gateway.drivers.contract_engine import write_weights
 
 from patchswarm.daemon.api.server import LocalConfig, serve_local
@@ -20,6 +21,7 @@ from patchswarm.daemon.client.schemas import (
     LeaseInfo,
     NodeStatus,
     Readiness,
+    StreamFiles,
     StreamState,
     StreamStatus,
     VersionInfo,
@@ -55,6 +57,8 @@ class MemoryDaemon:
         self.log: list[str] = []
         self.down = False
         self.attachments = 0
+        self.rebuilt: asyncio.Event | None = None
+        """If given, the daemon rebuilds on demand: a lease on a version without files waits for this event."""
         self.changed = asyncio.Condition()
 
     async def commit(
@@ -79,7 +83,8 @@ class MemoryDaemon:
             manifest=digest(f"{stream} {epoch} {version}".encode()).hex(),
             size_bytes=1,
             proven=proven,
-            path=str(path),
+            path=None if self.rebuilt else str(path),
+            on_demand=bool(self.rebuilt),
         )
         async with self.changed:
             book = self.books.setdefault(stream, Book())
@@ -132,6 +137,7 @@ class MemoryDaemon:
             lag=behind,
             lag_s=book.lag_s,
             proven=bool(current and current.proven),
+            files=StreamFiles(version=None, pending_steps=1, pending_bytes=1) if self.rebuilt else None,
         )
 
     async def versions(self, stream: str) -> list[VersionInfo]:
@@ -158,6 +164,11 @@ class MemoryDaemon:
         if order not in book.held:
             raise UnknownVersionError(f"version {version} of {stream!r} is not held here")
         info = book.held[order]
+        if info.on_demand:
+            await self._say(f"rebuilding {stream} {info.version}")
+            await self.rebuilt.wait()
+            path = str(self.slots / stream / f"v{info.version}")
+            info = book.held[order] = msgspec.structs.replace(info, path=path, on_demand=False)
         lease = LeaseInfo(
             lease=f"lease-{len(self.leases) + 1}",
             stream=stream,

@@ -7,6 +7,7 @@ import re
 import pytest
 
 from daemon.gateway import host
+from patchswarm.daemon.gateway.update import group_lease
 
 TOKEN = "the-secret-of-the-group"
 
@@ -55,6 +56,22 @@ async def test_both_hosts_hold_it_for_as_long_as_the_load_takes(leader, member, 
     await leader.until(lambda s: s.state == "loading")
     assert node.open_leases == second[0].open_leases == 1
     assert member.status.holds == 1
+
+
+async def test_the_hosts_rebuild_at_the_same_time_and_a_slow_one_gets_the_time(leader, node, second, monkeypatch):
+    monkeypatch.setattr(group_lease, "HOLD_WAIT_S", 0.01)
+    node.rebuilt, second[0].rebuilt = asyncio.Event(), asyncio.Event()
+    await both(node, second, 1)
+    for each in (node, second[0]):
+        await each.until(lambda each=each: each.log == ["rebuilding qwen 1"])
+    node.rebuilt.set()
+    asked, status = [], second[0].status
+    second[0].status = lambda stream: asked.append(stream) or status(stream)
+    await leader.until(lambda _: len(asked) > 10)
+    assert (leader.status.awaits_files, leader.status.last_error) == (True, None)
+    second[0].rebuilt.set()
+    await leader.at(1)
+    assert second[0].log.count("rebuilding qwen 1") == 1
 
 
 async def test_afterwards_nobody_holds_it(leader, member, node, second):

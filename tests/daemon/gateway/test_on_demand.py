@@ -1,0 +1,190 @@
+"""A host that rebuilds on demand: real daemons, and the plugin's real workers on two ranks of the stand-in."""
+
+import asyncio
+import contextlib
+import json
+
+import pytest
+
+torch = pytest.importorskip("torch")
+
+# ruff: noqa: E402
+from click.testing import CliRunner
+from daemon.engines.sharded_model import Model, ModelWorker, checkpoint, save
+from daemon.single import head_of, member_of, until
+
+from daemon.gateway import host
+from patchswarm import AsyncClient
+from patchswarm.daemon.cli.app import main
+from patchswarm.daemon.engines import proof
+from patchswarm.daemon.gateway.server import GatewayConfig, serve_gateway
+from patchswarm.daemon.gateway.update.group_lease import Group
+from patchswarm.daemon.gateway.update.startup_files import StartupFiles
+from patchswarm.daemon.gateway.update.supervised import SupervisedUpdater
+from patchswarm.daemon.serve.weights import lease_current
+
+
+def weights(version):
+    """Each step moves a few elements on both ranks. Every fifth also moves a tensor that the engine repacks."""
+    tensors = checkpoint(1)
+    for name in ("embed", "experts"):
+        tensors[name].view(torch.int16).view(-1)[5::61] += version
+    tensors["packed"].view(torch.int16)[1, 2] += version // 5
+    return tensors
+
+
+class Fleet:
+    def __init__(self, root, head, member, vllm, stack):
+        self.root, self.head, self.member, self.vllm, self.stack = root, head, member, vllm, stack
+        self.socket = member.config.local.socket
+
+    async def start(self, **settings):
+        await self.stack.aclose()
+        settings = {"engine": "vllm", "engine_url": self.vllm.url, "delta_check": False} | settings
+        self.gateway = await self.stack.enter_async_context(host.gateway(self.socket, **settings))
+
+    async def publish(self, version, config=None):
+        folder = save(self.root / str(version), weights(version))
+        (folder / "config.json").write_text(json.dumps(config or {"rms_norm_eps": 0.1}))
+        await self.head.publish(host.STREAM, folder)
+
+    async def step(self, version, config=None):
+        await self.publish(version, config)
+        return await self.serving(version)
+
+    async def serving(self, version):
+        status = await self.gateway.at(version)
+        self.assert_holds(version)
+        return status.moves[-1]
+
+    def assert_holds(self, version):
+        assert [each.model.bits() for each in self.vllm.workers] == [Model(n, weights(version)).bits() for n in (0, 1)]
+
+    def slot_files(self):
+        files = sorted(self.member.config.storage.slot_dir.rglob("*.safetensors"))
+        return [(path, path.stat().st_ino, path.stat().st_mtime_ns, path.read_bytes()) for path in files]
+
+    async def command(self, line):
+        return await asyncio.to_thread(CliRunner().invoke, main, [*line.split(), f"--socket={self.socket}"])
+
+
+@pytest.fixture
+async def idle(root, vllm):
+    """Version 1 is on the host, and no gateway runs."""
+    vllm.workers = [ModelWorker(Model(rank, checkpoint(9))) for rank in (0, 1)]
+    async with (
+        head_of(root, min_interval_s=0.0) as head,
+        member_of(head, root, rebuild="on_demand", slots=1) as member,
+        contextlib.AsyncExitStack() as stack,
+    ):
+        made = Fleet(root, head, member, vllm, stack)
+        await made.publish(1)
+        await member.committed(host.STREAM, 1)
+        await until(head.node.service.peers)
+        yield made
+
+
+@pytest.fixture
+async def fleet(idle):
+    await idle.start()
+    assert (await idle.serving(1)).method == "full"
+    return idle
+
+
+async def test_twenty_relative_deltas_write_no_file_and_a_flipped_element_is_found_and_repaired(fleet):
+    (before,) = fleet.slot_files()
+    for version in range(2, 22):
+        report = await fleet.step(version)
+        assert (report.method, report.relative, report.files_reason) == ("delta", True, ""), report
+        if version == 10:
+            await fleet.start(verify_period_s=0.2)  # the new gateway adopts the engine
+            await fleet.gateway.at(10)
+    await fleet.gateway.until(lambda status: status.verification.version == 21)
+    assert (await fleet.gateway.ask("/patchswarm/verify", {})).json()["match"]
+    assert fleet.slot_files() == [before]
+
+    fleet.vllm.workers[1].model.experts.weight[2, 11, 15] *= -1
+    status = await fleet.gateway.until(lambda status: status.moves[-1].method == "full")
+    assert "'experts' in the engine differs from the signed sums" in status.moves[-1].files_reason
+    fleet.assert_holds(21)
+    await fleet.gateway.until(lambda now: now.verification.passes > status.verification.passes)
+    assert (await fleet.step(22)).relative
+    assert fleet.gateway.status.verification.mismatches == 1
+
+
+async def test_a_wrong_element_under_a_delta_is_repaired_by_a_reload_without_hashing_the_slots(fleet, monkeypatch):
+    monkeypatch.delattr(Group, "repair")
+    await fleet.step(2)
+    fleet.vllm.workers[0].model.embed.weight[0, 5] += 1
+    await fleet.publish(3)
+    status = await fleet.gateway.until(lambda status: status.moves[-1].version == 3)
+    assert status.moves[-1].method == "full"
+    assert "does not lead to the signed sums" in status.moves[-1].files_reason
+    fleet.assert_holds(3)
+    assert (await fleet.step(4)).relative
+
+
+async def test_sums_that_never_match_cost_two_reloads_and_then_the_files_are_used(fleet, monkeypatch):
+    monkeypatch.setattr(proof, "combine", lambda _replies: proof.Verdict(mismatched=["embed"]))
+    reports = [await fleet.step(version) for version in (2, 3, 4, 5)]
+    assert [report.method for report in reports] == ["full", "full", "delta", "delta"]
+    assert all("the signed sums or the plugin are at fault" in each.files_reason for each in reports[2:])
+    assert (await fleet.gateway.ask("/patchswarm/verify", {})).json()["match"]
+
+
+async def test_the_delta_check_and_a_new_config_take_the_files_once_and_say_so(idle):
+    await idle.start(delta_check=True)
+    await idle.serving(1)
+    report = await idle.step(2)
+    assert (report.checked, "delta check" in report.files_reason) == (True, True), report
+    assert (await idle.step(3)).relative
+    await idle.publish(4, {"rms_norm_eps": 0.2})
+    status = await idle.gateway.until(lambda status: status.last_error)
+    assert ("rms_norm_eps" in status.last_error, "config.json" in status.files_reason) == (True, True)
+    idle.assert_holds(3)
+
+
+async def test_a_failed_relative_delta_is_followed_by_a_reload(fleet, monkeypatch):
+    monkeypatch.setattr(fleet.vllm.workers[1], "_commit", lambda _command: 1 / 0)
+    report = await fleet.step(2)
+    assert (report.method, "loading version 2 failed" in report.files_reason) == ("full", True), report
+
+
+async def test_a_supervised_engine_starts_on_rebuilt_files_and_catches_up_without_them(idle):
+    await idle.publish(2)
+    settings = {"listen": ("127.0.0.1", 0), "socket": idle.socket, "stream": host.STREAM, "delta_check": False}
+    config, told = GatewayConfig(engine="vllm", engine_url=idle.vllm.url, **settings), []
+    async with (
+        AsyncClient(idle.socket) as client,
+        serve_gateway(config, updater_type=SupervisedUpdater) as gateway,
+        contextlib.AsyncExitStack() as holds,
+    ):
+        await client.wait(host.STREAM, 2, 20)
+        lease = await lease_current(client, host.STREAM, holds, lambda text, _: told.append(text), None)
+        assert (lease.version, told[-1]) == (2, "rebuilding the files of version 2")
+        idle.vllm.workers = [ModelWorker(Model(rank, weights(2))) for rank in (0, 1)]
+        for version in (3, 4):
+            await idle.publish(version)
+        assert await client.wait(host.STREAM, 4, 20)
+        await gateway.updater.engine_started(lease, StartupFiles(lease.path), holds)
+        await until(lambda: gateway.status().moves[-1].version == 4)
+        assert [(move.method, move.relative) for move in gateway.status().moves] == [("start", False), ("delta", True)]
+        assert (await client.status(host.STREAM)).files.version == 2
+        async with client.lease(host.STREAM) as later:  # the start's lease is out of the way
+            assert later.version == 4
+    idle.assert_holds(4)
+
+
+async def test_the_commands_tell_of_versions_without_files_and_only_readers_rebuild_them(idle, root):
+    await idle.publish(2)
+    await until(lambda: idle.member.node.service.status(host.STREAM).current.version == 2)
+    before = idle.slot_files()
+    assert "qwen: files at version 1, 1 step behind" in (await idle.command("status")).output
+    assert json.loads((await idle.command("status --json")).output)["streams"][0]["files"]["pending_steps"] == 1
+    assert "on demand" in (await idle.command("versions --stream qwen")).output
+    assert "version 2 has no files yet" in (await idle.command("verify --stream qwen")).output
+    assert "too few slots" in (await idle.command("inspect --stream qwen")).output
+    assert idle.slot_files() == before
+    assert "pulled qwen version 2" in (await idle.command(f"pull --stream qwen --out {root}/out")).output
+    assert (root / "out/model.safetensors").read_bytes() == (root / "2/model.safetensors").read_bytes()
+    assert "qwen: files at version 2; last rebuild: " in (await idle.command("status")).output

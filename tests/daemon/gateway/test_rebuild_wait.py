@@ -1,0 +1,42 @@
+"""While a host that rebuilds on demand makes a version's files, the engine is left alone and the status says why."""
+
+import asyncio
+from types import SimpleNamespace
+
+from patchswarm.daemon.gateway.update.checks import sum_health
+
+
+async def test_an_engine_without_the_plugin_serves_its_version_until_the_next_is_rebuilt(open_gateway, node, sglang):
+    node.rebuilt = asyncio.Event()
+    await node.commit(1)
+    gateway = await open_gateway(sglang)
+    status = await gateway.until(lambda status: status.awaits_files)
+    assert "the files are being rebuilt" in status.reasons
+    node.rebuilt.set()
+    assert (await gateway.at(1)).moves[-1].files_reason == "the engine holds no known version"
+
+    node.rebuilt.clear()
+    await node.commit(2)
+    status = await gateway.until(lambda status: status.awaits_files)
+    assert (status.ready, "plugin" in status.files_reason) == (True, True)
+    assert (await gateway.generate()).json()["meta_info"]["weight_version_end"] == 1
+    assert sglang.count("/pause_generation") == 1
+    node.rebuilt.set()
+    assert (await gateway.at(2)).moves[-1].files_reason == status.files_reason
+    await node.until(lambda: not node.open_leases)
+
+
+def test_only_a_mismatch_that_a_reload_does_not_cure_rules_out_the_sums_for_a_while():
+    now, withdrawn = [0.0], []
+    serving = SimpleNamespace(model=SimpleNamespace(target=None), distrust=lambda _target, why: withdrawn.append(why))
+    health = sum_health.SumHealth(SimpleNamespace(relative_problem=""), serving, lambda: now[0])
+    health.mismatch("pass", "one")
+    health.passed("pass")
+    health.mismatch("pass", "two")
+    assert health.problem() == ""
+    health.passed("delta")  # it proves only the elements that it changes
+    health.mismatch("pass", "three")
+    assert health.problem().endswith("a reload did not help: three")
+    assert withdrawn == ["one", "two", "three"]
+    now[0] = sum_health.RETRY_S
+    assert health.problem() == ""

@@ -1,0 +1,72 @@
+"""Real engines follow a host that rebuilds on demand. Run them with scripts/test_engines; --short runs the dense case.
+
+The last step leads to the checkpoint that the engine started on, so its first output is that of a fresh engine.
+"""
+
+import contextlib
+
+import pytest
+from daemon.single import member_of
+from engines.conftest import KEY
+from real_engines import models
+
+from daemon.gateway import host
+
+SETUPS = ("dense", "moe", "fp8")
+STEPS = 20
+
+
+@pytest.fixture
+async def member(rig, root):
+    """Move the rig's gateway to a host that rebuilds on demand. The engine is reloaded, as on a new host."""
+    async with member_of(rig.head, root, rebuild="on_demand", slots=1) as member, contextlib.aclosing(rig.stack):
+        await member.committed(host.STREAM, 1)
+        for update in ("full", "auto"):
+            await rig.stack.aclose()
+            settings = {"engine": rig.engine.kind, "engine_url": rig.engine.url, "engine_keys": (KEY,)}
+            rig.gateway = await rig.stack.enter_async_context(
+                host.gateway(member.config.local.socket, watch_s=0.5, update=update, **settings)
+            )
+            await rig.until(lambda status: status.ready)
+            if update == "full":
+                member.reload = await rig.update(rig.checkpoints.middle)
+        yield member
+
+
+def slot_files(member):
+    files = sorted(member.config.storage.slot_dir.rglob("*.safetensors"))
+    return [(path, path.stat().st_ino, path.stat().st_mtime_ns, path.read_bytes()) for path in files]
+
+
+async def verify(rig):
+    return (await rig.ask("/patchswarm/verify", {})).json()["match"]
+
+
+async def test_relative_deltas_equal_a_fresh_engine_write_no_file_and_a_flip_is_repaired(rig, member, setup, tmp_path):
+    checkpoints = rig.checkpoints
+    steps = [models.write_step(checkpoints.final, tmp_path / f"step-{seed}", seed=seed) for seed in (4, 5, 6)]
+    for step in (*steps, checkpoints.first):  # the delta check needs the files, once for each kind of delta
+        assert (await rig.update(step)).method == "delta"
+    before, version = slot_files(member), rig.gateway.status.applied.version + STEPS
+    assert before
+    assert await rig.output(version - STEPS) != rig.fresh
+
+    path = [steps[number % len(steps)] for number in range(STEPS - 1)]
+    for step in (*path, checkpoints.final):
+        report = await rig.update(step)
+        assert (report.method, report.relative, report.loads, report.files_reason) == ("delta", True, 1, ""), report
+    assert await rig.output(version) == rig.fresh
+    assert await verify(rig)
+    assert slot_files(member) == before
+    if setup.endswith("moe"):  # nothing is reloaded in the pause; its length is a benchmark's matter
+        assert report.reason == "the engine has the plugin"
+    print(f"{setup}: paused for {report.paused_s:.3f} s, and for {member.reload.paused_s:.3f} s in a reload")
+
+    flip = {"vllm": ("/collective_rpc", {"method": "flip"}), "sglang": ("/weights_checker", {"action": "flip"})}
+    assert (await rig.ask_engine(*flip[rig.engine.kind])).status == 200
+    assert not await verify(rig)
+    await rig.until(lambda status: status.ready and status.moves[-1].method == "full")
+    assert "differs from the signed sums" in rig.gateway.status.moves[-1].files_reason
+    assert await rig.output(version) == rig.fresh
+    assert await verify(rig)
+    assert (await rig.update(steps[0])).relative
