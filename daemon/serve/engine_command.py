@@ -82,7 +82,7 @@ class EngineCommand:
     def has_plugin(self) -> bool:
         """Return whether the engine's environment has a plugin that takes relative deltas. It blocks for a moment."""
         try:
-            line = [_interpreter(self.program), "-c", _PROBE]
+            line = [str(_interpreter(self.program)), "-c", _PROBE]
             ended = subprocess.run(  # noqa: S603 -- the engine's own interpreter
                 line,
                 env=self.environment(),

@@ -19,7 +19,10 @@ STEPS = 20
 @pytest.fixture
 async def member(rig, root):
     """Move the rig's gateway to a host that rebuilds on demand. The engine is reloaded, as on a new host."""
-    async with member_of(rig.head, root, rebuild="on_demand", slots=1) as member, contextlib.aclosing(rig.stack):
+    async with (
+        member_of(rig.head, root, rebuild="on_demand", slots=1, pending_share=1000.0) as member,
+        contextlib.aclosing(rig.stack),
+    ):
         await member.committed(host.STREAM, 1)
         for update in ("full", "auto"):
             await rig.stack.aclose()

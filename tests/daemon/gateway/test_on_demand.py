@@ -74,7 +74,7 @@ async def idle(root, vllm):
     vllm.workers = [ModelWorker(Model(rank, checkpoint(9))) for rank in (0, 1)]
     async with (
         head_of(root, min_interval_s=0.0) as head,
-        member_of(head, root, rebuild="on_demand", slots=1) as member,
+        member_of(head, root, rebuild="on_demand", slots=1, pending_share=1000.0) as member,
         contextlib.AsyncExitStack() as stack,
     ):
         made = Fleet(root, head, member, vllm, stack)
