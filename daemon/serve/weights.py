@@ -13,6 +13,7 @@ from ..client.aio_client import AsyncClient, AsyncLease
 from ..client.errors import LocalError, NotRunningError, UnknownStreamError
 from ..client.schemas import StreamStatus
 from ..config.units import format_size
+from ..gateway.update.group_lease import await_lease
 
 Bars = Callable[[], AbstractContextManager[Callable[[str, int, int], None]]]
 """Opens a display that takes a stage's name, the bytes done and the bytes in all."""
@@ -43,9 +44,10 @@ async def lease_current(
             try:
                 status = await client.status(stream)
                 if goal.is_reached(status):
-                    if status.current and status.current.on_demand:
-                        tell(f"rebuilding the files of version {status.current.version}", False)
-                    return await holds.enter_async_context(client.lease(stream, attached=True))
+                    pending = status.current.version if status.current and status.current.on_demand else None
+                    if pending is not None:
+                        tell(f"rebuilding the files of version {pending}", False)
+                    return holds.push_async_exit(await await_lease(client, stream, pending))
             except UnknownStreamError:
                 tell(f"waiting for the first version of stream {stream}{await _other_streams(client, stream)}", False)
             except NotRunningError:

@@ -3,7 +3,9 @@
 import asyncio
 from types import SimpleNamespace
 
+from patchswarm import AsyncClient
 from patchswarm.daemon.gateway.update.checks import sum_health
+from patchswarm.daemon.gateway.update.group_lease import Group
 
 
 async def test_an_engine_without_the_plugin_serves_its_version_until_the_next_is_rebuilt(open_gateway, node, sglang):
@@ -24,6 +26,24 @@ async def test_an_engine_without_the_plugin_serves_its_version_until_the_next_is
     node.rebuilt.set()
     assert (await gateway.at(2)).moves[-1].files_reason == status.files_reason
     await node.until(lambda: not node.open_leases)
+
+
+async def test_a_rebuild_may_outlast_the_clients_time_limit(local):
+    node, socket = local
+    node.rebuilt = asyncio.Event()
+    await node.commit(1)
+
+    async def hold(group, version):
+        async with group.holding(version) as lease:
+            return lease.version
+
+    async with AsyncClient(socket) as client, AsyncClient(socket, timeout_s=0.2) as hasty, Group(client) as group:
+        leases = iter([hasty.lease, client.lease])
+        client.lease = lambda *given, **options: next(leases)(*given, **options)
+        holding = asyncio.create_task(hold(group, await client.version("qwen")))
+        await node.until(lambda: node.log.count("rebuilding qwen 1") > 1)
+        node.rebuilt.set()
+        assert await holding == 1
 
 
 def test_only_a_mismatch_that_a_reload_does_not_cure_rules_out_the_sums_for_a_while():
