@@ -168,6 +168,18 @@ async def test_a_damaged_slot_under_pending_steps_reaches_no_reader(pair):
     assert await pair.read() == 3
 
 
+async def test_a_pending_patch_that_gives_wrong_bytes_is_put_in_doubt_and_reaches_no_reader(pair, monkeypatch):
+    await pair.step(3)
+    monkeypatch.setattr(read_gate, "LEASE_WAIT_S", 0.1)
+    pair.replica.builder._matches = lambda *_: False
+    with pytest.raises(UnknownVersionError, match="cannot be rebuilt now"):
+        await pair.read()
+    doubts = pair.replica.slots.doubts
+    await until(lambda: doubts.all)
+    assert [bool(doubts.covering((1, version))) for version in (1, 2, 3)] == [False, True, True]
+    assert pair.service.status(STREAM).current.version == 3
+
+
 async def test_a_power_cut_finds_the_chunks_the_journal_and_the_files_on_disk_in_time(pair, monkeypatch):
     await pair.step()
     events = []

@@ -150,7 +150,7 @@ async def test_a_patch_that_fails_on_an_intact_base_is_marked_bad_and_not_tried_
     for parent in slots_of(head, 1):
         spoil(parent.path / "model-00001.safetensors")
     # A head that does not check its parent.
-    monkeypatch.setattr(version_encoder, "Parent", lambda files, digests, checks: Parent(files, b""))
+    monkeypatch.setattr(version_encoder, "Parent", lambda files, *_, **__: Parent(files, b""))
     rebuilds, rebuild = [], builder.VersionBuilder.rebuild
     monkeypatch.setattr(
         builder.VersionBuilder, "rebuild", lambda self, *legs: (rebuilds.append(legs), rebuild(self, *legs))[1]
