@@ -18,8 +18,8 @@ class WeightMapMembers(WeightMap):
 
     def everything(self, checkpoint: Checkpoint) -> Iterator[Elements]:
         """Yield the expected values of all direct tensors, in batches. `verify` compares much faster."""
-        table = self._current().table
-        for row, each in enumerate(table.placements):
+        patcher = self._current()
+        for row, each in enumerate(patcher.table.placements):
             for first in range(0, each.size, _BATCH):
                 ordinals = np.arange(first, min(first + _BATCH, each.size))
-                yield from self._expect(table, checkpoint, np.array([row]), ordinals[None])
+                yield from patcher.expect(checkpoint, np.array([row]), ordinals[None])

@@ -31,6 +31,8 @@ _INDEX: Final = "model.safetensors.index.json"
 _DTYPES: Final[dict[str, torch.dtype]] = {
     name: getattr(torch, each.torch) for name, each in ALL_DTYPES.items() if hasattr(torch, each.torch)
 }
+DTYPE_NAMES: Final = {dtype: name for name, dtype in _DTYPES.items()}
+"""The safetensors name of each torch dtype."""
 
 
 class MappedCheckpoint(Mapping[str, torch.Tensor]):
@@ -129,7 +131,7 @@ def _reporting(file: Path) -> Iterator[None]:
         raise BadInputError(f"{file} is not a valid safetensors file: {error}") from None
 
 
-@functools.lru_cache(2)
+@functools.lru_cache(4)
 def _read_headers(headers: _Headers) -> tuple[dict[str, tuple[int, int]], dict[str, Format]]:
     """Return each tensor's file number and offset, and its format."""
     places: dict[str, tuple[int, int]] = {}

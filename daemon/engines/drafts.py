@@ -132,6 +132,11 @@ def _own_tensors(
 
 def _merged(target: Reply, drafts: Sequence[Reply]) -> Reply:
     every = [target, *drafts]
+    buckets = [  # a draft may shard the target's tensors in another way
+        msgspec.structs.replace(bucket, names=f"{bucket.names}.{number}")
+        for number, each in enumerate(drafts)
+        for bucket in each.buckets
+    ]
     return msgspec.structs.replace(
         target,
         error=target.error or next((f"draft model: {each.error}" for each in drafts if each.error), ""),
@@ -143,5 +148,9 @@ def _merged(target: Reply, drafts: Sequence[Reply]) -> Reply:
         compared=sum(each.compared for each in every),
         elements=sum(each.elements for each in every),
         mismatched=tuple(name for each in every for name in each.mismatched),
+        relative=all(each.relative for each in every),
+        relative_problem=target.relative_problem
+        or next((f"draft model: {each.relative_problem}" for each in drafts if each.relative_problem), ""),
+        buckets=(*target.buckets, *buckets),
         stale=(*target.stale, *(f"draft.{name}" for each in drafts for name in each.stale)),
     )

@@ -7,32 +7,38 @@ import logging
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 
 import msgspec
 import torch
 
 from ..client import calls
-from ..client.connection import DaemonAddress
+from ..client.connection import DaemonAddress, read_json
 from ..client.delta import Delta
-from ..client.delta_source import TooDenseError, fetch_delta
+from ..client.delta_source import fetch_delta
 from ..client.discovery import find_daemon
+from ..client.errors import LoadInFullError
 from .checkpoint import MappedCheckpoint
+from .checks import comparison as checking
 from .checks.comparison import Comparison
 from .checks.delta_check import DeltaCheck, derived_tensors
 from .checks.reload_check import Destination, Marks, Origin, destinations
 from .placement.layout import Checkpoint
 from .placement.module_state import fingerprints
 from .placement.parameter_patcher import Elements, WeightMap
+from .placement.readback import Cursor
 from .placement.repacker import Repacker
 from .plugin_protocol import (
     DIFFERS,
+    Bucket,
     Command,
     Commit,
     Compare,
+    CompareSums,
     Continue,
     Describe,
+    Forget,
     Inspect,
     Loaded,
     Reload,
@@ -40,12 +46,14 @@ from .plugin_protocol import (
     Stage,
     Verify,
 )
+from .relative import Movement, NotRelativeError, RelativeMap, Stepping, SumPass
 from .slices import SLICE_S, Job, aside
 
 _log = logging.getLogger(__name__)
 _DAEMON_TIMEOUT_S = 600.0
 _DELTA_WAIT_S = 20.0
 _MAX_NAMED = 200
+_UNPREPARED = "the workers have not prepared for relative deltas yet, which takes a version's files"
 
 
 class UpdateRefusedError(Exception):
@@ -60,6 +68,12 @@ class _Staged:
     changed: frozenset[str]
     uncompared: set[str]
     refresh: Callable[[], None]
+    relative: RelativeMap | str
+    """The worker's `_relative` after the commit."""
+    movement: Movement | None = None
+    """Only a relative delta has this and the proof below."""
+    mismatched: tuple[str, ...] = ()
+    buckets: tuple[Bucket, ...] = ()
 
 
 class Worker(ABC):
@@ -89,7 +103,10 @@ class Worker(ABC):
         self._inspected: WeightMap | None = None
         self._warm: set[tuple[str, str]] = set()
         """The derived tensors when the layout was traced. The engine's warm-up has filled its caches by then."""
-        self._staging: tuple[Stage, Future[_Staged]] | None = None
+        self._staging: tuple[Stage, Future[_Staged | Stepping]] | None = None
+        self._relative: RelativeMap | str = _UNPREPARED
+        """What relative deltas need, with the kept copy at the worker's version, or why there is no such thing."""
+        self._summing: tuple[str, Future[SumPass]] | None = None
         self._job: Job[Reply] | None = None
         self._spent: _Staged | None = None
         """The last applied delta. Freeing it takes time, so that happens at the next command, outside the pause."""
@@ -105,6 +122,10 @@ class Worker(ABC):
     @abstractmethod
     def refresh(self) -> None:
         """Recompute the tensors that the engine derives from parameters, after these were patched in place."""
+
+    def reloads_parts(self) -> bool:
+        """Return whether `reload` can do with a folder that has only the named tensors."""
+        return True
 
     def open(self, path: str) -> MappedCheckpoint:
         """Map this worker's part of a checkpoint folder."""
@@ -130,6 +151,7 @@ class Worker(ABC):
         """Note that the weights are no longer a known version. `discarded`: they were released or overwritten."""
         self._abandon()
         self._manifest, self._staging = "", None
+        self._relative, self._summing = _UNPREPARED, None
         if discarded:
             self._origin = Origin("")
 
@@ -173,8 +195,8 @@ class Worker(ABC):
         """Run one JSON command. Failures are returned, never raised."""
         try:
             return self._run(msgspec.json.decode(message, type=Command))
-        except UpdateRefusedError as error:
-            return Reply(error=str(error))
+        except (UpdateRefusedError, NotRelativeError, LoadInFullError) as error:
+            return Reply(error=error.args[0])
         except Exception as error:  # the engine must survive whatever a loader raises
             _log.exception("patchswarm: command failed")
             return Reply(error=f"{type(error).__name__}: {error}"[:500])
@@ -211,11 +233,23 @@ class Worker(ABC):
                 if self._comparison.name != name:
                     self._comparison = Comparison(name)
                 return self._compare(self._comparison, path, sliced=True)
+            case CompareSums():
+                return self._compare_sums(command)
+            case Forget():
+                self.forget()
         return self._describe()
 
     def _describe(self) -> Reply:
         stale = self._check.stale[:_MAX_NAMED] if self._check else []
-        return Reply(manifest=self._manifest, stale=tuple(stale), asleep=self.asleep, compares=True)
+        problem = self.unsupported or (self._relative if isinstance(self._relative, str) else "")
+        return Reply(
+            manifest=self._manifest,
+            stale=tuple(stale),
+            asleep=self.asleep,
+            compares=True,
+            relative=not problem,
+            relative_problem=problem,
+        )
 
     def _start(self, work: Callable[[], Reply], *, sliced: bool) -> Reply:
         if not sliced:
@@ -262,10 +296,17 @@ class Worker(ABC):
             if command.started and weights.unequal:
                 raise UpdateRefusedError(f"tensor {weights.unequal[0]!r} differs from the checkpoint after the start")
 
-        return self._calibrate(weights, checkpoint, command.manifest, check, sliced=command.sliced)
+        return self._calibrate(weights, checkpoint, command.manifest, check, sliced=command.sliced, keep=command.keep)
 
     def _calibrate(
-        self, weights: WeightMap, checkpoint: Checkpoint, manifest: str, then: Callable[[], None], *, sliced: bool
+        self,
+        weights: WeightMap,
+        checkpoint: Checkpoint,
+        manifest: str,
+        then: Callable[[], None],
+        *,
+        sliced: bool,
+        keep: bool,
     ) -> Reply:
         """Calibrate after a full load, and record `manifest` as the version unless that fails or is abandoned.
 
@@ -281,10 +322,11 @@ class Worker(ABC):
                 then()
                 with aside():
                     weights.compile()
+                    relative = _prepare_relative(weights, checkpoint) if keep else _UNPREPARED
             except BaseException:
                 self._manifest = ""
                 raise
-            self._manifest, self._calibrated = manifest, True
+            self._manifest, self._calibrated, self._relative = manifest, True, relative
             return self._describe()
 
         self._calibrated = False
@@ -292,20 +334,56 @@ class Worker(ABC):
         self._manifest = manifest
         return reply
 
-    def _prepare(self, weights: WeightMap, check: DeltaCheck, command: Stage) -> _Staged:
+    def _prepare(self, weights: WeightMap, check: DeltaCheck, command: Stage, cursor: Cursor) -> _Staged | Stepping:
         """Fetch and translate a delta. Runs in a thread while the engine generates, so it uses only host memory."""
         delta = _fetch(command)
         if (delta.start_manifest, delta.manifest) != (command.start_manifest, command.manifest):
             raise UpdateRefusedError(f"the daemon's delta {command.start} to {command.end} belongs to another epoch")
-        if scales := weights.unproven_scales(delta):
-            raise UpdateRefusedError(
-                f"the scales {scales[0]!r} are no longer powers of two, so the engine may requantize"
-            )
-        reloaded = weights.to_reload(delta)
-        writes, changed = weights.translate(delta), frozenset(delta)
-        sample = weights.sample(self.open(command.path)) if command.path else [each.thinned() for each in writes]
+        if delta.relative != command.relative:
+            raise UpdateRefusedError("the daemon sent another kind of delta than the worker asked for")
+        if command.relative:
+            return Stepping(self._prepared(), delta, cursor)
+        _refuse_scales(weights.unproven_scales(delta))
+        writes, relative = weights.translate(delta), self._relative if command.keep else _UNPREPARED
+        if isinstance(relative, RelativeMap):
+            writes += relative.copier.translate(delta, delta.body)
+        elif relative == _UNPREPARED and command.keep and command.path:
+            relative = _prepare_relative(weights, self.open(command.path))
+        return self._complete(weights, check, delta, writes, command.path, relative)
+
+    def _step(self, weights: WeightMap, check: DeltaCheck, stepping: Stepping) -> _Staged | Stepping:
+        """Go on with a relative delta after a slice of reading. Runs in the same thread as `_prepare`."""
+        if not stepping.compute():
+            return stepping
+        mismatched, buckets = stepping.proof()
+        _refuse_scales([] if mismatched else stepping.unproven)
+        staged = self._complete(weights, check, stepping.delta, stepping.writes, "", self._relative)
+        if staged.reloaded and not self.reloads_parts():
+            raise UpdateRefusedError(f"the engine reloads {min(staged.reloaded)!r} only from a whole checkpoint")
+        return replace(staged, movement=stepping.movement(), mismatched=mismatched, buckets=buckets)
+
+    def _complete(
+        self,
+        weights: WeightMap,
+        check: DeltaCheck,
+        delta: Delta,
+        writes: list[Elements],
+        path: str,
+        relative: RelativeMap | str,
+    ) -> _Staged:
+        reloaded, changed = weights.to_reload(delta), frozenset(delta)
+        sample = weights.sample(self.open(path)) if path else [each.thinned() for each in writes]
         uncompared = check.uncompared(changed, reload=bool(reloaded))
-        return _Staged(writes, sample, reloaded, changed, uncompared, self.plan_refresh())
+        return _Staged(writes, sample, reloaded, changed, uncompared, self.plan_refresh(), relative)
+
+    def _prepared(self) -> RelativeMap:
+        if isinstance(self._relative, str):
+            raise UpdateRefusedError(self._relative)
+        return self._relative
+
+    def _sum_pass(self) -> SumPass | None:
+        future = self._summing and self._summing[1]
+        return future.result() if future and future.done() and not future.exception() else None
 
     def _stage(self, command: Stage) -> Reply:
         if self.unsupported:
@@ -315,24 +393,42 @@ class Worker(ABC):
         if not self._map.direct:
             raise UpdateRefusedError("the engine holds no tensor as the checkpoint stores it")
         if self._staging is None or self._staging[0] != command:
-            self._staging = command, self._thread.submit(self._prepare, self._map, self._check, command)
+            cursor = summing.cursor if (summing := self._sum_pass()) else Cursor()
+            self._staging = command, self._thread.submit(self._prepare, self._map, self._check, command, cursor)
         future = self._staging[1]
         if not future.done():
             return Reply(pending=True)
         staged = future.result()
-        return Reply(repacked=len(staged.reloaded), text_only=self.text_only, check=bool(staged.uncompared))
+        if isinstance(staged, Stepping):
+            staged.read()
+            self._staging = command, self._thread.submit(self._step, self._map, self._check, staged)
+            return Reply(pending=True)
+        return Reply(
+            repacked=len(staged.reloaded),
+            text_only=self.text_only,
+            check=bool(staged.uncompared),
+            mismatched=staged.mismatched,
+            buckets=staged.buckets,
+        )
 
     def _commit(self, command: Commit) -> Reply:
         staging, self._staging = self._staging, None
         if self._map is None or self._check is None or staging is None or staging[0].manifest != command.manifest:
             raise UpdateRefusedError("this delta is not staged")
         staged, path = staging[1].result(), staging[0].path
-        self._manifest = ""
+        if isinstance(staged, Stepping) or staged.mismatched or (command.check and not path):
+            raise UpdateRefusedError("this delta is not proven, or its check lacks the version's files")
+        summing, self._summing = self._sum_pass() and self._summing, None
+        self._manifest, self._relative = "", _UNPREPARED
         if not command.check:
             self._apply(self._map, staged, path, reload=command.reload)
             if not staged.uncompared and self._check.has_new_caches():
                 raise UpdateRefusedError("since the delta was staged, the engine has cached tensors that it may miss")
             self._manifest, self._spent = command.manifest, None if command.reload else staged
+            self._relative = staged.relative
+            if summing and staged.movement:  # after an absolute delta, the pass starts again
+                summing[1].result().move(staged.movement)
+                self._summing = summing
             return self._describe()
         try:
             derived = derived_tensors(self.model, self._map)
@@ -345,7 +441,9 @@ class Worker(ABC):
                 self.reload(path, None)
         differing = {key.module for key, _ in patched.items() ^ fingerprints(self.model).items()}
         record = partial(self._check.record, staged.uncompared, differing, derived)
-        return self._calibrate(self._map, self.open(path), command.manifest, record, sliced=command.sliced)
+        return self._calibrate(
+            self._map, self.open(path), command.manifest, record, sliced=command.sliced, keep=staging[0].keep
+        )
 
     def _apply(self, weights: WeightMap, staged: _Staged, path: str, *, reload: bool) -> None:
         with torch.inference_mode():
@@ -353,9 +451,13 @@ class Worker(ABC):
                 elements.write()
         sample = staged.sample
         if reload:
+            resample = weights.sample
+            if not path and isinstance(staged.relative, RelativeMap):
+                _refuse(map(Elements.mismatch, sample))
+                path, resample = staged.relative.kept.folder, staged.relative.fed.sample
             with self.changing(), self.reloading(path, staged.reloaded, staged.changed):
                 self.reload(path, staged.reloaded)
-            sample = weights.sample(self.open(path))  # a reload may move parameters
+            sample = resample(self.open(path))  # a reload may move parameters
         else:
             staged.refresh()
         _refuse(map(Elements.mismatch, sample))
@@ -368,6 +470,38 @@ class Worker(ABC):
             self.forget()
             self._comparison = Comparison("")
         return reply
+
+    def _compare_sums(self, command: CompareSums) -> Reply:
+        if self._manifest != command.manifest:
+            raise UpdateRefusedError(f"the worker does not hold version {command.version}")
+        if self._summing is None or self._summing[0] != command.name:
+            relative = self._prepared()
+            self._summing = command.name, self._thread.submit(lambda: SumPass(relative, _fetch_sums(command)))
+        future = self._summing[1]
+        if not future.done():
+            return Reply(pending=True)
+        if future.exception():
+            self._summing = None  # the next slice asks the daemon again
+        reply = future.result().advance(checking.SLICE_S)
+        if reply.mismatched:
+            self.forget()
+        return reply
+
+
+def _prepare_relative(weights: WeightMap, checkpoint: Checkpoint) -> RelativeMap | str:
+    if not weights.direct:
+        return "the engine holds no tensor as the checkpoint stores it"
+    try:
+        return RelativeMap(weights, checkpoint)
+    except NotRelativeError as error:
+        return str(error)
+    except OSError as error:
+        return f"a worker cannot keep its copy of some tensors ({error})"
+
+
+def _refuse_scales(scales: list[str]) -> None:
+    if scales:
+        raise UpdateRefusedError(f"the scales {scales[0]!r} are no longer powers of two, so the engine may requantize")
 
 
 def _looks_loaded(weights: WeightMap, checkpoint: Checkpoint) -> bool:
@@ -385,11 +519,19 @@ def _refuse(mismatches: Iterable[str | None]) -> None:
 def _fetch(command: Stage) -> Delta:
     daemon = DaemonAddress(find_daemon(hint=command.socket), "")
     if not command.path:  # on the other hosts of a large engine, nothing else has waited for it
-        ready = calls.next_delta(command.stream, command.start, command.end, _DELTA_WAIT_S, command.after_doubts)
+        ready = calls.next_delta(
+            command.stream, command.start, command.end, _DELTA_WAIT_S, command.after_doubts, relative=command.relative
+        )
         with daemon.exchange(ready.method, ready.path, query=ready.query, timeout_s=_DAEMON_TIMEOUT_S) as answer:
             answer.read()
-    call = calls.delta(command.stream, command.start, command.end, command.after_doubts)
-    try:
-        return fetch_delta(daemon, call, _DAEMON_TIMEOUT_S, command.max_bytes)
-    except TooDenseError as error:
-        raise UpdateRefusedError(error.args[0]) from None
+    call = calls.delta(command.stream, command.start, command.end, command.after_doubts, relative=command.relative)
+    return fetch_delta(daemon, call, _DAEMON_TIMEOUT_S, command.max_bytes)
+
+
+def _fetch_sums(command: CompareSums) -> dict[str, str]:
+    daemon, call = DaemonAddress(find_daemon(hint=command.socket), ""), calls.sums(command.stream, command.version)
+    with daemon.exchange(call.method, call.path, query=call.query, timeout_s=_DAEMON_TIMEOUT_S) as answer:
+        signed = read_json(answer, call.answer)
+    if signed.manifest != command.manifest:
+        raise UpdateRefusedError(f"the daemon's version {command.version} belongs to another epoch")
+    return signed.sums

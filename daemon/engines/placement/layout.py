@@ -189,7 +189,7 @@ class Layout:
             shifts = columns.values_at[chosen] // width - (counts.cumsum() - counts)
             words = delta.body[: delta.body.size // width * width].view(f"u{width}")
             values = torch.from_numpy(words[shifts.repeat(counts) + np.arange(counts.sum())].view(np.uint8))
-            exact = _powers_of_two(values.view(getattr(torch, TORCH[dtype]))).numpy()
+            exact = powers_of_two(values.view(getattr(torch, TORCH[dtype]))).numpy()
             wrong += np.unique(chosen.repeat(counts)[~exact]).tolist()
         return sorted(names[row] for row in wrong)
 
@@ -264,7 +264,7 @@ class Layout:
                 quantized and "scale" in attribute and self._layout[placements[0].tensor][0].itemsize > 1
             )
             if rounded or (scales and not repacking):
-                exact = {name for name in self.trace.sources[parameter] if _powers_of_two(checkpoint[name]).all()}
+                exact = {name for name in self.trace.sources[parameter] if powers_of_two(checkpoint[name]).all()}
                 found.rounded |= exact
                 if rounded and exact != self.trace.sources[parameter]:
                     found.differing.add(module)
@@ -427,7 +427,8 @@ def _has_hidden_state(module: torch.nn.Module, *, probed: bool) -> bool:
     return not (plain or probed)
 
 
-def _powers_of_two(values: torch.Tensor) -> torch.Tensor:
+def powers_of_two(values: torch.Tensor) -> torch.Tensor:
+    """Return which values are positive powers of two."""
     exact: torch.Tensor = values.float().frexp().mantissa == 0.5
     return exact
 

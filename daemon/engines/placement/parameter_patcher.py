@@ -7,7 +7,7 @@ takes a few operations per device, however many tensors they belong to.
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cache, cached_property, partial
 from typing import Any, Final
@@ -17,7 +17,7 @@ import torch
 from numpy.typing import NDArray
 
 from ...client.delta import Delta
-from ..checkpoint import describe, formats_of
+from ..checkpoint import Format, describe, formats_of
 from .device_memory import Memory
 from .layout import Checkpoint, Layout
 from .repacker import Repacker
@@ -98,22 +98,8 @@ class Elements:
         return dataclasses.replace(self, indices=indices, values=values, origins=origins)
 
 
-class _Compiled:
-    """The placement table and the verifier for one revision of a layout."""
-
-    def __init__(self, weights: WeightMap) -> None:
-        self.revision = weights.revision
-        self._parameters = weights.parameters
-        dtypes = {name: each[0] for name, each in weights.formats.items()}
-        self.table = PlacementTable(weights.direct, weights.source_formats, dtypes)
-
-    @cached_property
-    def verifier(self) -> Verifier:
-        return Verifier(self.table, self._parameters)
-
-
 @dataclass(frozen=True, slots=True)
-class _Group:
+class Group:
     """Rows of the table that one operation can write."""
 
     table: PlacementTable
@@ -125,13 +111,17 @@ class _Group:
     starts: Indices
     """The offset of each row's parameter in `span`, in units."""
 
+    @property
+    def units(self) -> torch.Tensor:
+        """The span as integers of a unit's width, or as bytes for 4-bit units."""
+        width = max(1, self.kind.bits // 8)
+        return self.span[: len(self.span) // width * width].view(INTEGERS[width])
+
     def elements(self, rows: Indices, ends: Indices, targets: Indices, values: torch.Tensor) -> list[Elements]:
         """Encode checkpoint values as writes to `targets`. Low and high nibbles are separate, as they share bytes."""
         origins = _Origins(self.table.placements, rows, ends, self.memory)
-        width = max(1, self.kind.bits // 8)
-        span = self.span[: len(self.span) // width * width].view(INTEGERS[width])
         units = encode(values, self.kind.target, self.kind.field)
-        whole = Elements(origins.tensor(0), span, torch.from_numpy(targets), units, 0, origins)
+        whole = Elements(origins.tensor(0), self.units, torch.from_numpy(targets), units, 0, origins)
         if self.kind.bits != 4:
             return [whole]
         halves = [(whole.select(np.flatnonzero(targets & 1 == half)), 4 * half) for half in (0, 1)]
@@ -142,14 +132,97 @@ class _Group:
         ]
 
 
+class Patcher:
+    """Writes and compares the tensors of some placements. `parameters` looks up the tensors that these name."""
+
+    def __init__(
+        self,
+        direct: Mapping[str, Sequence[Placement]],
+        sources: Mapping[str, Format],
+        dtypes: Mapping[str, torch.dtype],
+        parameters: Callable[[list[str]], list[torch.Tensor]],
+    ) -> None:
+        self.table = PlacementTable(direct, sources, dtypes)
+        self._parameters = parameters
+        self._sampler = np.random.default_rng()
+
+    @cached_property
+    def verifier(self) -> Verifier:
+        """Compares these placements with a checkpoint."""
+        return Verifier(self.table, self._parameters)
+
+    def changed_rows(self, delta: Delta) -> tuple[Indices, Indices]:
+        """Like the table's `changed_rows`. Raises ValueError if the delta has other dtypes or shapes than the table."""
+        table = self.table
+        names = table.tensors.keys() & delta.formats.keys()
+        for (dtype, shape), traced in {(delta.formats[name], table.sources[name]) for name in names}:
+            if describe(dtype, shape)[0] != traced:
+                raise ValueError(f"the delta has a tensor of {dtype} {list(shape)} where the model has {traced}")
+        return table.changed_rows(delta)
+
+    def translate(self, delta: Delta, body: NDArray[np.uint8]) -> list[Elements]:
+        """Return the writes of a delta whose values are in `body`, which is laid out like the delta's own."""
+        rows, entries = self.changed_rows(delta)
+        writes = []
+        for group in self.groups(rows):
+            width = group.kind.source.itemsize
+            values = body[: body.size // width * width].view(f"u{width}")
+            for each in self.table.locate(delta, rows[group.members], entries[group.members], group.starts):
+                taken = torch.from_numpy(values.take(each.values).view(np.uint8)).view(group.kind.source)
+                writes += group.elements(each.rows, each.ends, each.targets, taken)
+        return writes
+
+    def sample(self, checkpoint: Checkpoint) -> list[Elements]:
+        """Return the expected values of a new random sample of elements."""
+        table = self.table
+        rows = self._sampler.choice(len(table.placements), min(SAMPLE_REGIONS, len(table.placements)), replace=False)
+        sizes = np.array([table.placements[row].size for row in rows], np.int64).reshape(-1, 1, 1)
+        # Runs, because each page of the checkpoint that the sample touches has to be mapped.
+        firsts = self._sampler.integers(sizes, size=(rows.size, SAMPLE_ELEMENTS // _SAMPLE_RUN, 1))
+        firsts = np.where(sizes <= SAMPLE_ELEMENTS, np.arange(0, SAMPLE_ELEMENTS, _SAMPLE_RUN)[:, None], firsts)
+        ordinals = (firsts + np.arange(_SAMPLE_RUN)) % sizes
+        return self.expect(checkpoint, rows, ordinals.reshape(rows.size, SAMPLE_ELEMENTS))
+
+    def groups(self, rows: Indices) -> Iterator[Group]:
+        """Look up the current addresses of the rows' parameters, and group the rows by device and kind."""
+        table = self.table
+        numbers, owners = np.unique(table.parameter[rows], return_inverse=True)
+        memory = Memory(self._parameters([table.parameters[number] for number in numbers.tolist()]))
+        keys = memory.span_of[owners] * len(table.kinds) + table.kind[rows]
+        for key in np.unique(keys).tolist():
+            members, kind = np.flatnonzero(keys == key), table.kinds[key % len(table.kinds)]
+            starts, misaligned = np.divmod(8 * memory.offsets[owners[members]], kind.bits)
+            if misaligned.any():
+                name = table.placements[rows[members[misaligned.argmax()]]].parameter
+                raise ValueError(f"the memory of {name} is not aligned to its elements")
+            yield Group(table, memory, memory.spans[key // len(table.kinds)], kind, members, starts)
+
+    def expect(self, checkpoint: Checkpoint, rows: Indices, ordinals: Indices) -> list[Elements]:
+        """Return the expected values of some elements. `ordinals[i]` numbers them within the placement `rows[i]`."""
+        from . import kernels  # brings numba
+
+        table = self.table
+        addresses, _tensors = table.addresses(checkpoint, rows)
+        expected = []
+        for group in self.groups(rows):
+            members, width = group.members, group.kind.source.itemsize
+            sources, targets = table.elements(rows[members], ordinals[members])
+            values = np.empty(sources.size, np.int64)
+            kernels.gather((addresses[members, None] + sources * width).ravel(), width, values)
+            taken = torch.from_numpy(values.astype(f"u{width}").view(np.uint8)).view(group.kind.source)
+            ends = ordinals.shape[1] * np.arange(1, members.size + 1)
+            expected += group.elements(rows[members], ends, (targets + group.starts[:, None]).ravel(), taken)
+        return expected
+
+
 class WeightMap(Layout):
     """Writes and compares the direct tensors of a layout."""
 
     def __init__(self, model: torch.nn.Module, checkpoint: Checkpoint, repacker: Repacker | None = None) -> None:
         super().__init__(model, checkpoint, repacker)
         self.source_formats = formats_of(checkpoint)
-        self._sampler = np.random.default_rng()
-        self._compiled: _Compiled | None = None
+        self._compiled: tuple[int, Patcher] | None = None
+        """The patcher for one revision of the layout."""
 
     def compile(self) -> None:
         """Build the tables and compile the kernels ahead of the first update. This does not touch the model."""
@@ -163,32 +236,17 @@ class WeightMap(Layout):
 
         Raises ValueError if the delta has other dtypes or shapes than the traced checkpoint.
         """
-        table = self._current().table
-        rows, entries = table.changed_rows(delta)
-        names = self.direct.keys() & delta.formats.keys()
-        for (dtype, shape), traced in {(delta.formats[name], table.sources[name]) for name in names}:
-            if describe(dtype, shape)[0] != traced:
-                raise ValueError(f"the delta has a tensor of {dtype} {list(shape)} where the model has {traced}")
-        body = delta.body if base is None else _with_old_values(delta, base, names)
-        writes = []
-        for group in self._groups(table, rows):
-            width = group.kind.source.itemsize
-            values = body[: body.size // width * width].view(f"u{width}")
-            for each in table.locate(delta, rows[group.members], entries[group.members], group.starts):
-                taken = torch.from_numpy(values.take(each.values).view(np.uint8)).view(group.kind.source)
-                writes += group.elements(each.rows, each.ends, each.targets, taken)
-        return writes
+        if delta.relative:
+            raise ValueError("a relative delta has no values to write")
+        patcher = self._current()
+        if base is None:
+            return patcher.translate(delta, delta.body)
+        patcher.changed_rows(delta)  # the formats are checked before `base` is indexed
+        return patcher.translate(delta, _with_old_values(delta, base, self.direct.keys() & delta.formats.keys()))
 
     def sample(self, checkpoint: Checkpoint) -> list[Elements]:
         """Return the expected values of a new random sample of elements. Its size does not depend on the model's."""
-        table = self._current().table
-        rows = self._sampler.choice(len(table.placements), min(SAMPLE_REGIONS, len(table.placements)), replace=False)
-        sizes = np.array([table.placements[row].size for row in rows], np.int64).reshape(-1, 1, 1)
-        # Runs, because each page of the checkpoint that the sample touches has to be mapped.
-        firsts = self._sampler.integers(sizes, size=(rows.size, SAMPLE_ELEMENTS // _SAMPLE_RUN, 1))
-        firsts = np.where(sizes <= SAMPLE_ELEMENTS, np.arange(0, SAMPLE_ELEMENTS, _SAMPLE_RUN)[:, None], firsts)
-        ordinals = (firsts + np.arange(_SAMPLE_RUN)) % sizes
-        return self._expect(table, checkpoint, rows, ordinals.reshape(rows.size, SAMPLE_ELEMENTS))
+        return self._current().sample(checkpoint)
 
     def verify(self, checkpoint: Checkpoint, cursor: int = 0, max_elements: int = SLICE_ELEMENTS) -> Verified:
         """Compare the next slice of the direct tensors with a checkpoint. A pass starts and ends at cursor 0.
@@ -219,42 +277,15 @@ class WeightMap(Layout):
             found.append(tensor)
         return found
 
-    def _current(self) -> _Compiled:
+    def _current(self) -> Patcher:
         compiled = self._compiled
-        if compiled is None or compiled.revision != self.revision:
-            compiled = self._compiled = _Compiled(self)
-        return compiled
-
-    def _groups(self, table: PlacementTable, rows: Indices) -> Iterator[_Group]:
-        """Look up the current addresses of the rows' parameters, and group the rows by device and kind."""
-        numbers, owners = np.unique(table.parameter[rows], return_inverse=True)
-        memory = Memory(self.parameters([table.parameters[number] for number in numbers.tolist()]))
-        keys = memory.span_of[owners] * len(table.kinds) + table.kind[rows]
-        for key in np.unique(keys).tolist():
-            members, kind = np.flatnonzero(keys == key), table.kinds[key % len(table.kinds)]
-            starts, misaligned = np.divmod(8 * memory.offsets[owners[members]], kind.bits)
-            if misaligned.any():
-                name = table.placements[rows[members[misaligned.argmax()]]].parameter
-                raise ValueError(f"the memory of {name} is not aligned to its elements")
-            yield _Group(table, memory, memory.spans[key // len(table.kinds)], kind, members, starts)
-
-    def _expect(
-        self, table: PlacementTable, checkpoint: Checkpoint, rows: Indices, ordinals: Indices
-    ) -> list[Elements]:
-        """Return the expected values of some elements. `ordinals[i]` numbers them within the placement `rows[i]`."""
-        from . import kernels  # brings numba
-
-        addresses, _tensors = table.addresses(checkpoint, rows)
-        expected = []
-        for group in self._groups(table, rows):
-            members, width = group.members, group.kind.source.itemsize
-            sources, targets = table.elements(rows[members], ordinals[members])
-            values = np.empty(sources.size, np.int64)
-            kernels.gather((addresses[members, None] + sources * width).ravel(), width, values)
-            taken = torch.from_numpy(values.astype(f"u{width}").view(np.uint8)).view(group.kind.source)
-            ends = ordinals.shape[1] * np.arange(1, members.size + 1)
-            expected += group.elements(rows[members], ends, (targets + group.starts[:, None]).ravel(), taken)
-        return expected
+        if compiled is None or compiled[0] != self.revision:
+            dtypes = {name: each[0] for name, each in self.formats.items()}
+            compiled = self._compiled = (
+                self.revision,
+                Patcher(self.direct, self.source_formats, dtypes, self.parameters),
+            )
+        return compiled[1]
 
 
 def _with_old_values(delta: Delta, base: Checkpoint, names: set[str]) -> NDArray[np.uint8]:

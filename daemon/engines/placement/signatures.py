@@ -6,11 +6,11 @@ from typing import Any
 
 from numba import types
 
-from . import kernels
+from . import kernels, sum_kernels
 
 
 def signatures() -> list[tuple[Any, tuple[Any, ...]]]:
-    """Return the (kernel, argument types) pairs that `kernels.warm_up` loads."""
+    """Return the (kernel, argument types) pairs that the modules' `warm_up` functions load."""
     number, vector, table = types.int64, types.int64[::1], types.int64[:, ::1]
     return [
         (kernels.locate, (table, table, table, *[vector] * 5)),
@@ -18,4 +18,5 @@ def signatures() -> list[tuple[Any, tuple[Any, ...]]]:
         (kernels.gather, (vector, number, vector)),
         (kernels.reach, (table,) * 4),
         (kernels.compare, (table, table, table, vector, vector, types.boolean[::1])),
+        (sum_kernels.sum_placements, (table, table, table, vector, types.uint64[::1])),
     ]

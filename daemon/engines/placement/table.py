@@ -13,7 +13,7 @@ from ...client.delta import Delta
 from ..checkpoint import Format, MappedCheckpoint, formats_of
 from .tracing import Axis, Field, Indices, Placement
 
-_BATCH: Final = 1 << 22
+BATCH: Final = 1 << 22
 """The most changes in one write, which needs about 10 bytes of device memory for each."""
 
 
@@ -76,8 +76,8 @@ class PlacementTable:
             np.array(columns, np.int64).reshape(-1, 4).T
         )
         self.kind = np.array([shape.kind for shape in self.shapes], np.int64)[self.shape]
-        self._tensors = {name: number for number, name in enumerate(direct)}
-        self._tensor = np.repeat(np.arange(len(direct)), [len(group) for group in direct.values()])
+        self.tensors = {name: number for number, name in enumerate(direct)}
+        self.tensor = np.repeat(np.arange(len(direct)), [len(group) for group in direct.values()])
         self._geometry = _geometry(self.shapes)
         self._places: tuple[object, Indices] = None, np.empty((0, 2), np.int64)
 
@@ -89,11 +89,11 @@ class PlacementTable:
         if isinstance(checkpoint, MappedCheckpoint):
             known, places = self._places
             if known is not checkpoint.places:
-                self._check(checkpoint.formats, self._tensors)
-                pairs = itertools.chain.from_iterable(map(checkpoint.places.__getitem__, self._tensors))
+                self._check(checkpoint.formats, self.tensors)
+                pairs = itertools.chain.from_iterable(map(checkpoint.places.__getitem__, self.tensors))
                 places = np.fromiter(pairs, np.int64).reshape(-1, 2)
                 self._places = checkpoint.places, places
-            files, starts = places[self._tensor[rows]].T
+            files, starts = places[self.tensor[rows]].T
             return checkpoint.addresses[files] + starts, checkpoint
         names = [self.placements[row].tensor for row in rows.tolist()]
         tensors = {name: checkpoint[name].cpu().contiguous() for name in names if name in checkpoint}
@@ -117,13 +117,15 @@ class PlacementTable:
 
     def changed_rows(self, delta: Delta) -> tuple[Indices, Indices]:
         """Return the rows whose tensors are in a delta, and the number of each row's tensor in the delta."""
-        numbers = np.array([self._tensors.get(name, -1) for name in delta], np.int64)
-        entries = np.full(len(self._tensors) + 1, -1)
+        numbers = np.array([self.tensors.get(name, -1) for name in delta], np.int64)
+        entries = np.full(len(self.tensors) + 1, -1)
         entries[numbers] = np.arange(numbers.size)
-        rows = np.flatnonzero(entries[self._tensor] >= 0)
-        return rows, entries[self._tensor[rows]]
+        rows = np.flatnonzero(entries[self.tensor] >= 0)
+        return rows, entries[self.tensor[rows]]
 
-    def locate(self, delta: Delta, rows: Indices, entries: Indices, starts: Indices) -> Iterator[Located]:
+    def locate(
+        self, delta: Delta, rows: Indices, entries: Indices, starts: Indices, limit: int = BATCH
+    ) -> Iterator[Located]:
         """Map a delta's changes to targets, in batches. `starts` is the offset of each row's parameter, in units."""
         from . import kernels  # brings numba
 
@@ -142,7 +144,7 @@ class PlacementTable:
         )
         shapes = self._geometry[0]
         copies = (shapes[:, 3] - shapes[:, 2])[self.shape[rows]]
-        room = max(min(_BATCH, int(work[:, 2] @ copies)), kernels.BLOCK * int(copies.max()))
+        room = max(min(limit, int(work[:, 2] @ copies)), kernels.BLOCK * int(copies.max()))
         cursor, ends = np.zeros(2, np.int64), np.empty(rows.size, np.int64)
         values = np.empty(room, np.int64)
         while (first := int(cursor[0])) < rows.size:

@@ -67,6 +67,10 @@ class VllmWorker(Worker):
                 if weight_update_active():  # a failed reload leaves parameters on the meta device
                     finish_reload(self.model, self._worker.model_config, self._worker.device)
 
+    def reloads_parts(self) -> bool:
+        """Return whether vLLM is in its layerwise mode."""
+        return not reloads_directly(self.model)
+
     def refresh(self) -> None:
         """Run the modules' post-load hooks, which rebuild derived tensors such as MLA's absorbed projections."""
         with torch.no_grad():  # not under `weights_already_processed`, where some hooks keep their old results

@@ -265,8 +265,9 @@ class Loader:
     async def compare_sums(self, stream: str, applied: Applied, name: str) -> list[Reply]:
         """Do the next slice of the pass with this name, against the signed sums of the version that the engine holds.
 
-        A difference that only all ranks together show is in the first reply. Raises EngineAnswerError if the sums
-        cannot prove the weights. If that will not change before the next load, it becomes the `relative_problem`.
+        A difference ends the pass, and one that only all ranks together show is in the first reply. Raises
+        EngineAnswerError if the sums cannot prove the weights. A gap between the ranks' parts also becomes the
+        `relative_problem`.
         """
         if self.relative_problem:
             raise EngineAnswerError(self.relative_problem)
@@ -277,9 +278,9 @@ class Loader:
         if any(reply.pending for reply in replies) and not any(reply.mismatched for reply in replies):
             return replies
         mismatched = await self._prove(replies)
-        if any(reply.mismatched for reply in replies):
-            return replies
-        return [msgspec.structs.replace(replies[0], mismatched=tuple(mismatched)), *replies[1:]]
+        if not any(reply.mismatched for reply in replies):
+            replies[0] = msgspec.structs.replace(replies[0], mismatched=tuple(mismatched))
+        return [msgspec.structs.replace(reply, pending=False) for reply in replies]
 
     async def _prove(self, replies: list[Reply]) -> list[str]:
         """Return what differs from the signed sums. Raises EngineAnswerError if the replies do not cover the model."""

@@ -1,0 +1,257 @@
+"""Stage relative deltas in one rank, and verify the rank against signed sums. Neither needs a version's files.
+
+Each tensor that the rank loads is read back from one place: from the parameters if they hold its exact value, and
+otherwise from the kept copy. Direct tensors that are kept are then written and verified from that copy.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections import Counter, deque
+from collections.abc import Mapping
+from dataclasses import dataclass
+from math import prod
+from typing import Any, Final
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+
+from ...protocol.dtypes import BITS, Kind
+from ...storage.checkpoint.safetensors import element_kind
+from ..client.delta import Delta
+from .checkpoint import DTYPE_NAMES, MappedCheckpoint
+from .checks import comparison
+from .checks.ledger import Ledger
+from .kept import KeptCopy
+from .placement.layout import Checkpoint, powers_of_two
+from .placement.parameter_patcher import Elements, Patcher, WeightMap
+from .placement.readback import Batch, Cursor, Form, Readback, Sums, sources_of
+from .placement.tracing import Indices
+from .plugin_protocol import Bucket, Reply
+
+MAX_KEPT_SHARE: Final = 0.02
+SMALL_KEPT_BYTES: Final = 64 << 20
+"""A kept copy of this size is allowed whatever share of the model it is."""
+READ_S: Final = 0.02
+"""How long the engine's thread reads old values before it generates again. It reads at least one batch."""
+_KIND_BITS: Final = np.array([BITS[kind] for kind in Kind])
+_MAX_NAMED: Final = 20
+
+
+class NotRelativeError(Exception):
+    """A model or a delta cannot do without the version's files."""
+
+
+class RelativeMap:
+    """What a rank needs for relative deltas. It is valid while the layout's classification stays the same."""
+
+    def __init__(self, weights: WeightMap, checkpoint: Checkpoint) -> None:
+        """Copy the kept tensors from a checkpoint, without touching the model. Raises NotRelativeError and OSError."""
+        self.weights, formats = weights, weights.source_formats
+        dtypes = {name: each[0] for name, each in weights.formats.items()}
+        reloaded = weights.to_reload(weights.repacked)
+        sources = {
+            name: found
+            for name, placements in weights.direct.items()
+            if name not in reloaded and (found := sources_of(placements, formats[name][0], dtypes))
+        }
+        copied = Counter[str]()
+        for placement in weights.trace.placements:
+            copied[placement.tensor] += placement.size
+        # Post-processing may clear elements that the loader has copied.
+        sources = {name: own for name, own in sources.items() if sum(each.size for each, _ in own) >= copied[name]}
+        names = reloaded | (weights.direct.keys() - sources.keys())
+        sizes = {name: prod(shape) * dtype.itemsize for name, (dtype, shape) in formats.items()}
+        size_bytes, total_bytes = sum(map(sizes.__getitem__, names)), sum(sizes.values())
+        if size_bytes > max(SMALL_KEPT_BYTES, MAX_KEPT_SHARE * total_bytes):
+            raise NotRelativeError(
+                f"{size_bytes / total_bytes:.0%} of the weights' bytes cannot be read back from the engine, "
+                f"such as {max(sorted(names), key=sizes.__getitem__)!r}"
+            )
+        self.kept = kept = KeptCopy(checkpoint, names)
+        sources |= {name: [(placements[0], Form())] for name, placements in kept.placements.items()}
+        dtypes |= {name: each.dtype for name, each in kept.parameters.items()}
+
+        def parameters(wanted: list[str]) -> list[torch.Tensor]:
+            own = iter(weights.parameters([name for name in wanted if name not in kept.parameters]))
+            return [kept.parameters[name] if name in kept.parameters else next(own) for name in wanted]
+
+        self.copier = Patcher(kept.placements, formats, dtypes, parameters)
+        """Writes an absolute delta to the kept copy."""
+        self.fed = Patcher({n: each for n, each in weights.direct.items() if n in names}, formats, dtypes, parameters)
+        """Writes and compares the direct tensors that are kept."""
+        bits = [BITS[element_kind(name, DTYPE_NAMES[formats[name][0]], sizes[name])] for name in sources]
+        self.readback = Readback(sources, formats, dtypes, parameters, np.array(bits, np.int64))
+        self.ledger = Ledger(self.readback.table)
+        self.feeds = np.array([name in self.fed.table.tensors for name in sources], bool)
+        """For each tensor of the readback, whether `fed` has it."""
+        self.watched = np.array([name in weights.rounded_scales and name in weights.direct for name in sources], bool)
+        """For each tensor, whether its values must stay powers of two."""
+        self._warm_up()
+
+    def _warm_up(self) -> None:
+        from ...protocol.codec.decode.stepping import take_steps  # brings numba
+        from .placement import sum_kernels
+
+        sum_kernels.warm_up()
+        take_steps(np.empty((0, 8), np.int64))
+        _ = self.fed.verifier
+
+
+@dataclass(frozen=True)
+class Movement:
+    """How a staged delta moves the sums."""
+
+    rows: Sums
+    signed: Sums
+    """The difference of each tensor's signed sums."""
+    cursor: Cursor
+    before_cursor: int
+    """The share of the cursor's row that lies before the cursor."""
+
+
+class Stepping:
+    """One relative delta on its way to absolute writes. Only `read` needs the engine's thread."""
+
+    def __init__(self, relative: RelativeMap, delta: Delta, cursor: Cursor) -> None:
+        """Map the changes. `cursor` is where the current verification pass stands."""
+        self._map, self.delta, self._cursor = relative, delta, cursor
+        table = relative.readback.table
+        rows, entries = table.changed_rows(delta)
+        if (odd := rows[_KIND_BITS[delta.columns.kinds[entries]] != relative.readback.bits[rows]]).size:
+            raise NotRelativeError(
+                f"the sums of {table.placements[odd[0]].tensor!r} count other elements than expected"
+            )
+        self._entry = np.full(len(table.tensors), -1)
+        self._entry[table.tensor[rows]] = entries
+        self._signed = np.zeros(len(table.tensors), np.uint64)
+        self._signed[table.tensor[rows]] = (delta.columns.end_sums - delta.columns.start_sums)[entries]
+        self._unread, self._read = deque(relative.readback.batches(delta)), deque[Batch]()
+        self._moved, self._before_cursor = np.zeros(len(table.placements), np.uint64), 0
+        self._body = np.empty(delta.body.size if relative.feeds.any() else 0, np.uint8)
+        """The new values of the tensors in `fed`, at their places in the delta. No other page is touched."""
+        self._filled = np.zeros(len(table.placements), np.int64)
+        self.writes: list[Elements] = []
+        self.unproven: list[str] = []
+        """Scales that are no longer powers of two."""
+
+    def read(self) -> None:
+        """Read old values for a slice of time."""
+        until_s = time.monotonic() + READ_S
+        while self._unread:
+            self._unread[0].read()
+            self._read.append(self._unread.popleft())
+            if time.monotonic() >= until_s:
+                break
+
+    def compute(self) -> bool:
+        """Compute the new values of all that was read. Return whether the `writes` are complete."""
+        while self._read:
+            batch = self._read.popleft()
+            old = batch.old()
+            new, moved = batch.move(old)
+            self._moved[batch.rows] += moved
+            self.writes += batch.writes(new)
+            self._split_at_cursor(batch, old)
+            self._watch(batch, new)
+            self._feed(batch, new)
+        if self._unread:
+            return False
+        self.writes += self._map.fed.translate(self.delta, self._body)
+        self._body = np.empty(0, np.uint8)
+        return True
+
+    def proof(self) -> tuple[tuple[str, ...], tuple[Bucket, ...]]:
+        """Return the tensors that this rank finds wrong, and the sums that it cannot check alone."""
+        ledger = self._map.ledger
+        wrong = ledger.mismatched(self._moved, self._signed)
+        return tuple(wrong[:_MAX_NAMED]), ledger.buckets(self._moved, self._signed, self._entry >= 0)
+
+    def movement(self) -> Movement:
+        """Return what a verification pass needs to stay valid across this delta."""
+        return Movement(self._moved, self._signed, self._cursor, self._before_cursor)
+
+    def _split_at_cursor(self, batch: Batch, old: NDArray[Any]) -> None:
+        from ...protocol.codec.decode.stepping import stepped
+
+        if not self._cursor.coordinate:
+            return
+        readback = self._map.readback
+        for at in np.flatnonzero(batch.rows == readback.order[self._cursor.place]).tolist():
+            own = np.arange(batch.ends[at - 1] if at else 0, batch.ends[at])
+            own = own[readback.is_summed(self._cursor, batch.indices[own])]
+            self._before_cursor += stepped(int(batch.kinds[at]), batch.indices[own], batch.steps[own], old[own])[1]
+
+    def _watch(self, batch: Batch, new: NDArray[Any]) -> None:
+        table = self._map.readback.table
+        if (watched := self._map.watched[table.tensor[batch.rows]]).any():
+            own = np.flatnonzero(watched.repeat(np.diff(batch.ends, prepend=0)))
+            values = torch.from_numpy(new.view(np.uint8)).view(batch.group.kind.source)[torch.from_numpy(own)]
+            wrong = batch.rows[batch.ends.searchsorted(own[~powers_of_two(values).numpy()], "right")]
+            self.unproven += [table.placements[row].tensor for row in np.unique(wrong).tolist()]
+
+    def _feed(self, batch: Batch, new: NDArray[Any]) -> None:
+        """Put new values into `_body`. A kept tensor has one row, which gets all of its changes in their order."""
+        tensors = self._map.readback.table.tensor[batch.rows]
+        if (fed := self._map.feeds[tensors]).any():
+            counts: Indices = np.diff(batch.ends, prepend=0)
+            firsts = self.delta.columns.values_at[self._entry[tensors]] // new.itemsize + self._filled[batch.rows]
+            own = np.flatnonzero(fed.repeat(counts))
+            words = self._body[: self._body.size // new.itemsize * new.itemsize].view(new.dtype)
+            words[own + (firsts - batch.ends + counts)[fed].repeat(counts[fed])] = new[own]
+            self._filled[batch.rows] += counts
+
+
+class SumPass:
+    """One verification pass against signed sums. It stays valid across relative deltas, through `move`."""
+
+    def __init__(self, relative: RelativeMap, signed: Mapping[str, str]) -> None:
+        """`signed` are the sums of the version that the rank holds. Raises NotRelativeError if one is missing."""
+        self._map, table = relative, relative.readback.table
+        try:
+            self._signed = np.array([int(signed[name], 16) for name in table.tensors], np.uint64)
+        except KeyError as error:
+            raise NotRelativeError(f"the version has no signed sum for {error.args[0]!r}") from None
+        self._sums = np.zeros(len(table.placements), np.uint64)
+        self.cursor, self._end = Cursor(), Cursor(len(table.placements))
+        self._fed_cursor: int | None = 0
+        """Where the comparison of `fed` with the kept copy goes on, or None after its end."""
+
+    def advance(self, seconds: float = math.inf) -> Reply:
+        """Work for a slice of time. The reply is `pending` until the pass is complete, and then has the buckets."""
+        relative, mismatched = self._map, set[str]()
+        readback, until_s = relative.readback, time.monotonic() + seconds
+        while pending := self.cursor != self._end or self._fed_cursor is not None:
+            if self._fed_cursor is not None:
+                kept = MappedCheckpoint(relative.kept.folder)
+                step = relative.fed.verifier.verify(kept, self._fed_cursor, comparison.STEP_ELEMENTS)
+                mismatched.update(step.mismatched)
+                self._fed_cursor = step.cursor or None
+            else:
+                self.cursor = readback.add_sums(self._sums, self.cursor, comparison.STEP_ELEMENTS)
+            if time.monotonic() >= until_s and self.cursor != self._end:
+                break
+        known = np.zeros(self._sums.size, bool)
+        known[readback.order[: self.cursor.place]] = True
+        mismatched.update(relative.ledger.mismatched(self._sums, self._signed, known))
+        return Reply(
+            pending=pending,
+            compared=readback.units_before(self.cursor),
+            elements=readback.units_before(self._end),
+            checked=len(relative.weights.direct),
+            repacked=len(relative.weights.repacked),
+            mismatched=tuple(sorted(mismatched)[:_MAX_NAMED]),
+            buckets=() if pending else relative.ledger.buckets(self._sums, self._signed),
+        )
+
+    def move(self, movement: Movement) -> None:
+        """Move the sums so far, and the signed ones, to the version that was just written."""
+        order, place = self._map.readback.order, self.cursor.place
+        self._signed += movement.signed
+        self._sums[order[:place]] += movement.rows[order[:place]]
+        if self.cursor.coordinate and self.cursor == movement.cursor:
+            self._sums[order[place : place + 1]] += np.uint64(movement.before_cursor % 2**64)
+        elif self.cursor.coordinate:  # the pass went on while the delta was staged
+            self._sums[order[place]], self.cursor = 0, Cursor(place)

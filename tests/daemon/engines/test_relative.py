@@ -1,0 +1,423 @@
+"""Relative deltas and verification by sums: the real loader and workers, with deltas from the reference builder."""
+
+import asyncio
+import contextlib
+from pathlib import Path
+
+import msgspec
+import numpy as np
+import pytest
+
+torch = pytest.importorskip("torch")
+
+# ruff: noqa: E402
+from support.pretend_cuda import pretend_cuda
+from support.relative import as_tensor, relative_delta, sums_of
+
+from daemon.engines import test_repacking as repacking
+from daemon.engines.sharded_model import Model, ModelWorker, checkpoint, layer, save
+from daemon.gateway.test_draft_models import Rank as DraftRank
+from patchswarm.daemon.client.delta import FORMAT
+from patchswarm.daemon.engines import relative, worker
+from patchswarm.daemon.engines.checks import comparison
+from patchswarm.daemon.engines.placement import readback
+from patchswarm.daemon.engines.plugin_protocol import Describe, Reply
+from patchswarm.daemon.gateway.drivers.base import EngineAnswerError, Load, Running, checked_replies
+from patchswarm.daemon.gateway.update import loader
+from patchswarm.daemon.gateway.version_policy import Applied
+
+
+def applied(version):
+    return Applied(epoch=1, version=version, manifest=f"{version:064x}")
+
+
+def pending(replies):
+    return any(each.pending for each in replies)
+
+
+def absolute_delta(old, new, **words):
+    delta = relative_delta(old, new, **words | {"format": FORMAT})
+    for name, each in delta.items():
+        each.values[:] = np.frombuffer(as_tensor(new[name])[2], each.values.dtype)[each.indices]
+    return delta
+
+
+class Rig:
+    """Stands in for an engine's driver and for the daemon. Version 0 is `versions[0]`."""
+
+    name = "openai"
+
+    def __init__(self, folder):
+        self.folder, self.version, self.label = folder, 0, None
+        self.loader = loader.Loader(self, socket="unused", delta_check=False)
+        self.loader.on_demand = True
+        self.edit = lambda replies: replies
+
+    def fetch(self, command):
+        build = relative_delta if command.relative else absolute_delta
+        ends = {"from_manifest": command.start_manifest, "to_manifest": command.manifest}
+        return build(self.versions[command.start], self.versions[command.end], **ends)
+
+    def fetch_sums(self, command):
+        return {name: f"{each:016x}" for name, each in sums_of(self.versions[command.version]).items()}
+
+    async def call_plugin(self, command):
+        replies = [each.handle(msgspec.json.encode(command).decode()) for each in self.workers]
+        await asyncio.sleep(0)
+        return checked_replies(msgspec.json.decode(msgspec.json.encode(self.edit(replies))))
+
+    async def probe_plugin(self):
+        return ""
+
+    async def base_model(self):
+        return ""
+
+    async def set_version(self, version):
+        self.label = str(version)
+
+    async def running(self):
+        return Running(self.label, None)
+
+    async def load(self, *_, **__):
+        """The models are built with the weights of version 0."""
+
+    confirm = load
+
+    def files(self, version):
+        path = save(self.folder / str(version), self.versions[version])
+        return Load("s", str(path), applied(version), applied(self.version))
+
+    def no_files(self):
+        return Load("s", "", applied(self.version + 1), applied(self.version))
+
+    async def start(self, workers, versions):
+        self.workers, self.versions = workers, versions
+        await self.loader.holds("")
+        await self.loader.reload(self.files(0), reset=False)
+        await self.loader.calibrate()
+        return self
+
+    async def stage(self):
+        return await self.loader.plan_without_files(self.no_files(), 0, relative=True)
+
+    async def step(self, *, files=False):
+        load = self.files(self.version + 1) if files else self.no_files()
+        plan = await (self.loader.plan(load, 0) if files else self.stage())
+        assert plan, self.loader.files_reason
+        assert (plan.method, plan.relative) == ("delta", not files), plan.reason
+        await self.loader.apply_delta(load, plan)
+        await self.loader.calibrate()
+        self.version += 1
+        return plan
+
+    async def slice(self, name):
+        return await self.loader.compare_sums("s", applied(self.version), name)
+
+    async def verify(self, name=None):
+        name = name or str(np.random.default_rng().random())
+        while pending(replies := await self.slice(name)):
+            pass
+        return sorted({tensor for each in replies for tensor in each.mismatched})
+
+
+@pytest.fixture
+def rig(tmp_path, monkeypatch):
+    made = Rig(tmp_path)
+    monkeypatch.setattr(worker, "_fetch", made.fetch)
+    monkeypatch.setattr(worker, "_fetch_sums", made.fetch_sums)
+    monkeypatch.setattr(loader, "_POLL_S", 0.001)
+    monkeypatch.setattr(loader, "_GENERATE_S", 0)
+    return made
+
+
+@pytest.fixture(params=["cpu", "cuda"])
+def device(request):
+    with pretend_cuda() if request.param == "cuda" else contextlib.nullcontext():
+        yield request.param
+
+
+def drifting(make, count=3):
+    """Versions in which about a third of the elements change at each step."""
+    versions = [make(0)]
+    for seed in range(1, count):
+        random, mixed = torch.Generator().manual_seed(seed), {}
+        for name, new in make(seed).items():
+            old, words = versions[-1][name], getattr(torch, f"int{8 * new.element_size()}")
+            changed = torch.rand(new.shape, generator=random) < 0.35
+            mixed[name] = torch.where(changed, new.view(words), old.view(words)).view(new.dtype)
+        versions.append(mixed)
+    return versions
+
+
+def flip(parameter, at=0, bits=1):
+    flat = parameter.data.as_strided((parameter.numel(),), (1,))
+    flat.view(torch.uint8)[at] ^= bits
+
+
+def two_ranks(versions, device="cpu"):
+    return [ModelWorker(Model(rank, versions[0]).to(device)) for rank in (0, 1)]
+
+
+async def test_shards_casts_and_reloaded_tensors_follow_without_files(rig, device):
+    versions = drifting(checkpoint, 4)
+    await rig.start(two_ranks(versions, device), versions)
+    for version, files in [(1, False), (2, True), (3, False)]:
+        assert (await rig.step(files=files)).reload
+        for rank, each in enumerate(rig.workers):
+            assert each.model.bits() == Model(rank, versions[version]).bits()
+            assert each.reloaded == ["decay", "packed"]
+        assert await rig.verify() == []
+    assert sorted(each.name for each in rig.folder.iterdir()) == ["0", "2"]
+
+
+class Repacking(ModelWorker):
+    def __init__(self, engine):
+        super().__init__(engine)
+        self.repacker = engine
+
+
+def renamed(tensors, old, new):
+    return {name.replace(old, new): each for name, each in tensors.items()}
+
+
+@pytest.mark.parametrize("layout", repacking.MOVES)
+async def test_every_probed_layout_takes_steps_and_finds_a_flipped_bit(rig, device, layout, monkeypatch):
+    monkeypatch.setattr(comparison, "STEP_ELEMENTS", 100)
+    dtype, convert = repacking.MOVES[layout]
+    if layout == "padding cleared":  # its index tensor is on the host
+        convert = repacking.on_weight(lambda w: torch.nn.functional.pad(w[..., :13], (0, 3)))
+    versions = drifting(lambda seed: repacking.checkpoint(seed, dtype), 2)
+    engine = repacking.Engine(convert, versions[0])
+    if device == "cuda" and layout == "second copy":
+        for each in engine.layers:
+            each.extra = each.extra.cuda()
+    await rig.start([Repacking(engine.to(device))], versions)
+    assert not (await rig.step()).reload
+    assert engine.bits() == repacking.Engine(convert, versions[1]).bits()
+    assert await rig.verify() == []
+    attribute = {"exponents": "scale", "second copy": "extra", "renamed and widened": "packed"}.get(layout, "weight")
+    flip(getattr(engine.layers[1], attribute))
+    assert [name[:2] for name in await rig.verify()] == ["1."]
+
+
+class Packed(repacking.Engine):
+    """Its weights have the name by which publishers know 4-bit values."""
+
+    def load_weights(self, weights):
+        super().load_weights((name.replace("weight_packed", "weight"), each) for name, each in weights)
+
+
+@pytest.mark.parametrize("dtype", [torch.uint8, torch.int32])
+@pytest.mark.parametrize("move", [repacking.scatter_nibbles, lambda w: w.mT.contiguous(), lambda w: w])
+async def test_a_4_bit_checkpoint_takes_steps(rig, dtype, move):
+    plain = drifting(lambda seed: repacking.checkpoint(seed, dtype), 2)
+    engine = Packed(repacking.on_weight(move), plain[0])
+    await rig.start([Repacking(engine)], [renamed(each, "weight", "weight_packed") for each in plain])
+    await rig.step()
+    assert engine.bits() == Packed(repacking.on_weight(move), plain[1]).bits()
+    assert await rig.verify() == []
+    flip(engine.layers[0].weight, bits=16)
+    assert await rig.verify() == ["0.0.0.weight_packed"]
+
+
+class Parallel(torch.nn.Module):
+    """One of four tensor-parallel ranks of a pipeline stage, with two KV heads, a tied head and a redundant expert."""
+
+    def __init__(self, stage, rank, tensors):
+        super().__init__()
+        self.stage, self.rank = stage, rank
+        self.q, self.kv, self.experts = layer(2, 2, 8), layer(2, 4, 8, dtype=torch.float32), layer(3, 8, 8)
+        self.embed, self.head = layer(8, 8), layer(2, 8)
+        self.load_weights(tensors.items())
+
+    def load_weights(self, weights):
+        for name, tensor in weights:
+            kind, _, number = name.rpartition(".w")[0].partition(".")
+            if kind == "embed":
+                self.embed.weight.copy_(tensor)
+                self.head.weight.copy_(tensor.chunk(4)[self.rank])
+            elif kind == "expert":
+                for slot, expert in enumerate([self.rank, self.rank, (self.rank + 1) % 4]):
+                    if int(number) == expert:
+                        self.experts.weight[slot].copy_(tensor)
+            elif kind != "unused" and int(number) // 2 == self.stage:
+                part = tensor.chunk(4)[self.rank] if kind == "q" else tensor.chunk(2)[self.rank // 2]
+                getattr(self, kind).weight[int(number) % 2].copy_(part)
+
+    bits = Model.bits
+
+
+def parallel_checkpoint(seed):
+    random = torch.Generator().manual_seed(seed)
+    names = ["embed.w", "unused.w", *(f"{kind}.{n}.w" for kind in ("q", "kv", "expert") for n in range(4))]
+    return {name: torch.randn(8, 8, generator=random).bfloat16() for name in names}
+
+
+PLACES = [(stage, rank) for stage in (0, 1) for rank in range(4)] + [(0, rank) for rank in range(4)]
+"""Two pipeline stages, and a data-parallel replica of the first."""
+
+
+@pytest.fixture
+async def parallel(rig):
+    versions = drifting(parallel_checkpoint, 6)
+    return await rig.start([ModelWorker(Parallel(*place, versions[0])) for place in PLACES], versions)
+
+
+def all_bits(rig):
+    return [each.model.bits() for each in rig.workers]
+
+
+async def test_the_sums_of_all_ranks_prove_a_delta(parallel):
+    await parallel.step()
+    assert all_bits(parallel) == [Parallel(*place, parallel.versions[1]).bits() for place in PLACES]
+    assert await parallel.verify() == []
+
+
+FLIPS = [
+    (5, "q", "q.*.w"),
+    (1, "kv", "kv.*.w"),
+    (9, "q", "q.*.w"),
+    (2, "head", "embed.w"),
+    (3, "experts", "expert.3.w"),
+]
+
+
+@pytest.mark.parametrize(("rank", "module", "named"), FLIPS)
+async def test_a_flipped_element_at_a_changed_position_stops_the_delta(parallel, rank, module, named):
+    weight = getattr(parallel.workers[rank].model, module).weight
+    changed = weight != getattr(Parallel(*PLACES[rank], parallel.versions[1]), module).weight
+    flip(weight, int(changed.flatten().nonzero()[0]) * weight.element_size())
+    before = all_bits(parallel)
+    with pytest.raises(loader.WeightsDifferError, match=named.replace("*", r"\*")):
+        await parallel.stage()
+    assert all_bits(parallel) == before
+    assert not await parallel.loader.holds(applied(0).manifest)
+
+
+@pytest.mark.parametrize(("rank", "module", "named"), FLIPS)
+async def test_verification_finds_a_flipped_element_on_any_rank(parallel, rank, module, named):
+    flip(getattr(parallel.workers[rank].model, module).weight, 4)
+    assert await parallel.verify() == [named]
+    assert parallel.loader.relative_problem
+
+
+async def test_a_delta_that_comes_twice_is_refused(parallel):
+    first, second = parallel.versions[:2]
+    await parallel.step()
+    parallel.versions[1:3] = first, second
+    before = all_bits(parallel)
+    with pytest.raises(loader.WeightsDifferError):
+        await parallel.stage()
+    assert all_bits(parallel) == before
+
+
+@pytest.mark.parametrize("missing", [[6], [4, 5, 6, 7], [8]])
+async def test_a_missing_rank_is_a_reason_to_use_files(parallel, missing):
+    parallel.edit = lambda replies: [each for rank, each in enumerate(replies) if rank not in missing]
+    assert await parallel.stage() is None
+    assert "instead of 12" in parallel.loader.files_reason
+
+
+async def test_ranks_that_do_not_cover_a_tensor_prove_nothing(rig):
+    versions = drifting(checkpoint)
+    await rig.start(two_ranks(versions)[:1], versions)
+    with pytest.raises(EngineAnswerError, match="do not add up"):
+        await rig.verify()
+    assert await rig.stage() is None
+    assert "do not add up" in rig.loader.files_reason
+
+
+@pytest.mark.parametrize("meanwhile", [False, True])
+async def test_a_pass_stays_valid_while_deltas_arrive_between_its_slices(rig, monkeypatch, meanwhile):
+    for module, name, value in [(comparison, "STEP_ELEMENTS", 100), (comparison, "SLICE_S", 0), (readback, "BATCH", 1)]:
+        monkeypatch.setattr(module, name, value)
+    versions = drifting(checkpoint, 16)
+    await rig.start(two_ranks(versions), versions)
+    while not all(each.elements for each in await rig.slice("pass")):
+        pass
+    while pending(replies := await rig.slice("pass")):
+        plan = await rig.stage()
+        if meanwhile and rig.version % 2:
+            await rig.slice("pass")
+        await rig.loader.apply_delta(rig.no_files(), plan)
+        rig.version += 1
+    assert rig.version > 3
+    assert [(each.mismatched, each.compared) for each in replies] == [((), each.elements) for each in replies]
+
+
+@pytest.mark.parametrize("where", ["copy", "engine"])
+async def test_verification_finds_a_flipped_element_of_a_kept_tensor(rig, where):
+    versions = drifting(checkpoint)
+    await rig.start(two_ranks(versions), versions)
+    await rig.step()
+    if where == "copy":
+        flip(rig.workers[1]._relative.kept.parameters["kept copy as torch.float32"])
+    else:
+        flip(rig.workers[1].model.qkv.weight, -2)
+    assert await rig.verify() == ["kv"]
+
+
+async def test_a_draft_takes_steps_with_its_target(rig):
+    versions = drifting(lambda seed: checkpoint(seed) | {"mtp": checkpoint(seed + 1)["packed"]})
+    workers = [DraftRank(rank, "/base", "mtp") for rank in (0, 1)]
+    for each in workers:
+        each.model.reload(versions[0])
+        each.draft.load_weights(versions[0].items())
+    await rig.start(workers, versions)
+    await rig.step()
+    assert all(torch.equal(each.draft.own.weight, versions[1]["mtp"]) for each in workers)
+    assert await rig.verify() == []
+    flip(workers[1].draft.own.weight)
+    assert await rig.verify() == ["mtp"]
+
+
+async def test_a_scale_that_is_no_longer_a_power_of_two_needs_the_files(rig):
+    versions = [repacking.checkpoint(seed, repacking.FP8, rounded=not seed) for seed in (0, 1)]
+    await rig.start([Repacking(repacking.Engine(repacking.pack_exponents, versions[0]))], versions)
+    assert await rig.stage() is None
+    assert "no longer powers of two" in rig.loader.files_reason
+
+
+async def test_the_delta_check_uses_files_and_leaves_the_kept_copy_current(rig):
+    rig.loader = loader.Loader(rig, socket="unused")
+    rig.loader.on_demand = True
+    versions = drifting(checkpoint)
+    await rig.start(two_ranks(versions), versions)
+    assert await rig.stage() is None
+    assert "delta check" in rig.loader.files_reason
+    assert (await rig.step(files=True)).check
+    await rig.step()
+    assert all_bits(rig) == [Model(rank, versions[2]).bits() for rank in (0, 1)]
+
+
+async def test_workers_keep_copies_only_for_a_host_that_rebuilds_on_demand(rig):
+    rig.loader.on_demand = False
+    versions = drifting(checkpoint, 4)
+    await rig.start(two_ranks(versions), versions)
+    assert "not prepared" in rig.loader.relative_problem
+    rig.loader.on_demand = True
+    await rig.step(files=True)
+    await rig.step()
+    folder = Path(rig.workers[0]._relative.kept.folder)
+    rig.loader.on_demand = False
+    await rig.step(files=True)
+    assert not any(each.relative for each in await rig.call_plugin(Describe()))
+    assert not folder.exists()
+
+
+async def test_too_large_a_kept_copy_is_a_reason_to_use_files(rig, monkeypatch):
+    monkeypatch.setattr(relative, "SMALL_KEPT_BYTES", 0)
+    versions = drifting(checkpoint)
+    await rig.start(two_ranks(versions), versions)
+    assert "cannot be read back" in rig.loader.relative_problem
+    await rig.step(files=True)
+    assert await rig.stage() is None
+
+
+async def test_an_older_plugin_is_never_asked_for_steps(rig):
+    rig.edit = lambda replies: [Reply(manifest=each.manifest, pending=each.pending) for each in replies]
+    versions = drifting(checkpoint)
+    await rig.start(two_ranks(versions), versions)
+    assert await rig.stage() is None
+    assert "too old" in rig.loader.files_reason
+    assert rig.workers[0]._staging is None
