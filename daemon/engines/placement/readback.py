@@ -22,7 +22,7 @@ from ...client.delta import Delta
 from ..checkpoint import Format
 from .device_memory import Memory, on_host
 from .parameter_patcher import Elements, Group, Patcher
-from .table import BATCH, Kind, offsets
+from .table import Kind, offsets
 from .tracing import INTEGERS, Axis, Indices, Placement, as_integers
 
 Sums = NDArray[np.uint64]
@@ -232,8 +232,8 @@ class Readback:
             for key in np.unique(keys).tolist():
                 chosen, form, index_width = keys == key, self._forms[key // 16], key % 16
                 steps, indices = _words(delta.body, f"u{width}"), _words(delta.body, f"i{index_width}")
-                limit = BATCH // form.offsets.size
-                for each in self.table.locate(delta, own[chosen], entry[own[chosen]], group.starts[chosen], limit):
+                reads = form.offsets.size
+                for each in self.table.locate(delta, own[chosen], entry[own[chosen]], group.starts[chosen], reads):
                     listed = entry[each.rows]
                     shifts = columns.indices_at[listed] // index_width - columns.values_at[listed] // width
                     places = shifts.repeat(np.diff(each.ends, prepend=0))

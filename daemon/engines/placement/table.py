@@ -124,9 +124,12 @@ class PlacementTable:
         return rows, entries[self.tensor[rows]]
 
     def locate(
-        self, delta: Delta, rows: Indices, entries: Indices, starts: Indices, limit: int = BATCH
+        self, delta: Delta, rows: Indices, entries: Indices, starts: Indices, reads: int = 1
     ) -> Iterator[Located]:
-        """Map a delta's changes to targets, in batches. `starts` is the offset of each row's parameter, in units."""
+        """Map a delta's changes to targets, in batches. `starts` is the offset of each row's parameter, in units.
+
+        Batches are smaller if the caller `reads` several units for each change.
+        """
         from . import kernels  # brings numba
 
         columns = delta.columns
@@ -144,7 +147,7 @@ class PlacementTable:
         )
         shapes = self._geometry[0]
         copies = (shapes[:, 3] - shapes[:, 2])[self.shape[rows]]
-        room = max(min(limit, int(work[:, 2] @ copies)), kernels.BLOCK * int(copies.max()))
+        room = max(min(BATCH // reads, int(work[:, 2] @ copies)), kernels.BLOCK * int(copies.max()))
         cursor, ends = np.zeros(2, np.int64), np.empty(rows.size, np.int64)
         values = np.empty(room, np.int64)
         while (first := int(cursor[0])) < rows.size:

@@ -89,7 +89,7 @@ def verified(weights, tensors, max_elements):
 
 @pytest.fixture(autouse=True)
 def small_batches(monkeypatch):
-    monkeypatch.setattr(table, "_BATCH", 1)
+    monkeypatch.setattr(table, "BATCH", 1)
     for name, value in {"_RUN_ELEMENTS": 100, "_TILE_ELEMENTS": 200, "_TILE_RUNS": 8, "_CAST_ELEMENTS": 200}.items():
         monkeypatch.setattr(verification, name, value)
 

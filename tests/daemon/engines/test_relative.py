@@ -20,7 +20,7 @@ from daemon.gateway.test_draft_models import Rank as DraftRank
 from patchswarm.daemon.client.delta import FORMAT
 from patchswarm.daemon.engines import relative, worker
 from patchswarm.daemon.engines.checks import comparison
-from patchswarm.daemon.engines.placement import readback
+from patchswarm.daemon.engines.placement import table
 from patchswarm.daemon.engines.plugin_protocol import Describe, Reply
 from patchswarm.daemon.gateway.drivers.base import EngineAnswerError, Load, Running, checked_replies
 from patchswarm.daemon.gateway.update import loader
@@ -329,9 +329,9 @@ async def test_ranks_that_do_not_cover_a_tensor_prove_nothing(rig):
 
 @pytest.mark.parametrize("meanwhile", [False, True])
 async def test_a_pass_stays_valid_while_deltas_arrive_between_its_slices(rig, monkeypatch, meanwhile):
-    for module, name, value in [(comparison, "STEP_ELEMENTS", 100), (comparison, "SLICE_S", 0), (readback, "BATCH", 1)]:
+    for module, name, value in [(comparison, "STEP_ELEMENTS", 100), (comparison, "SLICE_S", 0), (table, "BATCH", 1)]:
         monkeypatch.setattr(module, name, value)
-    versions = drifting(checkpoint, 16)
+    versions = drifting(checkpoint) * 20
     await rig.start(two_ranks(versions), versions)
     while not all(each.elements for each in await rig.slice("pass")):
         pass
