@@ -46,7 +46,7 @@ class Fleet:
     async def publish(self, version, config=None):
         folder = save(self.root / str(version), weights(version))
         (folder / "config.json").write_text(json.dumps(config or {"rms_norm_eps": 0.1}))
-        await self.head.publish(host.STREAM, folder)
+        await self.head.publish(host.STREAM, folder, version=version)
 
     async def step(self, version, config=None):
         await self.publish(version, config)
@@ -137,11 +137,12 @@ async def test_the_delta_check_and_a_new_config_take_the_files_once_and_say_so(i
     await idle.serving(1)
     report = await idle.step(2)
     assert (report.checked, "delta check" in report.files_reason) == (True, True), report
-    assert (await idle.step(3)).relative
-    await idle.publish(4, {"rms_norm_eps": 0.2})
+    reports = [await idle.step(version) for version in (3, 4, 5, 10)]  # 5 is the first to change a repacked tensor
+    assert [(each.relative, each.checked) for each in reports] == [(1, 0), (1, 0), (0, 1), (1, 0)], reports
+    await idle.publish(11, {"rms_norm_eps": 0.2})
     status = await idle.gateway.until(lambda status: status.last_error)
     assert ("rms_norm_eps" in status.last_error, "config.json" in status.files_reason) == (True, True)
-    idle.assert_holds(3)
+    idle.assert_holds(10)
 
 
 async def test_a_failed_relative_delta_is_followed_by_a_reload(fleet, monkeypatch):

@@ -39,7 +39,7 @@ async def test_a_rebuild_may_outlast_the_clients_time_limit(local):
 
     async with AsyncClient(socket) as client, AsyncClient(socket, timeout_s=0.2) as hasty, Group(client) as group:
         leases = iter([hasty.lease, client.lease])
-        client.lease = lambda *given, **options: next(leases)(*given, **options)
+        client.lease = lambda *given, **options: next(leases)(*given, **options)  # noqa: PLW0108
         holding = asyncio.create_task(hold(group, await client.version("qwen")))
         await node.until(lambda: node.log.count("rebuilding qwen 1") > 1)
         node.rebuilt.set()
