@@ -130,15 +130,6 @@ class Storage(Section, frozen=True):
         msgspec.Meta(ge=1, le=4),
         _doc("Full copies of the checkpoint per stream. With 1, updates are applied in place."),
     ] = 2
-    rebuild: Annotated[
-        Literal["each_step", "on_demand"],
-        _doc("When the files are updated: at 'each_step', or 'on_demand' when something reads them."),
-    ] = "each_step"
-    pending_share: Annotated[
-        float,
-        msgspec.Meta(gt=0),
-        _doc("With 'on_demand', the files are also updated once the pending patches exceed this share of the model."),
-    ] = 0.05
     memory_limit: Annotated[Size, _doc("Memory limit for chunks and patches in flight.")] = Size(512 * 1024 * 1024)
     retain_versions: Annotated[Count, _doc("Versions per stream whose chunks are kept for others to fetch.")] = 16
     retain_bytes: Annotated[Size, _doc("Size limit of those chunks per stream; 0 for no limit.")] = Size(0)
@@ -167,6 +158,15 @@ class Storage(Section, frozen=True):
             "'auto' waits only for slots on disk that nobody reads: 1 s per GB of model."
         ),
     ] = "auto"
+    rebuild: Annotated[
+        Literal["each_step", "on_demand"],
+        _doc("When the files are updated: at 'each_step', or 'on_demand' when something reads them."),
+    ] = "each_step"
+    pending_share: Annotated[
+        float,
+        msgspec.Meta(gt=0),
+        _doc("With 'on_demand', the files are also updated once the pending patches exceed this share of the model."),
+    ] = 0.05
 
 
 class Streams(Section, frozen=True):

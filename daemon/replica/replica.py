@@ -181,6 +181,8 @@ class Replica:
         """Note a newly stored chunk. An early build in progress is woken only for every AT_A_TIME chunks."""
         self._chunks_stored += 1
         self.deltas.chunk_stored()
+        if self.pending.steps:
+            return  # no early build can follow a pending step
         if self._chunks_stored % AT_A_TIME == 0 or not self.builder.early.attempt:
             self.schedule.wake()
 
