@@ -7,12 +7,16 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
-from support.deltas import delta_between  # noqa: E402
+from support.deltas import delta_between
+from support.relative import relative_delta  # noqa: E402
 
 from patchswarm.daemon.compat.weight_map import WeightMapMembers  # noqa: E402
 from patchswarm.daemon.engines.placement import table, verification  # noqa: E402
 from patchswarm.daemon.engines.placement.parameter_patcher import WeightMap  # noqa: E402
+from patchswarm.daemon.engines.placement.readback import Cursor  # noqa: E402
 from patchswarm.daemon.engines.placement.tracing import Axis, Field, Placement, as_integers, encode, read_units  # noqa: E402
+from patchswarm.daemon.engines.relative import RelativeMap, Stepping  # noqa: E402
+from patchswarm.protocol.codec.hashing.element_sum import range_sums  # noqa: E402
 
 NAMES = {torch.bfloat16: "BF16", torch.float32: "F32", torch.uint8: "U8"}
 KINDS = {
@@ -55,7 +59,7 @@ def rank(seed, kind):
         old, new = (torch.tensor(random.uniform(1, 255, shape)).to(source) for _ in range(2))
         versions[0][name], versions[1][name] = old, new.where(torch.tensor(random.random(shape) < 0.4), old)
     weights = WeightMap(model, versions[0])
-    weights.direct, weights.revision = direct, weights.revision + 1
+    weights.direct, weights.repacked, weights.revision = direct, set(), weights.revision + 1
     return weights, *versions
 
 
@@ -142,3 +146,42 @@ def test_every_byte_of_a_long_run_is_compared():
     for place in range(2 * 99):
         wrong = {"t": tensors["t"].flatten().index_fill(0, torch.tensor(place), 1).view(2, 99)}
         assert weights.verify(wrong).mismatched == (("t",) if place % 99 >= 8 else ())
+
+
+@pytest.mark.parametrize("kind", ["plain", "bytes", "nibbles", "widened"])
+@pytest.mark.parametrize("seed", range(3))
+def test_steps_and_sums_reach_every_field_and_copy(seed, kind, monkeypatch):
+    monkeypatch.setitem(KINDS, "widened", (torch.bfloat16, torch.float32, [None]))
+    weights, old, new = rank(seed, kind)
+    for elements in WeightMapMembers.everything(weights, old):
+        elements.write()
+    relative = RelativeMap(weights, old)
+    readback = relative.readback
+
+    def sums():
+        found, cursor = np.zeros(len(readback.order), np.uint64), Cursor()
+        while cursor.place < found.size:
+            cursor = readback.add_sums(found, cursor, 300)
+        return found
+
+    def term_sum(placement, tensor):
+        indices = placement.elements(np.arange(placement.size))[0]
+        flat = as_integers(tensor.reshape(-1)).numpy()
+        ranges = [(flat[at:].ctypes.data, at * flat.itemsize, flat.itemsize, 8 * flat.itemsize) for at in indices]
+        return range_sums(np.array(ranges)).sum()
+
+    before = sums()
+    assert not relative.kept.placements
+    assert before.tolist() == [term_sum(each, old[each.tensor]) for each in readback.table.placements]
+    stepping = Stepping(relative, relative_delta(old, new), Cursor())
+    while not stepping.compute():
+        stepping.read()
+    for elements in stepping.writes:
+        elements.write()
+    assert differing(weights, new) == set()
+    after = sums()
+    assert (after - before).tolist() == stepping.movement().rows.tolist()
+    for elements in stepping.writes:
+        elements.target[elements.indices[-1]] ^= 16 if elements.mask == 0xF0 else 1
+        assert np.count_nonzero(sums() != after) == 1
+        elements.write()

@@ -11,12 +11,12 @@ import pytest
 torch = pytest.importorskip("torch")
 
 # ruff: noqa: E402
+from daemon.engines.sharded_model import Model, ModelWorker, checkpoint, layer, save
+from daemon.gateway.test_draft_models import Rank as DraftRank
 from support.pretend_cuda import pretend_cuda
 from support.relative import as_tensor, relative_delta, sums_of
 
 from daemon.engines import test_repacking as repacking
-from daemon.engines.sharded_model import Model, ModelWorker, checkpoint, layer, save
-from daemon.gateway.test_draft_models import Rank as DraftRank
 from patchswarm.daemon.client.delta import FORMAT
 from patchswarm.daemon.engines import relative, worker
 from patchswarm.daemon.engines.checks import comparison

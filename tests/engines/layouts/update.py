@@ -25,7 +25,10 @@ from .cases import Case
 
 
 def run(engine, folder, stream, socket):
-    """Start on version 3, reload 1, and take two deltas. Then reload 1 again, and take a delta with the delta check."""
+    """Start on version 3, reload 1, and take two deltas. Then reload 1 again, and take a delta with the delta check.
+
+    Last, take a relative delta without files, and verify the result against the signed sums.
+    """
     paths = {version: folder / str(version) for version in (1, 2, 3)}
     worker = engine.start(paths[3])
     fresh = {2: _contents(engine.start(paths[2]).model), 3: _contents(worker.model)}
@@ -38,16 +41,21 @@ def run(engine, folder, stream, socket):
         assert not reply.error, reply.error
         return reply
 
-    for end, check in [(2, False), (3, False), (2, True)]:
+    for end, check, relative in [(2, False, False), (3, False, False), (2, True, False), (3, False, True)]:
         delta = Client(socket).delta(stream, end - 1, end)
         if end == 2:
             call(commands.Reload(str(paths[1])))
             call(commands.Loaded(str(paths[1]), delta.start_manifest))
         ends = {"start": end - 1, "start_manifest": delta.start_manifest, "end": end, "manifest": delta.manifest}
-        staged = call(commands.Stage(attempt="", socket=socket, stream=stream, path=str(paths[end]), **ends))
+        how = {"path": "" if relative else str(paths[end]), "keep": check or relative, "relative": relative}
+        staged = call(commands.Stage(attempt="", socket=socket, stream=stream, **ends, **how))
         with mock.patch.object(worker, "reload", wraps=worker.reload) as reload:
             result["stale"] = call(commands.Commit(delta.manifest, staged.repacked > 0, check)).stale
-        if not check:
+        if relative:
+            version = {"socket": socket, "stream": stream, "version": end, "manifest": delta.manifest}
+            for reply in staged, call(commands.CompareSums(name="", **version)):
+                result["mismatched"] += [*reply.mismatched, *(each.label for each in reply.buckets)]
+        elif not check:
             result["reloaded"].append(sum(_size(*each.args) for each in reload.call_args_list) / size)
         held, verified = _contents(worker.model), call(commands.Verify(str(paths[end])))
         result["differing"] += [".".join(key) for key in fresh[end] if held.get(key) != fresh[end][key]]
