@@ -6,11 +6,11 @@ otherwise from the kept copy. Direct tensors that are kept are then written and 
 
 from __future__ import annotations
 
+import copy
 import math
 import time
 from collections import Counter, deque
-from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from math import prod
 from typing import Any, Final
 
@@ -18,10 +18,9 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from ...protocol.dtypes import BITS, Kind
-from ...storage.checkpoint.safetensors import element_kind
 from ..client.delta import Delta
-from .checkpoint import DTYPE_NAMES, MappedCheckpoint
+from ..client.schemas import TensorSums
+from .checkpoint import MappedCheckpoint
 from .checks import comparison
 from .checks.ledger import Ledger
 from .kept import KeptCopy
@@ -36,7 +35,6 @@ SMALL_KEPT_BYTES: Final = 64 << 20
 """A kept copy of this size is allowed whatever share of the model it is."""
 READ_S: Final = 0.02
 """How long the engine's thread reads old values before it generates again. It reads at least one batch."""
-_KIND_BITS: Final = np.array([BITS[kind] for kind in Kind])
 _MAX_NAMED: Final = 20
 
 
@@ -82,8 +80,7 @@ class RelativeMap:
         """Writes an absolute delta to the kept copy."""
         self.fed = Patcher({n: each for n, each in weights.direct.items() if n in names}, formats, dtypes, parameters)
         """Writes and compares the direct tensors that are kept."""
-        bits = [BITS[element_kind(name, DTYPE_NAMES[formats[name][0]], sizes[name])] for name in sources]
-        self.readback = Readback(sources, formats, dtypes, parameters, np.array(bits, np.int64))
+        self.readback = Readback(sources, formats, dtypes, parameters)
         self.ledger = Ledger(self.readback.table)
         self.feeds = np.array([name in self.fed.table.tensors for name in sources], bool)
         """For each tensor of the readback, whether `fed` has it."""
@@ -120,18 +117,16 @@ class Stepping:
         self._map, self.delta, self._cursor = relative, delta, cursor
         table = relative.readback.table
         rows, entries = table.changed_rows(delta)
-        if (odd := rows[_KIND_BITS[delta.columns.kinds[entries]] != relative.readback.bits[rows]]).size:
-            raise NotRelativeError(
-                f"the sums of {table.placements[odd[0]].tensor!r} count other elements than expected"
-            )
         self._entry = np.full(len(table.tensors), -1)
         self._entry[table.tensor[rows]] = entries
         self._signed = np.zeros(len(table.tensors), np.uint64)
         self._signed[table.tensor[rows]] = (delta.columns.end_sums - delta.columns.start_sums)[entries]
         self._unread, self._read = deque(relative.readback.batches(delta)), deque[Batch]()
         self._moved, self._before_cursor = np.zeros(len(table.placements), np.uint64), 0
-        self._body = np.empty(delta.body.size if relative.feeds.any() else 0, np.uint8)
-        """The new values of the tensors in `fed`, at their places in the delta. No other page is touched."""
+        fed, sizes = self._entry[relative.feeds & (self._entry >= 0)], np.zeros(len(delta), np.int64)
+        sizes[fed] = -(-(delta.columns.counts * delta.columns.value_widths)[fed] // 8) * 8
+        self._body, self._values_at = np.empty(sizes.sum(), np.uint8), sizes.cumsum() - sizes
+        """The new values of the tensors in `fed`, and where those of each of the delta's tensors begin."""
         self._filled = np.zeros(len(table.placements), np.int64)
         self.writes: list[Elements] = []
         self.unproven: list[str] = []
@@ -159,8 +154,9 @@ class Stepping:
             self._feed(batch, new)
         if self._unread:
             return False
-        self.writes += self._map.fed.translate(self.delta, self._body)
-        self._body = np.empty(0, np.uint8)
+        absolute = copy.copy(self.delta)
+        absolute.columns = replace(absolute.columns, values_at=self._values_at)
+        self.writes += self._map.fed.translate(absolute, self._body)
         return True
 
     def proof(self) -> tuple[tuple[str, ...], tuple[Bucket, ...]]:
@@ -197,23 +193,24 @@ class Stepping:
         tensors = self._map.readback.table.tensor[batch.rows]
         if (fed := self._map.feeds[tensors]).any():
             counts: Indices = np.diff(batch.ends, prepend=0)
-            firsts = self.delta.columns.values_at[self._entry[tensors]] // new.itemsize + self._filled[batch.rows]
+            firsts = self._values_at[self._entry[tensors]] // new.itemsize + self._filled[batch.rows]
             own = np.flatnonzero(fed.repeat(counts))
-            words = self._body[: self._body.size // new.itemsize * new.itemsize].view(new.dtype)
-            words[own + (firsts - batch.ends + counts)[fed].repeat(counts[fed])] = new[own]
+            self._body.view(new.dtype)[own + (firsts - batch.ends + counts)[fed].repeat(counts[fed])] = new[own]
             self._filled[batch.rows] += counts
 
 
 class SumPass:
     """One verification pass against signed sums. It stays valid across relative deltas, through `move`."""
 
-    def __init__(self, relative: RelativeMap, signed: Mapping[str, str]) -> None:
+    def __init__(self, relative: RelativeMap, signed: TensorSums) -> None:
         """`signed` are the sums of the version that the rank holds. Raises NotRelativeError if one is missing."""
         self._map, table = relative, relative.readback.table
         try:
-            self._signed = np.array([int(signed[name], 16) for name in table.tensors], np.uint64)
+            self._signed = np.array([int(signed.sums[name], 16) for name in table.tensors], np.uint64)
         except KeyError as error:
             raise NotRelativeError(f"the version has no signed sum for {error.args[0]!r}") from None
+        bits = [signed.element_bits.get(name, 8 * table.sources[name][0].itemsize) for name in table.tensors]
+        self._bits = np.array(bits, np.int64)[table.tensor]
         self._sums = np.zeros(len(table.placements), np.uint64)
         self.cursor, self._end = Cursor(), Cursor(len(table.placements))
         self._fed_cursor: int | None = 0
@@ -230,7 +227,7 @@ class SumPass:
                 mismatched.update(step.mismatched)
                 self._fed_cursor = step.cursor or None
             else:
-                self.cursor = readback.add_sums(self._sums, self.cursor, comparison.STEP_ELEMENTS)
+                self.cursor = readback.add_sums(self._sums, self._bits, self.cursor, comparison.STEP_ELEMENTS)
             if time.monotonic() >= until_s and self.cursor != self._end:
                 break
         known = np.zeros(self._sums.size, bool)

@@ -19,6 +19,7 @@ from ..client.delta import Delta
 from ..client.delta_source import fetch_delta
 from ..client.discovery import find_daemon
 from ..client.errors import LoadInFullError
+from ..client.schemas import TensorSums
 from .checkpoint import MappedCheckpoint
 from .checks import comparison as checking
 from .checks.comparison import Comparison
@@ -528,10 +529,10 @@ def _fetch(command: Stage) -> Delta:
     return fetch_delta(daemon, call, _DAEMON_TIMEOUT_S, command.max_bytes)
 
 
-def _fetch_sums(command: CompareSums) -> dict[str, str]:
+def _fetch_sums(command: CompareSums) -> TensorSums:
     daemon, call = DaemonAddress(find_daemon(hint=command.socket), ""), calls.sums(command.stream, command.version)
     with daemon.exchange(call.method, call.path, query=call.query, timeout_s=_DAEMON_TIMEOUT_S) as answer:
         signed = read_json(answer, call.answer)
     if signed.manifest != command.manifest:
         raise UpdateRefusedError(f"the daemon's version {command.version} belongs to another epoch")
-    return signed.sums
+    return signed

@@ -16,6 +16,8 @@ from engines.layouts.checkpoints import write_versions
 from real_engines.install import device, flashinfer_sources, install
 from real_engines.launch import ROOT, engine_environment
 
+from patchswarm.daemon.config.schema import Stream
+
 SETUPS = ("layouts",)
 
 
@@ -39,6 +41,7 @@ async def test_deltas_equal_fresh_loads(setup, head, tmp_path):
     streams = {(case.family, case.format): f"{case.family}-{case.format}" for case in (CASES[0], *cases)}
     for (family, number_format), stream in streams.items():
         folder = await asyncio.to_thread(write_versions, tmp_path / stream, family, number_format)
+        head.config.stream[stream] = Stream(bands=1)  # relative deltas need one band
         for version, name in enumerate("123", 1):
             await head.publish(stream, folder / name)
             await head.node.service.lease(stream, version, 1200)

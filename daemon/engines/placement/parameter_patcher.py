@@ -161,7 +161,7 @@ class Patcher:
         return table.changed_rows(delta)
 
     def translate(self, delta: Delta, body: NDArray[np.uint8]) -> list[Elements]:
-        """Return the writes of a delta whose values are in `body`, which is laid out like the delta's own."""
+        """Return the writes of a delta whose values are in `body`, at the offsets that its columns give."""
         rows, entries = self.changed_rows(delta)
         writes = []
         for group in self.groups(rows):

@@ -181,7 +181,7 @@ def _typed(values: NDArray[Any], dtype: torch.dtype) -> torch.Tensor:
 
 
 class Readback:
-    """Reads the tensors of one rank. `bits` is the width of each tensor's elements in the sums."""
+    """Reads the tensors of one rank."""
 
     def __init__(
         self,
@@ -189,7 +189,6 @@ class Readback:
         formats: Mapping[str, Format],
         dtypes: Mapping[str, torch.dtype],
         parameters: Callable[[list[str]], list[torch.Tensor]],
-        bits: Indices,
     ) -> None:
         firsts = {name: [placement for placement, _ in each] for name, each in sources.items()}
         self._patcher = Patcher(firsts, formats, dtypes, parameters)
@@ -198,7 +197,6 @@ class Readback:
         forms: dict[Form, int] = {}
         numbers = [forms.setdefault(form, len(forms)) for each in sources.values() for _, form in each]
         self._forms, self._form = list(forms), np.array(numbers, np.int64)
-        self.bits = bits[table.tensor]
         self.order = np.lexsort((table.target_offset, table.parameter))
         """The rows in the order in which they are summed."""
         pairs, self._plan = np.unique(table.shape * len(forms) + self._form, return_inverse=True)
@@ -256,8 +254,11 @@ class Readback:
         layer = self._layer[self._plan[self.order[cursor.place]]] if cursor.coordinate else 0
         return int(self._first_unit[cursor.place] + cursor.coordinate * layer)
 
-    def add_sums(self, sums: Sums, cursor: Cursor, max_units: int) -> Cursor:
-        """Add the terms of about `max_units` from the cursor on to each row's sum, and return the next cursor."""
+    def add_sums(self, sums: Sums, bits: Indices, cursor: Cursor, max_units: int) -> Cursor:
+        """Add the terms of about `max_units` from the cursor on to each row's sum, and return the next cursor.
+
+        `bits` is the width of each row's elements in the sums, which is 4 for packed values.
+        """
         from . import sum_kernels  # brings numba
 
         goal = self.units_before(cursor) + max(max_units, 1)
@@ -268,7 +269,7 @@ class Readback:
         begin = np.where(places == cursor.place, cursor.coordinate, 0)
         end = np.minimum(-((self._first_unit[places] - goal) // self._layer[plans]), self._length[plans])
         addresses, _owners = self._download(rows, begin, end)
-        work = np.stack([addresses, self.table.source_offset[rows], plans, begin, end, self.bits[rows]], axis=1)
+        work = np.stack([addresses, self.table.source_offset[rows], plans, begin, end, bits[rows]], axis=1)
         found = np.empty(rows.size, np.uint64)
         sum_kernels.sum_placements(work, *self._tables, found)
         sums[rows] += found

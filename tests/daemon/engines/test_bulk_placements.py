@@ -7,7 +7,7 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
-from support.deltas import delta_between
+from support.deltas import delta_between  # noqa: E402
 from support.relative import relative_delta  # noqa: E402
 
 from patchswarm.daemon.compat.weight_map import WeightMapMembers  # noqa: E402
@@ -161,7 +161,7 @@ def test_steps_and_sums_reach_every_field_and_copy(seed, kind, monkeypatch):
     def sums():
         found, cursor = np.zeros(len(readback.order), np.uint64), Cursor()
         while cursor.place < found.size:
-            cursor = readback.add_sums(found, cursor, 300)
+            cursor = readback.add_sums(found, np.full(found.size, 8 * old["t0"].itemsize), cursor, 300)
         return found
 
     def term_sum(placement, tensor):

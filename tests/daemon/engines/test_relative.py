@@ -2,7 +2,7 @@
 
 import asyncio
 import contextlib
-from pathlib import Path
+import weakref
 
 import msgspec
 import numpy as np
@@ -13,11 +13,13 @@ torch = pytest.importorskip("torch")
 # ruff: noqa: E402
 from daemon.engines.sharded_model import Model, ModelWorker, checkpoint, layer, save
 from daemon.gateway.test_draft_models import Rank as DraftRank
+from daemon.test_pretend_cuda import Experts
 from support.pretend_cuda import pretend_cuda
-from support.relative import as_tensor, relative_delta, sums_of
+from support.relative import as_tensor, kinds_of, relative_delta, sums_of
 
 from daemon.engines import test_repacking as repacking
 from patchswarm.daemon.client.delta import FORMAT
+from patchswarm.daemon.client.schemas import TensorSums
 from patchswarm.daemon.engines import relative, worker
 from patchswarm.daemon.engines.checks import comparison
 from patchswarm.daemon.engines.placement import table
@@ -25,6 +27,7 @@ from patchswarm.daemon.engines.plugin_protocol import Describe, Reply
 from patchswarm.daemon.gateway.drivers.base import EngineAnswerError, Load, Running, checked_replies
 from patchswarm.daemon.gateway.update import loader
 from patchswarm.daemon.gateway.version_policy import Applied
+from patchswarm.protocol.dtypes import BITS
 
 
 def applied(version):
@@ -59,7 +62,10 @@ class Rig:
         return build(self.versions[command.start], self.versions[command.end], **ends)
 
     def fetch_sums(self, command):
-        return {name: f"{each:016x}" for name, each in sums_of(self.versions[command.version]).items()}
+        tensors = self.versions[command.version]
+        sums = {name: f"{each:016x}" for name, each in sums_of(tensors).items()}
+        bits = {name: 4 for name, kind in kinds_of(tensors).items() if BITS[kind] == 4}
+        return TensorSums(stream="s", epoch=1, version=command.version, manifest="", sums=sums, element_bits=bits)
 
     async def call_plugin(self, command):
         replies = [each.handle(msgspec.json.encode(command).decode()) for each in self.workers]
@@ -357,6 +363,28 @@ async def test_verification_finds_a_flipped_element_of_a_kept_tensor(rig, where)
     assert await rig.verify() == ["kv"]
 
 
+async def test_transfers_do_not_follow_the_number_of_tensors(rig):
+    class Whole(Experts):
+        def load_weights(self, weights):
+            for name, tensor in weights:
+                self[int(name)].weight.copy_(tensor)
+
+    async def transfers(count):
+        versions = drifting(lambda _: {str(n): torch.randn(4, 4).bfloat16() for n in range(count)}, 2)
+        model = Whole(count)
+        model.reload(versions[0])
+        rig.folder, rig.version = rig.folder / f"{count} tensors", 0
+        rig.folder.mkdir()
+        await rig.start([ModelWorker(model.cuda())], versions)
+        with cuda.counting() as traffic:
+            await rig.step()
+            assert await rig.verify() == []
+        return traffic.transfers
+
+    with pretend_cuda() as cuda:
+        assert await transfers(3) == await transfers(200)
+
+
 async def test_a_draft_takes_steps_with_its_target(rig):
     versions = drifting(lambda seed: checkpoint(seed) | {"mtp": checkpoint(seed + 1)["packed"]})
     workers = [DraftRank(rank, "/base", "mtp") for rank in (0, 1)]
@@ -398,11 +426,11 @@ async def test_workers_keep_copies_only_for_a_host_that_rebuilds_on_demand(rig):
     rig.loader.on_demand = True
     await rig.step(files=True)
     await rig.step()
-    folder = Path(rig.workers[0]._relative.kept.folder)
+    kept = weakref.ref(rig.workers[0]._relative.kept)
     rig.loader.on_demand = False
     await rig.step(files=True)
     assert not any(each.relative for each in await rig.call_plugin(Describe()))
-    assert not folder.exists()
+    assert kept() is None
 
 
 async def test_too_large_a_kept_copy_is_a_reason_to_use_files(rig, monkeypatch):
