@@ -27,7 +27,6 @@ import structlog
 from ...protocol.bitmap import iterate
 from ...protocol.chain.shortest_path import plan_route
 from ...protocol.errors import ProtocolError
-from ...protocol.swarm.patch_state import PatchState
 from ...protocol.wire.layout import Layout
 from ...protocol.wire.manifest import Manifest, Route, Transition
 from ...storage.checkpoint.mapped_files import MappedFiles
@@ -197,8 +196,8 @@ class DeltaCache:
         newest, steps = replica.newest(), self._steps_of(replica)
         patches = reversed(self._driver.swarm.downloader.inventory.patches.values())
         coming = [each for each in patches if newest and each.source == newest.manifest and not each.lacks_layout()]
-        patch = min((each for each in coming if each.attempt not in prepared), key=_order, default=None)
-        if patch is None or (of := patch.transition or patch.opening) is None:
+        patch = max(coming, key=lambda each: each.version, default=None)
+        if patch is None or patch.attempt in prepared or (of := patch.transition or patch.opening) is None:
             return
         if patch.complete():
             prepared.add(patch.attempt)
@@ -227,7 +226,7 @@ class DeltaCache:
                     self._drop(key)
                     replica.slots.exposure.handing_out((last.epoch, last.version))
                     words = _words(replica, start, begin.target, last) | {"format": RELATIVE_FORMAT}
-                    made = await self._write(replica, partial(steps.write, begin, last.route, words))
+                    made = await self._in_thread(replica, partial(steps.write, begin, last.route, words))
                     kept = self._keep(replica, key, _Kept(manifests, findings, made))
                 return _Made(begin.target, layout, last, False, os.dup(kept.file.fileno()))
             except (ChunkMissingError, ChunkCorruptError, ProtocolError) as error:
@@ -390,7 +389,7 @@ class DeltaCache:
             logged = [log.target for log in changes.logs if log.target] if changes else []
             replica.deltas.trust_until_built(end.route or logged)
         try:
-            return await self._write(replica, partial(_write_absolute, replica, begin, end, changes))
+            return await self._in_thread(replica, partial(_write, replica, begin, end, changes))
         except (ChunkMissingError, ChunkCorruptError) as error:
             raise UnavailableError(
                 f"chunks needed for version {end.version} are gone ({error})", remedy="try again"
@@ -400,7 +399,7 @@ class DeltaCache:
         finally:
             replica.schedule.slot_freed()
 
-    async def _write(self, replica: Replica, write: Callable[[Callable[[], None], Path], IO[bytes]]) -> IO[bytes]:
+    async def _in_thread(self, replica: Replica, write: Callable[[Callable[[], None], Path], IO[bytes]]) -> IO[bytes]:
         """Call `write(check, folder)` in a thread, for the home, or for the slots' folder if the home is full."""
         stop = threading.Event()
 
@@ -426,10 +425,6 @@ async def _first_of(events: Iterable[asyncio.Event], timeout_s: float) -> None:
         await asyncio.wait(waits, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
         for each in waits:
             each.cancel()
-
-
-def _order(patch: PatchState) -> Order:
-    return patch.version
 
 
 def _check_doubts(replica: Replica, start: Order, moves: bool, after_doubts: Collection[str]) -> None:
@@ -464,7 +459,7 @@ def _words(replica: Replica, start: int, start_manifest: bytes, end: _End) -> di
     }
 
 
-def _write_absolute(
+def _write(
     replica: Replica, begin: Slot, end: _End, changes: Changes | None, check: Callable[[], None], folder: Path
 ) -> IO[bytes]:
     words = _words(replica, begin.version, begin.manifest, end)

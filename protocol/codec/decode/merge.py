@@ -6,7 +6,7 @@ from typing import Any, Final
 
 import numpy as np
 
-from ..kernels.bits import LANES, helper, kernel, leaf_kernel, lowest_bit
+from ..kernels.bits import LANES, helper, kernel, leaf_kernel, lowest_bit, popcount
 from ..kernels.memory import array_at, copy_bytes, element_at, frozen_at, start_of, store_element
 from .batches import first_at_least
 
@@ -123,6 +123,26 @@ def list_changes(tiles: Any, tensors: Any, runs: Any, targets: Any, counts: Any)
             counts[each] = _merge(tensor, own, first, end, indices, values, marks, scratch)
 
 
+@leaf_kernel
+def _join_nibbles(runs: Any, first: Any, end: Any, indices: Any, values: Any, like: Any) -> Any:
+    """Do the work of `list_steps` for nibbles whose runs are in order, in elements with the dtype of `like`."""
+    lanes, last, count, value = 2 * like.itemsize, -1, 0, 0
+    for run in runs:
+        low, high = _events(run, first, end)
+        positions = frozen_at(run[POSITIONS] + 4 * low, high - low, np.uint32)
+        steps, shift = frozen_at(run[VALUES] + low, high - low, np.uint8), 2 * run[OFFSET] - run[ORIGIN]
+        for j in range(positions.size):
+            nibble = np.uint64(positions[j] + shift)
+            place = np.int64(nibble // np.uint64(lanes))
+            count += place != last
+            if indices:
+                value = value * (place == last) | np.int64(steps[j]) >> 4 << 4 * (np.int64(nibble) & lanes - 1)
+                array_at(indices + 4 * (count - 1), 1, np.int32)[0] = place
+                array_at(values + like.itemsize * (count - 1), 1, like)[0] = value
+            last = place
+    return count
+
+
 @helper
 def _lane(run: Any, positions: Any, event: Any) -> Any:
     """Return where an event's step belongs in its tensor, in bits, and the step."""
@@ -133,74 +153,69 @@ def _lane(run: Any, positions: Any, event: Any) -> Any:
 
 
 @leaf_kernel
-def _join_lanes(tensor: Any, runs: Any, first: Any, end: Any, indices: Any, values: Any) -> Any:
-    """Do the work of `list_steps` for a tile whose runs are in order, and whose elements have several lanes."""
-    width, index_width = tensor[WIDTH], tensor[INDEX_WIDTH]
-    element_bits, last, count, value = lowest_bit(np.uint64(8 * width)), -1, 0, np.uint64(0)
-    for run in runs:
-        low, high = _events(run, first, end)
-        positions = frozen_at(run[POSITIONS], run[EVENTS], np.uint32)
-        for j in range(low, high):
-            bit, step = _lane(run, positions, j)
-            place = bit >> element_bits
-            value = (value if place == last else np.uint64(0)) | step << np.uint64(bit & 8 * width - 1)
-            count, last = count + (place != last), place
-            if indices:
-                store_element(indices + (count - 1) * index_width, index_width, np.uint64(place))
-                store_element(values + (count - 1) * width, width, value)
-    return count
-
-
-@leaf_kernel
-def _add_up(tensor: Any, runs: Any, first: Any, end: Any, indices: Any, values: Any, marks: Any, tile: Any) -> Any:
+def _add_up(tensor: Any, runs: Any, first: Any, end: Any, indices: Any, values: Any, marks: Any, before: Any) -> Any:
     """Do the work of `list_steps` for any tile.
 
-    `marks` is a bitmap of the tile's elements, and `tile` has the size of a tile. Both are zero before and after.
+    An element's place in the result is its rank in the bitmap `marks`, so there is no branch to mispredict. `before`
+    gets the number of marks before each word.
     """
     width, index_width, one = tensor[WIDTH], tensor[INDEX_WIDTH], np.uint64(1)
-    element_bits, count, sums = lowest_bit(np.uint64(8 * width)), 0, start_of(tile)
+    element_bits, elements = lowest_bit(np.uint64(8 * width)), np.uint64((end - first) // width)
+    words, origin = (np.int64(elements) + LANES - 1) // LANES, np.uint64(first // width)
+    for q in range(words):
+        marks[q] = 0
     for run in runs:
         low, high = _events(run, first, end)
         positions = frozen_at(run[POSITIONS], run[EVENTS], np.uint32)
         for j in range(low, high):
             bit, step = _lane(run, positions, j)
-            place, shift = bit - 8 * first >> element_bits, np.uint64(bit & 8 * width - 1)
-            if step and 0 <= place * width < end - first:
-                marks[place >> 6] |= one << np.uint64(place & 63)
-                mask = ~np.uint64(0) >> np.uint64(64 - run[ELEMENT_BITS]) << shift
-                held = element_at(sums + place * width, width)
-                store_element(sums + place * width, width, held & ~mask | held + (step << shift) & mask)
-    origin = first // width
-    for q in range(((end - first) // width + LANES - 1) // LANES):
-        word = marks[q]
-        while word:
-            place = q * LANES + lowest_bit(word)
-            word &= word - one
-            marks[q], value = word, element_at(sums + place * width, width)
-            store_element(sums + place * width, width, np.uint64(0))
-            if value and indices:
-                store_element(indices + count * index_width, index_width, np.uint64(origin + place))
-                store_element(values + count * width, width, value)
-            count += value != 0
+            place = np.uint64(bit >> element_bits) - origin
+            if place < elements:
+                marks[place >> np.uint64(6)] |= np.uint64(step != 0) << (place & np.uint64(63))
+    count = 0
+    for q in range(words):
+        before[q] = count
+        count += popcount(marks[q])
+    if not indices:
+        return count
+    cleared = array_at(values, count * width, np.uint8)
+    for j in range(cleared.size):
+        cleared[j] = 0
+    for run in runs:
+        low, high = _events(run, first, end)
+        positions = frozen_at(run[POSITIONS], run[EVENTS], np.uint32)
+        lane = ~np.uint64(0) >> np.uint64(64 - run[ELEMENT_BITS])
+        for j in range(low, high):
+            bit, step = _lane(run, positions, j)
+            place, shift = np.uint64(bit >> element_bits) - origin, np.uint64(bit & 8 * width - 1)
+            if not step or place >= elements:
+                continue
+            word = place >> np.uint64(6)
+            rank = np.int64(before[word]) + popcount(marks[word] & (one << (place & np.uint64(63))) - one)
+            if rank < count:
+                held, mask = element_at(values + rank * width, width), lane << shift
+                store_element(values + rank * width, width, held & ~mask | held + (step << shift) & mask)
+                store_element(indices + rank * index_width, index_width, origin + place)
     return count
 
 
 @kernel
 def list_steps(tiles: Any, tensors: Any, runs: Any, targets: Any, counts: Any) -> None:
-    """Like `list_changes`, for batches of steps, which add up lane by lane. Steps that cancel out are not listed.
+    """Like `list_changes`, for batches of steps, which add up lane by lane. Steps that cancel out are listed as zero.
 
-    A run's elements must be no wider than its tensor's. OLD and NEW are not used.
+    A tensor's runs must have elements of one size, and no wider than its own. OLD and NEW are not used.
     """
-    marks, sums = np.zeros(0, np.uint64), np.zeros(0, np.uint8)
+    marks, before = np.empty(TILE_BYTES // LANES, np.uint64), np.empty(TILE_BYTES // LANES, np.uint32)
     for each in range(len(tiles)):
         tensor, first, end = tensors[tiles[each, 0]], tiles[each, 1], tiles[each, 2]
-        own = runs[tensor[FIRST_RUN] : tensor[END_RUN]]
+        own, width = runs[tensor[FIRST_RUN] : tensor[END_RUN]], tensor[WIDTH]
         indices, values = (targets[each, 0], targets[each, 1]) if len(targets) else (0, 0)
-        if not _in_order(own, first, end):
-            if not sums.size:
-                marks, sums = np.zeros(TILE_BYTES // LANES, np.uint64), np.zeros(TILE_BYTES, np.uint8)
-            counts[each] = _add_up(tensor, own, first, end, indices, values, marks, sums)
-        elif len(own) and own[0, ELEMENT_BITS] < 8 * tensor[WIDTH]:
-            counts[each] = _join_lanes(tensor, own, first, end, indices, values)
-        else:
+        bits, is_plain = own[0, ELEMENT_BITS] if len(own) else 8 * width, _in_order(own, first, end)
+        if is_plain and bits == 8 * width:
             counts[each] = _copy(tensor, own, first, end, indices, values)
+        elif is_plain and bits == 4 and width == 1 and tensor[INDEX_WIDTH] == 4:
+            counts[each] = _join_nibbles(own, first, end, indices, values, frozen_at(values, 0, np.uint8))
+        elif is_plain and bits == 4 and width == 4 and tensor[INDEX_WIDTH] == 4:
+            counts[each] = _join_nibbles(own, first, end, indices, values, frozen_at(values, 0, np.uint32))
+        else:
+            counts[each] = _add_up(tensor, own, first, end, indices, values, marks, before)

@@ -81,7 +81,11 @@ async def fleet_of(rebuild="on_demand", bands=1):
 
 def listed(delta):
     rows = zip(delta.items(), delta.columns.kinds, delta.columns.start_sums, delta.columns.end_sums, strict=True)
-    return {name: (each.indices.tolist(), each.values.tolist(), *rest) for (name, each), *rest in rows}
+    return {
+        name: (each.indices[each.values > 0].tolist(), each.values[each.values > 0].tolist(), *rest)
+        for (name, each), *rest in rows
+        if each.values.any()
+    }
 
 
 @pytest.mark.parametrize("rebuild", ["on_demand", "each_step"])

@@ -1,0 +1,122 @@
+"""Chunks become a relative delta without their old values, and a malformed one does no harm."""
+
+import contextlib
+
+import numpy as np
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+from protocol.codec.test_hostile import SIZES, attack, valid_chunks
+from support.codec import changed_copy, random_bytes, spans_of
+from support.relative import steps_between
+
+from patchswarm.daemon.client.delta import RELATIVE_FORMAT, Delta
+from patchswarm.protocol.codec.chunk import CodecOptions, Span, encode_spans
+from patchswarm.protocol.codec.decode import merge, steps
+from patchswarm.protocol.codec.decode.batches import Batch
+from patchswarm.protocol.codec.decode.chunk_index import KIND, index_chunk
+from patchswarm.protocol.dtypes import SAFETENSORS_KINDS, WIDTHS, Kind
+from patchswarm.protocol.errors import CodecError
+from patchswarm.protocol.wire.layout import File, Layout, Region, Role
+from patchswarm.storage.errors import LoadInFullError
+from patchswarm.storage.patch.logged_delta import RelativeDelta
+from patchswarm.storage.slots.change_log import ChangeLog
+
+FORMATS = [(dtype, kind) for dtype, kind in SAFETENSORS_KINDS.items() if dtype != "F4"]
+FORMATS += [("U8", Kind.F4), ("U8", Kind.I4), ("I32", Kind.I4)]
+
+
+def layout_of(dtype, kind, sizes):
+    regions = (
+        Region(Role.TENSOR, kind, size, f"t{n}", dtype, (size // WIDTHS[dtype],)) for n, size in enumerate(sizes)
+    )
+    return Layout((File("model.safetensors", tuple(regions)),))
+
+
+def decoded(layout, chunks):
+    regions = np.array([(each.kind, each.size) for each in layout.files[0].regions], np.int64)
+    return [batch for chunk in chunks for batch in steps.decode_steps(chunk, regions)]
+
+
+def delta_of(layout, patches, folder):
+    """The delta of some patches, each a list of batches."""
+    logs, sums = [], np.zeros(len(layout.files[0].regions), np.uint64)
+    for batches in patches:
+        logs.append(ChangeLog(layout, folder, 1 << 30))
+        assert all(map(logs[-1].append, batches))
+        logs[-1].finish()
+    with RelativeDelta(layout, logs, [sums, sums], 2).write(folder, {"format": RELATIVE_FORMAT}) as file:
+        file.seek(0)
+        return Delta(np.frombuffer(file.read(), np.uint8))
+
+
+@settings(max_examples=120, deadline=None)
+@given(
+    st.sampled_from(FORMATS),
+    st.lists(st.integers(0, 500), min_size=1, max_size=4),
+    st.lists(st.sampled_from([0.0, 0.002, 0.05, 0.9]), min_size=1, max_size=3),
+    st.sampled_from([1000, 1 << 20]),
+    st.randoms(),
+)
+def test_the_steps_of_a_chain_add_up_to_the_distance(tmp_path_factory, form, sizes, shares, cut, random):
+    (dtype, kind), sizes = form, [8 * size for size in sizes]
+    cut += {"I32": kind is Kind.I4, "C64": 4}.get(dtype, 0)  # within an element of the dtype
+    versions, patches = [{n: random_bytes(kind, 2 * size, n)[:size] for n, size in enumerate(sizes)}], []
+    with pytest.MonkeyPatch.context() as patched:
+        patched.setattr(steps, "MAX_EVENTS", 100)
+        layout = layout_of(dtype, kind, sizes)
+        for seed, share in enumerate(shares):
+            versions.append({n: changed_copy(kind, data, share, seed) for n, data in versions[-1].items()})
+            spans = spans_of(kind, *versions[-2:], cut)
+            random.shuffle(spans)
+            patches.append(decoded(layout, [each.data for each in encode_spans(spans, CodecOptions(1), 1 << 14)]))
+    delta = delta_of(layout, patches, tmp_path_factory.getbasetemp())
+    for n in range(len(sizes)):
+        expected = steps_between(kind, *(each[n].view(f"u{WIDTHS[dtype]}") for each in (versions[0], versions[-1])))
+        found = np.zeros_like(expected)
+        if changed := delta.get(f"t{n}"):
+            found[changed.indices] = changed.values
+        assert np.array_equal(found, expected)
+
+
+@pytest.mark.parametrize("count", [1, 2])
+@pytest.mark.parametrize(("dtype", "kind"), [("BF16", Kind.BF16), ("U8", Kind.F4), ("I32", Kind.I4)])
+def test_indices_are_right_across_tiles_and_beyond_32_bits(dtype, kind, count, tmp_path):
+    width, size = WIDTHS[dtype], 5 << 30
+    lanes, start = 1 if kind is Kind.BF16 else 2 * width, size - merge.TILE_BYTES - width
+    step = np.ones(2, np.uint16) if kind is Kind.BF16 else np.full(2, 16, np.uint8)
+    batch = Batch(kind, np.array([(0, start, 2 * width)]), np.array([0, lanes], np.uint32), None, step)
+    changed = delta_of(layout_of(dtype, kind, [size]), [[batch]] * count, tmp_path)["t0"]
+    assert changed.indices.tolist() == [start // width, start // width + 1]
+    assert changed.values.tolist() == [count, count]
+
+
+def test_values_are_refused_in_a_tensor_and_ignored_elsewhere():
+    (chunk,) = encode_spans([Span(0, Kind.U8, 0, None, np.arange(99, dtype=np.uint8))], CodecOptions(1), 1 << 20)
+    assert not list(steps.decode_steps(chunk.data, np.array([(steps.NO_TENSOR, 99)])))
+    with pytest.raises(steps.NeedsValuesError, match="replaces the values"):
+        list(steps.decode_steps(chunk.data, np.array([(Kind.U8, 99)])))
+
+
+@pytest.mark.parametrize("regions", [[], [(Kind.F32, 800)], [(Kind.BF16, 798)]])
+def test_a_record_must_fit_its_region(regions):
+    old = random_bytes(Kind.BF16, 400, 1)
+    spans = spans_of(Kind.BF16, {0: old}, {0: changed_copy(Kind.BF16, old, 0.9, 1)})
+    (chunk,) = encode_spans(spans, CodecOptions(1), 1 << 20)
+    with pytest.raises(CodecError, match="region"):
+        list(steps.decode_steps(chunk.data, np.array(regions, np.int64).reshape(-1, 2)))
+
+
+def test_a_mutated_chunk_is_refused_or_gives_a_valid_delta(tmp_path):
+    random, survivors = np.random.default_rng(1), 0
+    for _, chunk in valid_chunks():
+        kind = Kind(index_chunk(chunk).records[0, KIND])
+        dtype = next(dtype for dtype, its in reversed(FORMATS) if its is kind)
+        layout = layout_of(dtype, kind, [SIZES.get(n, 0) for n in range(max(SIZES) + 1)])
+        for _ in range(60):
+            with contextlib.suppress(CodecError):
+                batches = decoded(layout, [attack(random, bytes(chunk))])
+                with contextlib.suppress(LoadInFullError):  # it may be larger than the tensors
+                    delta_of(layout, [batches] * (1 + survivors % 2), tmp_path)  # the reader checks every index
+                survivors += 1
+    assert survivors > 20
