@@ -12,8 +12,10 @@ from pathlib import Path
 
 import codec_data
 import pytest
+from benchmarks.engine_cost import Moe
 from benchmarks.step import __main__ as step
 from benchmarks.step import meter, model
+from benchmarks.step.terabyte import measurement
 from support import tiny_runs
 from wanlab import hostile
 from wanlab.cases import case
@@ -119,7 +121,7 @@ def test_engine_as_a_client(run, monkeypatch):
 def test_inside_an_engine(run, monkeypatch, part):
     monkeypatch.setattr("benchmarks.engine_cost.SHARES", (0.01,))
     (found,) = run("benchmarks.engine", f"--inside --only {part} --scale 0.01")["models"].values()
-    assert "pause at 1.0%, ms" in found
+    assert {"pause at 1.0%, ms", "relative pause at 1.0%, ms"} <= found.keys()
 
 
 def test_gateway(run, monkeypatch):
@@ -165,7 +167,11 @@ STEP_RUNS = {
         f"--no-gil --size-mib 16 --against {ROOT}",
         {"step", "on_read", "threads = 2", "step at 1.00%", "catch-up", "this checkout at 1%"},
     ),
-    "gil,sharded,project": ("--size-mib 64", {"gil", "sharded", "sharded on_read", "projection"}),
+    "gil,sharded,terabyte,project": (
+        "--size-mib 64 --layers 7",
+        {"gil", "sharded", "sharded on_read", "terabyte", "projection"},
+    ),
+    "disk,large": ("--disk-mib 16 --cycle-steps 2 --large-gib 0.04", {"disk, each_step", "disk, on_demand", "large"}),
 }
 
 
@@ -181,5 +187,6 @@ def test_step(run, monkeypatch, rows):
     monkeypatch.setattr(step, "MISSED_STEPS", 2)
     monkeypatch.setattr(step, "OTHER_SHARES", (0.01,))
     monkeypatch.setattr(model, "_spread_for", lambda _: 1e-7)
+    monkeypatch.setattr(measurement, "LAYER", Moe(1, experts=2, hidden=256, inner=128))
     arguments, titles = STEP_RUNS[rows]
     assert titles <= run("benchmarks.step.__main__", f"--only {rows} --steps 1 {arguments}").keys()

@@ -7,7 +7,8 @@ import json
 import shutil
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from itertools import product
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -18,6 +19,8 @@ from trainer import Tensor, write_safetensors
 
 SHARES = (0.003, 0.003, 0.003, 0.01, 0.01)
 """The share of the elements that each step changes. A figure is the lowest of the steps with one share."""
+KINDS = ("", "relative ")
+"""What precedes the figures of absolute and of relative deltas."""
 RANKS = 8
 
 
@@ -46,6 +49,7 @@ class Rank:
 
     def __init__(self, process: subprocess.Popen[str]) -> None:
         self._process = process
+        self.pid = process.pid
 
     def send(self, kind: str, **fields: object) -> dict[str, Any]:
         """Run a command to its end."""
@@ -57,10 +61,17 @@ class Rank:
             raise SystemExit(f"error: a rank failed at {kind}: {problem}")
         return result
 
+    def stage(self, *, relative: bool, **fields: object) -> float:
+        """Stage a delta that needs no reload, and return the CPU seconds."""
+        staged = self.send("Stage", attempt="", keep=True, relative=relative, **fields)
+        if staged["reply"].get("repacked"):
+            raise SystemExit("error: the plugin would reload the experts instead of patching them")
+        return float(staged["cpu_s"])
+
 
 @contextlib.contextmanager
-def started(moe: Moe) -> Iterator[Rank]:
-    command = [sys.executable, "-P", str(Path(__file__).with_name("engine_rank.py")), *map(str, moe)]
+def started(command: Sequence[str]) -> Iterator[Rank]:
+    """Run a process that serves as `engine_rank` does."""
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
         try:
             yield Rank(process)
@@ -99,25 +110,23 @@ def measure(head: Node, root: Path, moe: Moe) -> dict[str, float]:
     def note(figure: str, value: float) -> None:
         figures[figure] = min(value, figures.get(figure, value))
 
-    with started(moe) as rank:
+    with started([sys.executable, "-P", str(Path(__file__).with_name("engine_rank.py")), *map(str, moe)]) as rank:
         calls = [rank.send("Inspect", path=str(path), sliced=True)]
         note("full reload, ms", rank.send("reload", path=str(path))["cpu_s"] * 1e3)
-        calls.append(rank.send("Loaded", path=str(path), manifest=version.manifest, sliced=True))
+        calls.append(rank.send("Loaded", path=str(path), manifest=version.manifest, sliced=True, keep=True))
         note("tracing and calibration, longest stop, s", max(call["longest_s"] for call in calls))
         note("tracing and calibration, in all, s", sum(call["cpu_s"] for call in calls))
-        for number, share in enumerate(SHARES):
+        for number, (share, kind) in enumerate(product(SHARES, KINDS)):
             count, start = change(elements, share, number), version
             with head.client.lease(stream, start.version, ttl_s=600):
                 version = head.client.publish(path, stream=stream)
                 ends = {"start": start.version, "start_manifest": start.manifest, "end": version.version}
-                where = {"socket": str(head.client.socket), "stream": stream, "path": str(path)}
-                staged = rank.send("Stage", attempt="", manifest=version.manifest, **ends, **where)
-                if staged["reply"].get("repacked"):
-                    raise SystemExit("error: the plugin would reload the experts instead of patching them")
-                note(f"staging at {share:.1%}, ns per change", staged["cpu_s"] * 1e9 / count)
-                note(f"staging at {share:.1%}, s", staged["cpu_s"])
+                where = {"socket": str(head.client.socket), "stream": stream, "path": "" if kind else str(path)}
+                stage_s = rank.stage(relative=bool(kind), manifest=version.manifest, **ends, **where)
+                note(f"{kind}staging at {share:.1%}, ns per change", stage_s * 1e9 / count)
+                note(f"{kind}staging at {share:.1%}, s", stage_s)
                 pause_s = rank.send("Commit", manifest=version.manifest, reload=False)["cpu_s"]
-                note(f"pause at {share:.1%}, ms", pause_s * 1e3)
+                note(f"{kind}pause at {share:.1%}, ms", pause_s * 1e3)
                 verify_s = rank.send("Verify", path=str(path))["cpu_s"]
                 note("verification, ns per element", verify_s * 1e9 / (moe.elements / RANKS))
                 note("full reload, ms", rank.send("reload", path=str(path))["cpu_s"] * 1e3)
@@ -127,8 +136,8 @@ def measure(head: Node, root: Path, moe: Moe) -> dict[str, float]:
 
 
 def targets_of(model: str, figures: dict[str, float]) -> Iterator[Target]:
-    for share in dict.fromkeys(SHARES):
-        ratio = figures[f"pause at {share:.1%}, ms"] / figures["full reload, ms"]
-        yield Target(f"{model}: pause at {share:.1%} over a full reload", ratio, 0.1, unit="x")
+    for kind, share in product(KINDS, dict.fromkeys(SHARES)):
+        ratio = figures[f"{kind}pause at {share:.1%}, ms"] / figures["full reload, ms"]
+        yield Target(f"{model}: {kind}pause at {share:.1%} over a full reload", ratio, 0.1, unit="x")
     yield Target(f"{model}: longest stop", figures["tracing and calibration, longest stop, s"], 1, unit=" s")
     yield Target(f"{model}: verification per element", figures["verification, ns per element"], 0.5, unit=" ns")

@@ -28,10 +28,10 @@ RANK, RANKS = 3, 8
 class Experts(torch.nn.Module):
     """One layer's fused experts."""
 
-    def __init__(self, count: int, hidden: int, inner: int) -> None:
+    def __init__(self, w13: torch.Tensor, w2: torch.Tensor) -> None:
         super().__init__()
-        self.w13 = torch.nn.Parameter(torch.zeros(count, 2 * inner, hidden, dtype=torch.bfloat16), requires_grad=False)
-        self.w2 = torch.nn.Parameter(torch.zeros(count, hidden, inner, dtype=torch.bfloat16), requires_grad=False)
+        self.w13 = torch.nn.Parameter(w13, requires_grad=False)
+        self.w2 = torch.nn.Parameter(w2, requires_grad=False)
 
     def load(self, expert: int, projection: str, tensor: torch.Tensor) -> None:
         """Copy this rank's shard of one checkpoint tensor."""
@@ -78,9 +78,14 @@ class MoeWorker(Worker):
     """The plugin's worker for a `Model`."""
 
     def __init__(self, layers: int, experts: int, hidden: int, inner: int) -> None:
-        self._moe = Model((Experts(experts, hidden, inner // RANKS) for _ in range(layers)), hidden)
+        shapes = (experts, 2 * inner // RANKS, hidden), (experts, hidden, inner // RANKS)
+        self._moe = Model((Experts(*(self.zeros(layer, each) for each in shapes)) for layer in range(layers)), hidden)
         super().__init__(self._moe)
         self.repacker = self._swapper = Swapper()
+
+    def zeros(self, _layer: int, shape: tuple[int, ...]) -> torch.Tensor:
+        """Allocate a parameter."""
+        return torch.zeros(shape, dtype=torch.bfloat16)
 
     def reload(self, path: str, _names: object) -> None:
         """Load everything, because a step changes every layer."""
@@ -110,11 +115,12 @@ def run(worker: Any, command: dict[str, Any]) -> dict[str, Any]:
             command = {"type": "Continue"}
 
 
-def main() -> None:
+def main(kind: type[MoeWorker] = MoeWorker) -> None:
+    """Serve the commands on standard input."""
     torch.set_num_threads(1)
     results, sys.stdout = sys.stdout, sys.stderr
     vars(slices)["time"] = SimpleNamespace(monotonic=time.process_time)  # other load must not shorten a slice
-    worker = MoeWorker(*map(int, sys.argv[1:]))
+    worker = kind(*map(int, sys.argv[1:]))
     for line in sys.stdin:
         print(json.dumps(run(worker, json.loads(line))), file=results, flush=True)
 

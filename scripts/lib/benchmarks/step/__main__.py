@@ -1,7 +1,8 @@
 """Measure what one training step costs real daemons, in reads.
 
 One read is the CPU time that one thread takes to read the model's memory once, measured in the same run. The daemons
-run on loopback with their slots in RAM, and a reader follows the host by deltas. All their CPU time counts.
+run on loopback, and a reader follows the host by deltas. All their CPU time counts. Up to the row sharded, the slots
+are in RAM.
 
 rows:
   step      the host until the reader has its delta, the host in all, and the head
@@ -11,7 +12,10 @@ rows:
   rates     step and on_read with 0.05% and 1% changed
   catch-up  a host that missed 10 steps, at half the size
   sharded   step and on_read for a stream that two trainer nodes publish
-  project   the projection to 1 TB, from that stream at the size and at a quarter of it
+  disk      a host with its slots on disk that rebuilds on demand, and one that rebuilds at each step
+  terabyte  a host and one of eight ranks, with real steps of a synthetic model of 1 TB
+  project   the time until an engine serves 1 TB, from terabyte and from sharded at the size and at a quarter of it
+  large     a model of --large-gib from end to end, with real bytes
   against   step with 1% changed, for this checkout and the one that --against names
 """
 
@@ -33,17 +37,62 @@ from local_fleet import termination_as_exit
 from targets import Target, close
 
 from patchswarm.daemon.config.schema import Storage
+from patchswarm.storage.files import Files
 
+from . import on_disk
 from .fleet import Figures, Fleet, Setup
 from .model import TENSOR_BYTES
 from .projection import Projection
+from .terabyte import measurement
 
-ROWS = ("step", "on_read", "gil", "threads", "rates", "catch-up", "sharded", "project", "against")
+ROWS = (
+    "step",
+    "on_read",
+    "gil",
+    "threads",
+    "rates",
+    "catch-up",
+    "sharded",
+    "disk",
+    "terabyte",
+    "project",
+    "large",
+    "against",
+)
 GIB = 1 << 30
 OTHER_SHARES = (0.0005, 0.01)
 MISSED_STEPS = 10
 SIDE_STEPS = 5
 """The steps of most rows. With the warm-up, they end before the head makes its first cumulative patch."""
+
+DISK_TARGETS = {
+    "written per step, between rebuilds": (0.02, "x"),
+    "written per step, over a whole cycle": (0.02, "x"),
+    "model pages in RAM": (0.05, "x"),
+    "model pages in RAM after the first load": (None, "x"),
+    "model pages in RAM after a rebuild": (None, "x"),
+    "copies on disk": (1.05, "x"),
+    "copies on disk, peak during a rebuild": (1.05, "x"),
+    "the whole home before a rebuild": (None, "x"),
+    "host CPU per change": (15, " ns"),
+}
+LARGE_TARGETS = {
+    "publishing the base": (None, " s"),
+    "joining": (None, " s"),
+    "publishing a step": (None, " s"),
+    "host CPU per change": (15, " ns"),
+    "written per step": (0.02, "x"),
+    "the rebuild": (None, " s"),
+    "read by the rebuild": (1.1, "x"),
+    "written by the rebuild": (1.1, "x"),
+    "the host's peak heap": (None, " GB"),
+}
+TERABYTE_TIMES = {
+    "host CPU, until the reader has its delta": "host until delta",
+    "host CPU in all": "host",
+    "rank CPU, staging": "stage",
+    "rank CPU, in the pause": "pause",
+}
 
 
 class Report:
@@ -56,6 +105,7 @@ class Report:
         self._steps = steps
         self._side_steps = min(steps, SIDE_STEPS)
         self._rows = rows
+        self._full: Figures = {}
 
     def ordinary(self) -> None:
         """Run the rows that share a fleet under the main conditions."""
@@ -95,11 +145,60 @@ class Report:
             with Fleet(replace(setup, size_bytes=setup.size_bytes // 4)) as fleet:
                 small = fleet.steps(self._side_steps)
             self._gil("sharded gil", ("trainer1", "host"), small, large)
-            projection = Projection(small, large, setup.trainers)
+            projection = Projection(small, large, setup.trainers, self._full)
             print(projection.table(), flush=True)
-            stages = projection.stages(1e12, 16)
-            self.document["projection"] = {"16 nodes": stages, "1 node": projection.stages(1e12, 1)}
+            stages = projection.stages(16)
+            self.document["projection"] = {"16 nodes": stages, "1 node": projection.stages(1)}
             self.targets.append(Target("projection for 1 TB and 16 nodes", sum(stages.values()), 10, unit=" s"))
+
+    def disk(self, size_bytes: int, most_steps: int) -> None:
+        """Run hosts with their slots on disk."""
+        setup = replace(self._setup, size_bytes=size_bytes)
+        for rebuild in ("each_step", "on_demand"):
+            on_demand = rebuild == "on_demand"
+            figures = on_disk.steps(setup, self._steps, most_steps, on_demand=on_demand)
+            self.document[f"disk, {rebuild}"] = figures
+            print(f"disk, {rebuild}: {figures['bytes'] / GIB:g} GiB, {figures['changed']:.3%} changed", flush=True)
+            for name, (limit, unit) in DISK_TARGETS.items():
+                if name in figures:
+                    self._line(name, figures[name], limit if on_demand else None, unit)
+            if on_demand:
+                cause = "the long chain" if figures["long chain"] else "a lease, because --cycle-steps was reached"
+                print(f"  the cycle had {figures['cycle steps']:.0f} steps, and its rebuild was for {cause}")
+
+    def terabyte(self, layers: int) -> None:
+        """Run a host and a rank with steps of a synthetic model."""
+        for title, figures in zip(
+            ("terabyte, first step", "terabyte"), measurement.steps(self._setup, layers), strict=True
+        ):
+            self.document[title] = self._full = figures
+            print(
+                f"{title}: {figures['bytes'] / 1e9:.0f} GB in {figures['tensors']:,.0f} tensors, "
+                f"{figures['changes']:,.0f} changes, patch {figures['patch bytes'] / 1e6:.0f} MB "
+                f"in {figures['chunks']:.0f} chunks, delta {figures['delta bytes'] / 1e6:.0f} MB"
+            )
+            for label, name in TERABYTE_TIMES.items():
+                self._line(label, figures[name], None, " s", f"{figures[f'{name} GIL']:.2f} s under the GIL")
+            self._line("the reader's CPU time to map and check the delta", figures["reader"], None, " s")
+            self._line("wall time from the announcement to the delta", figures["wall"], None, " s")
+            for name in ("host heap", "host resident", "rank heap"):
+                self._line(
+                    f"{name} memory, peak",
+                    figures[f"{name} peak"] / 1e9,
+                    None,
+                    " GB",
+                    f"{figures[name] / 1e9:.2f} GB before",
+                )
+        per_change_ns = 1e9 * self._full["host until delta"] / self._full["changes"]
+        self._line("terabyte: host CPU per change", per_change_ns, 15, " ns")
+
+    def large(self, size_bytes: int) -> None:
+        """Run a model that need not fit in memory."""
+        figures = self.document["large"] = on_disk.large(replace(self._setup, size_bytes=size_bytes), self._side_steps)
+        memory = figures["bytes"] / Files().memory_bytes()
+        print(f"large: {figures['bytes'] / GIB:g} GiB, which is {memory:.2f} times the memory; every check passed")
+        for name, (limit, unit) in LARGE_TARGETS.items():
+            self._line(f"large: {name}", figures[name], limit, unit)
 
     def against(self, name: str, other: tuple[str, ...]) -> None:
         """Run the same dense steps with another checkout's daemons."""
@@ -173,7 +272,7 @@ class Report:
 
     def _line(self, label: str, value: float, limit: float | None, unit: str, detail: str = "") -> None:
         target = "" if limit is None else f"target {limit:g}"
-        print(f"  {label:50} {value:6.2f}{unit:6}  {target:11}  {detail}".rstrip(), flush=True)
+        print(f"  {label:50} {value:8.3f}{unit:6}  {target:11}  {detail}".rstrip(), flush=True)
         if limit is not None:
             self.targets.append(Target(label, value, limit, unit=unit))
 
@@ -205,10 +304,17 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--against", metavar="COMMIT|DIR", help="also compare with these daemons (0.2.0 or later)")
     parser.add_argument("--no-gil", action="store_true", help="do not measure the GIL, and print no projection")
     parser.add_argument("--dir", type=Path, default=Path("/dev/shm"), help="a tmpfs to work in")  # noqa: S108
+    parser.add_argument("--disk", type=Path, default=Setup.disk, help="a folder on a disk (default: %(default)s)")
+    parser.add_argument("--disk-mib", type=int, default=1024, help="size of the row disk's model (default: 1024)")
+    parser.add_argument("--cycle-steps", type=int, default=1024, help="most steps of the row disk (default: 1024)")
+    parser.add_argument("--layers", type=int, default=365, help="layers of the row terabyte (default: 365, for 1 TB)")
+    parser.add_argument("--large-gib", type=float, default=0, help="size of the row large's model")
     parser.add_argument("--json", type=Path, metavar="FILE", help="also write every figure to this file")
     arguments = parser.parse_args()
     if min(arguments.steps, arguments.size_mib, arguments.changed) <= 0:
         parser.error("--steps, --size-mib and --changed must be positive")
+    if min(arguments.disk_mib, arguments.cycle_steps, arguments.layers) <= 0 or arguments.large_gib < 0:
+        parser.error("--disk-mib, --cycle-steps, --layers and --large-gib must be positive")
     asked = set(arguments.only.split(",")) if arguments.only else set()
     if asked - set(ROWS):
         parser.error(f"--only takes {', '.join(ROWS)}")
@@ -217,7 +323,9 @@ def parse() -> argparse.Namespace:
         (arguments.no_gil, {"gil", "project"}, "cannot run with --no-gil"),
         (arguments.size_mib << 20 < 4 * TENSOR_BYTES, {"gil", "project"}, "needs --size-mib 64 or more"),
         (not arguments.against, {"against"}, "needs --against"),
-        (not find_spec("torch"), {"sharded", "project"}, "needs torch"),
+        (not find_spec("torch"), {"sharded", "disk", "terabyte", "project"}, "needs torch"),
+        (not arguments.large_gib, {"large"}, "needs --large-gib"),
+        (not _is_disk(arguments.disk), {"disk", "terabyte", "project", "large"}, "needs --disk, a folder on a disk"),
     ):
         if applies and asked & unusable:
             parser.error(f"the row {min(asked & unusable)} {reason}")
@@ -226,12 +334,17 @@ def parse() -> argparse.Namespace:
     return arguments
 
 
+def _is_disk(folder: Path) -> bool:
+    return folder.is_dir() and not Files().is_in_memory(folder)
+
+
 def main() -> int:
     """Run the benchmark and return its exit code."""
     arguments = parse()
     rows, size_bytes = arguments.only, arguments.size_mib << 20
     setup = Setup(size_bytes, arguments.changed / 100, arguments.slots, not arguments.no_gil, arguments.dir)
-    print(f"BF16 in RAM, slots = {setup.slots}, {os.cpu_count()} CPUs, load {os.getloadavg()[0]:.1f}", flush=True)
+    setup = replace(setup, disk=arguments.disk)
+    print(f"BF16, slots = {setup.slots}, {os.cpu_count()} CPUs, load {os.getloadavg()[0]:.1f}", flush=True)
     report = Report(setup, arguments.steps, rows)
     with termination_as_exit():
         if "against" in rows:
@@ -243,6 +356,12 @@ def main() -> int:
             report.rates()
         if "catch-up" in rows:
             report.catch_up()
+        if "disk" in rows:
+            report.disk(arguments.disk_mib << 20, arguments.cycle_steps)
+        if "large" in rows:
+            report.large(int(arguments.large_gib * GIB))
+        if rows & {"terabyte", "project"}:
+            report.terabyte(arguments.layers)
         if rows & {"sharded", "project"}:
             report.sharded()
     return close(report.document, report.targets, arguments.json)

@@ -19,18 +19,15 @@ from pathlib import Path
 from types import TracebackType
 from typing import Self
 
-import numpy as np
 from local_fleet import LocalFleet, Node
 from rank_pool import RankPool
-from trainer import read_safetensors
 
 from patchswarm.daemon.client.delta import Delta
 from patchswarm.daemon.client.schemas import PublishResult
 
-from . import meter, ranks
-from .footprint import allocated_bytes, files_in
+from . import footprint, meter, ranks
 from .meter import Meter, Usage
-from .model import Model, name_of
+from .model import Model
 
 STREAM = "bench"
 TIMEOUT_S = 600.0
@@ -53,6 +50,8 @@ class Setup:
     """The command line of the Python that runs the daemons."""
     trainers: int = 1
     """With more than one, the stream is sharded over so many nodes, each with one rank."""
+    disk: Path = Path("/var/tmp")  # noqa: S108
+    """The folder for whatever must be on a disk."""
 
 
 class Fleet:
@@ -74,7 +73,7 @@ class Fleet:
                 self._ranks = stack.enter_context(RankPool([node.home for node in trainers], ranks.PRELOAD))
                 self._ranks.run(ranks.load, STREAM, self.model.file, self.model.count)
             self._publish()
-            self._wait()
+            reach(self.host, self._version)
             self._resources = stack.pop_all()
 
     def __enter__(self) -> Self:
@@ -93,7 +92,7 @@ class Fleet:
             self._fleet.nodes[name].stop()
         for name in names:
             for section, settings in sections.items():
-                _configure(self._fleet.nodes[name], section, settings)
+                configure(self._fleet.nodes[name], section, settings)
             meter.start(self._fleet.nodes[name], count_gil=self._setup.count_gil)
 
     def steps(self, count: int) -> Figures:
@@ -112,10 +111,9 @@ class Fleet:
             name: (statistics.median if "wall" in name else statistics.fmean)(values) for name, values in steps.items()
         }
         for name, each in self._meters().items():
-            figures |= _spent(name, began[name], each.read(), count)
-            status = Path(f"/proc/{each.pid}/status").read_text()
-            figures[f"{name} heap MiB"] = int(re.findall(r"RssAnon:\s+(\d+)", status)[0]) / 1024
-            figures[f"{name} copies"] = allocated_bytes(self._memory / name) / self.model.size_bytes
+            figures |= spent(name, began[name], each.read(), count)
+            figures[f"{name} heap MiB"] = each.heap_bytes() / 2**20
+            figures[f"{name} copies"] = footprint.allocated_bytes(self._memory / name) / self.model.size_bytes
         return figures | {"bytes": self.model.size_bytes}
 
     def catch_up(self, missed: int) -> Figures:
@@ -129,19 +127,14 @@ class Fleet:
                 self._publish()
             self._settle(0.5)
             began = host.read()
-        self._wait()
+        reach(self.host, self._version)
         with self.host.client.lease(STREAM, self._version):
-            spent = _spent("host", began, host.read())
-        return spent | {"bytes": self.model.size_bytes, "read": statistics.fmean(self.model.read_s() for _ in range(5))}
+            used = spent("host", began, host.read())
+        return used | {"bytes": self.model.size_bytes, "read": statistics.fmean(self.model.read_s() for _ in range(5))}
 
     def _add(self, name: str) -> Node:
-        node = self._fleet.nodes[name] = Node(self._fleet.root, name, "local")
-        node.use((*self._setup.python, "-m", "patchswarm.daemon"))
-        if name == "head":
-            node.init()
-        else:
-            node.join(self._fleet.head.invite())
-        _configure(node, "storage", {"slots": self._setup.slots, "slot_dir": str(self._memory / name)})
+        storage = {"slots": self._setup.slots, "slot_dir": str(self._memory / name)}
+        node = enrol(self._fleet, name, self._setup, storage)
         meter.start(node, count_gil=self._setup.count_gil)
         return node
 
@@ -159,10 +152,9 @@ class Fleet:
         pending = self._reader.submit(self._fetch_delta, self._version)
         result, published = self._publish()
         returned = time.time()
-        delta, at_delta, reader_s = pending.result()
-        self._wait()
-        figures = _spent("host until delta", before, at_delta) | {
-            "reader": reader_s,
+        delta, at_delta = pending.result()
+        reach(self.host, self._version)
+        figures = spent("host until delta", before, at_delta) | {
             "head wall": returned - began,
             "host wall": time.time() - returned,
             "commit wall": result.seconds.get("commit", 0.0),
@@ -173,44 +165,53 @@ class Fleet:
             "chunks": result.chunks,
         }
         if published:
-            last = max(published, key=lambda each: each.copied_at)
-            figures |= _spent("host while copying", before, last.host)
+            copied_at = max(each.copied_at for each in published)
             figures["rank"] = max(each.cpu_s for each in published)
-            figures["downloaded early"] = _stored_bytes(self.host, began, last.copied_at) / result.patch_bytes
+            figures["downloaded early"] = _stored_bytes(self.host, began, copied_at) / result.patch_bytes
         self.model.check(delta)
         return figures
 
     def _publish(self) -> tuple[PublishResult, list[ranks.Published]]:
-        published = self._ranks.run(ranks.publish, Meter.of(self.host)) if self._ranks else []
+        published = self._ranks.run(ranks.publish) if self._ranks else []
         head = self._fleet.head.client
         result = published[0].result if published else head.publish(self.model.file.parent, stream=STREAM)
         self._version = result.version
         return result, published
 
-    def _fetch_delta(self, start: int) -> tuple[Delta, Usage, float]:
-        """Return the next delta, the host's clocks on its arrival, and this thread's CPU time."""
-        client, began = self.host.client, time.thread_time()
-        delta = client.delta(STREAM, start, start + 1, wait_s=TIMEOUT_S)
-        return delta, Meter.of(self.host).read(), time.thread_time() - began
-
-    def _wait(self) -> None:
-        if self.host.client.wait(STREAM, self._version, TIMEOUT_S) is None:
-            raise SystemExit(f"the host did not reach version {self._version}")
+    def _fetch_delta(self, start: int) -> tuple[Delta, Usage]:
+        """Return the next delta, and the host's clocks on its arrival."""
+        return self.host.client.delta(STREAM, start, start + 1, wait_s=TIMEOUT_S), Meter.of(self.host).read()
 
     def _check_files(self) -> None:
         with self.host.client.lease(STREAM, self._version) as lease:
-            files = (read_safetensors(path)[0] for path in lease.path.glob("*.safetensors"))
-            served = {name: tensor.data for tensors in files for name, tensor in tensors.items()}
-            for number, tensor in enumerate(self.model.tensors):
-                if not np.array_equal(served[name_of(number)].view(np.uint64), tensor.view(np.uint64)):
-                    raise SystemExit("the host serves other bytes than were published")
+            self.model.check_files(lease.path)
 
 
-def _spent(name: str, before: Usage, after: Usage, steps: int = 1) -> Figures:
+def enrol(fleet: LocalFleet, name: str, setup: Setup, storage: dict[str, object], root: Path | None = None) -> Node:
+    """Make a node's home below `root` or the fleet's folder, without starting its daemon."""
+    node = fleet.nodes[name] = Node(root or fleet.root, name, "local")
+    node.use((*setup.python, "-m", "patchswarm.daemon"))
+    if name == "head":
+        node.init()
+    else:
+        node.join(fleet.head.invite())
+    configure(node, "storage", storage)
+    return node
+
+
+def reach(host: Node, version: int, timeout_s: float = TIMEOUT_S) -> None:
+    """Wait until a host has committed a version."""
+    if host.client.wait(STREAM, version, timeout_s) is None:
+        raise SystemExit(f"the host did not reach version {version}:\n{host.log.read_text()[-4000:]}")
+
+
+def spent(name: str, before: Usage, after: Usage, steps: int = 1) -> Figures:
+    """Return the CPU time per step between two readings, and its part under the GIL."""
     return {name: (after.cpu_s - before.cpu_s) / steps, f"{name} GIL": (after.gil_s - before.gil_s) / steps}
 
 
-def _configure(node: Node, section: str, settings: dict[str, object]) -> None:
+def configure(node: Node, section: str, settings: dict[str, object]) -> None:
+    """Set keys in one section of a node's config.toml."""
     config = node.home / "config.toml"
     text = re.sub(rf"(?m)^({'|'.join(settings)}) = .*\n", "", config.read_text())
     lines = "".join(f"{key} = {json.dumps(value)}\n" for key, value in settings.items())
@@ -229,4 +230,5 @@ def _suspended(node: Node) -> Iterator[None]:
 
 def _stored_bytes(node: Node, since: float, until: float) -> int:
     """Return the size of the chunks that a node stored between two Unix times."""
-    return sum(file.st_size for file in files_in(node.home / "chunks").values() if since <= file.st_mtime <= until)
+    files = footprint.files_in(node.home / "chunks").values()
+    return sum(file.st_size for file in files if since <= file.st_mtime <= until)

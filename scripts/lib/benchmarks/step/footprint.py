@@ -1,11 +1,18 @@
-"""Measure the disk space of a folder whose files a running daemon may delete meanwhile."""
+"""Measure the disk space and the page cache that a folder takes, and write it back."""
 
 from __future__ import annotations
 
 import contextlib
+import ctypes
+import mmap
 import os
 import stat
+from collections.abc import Iterable, Iterator
 from pathlib import Path
+
+import numpy as np
+
+_LIBC = ctypes.CDLL(None, use_errno=True)
 
 
 def files_in(folder: Path, pid: int | None = None) -> dict[Path, os.stat_result]:
@@ -26,3 +33,34 @@ def files_in(folder: Path, pid: int | None = None) -> dict[Path, os.stat_result]
 def allocated_bytes(folder: Path, pid: int | None = None) -> int:
     """Return the disk space of `files_in`."""
     return sum({file.st_ino: file.st_blocks * 512 for file in files_in(folder, pid).values()}.values())
+
+
+def cached_bytes(folder: Path) -> int:
+    """Return how much of a folder's files is in the page cache."""
+    pages = 0
+    for descriptor in _opened(files_in(folder)):
+        if size := os.fstat(descriptor).st_size:
+            view = np.frombuffer(mmap.mmap(descriptor, size, access=mmap.ACCESS_READ), np.uint8)
+            flags = np.zeros(-(-size // mmap.PAGESIZE), np.uint8)
+            if _LIBC.mincore(view.ctypes, ctypes.c_size_t(size), flags.ctypes):
+                raise OSError(ctypes.get_errno(), "mincore failed")
+            pages += int(np.count_nonzero(flags & 1))
+    return pages * mmap.PAGESIZE
+
+
+def write_back(folder: Path, pid: int | None = None) -> None:
+    """Write the dirty pages of `files_in`, as the kernel does between steps that are far enough apart."""
+    for descriptor in _opened(files_in(folder, pid)):
+        os.fdatasync(descriptor)
+
+
+def evict(folder: Path) -> None:
+    """Drop a folder's files from the page cache, except for pages that are dirty or mapped."""
+    for descriptor in _opened(files_in(folder)):
+        os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
+
+
+def _opened(paths: Iterable[Path]) -> Iterator[int]:
+    for path in paths:
+        with contextlib.suppress(FileNotFoundError), path.open("rb") as file:
+            yield file.fileno()

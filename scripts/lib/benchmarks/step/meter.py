@@ -1,12 +1,16 @@
-"""Read a daemon's CPU time, and how much of it was spent under the GIL, in nanosecond resolution."""
+"""Measure a process from outside: its CPU time, the part of that under the GIL, its memory and its disk traffic."""
 
 from __future__ import annotations
 
+import re
 import shutil
 import subprocess
 import sys
+import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
@@ -14,6 +18,7 @@ from local_fleet import Node
 
 _IDLE_SHARE = 0.03
 _LONGEST_WAIT_S = 600.0
+_SAMPLE_S = 0.01
 
 
 class Usage(NamedTuple):
@@ -39,19 +44,62 @@ class Meter(NamedTuple):
         gil_ns = int.from_bytes(self.counter.read_bytes(), sys.byteorder) if self.counter.exists() else 0
         return Usage(time.clock_gettime(~self.pid << 3 | 2), gil_ns / 1e9)  # clock_getcpuclockid(3)
 
+    def heap_bytes(self) -> int:
+        """Return the resident memory that no file backs."""
+        return self._field("status", "RssAnon") << 10
+
+    def resident_bytes(self) -> int:
+        """Return all resident memory, including mapped files."""
+        return self._field("status", "VmRSS") << 10
+
+    def read_bytes(self) -> int:
+        """Return the bytes read from disks so far. Reads from the page cache do not count."""
+        return self._field("io", "read_bytes")
+
+    def written_bytes(self) -> int:
+        """Return the bytes of the pages made dirty so far, including those of files that were deleted again."""
+        return self._field("io", "write_bytes")
+
+    def _field(self, file: str, name: str) -> int:
+        return int(re.findall(rf"(?m)^{name}:\s+(\d+)", Path(f"/proc/{self.pid}/{file}").read_text())[0])
+
+
+@contextmanager
+def sampling(read: Callable[[], int]) -> Iterator[list[int]]:
+    """Yield a list that receives a reading at the start, every 10 ms, and at the end."""
+    samples, ended = [read()], threading.Event()
+
+    def sample() -> None:
+        while not ended.wait(_SAMPLE_S):
+            samples.append(read())
+        samples.append(read())
+
+    with ThreadPoolExecutor(1) as pool:
+        sampler = pool.submit(sample)
+        try:
+            yield samples
+        finally:
+            ended.set()
+            sampler.result()
+
+
+def counting_gil(counter: Path) -> tuple[str, ...]:
+    """Return the start of a command line that preloads gil_meter.c, which then counts in the file `counter`."""
+    library = counter.with_name("gil_meter.so")
+    if not library.exists():
+        if shutil.which("cc") is None:
+            raise SystemExit("measuring the GIL needs a C compiler: install one, or pass --no-gil")
+        source = Path(__file__).with_name("gil_meter.c")
+        subprocess.run(["cc", "-O2", "-shared", "-fPIC", "-o", library, source, "-ldl"], check=True)
+    counter.write_bytes(bytes(8))
+    return "env", f"LD_PRELOAD={library}", f"GIL_METER_FILE={counter}"
+
 
 def start(node: Node, *, count_gil: bool) -> None:
     """Start a node's daemon, with gil_meter.c preloaded if `count_gil`."""
     node.use(node.program)
     if count_gil:
-        library, counter = node.log.with_name("gil_meter.so"), node.log.with_suffix(".gil")
-        if not library.exists():
-            if shutil.which("cc") is None:
-                raise SystemExit("measuring the GIL needs a C compiler: install one, or pass --no-gil")
-            source = Path(__file__).with_name("gil_meter.c")
-            subprocess.run(["cc", "-O2", "-shared", "-fPIC", "-o", library, source, "-ldl"], check=True)
-        counter.write_bytes(bytes(8))
-        node.daemon = ("env", f"LD_PRELOAD={library}", f"GIL_METER_FILE={counter}", *node.daemon)
+        node.daemon = (*counting_gil(node.log.with_suffix(".gil")), *node.daemon)
     node.start()
     used = Meter.of(node).read()
     if count_gil and not 0 < used.gil_s < 1.05 * used.cpu_s:

@@ -1,8 +1,9 @@
-"""Project the time from the optimizer step until an engine has its delta, from a sharded stream at two sizes.
+"""Project the time from the optimizer step until an engine serves the new version of a 1 TB model.
 
-Each measured time is split into a fixed part and a part that grows with the model. Time under the GIL may also grow
-with the number of chunks. A stage takes its time under the GIL plus its other CPU time spread over its threads, or as
-long as its memory traffic takes, whichever is longer.
+The host and the engine's rank were measured at that size, so only the division of the host's time among its threads is
+projected. The trainer's side is scaled from a sharded stream at two sizes: each time is split into a fixed part and a
+part that grows with the model, and time under the GIL may also grow with the number of chunks. A stage takes its time
+under the GIL plus its other CPU time spread over its threads, or as long as its memory traffic takes, if longer.
 """
 
 from __future__ import annotations
@@ -19,7 +20,6 @@ CORES = 64
 RANKS_PER_NODE = 8
 LINK_BYTES_PER_S = 10e9 / 8
 MEMORY_BYTES_PER_S = 200e9
-MODELS_GB = (16, 500, 1000)
 NODES = (16, 1)
 
 _ENCODING_THREADS = min(CORES, RANKS_PER_NODE * THREADS_PER_RANK)
@@ -27,6 +27,8 @@ _COPY_PASSES = 3
 """The rank reads its tensors, and a write to a buffer also reads its cache line."""
 _ENCODE_PASSES = 2
 """The daemon reads the buffer and its share."""
+_DELTA_PASSES = 3
+"""The host writes the steps to a buffer, and copies them into the delta's file."""
 _ELEMENTS_PER_LINE = 32
 
 Figures = Mapping[str, float]
@@ -34,15 +36,17 @@ Figures = Mapping[str, float]
 
 @dataclass(frozen=True)
 class Projection:
-    """The figures of a smaller and a larger model, which `trainers` nodes published."""
+    """The figures of a smaller and a larger model that `trainers` nodes published, and of the row `terabyte`."""
 
     small: Figures
     large: Figures
     trainers: int
+    full: Figures
 
-    def stages(self, size_bytes: float, nodes: int) -> dict[str, float]:
+    def stages(self, nodes: int) -> dict[str, float]:
         """Return the seconds that each stage adds."""
-        node_bytes, scale = size_bytes / nodes, size_bytes / self.large["bytes"]
+        full = self.full
+        size_bytes, node_bytes = full["bytes"], full["bytes"] / nodes
         like_node = node_bytes * self.trainers  # the measured fleet's nodes would hold as much of this model
         chunks = self.chunks(size_bytes, nodes)
         rank_s = self._scaled("rank", like_node / RANKS_PER_NODE)
@@ -53,21 +57,19 @@ class Projection:
         )
         commit = self.large["commit wall"] - self.large["join"] + self._scaled("join", size_bytes)
 
-        link_s = scale * self.large["patch bytes"] / LINK_BYTES_PER_S
+        link_s = full["patch bytes"] / LINK_BYTES_PER_S
         transfer = link_s - min(self.large["downloaded early"] * link_s, copy + encode)
 
-        traffic_bytes = 2 * self._lines_bytes(size_bytes) + 3 * scale * self.large["delta bytes"]
-        threads = Limits().threads_of(CORES, is_head=False)
-        host_s = max(self._amdahl("host until delta", size_bytes, chunks, threads), traffic_bytes / MEMORY_BYTES_PER_S)
-        early = self.large["host while copying"] / self.large["host until delta"]
-        decode = host_s - min(early * host_s, copy + encode)
+        serial_s, threads = full["host until delta GIL"], Limits().threads_of(CORES, is_head=False)
+        decode = serial_s + (full["host until delta"] - serial_s) / threads
         return {
             "copy": copy,
             "encode": encode,
             "commit": commit,
             "transfer": transfer,
-            "decode": decode,
-            "read delta": self._scaled("reader", size_bytes),
+            "decode": max(decode, _DELTA_PASSES * full["delta bytes"] / MEMORY_BYTES_PER_S),
+            "stage": full["stage"],
+            "pause": full["pause"],
         }
 
     def chunks(self, size_bytes: float, nodes: int) -> float:
@@ -79,23 +81,20 @@ class Projection:
 
     def table(self) -> str:
         """Return the assumptions and a Markdown table."""
-        early = self.large["host while copying"] / self.large["host until delta"]
         machine = (
             f"Projection, not a measurement: {CORES} such cores and {MEMORY_BYTES_PER_S / 1e9:.0f} GB/s of memory "
-            f"bandwidth per node, {RANKS_PER_NODE} ranks per trainer node, {LINK_BYTES_PER_S * 8 / 1e9:.0f} Gbit/s."
+            f"bandwidth per node, {RANKS_PER_NODE} ranks per node, {LINK_BYTES_PER_S * 8 / 1e9:.0f} Gbit/s."
         )
         overlap = (
-            "Stages add up, except for what the host was measured to do while the ranks were copying: "
-            f"{self.large['downloaded early']:.0%} of its download and {early:.0%} of its CPU time."
+            f"Stages add up, except for the {self.large['downloaded early']:.0%} of its download that the host was "
+            "measured to do while the ranks were copying."
         )
-        lines = [machine, overlap]
-        names = [*self.stages(1e9, 1), "total"]
-        lines += [f"| model | trainer nodes | {' | '.join(names)} |", "|---" * (len(names) + 2) + "|"]
+        names = [*self.stages(1), "total"]
+        lines = [machine, overlap, f"| model | trainer nodes | {' | '.join(names)} |", "|---" * (len(names) + 2) + "|"]
         for nodes in NODES:
-            for size_gb in MODELS_GB:
-                seconds = list(self.stages(size_gb * 1e9, nodes).values())
-                cells = " | ".join(f"{each:.1f} s" for each in (*seconds, sum(seconds)))
-                lines.append(f"| {size_gb} GB | {nodes} | {cells} |")
+            seconds = list(self.stages(nodes).values())
+            cells = " | ".join(f"{each:.1f} s" for each in (*seconds, sum(seconds)))
+            lines.append(f"| {self.full['bytes'] / 1e9:.0f} GB | {nodes} | {cells} |")
         return "\n".join(lines)
 
     def _split(self, name: str) -> tuple[float, float]:

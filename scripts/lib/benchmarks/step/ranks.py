@@ -9,7 +9,6 @@ from typing import Any, NamedTuple
 from patchswarm import Publisher
 from patchswarm.daemon.client.schemas import PublishProgress, PublishResult
 
-from .meter import Meter, Usage
 from .model import SHAPE, mapped, name_of
 
 PRELOAD = ("torch.distributed.tensor", "patchswarm.daemon.trainer.publisher")
@@ -22,8 +21,6 @@ class Published(NamedTuple):
     cpu_s: float
     copied_at: float
     """When the rank handed over its last bytes, in Unix seconds."""
-    host: Usage
-    """The host's clocks at that moment."""
 
 
 def load(job: Any, stream: str, file: Path, count: int) -> None:
@@ -41,14 +38,14 @@ def load(job: Any, stream: str, file: Path, count: int) -> None:
     job.publisher = Publisher(stream)
 
 
-def publish(job: Any, host: Meter) -> Published:
+def publish(job: Any) -> Published:
     """Publish the model."""
     copied = []
 
     def progress(done: PublishProgress) -> None:
         if done.done_bytes == done.total_bytes:
-            copied.append((time.time(), host.read()))
+            copied.append(time.time())
 
     began = time.process_time()
     job.publisher.publish_model(job.model, progress=progress)
-    return Published(job.publisher.last, time.process_time() - began, *copied[-1])
+    return Published(job.publisher.last, time.process_time() - began, copied[-1])
