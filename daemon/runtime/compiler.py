@@ -71,8 +71,10 @@ def all_variants() -> list[Variant]:
     from ...protocol.sharding import blake3_tree
     from ...storage import file_hashing
     from ...storage.patch import job
+    from ...storage.shares import intake
 
-    return [Variant(*pair) for module in (signatures, job, file_hashing, blake3_tree) for pair in module.signatures()]
+    modules = signatures, job, file_hashing, blake3_tree, intake
+    return [Variant(*pair) for module in modules for pair in module.signatures()]
 
 
 class Budget(NamedTuple):

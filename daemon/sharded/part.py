@@ -28,6 +28,7 @@ from ...storage.shares.encoder import ShareEncoder, SlotParent, chunk_bytes_for
 from ..errors import ConflictError
 from ..publish.context import PublishContext
 from ..runtime.threads import finish
+from .run_queue import RunQueue
 from .streaming import ChunkStream, sealer_of
 
 T = TypeVar("T")
@@ -52,8 +53,8 @@ def job_bytes_for(chosen_bytes: int, node_bytes: int, threads: int) -> int:
 class Part:
     """One publish on one node, shared by the node's ranks. Call its methods on the event loop.
 
-    Every rank calls `expect`. When all have, each calls `start`, `encode_run` for its batches, and `chunk_counts`. Then
-    one calls `seal`.
+    Every rank calls `expect` and connects to `queue`. When all have, each calls `start` and `serve_queue`, waits for
+    its batches, and calls `chunk_counts`. Then one calls `seal`.
     """
 
     def __init__(self, context: PublishContext, grant: Grant, layout: BatchLayout, baseline: Baseline) -> None:
@@ -64,6 +65,7 @@ class Part:
         self.slot: SlotParent | None = None
         self.resources = contextlib.ExitStack()
         """Released when the part is closed."""
+        self.queue = RunQueue()
         self._context = context
         self._layout = layout
         self._baseline = baseline
@@ -75,7 +77,7 @@ class Part:
         self._stored: list[bytes] = []
         self._closed = threading.Event()
         self._changing = asyncio.Lock()
-        self._pool = ThreadPoolExecutor(context.threads, "share")
+        self._pool = ThreadPoolExecutor(context.threads + 1, "share")  # one is free while the others serve
 
     async def expect(self, batches: Sequence[Batch]) -> tuple[list[PlacedBatch], int]:
         """Register a rank's batches. Return them, and how many of their bytes this node has in the parent version."""
@@ -129,23 +131,30 @@ class Part:
                     self._stream = ChunkStream(context, grant, mode, own)
                 self._encoder = await self._run(prepare)
 
-    def encode(self, batch: PlacedBatch, buffer: Bytes) -> asyncio.Future[None]:
-        """Encode a batch from the start of `buffer`."""
-        return self.encode_run([batch], [buffer])
+    async def serve_queue(self) -> None:
+        """Start the threads that encode what the ranks put into `queue`, unless they are running."""
+        async with self._changing:
+            encoder, threads = self._encoder, self._context.threads
+            assert encoder is not None
+            self._check_open()
+            if encoder.mode is Mode.INCREMENTAL and self._known_bytes == self._size_bytes:
+                threads = self._busy_threads()  # more would only leave more chunks partly filled
+            await self.queue.serve(encoder, self._run, min(threads, len(self._keys)))
 
-    def encode_run(self, batches: Sequence[PlacedBatch], buffers: Sequence[Bytes]) -> asyncio.Future[None]:
-        """Encode batches in one thread, each from the start of its buffer."""
+    def encode(self, batch: PlacedBatch, buffer: Bytes) -> asyncio.Future[None]:
+        """Encode a batch from the start of `buffer`, for a caller that does not use `queue`."""
         encoder = self._encoder
         assert encoder is not None
-        return self._run(lambda: encoder.add_run(batches, buffers))
+        return self._run(lambda: encoder.add(batch, buffer))
 
     async def chunk_counts(self) -> list[int] | None:
         """Return the number of chunks in each patch, or None while batches of other ranks are missing."""
         encoder = self._encoder
-        if encoder is None or len(encoder.checksums) < len(self._keys):
+        if encoder is None or encoder.encoded < len(self._keys):
             return None
         async with self._changing:
-            return await self._run(lambda: encoder.flush(self._context.threads))
+            await self.queue.finish()
+            return await self._run(encoder.flush)
 
     async def seal(self, firsts: Sequence[int], key: Ed25519PrivateKey, *, streamed: bool = False) -> SignedPart:
         """Number each patch's chunks from `firsts`, encrypt and store them durably, and sign the report with `key`.
@@ -167,7 +176,9 @@ class Part:
             await finish(self._close())
 
     async def _close(self) -> None:
+        self.queue.fail(self._replaced())
         await asyncio.to_thread(self._pool.shutdown)
+        self.queue.close()
         if self._stream is not None:
             self._stream.close()
             if not self._stream_stands:
@@ -177,9 +188,10 @@ class Part:
 
     def _job_bytes(self) -> int:
         chosen = self.grant.job_bytes or self._layout.size // self.grant.chunks
-        return job_bytes_for(
-            chosen, self._size_bytes, min(self._context.threads, THREADS_PER_RANK * max(self.ranks, 1))
-        )
+        return job_bytes_for(chosen, self._size_bytes, self._busy_threads())
+
+    def _busy_threads(self) -> int:
+        return min(self._context.threads, THREADS_PER_RANK * max(self.ranks, 1))
 
     def _run(self, work: Callable[[], T]) -> asyncio.Future[T]:
         self._check_open()
@@ -187,10 +199,12 @@ class Part:
 
     def _check_open(self) -> None:
         if self._closed.is_set():
-            raise ConflictError(
-                f"a newer publish to stream {self.grant.stream} has replaced this one",
-                remedy="run one trainer per stream",
-            )
+            raise self._replaced()
+
+    def _replaced(self) -> ConflictError:
+        return ConflictError(
+            f"a newer publish to stream {self.grant.stream} has replaced this one", remedy="run one trainer per stream"
+        )
 
     def _report(self, encoder: ShareEncoder, firsts: Sequence[int], stream: ChunkStream | None) -> bytes:
         kinds, patches = self.grant.patches(encoder.mode, streamed=stream is not None), []

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import struct
 from enum import IntEnum
 from typing import Annotated, ClassVar, Final
 
@@ -14,6 +15,9 @@ MAX_NODES: Final = 64
 
 BATCH_BYTES: Final = 4 * 1024 * 1024
 _ALIGNMENT: Final = 8
+
+RUN_REQUEST: Final = struct.Struct("=4q")
+"""A rank's number on its node, its first filled buffer, the number of batches, and the first of them among its own."""
 
 Extent = tuple[Ordinal, Counter, Counter]
 """A region's number in the layout, and a byte offset and size within that region."""

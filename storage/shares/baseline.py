@@ -10,6 +10,7 @@ import contextlib
 import os
 import shutil
 from collections.abc import Container, Iterable, Iterator, Sequence
+from itertools import repeat
 from pathlib import Path
 from typing import Final
 
@@ -18,6 +19,7 @@ import numpy as np
 import xxhash
 
 from ...protocol.codec.decode.apply import Views
+from ...protocol.codec.kernels.memory import address_of
 from ..checkpoint.mapped_files import Bytes
 from ..files import Files, named, write_file
 from ..memory_map import map_array
@@ -72,6 +74,7 @@ class Baseline:
         self._undo = Spool(folder / "undo")
         self._undo_across = Spool(folder / "undo-across")
         self._mapped: dict[str, Bytes] = {}
+        self._addresses: dict[str, int] = {}
         self._checksums: dict[str, bytes] = {}
         self._sums: dict[str, bytes] = {}
         self.pending = self._read("pending")
@@ -93,7 +96,9 @@ class Baseline:
         (self.folder / "pending").unlink(missing_ok=True)
         self.pending, state = State(), self._read("committed")
         stored = set(self._stored_keys()) if state.attempt == attempt else set()
-        self._checksums = {key: each for key, each in state.checksums.items() if key in stored}
+        self._checksums = {
+            key: each for key, each in state.checksums.items() if key in stored and len(each) == _CHECKSUM_BYTES
+        }
         body = next(_intact([state.sums]), None) if stored else None
         self._sums = msgspec.msgpack.decode(body, type=dict[str, bytes]) if body else {}
 
@@ -119,9 +124,22 @@ class Baseline:
         """Return whether the parent version's bytes of a batch were stored here."""
         return key in self._checksums
 
-    def sums_of(self, key: str) -> bytes:
-        """Return the element sums of a batch's extents in the parent version, or nothing if they are unknown."""
-        return self._sums.get(key, b"")
+    def has_sums(self, key: str) -> bool:
+        """Return whether the element sums of a batch in the parent version are known."""
+        return key in self._sums
+
+    def look_up(self, keys: Sequence[str], no_sums: Sequence[bytes], unmapped: int) -> tuple[list[int], bytes, bytes]:
+        """Return the parent's addresses, checksums and element sums of many batches, without mapping any.
+
+        A batch that is not stored has the address 0. One that is not mapped, or whose sums are unknown, has `unmapped`.
+        Unknown sums are taken from `no_sums`.
+        """
+        checksums, sums, known = self._checksums, self._sums, self._addresses
+        addresses = [
+            0 if key not in checksums else known.get(key, unmapped) if key in sums else unmapped for key in keys
+        ]
+        expected = b"".join(map(checksums.get, keys, repeat(bytes(_CHECKSUM_BYTES))))
+        return addresses, expected, b"".join(map(sums.get, keys, no_sums))
 
     def open(self, key: str, size: int) -> Bytes | None:
         """Return the parent's bytes of a batch, writable, or None if they are missing or damaged."""
@@ -147,6 +165,7 @@ class Baseline:
 
     def store(self, key: str, batch: Bytes) -> None:
         """Keep a batch, replacing what was there. Raises NoSpaceError."""
+        self._addresses.pop(key, None)
         self._mapped.pop(key, None)
         with named(self._data):
             (self._data / key).write_bytes(batch.data)
@@ -154,13 +173,14 @@ class Baseline:
     def keep_only(self, keys: Container[str]) -> None:
         """Delete the batches that this node no longer owns."""
         self._mapped = {key: batch for key, batch in self._mapped.items() if key in keys}
+        self._addresses = {key: address for key, address in self._addresses.items() if key in keys}
         for key in self._stored_keys():
             if key not in keys:
                 (self._data / key).unlink()
 
     def destroy(self) -> None:
         """Delete everything."""
-        self._mapped, self.pending = {}, State()
+        self._mapped, self._addresses, self.pending = {}, {}, State()
         for folder in (self._data, self.folder):
             shutil.rmtree(folder, ignore_errors=True)
 
@@ -187,7 +207,7 @@ class Baseline:
         except FileNotFoundError:
             return None
         if len(self._mapped) < _KEPT_MAPPINGS:
-            self._mapped[key] = batch
+            self._mapped[key], self._addresses[key] = batch, address_of(batch)
         return batch
 
     def _read(self, name: str) -> State:

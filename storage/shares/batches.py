@@ -4,22 +4,24 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from functools import cached_property
+from itertools import accumulate, pairwise
 from typing import Final, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
 from ...protocol.codec.chunk import Span
+from ...protocol.codec.encode.events import OFFSET, REGION
 from ...protocol.codec.hashing.element_sum import range_sums
 from ...protocol.dtypes import BITS, Kind, width_bytes
 from ...protocol.errors import CodecError, MessageError
 from ...protocol.ids import digest
-from ...protocol.sharding.block_hashes import BlockHasher, HashPlan
+from ...protocol.sharding.block_hashes import BlockHasher
 from ...protocol.sharding.records import BATCH_BYTES, Batch, padded
 from ...protocol.wire.layout import Role, decode_layout
 from ...protocol.wire.serialization import pack
 from ..checkpoint.mapped_files import Bytes
+from .intake import EDGES_AT
 
 _KEPT_RANKS: Final = 64
 
@@ -44,22 +46,6 @@ class PlacedBatch:
     size: int
     extents: dict[int, PlacedExtent]
 
-    @cached_property
-    def ranges(self) -> NDArray[np.int64]:
-        """The extents as rows for `ChunkBuilder.add_ranges`, with offsets in the batch in place of both addresses."""
-        rows = [(region, kind, offset, size, at, at) for region, (kind, offset, size, at, _, _) in self.extents.items()]
-        return np.array(rows, np.int64)
-
-    @cached_property
-    def elements(self) -> int:
-        """The number of elements."""
-        return sum(each.size * 8 // BITS[each.kind] for each in self.extents.values())
-
-    @cached_property
-    def padding(self) -> list[slice]:
-        """The bytes between extents, which must be zero."""
-        return [slice(at + size, at + padded(size)) for _, _, size, at, _, _ in self.extents.values() if size % 8]
-
     def sums_at(self, address: int) -> NDArray[np.uint64]:
         """Return the element sum of each extent, given the address of the batch's bytes."""
         rows = [(address + each.at, each.offset, each.size, BITS[each.kind]) for each in self.extents.values()]
@@ -80,6 +66,43 @@ class PlacedBatch:
         ]
 
 
+class BatchTable:
+    """The batches of a node's ranks as arrays, with the columns that `intake` names."""
+
+    def __init__(self, ranks: Sequence[Sequence[PlacedBatch]], hasher: BlockHasher, starts: NDArray[np.int64]) -> None:
+        self.placed = [batch for batches in ranks for batch in batches]
+        self.keys = [batch.key for batch in self.placed]
+        self.sizes = [batch.size for batch in self.placed]
+        self.elements = self.edge_bytes = 0
+        self.edges: list[tuple[int, int, int]] = []
+        """The position of each edge, and its start and end among the bytes of all edges."""
+        rows = []
+        for number, batch in enumerate(self.placed):
+            for region, (kind, offset, size, at, file, file_offset) in batch.extents.items():
+                plan = hasher.plan([(file, file_offset, at, size)])
+                rows.append((region, kind, offset, size, at, number, *plan.runs[0].tolist(), self.edge_bytes))
+                self.elements += size * 8 // BITS[kind]
+                for position, start, end in plan.edges:
+                    self.edges.append((position, self.edge_bytes, self.edge_bytes + end - start))
+                    self.edge_bytes += end - start
+        counts = [len(batch.extents) for batch in self.placed]
+        bounds = [*pairwise(accumulate(counts, initial=0))]
+        self.batches = np.column_stack((np.array(self.sizes, np.int64), np.array(bounds, np.int64).reshape(-1, 2)))
+        self.extents = np.array(rows, np.int64).reshape(-1, EDGES_AT + 1)
+        self.most_extents = max(counts, default=0)
+        self.sum_slices = [slice(8 * first, 8 * end) for first, end in bounds]
+        self.no_sums = [bytes(8 * count) for count in counts]
+        self.starts = starts
+        positions = starts[self.extents[:, REGION]] + self.extents[:, OFFSET]
+        self.order = positions.argsort()
+        self.positions = positions[self.order]
+        self._numbers = {key: number for number, key in enumerate(self.keys)}
+
+    def first_of(self, batches: Sequence[PlacedBatch]) -> int:
+        """Return the number of a rank's first batch."""
+        return self._numbers[batches[0].key] if batches else 0
+
+
 class BatchLayout:
     """A decoded layout, which is kept from step to step. Raises LayoutError."""
 
@@ -94,7 +117,7 @@ class BatchLayout:
         self.region_starts = np.cumsum([0, *(each.region.size for each in self._regions)], dtype=np.int64)
         self._is_tensor = np.array([each.region.role is Role.TENSOR for each in self._regions], np.bool_)
         self._placed: dict[tuple[int, int, int], tuple[Sequence[Batch], list[PlacedBatch]]] = {}
-        self._hash_plans: dict[str, HashPlan] = {}
+        self._table: tuple[list[Sequence[PlacedBatch]], BatchTable] | None = None
 
     def place_all(self, batches: Sequence[Batch]) -> list[PlacedBatch]:
         """Locate a rank's batches, as `place` does. The result is reused while the rank announces the same ones."""
@@ -102,9 +125,16 @@ class BatchLayout:
         known = self._placed.get(first)
         if known is None or known[0] != batches:
             if known is not None or len(self._placed) >= _KEPT_RANKS:
-                self._placed, self._hash_plans = {}, {}
+                self._placed = {}
             known = self._placed[first] = batches, [self.place(batch) for batch in batches]
         return known[1]
+
+    def table_of(self, ranks: Sequence[Sequence[PlacedBatch]]) -> BatchTable:
+        """Return the table of the ranks' batches, which is reused while they are the same, in any order of ranks."""
+        ordered = sorted(filter(None, ranks), key=lambda batches: batches[0].key)
+        if self._table is None or self._table[0] != ordered:
+            self._table = ordered, BatchTable(ordered, self.hasher, self.region_starts)
+        return self._table[1]
 
     def part_sums(self, regions: NDArray[np.int64], sums: NDArray[np.uint64]) -> bytes:
         """Add up the element sums of extents of these regions, for `PartReport.element_sums`."""
@@ -129,14 +159,6 @@ class BatchLayout:
         np.add.at(table, regions, sums)
         table[~self._is_tensor] = 0
         return table
-
-    def hash_plan(self, batch: PlacedBatch) -> HashPlan:
-        """Return how `hasher` hashes a batch."""
-        plan = self._hash_plans.get(batch.key)
-        if plan is None:
-            ranges = ((each.file, each.file_offset, each.at, each.size) for each in batch.extents.values())
-            plan = self._hash_plans[batch.key] = self.hasher.plan(ranges)
-        return plan
 
     def place(self, batch: Batch) -> PlacedBatch:
         """Locate a batch. Raises MessageError unless it has whole elements of distinct regions and fits a buffer."""

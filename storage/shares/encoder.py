@@ -6,26 +6,28 @@ its nonce, and their indexes are known only when all nodes have counted their ch
 
 from __future__ import annotations
 
+import operator
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
+from functools import reduce
 from typing import Final
 
 import numpy as np
-from numpy.typing import NDArray
 
 from ...protocol.codec.chunk import ChunkBuilder, CodecOptions, EncodedChunk, Span, apply_chunk
-from ...protocol.codec.kernels.memory import address_of
+from ...protocol.codec.encode.events import REGION
+from ...protocol.errors import MessageError
 from ...protocol.sharding.block_hashes import PartialHashes
 from ...protocol.sharding.records import Mode
 from ...protocol.wire.layout import Layout, match_regions
 from ..checkpoint.mapped_files import Bytes
 from ..errors import StorageError
-from ..parallel import for_each
 from ..patch.sources import Parent, ParentVerifier
+from . import intake
 from .baseline import Baseline, pack_sums
 from .batches import BatchLayout, PlacedBatch
-from .in_place import NOT_REPRODUCED, Compared, InPlaceChunk, checksums_at
+from .in_place import NOT_REPRODUCED, InPlaceChunk, Rank, ShareUpdate
 from .spool import Spool
 
 _MIN_CHUNK_BYTES: Final = 32 * 1024
@@ -91,12 +93,6 @@ class PatchSpool:
         """Return a builder for this patch's chunks."""
         return ChunkBuilder(self._codec, chunk_bytes_for(self._covered_bytes))
 
-    def is_enough(self, covered_bytes: int, size_bytes: int) -> bool:
-        """Return whether an open chunk that covers so much and has this size should be closed."""
-        return covered_bytes >= self._covered_bytes and (
-            size_bytes >= _MIN_CHUNK_BYTES or covered_bytes >= _MAX_COVERED_BYTES
-        )
-
     def add(
         self, spans: Sequence[Span], size: int, verify: Callable[[list[EncodedChunk]], None] = lambda _: None
     ) -> list[EncodedChunk]:
@@ -106,7 +102,8 @@ class PatchSpool:
         verify(records := chunk.builder.add(spans))
         chunk.covered_bytes += size
         chunk.size_bytes += sum(len(each.data) for each in records)
-        full = self.is_enough(chunk.covered_bytes, chunk.size_bytes)
+        is_large = chunk.size_bytes >= _MIN_CHUNK_BYTES or chunk.covered_bytes >= _MAX_COVERED_BYTES
+        full = is_large and chunk.covered_bytes >= self._covered_bytes
         self.keep(chunk.builder.take(flush=full))
         with self._lock:
             self._idle.append(_OpenChunk(chunk.builder) if full else chunk)
@@ -155,95 +152,96 @@ class ShareEncoder:
         self.patches = [PatchSpool(Spool(baseline.folder / "spool-0"), codec, first_bytes, outlet)]
         if mode is Mode.BOTH:
             self.patches.append(PatchSpool(Spool(baseline.folder / "spool-1"), codec, whole_bytes))
-        self.checksums: dict[str, bytes] = {}
-        self.hashes: list[PartialHashes] = []
-        self.elements = 0
-        self._sums: list[tuple[PlacedBatch, NDArray[np.uint64]]] = []
         self._layout = layout
         self._baseline = baseline
         self._slot = slot
-        self._idle: list[InPlaceChunk] = []
-        self._lock = threading.Lock()
+        self._counts = 0, first_bytes, _MIN_CHUNK_BYTES, _MAX_COVERED_BYTES, mode is Mode.BOTH, 0
+        self._updates: list[ShareUpdate] = []
 
     def add(self, batch: PlacedBatch, new: Bytes) -> None:
-        """Encode a batch, which is not needed afterwards, and update the baseline at once. Raises StorageError."""
-        self.add_run([batch], [new], close=True)
+        """Encode a batch from the start of `new`, and update the baseline at once. Raises StorageError."""
+        if len(new) < batch.size or not new.flags.carray:
+            raise ValueError("the buffer must be contiguous, writable and as large as the batch")
+        update = self.begin([Rank([batch], new[: batch.size])])
+        chunk = InPlaceChunk(self.patches[0].new_builder(), self._baseline, update)
+        chunk.put(0, 0, 1, 0)
+        self._serve(update, chunk, -1, lambda _: None)
 
-    def add_run(self, batches: Sequence[PlacedBatch], buffers: Sequence[Bytes], *, close: bool = False) -> None:
-        """Encode batches from the starts of contiguous buffers, which are not needed afterwards. Raises StorageError.
+    def begin(self, ranks: Sequence[Rank], replies: Sequence[bytes] = ()) -> ShareUpdate:
+        """Prepare to `serve` these ranks. `replies` has for each buffer the message that frees it."""
+        table = self._layout.table_of([rank.batches for rank in ranks])
+        baseline = None if self.mode is Mode.SNAPSHOT else self._baseline
+        self._updates.append(update := ShareUpdate(table, ranks, baseline, self._counts, replies))
+        return update
 
-        Unless `close` is set, their chunk may stay open for more batches, until `flush`.
+    def serve(self, update: ShareUpdate, queue: int, done: Callable[[int], None]) -> None:
+        """Encode the runs that this thread gets from the socket `queue`, until that is shut down.
+
+        `done` is called with a rank's number after its last run. Raises MessageError and StorageError.
         """
-        news = [buffer[: batch.size] for batch, buffer in zip(batches, buffers, strict=True)]
-        for batch, new in zip(batches, news, strict=True):
-            for padding in batch.padding:
-                new[padding] = 0
-        hashes = self._layout.hasher.hash_planned([*zip(map(self._layout.hash_plan, batches), news, strict=True)])
-        addresses = [*map(address_of, news)]
-        checksums, olds = checksums_at(addresses, batches), self._intact(batches)
-        sums = [
-            self._old_sums(batch, olds[n][1]) if n in olds else batch.sums_at(addresses[n])
-            for n, batch in enumerate(batches)
-        ]
-        if olds:
-            run = [
-                Compared(batches[n], old, news[n], at, addresses[n], checksums[n], sums[n])
-                for n, (old, at) in olds.items()
-            ]
-            self._encode_in_place(run, close=close)
-        for number, (batch, new) in enumerate(zip(batches, news, strict=True)):
-            if number not in olds:
-                old = self._slot.read(batch) if self._slot and self.mode is not Mode.SNAPSHOT else None
-                _encode_apart(self.patches[0], batch, old, new)
-                self._baseline.store(batch.key, new)
-            if self.mode is Mode.BOTH:
-                _encode_apart(self.patches[1], batch, None, new)
-        with self._lock:
-            self.hashes.append(hashes)
-            self._sums += zip(batches, sums, strict=True)
-            self.elements += sum(batch.elements for batch in batches)
-            self.checksums.update(zip((batch.key for batch in batches), checksums, strict=True))
+        self._serve(update, InPlaceChunk(self.patches[0].new_builder(), self._baseline, update), queue, done)
 
-    def flush(self, threads: int = 1) -> list[int]:
-        """Close all chunks after the last batch, and return the number of chunks in each patch. Raises StorageError."""
-        idle, self._idle = self._idle, []
-        for_each(lambda chunk: self.patches[0].keep(chunk.close()), idle, threads)
+    def flush(self) -> list[int]:
+        """Close all chunks once no thread serves, and return the number of chunks in each patch."""
         return [patch.flush() for patch in self.patches]
 
+    @property
+    def encoded(self) -> int:
+        """The number of batches that are encoded."""
+        return sum(len(rank.batches) - each.waiting(n) for each in self._updates for n, rank in enumerate(each.ranks))
+
+    @property
+    def elements(self) -> int:
+        """The number of elements. Like the members below, it is for after the last batch."""
+        return sum(update.table.elements for update in self._updates)
+
+    @property
+    def hashes(self) -> list[PartialHashes]:
+        """The hashes of all batches."""
+        return [update.hashes() for update in self._updates]
+
+    @property
+    def checksums(self) -> dict[str, bytes]:
+        """The checksum of each batch, by its key."""
+        return _united(update.checksums() for update in self._updates)
+
     def element_sums(self) -> tuple[bytes, bytes]:
-        """Return the sums after `flush`, for the share's `State` and for the `PartReport`."""
-        regions = np.array([region for batch, _ in self._sums for region in batch.extents], np.int64)
-        sums = np.concatenate([np.empty(0, np.uint64), *(each for _, each in self._sums)])
-        kept = pack_sums({batch.key: each.tobytes() for batch, each in self._sums})
-        return kept, self._layout.part_sums(regions, sums)
+        """Return the element sums for the share's `State`, and for the `PartReport`."""
+        regions = np.concatenate([np.empty(0, np.int64), *(each.table.extents[:, REGION] for each in self._updates)])
+        sums = np.concatenate([np.empty(0, np.uint64), *(each.sums for each in self._updates)])
+        return pack_sums(_united(each.sums_by_batch() for each in self._updates)), self._layout.part_sums(regions, sums)
 
-    def _old_sums(self, batch: PlacedBatch, address: int) -> NDArray[np.uint64]:
-        kept = self._baseline.sums_of(batch.key)
-        return np.frombuffer(kept, np.uint64).copy() if kept else batch.sums_at(address)
+    def _serve(self, update: ShareUpdate, chunk: InPlaceChunk, queue: int, done: Callable[[int], None]) -> None:
+        while (outcome := chunk.advance(queue)) != intake.ENDED:
+            if outcome == intake.FULL:
+                self.patches[0].keep(chunk.close())
+            elif outcome == intake.LEFT_OVER:
+                self._finish_run(update, chunk)
+            elif outcome == intake.RANK_DONE:
+                done(chunk.request[intake.RANK])
+            elif outcome == intake.REFUSED:
+                raise MessageError(
+                    "a rank sent a batch twice, one that it had not announced, or one outside its buffers"
+                )
+        if not update.is_abandoned:
+            self.patches[0].keep(chunk.close())
 
-    def _intact(self, batches: Sequence[PlacedBatch]) -> dict[int, tuple[Bytes, int]]:
-        """Return the parent's bytes and their address for each batch that the baseline has undamaged, by its number."""
-        stored, expected = {}, []
-        for number, batch in enumerate(() if self.mode is Mode.SNAPSHOT else batches):
-            old, checksum = self._baseline.open_unchecked(batch.key, batch.size)
-            if old is not None:
-                stored[number] = old, address_of(old)
-                expected.append(checksum)
-        found = checksums_at([address for _, address in stored.values()], [batches[number] for number in stored])
-        return {
-            number: stored[number] for number, one, other in zip(stored, found, expected, strict=True) if one == other
-        }
+    def _finish_run(self, update: ShareUpdate, chunk: InPlaceChunk) -> None:
+        """Encode what the kernel has left of a run: dense ranges, batches that the share lacks, and the snapshot."""
+        run, placed = chunk.run(), update.table.placed
+        chunk.encode_left(run)
+        for number in chunk.apart():
+            batch, new = placed[number], run[number]
+            old = self._slot.read(batch) if self._slot and self.mode is not Mode.SNAPSHOT else None
+            _encode_apart(self.patches[0], batch, old, new)
+            self._baseline.store(batch.key, new)
+            update.sum_anew(number, new)
+        for number, new in run.items() if self.mode is Mode.BOTH else ():
+            _encode_apart(self.patches[1], placed[number], None, new)
 
-    def _encode_in_place(self, run: list[Compared], *, close: bool) -> None:
-        patch = self.patches[0]
-        with self._lock:
-            chunk = self._idle.pop() if self._idle else None
-        chunk = chunk or InPlaceChunk(patch.new_builder(), self._baseline, self._layout.region_starts)
-        chunk.add(run)
-        if close or chunk.builder.has_full_chunk or patch.is_enough(chunk.covered_bytes, chunk.size_bytes):
-            patch.keep(chunk.close())
-        with self._lock:
-            self._idle.append(chunk)
+
+def _united(tables: Iterable[dict[str, bytes]]) -> dict[str, bytes]:
+    return reduce(operator.ior, tables, {})
 
 
 def _encode_apart(patch: PatchSpool, batch: PlacedBatch, old: Bytes | None, new: Bytes) -> None:

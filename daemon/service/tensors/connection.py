@@ -37,7 +37,7 @@ class Connection:
         self.buffers = self.memory.buffers
         with socket.fromfd(writer.get_extra_info("socket").fileno(), socket.AF_UNIX, socket.SOCK_STREAM) as raw:
             self.side, theirs = socket.socketpair()
-            """Carries the sockets on which kernels request blocks, for a client that asks for them."""
+            """Carries the sockets on which kernels request blocks, or a trainer node's queue."""
             with theirs, contextlib.ExitStack() as on_failure:
                 on_failure.enter_context(self.side).setblocking(False)
                 socket.send_fds(raw, [REVISION], [self.memory.descriptor, theirs.fileno()])
@@ -64,6 +64,18 @@ class Connection:
         if not isinstance(message, kind):
             raise MessageError(f"expected {kind.__name__}, not {type(message).__name__}")
         return message
+
+    def fileno(self) -> int:
+        """Return the socket's descriptor, or -1 if it is closed."""
+        return int(self._writer.get_extra_info("socket").fileno())
+
+    def share(self, descriptor: int) -> bool:
+        """Send a descriptor on the side socket. Return False if the client has closed that, as older releases do."""
+        try:
+            socket.send_fds(self.side, [b"\0"], [descriptor])
+        except OSError:
+            return False
+        return True
 
     def send(self, message: Message) -> None:
         """Send a message, unless the client has gone."""

@@ -5,26 +5,25 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Final
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from ....protocol.chain.snapshot_policy import size_of
-from ....protocol.errors import MessageError
 from ....protocol.sharding.records import Grant
 from ....protocol.wire.messages import ObjectKind
 from ....protocol.wire.signatures import peek
-from ....storage.shares.batches import PlacedBatch
-from ...client.errors import UnknownVersionError
+from ...client.errors import UnavailableError, UnknownVersionError
 from ...client.schemas import PublishResult
 from ...config.schema import Config, Stream
 from ...publish.context import PublishContext
 from ...publish.publisher import Publisher
 from ...replica.replica import Replica
 from ...sharded.assembly import Assembled, Assembly
-from ...sharded.part import THREADS_PER_RANK, Part
+from ...sharded.part import THREADS_PER_RANK
+from ...sharded.run_queue import RunQueue
 from ...sharded.trainer_node import TrainerNode
 from ...trainer.transport import messages
 from .connection import Connection
@@ -35,7 +34,7 @@ _SETTLE_S: Final = 10.0
 _POLL_S: Final = 0.02
 
 BATCHES_AT_ONCE: Final = 16
-"""A rank hands over up to this many buffers with one message, because each message costs time under the GIL."""
+"""A rank hands over up to this many buffers with one message, because each message costs it time in Python."""
 
 
 @dataclass(frozen=True)
@@ -80,12 +79,17 @@ class ShardedSessions:
             batches, known_bytes = await part.expect(join.batches)
             lost_chunks = self.trainer.lost_chunks(part.grant.stream)
             at_once = max(min(BATCHES_AT_ONCE, len(connection.buffers) // 2, len(batches) // (2 * THREADS_PER_RANK)), 1)
-            connection.send(messages.Joined(known_bytes, lost_chunks, at_once, part.key, part.indexes_wanted()))
-            start = await connection.receive(messages.Start)
-            await part.start(start.mode, start.numberings)
-            if assembly is not None and start.numberings:
-                await assembly.announce(start.mode, start.numberings)
-            await _encode(connection, part, batches)
+            with part.queue.connected(batches, connection.memory.whole, connection.fileno()) as rank:
+                direct = rank if connection.share(part.queue.inlet) else None
+                connection.send(
+                    messages.Joined(known_bytes, lost_chunks, at_once, part.key, part.indexes_wanted(), direct)
+                )
+                start = await connection.receive(messages.Start)
+                await part.start(start.mode, start.numberings)
+                if assembly is not None and start.numberings:
+                    await assembly.announce(start.mode, start.numberings)
+                await part.serve_queue()
+                await _encoded(connection, part.queue, rank)
             connection.memory.is_worth_keeping = True
             connection.send(messages.Encoded(await part.chunk_counts()))
             seal = await connection.receive(messages.Seal)
@@ -110,26 +114,26 @@ class ShardedSessions:
         return _result(made, {})
 
 
-async def _encode(connection: Connection, part: Part, batches: Sequence[PlacedBatch]) -> None:
-    free = set(range(len(connection.buffers)))
+async def _encoded(connection: Connection, queue: RunQueue, rank: int) -> None:
+    """Wait until a rank's batches are encoded, and pass on the runs that it does not write to the queue itself."""
 
-    async def encode(run: Sequence[PlacedBatch], buffers: range) -> None:
-        await part.encode_run(run, connection.buffers[buffers.start : buffers.stop])
-        free.update(buffers)
-        connection.send(messages.Freed(buffers.start))
+    async def relay() -> None:
+        sent, waiting = 0, queue.waiting(rank)
+        while True:
+            try:
+                filled = await connection.receive(messages.Filled)
+            except UnavailableError:
+                if waiting == (waiting := queue.waiting(rank)):
+                    raise
+            else:
+                first = sent if filled.first is None else filled.first
+                await queue.put(rank, filled.buffer, filled.count, first)
+                sent = first + filled.count
 
     async with asyncio.TaskGroup() as tasks:
-        done = 0
-        while done < len(batches):
-            filled = await connection.receive(messages.Filled)
-            buffers, run = range(filled.buffer, filled.buffer + filled.count), batches[done : done + filled.count]
-            if len(run) < filled.count:
-                raise MessageError("the rank sent more batches than it announced")
-            if not free.issuperset(buffers):
-                raise MessageError(f"buffer {min(set(buffers) - free)} is not free")
-            free.difference_update(buffers)
-            tasks.create_task(encode(run, buffers))
-            done += len(run)
+        relaying = tasks.create_task(relay())
+        await queue.encoded(rank)
+        relaying.cancel()
 
 
 async def _until(condition: Callable[[], object], timeout_s: float) -> None:

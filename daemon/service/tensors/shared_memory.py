@@ -26,7 +26,8 @@ class SharedMemory:
         self.close = weakref.finalize(self, os.close, self.descriptor)
         os.ftruncate(self.descriptor, count * BATCH_BYTES)
         fcntl.fcntl(self.descriptor, fcntl.F_ADD_SEALS, fcntl.F_SEAL_SHRINK | fcntl.F_SEAL_GROW | fcntl.F_SEAL_SEAL)
-        self.buffers = list(map_array(self.descriptor, count * BATCH_BYTES, writable=True).reshape(count, -1))
+        self.whole = map_array(self.descriptor, count * BATCH_BYTES, writable=True)
+        self.buffers = list(self.whole.reshape(count, -1))
         self.is_worth_keeping = False
 
 

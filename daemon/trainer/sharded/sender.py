@@ -156,13 +156,13 @@ class Sender:
         channel, runs = self._channel, self._plan.runs(at_once)
         firsts = range(0, len(channel.buffers) - at_once + 1, at_once)
         free = list(firsts)
-        for run in runs:
+        for number, run in enumerate(runs):
             first = free.pop() if free else channel.receive(Freed).buffer
             memory = channel.buffers[first] if run.batches == 1 else channel.memory[first * BATCH_BYTES :]
             for start, end in run.copies:
                 yield memory[start:end]
             self._reader.flush()
-            channel.send(Filled(first, run.batches))
+            channel.send(Filled(first, run.batches, number * at_once))
             if self._progress is not None:
                 self._progress(
                     PublishProgress(stage="encode", done_bytes=run.done_bytes, total_bytes=runs[-1].done_bytes)

@@ -14,9 +14,22 @@ from typing import Final, Self, TypeVar
 
 import msgspec
 
-from ....protocol.sharding.records import BATCH_BYTES
+from ....protocol.sharding.records import BATCH_BYTES, RUN_REQUEST
 from ...client.errors import ConnectionLostError, LocalError, NotRunningError
-from .messages import LENGTH_BYTES, REVISION, Answer, Failed, Filled, Hello, Message, Read, Welcome, frame, socket_path
+from .messages import (
+    LENGTH_BYTES,
+    REVISION,
+    Answer,
+    Failed,
+    Filled,
+    Hello,
+    Joined,
+    Message,
+    Read,
+    Welcome,
+    frame,
+    socket_path,
+)
 
 M = TypeVar("M", bound=Message)
 
@@ -53,6 +66,7 @@ class Channel:
             self._socket = stack.enter_context(socket.socket(socket.AF_UNIX))
             self._socket.settimeout(timeout_s)
             self._side: socket.socket | None = None
+            self._queue: tuple[socket.socket, int] | None = None
             self.memory = memory = self._connect(stack, {} if mappings is None else mappings)
             """All buffers, one after another."""
             self.buffers = [memory[at : at + BATCH_BYTES] for at in range(0, len(memory), BATCH_BYTES)]
@@ -60,7 +74,13 @@ class Channel:
             self._resources = stack.pop_all()
 
     def send(self, message: Message) -> None:
-        """Send a message."""
+        """Send a message. A numbered `Filled` goes to the node's queue if possible."""
+        if self._queue is not None and isinstance(message, Filled) and message.first is not None:
+            queue, rank = self._queue
+            request = RUN_REQUEST.pack(rank, message.buffer, message.count, message.first)
+            with contextlib.suppress(OSError):  # the queue is full or closed, so the daemon waits or says why
+                queue.send(request, socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL)
+                return
         with self._reporting():
             self._socket.sendall(frame(message))
 
@@ -72,6 +92,9 @@ class Channel:
             raise LocalError.of(answer.problem)
         if not isinstance(answer, kind):
             raise LocalError(f"the daemon sent {type(answer).__name__} instead of {kind.__name__}")
+        if isinstance(answer, Joined) and answer.rank is not None and self._side is not None:
+            for queue in self._receive_lines():
+                self._queue = self._resources.enter_context(queue), answer.rank
         return answer
 
     def call(self, message: Message, kind: type[M]) -> M:

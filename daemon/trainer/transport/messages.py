@@ -11,6 +11,9 @@ that, each message is a 4-byte little-endian length and a MessagePack array. `Fa
 
 The first byte also brings a side socket. A process that writes to it before `Publish` gets one more socket per buffer,
 on which the encoder's kernel requests blocks without Python. `Channel.serve` describes those requests.
+
+In a sharded publish, the side socket brings the node's queue before `Joined`. In place of each `Filled`, a rank may
+write a `RUN_REQUEST` to the queue, which the encoder's kernels read without Python. They also send each `Freed`.
 """
 
 from __future__ import annotations
@@ -115,6 +118,8 @@ class Filled(Message, frozen=True):
 
     buffer: Ordinal
     count: Annotated[int, msgspec.Meta(ge=1)] = 1
+    first: Ordinal | None = None
+    """The number of the first of those batches, if earlier ones may have gone to the queue."""
 
 
 class Freed(Message, frozen=True):
@@ -158,6 +163,8 @@ class Joined(Message, frozen=True):
     """The key of the node's streamed chunks. Empty if it cannot stream."""
     indexes: tuple[int, int] = (0, 0)
     """The chunk indexes that the node's batches so far should get in an incremental patch, and in a snapshot."""
+    rank: int | None = None
+    """The rank's number for the node's queue, if that was sent."""
 
 
 class Start(Message, frozen=True):

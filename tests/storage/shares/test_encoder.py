@@ -1,5 +1,7 @@
 """A share is updated in place, and a publish that fails gives the old bytes back."""
 
+import socket
+
 import numpy as np
 import pytest
 from support.plain_sums import plain_sum
@@ -7,12 +9,13 @@ from support.plain_sums import plain_sum
 from patchswarm.protocol.codec.chunk import ChunkBuilder, CodecOptions, apply_chunk
 from patchswarm.protocol.dtypes import BITS, Kind
 from patchswarm.protocol.errors import MessageError
-from patchswarm.protocol.sharding.records import Mode
+from patchswarm.protocol.sharding.records import BATCH_BYTES, RUN_REQUEST, Mode
 from patchswarm.protocol.wire.layout import File, Layout, Region, Role
 from patchswarm.storage.errors import StorageError
 from patchswarm.storage.shares.baseline import Baseline, State
 from patchswarm.storage.shares.batches import BatchLayout, PlacedBatch
 from patchswarm.storage.shares.encoder import ShareEncoder
+from patchswarm.storage.shares.in_place import Rank
 from patchswarm.storage.undo_record import Undo
 
 SIZES = (200_000, 64, 800)
@@ -105,7 +108,7 @@ def test_malformed_sums_are_refused(tmp_path, part):
 class Rows:
     """One tensor in eight batches, which arrive in two runs and end up in one chunk."""
 
-    SIZE = 8192
+    SIZE = 16384
 
     def __init__(self, folder, bands=1):
         self.layout = BatchLayout(Layout((File("f", (Region(Role.TENSOR, Kind.BF16, 8 * self.SIZE, "t"),)),)).encode())
@@ -114,20 +117,26 @@ class Rows:
         self.first = np.random.default_rng(0).integers(0, 256, 8 * self.SIZE, np.uint8)
         self.second = self.first.copy()
         self.second[::301] += 1
-        self.second[-self.SIZE :] += 3
+        self.second[-2 * self.SIZE :] += 3
         self.baseline.prepare(State(b"one", b"", self.encode(self.first, b"").checksums))
 
-    def encode(self, data, parent):
+    def encode(self, data, parent, requests=((0, 5, 3, 5), (0, 0, 5, 0))):
         self.baseline.rewind(parent)
         self.left.clear()
         options = {"codec": CodecOptions(bands=self.bands), "chunks": 1, "job_bytes": 1 << 30}
         encoder = ShareEncoder(self.layout, self.baseline, None, Mode.INCREMENTAL, outlet=self.take, **options)
-        for run in (slice(5, 8), slice(5)):
-            buffers = list(data.reshape(8, -1)[run].copy())
-            encoder.add_run(self.batches[run], buffers)
-            for buffer in buffers:
-                buffer[:] = 0
-        assert encoder.flush(2) == [len(self.left)]
+        memory = np.zeros((8, BATCH_BYTES), np.uint8)
+        memory[:, : self.SIZE] = data.reshape(8, -1)
+        (inlet, outlet), (daemon, rank) = socket.socketpair(type=socket.SOCK_SEQPACKET), socket.socketpair()
+        with inlet, outlet, daemon, rank:
+            for request in requests:
+                inlet.send(RUN_REQUEST.pack(*request))
+            inlet.close()
+            replies, done = [b"%d" % buffer for buffer in range(8)], []
+            update = encoder.begin([Rank(self.batches, memory.ravel(), daemon.fileno())], replies)
+            encoder.serve(update, outlet.fileno(), done.append)
+            assert (rank.recv(9), done) == (b"50", [0])
+        assert encoder.flush() == [len(self.left)]
         return encoder
 
     def take(self, chunk):
@@ -157,11 +166,31 @@ def test_a_chunk_spans_batches_and_is_undone_in_all_of_them(tmp_path, bands, tou
 
 
 def test_a_chunk_that_misses_a_change_never_leaves(tmp_path, monkeypatch):
-    rows, add_ranges = Rows(tmp_path), ChunkBuilder.add_ranges
-    monkeypatch.setattr(ChunkBuilder, "add_ranges", lambda self, ranges: add_ranges(self, ranges[:-1]))
+    rows = Rows(tmp_path)
+    monkeypatch.setattr(ChunkBuilder, "add_left", lambda *_: 0)
     with pytest.raises(StorageError, match="does not decode"):
         rows.encode(rows.second, b"one")
     assert rows.left == []
+
+
+@pytest.mark.parametrize(
+    "second",
+    [(0, 0, 6, 0), (0, 0, 1, 8), (0, 0, 1, -1), (0, 0, 0, 0), (0, 4, 5, 0), (0, -1, 5, 0), (1, 0, 5, 0), (-1, 0, 5, 0)],
+)
+def test_a_run_that_repeats_a_batch_or_leaves_the_ranks_batches_or_buffers_is_refused(tmp_path, second):
+    rows = Rows(tmp_path)
+    with pytest.raises(MessageError, match="a rank sent a batch twice"):
+        rows.encode(rows.second, b"one", [(0, 5, 3, 5), second])
+    assert rows.left == []
+
+
+def test_batches_beyond_the_kept_mappings_are_encoded_in_place(tmp_path, monkeypatch):
+    monkeypatch.setattr("patchswarm.storage.shares.baseline._KEPT_MAPPINGS", 2)
+    rows = Rows(tmp_path)
+    for _ in range(2):
+        rows.encode(rows.second, b"one")
+        assert sum(map(len, rows.left)) < rows.SIZE
+        assert np.array_equal(rows.patched(), rows.second)
 
 
 def test_the_undo_log_of_the_previous_release_is_replayed(tmp_path):

@@ -1,0 +1,267 @@
+"""Receive, hash, compare and encode the ranks' buffers in one call without the GIL.
+
+All threads of a node wait on one socket, the *queue*. Each message there is a `RUN_REQUEST`, and names a run of batches
+in a rank's buffers. The thread that gets it encodes the run into its own open chunk, and tells the rank that the
+buffers are free. It returns to Python when that chunk is full, or for work that `take_runs` does not do.
+"""
+
+# mypy: allow-untyped-decorators
+from __future__ import annotations
+
+import socket
+from typing import Any, Final, NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from ...protocol.codec.decode.batches import first_at_least
+from ...protocol.codec.encode.events import KIND, LEFT, OFFSET, OLD, REGION, SIZE, Events
+from ...protocol.codec.encode.sparse import NEW, PAYLOAD_BYTES, OpenChunk, encode_ranges
+from ...protocol.codec.hashing.leaf_sum import SCRATCH_WORDS
+from ...protocol.codec.hashing.xxh3 import xxh3_128
+from ...protocol.codec.kernels.bits import kernel, leaf_kernel
+from ...protocol.codec.kernels.memory import array_at, copy_bytes, start_of
+from ...protocol.sharding.blake3_tree import LEAF_BYTES
+from ...protocol.sharding.leaf_runs import SUBTREE, hash_each_run
+from ...protocol.sharding.records import BATCH_BYTES
+from ...protocol.wire.layout import BLOCK_BYTES
+from ..c_calls import call, fetch_add
+
+MOST_SUBTREES: Final = 32
+"""An upper bound of the subtrees of one extent."""
+
+UNMAPPED: Final = -1
+"""In `Share.olds`, a stored batch whose address Python has to supply."""
+
+_SUBTREE_BYTES: Final = SUBTREE.itemsize
+_REQUEST_BYTES: Final = 32
+_SEND_FLAGS: Final = int(socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL)
+
+# Columns of a batch: its size, and its rows among the extents.
+BYTES, FIRST, END = range(3)
+
+# Columns of an extent, after its REGION, KIND, OFFSET and SIZE. AT is its offset in its BATCH. Its whole leaves begin
+# with number LEAF, at RUN_AT in the batch. The bytes before and behind them go to EDGES_AT in `Share.edges`.
+AT, BATCH, LEAF, RUN_AT, RUN_BYTES, EDGES_AT = range(4, 10)
+
+# Columns of a rank: its rows among the batches, its buffers, its socket or -1, and its batches that are not encoded.
+FIRST_BATCH, BATCHES, BASE, BUFFERS, HANDLE, WAITING = range(6)
+
+# Entries of `Share.counts`. A chunk is full once it covers ENOUGH bytes and has LEAST_PAYLOAD, or else covers MOST.
+# With EVERY_RUN, Python sees each run.
+SUBTREES_END, ENOUGH, LEAST_PAYLOAD, MOST, EVERY_RUN, IS_ABANDONED = range(6)
+
+# Entries of `Work.cursor`. The first four are the request, whose NUMBER counts the rank's batches.
+RANK, BUFFER, COUNT, NUMBER, STAGE, HELD, COVERED, APART, _ROWS, _ROW, _ROW_AT, _TOUCHING = range(12)
+
+# What has been done with the request.
+IDLE, RECEIVED, _ACCEPTED, _EXAMINED, _ENCODED = range(5)
+
+# Why `take_runs` returned.
+ENDED, INTERRUPTED, REFUSED, NEEDS_MAPPING, NO_ROOM, LEFT_OVER, RANK_DONE, FULL = range(8)
+
+
+class Share(NamedTuple):
+    """The tables that all threads of a publish use. A thread writes only the rows of the batches that it received."""
+
+    batches: NDArray[np.int64]
+    extents: NDArray[np.int64]
+    ranks: NDArray[np.int64]
+    replies: NDArray[np.uint8]
+    """For each buffer, the length and the bytes of the message that frees a run which begins there."""
+    counts: NDArray[np.int64]
+    olds: NDArray[np.int64]
+    """The address of each batch in the share, or 0 if it has none, or UNMAPPED."""
+    claims: NDArray[np.int64]
+    places: NDArray[np.int64]
+    """Each batch's index in its thread's `Work.held`."""
+    expected: NDArray[np.uint64]
+    checksums: NDArray[np.uint64]
+    """The XXH3-128 of each batch's new bytes. `expected` has that of the parent's."""
+    subtrees: NDArray[np.uint8]
+    edges: NDArray[np.uint8]
+
+
+class Work(NamedTuple):
+    """One thread's state and scratch space."""
+
+    cursor: NDArray[np.int64]
+    held: NDArray[np.int64]
+    """The HELD batches of the open chunk."""
+    apart: NDArray[np.int64]
+    """The APART batches of the run, for which the share has no intact bytes."""
+    ranges: NDArray[np.int64]
+    run: NDArray[np.int64]
+    values: NDArray[np.uint32]
+    leaf_sum: NDArray[np.uint64]
+    scratch: NDArray[np.uint64]
+
+    @classmethod
+    def allocate(cls, batches: int, extents: int) -> Work:
+        """Make room for all batches of a share, and for a run with so many extents."""
+        held, apart = np.empty((2, batches), np.int64)
+        ranges, run = np.empty((extents, NEW + 1), np.int64), np.empty((1, 3), np.int64)
+        values = np.empty((BLOCK_BYTES // LEAF_BYTES // 2, 8), np.uint32)
+        leaf_sum, scratch = np.zeros(2 + SCRATCH_WORDS, np.uint64), np.empty(MOST_SUBTREES * _SUBTREE_BYTES, np.uint64)
+        return cls(np.zeros(_TOUCHING + 1, np.int64), held, apart, ranges, run, values, leaf_sum, scratch)
+
+
+@leaf_kernel
+def _accept(share: Any, cursor: Any) -> bool:
+    """Claim the request's batches. Return False if it leaves the rank's batches or buffers, or repeats a batch."""
+    if not 0 <= cursor[RANK] < len(share.ranks):
+        return False
+    rank, count = share.ranks[cursor[RANK]], cursor[COUNT]
+    if count < 1 or not (0 <= cursor[BUFFER] <= rank[BUFFERS] - count and 0 <= cursor[NUMBER] <= rank[BATCHES] - count):
+        return False
+    first, repeats = rank[FIRST_BATCH] + cursor[NUMBER], 0
+    for number in range(first, first + count):
+        repeats += fetch_add(start_of(share.claims[number:]), 1)
+    return repeats == 0
+
+
+@leaf_kernel
+def _hash(share: Any, work: Any, number: int, new: int) -> None:
+    """Zero the padding of a batch at the address `new`, and record its hashes."""
+    batch, scratch = share.batches[number], start_of(work.scratch)
+    for row in range(batch[FIRST], batch[END]):
+        extent = share.extents[row]
+        start, end = new + extent[AT], new + extent[AT] + extent[SIZE]
+        padding = array_at(end, -extent[SIZE] & 7, np.uint8)
+        for byte in range(padding.size):
+            padding[byte] = 0
+        low, edges = new + extent[RUN_AT], start_of(share.edges) + extent[EDGES_AT]
+        high = low + extent[RUN_BYTES]
+        copy_bytes(edges, start, low - start)
+        copy_bytes(edges + low - start, high, end - high)
+        work.run[0, 0], work.run[0, 1], work.run[0, 2] = extent[LEAF], low, high - low
+        size = hash_each_run(work.run, work.values, work.leaf_sum, scratch)
+        copy_bytes(start_of(share.subtrees) + fetch_add(start_of(share.counts[SUBTREES_END:]), size), scratch, size)
+    xxh3_128(new, batch[BYTES], start_of(share.checksums[number]))
+
+
+@leaf_kernel
+def _has_checksum(address: int, size: int, checksum: Any, scratch: Any) -> Any:
+    xxh3_128(address, size, start_of(scratch))
+    return scratch[0] == checksum[0] and scratch[1] == checksum[1]
+
+
+@leaf_kernel
+def _examine(share: Any, work: Any, first: int, new: int) -> None:
+    """Hash a run that begins at the address `new`. List the ranges of its intact batches, and set the others apart."""
+    cursor = work.cursor
+    cursor[APART] = cursor[_ROWS] = cursor[_ROW] = cursor[_ROW_AT] = cursor[_TOUCHING] = 0
+    for number in range(first, first + cursor[COUNT]):
+        batch, old, at = share.batches[number], share.olds[number], new + (number - first) * BATCH_BYTES
+        _hash(share, work, number, at)
+        if old <= 0 or not _has_checksum(old, batch[BYTES], share.expected[number], work.scratch):
+            work.apart[cursor[APART]] = number
+            cursor[APART] += 1
+            continue
+        for earlier in range(first, number):
+            cursor[_TOUCHING] += share.olds[earlier] + share.batches[earlier, BYTES] == old
+        for row in range(batch[FIRST], batch[END]):
+            extent, out = share.extents[row], work.ranges[cursor[_ROWS]]
+            out[REGION], out[KIND], out[OFFSET], out[SIZE] = extent[REGION], extent[KIND], extent[OFFSET], extent[SIZE]
+            out[OLD], out[NEW] = old + extent[AT], at + extent[AT]
+            cursor[_ROWS] += 1
+        work.held[cursor[HELD]], share.places[number] = number, cursor[HELD]
+        cursor[HELD] += 1
+        cursor[COVERED] += batch[BYTES]
+
+
+@kernel
+def take_runs(share: Any, work: Any, chunk: Any, events: Any, queue: int, recv: int, send: int) -> int:
+    """Encode runs until there is work for Python, and return which. The next call goes on from `work.cursor`.
+
+    `recv` and `send` are the addresses of those C functions. `queue` is a socket that keeps message boundaries, or -1
+    for only the request in the cursor. A rank's BASE must point to its BUFFERS, and `share.replies` needs a row for
+    each. After NO_ROOM, the caller writes the events to another chunk. After LEFT_OVER, it encodes `events.left`
+    and `work.apart`, while the buffers are still in use.
+    """
+    cursor, counts = work.cursor, share.counts
+    while not counts[IS_ABANDONED]:
+        if cursor[STAGE] == IDLE:
+            is_large = chunk.counts[PAYLOAD_BYTES] >= counts[LEAST_PAYLOAD] or cursor[COVERED] >= counts[MOST]
+            if cursor[COVERED] >= counts[ENOUGH] and is_large:
+                return FULL
+            size = call(recv, queue, start_of(cursor), _REQUEST_BYTES, 0) if queue >= 0 else 0
+            if size != _REQUEST_BYTES:
+                return ENDED if size == 0 else INTERRUPTED if size < 0 else REFUSED
+        if cursor[STAGE] <= RECEIVED and not _accept(share, cursor):
+            return REFUSED
+        cursor[STAGE] = max(cursor[STAGE], _ACCEPTED)
+        rank = share.ranks[cursor[RANK]]
+        first = rank[FIRST_BATCH] + cursor[NUMBER]
+        if cursor[STAGE] == _ACCEPTED:
+            for number in range(first, first + cursor[COUNT]):
+                if share.olds[number] == UNMAPPED:
+                    return NEEDS_MAPPING
+            _examine(share, work, first, rank[BASE] + cursor[BUFFER] * BATCH_BYTES)
+            cursor[STAGE] = _EXAMINED
+        while cursor[_ROW] < cursor[_ROWS]:
+            # The encoder joins ranges that touch in memory, but a record's segment has to lie within one batch.
+            ranges = work.ranges[: cursor[_ROW] + 1 if cursor[_TOUCHING] else cursor[_ROWS]]
+            cursor[_ROW], cursor[_ROW_AT], has_room = encode_ranges(
+                chunk, events, ranges, cursor[_ROW], cursor[_ROW_AT]
+            )
+            if not has_room:
+                return NO_ROOM
+        if cursor[STAGE] == _EXAMINED and (events.counts[LEFT] or cursor[APART] or counts[EVERY_RUN]):
+            cursor[STAGE] = _ENCODED
+            return LEFT_OVER
+        if rank[HANDLE] >= 0:  # this fails only if the rank has gone, or has stopped reading
+            reply = share.replies[cursor[BUFFER]]
+            call(send, rank[HANDLE], start_of(reply) + 1, np.int64(reply[0]), _SEND_FLAGS)
+        cursor[STAGE] = IDLE
+        if fetch_add(start_of(rank[WAITING:]), -cursor[COUNT]) == cursor[COUNT]:
+            return RANK_DONE
+    return ENDED
+
+
+@leaf_kernel
+def locate(share: Any, work: Any, starts: Any, positions: Any, order: Any, segments: Any, out: Any) -> bool:
+    """Find (region, offset, size) rows in the open chunk's batches. Return False unless each lies within one extent.
+
+    `starts` gives each region a range of positions of its own. `positions` has the extents' starts in rising order,
+    and `order` their rows. The four rows of `out` get each segment's extent, its batch's index in `work.held`, its
+    offset in that batch, and its address.
+    """
+    for each in range(len(segments)):
+        region, offset, size = segments[each, 0], segments[each, 1], segments[each, 2]
+        if not 0 <= region < len(starts):
+            return False
+        row = order[max(first_at_least(positions, starts[region] + offset + 1) - 1, 0)]
+        extent = share.extents[row]
+        within, number = offset - extent[OFFSET], extent[BATCH]
+        place = share.places[number]
+        if extent[REGION] != region or within < 0 or not 0 <= size <= extent[SIZE] - within:
+            return False
+        if place >= work.cursor[HELD] or work.held[place] != number:
+            return False
+        at = extent[AT] + within
+        out[0, each], out[1, each], out[2, each], out[3, each] = row, place, at, share.olds[number] + at
+    return True
+
+
+@leaf_kernel
+def is_reproduced(share: Any, work: Any) -> bool:
+    """Return whether the share's bytes of the open chunk's batches have the checksums of the new ones."""
+    for place in range(work.cursor[HELD]):
+        number = work.held[place]
+        if not _has_checksum(share.olds[number], share.batches[number, BYTES], share.checksums[number], work.scratch):
+            return False
+    return True
+
+
+def signatures() -> list[tuple[Any, tuple[Any, ...]]]:
+    """Return each kernel with its argument types, for compiling ahead of time."""
+    table, row, data = np.empty((0, 0), np.int64), np.empty(0, np.int64), np.empty(0, np.uint8)
+    pairs, work = np.empty((0, 0), np.uint64), Work.allocate(1, 1)
+    share = Share(table, table, table, np.empty((0, 0), np.uint8), row, row, row, row, pairs, pairs, data, data)
+    calls = [
+        (take_runs, (share, work, OpenChunk.allocate(1, 1), Events.allocate(1, 1), 0, 0, 0)),
+        (locate, (share, work, row, row, row, table, table)),
+        (is_reproduced, (share, work)),
+    ]
+    return [(function, tuple(map(function.typeof_pyval, arguments))) for function, arguments in calls]
