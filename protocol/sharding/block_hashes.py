@@ -81,19 +81,12 @@ class BlockHasher:
 
     def hash(self, data: NDArray[np.uint8], ranges: Iterable[tuple[int, int, int, int]]) -> PartialHashes:
         """Hash ranges given as (file, offset in the file, offset in `data`, size)."""
-        return self.hash_planned([(self.plan(ranges), np.ascontiguousarray(data))])
-
-    def hash_planned(self, buffers: Sequence[tuple[HashPlan, NDArray[np.uint8]]]) -> PartialHashes:
-        """Hash one or more contiguous buffers in one call without the GIL."""
-        if any(plan.end > len(data) for plan, data in buffers):
+        plan, data = self.plan(ranges), np.ascontiguousarray(data)
+        if plan.end > len(data):
             raise ValueError("a range lies outside the data")
-        runs = np.concatenate([plan.runs for plan, _ in buffers])
-        runs[:, 1] += np.array([address_of(data) for _, data in buffers]).repeat(
-            [len(plan.runs) for plan, _ in buffers]
-        )
-        subtrees, leaf_sum = hash_runs(runs, _LEAVES)
-        edges = [(at, data[start:end].tobytes()) for plan, data in buffers for at, start, end in plan.edges]
-        return PartialHashes(subtrees, edges, leaf_sum)
+        plan.runs[:, 1] += address_of(data)
+        subtrees, leaf_sum = hash_runs(plan.runs, _LEAVES)
+        return PartialHashes(subtrees, [(at, data[start:end].tobytes()) for at, start, end in plan.edges], leaf_sum)
 
     def merge(self, parts: Sequence[PartialHashes]) -> PartialHashes:
         """Combine the hashes of disjoint ranges as far as possible. Raises MessageError for malformed ones."""

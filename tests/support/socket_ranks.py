@@ -55,7 +55,7 @@ class Ranks(contextlib.ExitStack):
         channel = self.channels[rank]
         for buffer, at in enumerate(self.offsets(rank)):
             channel.buffers[buffer][:BATCH] = self.data[at : at + BATCH]
-        channel.call(m.Filled(0, 4), m.Freed)
+        channel.call(m.Filled(0, 4, 0 if rank else None), m.Freed)  # the head's rank is like a released one
         self.counts[rank] = channel.receive(m.Encoded).counts
         return self.counts[rank][0]
 

@@ -2,15 +2,18 @@
 
 import itertools
 import json
+import math
 import time
 import tomllib
 from concurrent.futures import ThreadPoolExecutor
 
+import numpy as np
 import pytest
 from daemon.single import short_path
 from local_fleet import LocalFleet, Node
 from rank_pool import RankPool
 from safetensors import deserialize
+from support.plain_sums import plain_sum
 
 
 class Cluster:
@@ -52,7 +55,18 @@ class Cluster:
         self.reference = self.folder()
         ranks.run(jobs.save, self.reference)
         self.check(results[0])
+        self.check_sums(results[0])
         return results[0]
+
+    def check_sums(self, result):
+        with self.host.client.lease(result.stream, result.version) as lease:
+            held = {
+                name: (np.frombuffer(each["data"], np.uint8), each["shape"])
+                for name, each in tensors(lease.path).items()
+            }
+        expected = {name: plain_sum(data, 8 * data.size // math.prod(shape)) for name, (data, shape) in held.items()}
+        signed = self.host.client.sums(result.stream, result.version).sums
+        assert {name: int(each, 16) for name, each in signed.items()} == expected
 
     def check(self, result, host=None, reference=None):
         client = (host or self.host).client
