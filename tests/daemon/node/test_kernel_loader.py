@@ -26,6 +26,7 @@ from daemon import single
 from patchswarm.daemon.client.aio_client import AsyncClient
 from patchswarm.daemon.compat import precompile
 from patchswarm.daemon.engines.placement import kernels as placement
+from patchswarm.daemon.engines.placement import sum_kernels
 from patchswarm.daemon.engines.placement.signatures import signatures as placement_signatures
 from patchswarm.daemon.node import kernel_loader, node
 from patchswarm.daemon.node.kernel_loader import KernelLoader
@@ -371,10 +372,13 @@ def test_every_list_of_signatures_is_compiled_ahead():
 
 def test_the_listed_placement_kernels_are_those_that_an_engine_loads(monkeypatch):
     called = []
-    for name, kernel in vars(placement).items():
-        if hasattr(kernel, "typeof_pyval"):
-            monkeypatch.setattr(placement, name, lambda *a, k=kernel: called.append((k, tuple(map(k.typeof_pyval, a)))))
-    placement.warm_up()
+    for module in placement, sum_kernels:
+        for name, kernel in vars(module).items():
+            if hasattr(kernel, "typeof_pyval"):
+                monkeypatch.setattr(
+                    module, name, lambda *a, k=kernel: called.append((k, tuple(map(k.typeof_pyval, a))))
+                )
+        module.warm_up()
     monkeypatch.undo()
     assert set(called) == set(placement_signatures())
 
