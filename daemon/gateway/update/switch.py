@@ -102,6 +102,8 @@ class VersionSwitch:
                 self.awaits_files = True
                 await holds.enter_async_context(self._context.group.holding(version))
                 self.awaits_files, self._rebuilt_s = False, time.monotonic() - began_s
+                with contextlib.suppress(LocalError):  # no commit tells the verifier that the files are there
+                    await follower.look()
             yield
         finally:
             self.awaits_files, self._rebuilt_s = False, 0.0

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import json
+from functools import partial
 
 import pytest
 
@@ -24,11 +25,12 @@ from patchswarm.daemon.gateway.update.supervised import SupervisedUpdater
 from patchswarm.daemon.serve.weights import lease_current
 
 
-def weights(version):
+def weights(version, *, symmetric=False):
     """Each step moves a few elements on both ranks. Every fifth also moves a tensor that the engine repacks."""
     tensors = checkpoint(1)
     for name in ("embed", "experts"):
         tensors[name].view(torch.int16).view(-1)[5::61] += version
+    tensors["packed"] = torch.eye(16).bfloat16() if symmetric else tensors["packed"]
     tensors["packed"].view(torch.int16)[1, 2] += version // 5
     return tensors
 
@@ -36,7 +38,7 @@ def weights(version):
 class Fleet:
     def __init__(self, root, head, member, vllm, stack):
         self.root, self.head, self.member, self.vllm, self.stack = root, head, member, vllm, stack
-        self.socket = member.config.local.socket
+        self.socket, self.weights = member.config.local.socket, weights
 
     async def start(self, **settings):
         await self.stack.aclose()
@@ -44,7 +46,7 @@ class Fleet:
         self.gateway = await self.stack.enter_async_context(host.gateway(self.socket, **settings))
 
     async def publish(self, version, config=None):
-        folder = save(self.root / str(version), weights(version))
+        folder = save(self.root / str(version), self.weights(version))
         (folder / "config.json").write_text(json.dumps(config or {"rms_norm_eps": 0.1}))
         await self.head.publish(host.STREAM, folder, version=version)
 
@@ -58,7 +60,8 @@ class Fleet:
         return status.moves[-1]
 
     def assert_holds(self, version):
-        assert [each.model.bits() for each in self.vllm.workers] == [Model(n, weights(version)).bits() for n in (0, 1)]
+        expected = [Model(rank, self.weights(version)).bits() for rank in (0, 1)]
+        assert [each.model.bits() for each in self.vllm.workers] == expected
 
     def slot_files(self):
         files = sorted(self.member.config.storage.slot_dir.rglob("*.safetensors"))
@@ -152,6 +155,7 @@ async def test_a_failed_relative_delta_is_followed_by_a_reload(fleet, monkeypatc
 
 
 async def test_a_supervised_engine_starts_on_rebuilt_files_and_catches_up_without_them(idle):
+    idle.weights = partial(weights, symmetric=True)  # a start is confirmed only if repacking changes no matrix
     await idle.publish(2)
     settings = {"listen": ("127.0.0.1", 0), "socket": idle.socket, "stream": host.STREAM, "delta_check": False}
     config, told = GatewayConfig(engine="vllm", engine_url=idle.vllm.url, **settings), []
@@ -163,7 +167,7 @@ async def test_a_supervised_engine_starts_on_rebuilt_files_and_catches_up_withou
         await client.wait(host.STREAM, 2, 20)
         lease = await lease_current(client, host.STREAM, holds, lambda text, _: told.append(text), None)
         assert (lease.version, told[-1]) == (2, "rebuilding the files of version 2")
-        idle.vllm.workers = [ModelWorker(Model(rank, weights(2))) for rank in (0, 1)]
+        idle.vllm.workers = [ModelWorker(Model(rank, idle.weights(2))) for rank in (0, 1)]
         for version in (3, 4):
             await idle.publish(version)
         assert await client.wait(host.STREAM, 4, 20)
