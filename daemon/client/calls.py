@@ -129,7 +129,7 @@ def next_delta(
     """Wait for a delta. Making it may take longer than `wait_s`."""
     query = {"from": start, "to": end, "wait": wait_s, "after_doubts": _ids(after_doubts)}
     path = stream_path(stream, "next-delta")
-    return ApiCall("GET", path, NextDelta, query | _relative(relative=relative), wait_s=None)
+    return ApiCall("GET", path, NextDelta, {**query, **_relative(relative=relative)}, wait_s=None)
 
 
 def _relative(*, relative: bool) -> dict[str, str]:

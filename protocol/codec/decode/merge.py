@@ -126,7 +126,7 @@ def list_changes(tiles: Any, tensors: Any, runs: Any, targets: Any, counts: Any)
 @leaf_kernel
 def _join_nibbles(runs: Any, first: Any, end: Any, indices: Any, values: Any, like: Any) -> Any:
     """Do the work of `list_steps` for nibbles whose runs are in order, in elements with the dtype of `like`."""
-    lanes, last, count, value = 2 * like.itemsize, -1, 0, 0
+    lanes, last, count, value = 2 * like.itemsize, np.int64(-1), 0, 0
     for run in runs:
         low, high = _events(run, first, end)
         positions = frozen_at(run[POSITIONS] + 4 * low, high - low, np.uint32)

@@ -210,3 +210,14 @@ async def test_absolute_deltas_rebuild_a_host_that_has_pending_steps():
 def test_an_older_daemon_is_named_as_the_cause(answer):
     with pytest.raises(LoadInFullError, match="daemon is too old"), calls.relative_deltas():
         raise answer
+
+
+async def test_both_deltas_between_two_versions_have_their_own_etag():
+    async with fleet_of() as fleet:
+        await fleet.step()
+        tags = set()
+        for relative in (True, False):
+            async with fleet.client._connection.exchange(calls.delta(STREAM, 1, 2, relative=relative)) as response:
+                assert (b"patchswarm relative delta 1" in await response.read()) == relative
+                tags.add(response.headers["ETag"])
+        assert len(tags) == 2
