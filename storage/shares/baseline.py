@@ -99,8 +99,8 @@ class Baseline:
         self._checksums = {
             key: each for key, each in state.checksums.items() if key in stored and len(each) == _CHECKSUM_BYTES
         }
-        body = next(_intact([state.sums]), None) if stored else None
-        self._sums = msgspec.msgpack.decode(body, type=dict[str, bytes]) if body else {}
+        sums = next(_intact([state.sums]), None) if stored else None
+        self._sums = msgspec.msgpack.decode(sums, type=dict[str, bytes]) if sums else {}
 
     def prepare(self, state: State) -> None:
         """Record a finished part."""
