@@ -19,7 +19,9 @@ from patchswarm import Publisher
 from patchswarm.daemon.client.applying import apply_delta
 from patchswarm.daemon.client.client import Client
 from patchswarm.daemon.client.delta import Delta
-from patchswarm.daemon.trainer.tensors.arrays import Raw
+from patchswarm.daemon.trainer.tensors.arrays import Cast, Raw, Reader
+from patchswarm.daemon.trainer.tensors.description import export_tensors
+from patchswarm.daemon.trainer.transport.direct import DirectCheckpoint
 from patchswarm.protocol.codec.hashing.element_sum import element_sum
 from patchswarm.protocol.dtypes import Kind
 from patchswarm.storage.files import Files
@@ -27,10 +29,10 @@ from patchswarm.storage.files import Files
 from . import fleet, footprint, meter
 from .fleet import STREAM, Figures, Setup, configure, enrol, reach
 from .meter import Meter
-from .model import SHAPE, Generator
+from .model import SHAPE, TENSOR_BYTES, Generator
 
 _FILES = 4
-_LONG_S = 7200.0
+_LONG_S = 3600.0
 """The time limit for anything that reads or writes the whole model."""
 
 
@@ -46,7 +48,7 @@ class _Totals:
 
 
 class _Pair:
-    """A head that publishes a generator's tensors from memory, and a host that has joined by fetching blocks."""
+    """A head that publishes a generator's tensors from memory, and a host that has joined it."""
 
     def __init__(self, model: Generator, head: Node, host: Node, *, on_demand: bool) -> None:
         self.model, self.host, self.slots = model, host, host.home / "slots"
@@ -54,14 +56,17 @@ class _Pair:
         self._on_demand = on_demand
         self._client = Client(host.client.socket, timeout_s=_LONG_S)
         tensors = {name: Raw("BF16", SHAPE, view) for name, view in model.views.items()}
-        publisher = Publisher(STREAM, client=head.client, shard_bytes=model.size_bytes // _FILES)
-        self._publish = partial(publisher.publish, tensors)
+        shard_bytes = model.size_bytes // _FILES
+        self._publish = partial(Publisher(STREAM, client=head.client, shard_bytes=shard_bytes).publish, tensors)
+        with tempfile.TemporaryDirectory(dir=host.home.parent) as base:  # it is gone before the host needs the space
+            _write(DirectCheckpoint(export_tensors(tensors, Cast()), Reader(), shard_bytes), Path(base))
+            began = time.monotonic()
+            self.version = head.client.publish(base, stream=STREAM, base=True).version
+            self.base_s = time.monotonic() - began
         began = time.monotonic()
-        self.version = publisher.publish(tensors.items(), base=True)  # its staged copy is gone before the host joins
-        self.base_s = time.monotonic() - began
         host.start()
         reach(host, self.version, _LONG_S)
-        self.join_s = time.monotonic() - began - self.base_s
+        self.join_s = time.monotonic() - began
         self.meter = Meter.of(host)
         self._meters = [self.meter, Meter.of(head)]
 
@@ -107,9 +112,19 @@ class _Pair:
             yield lease.path
 
 
+def _write(checkpoint: DirectCheckpoint, folder: Path) -> None:
+    """Write the files that a publish from memory describes, so that the later steps keep their layout."""
+    buffer = memoryview(bytearray(TENSOR_BYTES))
+    for number, file in enumerate(checkpoint.layout.files):
+        with (folder / file.path).open("wb") as out:
+            for offset in range(0, file.size, len(buffer)):
+                checkpoint.read_into(number, offset, piece := buffer[: file.size - offset])
+                out.write(piece)
+
+
 @contextlib.contextmanager
 def _running(setup: Setup, *, on_demand: bool, head_on_disk: bool) -> Iterator[_Pair]:
-    """Start both daemons. The head's home is in RAM, where a snapshot of a model larger than that finds no room."""
+    """Run both daemons. The head's home is in RAM, where a snapshot of a model larger than that finds no room."""
     with (
         tempfile.TemporaryDirectory(prefix="step-", dir=setup.folder) as memory,
         tempfile.TemporaryDirectory(prefix="step-", dir=setup.disk) as disk,
