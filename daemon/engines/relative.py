@@ -49,25 +49,28 @@ class RelativeMap:
         """Copy the kept tensors from a checkpoint, without touching the model. Raises NotRelativeError and OSError."""
         self.weights, formats = weights, weights.source_formats
         dtypes = {name: each[0] for name, each in weights.formats.items()}
-        reloaded = weights.to_reload(weights.repacked)
         sources = {
             name: found
             for name, placements in weights.direct.items()
-            if name not in reloaded and (found := sources_of(placements, formats[name][0], dtypes))
+            if (found := sources_of(placements, formats[name][0], dtypes))
         }
         copied = Counter[str]()
         for placement in weights.trace.placements:
             copied[placement.tensor] += placement.size
         # Post-processing may clear elements that the loader has copied.
         sources = {name: own for name, own in sources.items() if sum(each.size for each, _ in own) >= copied[name]}
-        names = reloaded | (weights.direct.keys() - sources.keys())
+        names = weights.repacked | (weights.direct.keys() - sources.keys())
         sizes = {name: prod(shape) * dtype.itemsize for name, (dtype, shape) in formats.items()}
         size_bytes, total_bytes = sum(map(sizes.__getitem__, names)), sum(sizes.values())
-        if size_bytes > max(SMALL_KEPT_BYTES, MAX_KEPT_SHARE * total_bytes):
+        limit_bytes = max(SMALL_KEPT_BYTES, MAX_KEPT_SHARE * total_bytes)
+        if size_bytes > limit_bytes:
             raise NotRelativeError(
                 f"{size_bytes / total_bytes:.0%} of the weights' bytes cannot be read back from the engine, "
                 f"such as {max(sorted(names), key=sizes.__getitem__)!r}"
             )
+        # NVFP4's global scales are reloaded with all experts, but rarely change. Only such a change needs the files.
+        modules = names | weights.to_reload(weights.repacked)
+        self.kept_names = names = modules if sum(map(sizes.__getitem__, modules)) <= limit_bytes else names
         self.kept = kept = KeptCopy(checkpoint, names)
         sources |= {name: [(placements[0], Form())] for name, placements in kept.placements.items()}
         dtypes |= {name: each.dtype for name, each in kept.parameters.items()}

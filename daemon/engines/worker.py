@@ -361,6 +361,8 @@ class Worker(ABC):
         staged = self._complete(weights, check, stepping.delta, stepping.writes, "", self._relative)
         if staged.reloaded and not self.reloads_parts():
             raise UpdateRefusedError(f"the engine reloads {min(staged.reloaded)!r} only from a whole checkpoint")
+        if absent := staged.reloaded - self._prepared().kept_names:
+            raise UpdateRefusedError(f"the module of {min(absent)!r} must be reloaded, and is too large to keep")
         return replace(staged, movement=stepping.movement(), mismatched=mismatched, buckets=buckets)
 
     def _complete(

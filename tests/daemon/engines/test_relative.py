@@ -442,6 +442,22 @@ async def test_too_large_a_kept_copy_is_a_reason_to_use_files(rig, monkeypatch):
     assert await rig.stage() is None
 
 
+async def test_a_module_that_is_too_large_to_keep_needs_the_files_only_for_its_reload(rig, monkeypatch):
+    def square_scales(module):
+        module.scale.data = module.scale.data.square()
+
+    monkeypatch.setattr(relative, "SMALL_KEPT_BYTES", 1000)
+    versions = drifting(repacking.checkpoint)
+    versions[1] |= {name: each for name, each in versions[0].items() if name.endswith("scale")}
+    engine = repacking.Engine(square_scales, versions[0])
+    await rig.start([Repacking(engine)], versions)
+    assert not (await rig.step()).reload
+    assert engine.bits() == repacking.Engine(square_scales, versions[1]).bits()
+    assert await rig.verify() == []
+    assert await rig.stage() is None
+    assert "too large to keep" in rig.loader.files_reason
+
+
 async def test_an_older_plugin_is_never_asked_for_steps(rig):
     rig.edit = lambda replies: [Reply(manifest=each.manifest, pending=each.pending) for each in replies]
     versions = drifting(checkpoint)
