@@ -148,6 +148,7 @@ def _merged(target: Reply, drafts: Sequence[Reply]) -> Reply:
         compared=sum(each.compared for each in every),
         elements=sum(each.elements for each in every),
         mismatched=tuple(name for each in every for name in each.mismatched),
+        reading=any(each.reading for each in every),
         relative=all(each.relative for each in every),
         relative_problem=target.relative_problem
         or next((f"draft model: {each.relative_problem}" for each in drafts if each.relative_problem), ""),

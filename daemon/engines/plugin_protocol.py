@@ -174,3 +174,5 @@ class Reply(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
     """Why it does not. An older plugin gives no reason."""
     buckets: tuple[Bucket, ...] = ()
     """The sums of the tensors that this rank holds only in part."""
+    reading: bool = False
+    """This `Stage` has read a slice of old values. The work goes on only as fast as the command is repeated."""

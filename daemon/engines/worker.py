@@ -357,13 +357,15 @@ class Worker(ABC):
         if not stepping.compute():
             return stepping
         mismatched, buckets = stepping.proof()
-        _refuse_scales([] if mismatched else stepping.unproven)
         staged = self._complete(weights, check, stepping.delta, stepping.writes, "", self._relative)
+        if mismatched:  # a refusal would hide this, and the files' delta would then be applied to the wrong weights
+            return replace(staged, mismatched=mismatched)
+        _refuse_scales(stepping.unproven)
         if staged.reloaded and not self.reloads_parts():
             raise UpdateRefusedError(f"the engine reloads {min(staged.reloaded)!r} only from a whole checkpoint")
         if absent := staged.reloaded - self._prepared().kept_names:
             raise UpdateRefusedError(f"the module of {min(absent)!r} must be reloaded, and is too large to keep")
-        return replace(staged, movement=stepping.movement(), mismatched=mismatched, buckets=buckets)
+        return replace(staged, movement=stepping.movement(), buckets=buckets)
 
     def _complete(
         self,
@@ -405,7 +407,7 @@ class Worker(ABC):
         if isinstance(staged, Stepping):
             staged.read()
             self._staging = command, self._thread.submit(self._step, self._map, self._check, staged)
-            return Reply(pending=True)
+            return Reply(pending=True, reading=True)
         return Reply(
             repacked=len(staged.reloaded),
             text_only=self.text_only,
@@ -450,20 +452,20 @@ class Worker(ABC):
 
     def _apply(self, weights: WeightMap, staged: _Staged, path: str, *, reload: bool) -> None:
         with torch.inference_mode():
-            for elements in staged.writes:
-                elements.write()
+            write: Callable[[Elements], str | None] = Elements.write_and_compare if staged.movement else Elements.write
+            lost: list[str | None] = [write(elements) for elements in staged.writes]
         sample = staged.sample
         if reload:
             resample = weights.sample
             if not path and isinstance(staged.relative, RelativeMap):
-                _refuse(map(Elements.mismatch, sample))
+                lost += map(Elements.mismatch, sample)
                 path, resample = staged.relative.kept.folder, staged.relative.fed.sample
             with self.changing(), self.reloading(path, staged.reloaded, staged.changed):
                 self.reload(path, staged.reloaded)
             sample = resample(self.open(path))  # a reload may move parameters
         else:
             staged.refresh()
-        _refuse(map(Elements.mismatch, sample))
+        _refuse([*lost, *map(Elements.mismatch, sample)])  # only now, because a reload may use collectives
 
     def _compare(self, comparison: Comparison, path: str, *, sliced: bool) -> Reply:
         if self._map is None or not self._calibrated:

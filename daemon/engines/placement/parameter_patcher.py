@@ -29,6 +29,8 @@ SAMPLE_REGIONS: Final = 128
 SAMPLE_ELEMENTS: Final = 256
 _SAMPLE_RUN: Final = 64
 SLICE_ELEMENTS: Final = 1 << 27
+_CACHED_ELEMENTS: Final = 1 << 12
+"""So many scattered writes are still in the CPU's cache when they are read back."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,6 +77,21 @@ class Elements:
         else:
             self.target.index_copy_(0, indices, values)
 
+    def write_and_compare(self) -> str | None:
+        """Write the values and read all of them back. Return what `mismatch` returns."""
+        if self.mask or self.target.device.type != "cpu" or not self.origins:
+            self.write()
+            return self.mismatch()
+        from . import kernels  # brings numba
+
+        target, indices, values = self.target.numpy(), self.indices.numpy(), self.values.numpy()
+        held, span, first, width = np.empty_like(values), self.target.data_ptr(), values.ctypes.data, values.itemsize
+        for at in range(0, indices.size, _CACHED_ELEMENTS):
+            own = indices[at : at + _CACHED_ELEMENTS]
+            kernels.scatter(span, width, own, first + at * width)
+            held[at : at + own.size] = target.take(own)
+        return self._first_wrong(held)
+
     def match(self) -> bool:
         """Return whether the parameters hold the values."""
         return self.mismatch() is None
@@ -82,7 +99,10 @@ class Elements:
     def mismatch(self) -> str | None:
         """Return a checkpoint tensor whose values the parameters do not hold, or None."""
         held = self.target.index_select(0, self.indices.to(self.target.device)).cpu()
-        wrong = np.flatnonzero((held & self.mask if self.mask else held).numpy() != self.values.numpy())
+        return self._first_wrong((held & self.mask if self.mask else held).numpy())
+
+    def _first_wrong(self, held: NDArray[Any]) -> str | None:
+        wrong = np.flatnonzero(held != self.values.numpy())
         if not wrong.size:
             return None
         return self.origins.tensor(int(wrong[0])) if self.origins else self.tensor

@@ -218,7 +218,7 @@ class Loader:
         return Plan("full", reason)
 
     async def apply_delta(self, load: Load, plan: Plan) -> None:
-        """Apply the staged delta, and label the engine once every worker has checked a sample."""
+        """Apply the staged delta, and label the engine once every worker has checked what it wrote."""
         replies = await self._engine.call_plugin(Commit(load.applied.manifest, plan.reload, plan.check, self._sliced))
         self.calibrating = any(reply.pending for reply in self._note(replies))
         self.may_skip_files = not plan.reload and all(reply.compares or reply.pending for reply in replies)
@@ -287,7 +287,8 @@ class Loader:
         verdict = proof.combine(replies)
         if mismatched := [name for reply in replies for name in reply.mismatched] or verdict.mismatched:
             self._relative_problem = "the engine holds no known version"
-            await self._engine.call_plugin(Forget())
+            with contextlib.suppress(EngineError):  # the finding must reach the caller, who withdraws the version
+                await self._engine.call_plugin(Forget())
             return mismatched
         if len(replies) != self._ranks:  # a missing pipeline stage or replica leaves no gap in any tensor
             raise EngineAnswerError(f"{len(replies)} workers replied instead of {self._ranks}")
@@ -327,15 +328,17 @@ class Loader:
             keep=self.on_demand or relative,
             relative=relative,
         )
-        began_s = time.monotonic()
+        began_s = read_s = time.monotonic()
         while True:
             replies = await self._engine.call_plugin(command)
             if not any(reply.pending for reply in replies):
                 break
-            waited_s = time.monotonic() - began_s
-            if waited_s > self._timeout_s:
+            now_s = time.monotonic()
+            if now_s - began_s > self._timeout_s:
                 raise EngineAnswerError(f"the workers did not prepare it within {self._timeout_s:g} s")
-            await asyncio.sleep(_POLL_S + waited_s / 20)  # an RPC that waited would stop generation
+            if any(reply.reading for reply in replies):  # or each of hundreds of slices would wait longer than the last
+                read_s = now_s
+            await asyncio.sleep(_POLL_S + (now_s - read_s) / 20)  # an RPC that waited would stop generation
         if relative and (mismatched := await self._prove(replies)):
             raise WeightsDifferError(
                 f"tensor {mismatched[0]!r} in the engine differs from version {command.start}: "

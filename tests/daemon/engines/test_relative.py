@@ -2,7 +2,9 @@
 
 import asyncio
 import contextlib
+import itertools
 import weakref
+from types import SimpleNamespace
 
 import msgspec
 import numpy as np
@@ -22,8 +24,8 @@ from patchswarm.daemon.client.delta import FORMAT
 from patchswarm.daemon.client.schemas import TensorSums
 from patchswarm.daemon.engines import relative, worker
 from patchswarm.daemon.engines.checks import comparison
-from patchswarm.daemon.engines.placement import table
-from patchswarm.daemon.engines.plugin_protocol import Describe, Reply
+from patchswarm.daemon.engines.placement import kernels, table
+from patchswarm.daemon.engines.plugin_protocol import Describe, Forget, Reply
 from patchswarm.daemon.gateway.drivers.base import EngineAnswerError, Load, Running, checked_replies
 from patchswarm.daemon.gateway.update import loader
 from patchswarm.daemon.gateway.version_policy import Applied
@@ -305,6 +307,75 @@ async def test_verification_finds_a_flipped_element_on_any_rank(parallel, rank, 
     flip(getattr(parallel.workers[rank].model, module).weight, 4)
     assert await parallel.verify() == [named]
     assert parallel.loader.relative_problem
+
+
+async def test_a_mismatch_is_reported_although_the_workers_cannot_be_told(parallel, monkeypatch):
+    async def call(command, call_plugin=parallel.call_plugin):
+        if isinstance(command, Forget):
+            raise EngineAnswerError("no worker replied")
+        return await call_plugin(command)
+
+    monkeypatch.setattr(parallel, "call_plugin", call)
+    parallel.workers[5].model.q.weight.data.neg_()
+    with pytest.raises(loader.WeightsDifferError):
+        await parallel.stage()
+
+
+async def test_a_mismatch_is_reported_although_the_delta_needs_the_files(rig, monkeypatch):
+    monkeypatch.setattr(ModelWorker, "reloads_parts", lambda _: False)
+    versions = drifting(checkpoint)
+    await rig.start(two_ranks(versions), versions)
+    for each in rig.workers:
+        each._relative.kept.parameters["kept copy as torch.float32"].neg_()
+    with pytest.raises(loader.WeightsDifferError):
+        await rig.stage()
+
+
+async def test_one_lost_write_among_thousands_keeps_the_label(rig, monkeypatch):
+    def scatter(span, width, indices, values, scatter=kernels.scatter):
+        scatter(span, width, indices[:-1], values)
+
+    class Whole(torch.nn.Module):
+        def __init__(self):
+            super().__init__()
+            self.only = layer(64, 64)
+
+        def load_weights(self, weights):
+            for _, tensor in weights:
+                self.only.weight.copy_(tensor)
+
+        def reload(self, tensors):
+            self.load_weights(tensors.items())
+
+    first = torch.randn(64, 64, generator=torch.Generator().manual_seed(0)).bfloat16()
+    versions, model = [{"w": first}, {"w": 2 * first}], Whole()
+    model.reload(versions[0])
+    await rig.start([ModelWorker(model)], versions)
+    monkeypatch.setattr(kernels, "scatter", scatter)
+    with pytest.raises(EngineAnswerError, match="'w'"):
+        await rig.step()
+    assert rig.label is None
+    assert not await rig.loader.holds(applied(1).manifest)
+
+
+async def test_polls_do_not_slow_down_while_the_workers_read(rig, monkeypatch):
+    monkeypatch.setattr(table, "BATCH", 1)
+    monkeypatch.setattr(relative, "READ_S", 0)
+    versions = drifting(checkpoint)
+    await rig.start(two_ranks(versions), versions)
+    reads, rests, clock = [], [], itertools.count(step=1e-3)
+
+    async def sleep(seconds):
+        rests.append(seconds)
+        for each in rig.workers:
+            await asyncio.wrap_future(each._staging[1])
+
+    rig.edit = lambda replies: reads.append(any(each.reading for each in replies)) or replies
+    monkeypatch.setattr(loader, "asyncio", SimpleNamespace(sleep=sleep))
+    monkeypatch.setattr(loader, "time", SimpleNamespace(monotonic=clock.__next__))
+    assert await rig.stage()
+    assert sum(reads) > 1
+    assert {rest for rest, read in zip(rests, reads, strict=False) if read} == {loader._POLL_S}
 
 
 async def test_a_delta_that_comes_twice_is_refused(parallel):
