@@ -55,7 +55,8 @@ class Fleet:
         return await self.serving(version)
 
     async def serving(self, version):
-        status = await self.gateway.at(version)
+        await self.gateway.at(version)
+        status = await self.gateway.until(lambda now: now.moves and now.moves[-1].version == version)
         self.assert_holds(version)
         return status.moves[-1]
 

@@ -3,6 +3,8 @@
 import asyncio
 from types import SimpleNamespace
 
+from daemon.single import until
+
 from patchswarm import AsyncClient
 from patchswarm.daemon.gateway.update.checks import sum_health
 from patchswarm.daemon.gateway.update.group_lease import Group
@@ -38,10 +40,10 @@ async def test_a_rebuild_may_outlast_the_clients_time_limit(local):
             return lease.version
 
     async with AsyncClient(socket) as client, AsyncClient(socket, timeout_s=0.2) as hasty, Group(client) as group:
-        leases = iter([hasty.lease, client.lease])
-        client.lease = lambda *given, **options: next(leases)(*given, **options)  # noqa: PLW0108
+        leases = [client.lease, hasty.lease]
+        client.lease = lambda *given, **options: leases.pop()(*given, **options)  # noqa: PLW0108
         holding = asyncio.create_task(hold(group, await client.version("qwen")))
-        await node.until(lambda: node.log.count("rebuilding qwen 1") > 1)
+        await until(lambda: not leases)
         node.rebuilt.set()
         assert await holding == 1
 
