@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import threading
 import time
 from collections.abc import AsyncIterator, Callable, Sequence
@@ -92,8 +93,22 @@ class AsyncConnection:
 
     async def ask(self, ask: ApiCall[T]) -> T:
         """One exchange, its answer read as what it should be. Raises what `exchange` raises."""
+        if ask.rebuilds:
+            return await self._ask_through_rebuild(ask)
         async with self.exchange(ask) as response:
             return decode(await response.read() or b"{}", ask.answer)
+
+    async def _ask_through_rebuild(self, ask: ApiCall[T]) -> T:
+        """Keep one request open. A new one would ask for a newer latest version, and so for another rebuild."""
+        asking = asyncio.create_task(self.ask(dataclasses.replace(ask, wait_s=None, rebuilds="")))
+        try:
+            while not (await asyncio.wait([asking], timeout=self._timeout_s))[0]:
+                if (await self.ask(calls.status(ask.rebuilds))).files is None and not asking.done():
+                    raise ConnectionLostError(f"{self._address}: the daemon did not answer for {self._timeout_s} s")
+            return asking.result()
+        finally:
+            asking.cancel()
+            await asyncio.gather(asking, return_exceptions=True)
 
     @asynccontextmanager
     async def exchange(self, ask: ApiCall[Any]) -> AsyncIterator[aiohttp.ClientResponse]:
@@ -147,8 +162,8 @@ class AsyncLease(Hold):
         self._tasks: list[asyncio.Task[None]] = []
 
     async def __aenter__(self) -> Self:
-        asked_s = time.monotonic()
-        self._took(await self._connection.ask(self._wanted), asked_s, self._ttl_s)
+        info = await self._connection.ask(self._wanted)
+        self._took(info, time.monotonic(), self._ttl_s)  # its time does not run during a rebuild
         # Owned by this context: __aexit__ cancels and awaits them. A TaskGroup would wrap the body's exceptions.
         self._tasks = [asyncio.create_task(self._renew())]
         if self._attached:

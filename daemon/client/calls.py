@@ -5,14 +5,15 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, field
+from http.client import HTTPResponse
 from pathlib import Path
 from typing import Any, Final, Generic, TypeVar
 
 import msgspec
 
-from .connection import decode, stream_path
+from .connection import DaemonAddress, decode, stream_path
 from .errors import (
     ConnectionLostError,
     InvalidRequestError,
@@ -65,6 +66,8 @@ class ApiCall(Generic[T]):
     body: msgspec.Struct | None = None
     wait_s: float | None = 0.0
     """How much longer than usual the daemon may take; None: as long as it wants."""
+    rebuilds: str = ""
+    """A stream whose files the daemon may rebuild first. The call waits for as long as its status has `files`."""
 
     def __post_init__(self) -> None:
         for name, value in (*self.query.items(), *(msgspec.structs.asdict(self.body) if self.body else {}).items()):
@@ -73,6 +76,26 @@ class ApiCall(Generic[T]):
     def timeout_s(self, usual_s: float) -> float | None:
         """Longest wait for a byte of the answer."""
         return None if self.wait_s is None else self.wait_s + usual_s
+
+    def exchange(self, address: DaemonAddress, usual_s: float) -> AbstractContextManager[HTTPResponse]:
+        """Send the request from this thread. Raises what `DaemonAddress.exchange` raises."""
+
+        def is_on_demand() -> bool:
+            return status(self.rebuilds).ask(address, usual_s).files is not None
+
+        return address.exchange(
+            self.method,
+            self.path,
+            query=self.query,
+            body=self.body,
+            timeout_s=self.timeout_s(usual_s),
+            is_working=is_on_demand if self.rebuilds else None,
+        )
+
+    def ask(self, address: DaemonAddress, usual_s: float) -> T:
+        """Send the request from this thread, and return the answer."""
+        with self.exchange(address, usual_s) as response:
+            return decode(response.read() or b"{}", self.answer)
 
 
 def streams() -> ApiCall[StreamList]:
@@ -103,7 +126,7 @@ def lives(stream: str) -> ApiCall[LifeList]:
 def tensors(stream: str, number: int | None) -> ApiCall[TensorList]:
     """Where the tensors of a version stand, of the current one without a number."""
     version = "current" if number is None else number
-    return ApiCall("GET", stream_path(stream, "versions", version, "tensors"), TensorList)
+    return ApiCall("GET", stream_path(stream, "versions", version, "tensors"), TensorList, rebuilds=stream)
 
 
 Doubts = Collection[Doubt | str] | None
@@ -156,7 +179,7 @@ def sums(stream: str, number: int | None) -> ApiCall[TensorSums]:
 def lease(stream: str, number: int | None, ttl_s: float, group: Sequence[str]) -> ApiCall[LeaseInfo]:
     """A hold on a version that every node of the group has committed."""
     request = LeaseRequest(version=number, ttl_s=ttl_s, group=list(group))
-    return ApiCall("POST", stream_path(stream, "leases"), LeaseInfo, body=request)
+    return ApiCall("POST", stream_path(stream, "leases"), LeaseInfo, body=request, rebuilds=stream)
 
 
 def renew(held: LeaseInfo, ttl_s: float) -> ApiCall[LeaseInfo]:

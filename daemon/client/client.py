@@ -136,6 +136,8 @@ class Client:
         `group` names the other hosts of one engine by their node ids, or 8 or more first digits of them. Entering
         raises UnknownVersionError when the node does not hold the version, VersionNotReadyError when one of the group
         does not. With `attached`, the lease expires as soon as this process dies, instead of after `ttl_s`.
+
+        On a host that rebuilds on demand, entering waits for the rebuild, for as long as the daemon answers.
         """
         return Lease(self._address, stream, version, ttl_s, self._timeout_s, group, attached=attached)
 
@@ -400,5 +402,4 @@ class Client:
             return read_json(response, ask.answer)
 
     def _exchange(self, ask: ApiCall[Any]) -> AbstractContextManager[HTTPResponse]:
-        timeout_s = ask.timeout_s(self._timeout_s)
-        return self._address.exchange(ask.method, ask.path, query=ask.query, body=ask.body, timeout_s=timeout_s)
+        return ask.exchange(self._address, self._timeout_s)

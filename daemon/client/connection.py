@@ -5,9 +5,10 @@ from __future__ import annotations
 import contextlib
 import http.client
 import os
+import select
 import socket
 import urllib.parse
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
@@ -89,12 +90,14 @@ class DaemonAddress:
         body: msgspec.Struct | None = None,
         timeout_s: float | None,
         descriptors: list[int] | None = None,
+        is_working: Callable[[], bool] | None = None,
     ) -> Iterator[http.client.HTTPResponse]:
         """Send one request; the context gives its answer, of which nothing but the header has been read.
 
         `timeout_s` bounds each wait for bytes, None waits for ever. Raises LocalError: the daemon's own reason for
         an answer that is not 2xx, NotRunningError, ConnectionLostError or UnauthorizedError.
         With `descriptors`, the daemon may answer with an open file. It is added to the list, and the caller closes it.
+        `is_working` is asked after each `timeout_s` without the start of an answer, and says whether to wait on.
         """
         given = {name: str(value) for name, value in (query or {}).items() if value is not None}
         target = path + ("?" + urllib.parse.urlencode(given) if given else "")
@@ -107,6 +110,8 @@ class DaemonAddress:
             if connection.sock is not None:
                 connection.sock.settimeout(timeout_s)
             connection.request(method, target, body=data, headers=headers)
+            if is_working is not None and timeout_s is not None and connection.sock is not None:
+                _await_answer(connection.sock, timeout_s, is_working)
             response = connection.getresponse()
             if not 200 <= response.status < 300:
                 raise error_of(response.status, response.read())
@@ -137,6 +142,14 @@ class DaemonAddress:
         except OSError as error:
             raise self.refused(error) from None
         return connection
+
+
+def _await_answer(connection: socket.socket, timeout_s: float, is_working: Callable[[], bool]) -> None:
+    answer = select.poll()
+    answer.register(connection, select.POLLIN)
+    while not answer.poll(timeout_s * 1000):
+        if not is_working() and not answer.poll(0):
+            raise TimeoutError
 
 
 def read_json(response: http.client.HTTPResponse, kind: type[T]) -> T:

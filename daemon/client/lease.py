@@ -13,7 +13,7 @@ from typing import Final, Self, TypeVar
 from ..errors import BadInputError
 from . import calls
 from .calls import ApiCall
-from .connection import DaemonAddress, decode
+from .connection import DaemonAddress
 from .errors import LeaseGoneError, LocalError, UnknownLeaseError, UnknownRouteError
 from .schemas import LeaseInfo
 
@@ -101,8 +101,8 @@ class Lease(Hold):
         self._attached = attached
 
     def __enter__(self) -> Self:
-        asked_s = time.monotonic()
-        self._took(self._ask(self._wanted), asked_s, self._ttl_s)
+        info = self._ask(self._wanted)
+        self._took(info, time.monotonic(), self._ttl_s)  # its time does not run during a rebuild
         self._renewer.start()
         if self._attached:
             threading.Thread(target=self._attach_until_left, name="patchswarm-attach", daemon=True).start()
@@ -146,7 +146,4 @@ class Lease(Hold):
                     return
 
     def _ask(self, ask: ApiCall[T]) -> T:
-        with self._address.exchange(
-            ask.method, ask.path, query=ask.query, body=ask.body, timeout_s=ask.timeout_s(self._timeout_s)
-        ) as response:
-            return decode(response.read() or b"{}", ask.answer)
+        return ask.ask(self._address, self._timeout_s)

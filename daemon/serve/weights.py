@@ -13,7 +13,6 @@ from ..client.aio_client import AsyncClient, AsyncLease
 from ..client.errors import LocalError, NotRunningError, UnknownStreamError
 from ..client.schemas import StreamStatus
 from ..config.units import format_size
-from ..gateway.update.group_lease import await_lease
 
 Bars = Callable[[], AbstractContextManager[Callable[[str, int, int], None]]]
 """Opens a display that takes a stage's name, the bytes done and the bytes in all."""
@@ -47,7 +46,7 @@ async def lease_current(
                     pending = status.current.version if status.current and status.current.on_demand else None
                     if pending is not None:
                         tell(f"rebuilding the files of version {pending}", False)
-                    return holds.push_async_exit(await await_lease(client, stream, pending))
+                    return await holds.enter_async_context(client.lease(stream, pending, attached=True))
             except UnknownStreamError:
                 tell(f"waiting for the first version of stream {stream}{await _other_streams(client, stream)}", False)
             except NotRunningError:

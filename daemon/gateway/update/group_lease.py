@@ -79,19 +79,6 @@ class Held(msgspec.Struct, frozen=True):
     manifest: str
 
 
-async def await_lease(client: AsyncClient, stream: str, version: int | None) -> AsyncLease:
-    """Take an attached lease, which the caller must leave. Raises LocalError.
-
-    A rebuild on demand can outlast the client's time limit, so the request is repeated while that daemon answers.
-    """
-    while True:
-        try:
-            return await client.lease(stream, version, TTL_S, attached=True).__aenter__()
-        except ConnectionLostError:
-            if version is None or (await client.status(stream)).files is None:
-                raise
-
-
 class _Leases:
     """Takes attached leases. One that cannot be released because the daemon is down is released when it is back.
 
@@ -105,7 +92,7 @@ class _Leases:
 
     @contextlib.asynccontextmanager
     async def take(self, stream: str, version: int) -> AsyncIterator[AsyncLease]:
-        lease = await await_lease(self._client, stream, version)
+        lease = await self._client.lease(stream, version, TTL_S, attached=True).__aenter__()
         try:
             yield lease
         except BaseException:

@@ -3,9 +3,12 @@
 import asyncio
 from types import SimpleNamespace
 
-from daemon.single import until
+import msgspec
+import pytest
 
-from patchswarm import AsyncClient
+from patchswarm import AsyncClient, Client
+from patchswarm.daemon.client.calls import ApiCall
+from patchswarm.daemon.client.errors import ConnectionLostError
 from patchswarm.daemon.gateway.update.checks import sum_health
 from patchswarm.daemon.gateway.update.group_lease import Group
 
@@ -30,22 +33,44 @@ async def test_an_engine_without_the_plugin_serves_its_version_until_the_next_is
     await node.until(lambda: not node.open_leases)
 
 
-async def test_a_rebuild_may_outlast_the_clients_time_limit(local):
+@pytest.mark.parametrize("reader", ["gateway", "asyncio", "blocking"])
+@pytest.mark.parametrize("on_demand", [True, False])
+async def test_only_a_rebuild_on_demand_may_outlast_the_clients_time_limit(local, monkeypatch, reader, on_demand):
     node, socket = local
     node.rebuilt = asyncio.Event()
     await node.commit(1)
+    looks, status = asyncio.Queue(), node.status
+    version = status("qwen").current
 
-    async def hold(group, version):
-        async with group.holding(version) as lease:
+    def looked_at(stream):
+        looks.put_nowait(stream)
+        return status(stream) if on_demand else msgspec.structs.replace(status(stream), files=None)
+
+    def block():
+        with Client(socket, timeout_s=0.02).lease("qwen") as lease:
             return lease.version
 
-    async with AsyncClient(socket) as client, AsyncClient(socket, timeout_s=0.2) as hasty, Group(client) as group:
-        leases = [client.lease, hasty.lease]
-        client.lease = lambda *given, **options: leases.pop()(*given, **options)  # noqa: PLW0108
-        holding = asyncio.create_task(hold(group, await client.version("qwen")))
-        await until(lambda: not leases)
+    async def hold():
+        if reader == "blocking":
+            return await asyncio.to_thread(block)
+        async with AsyncClient(socket, timeout_s=0.02) as client, Group(client) as group:
+            async with group.holding(version) if reader == "gateway" else client.lease("qwen") as lease:
+                return lease.version
+
+    monkeypatch.setattr(node, "status", looked_at)
+    monkeypatch.setattr(ApiCall, "timeout_s", lambda ask, usual_s: usual_s if ask.rebuilds else 20.0)
+    holding = asyncio.create_task(hold())
+    try:
+        async with asyncio.timeout(20):
+            if not on_demand:
+                with pytest.raises(ConnectionLostError, match="did not answer"):
+                    await holding
+                return
+            for _ in range(3):
+                await looks.get()
+    finally:
         node.rebuilt.set()
-        assert await holding == 1
+    assert (await holding, node.log.count("rebuilding qwen 1")) == (1, 1)
 
 
 def test_only_a_mismatch_that_a_reload_does_not_cure_rules_out_the_sums_for_a_while():
