@@ -142,7 +142,7 @@ def delta(
     stream: str, start: int, end: int | None, after_doubts: Doubts = (), *, relative: bool = False
 ) -> ApiCall[bytes]:
     """What changes from one version to another, the current one for None; making it takes a while."""
-    query = {"from": start, "to": end, "after_doubts": _ids(after_doubts)} | _relative(relative=relative)
+    query = {"from": start, "to": end, "after_doubts": _ids(after_doubts), **_relative(relative=relative)}
     return ApiCall("GET", stream_path(stream, "delta"), bytes, query, wait_s=None)
 
 
@@ -150,12 +150,17 @@ def next_delta(
     stream: str, start: int, end: int | None, wait_s: float, after_doubts: Doubts = (), *, relative: bool = False
 ) -> ApiCall[NextDelta]:
     """Wait for a delta. Making it may take longer than `wait_s`."""
-    query = {"from": start, "to": end, "wait": wait_s, "after_doubts": _ids(after_doubts)}
-    path = stream_path(stream, "next-delta")
-    return ApiCall("GET", path, NextDelta, {**query, **_relative(relative=relative)}, wait_s=None)
+    query = {
+        "from": start,
+        "to": end,
+        "wait": wait_s,
+        "after_doubts": _ids(after_doubts),
+        **_relative(relative=relative),
+    }
+    return ApiCall("GET", stream_path(stream, "next-delta"), NextDelta, query, wait_s=None)
 
 
-def _relative(*, relative: bool) -> dict[str, str]:
+def _relative(*, relative: bool) -> dict[str, object]:
     return {"relative": "true"} if relative else {}  # an earlier daemon refuses the parameter
 
 

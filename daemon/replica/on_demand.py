@@ -213,7 +213,7 @@ class OnDemand:
             return None
         if version is None:
             newest = self._versions.newest() or self._slots.overwritten()
-            return newest and _Demand(newest.order, False, reason)
+            return _Demand(newest.order, False, reason) if newest else None
         orders = [(step.epoch, step.version) for step in self._pending.steps if step.version == version]
         return _Demand(orders[-1], True, reason) if orders else None
 

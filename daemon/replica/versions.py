@@ -109,7 +109,7 @@ class HeldVersions:
 
     def _set_head(self, newest: Slot | PendingVersion) -> None:
         base = self.pending.base() if isinstance(newest, PendingVersion) else None
-        self._driver.set_head(_head(newest), base and _head(base))
+        self._driver.set_head(_head(newest), _head(base) if base else None)
 
     def committed(self, slot: Slot) -> None:
         """Record and advertise that a version is committed here."""
