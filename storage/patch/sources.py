@@ -61,6 +61,9 @@ def c_function(name: str) -> int:
 class TappedSource(Source):
     """A source that is not files, and that the kernel can read all the same."""
 
+    opened = None  # type: ignore[assignment]
+    """It has no descriptors to lend, so it must not pass as a `FileSource`."""
+
     def tap(self) -> AbstractContextManager[Tap | None]:
         """Lend a way to request blocks of any file, or None if there is none. Raises SourceChangedError."""
         raise NotImplementedError

@@ -110,6 +110,17 @@ async def test_tensors_from_a_trainers_memory_have_sums(head):
         check(head, version, read_tree((await head.committed(STREAM, version)).path))
 
 
+async def test_tensors_from_a_trainers_memory_can_be_a_base(head):
+    publisher, weights = Publisher(STREAM, client=Client(head.config.local.socket)), np.ones(1_500_000, np.float32)
+    for version in (1, 2):
+        weights[::1000] += 1
+        await asyncio.to_thread(publisher.publish, {"w": weights}, base=version == 1)
+        tree = read_tree((await head.committed(STREAM, version)).path)
+        assert any(data.endswith(weights.tobytes()) for data in tree.values())
+        check(head, version, tree)
+    assert [each.kind for each in patches_to(head, 1)] == [Route.BASE]
+
+
 async def test_snapshots_cumulative_patches_and_rollbacks_have_sums(root):
     made = make_head(root / "head")
     config = msgspec.structs.replace(made.config, stream={STREAM: Stream(anchor_every=1, full_every=2)})
