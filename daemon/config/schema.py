@@ -165,7 +165,10 @@ class Storage(Section, frozen=True):
     pending_share: Annotated[
         float,
         msgspec.Meta(gt=0),
-        _doc("With 'on_demand', the files are also updated once the pending patches exceed this share of the model."),
+        _doc(
+            "With 'on_demand', the files are also updated once the pending patches exceed this share of the model "
+            "and 1 MiB."
+        ),
     ] = 0.05
 
 

@@ -36,6 +36,9 @@ _log: Final = structlog.get_logger(__name__)
 MAX_PENDING_STEPS: Final = 512
 """Half the gossip window, so that peers still know the slot's version and every step after it."""
 
+MIN_PENDING_BYTES: Final = 1 << 20
+"""This much may be pending whatever the model's size, since the metadata alone can exceed a tiny model's share."""
+
 _CRAMPED_S: Final = 3600.0
 """For this long after a rebuild ran out of space, shorter chains are applied."""
 
@@ -54,7 +57,7 @@ class _Demand:
 class OnDemand:
     """One stream's pending commits and the reasons to rebuild its files. `run` is its task.
 
-    The chain is long once its patches exceed `pending_share` of the model.
+    The chain is long once its patches exceed `pending_share` of the model and MIN_PENDING_BYTES.
     """
 
     def __init__(
@@ -174,7 +177,7 @@ class OnDemand:
             return steps, waiting[0].reason
         if len(steps) >= MAX_PENDING_STEPS:
             return steps, f"{len(steps)} steps were pending"
-        if self._pending.size_bytes > self.pending_share * base.layout.size:
+        if self._pending.size_bytes > max(self.pending_share * base.layout.size, MIN_PENDING_BYTES):
             return steps, f"the pending patches exceeded {self.pending_share * 100:g}% of the model"
         return (), ""
 

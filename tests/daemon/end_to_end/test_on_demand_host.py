@@ -9,7 +9,7 @@ import time
 import numpy as np
 import pytest
 from daemon.conftest import WAIT_S, fleet_of
-from support.checkpoints import files_of, model, stepped, write
+from support.checkpoints import files_of, model, stepped, weights, write
 
 
 def configure(node, **storage):
@@ -120,8 +120,9 @@ def test_steps_are_committed_during_a_lease_and_a_second_slot_serves_them(run):
 
 def test_a_long_chain_and_a_new_layout_rebuild_the_files_and_say_so(run):
     host = run.fleet.nodes["one"]
+    run.tensors["large.weight"] = weights((6000, 1024), run.random)  # so that a patch can exceed 1 MiB
     run.step(host)
-    run.step(host, fraction=0.08)
+    run.step(host, fraction=0.2)
     until(lambda: run.files(host).version == 2)
     assert "exceeded 5%" in run.files(host).rebuild_reason
     run.step(host)

@@ -83,6 +83,7 @@ async def test_a_lease_waits_for_a_rebuild_beyond_its_limit_while_steps_are_comm
     monkeypatch.setattr(read_gate, "LEASE_WAIT_S", 1.0)
     clock = iter(range(10**9))  # each look at the clock takes a second
     lengths, go = pair.hold_rebuilds()
+    monkeypatch.setattr(on_demand, "MIN_PENDING_BYTES", 0)
     pair.replica.rebuilds.pending_share = 1e-9
     pair.replica.schedule.wake()
     await until(lambda: lengths)
@@ -130,6 +131,13 @@ async def test_many_pending_steps_cause_a_rebuild(pair, monkeypatch):
     await pair.step(4)
     await pair.host.committed(STREAM, 4)
     assert pair.service.status(STREAM).files.rebuild_reason == "3 steps were pending"
+
+
+async def test_a_few_bytes_stay_pending_whatever_their_share_of_the_model(pair):
+    await pair.step()
+    pair.replica.rebuilds.pending_share = 1e-9
+    await pair.step(2)
+    assert (len(pair.replica.pending.steps), pair.replica.rebuilds.next_chain()) == (2, None)
 
 
 async def test_a_full_disk_keeps_the_pending_chunks(pair):
