@@ -84,6 +84,8 @@ class OnDemand:
         self.pending_share = 0.05
         self.reason = ""
         """Why the files were last rebuilt, or are being rebuilt."""
+        self.refusal = ""
+        """Why the last relative delta could not be stored, which explains the reader that asks for files next."""
 
     # -- committing -----------------------------------------------------------------------------------------
 
@@ -198,7 +200,7 @@ class OnDemand:
         None stands for the version that is the latest now, or a later one. Any version that is not pending is yielded
         as it is. Raises SlotGoneError after `patience_s` in which no rebuild ran.
         """
-        demand = self._demand(version, reason)
+        demand = self._demand(version, f"{reason}, after {self.refusal}" if self.refusal else reason)
         if demand is None:
             while version is not None and self._slots.on_demand and self._schedule.rebuilding == version:
                 await wait_briefly(self._versions.changes())

@@ -228,7 +228,13 @@ class DeltaCache:
                     words = _words(replica, start, begin.target, last) | {"format": RELATIVE_FORMAT}
                     made = await self._in_thread(replica, partial(steps.write, begin, last.route, words))
                     kept = self._keep(replica, key, _Kept(manifests, findings, made))
+                    replica.rebuilds.refusal = ""
                 return _Made(begin.target, layout, last, False, os.dup(kept.file.fileno()))
+            except NoSpaceError as error:
+                problem = f"the relative delta to version {last.version} fits neither the home nor the slots ({error})"
+                replica.rebuilds.refusal = problem
+                replica.failures.report(problem)
+                raise LoadInFullError(problem) from None
             except (ChunkMissingError, ChunkCorruptError, ProtocolError) as error:
                 raise LoadInFullError(f"the patches to version {last.version} cannot be read ({error})") from None
 

@@ -23,14 +23,14 @@ from ....protocol.errors import CodecError, ProtocolError
 from ....protocol.wire.layout import Layout, Role
 from ....protocol.wire.manifest import Opening, Route, Transition
 from ....storage.chunk_store import ChunkStore
-from ....storage.errors import LoadInFullError, StorageError
+from ....storage.errors import LoadInFullError, NoSpaceError, StorageError
 from ....storage.patch.delta_file import storing
 from ....storage.patch.logged_delta import RelativeDelta
 from ....storage.patch.tensor_delta import common_tensors
 from ....storage.slots.change_log import MIN_BUDGET_BYTES, ChangeLog
 from ...client.schemas import TensorSums
 from .patch_reader import chunk_readers, read_layout, read_sums
-from .staging import Decoding, NotStagedError
+from .staging import Decoding, LogFullError, NotStagedError
 
 _log: Final = structlog.get_logger(__name__)
 
@@ -130,18 +130,25 @@ class RelativeSteps:
 
         with storing(folder):
             for patch in route:
+                used_bytes = sum(log.size_bytes for log in logs)
+                decoding = self._take(patch, folder, used_bytes)
                 with _explained(patch):
-                    logs.append(self._take(patch, folder, sum(log.size_bytes for log in logs)).complete(patch, decode))
+                    try:
+                        logs.append(decoding.complete(patch, decode))
+                    except LogFullError:
+                        if used_bytes + decoding.log.size_bytes > _budget_bytes(layout):
+                            raise
+                        raise NoSpaceError(f"the changes need over a quarter of the free space in {folder}") from None
         return RelativeDelta(layout, logs, sums, self._threads).write(folder, words, check)
 
     def _take(self, of: Opening | Transition, folder: Path, used_bytes: int) -> Decoding:
-        """Hand over a patch's decoding, or begin it. A chain's logs may be as large as the model."""
+        """Hand over a patch's decoding, or begin it."""
         begun = self._begun
         if begun is not None and begun.attempt == of.attempt:
             self._begun = None
             return begun
         layout = self.layout_of(of)
-        log = ChangeLog(layout, folder, max(layout.size, MIN_BUDGET_BYTES) - used_bytes)
+        log = ChangeLog(layout, folder, _budget_bytes(layout) - used_bytes)
         return Decoding(of.attempt, log, self._store, self._threads)
 
 
@@ -154,6 +161,11 @@ def _explained(patch: Transition) -> Iterator[None]:
         raise LoadInFullError(f"the patch to version {patch.version} {error}") from None
     except CodecError as error:
         raise LoadInFullError(f"the patch to version {patch.version} is malformed ({error})") from None
+
+
+def _budget_bytes(layout: Layout) -> int:
+    """Return how large a chain's logs may be: as large as the model."""
+    return max(layout.size, MIN_BUDGET_BYTES)
 
 
 def _roots(of: Opening | Transition) -> list[bytes]:

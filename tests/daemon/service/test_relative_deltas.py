@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -160,6 +161,23 @@ async def test_a_changed_sum_without_steps_and_lost_chunks_are_refused(monkeypat
         monkeypatch.setattr(fleet.member.node.driver.view, "complete", lambda _: [])
         with pytest.raises(LoadInFullError, match="are not stored here"):
             await fleet.client.delta(STREAM, 1, relative=True)
+
+
+async def test_a_full_home_moves_the_delta_to_the_slots_and_the_status_says_if_those_are_full_too(monkeypatch):
+    async with fleet_of() as fleet:
+        for _ in range(2):
+            await fleet.step()
+        full = {fleet.replica.store.root.parent}
+        disks = SimpleNamespace(disk_usage=lambda folder: SimpleNamespace(free=0 if folder in full else 1 << 40))
+        monkeypatch.setattr("patchswarm.storage.slots.change_log.shutil", disks)
+        fleet.check(await fleet.client.delta(STREAM, 1, 2, relative=True), 1, 2)
+        full.add(fleet.replica.slots.directory)
+        with pytest.raises(LoadInFullError, match="free space"):
+            await fleet.client.delta(STREAM, 2, 3, relative=True)
+        assert "free space" in (await fleet.client.status(STREAM)).last_error.detail
+        async with fleet.client.lease(STREAM):
+            reason = (await fleet.client.status(STREAM)).files.rebuild_reason
+        assert reason.startswith("a lease, after the relative delta to version 3 fits neither")
 
 
 async def test_a_failed_rebuild_puts_relative_deltas_in_doubt(monkeypatch):
