@@ -70,11 +70,6 @@ class ReadGate:
         unchecked = sum(slot.layout.size for slot in self._slots.slots() if slot.suspect or slot.withdrawn)
         return self._rebuilds.in_slot(version, reason, LEASE_WAIT_S + unchecked / VERIFY_BYTES_PER_S)
 
-    async def bring_forward(self, version: int | None, reason: str) -> None:
-        """Return once a pending version is in a slot. Raises as `in_slot` does. Hold no lock that a build takes."""
-        async with self.in_slot(version, reason):
-            pass
-
     async def lease_when_served(
         self, take: Callable[[], Awaitable[Lease]], *, latest: bool = False, version: int | None = None
     ) -> Lease:

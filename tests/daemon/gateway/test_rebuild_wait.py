@@ -53,9 +53,12 @@ async def test_only_a_rebuild_on_demand_may_outlast_the_clients_time_limit(local
     async def hold():
         if reader == "blocking":
             return await asyncio.to_thread(block)
-        async with AsyncClient(socket, timeout_s=0.02) as client, Group(client) as group:
-            async with group.holding(version) if reader == "gateway" else client.lease("qwen") as lease:
-                return lease.version
+        async with (
+            AsyncClient(socket, timeout_s=0.02) as client,
+            Group(client) as group,
+            group.holding(version) if reader == "gateway" else client.lease("qwen") as lease,
+        ):
+            return lease.version
 
     monkeypatch.setattr(node, "status", looked_at)
     monkeypatch.setattr(ApiCall, "timeout_s", lambda ask, usual_s: usual_s if ask.rebuilds else 20.0)

@@ -186,7 +186,7 @@ async def test_a_failed_rebuild_puts_relative_deltas_in_doubt(monkeypatch):
         await fleet.step()
         await fleet.client.delta(STREAM, 1, 2, relative=True)
         monkeypatch.setattr(VersionBuilder, "_matches", lambda *_: False)
-        rebuilding = asyncio.create_task(fleet.replica.gate.bring_forward(3, "a test"))
+        rebuilding = asyncio.create_task(fleet.member.node.service.lease(STREAM, 3, 60))
         await until(lambda: fleet.replica.slots.doubts.all)
         rebuilding.cancel()
         with pytest.raises(LoadInFullError, match="weights of version 2 from this host may be wrong"):
