@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from typing import Final
 
@@ -38,6 +38,9 @@ MAX_PENDING_STEPS: Final = 512
 
 MIN_PENDING_BYTES: Final = 1 << 20
 """This much may be pending whatever the model's size, since the metadata alone can exceed a tiny model's share."""
+
+_METADATA_WAIT_S: Final = 5.0
+"""How long a complete step waits for the metadata of the slot's version, before it causes a rebuild."""
 
 _CRAMPED_S: Final = 3600.0
 """For this long after a rebuild ran out of space, shorter chains are applied."""
@@ -81,6 +84,8 @@ class OnDemand:
         self._demands: list[_Demand] = []
         self._most_steps, self._cramped_until_s = 0, 0.0
         self._wake = asyncio.Event()
+        self._lacking: frozenset[bytes] = frozenset()  # the slot's version, while its metadata is being fetched
+        self._metadata = asyncio.Event()
         self.pending_share = 0.05
         self.reason = ""
         """Why the files were last rebuilt, or are being rebuilt."""
@@ -96,9 +101,11 @@ class OnDemand:
 
     async def run(self) -> None:
         """Commit the offered steps until cancelled."""
+        self._want_metadata()
         while True:
             await self._wake.wait()
             self._wake.clear()
+            self._want_metadata()
             try:
                 await self._commit()
             except (StorageError, ProtocolError, OSError) as error:
@@ -107,6 +114,31 @@ class OnDemand:
                 if isinstance(error, ChunkMissingError | ChunkCorruptError):
                     self._driver.rescan(self._slots.stream)
             self._schedule.wake()
+
+    def metadata_arrived(self) -> None:
+        """Note that the metadata of some patch is stored, which may be that of the slot's version."""
+        if self._lacking:
+            self._metadata.set()
+            self._wake.set()
+
+    def _want_metadata(self) -> None:
+        """Fetch the metadata of the slot's version if it is missing. The next step needs its element sums."""
+        base = self._pending.base() if self._slots.on_demand else None
+        lacking = frozenset({base.manifest} if base and self._patch_to(base) is None else ())
+        if lacking != self._lacking:
+            self._lacking = lacking
+            self._driver.want_metadata(self._slots.stream, lacking)
+
+    def _patch_to(self, slot: Slot) -> Transition | None:
+        return self._driver.view.transition_to(slot.stream, slot.manifest)
+
+    async def _await_patch_to(self, slot: Slot) -> Transition | None:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_METADATA_WAIT_S):
+                while self._patch_to(slot) is None:
+                    self._metadata.clear()
+                    await self._metadata.wait()
+        return self._patch_to(slot)
 
     async def _commit(self) -> None:
         base, route = self._pending.base(), self._ahead()
@@ -139,7 +171,7 @@ class OnDemand:
             return self._problem[1]
         if not before and step.source != base.manifest:
             return f"version {step.version} came as a {'patch from another version' if step.source else 'snapshot'}"
-        parent = before[-1] if before else self._driver.view.transition_to(base.stream, base.manifest)
+        parent = before[-1] if before else await self._await_patch_to(base)
         try:
             return await asyncio.to_thread(step_problem, self._store, step, parent)
         except ProtocolError as error:  # a rebuild finds out whether the patch is at fault

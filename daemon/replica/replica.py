@@ -168,7 +168,8 @@ class Replica:
         self.schedule.wake()
 
     def metadata_arrived(self) -> None:
-        """Compare the local base again, now that the metadata of another patch is stored."""
+        """Compare the local base and look at waiting steps again, now that the metadata of another patch is stored."""
+        self.rebuilds.metadata_arrived()
         if self.versions.awaits_base:
             self.schedule.wake()
 

@@ -1,11 +1,13 @@
 """When the files of an on-demand host are rebuilt, and how readers wait for that."""
 
 import asyncio
+import shutil
 import threading
 
 import numpy as np
 import pytest
-from daemon.single import head_of, member_of, until
+from daemon.single import Single, head_of, member_of, until
+from msgspec.structs import replace
 from support.checkpoints import files_of, model, stepped, weights, write
 
 from patchswarm.daemon.client.errors import UnknownVersionError
@@ -138,6 +140,28 @@ async def test_a_few_bytes_stay_pending_whatever_their_share_of_the_model(pair):
     pair.replica.rebuilds.pending_share = 1e-9
     await pair.step(2)
     assert (len(pair.replica.pending.steps), pair.replica.rebuilds.next_chain()) == (2, None)
+
+
+@pytest.mark.parametrize("is_behind", [False, True])
+async def test_a_home_that_switches_to_on_demand_fetches_its_versions_metadata_and_needs_no_rebuild(root, is_behind):
+    async with head_of(root, slots=1) as head:
+        async with member_of(head, root) as host:
+            pair = Pair(head, host, root)
+            await pair.step(2)
+        shutil.rmtree(host.store.root)
+        pair.tensors = stepped(pair.tensors, pair.random, 0.001)
+        directory = write(root / "trainer" / "3", pair.tensors, shards=2)
+        if is_behind:
+            await head.publish(STREAM, directory)
+        config = replace(host.config, storage=replace(host.config.storage, rebuild="on_demand"))
+        async with Single(host.home, config).running() as host:
+            await until(lambda: STREAM in host.node.replicas)
+            if not is_behind:
+                await until(lambda: host.driver.view.with_metadata(STREAM))
+                await head.publish(STREAM, directory)
+            assert await host.node.service.wait(STREAM, 3, 60)
+            files = host.node.service.status(STREAM).files
+            assert (files.version, files.pending_steps, files.rebuild_reason) == (2, 1, "")
 
 
 async def test_a_full_disk_keeps_the_pending_chunks(pair):
