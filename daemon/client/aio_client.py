@@ -7,7 +7,7 @@ import dataclasses
 import threading
 import time
 from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self, TypeVar
@@ -31,6 +31,7 @@ from .errors import (
     NotReadyError,
     UnknownLeaseError,
     UnknownRouteError,
+    UnknownVersionError,
     VersionNotReadyError,
 )
 from .fleet import (
@@ -328,8 +329,12 @@ class AsyncClient:
             if cancelled.is_set():
                 raise ConnectionLostError("the pull was cancelled")  # `finish` raises the cancellation instead
 
-        copying = asyncio.to_thread(self._blocking.pull, stream, out, version, progress=advanced)
-        return await finish(copying, cancelled.set)
+        async with AsyncExitStack() as stack:
+            if (await self.status(stream)).files is not None:  # the thread could not be cancelled during a rebuild
+                with suppress(UnknownVersionError):  # the thread tries the retained patches, or says why not
+                    version = (await stack.enter_async_context(self.lease(stream, version))).version
+            copying = asyncio.to_thread(self._blocking.pull, stream, out, version, progress=advanced)
+            return await finish(copying, cancelled.set)
 
     async def cluster_streams(self) -> ClusterStreams:
         """Return all streams of the cluster, whether this node follows them or not."""

@@ -10,6 +10,7 @@ from daemon.single import Single, head_of, member_of, until
 from msgspec.structs import replace
 from support.checkpoints import files_of, model, stepped, weights, write
 
+from patchswarm import AsyncClient
 from patchswarm.daemon.client.errors import UnknownVersionError
 from patchswarm.daemon.replica import on_demand, read_gate, schedule
 from patchswarm.daemon.replica.building.patch_reader import chunk_names
@@ -109,6 +110,21 @@ async def test_a_rebuild_is_finished_once_after_its_reader_has_gone(pair):
     await until(lambda: pair.replica.schedule.rebuilding is None)
     await pair.step()
     assert (pair.replica.pending.base().version, lengths, pair.replica.rebuilds.next_chain()) == (3, [2], None)
+
+
+async def test_a_pull_can_be_cancelled_during_a_rebuild(pair, root):
+    await pair.step(3)
+    lengths, go = pair.hold_rebuilds()
+    async with AsyncClient(pair.host.config.local.socket) as client:
+        pulling = asyncio.create_task(client.pull(STREAM, root / "out"))
+        try:
+            await until(lambda: lengths)
+            pulling.cancel()
+            await until(pulling.cancelled)
+        finally:
+            go.set()
+        assert (await client.pull(STREAM, root / "out")).version == 3
+    assert files_of(root / "out") == pair.truth[3]
 
 
 async def test_readers_of_several_pending_versions_are_served_in_order(pair):
