@@ -418,6 +418,8 @@ def test_a_daemon_that_does_not_answer_is_one_clear_error(tmp_path):
         listener.listen()
         with pytest.raises(ConnectionLostError, match="did not answer"):
             Client(tmp_path / "s", timeout_s=0.05).streams()
+        with pytest.raises(ConnectionLostError, match="did not answer"):
+            Client(tmp_path / "s", timeout_s=0.05).lease("qwen").__enter__()
 
 
 def test_a_publish_that_ends_without_an_end_is_an_error(tmp_path):
