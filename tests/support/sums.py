@@ -1,15 +1,37 @@
-"""Sum the tensors of safetensors files without the product's code, and make files with every kind of element."""
+"""Compute element sums without the product's kernels, and make files with every kind of element."""
 
 import json
 
 import numpy as np
-from support.plain_sums import plain_sum
 from support.streams import safetensors_bytes
 
+from patchswarm.protocol.dtypes import BITS
 from patchswarm.protocol.wire.layout import BLOCK_BYTES, Role
 
 # The bits of a summed element, which for C64 is one half of a value.
 ELEMENT_BITS = {"F4": 4, "F8_E4M3": 8, "U8": 8, "BF16": 16, "F32": 32, "C64": 32, "I64": 64}
+
+
+def plain_sum(data, bits, offset=0):
+    """Return the sum of the bytes `data`, which begin at byte `offset` of their tensor."""
+    values = np.column_stack((data & 15, data >> 4)).ravel() if bits == 4 else data.view(f"<u{bits // 8}")
+    numbers = np.arange(len(values), dtype=np.uint64) + np.uint64(offset * 8 // bits + 1)
+    mixed = numbers * np.uint64(0x9E3779B97F4A7C15) + values.astype(np.uint64)
+    for shift, factor in ((30, 0xBF58476D1CE4E5B9), (27, 0x94D049BB133111EB), (31, 1)):
+        mixed = (mixed ^ mixed >> np.uint64(shift)) * np.uint64(factor)
+    return int(mixed.sum())
+
+
+def sums_of_files(layout, folder):
+    """Return the table that a version with these files must have."""
+    files = [np.fromfile(folder / file.path, np.uint8) for file in layout.files]
+    sums = [
+        plain_sum(files[each.file][each.offset :][: each.region.size], BITS[each.region.kind])
+        if each.region.role is Role.TENSOR
+        else 0
+        for each in layout.placed()
+    ]
+    return np.array(sums, "<u8").tobytes()
 
 
 def sums_of_tree(tree):

@@ -13,7 +13,7 @@ from daemon.single import short_path
 from local_fleet import LocalFleet, Node
 from rank_pool import RankPool
 from safetensors import deserialize
-from support.plain_sums import plain_sum
+from support.sums import plain_sum
 
 
 class Cluster:

@@ -10,8 +10,8 @@ import pytest
 from daemon.nodes import free_port
 from daemon.single import member_of, until
 from msgspec.structs import astuple, replace
-from support.plain_sums import sums_of_files
 from support.socket_ranks import Ranks, steps
+from support.sums import sums_of_files
 
 from patchswarm.daemon.client.errors import InvalidRequestError
 from patchswarm.daemon.replica.building import builder

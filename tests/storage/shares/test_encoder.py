@@ -4,7 +4,7 @@ import socket
 
 import numpy as np
 import pytest
-from support.plain_sums import plain_sum
+from support.sums import plain_sum
 
 from patchswarm.protocol.codec.chunk import ChunkBuilder, CodecOptions, apply_chunk
 from patchswarm.protocol.dtypes import BITS, Kind
