@@ -3,6 +3,9 @@
 A head publishes continuously. A reader leases whatever the victim serves and compares every file with what the
 trainer wrote, also while the victim is dead. Versions must never go backwards. Alternatively, the reader follows
 by deltas as an engine does, and compares its tensors after each.
+
+A victim that rebuilds on demand also has a gateway and an engine. Kills of the daemon and of the engine are then aimed
+at relative deltas and at rebuilds, and each answer's label is compared with the weights that produced it.
 """
 
 from __future__ import annotations
@@ -10,11 +13,13 @@ from __future__ import annotations
 import argparse
 import contextlib
 import hashlib
+import importlib.util
 import itertools
 import json
 import os
 import random
 import shutil
+import signal
 import statistics
 import sys
 import tempfile
@@ -28,6 +33,7 @@ from typing import Any, Self
 
 import numpy as np
 import tmpfs
+from chaos_engine import Answer, Engine
 from local_fleet import LocalFleet, Node, termination_as_exit
 from numpy.typing import NDArray
 from rich.console import Console
@@ -57,11 +63,27 @@ LONGEST_LEAD = 12
 FIRST_DELTA_S = 30.0
 """If the reader follows by deltas, a kill waits up to this long for it to have applied one since the last."""
 
+PHASES = ("daemon in a delta", "engine in a delta", "daemon in a rebuild", "engine in a rebuild")
+"""What is killed, and when, on a host that rebuilds on demand. Each must happen in a run."""
+
+EXTRA_KILLS = 12
+"""Up to so many more kills are aimed at the phases that got none."""
+
+PHASE_S = 30.0
+"""A kill waits up to this long for its phase."""
+
+LEASE_EVERY_S = 1.5
+"""On a host that rebuilds on demand, steps become pending for this long between two leases."""
+
+LAYOUT_STEPS = 40
+"""Such a host must rebuild for a new layout, so it gets one only after this many steps."""
+
 CHOICES: dict[str, tuple[int | str, ...]] = {
     "slots": (1, 2),
     "verify": ("background", "full", "on_read"),
     "bands": (1, 4),
     "reader": ("leases", "deltas"),
+    "rebuild": ("each_step", "on_demand"),
 }
 """The settings that `--every-mode` combines."""
 
@@ -71,12 +93,23 @@ Sums = dict[str, str]
 
 @dataclass(frozen=True)
 class Mode:
-    """The victim's `storage.slots` and `storage.verify`, the stream's `bands`, and how the reader follows."""
+    """The victim's `storage` settings, the stream's `bands`, and how the reader follows."""
 
     slots: int = 2
     verify: str = "background"
     bands: int | str = "auto"
     reader: str = "leases"
+    rebuild: str = "each_step"
+
+    @property
+    def on_demand(self) -> bool:
+        """Whether the victim rebuilds on demand."""
+        return self.rebuild == "on_demand"
+
+    @property
+    def is_possible(self) -> bool:
+        """Whether the settings go together. Several bands and absolute deltas would rebuild at each step."""
+        return not self.on_demand or (self.bands in (1, "auto") and self.reader == "leases")
 
 
 @dataclass
@@ -96,17 +129,27 @@ class Report:
     kills_during_update: int = 0
     mode: Mode = field(default_factory=Mode)
     deltas: int = 0
+    answers: int = 0
+    phases: dict[str, int] = field(default_factory=dict)
+    """How many kills fell into each of PHASES."""
+
+    @property
+    def missed(self) -> list[str]:
+        """The phases that should have had a kill and had none."""
+        return [phase for phase in PHASES if self.mode.on_demand and not self.phases.get(phase)]
 
     @property
     def passed(self) -> bool:
-        """Whether no byte was wrong, the victim came to the newest version, and a reader of deltas got some."""
-        return not self.mismatches and self.caught_up and (self.mode.reader != "deltas" or self.deltas > 0)
+        """Whether no byte was wrong, the victim caught up, a reader of deltas got some, and no phase was missed."""
+        lacks_deltas = (self.mode.reader == "deltas" or self.mode.on_demand) and not self.deltas
+        return self.caught_up and not (self.mismatches or lacks_deltas or self.missed)
 
 
 class Trainer:
     """Publishes one step after the other on the head, until stopped."""
 
-    def __init__(self, head: Node, folder: Path, seed: int) -> None:
+    def __init__(self, head: Node, folder: Path, seed: int, mode: Mode) -> None:
+        self._mode = mode
         self.truth: dict[int, Sums] = {}
         self.tensor_truth: dict[int, Sums] = {}
         self.newest = 0
@@ -156,11 +199,16 @@ class Trainer:
         version = self.newest + 1
         directory = self._folder / str(version)
         directory.mkdir()
+        rarity = 2000 if self._mode.on_demand else 200  # an engine that is behind would find the delta too dense
         for tensor in self._tensors.values():
-            chosen = self._random.integers(0, tensor.data.size, tensor.data.size // 200)
+            chosen = self._random.integers(0, tensor.data.size, tensor.data.size // rarity)
             tensor.data[chosen] ^= 1
         write_safetensors(directory / "model.safetensors", self._tensors, {"format": "pt"})
-        (directory / "config.json").write_text(json.dumps({"step": version, "resized": "x" * (version // 3)}))
+        config: dict[str, object] = {"step": version, "resized": "x" * (version // 3)}
+        if self._mode.on_demand:  # a gateway refuses a version with another configuration
+            config = {}
+            (directory / "notes.txt").write_text("x" * (1 + version // LAYOUT_STEPS))
+        (directory / "config.json").write_text(json.dumps(config))
         self.truth[version] = sums_of(directory)  # before anyone can be given it
         self.tensor_truth[version] = tensor_sums({name: tensor.data for name, tensor in self._tensors.items()})
         self._head.client.publish(directory, stream=STREAM, version=version)
@@ -254,6 +302,61 @@ class DeltaReader(Reader):
         self._tensors, self._version = tensors_of(directory / "model.safetensors"), version
 
 
+class PacedReader(Reader):
+    """Leases only now and then. The lease must be at least as new as the version that was committed before it."""
+
+    def _read(self) -> None:
+        if current := self._victim.client.status(STREAM).current:
+            self._newest = max(current.version, self._newest)
+        super()._read()
+        self._stop.wait(LEASE_EVERY_S)
+
+
+class CommitReader(Reader):
+    """Watches the committed version, which takes no lease."""
+
+    def _read(self) -> None:
+        if current := self._victim.client.status(STREAM).current:
+            if current.version < self._newest:
+                self._report.mismatches.append(f"version {current.version} was committed after {self._newest}")
+            self._newest = current.version
+        self._stop.wait(0.05)
+
+
+class AnswerReader(Reader):
+    """Generates through the gateway, and compares each label with the weights that produced the answer."""
+
+    def __init__(self, victim: Node, trainer: Trainer, report: Report, engine: Engine) -> None:
+        super().__init__(victim, trainer, report)
+        self._engine = engine
+
+    def reaches(self, version: int) -> bool:
+        """Wait for an answer of this version, and return whether one came."""
+        wait_for(lambda: self._newest >= version, CATCH_UP_S)
+        return self._newest >= version
+
+    def _read(self) -> None:
+        self._seen |= self._engine.relative_versions()
+        self._report.deltas = len(self._seen)
+        if (answer := self._engine.ask()) is not None:
+            self._report.answers += answer.end is not None
+            self._report.mismatches += label_faults(answer, self._newest, self._trainer.tensor_truth)
+            self._newest = answer.end or self._newest
+        self._stop.wait(0.1)
+
+
+def label_faults(answer: Answer, before: int, truth: Mapping[int, Sums]) -> list[str]:
+    """Return a sentence if the label of a one-token answer is wrong or older than `before`, or none."""
+    start, end, tensors = answer
+    if start is None or end is None:  # until its first load, a gateway passes on answers of the engine's own weights
+        return [f"an answer has no label after one of version {before}"] if before else []
+    if start < before:
+        return [f"an answer of version {start} came after one of {before}"]
+    if all(truth.get(version) != tensors for version in range(start, end + 1)):
+        return [f"an answer labelled {start} to {end} came from other weights"]
+    return []
+
+
 def differences(found: Sums, truth: Sums, what: str) -> list[str]:
     """Return a sentence that names what differs, or none."""
     wrong = sorted(name for name in found.keys() | truth.keys() if found.get(name) != truth.get(name))
@@ -282,6 +385,78 @@ def sums_of(directory: Path) -> Sums:
     }
 
 
+@dataclass(frozen=True)
+class Killer:
+    """Kills the victim's daemon or engine, starts it again, and counts what the kill interrupted."""
+
+    victim: Node
+    trainer: Trainer
+    report: Report
+    journal: Path
+    chance: random.Random
+
+    def kill(self) -> None:
+        """Kill the daemon at a random moment, and every other time during the next update."""
+        time.sleep(self.chance.uniform(0.0, LONGEST_LIFE_S))
+        wait_for(self._is_building, AIM_S * (self.report.kills % 2))
+        self._kill_daemon()
+
+    def kill_in_phase(self, engine: Engine, planned: int) -> None:
+        """Aim at each of PHASES in turn and then at none. After the `planned` kills, aim at those that were missed."""
+        turns = [*PHASES, ""] if self.report.kills < planned else self.report.missed
+        phase = turns[self.report.kills % len(turns)]
+        signs = engine.is_fetching, engine.is_in_delta, self._is_building, self._is_building
+        if phase:
+            self._stop_daemon_when(signs[PHASES.index(phase)])
+        else:
+            time.sleep(self.chance.uniform(0.0, LONGEST_LIFE_S))
+        if phase.startswith("engine"):
+            in_rebuild = self._is_building()
+            if phase == "engine in a delta":  # spread the kills over the staging and the commit
+                os.kill(self.victim.pid, signal.SIGCONT)
+                in_rebuild = False
+                time.sleep(self.chance.uniform(0.0, 0.05) * (phase not in self.report.missed))
+            engine.kill()
+            os.kill(self.victim.pid, signal.SIGCONT)
+            hits = {"engine in a delta": engine.is_in_delta(), "engine in a rebuild": in_rebuild}
+            engine.ask()  # a real engine is down long enough for its gateway to notice, which a fork need not be
+            began_s, answers = time.monotonic(), self.report.answers
+            with self.trainer.leading():
+                engine.start()
+                wait_for(lambda: self.report.answers > answers + 1, CATCH_UP_S)  # one may be from before the kill
+            self.report.recoveries_s.append(time.monotonic() - began_s)
+        else:
+            broken, was_fetching = engine.broken_fetches(), engine.is_fetching()
+            hits = {"daemon in a rebuild": self._kill_daemon()}
+            hits["daemon in a delta"] = was_fetching and engine.broken_fetches() > broken
+        for name, is_hit in hits.items():
+            self.report.phases[name] = self.report.phases.get(name, 0) + is_hit
+
+    def _is_building(self) -> bool:
+        return has_entries(self.journal)
+
+    def _stop_daemon_when(self, sign: Callable[[], bool]) -> None:
+        """Leave the daemon stopped while `sign` holds, since a phase may last only milliseconds, or after PHASE_S."""
+        deadline_s = time.monotonic() + PHASE_S
+        while True:
+            wait_for(sign, deadline_s - time.monotonic())
+            os.kill(self.victim.pid, signal.SIGSTOP)
+            os.waitid(os.P_PID, self.victim.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
+            if sign() or time.monotonic() >= deadline_s:
+                return
+            os.kill(self.victim.pid, signal.SIGCONT)
+
+    def _kill_daemon(self) -> bool:
+        """Kill the daemon and start it again. Return whether it had half written a slot."""
+        self.victim.kill()
+        was_building, began_s = self._is_building(), time.monotonic()
+        self.report.kills_during_update += was_building
+        with self.trainer.leading():
+            self.victim.start()
+            self.report.recoveries_s.append(serving_after(self.victim, began_s))
+        return was_building
+
+
 def run(kills: int, seed: int, root: Path, *, small_tmpfs: bool, say: Console, mode: Mode) -> Report:
     """Kill a victim so often."""
     report, chance = Report(seed, small_tmpfs, mode=mode), random.Random(seed)  # noqa: S311 - a seed that can be given again
@@ -294,31 +469,33 @@ def run(kills: int, seed: int, root: Path, *, small_tmpfs: bool, say: Console, m
         head.start()
         victim = fleet.add("victim", "eu-west/b", start=False)
         settings = ["verify_every_s = 5", f"slots = {mode.slots}", f'verify = "{mode.verify}"']
+        settings.append(f'rebuild = "{mode.rebuild}"')
         if small_tmpfs:
             slots = stack.enter_context(small_tmpfs_at(root / "tmpfs"))
             settings.append(f'slot_dir = "{slots}"')
         config = victim.home / "config.toml"
         config.write_text(config.read_text().replace("[storage]", "\n".join(["[storage]", *settings])))
         (root / "trainer").mkdir()
-        trainer = stack.enter_context(Trainer(head, root / "trainer", seed))
+        trainer = stack.enter_context(Trainer(head, root / "trainer", seed, mode))
         with trainer.leading():
             victim.start()
-        stack.enter_context((DeltaReader if mode.reader == "deltas" else Reader)(victim, trainer, report))
+        reader = DeltaReader if mode.reader == "deltas" else PacedReader if mode.on_demand else Reader
+        stack.enter_context(reader(victim, trainer, report))
+        journal = (slots if small_tmpfs else victim.home / "slots") / STREAM / ".building" / ".patchswarm-journal"
+        killer, answers = Killer(victim, trainer, report, journal, chance), None
+        kill = killer.kill
+        if mode.on_demand:
+            engine = stack.enter_context(Engine(victim, STREAM, ELEMENTS, root / "engine.log"))
+            stack.enter_context(CommitReader(victim, trainer, report))
+            answers = stack.enter_context(AnswerReader(victim, trainer, report, engine))
+            kill = partial(killer.kill_in_phase, engine, kills)
         if small_tmpfs:
             stack.enter_context(filling(slots, chance, report))
-        journal = (slots if small_tmpfs else victim.home / "slots") / STREAM / ".building" / ".patchswarm-journal"
-        while report.kills < kills:
-            if mode.reader == "deltas":
+        while report.kills < kills + (EXTRA_KILLS if report.missed else 0):
+            if mode.reader == "deltas" or mode.on_demand:
                 wait_for(partial(lambda before: report.deltas > before, report.deltas), FIRST_DELTA_S)
-            time.sleep(chance.uniform(0.0, LONGEST_LIFE_S))
-            wait_for(lambda: has_entries(journal), AIM_S * (report.kills % 2))
-            victim.kill()
-            report.kills_during_update += has_entries(journal)
+            kill()
             report.kills += 1
-            began_s = time.monotonic()
-            with trainer.leading():
-                victim.start()
-                report.recoveries_s.append(serving_after(victim, began_s))
             if trainer.error is not None:
                 raise trainer.error
             if say.is_terminal:
@@ -326,6 +503,7 @@ def run(kills: int, seed: int, root: Path, *, small_tmpfs: bool, say: Console, m
         trainer.finish()
         report.published = trainer.newest
         report.caught_up = victim.client.wait(STREAM, trainer.newest, CATCH_UP_S) is not None
+        report.caught_up &= answers is None or answers.reaches(trainer.newest)
         if report.caught_up:
             with victim.client.lease(STREAM, trainer.newest) as lease:
                 report.mismatches += differences(sums_of(lease.path), trainer.truth[trainer.newest], "the last version")
@@ -402,9 +580,14 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("--verify", choices=CHOICES["verify"], help="its storage.verify (default: background)")
     parser.add_argument("--bands", type=int, choices=CHOICES["bands"], help="the stream's bands (default: automatic)")
     parser.add_argument("--reader", choices=CHOICES["reader"], help="how the reader follows (default: leases)")
+    parser.add_argument("--rebuild", choices=CHOICES["rebuild"], help="its storage.rebuild (default: each_step)")
     parser.add_argument("--every-mode", action="store_true", help="run each combination of the settings not given")
     asked = parser.parse_args(arguments)
     chosen = modes({name: getattr(asked, name) for name in CHOICES}, every=asked.every_mode)
+    if not chosen:
+        parser.error("--rebuild on_demand needs one band and a reader of leases")
+    if any(mode.on_demand for mode in chosen) and not importlib.util.find_spec("torch"):
+        parser.error("the engine of an on-demand host needs torch: install it, or give --rebuild each_step")
     reports = [run_and_show(asked.kills, asked.seed, mode, small_tmpfs=asked.small_tmpfs) for mode in chosen]
     if asked.every_mode:
         print(f"{sum(report.passed for report in reports)} of {len(reports)} modes passed")
@@ -418,7 +601,8 @@ def modes(given: Mapping[str, Any], *, every: bool) -> list[Mode]:
     """Return the modes with the `given` settings. Where one is None, they have its default, or `every` choice."""
     fixed = {name: (value,) for name, value in given.items() if value is not None}
     choices: dict[str, tuple[Any, ...]] = (CHOICES if every else {}) | fixed
-    return [Mode(**dict(zip(choices, values, strict=True))) for values in itertools.product(*choices.values())]
+    combined = (Mode(**dict(zip(choices, values, strict=True))) for values in itertools.product(*choices.values()))
+    return [mode for mode in combined if mode.is_possible]
 
 
 def run_and_show(kills: int, seed: int, mode: Mode, *, small_tmpfs: bool) -> Report:
@@ -431,7 +615,8 @@ def run_and_show(kills: int, seed: int, mode: Mode, *, small_tmpfs: bool) -> Rep
         with termination_as_exit():
             report = run(kills, seed, root, small_tmpfs=small_tmpfs, say=say, mode=mode)
         if not report.passed:
-            say.print((root / "victim.log").read_text()[-4000:])
+            for log in ("victim.log", "engine.log") if mode.on_demand else ("victim.log",):
+                say.print((root / log).read_text()[-4000:], markup=False)
     finally:
         shutil.rmtree(root, ignore_errors=True)
     times = sorted(report.recoveries_s) or [0.0]
@@ -440,6 +625,9 @@ def run_and_show(kills: int, seed: int, mode: Mode, *, small_tmpfs: bool) -> Rep
     out.print(f"published   {report.published} versions, {report.versions_read} of them read in {report.reads} reads")
     if mode.reader == "deltas":
         out.print(f"deltas      {report.deltas} applied and checked")
+    if mode.on_demand:
+        out.print(f"phases      {', '.join(f'{phase}: {report.phases.get(phase, 0)}' for phase in PHASES)}")
+        out.print(f"engine      {report.deltas} relative deltas, {report.answers} labels checked")
     out.print(f"mismatches  {len(report.mismatches)}")
     out.print(
         f"recoveries  {len(report.recoveries_s)}: median {statistics.median(times):.2f} s, worst {times[-1]:.2f} s"

@@ -1,11 +1,13 @@
 """A daemon that is killed again and again shows its reader no wrong byte, and comes to the newest version."""
 
+import importlib.util
 import json
 import os
 from typing import get_args, get_type_hints
 
 import chaos_crash
 import pytest
+from chaos_engine import Answer
 
 from patchswarm.daemon.config.schema import Storage
 
@@ -23,15 +25,41 @@ def test_a_daemon_that_is_killed_repeatedly_serves_only_the_trainers_bytes(tmp_p
     assert not report["mismatches"]
 
 
+@pytest.mark.timeout(600)
+def test_an_on_demand_host_survives_kills_of_its_daemon_and_engine_in_deltas_and_rebuilds(tmp_path):
+    pytest.importorskip("torch")
+    assert chaos_crash.main(["--kills=4", "--slots=1", "--rebuild=on_demand", "--json", str(tmp_path / "out")]) == 0
+    report = json.loads((tmp_path / "out").read_text())
+    assert all(report["phases"][phase] for phase in chaos_crash.PHASES)
+    assert min(report["versions_read"], report["deltas"], report["answers"]) >= 2
+
+
+@pytest.mark.parametrize("missed", chaos_crash.PHASES)
+def test_a_phase_without_a_kill_fails_the_run(missed):
+    mode, phases = chaos_crash.Mode(rebuild="on_demand"), dict.fromkeys(chaos_crash.PHASES, 1)
+    report = chaos_crash.Report(1, small_tmpfs=False, caught_up=True, mode=mode, deltas=1, phases=phases)
+    assert report.passed
+    phases[missed] = 0
+    assert not report.passed
+
+
+@pytest.mark.parametrize(("label", "weights", "faults"), [(2, "b", 0), (2, "a", 1), (1, "a", 1), (None, "b", 1)])
+def test_a_label_that_is_wrong_older_or_missing_is_a_fault(label, weights, faults):
+    truth = {1: {"w": "a"}, 2: {"w": "b"}}
+    assert len(chaos_crash.label_faults(Answer(label, label, {"w": weights}), 2, truth)) == faults
+
+
 @pytest.mark.slow
 @pytest.mark.timeout(3600)
 def test_every_mode_survives_kills():
-    assert chaos_crash.main(["--kills", "2", "--seed", "20", "--every-mode"]) == 0
+    only = [] if importlib.util.find_spec("torch") else ["--rebuild=each_step"]
+    assert chaos_crash.main(["--kills", "2", "--seed", "20", "--every-mode", *only]) == 0
 
 
 def test_every_mode_means_every_verify_value_and_each_combination():
     modes = chaos_crash.modes({}, every=True)
-    assert len(set(modes)) == 24
+    assert len(set(modes)) == 30
+    assert sum(mode.on_demand for mode in modes) == 6
     assert {mode.verify for mode in modes} == set(get_args(get_type_hints(Storage)["verify"]))
     assert chaos_crash.modes({"slots": 1, "bands": None}, every=False) == [chaos_crash.Mode(slots=1)]
 
