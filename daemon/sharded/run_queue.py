@@ -29,7 +29,7 @@ class RunQueue:
         self._outlet.setblocking(True)
         self._ranks: list[Rank] = []
         self._done: list[asyncio.Event] = []
-        self._is_served = False
+        self._is_served = self._is_finishing = False
         self._update: ShareUpdate | None = None
         self._threads: list[asyncio.Future[None]] = []
         self._error: BaseException | None = None
@@ -94,6 +94,7 @@ class RunQueue:
     async def finish(self) -> None:
         """Wait until the threads have closed their chunks, after the last batch."""
         self._check()
+        self._is_finishing = True
         self._outlet.shutdown(socket.SHUT_RD)
         if self._threads:
             await asyncio.wait(self._threads)
@@ -121,6 +122,8 @@ class RunQueue:
     def _ended(self, thread: asyncio.Future[None]) -> None:
         if not thread.cancelled() and (error := thread.exception()) is not None:
             self.fail(error)
+        elif not self._is_finishing:  # a thread cannot tell these from the end of the queue
+            self.fail(MessageError("a rank sent an empty message to the node's queue, or shut the queue down"))
 
     def _check(self) -> None:
         if self._error is not None:

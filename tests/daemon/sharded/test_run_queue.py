@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import socket
 
 import pytest
 from support.socket_ranks import BATCH, LAYOUT, steps
@@ -58,6 +59,18 @@ async def test_a_run_that_does_not_fit_fails_every_rank_of_the_node(head, run):
             ranks[1].send(run)
             for channel in ranks:
                 with pytest.raises(InvalidRequestError, match="had not announced, or one outside its buffers"):
+                    channel.receive(m.Freed)
+
+    await asyncio.to_thread(publish)
+
+
+@pytest.mark.parametrize("fault", [lambda queue: queue.send(b""), lambda queue: queue.shutdown(socket.SHUT_WR)])
+async def test_a_rank_that_ends_a_thread_early_fails_every_rank_at_once(head, fault):
+    def publish():
+        with started(head) as ranks:
+            fault(ranks[1]._queue[0])
+            for channel in ranks:
+                with pytest.raises(InvalidRequestError, match="empty message"):
                     channel.receive(m.Freed)
 
     await asyncio.to_thread(publish)
