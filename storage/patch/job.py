@@ -8,15 +8,12 @@ caller chooses the I/O, as the addresses of two C functions, `read` and `ask`, e
     recv, send     each block is requested on HANDLE, and lies at BASE once a byte has come back
 """
 
-# ruff: noqa: ARG001 - numba calls an intrinsic with arguments of which it only needs the types
 # mypy: allow-untyped-decorators
 from __future__ import annotations
 
 from typing import Any, Final, NamedTuple
 
 import numpy as np
-from llvmlite import ir  # type: ignore[import-untyped]
-from numba import types
 from numpy.typing import NDArray
 
 from ...protocol.codec.encode.events import (
@@ -45,9 +42,10 @@ from ...protocol.codec.hashing.blake3 import (
 )
 from ...protocol.codec.hashing.element_sum import sum_ranges, term
 from ...protocol.codec.hashing.xxh3 import STATE_WORDS, absorb, begin, finish_128, xxh3_128
-from ...protocol.codec.kernels.bits import helper, intrinsic, kernel, leaf_kernel
+from ...protocol.codec.kernels.bits import helper, kernel, leaf_kernel
 from ...protocol.codec.kernels.memory import array_at, copy_bytes, load_at, start_of
 from ...protocol.wire.layout import BLOCK_BYTES
+from ..c_calls import call
 
 STRADDLE: Final = 8
 """An element that begins in a block may end this many bytes behind it."""
@@ -120,24 +118,12 @@ class Window(NamedTuple):
     """Keeps a batch of requested blocks, so that none is requested twice. They must have no SKIP or EXTRA."""
 
 
-@intrinsic
-def _call(typing_context: Any, function: Any, handle: Any, address: Any, size: Any, last: Any) -> Any:
-    """Call a C function that has the arguments of `pread`, `recv` or `send`."""
-
-    def generate(context: Any, builder: Any, signature: Any, args: Any) -> Any:
-        word, half = ir.IntType(64), ir.IntType(32)
-        pointer = builder.inttoptr(args[0], ir.FunctionType(word, [half, word, word, word]).as_pointer())
-        return builder.call(pointer, [builder.trunc(args[1], half), *args[2:]])
-
-    return types.int64(*[types.int64] * 5), generate
-
-
 @leaf_kernel
 def _transfer(function: int, handle: int, address: int, size: int, offset: int) -> bool:
     """Call `function` until it has moved the `size` bytes at `address`. Return False if it keeps failing."""
     done = failures = 0
     while done < size and failures < _TRIES:
-        moved = _call(function, handle, address + done, size - done, offset + done)
+        moved = call(function, handle, address + done, size - done, offset + done)
         done, failures = done + max(moved, 0), failures + (moved <= 0)
     return done == size
 
