@@ -221,7 +221,7 @@ class ShareEncoder:
                 done(chunk.request[intake.RANK])
             elif outcome == intake.REFUSED:
                 raise MessageError(
-                    "a rank sent a batch twice, one that it had not announced, or one outside its buffers"
+                    "a rank sent a batch twice, one that it had not announced, or one outside its free buffers"
                 )
         if not update.is_abandoned:
             self.patches[0].keep(chunk.close())

@@ -92,6 +92,7 @@ class ShareUpdate:
             np.empty((count, 2), np.uint64),
             np.empty(len(table.extents) * intake.MOST_SUBTREES * SUBTREE.itemsize, np.uint8),
             np.empty(table.edge_bytes, np.uint8),
+            np.zeros((len(rows), self.most_buffers), np.int64),
         )
 
     def waiting(self, rank: int) -> int:

@@ -80,6 +80,8 @@ class Share(NamedTuple):
     """The XXH3-128 of each batch's new bytes. `expected` has that of the parent's."""
     subtrees: NDArray[np.uint8]
     edges: NDArray[np.uint8]
+    busy: NDArray[np.int64]
+    """For each rank and buffer, how many accepted runs are in it."""
 
 
 class Work(NamedTuple):
@@ -107,8 +109,17 @@ class Work(NamedTuple):
 
 
 @leaf_kernel
+def _claim_buffers(share: Any, cursor: Any, change: int) -> Any:
+    """Add `change` to the claims on the request's buffers, and return how many there were before."""
+    before = 0
+    for buffer in range(cursor[BUFFER], cursor[BUFFER] + cursor[COUNT]):
+        before += fetch_add(start_of(share.busy[cursor[RANK]][buffer:]), change)
+    return before
+
+
+@leaf_kernel
 def _accept(share: Any, cursor: Any) -> bool:
-    """Claim the request's batches. Return False if it leaves the rank's batches or buffers, or repeats a batch."""
+    """Claim the request's batches and buffers. Return False unless all are the rank's and have no other claim."""
     if not 0 <= cursor[RANK] < len(share.ranks):
         return False
     rank, count = share.ranks[cursor[RANK]], cursor[COUNT]
@@ -117,7 +128,7 @@ def _accept(share: Any, cursor: Any) -> bool:
     first, repeats = rank[FIRST_BATCH] + cursor[NUMBER], 0
     for number in range(first, first + count):
         repeats += fetch_add(start_of(share.claims[number:]), 1)
-    return repeats == 0
+    return repeats + _claim_buffers(share, cursor, 1) == 0
 
 
 @leaf_kernel
@@ -210,6 +221,7 @@ def take_runs(share: Any, work: Any, chunk: Any, events: Any, queue: int, recv: 
         if cursor[STAGE] == _EXAMINED and (events.counts[LEFT] or cursor[APART] or counts[EVERY_RUN]):
             cursor[STAGE] = _ENCODED
             return LEFT_OVER
+        _claim_buffers(share, cursor, -1)
         if rank[HANDLE] >= 0:  # this fails only if the rank has gone, or has stopped reading
             reply = share.replies[cursor[BUFFER]]
             call(send, rank[HANDLE], start_of(reply) + 1, np.int64(reply[0]), _SEND_FLAGS)
@@ -258,7 +270,7 @@ def signatures() -> list[tuple[Any, tuple[Any, ...]]]:
     """Return each kernel with its argument types, for compiling ahead of time."""
     table, row, data = np.empty((0, 0), np.int64), np.empty(0, np.int64), np.empty(0, np.uint8)
     pairs, work = np.empty((0, 0), np.uint64), Work.allocate(1, 1)
-    share = Share(table, table, table, np.empty((0, 0), np.uint8), row, row, row, row, pairs, pairs, data, data)
+    share = Share(table, table, table, np.empty((0, 0), np.uint8), row, row, row, row, pairs, pairs, data, data, table)
     calls = [
         (take_runs, (share, work, OpenChunk.allocate(1, 1), Events.allocate(1, 1), 0, 0, 0)),
         (locate, (share, work, row, row, row, table, table)),

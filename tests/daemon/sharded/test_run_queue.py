@@ -58,7 +58,7 @@ async def test_a_run_that_does_not_fit_fails_every_rank_of_the_node(head, run):
         with started(head) as ranks:
             ranks[1].send(run)
             for channel in ranks:
-                with pytest.raises(InvalidRequestError, match="had not announced, or one outside its buffers"):
+                with pytest.raises(InvalidRequestError, match="had not announced, or one outside its free buffers"):
                     channel.receive(m.Freed)
 
     await asyncio.to_thread(publish)

@@ -15,7 +15,7 @@ from patchswarm.storage.errors import StorageError
 from patchswarm.storage.shares.baseline import Baseline, State
 from patchswarm.storage.shares.batches import BatchLayout, PlacedBatch
 from patchswarm.storage.shares.encoder import ShareEncoder
-from patchswarm.storage.shares.in_place import Rank
+from patchswarm.storage.shares.in_place import InPlaceChunk, Rank
 from patchswarm.storage.undo_record import Undo
 
 SIZES = (200_000, 64, 800)
@@ -181,6 +181,19 @@ def test_a_run_that_repeats_a_batch_or_leaves_the_ranks_batches_or_buffers_is_re
     rows = Rows(tmp_path)
     with pytest.raises(MessageError, match="a rank sent a batch twice"):
         rows.encode(rows.second, b"one", [(0, 5, 3, 5), second])
+    assert rows.left == []
+
+
+def test_a_run_in_a_buffer_that_another_thread_still_reads_is_refused(tmp_path, monkeypatch):
+    def finish_run_while_another_thread_takes_one(encoder, update, chunk):
+        other = InPlaceChunk(encoder.patches[0].new_builder(), rows.baseline, update)
+        other.put(0, 7, 1, 0)
+        encoder._serve(update, other, -1, lambda _: None)
+
+    rows = Rows(tmp_path)
+    monkeypatch.setattr(ShareEncoder, "_finish_run", finish_run_while_another_thread_takes_one)
+    with pytest.raises(MessageError, match="outside its free buffers"):
+        rows.encode(rows.second, b"one", [(0, 5, 3, 5)])
     assert rows.left == []
 
 
