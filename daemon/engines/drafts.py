@@ -152,6 +152,8 @@ def _merged(target: Reply, drafts: Sequence[Reply]) -> Reply:
         relative=all(each.relative for each in every),
         relative_problem=target.relative_problem
         or next((f"draft model: {each.relative_problem}" for each in drafts if each.relative_problem), ""),
+        needs_files=target.needs_files
+        or next((f"draft model: {each.needs_files}" for each in drafts if each.needs_files), ""),
         buckets=(*target.buckets, *buckets),
         stale=(*target.stale, *(f"draft.{name}" for each in drafts for name in each.stale)),
     )

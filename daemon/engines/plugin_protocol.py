@@ -176,3 +176,5 @@ class Reply(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
     """The sums of the tensors that this rank holds only in part."""
     reading: bool = False
     """This `Stage` has read a slice of old values. The work goes on only as fast as the command is repeated."""
+    needs_files: str = ""
+    """Why this relative delta cannot be committed. An `error` would hide a mismatch that the ranks' sums show."""

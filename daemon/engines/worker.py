@@ -75,6 +75,7 @@ class _Staged:
     """Only a relative delta has this and the proof below."""
     mismatched: tuple[str, ...] = ()
     buckets: tuple[Bucket, ...] = ()
+    needs_files: str = ""
 
 
 class Worker(ABC):
@@ -344,7 +345,8 @@ class Worker(ABC):
             raise UpdateRefusedError("the daemon sent another kind of delta than the worker asked for")
         if command.relative:
             return Stepping(self._prepared(), delta, cursor)
-        _refuse_scales(weights.unproven_scales(delta))
+        if problem := _scales_problem(weights.unproven_scales(delta)):
+            raise UpdateRefusedError(problem)
         writes, relative = weights.translate(delta), self._relative if command.keep else _UNPREPARED
         if isinstance(relative, RelativeMap):
             writes += relative.copier.translate(delta, delta.body)
@@ -358,14 +360,17 @@ class Worker(ABC):
             return stepping
         mismatched, buckets = stepping.proof()
         staged = self._complete(weights, check, stepping.delta, stepping.writes, "", self._relative)
-        if mismatched:  # a refusal would hide this, and the files' delta would then be applied to the wrong weights
+        if mismatched:
             return replace(staged, mismatched=mismatched)
-        _refuse_scales(stepping.unproven)
-        if staged.reloaded and not self.reloads_parts():
-            raise UpdateRefusedError(f"the engine reloads {min(staged.reloaded)!r} only from a whole checkpoint")
-        if absent := staged.reloaded - self._prepared().kept_names:
-            raise UpdateRefusedError(f"the module of {min(absent)!r} must be reloaded, and is too large to keep")
-        return replace(staged, movement=stepping.movement(), buckets=buckets)
+        needs_files = _scales_problem(stepping.unproven) or self._reload_problem(staged.reloaded)
+        return replace(staged, movement=stepping.movement(), buckets=buckets, needs_files=needs_files)
+
+    def _reload_problem(self, reloaded: set[str]) -> str:
+        """Return why these tensors cannot be reloaded without files, or ""."""
+        if reloaded and not self.reloads_parts():
+            return f"the engine reloads {min(reloaded)!r} only from a whole checkpoint"
+        absent = reloaded - self._prepared().kept_names
+        return f"the module of {min(absent)!r} must be reloaded, and is too large to keep" if absent else ""
 
     def _complete(
         self,
@@ -414,6 +419,7 @@ class Worker(ABC):
             check=bool(staged.uncompared),
             mismatched=staged.mismatched,
             buckets=staged.buckets,
+            needs_files=staged.needs_files,
         )
 
     def _commit(self, command: Commit) -> Reply:
@@ -421,7 +427,7 @@ class Worker(ABC):
         if self._map is None or self._check is None or staging is None or staging[0].manifest != command.manifest:
             raise UpdateRefusedError("this delta is not staged")
         staged, path = staging[1].result(), staging[0].path
-        if isinstance(staged, Stepping) or staged.mismatched or (command.check and not path):
+        if isinstance(staged, Stepping) or staged.mismatched or staged.needs_files or (command.check and not path):
             raise UpdateRefusedError("this delta is not proven, or its check lacks the version's files")
         summing, self._summing = self._sum_pass() and self._summing, None
         self._manifest, self._relative = "", _UNPREPARED
@@ -504,9 +510,8 @@ def _prepare_relative(weights: WeightMap, checkpoint: Checkpoint) -> RelativeMap
         return f"a worker cannot keep its copy of some tensors ({error})"
 
 
-def _refuse_scales(scales: list[str]) -> None:
-    if scales:
-        raise UpdateRefusedError(f"the scales {scales[0]!r} are no longer powers of two, so the engine may requantize")
+def _scales_problem(scales: list[str]) -> str:
+    return f"the scales {scales[0]!r} are no longer powers of two, so the engine may requantize" if scales else ""
 
 
 def _looks_loaded(weights: WeightMap, checkpoint: Checkpoint) -> bool:

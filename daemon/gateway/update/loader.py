@@ -344,6 +344,8 @@ class Loader:
                 f"tensor {mismatched[0]!r} in the engine differs from version {command.start}: "
                 f"the delta does not lead to the signed sums of version {command.end}"
             )
+        if reason := next((reply.needs_files for reply in replies if reply.needs_files), ""):
+            raise EngineAnswerError(reason)
         check = self._delta_check and any(reply.check for reply in replies)
         if repacked := max(reply.repacked for reply in replies):
             reason = f"{repacked} tensors that the engine repacks are reloaded"

@@ -321,14 +321,24 @@ async def test_a_mismatch_is_reported_although_the_workers_cannot_be_told(parall
         await parallel.stage()
 
 
-async def test_a_mismatch_is_reported_although_the_delta_needs_the_files(rig, monkeypatch):
+@pytest.mark.parametrize("ranks", [(0,), (1,), (0, 1)])
+async def test_a_mismatch_is_reported_although_the_delta_needs_the_files(rig, monkeypatch, ranks):
     monkeypatch.setattr(ModelWorker, "reloads_parts", lambda _: False)
     versions = drifting(checkpoint)
     await rig.start(two_ranks(versions), versions)
-    for each in rig.workers:
-        each._relative.kept.parameters["kept copy as torch.float32"].neg_()
+    for rank in ranks:
+        rig.workers[rank]._relative.kept.parameters["kept copy as torch.float32"].neg_()
     with pytest.raises(loader.WeightsDifferError):
         await rig.stage()
+
+
+async def test_a_wrong_shard_is_reported_although_the_delta_needs_the_files(parallel, monkeypatch):
+    monkeypatch.setattr(worker.Worker, "_reload_problem", lambda *_: "a module is too large to keep")
+    assert await parallel.stage() is None
+    assert parallel.loader.files_reason == "a module is too large to keep"
+    parallel.workers[5].model.q.weight.data.neg_()
+    with pytest.raises(loader.WeightsDifferError):
+        await parallel.stage()
 
 
 async def test_one_lost_write_among_thousands_keeps_the_label(rig, monkeypatch):
