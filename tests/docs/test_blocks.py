@@ -96,8 +96,8 @@ def test_a_piece_of_configuration_is_understood(block):
 SPANS = sorted({span for page in PAGES for span in page.spans()})
 
 
-COMMANDS = re.compile(r"(patchswarm [a-z-]+(?!.*\\0)|scripts/)")
-"""As a sentence names them; what ends in a zero byte is a domain of signatures."""
+COMMANDS = re.compile(r"(patchswarm (?!relative delta)[a-z-]+(?!.*\\0)|scripts/)")
+"""As a sentence names them. A signature's domain, which ends in a zero byte, and a delta's format are no commands."""
 
 
 @pytest.mark.parametrize("span", [span for span in SPANS if COMMANDS.match(span)])

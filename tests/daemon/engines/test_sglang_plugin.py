@@ -47,6 +47,7 @@ def manager(monkeypatch, peer, tmp_path):
     importlib.import_module(WORKER)
     runner = Mock(model=Model(0, checkpoint(0)), server_args=SimpleNamespace(load_format="dummy"))
     runner.weight_updater.weight_scope = contextlib.nullcontext
+    runner.weight_updater.load_rejection.return_value = None
     manager = Mock(tp_worker=SimpleNamespace(model_runner=runner), offload_tags=set(), draft_worker=None)
     command = msgspec.json.encode(Inspect(str(save(tmp_path / "new", checkpoint(1))))).decode()
     reply = sglang_plugin._handle(None, manager, SimpleNamespace(action=METHOD, names=[command]))
