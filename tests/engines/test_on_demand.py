@@ -33,6 +33,7 @@ async def member(rig, root):
             await rig.until(lambda status: status.ready)
             if update == "full":
                 member.reload = await rig.update(rig.checkpoints.middle)
+            assert await verify(rig)  # this waits for the calibration, which the next gateway would abandon
         yield member
 
 
