@@ -22,9 +22,10 @@ from ...protocol.errors import ProtocolError
 from ...protocol.ids import short
 from ...protocol.wire.manifest import Transition
 from ...storage.chunk_store import ChunkStore
-from ...storage.errors import ChunkCorruptError, ChunkMissingError, SlotGoneError, StorageError
+from ...storage.errors import ChunkCorruptError, ChunkMissingError, StorageError
 from ...storage.slots.doubts import Order
 from ...storage.slots.manager import Slot, StreamSlots
+from ..client.errors import UnavailableError
 from ..net.driver import SwarmDriver
 from .building.relative_steps import step_problem
 from .failures import Failures
@@ -156,7 +157,7 @@ class OnDemand:
             _log.info("committed", stream=tip.stream, version=tip.version, manifest=short(tip.manifest), how="pending")
             if self._schedule.route is None:  # or the error is that of a rebuild which is still due
                 self._failures.last = None
-            self._versions.committed_pending()
+            self._versions.committed_pending(step for step in route[:count] if step.attempt not in known)
 
     def _ahead(self) -> Chain:
         """Return the part of the offered chain that the newest slot has not taken."""
@@ -230,7 +231,7 @@ class OnDemand:
         """Bring a pending version into a slot, keep it there while the context lasts, and yield its number.
 
         None stands for the version that is the latest now, or a later one. Any version that is not pending is yielded
-        as it is. Raises SlotGoneError after `patience_s` in which no rebuild ran.
+        as it is. Raises UnavailableError after `patience_s` in which no rebuild ran.
         """
         demand = self._demand(version, f"{reason}, after {self.refusal}" if self.refusal else reason)
         if demand is None:
@@ -265,7 +266,8 @@ class OnDemand:
                 return demand.order[1]  # a rebuild that was already running went past it
             if patience_s <= 0 and self._schedule.rebuilding is None:
                 cause = self._failures.last.detail if self._failures.last else "its slot or its patches are not ready"
-                raise SlotGoneError(f"version {demand.order[1]} of {self._slots.stream} cannot be rebuilt now: {cause}")
+                what = f"version {demand.order[1]} of {self._slots.stream}"
+                raise UnavailableError(f"{what} cannot be rebuilt now: {cause}", remedy="try again")
             began_s, was_building = time.monotonic(), self._schedule.rebuilding is not None
             await wait_briefly(changed)
             if not was_building or self._schedule.rebuilding is None:

@@ -11,8 +11,9 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections.abc import Iterable
 
-from ...protocol.wire.manifest import Head
+from ...protocol.wire.manifest import Head, Transition
 from ...storage.slots.manager import Slot, StreamSlots
 from ..net.driver import SwarmDriver
 from .building.local_base import LocalBase
@@ -123,10 +124,9 @@ class HeldVersions:
             self._set_head(newest)
         self.notify()
 
-    def committed_pending(self) -> None:
-        """Record and advertise that the pending chain has grown."""
-        now = time.time()
-        self._committed_at = {step.target: now for step in self.pending.steps} | self._committed_at
+    def committed_pending(self, new: Iterable[Transition]) -> None:
+        """Record and advertise that the pending chain has grown by these steps."""
+        self._committed_at = dict.fromkeys((step.target for step in new), time.time()) | self._committed_at
         if (newest := self.newest()) is not None:
             self._set_head(newest)
         self.notify()

@@ -242,8 +242,13 @@ class DeltaCache:
         """Return a patch that leads to `start`, and the stored patches from there to `end`. Steps are preferred."""
         view, stream = self._driver.view, replica.stream
         ends = self._manifests(replica, end)
-        if not ends or end is None or start > end:
-            raise UnknownVersionError(f"{stream} has no version {end} after {start} here", remedy="wait for it")
+        if end is not None and start > end:
+            raise UnknownVersionError(
+                f"a relative delta cannot lead back from version {start} to version {end}",
+                remedy="ask for a later version, or load this one in full",
+            )
+        if not ends or end is None:
+            raise UnknownVersionError(f"{stream} has no version {end} here", remedy="wait for it")
         patches = [each for each in view.complete(stream) if each.source and view.is_usable(stream, [each])]
         begins = [found for name, _ in self._manifests(replica, start) if (found := view.transition_to(stream, name))]
         name, manifest = ends[0]

@@ -175,7 +175,7 @@ def _roots(of: Opening | Transition) -> list[bytes]:
 def _check_layouts(start: Transition, route: Sequence[Transition]) -> None:
     for patch in route:
         if _roots(patch) != _roots(start):
-            raise LoadInFullError(f"version {patch.version} has a new layout")
+            raise LoadInFullError(f"version {patch.version} has a new layout: other files, tensors or tensor order")
 
 
 def _sums(store: ChunkStore, patch: Transition, layout: Layout) -> NDArray[np.uint64]:

@@ -66,7 +66,7 @@ def index_steps(contents: bytes | bytearray | memoryview, regions: NDArray[np.in
     records = records[np.bincount(owners, minlength=len(records)) > 0]
     records = records[(records[:, TYPE] != SPARSE) | (records[:, EVENTS] > 0)]
     if (records[:, BANDS] > 1).any():
-        raise NeedsValuesError("has several bands")
+        raise NeedsValuesError("has several bands, which `bands = 1` on the head would avoid")
     if ((records[:, TYPE] != SPARSE) & (records[:, TYPE] != STEPS)).any():
         raise NeedsValuesError("replaces the values of a tensor")
     return replace(index, records=records)

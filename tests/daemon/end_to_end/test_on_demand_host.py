@@ -127,7 +127,8 @@ def test_a_long_chain_and_a_new_layout_rebuild_the_files_and_say_so(run):
     assert "exceeded 5%" in run.files(host).rebuild_reason
     run.step(host)
     run.step(host, shards=2)
-    assert (run.files(host).version, run.files(host).rebuild_reason) == (4, "version 4 has a new layout")
+    assert run.files(host).version == 4
+    assert run.files(host).rebuild_reason.startswith("version 4 has a new layout")
     run.step(host, shards=2)
     assert run.files(host).pending_steps == 1
     run.check(host, 5)

@@ -109,6 +109,8 @@ async def test_steps_and_chains_of_every_kind_equal_the_reference(rebuild):
         for ask in (fleet.client.delta(STREAM, 6, 7, relative=True), fleet.client.sums(STREAM, 7)):
             with pytest.raises(UnknownVersionError):
                 await ask
+        with pytest.raises(UnknownVersionError, match="cannot lead back from version 5 to version 2"):
+            await fleet.client.delta(STREAM, 5, 2, relative=True)
 
 
 async def test_chunks_are_decoded_once_as_they_arrive_and_without_the_build_lock(monkeypatch):
