@@ -83,9 +83,9 @@ class Node:
         """A token for one new node."""
         return self.command("invite", *arguments).stdout.strip()
 
-    def join(self, token: str) -> None:
+    def join(self, token: str, *arguments: str) -> None:
         """Enrol this node."""
-        self.command("join", token, "--site", self.site, "--listen", self.address)
+        self.command("join", token, "--site", self.site, "--listen", self.address, *arguments)
 
     def publish(self, directory: Path, stream: str, *arguments: str) -> dict[str, Any]:
         """Publish a checkpoint directory; what `publish --json` says."""

@@ -1,4 +1,7 @@
-"""Compare the gateway's delta pause with vLLM's own full reload of the same version, step by step."""
+"""Compare the gateway's delta pause with vLLM's own full reload of the same version, step by step.
+
+With --moe, the model is a random MoE, and the engine takes relative deltas from a host that rebuilds on demand.
+"""
 
 from __future__ import annotations
 
@@ -16,6 +19,7 @@ from typing import Any
 
 from huggingface_hub import snapshot_download
 from local_fleet import LocalFleet, Node, termination_as_exit
+from real_engines import models
 from real_engines.install import VERSIONS, device, install
 from real_engines.launch import ROOT, RealEngine, isolate
 from targets import Target, close
@@ -28,6 +32,7 @@ from patchswarm.daemon.gateway.version_policy import Applied
 
 STREAM = "policy"
 TOKENS = 32
+MOE_HIDDEN, MOE_SHARE = 512, 0.0015
 
 
 def train(base: str, root: Path, steps: int) -> tuple[list[tuple[Path, float]], int]:
@@ -56,6 +61,14 @@ def train(base: str, root: Path, steps: int) -> tuple[list[tuple[Path, float]], 
         checkpoints.append((folder, changed / model.num_parameters()))
         previous = tensors
     return checkpoints, max(tensor.nbytes for tensor in previous.values())
+
+
+def random_moe(root: Path, layers: int, steps: int) -> tuple[list[tuple[Path, float]], int]:
+    """Return what `train` returns, for a MoE with 100 MB in each layer."""
+    folders = [models.write_model(root / "step0", moe=True, hidden=MOE_HIDDEN, layers=layers, experts=32)]
+    for step in range(1, steps + 1):
+        folders.append(models.write_step(folders[-1], root / f"step{step}", seed=step, fraction=MOE_SHARE))
+    return [(folder, MOE_SHARE) for folder in folders], 4 * MOE_HIDDEN**2
 
 
 async def update(head: Node, gateway: RunningGateway, folder: Path) -> MoveInfo:
@@ -108,9 +121,9 @@ async def memory_growth(engine: RealEngine, work: asyncio.Task[MoveInfo]) -> int
 
 
 async def measure(
-    head: Node, engine: RealEngine, steps: list[tuple[Path, float]]
+    head: Node, host: Node, engine: RealEngine, steps: list[tuple[Path, float]]
 ) -> tuple[list[dict[str, float]], int]:
-    socket = head.home / "patchswarm.sock"
+    socket = host.home / "patchswarm.sock"
     config = GatewayConfig(
         engine="vllm", engine_url=engine.url, listen=("127.0.0.1", 0), socket=socket, stream=STREAM, delta_check=False
     )
@@ -124,6 +137,8 @@ async def measure(
             growth = await memory_growth(engine, asyncio.create_task(update(head, gateway, steps[-1][0])))
         # The reloads come last, because a gateway distrusts weights that someone else has loaded.
         for folder, changed, report, expected in patched:
+            if host is not head and not report.relative:
+                raise RuntimeError(f"version {report.version} needed files: {report.files_reason}")
             full_s = await reload_s(driver, folder, report.version)
             if await logprobs(driver) != expected:
                 raise RuntimeError(f"version {report.version}: the delta and the reload give different logprobs")
@@ -136,30 +151,41 @@ async def measure(
 def main() -> int:
     parser = argparse.ArgumentParser("scripts/bench_pause", description=__doc__)
     parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct")
+    parser.add_argument("--moe", type=int, default=0, metavar="LAYERS", help="instead of --model; 100 MB per layer")
     parser.add_argument("--steps", type=int, default=7)
     parser.add_argument("--json", type=Path)
     options = parser.parse_args()
-    if options.steps < 1:
-        parser.error("--steps must be at least 1")
+    if options.steps < 1 or options.moe < 0:
+        parser.error("--steps and --moe must be at least 1")
     install("vllm")
     base = options.model
-    if not Path(base).is_dir():
+    if not (options.moe or Path(base).is_dir()):
         base = snapshot_download(base, allow_patterns=["*.safetensors", "*config.json", "*.index.json", "tokenizer*"])
     isolate()
     with termination_as_exit(), tempfile.TemporaryDirectory(prefix="ps-") as scratch:
         root = Path(scratch)
-        steps, tensor_bytes = train(base, root, options.steps + 1)
+        if options.moe:
+            steps, tensor_bytes = random_moe(root, options.moe, options.steps + 1)
+            base = str(steps[0][0])
+        else:
+            steps, tensor_bytes = train(base, root, options.steps + 1)
         with LocalFleet(root) as fleet, RealEngine("vllm", Path(base), root / "engine") as engine:
-            rows, growth = asyncio.run(measure(fleet.add_head(), engine, steps))
+            head = host = fleet.add_head()
+            if options.moe:
+                host = fleet.nodes["host"] = Node(root, "host", "local")
+                host.join(head.invite(), "--rebuild", "on_demand")
+                host.start()
+            rows, growth = asyncio.run(measure(head, host, engine, steps))
     delta_s, full_s = (statistics.median(row[name] for row in rows) for name in ("delta_pause_s", "full_pause_s"))
     print(f"vLLM {VERSIONS['vllm']} on {device()}: median pause {delta_s:.3f} s by delta, {full_s:.3f} s in full")
     targets = [
-        Target("delta pause / full pause", delta_s / full_s, 0.25, unit="x"),
+        Target("delta pause / full pause", delta_s / full_s, 0.1 if options.moe else 0.25, unit="x"),
         Target("largest step", max(row["changed_percent"] for row in rows), 0.3, unit="%"),
         Target("extra host memory, against the largest tensor", growth / 1e6, tensor_bytes / 1e6, unit=" MB"),
     ]
     print(*targets, sep="\n")
-    return close({"model": options.model, "device": device(), "steps": rows}, targets, options.json)
+    model = f"a random MoE of {options.moe} layers" if options.moe else options.model
+    return close({"model": model, "device": device(), "steps": rows}, targets, options.json)
 
 
 if __name__ == "__main__":

@@ -21,34 +21,42 @@ VOCABULARY = 257
 """One token per byte and an end token. The engines pad the embedding to a multiple of 64."""
 
 
-def write_model(folder: Path, *, moe: bool = False, seed: int = 0) -> Path:
+def write_model(
+    folder: Path,
+    *,
+    moe: bool = False,
+    seed: int = 0,
+    hidden: int = HIDDEN,
+    layers: int = LAYERS,
+    experts: int = EXPERTS,
+) -> Path:
     """Write a BF16 model with tied embeddings and one KV head, with its config and tokenizer."""
     config: dict[str, Any] = {
         "architectures": ["Qwen3MoeForCausalLM" if moe else "Qwen3ForCausalLM"],
         "model_type": "qwen3_moe" if moe else "qwen3",
         "dtype": "bfloat16",
         "vocab_size": VOCABULARY,
-        "hidden_size": HIDDEN,
-        "intermediate_size": 2 * HIDDEN,
-        "num_hidden_layers": LAYERS,
-        "num_attention_heads": HIDDEN // HEAD,
+        "hidden_size": hidden,
+        "intermediate_size": 2 * hidden,
+        "num_hidden_layers": layers,
+        "num_attention_heads": hidden // HEAD,
         "num_key_value_heads": 1,
         "head_dim": HEAD,
         "max_position_embeddings": 1024,
         "tie_word_embeddings": not moe,
         "eos_token_id": VOCABULARY - 1,
     }
-    shapes = {"model.embed_tokens": [VOCABULARY, HIDDEN], "model.norm": [HIDDEN]}
-    layer = {"input_layernorm": [HIDDEN], "post_attention_layernorm": [HIDDEN]}
-    layer |= {f"self_attn.{part}_proj": [HEAD if part in "kv" else HIDDEN, HIDDEN] for part in "qkvo"}
+    shapes = {"model.embed_tokens": [VOCABULARY, hidden], "model.norm": [hidden]}
+    layer = {"input_layernorm": [hidden], "post_attention_layernorm": [hidden]}
+    layer |= {f"self_attn.{part}_proj": [HEAD if part in "kv" else hidden, hidden] for part in "qkvo"}
     layer |= {f"self_attn.{part}_norm": [HEAD] for part in "qk"}
-    for mlp in [f"mlp.experts.{expert}" for expert in range(EXPERTS)] if moe else ["mlp"]:
-        layer |= {f"{mlp}.{part}_proj": [2 * HIDDEN, HIDDEN] for part in ("gate", "up")}
-        layer[f"{mlp}.down_proj"] = [HIDDEN, 2 * HIDDEN]
+    for mlp in [f"mlp.experts.{expert}" for expert in range(experts)] if moe else ["mlp"]:
+        layer |= {f"{mlp}.{part}_proj": [2 * hidden, hidden] for part in ("gate", "up")}
+        layer[f"{mlp}.down_proj"] = [hidden, 2 * hidden]
     if moe:
-        config |= {"num_experts": EXPERTS, "num_experts_per_tok": 2, "moe_intermediate_size": 2 * HIDDEN}
-        shapes["lm_head"], layer["mlp.gate"] = [VOCABULARY, HIDDEN], [EXPERTS, HIDDEN]
-    shapes |= {f"model.layers.{index}.{name}": shape for index in range(LAYERS) for name, shape in layer.items()}
+        config |= {"num_experts": experts, "num_experts_per_tok": 2, "moe_intermediate_size": 2 * hidden}
+        shapes["lm_head"], layer["mlp.gate"] = [VOCABULARY, hidden], [experts, hidden]
+    shapes |= {f"model.layers.{index}.{name}": shape for index in range(layers) for name, shape in layer.items()}
     random = torch.Generator().manual_seed(seed)
     tensors = {
         f"{name}.weight": (0.1 * torch.randn(shape, generator=random) + (len(shape) == 1)).bfloat16()

@@ -179,6 +179,7 @@ class Report:
             )
             for label, name in TERABYTE_TIMES.items():
                 self._line(label, figures[name], None, " s", f"{figures[f'{name} GIL']:.2f} s under the GIL")
+            self._line("host CPU in the kernel, until the delta", figures["host system"], None, " s")
             self._line("the reader's CPU time to map and check the delta", figures["reader"], None, " s")
             self._line("wall time from the announcement to the delta", figures["wall"], None, " s")
             for name in ("host heap", "host resident", "rank heap"):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import shutil
 import subprocess
@@ -43,6 +44,10 @@ class Meter(NamedTuple):
         """Return the usage so far, including that of threads that have ended. Without `count_gil`, `gil_s` is 0."""
         gil_ns = int.from_bytes(self.counter.read_bytes(), sys.byteorder) if self.counter.exists() else 0
         return Usage(time.clock_gettime(~self.pid << 3 | 2), gil_ns / 1e9)  # clock_getcpuclockid(3)
+
+    def system_s(self) -> float:
+        """Return the part of the CPU time so far that was spent in the kernel."""
+        return int(Path(f"/proc/{self.pid}/stat").read_text().rpartition(")")[2].split()[12]) / os.sysconf("SC_CLK_TCK")
 
     def heap_bytes(self) -> int:
         """Return the resident memory that no file backs."""

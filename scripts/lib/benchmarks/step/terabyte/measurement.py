@@ -133,9 +133,11 @@ def _follow(host: Node, seeder: _Head, end: Made, changes: synthetic.Changes) ->
     meter.wait_until_idle([clocks], _QUIET_S)
     with meter.sampling(clocks.heap_bytes) as heap, meter.sampling(clocks.resident_bytes) as resident:
         before, began, began_cpu_s = clocks.read(), time.monotonic(), time.thread_time()
+        system_s = clocks.system_s()
         seeder.announce()
         delta = host.client.delta(*versions, wait_s=TIMEOUT_S, relative=True)
         figures = spent("host until delta", before, clocks.read())
+        figures["host system"] = clocks.system_s() - system_s
         figures |= {"wall": time.monotonic() - began, "reader": time.thread_time() - began_cpu_s}
         reach(host, end.version)
         meter.wait_until_idle([clocks], _QUIET_S)
