@@ -50,6 +50,9 @@ from ..runtime.threads import finish as to_the_end
 
 _log: Final = structlog.get_logger(__name__)
 
+EARLY_BYTES: Final = 2 << 20
+"""Chunks of an incomplete step wait until there are so many bytes of them, since each round of decoding has a cost."""
+
 _HASHINGS: Final = 3
 """How often a request looks at the slots again after it had them hashed."""
 
@@ -205,8 +208,9 @@ class DeltaCache:
                 os.close((await self._relative(replica, start, of.version, after_doubts)).descriptor)
             return
         async with self._turns[replica.stream, True]:
-            lacking = 0 if patch.complete() else steps.lacks(patch.attempt, patch.have.data)
-            if new := [(ordinal, patch.chunks[ordinal][0]) for ordinal in iterate(lacking)]:
+            lacking = list(iterate(0 if patch.complete() else steps.lacks(patch.attempt, patch.have.data)))
+            if sum(patch.chunks[ordinal][1] for ordinal in lacking) >= EARLY_BYTES:
+                new = [(ordinal, patch.chunks[ordinal][0]) for ordinal in lacking]
                 await to_the_end(self._threads.do(steps.decode, of, new))
 
     async def _relative(self, replica: Replica, start: int, end: int | None, after_doubts: Collection[str]) -> _Made:

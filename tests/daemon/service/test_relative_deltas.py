@@ -123,6 +123,7 @@ async def test_chunks_are_decoded_once_as_they_arrive_and_without_the_build_lock
             return await finish(*given, **options)
 
         monkeypatch.setattr(VersionEncoder, "_finish", held)
+        monkeypatch.setattr("patchswarm.daemon.service.delta_cache.EARLY_BYTES", 1)
         monkeypatch.setattr(relative_steps, "decode_steps", lambda c, regions: decoded.append(c) or decode(c, regions))
         async with fleet.replica.building_lock:
             waiting = asyncio.create_task(fleet.client.next_delta(STREAM, 1, 60, relative=True))
