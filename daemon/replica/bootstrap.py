@@ -117,6 +117,11 @@ class Bootstrap:
         return False
 
     def _served(self) -> tuple[int, int]:
+        """Return the newest version that this host can serve without the network."""
+        pending = self._replica.pending
+        base, tip = pending.base(), pending.tip()
+        if base and tip and not base.withdrawn and pending.can_apply(pending.steps):
+            return tip.order
         return max((slot.order for slot in self._replica.slots.slots() if not slot.withdrawn), default=(0, 0))
 
     def _can_join(self) -> bool:

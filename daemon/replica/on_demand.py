@@ -1,8 +1,8 @@
 """Commit steps without touching a slot, and decide when the slot is brought forward.
 
-Invariants: only a local reader, a long chain or a step that needs files causes a rebuild, and a peer never does. A
-rebuild that has begun is finished even if its reader has gone, and none begins for a reader that has gone. A version
-that a reader has waited for stays in its slot until that reader has had its turn.
+Invariants: only a local reader, a long chain, a full disk or a step that needs files causes a rebuild, and a peer never
+does. A rebuild that has begun is finished even if its reader has gone, and none begins for a reader that has gone. A
+version that a reader has waited for stays in its slot until that reader has had its turn.
 
 Locking: everything runs on the event loop. `run` takes no lock, so steps are committed during a rebuild or a lease.
 """
@@ -84,6 +84,7 @@ class OnDemand:
         self._problem = b"", ""  # the publish ID of the first offered patch that needs files, and why
         self._demands: list[_Demand] = []
         self._most_steps, self._cramped_until_s = 0, 0.0
+        self._is_short = False
         self._wake = asyncio.Event()
         self._lacking: frozenset[bytes] = frozenset()  # the slot's version, while its metadata is being fetched
         self._metadata = asyncio.Event()
@@ -160,9 +161,14 @@ class OnDemand:
             self._versions.committed_pending(step for step in route[:count] if step.attempt not in known)
 
     def _ahead(self) -> Chain:
-        """Return the part of the offered chain that the newest slot has not taken."""
-        base = self._pending.base()
-        return tuple(step for step in self._offered if base is None or (step.epoch, step.version) > base.order)
+        """Return the part of the offered chain that the newest slot has not taken. It may start from a snapshot."""
+        base, route = self._pending.base(), self._offered
+        if base is None or not route:
+            return route
+        if (route[-1].epoch, route[-1].version) <= base.order:
+            return ()
+        targets = [step.target for step in route]
+        return route[targets.index(base.manifest) + 1 :] if base.manifest in targets else route
 
     async def _problem_of(self, step: Transition, before: Sequence[Transition], base: Slot | None) -> str:
         """Return why a patch cannot stay pending, or nothing."""
@@ -190,12 +196,11 @@ class OnDemand:
         if any(self._slot_for(demand) for demand in self._demands):
             return None
         chain, reason = self._due()
-        if not chain or not self._driver.view.is_usable(self._slots.stream, chain):
-            return None
-        if not {step.attempt for step in chain} <= {s.attempt for s in self._driver.view.complete(self._slots.stream)}:
+        if not chain or not self._pending.can_apply(chain):
             return None  # the chain is offered again once its lost chunks are back
-        self.reason = reason
-        return chain[: self._most_steps] if time.monotonic() < self._cramped_until_s else chain
+        self.reason, base = reason, self._pending.base()
+        is_cramped = time.monotonic() < self._cramped_until_s and (base is None or chain[0].source == base.manifest)
+        return chain[: self._most_steps] if is_cramped else chain
 
     def _due(self) -> tuple[Chain, str]:
         steps, ahead, base = self._pending.steps, self._ahead(), self._pending.base()
@@ -210,6 +215,8 @@ class OnDemand:
             return (), ""
         if waiting := [demand for demand in self._demands if demand.order > base.order]:
             return steps, waiting[0].reason
+        if self._is_short:
+            return steps, "the pending patches left no room for the next one"
         if len(steps) >= MAX_PENDING_STEPS:
             return steps, f"{len(steps)} steps were pending"
         if self._pending.size_bytes > max(self.pending_share * base.layout.size, MIN_PENDING_BYTES):
@@ -218,7 +225,14 @@ class OnDemand:
 
     def built(self) -> None:
         """Note that a slot was committed, so that the steps after it are looked at again."""
+        self._is_short = False
         self._wake.set()
+
+    def make_room(self) -> None:
+        """Apply the pending steps, so that their chunks can be deleted."""
+        if self._pending.steps and not self._is_short:
+            self._is_short = True
+            self._schedule.wake()
 
     def lacked_space(self, steps: int) -> None:
         """Apply fewer steps at a time, since the undo journal of this many did not fit."""

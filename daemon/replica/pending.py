@@ -75,6 +75,12 @@ class PendingChain:
         """Return the newest pending version."""
         return self._version(self.steps[-1]) if self.steps else None
 
+    def can_apply(self, chain: Sequence[Transition]) -> bool:
+        """Return whether all chunks of some patches are stored, and none of the patches was found to be bad."""
+        view, stream = self._driver.view, self._slots.stream
+        stored = {each.attempt for each in view.complete(stream)}
+        return view.is_usable(stream, chain) and all(step.attempt in stored for step in chain)
+
     def _version(self, step: Transition) -> PendingVersion | None:
         manifest = self._driver.view.manifest(step.target)
         if manifest is None or step.epoch <= self._driver.swarm.gossip.deleted.get(step.stream, 0):

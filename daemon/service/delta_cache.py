@@ -130,6 +130,7 @@ class DeltaCache:
             replica.deltas.expect(timeout_s, partial(self._prepare, replica))
         prepared: set[bytes] = set()
         while True:
+            replica.schedule.in_use()
             events, newest = [replica.versions.changes()], self._newest(replica, staged=not relative)
             if newest is not None and newest >= (start + 1 if end is None else end):
                 break

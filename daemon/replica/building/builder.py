@@ -19,6 +19,7 @@ from typing import Final
 import structlog
 
 from ....protocol.bitmap import bits_of
+from ....protocol.chain.snapshot_policy import size_of
 from ....protocol.errors import BaseMismatchError
 from ....protocol.ids import short
 from ....protocol.wire.manifest import Manifest, Opening, Route, Transition
@@ -34,7 +35,7 @@ from ....storage.errors import (
     StorageError,
 )
 from ....storage.parallel import for_each
-from ....storage.slots.change_log import MAX_STEPS, ChangeLog, Changes
+from ....storage.slots.change_log import MAX_STEPS, ChangeLog, Changes, budget_bytes
 from ....storage.slots.manager import Slot, StreamSlots
 from ....storage.slots.writer import SlotWriter
 from ....storage.verify import BlockHash, ByteSource, block_checksum, block_digest, block_digests
@@ -50,6 +51,8 @@ MAX_STANDBY_PATCHES: Final = 4
 """After a longer chain the standby slot is copied, because each patch costs a pass over the model, as a copy does."""
 
 _MAX_OPEN_LOGS: Final = 64
+_LOG_PER_PATCH_BYTE: Final = 5
+"""A change takes about 1.6 bytes in a patch with one band, and 8 in a log."""
 """A pass takes at most this many patches whose changes are logged, because each log holds a file descriptor."""
 
 _log: Final = structlog.get_logger(__name__)
@@ -279,8 +282,11 @@ class VersionBuilder:
         return writer
 
     def _is_logged(self, route: Sequence[Transition]) -> bool:
-        """Whether a chain's changes are logged. Engines do not follow the long chains of an on-demand host by them."""
-        return not self._slots.on_demand or len(route) <= MAX_STEPS
+        """Whether a chain's changes are logged. A host that rebuilds on demand does not try if they cannot fit."""
+        if not self._slots.on_demand or len(route) <= MAX_STEPS:
+            return True
+        fits = _LOG_PER_PATCH_BYTE * sum(map(size_of, route)) <= budget_bytes(read_layout(self._store, route[-1]))
+        return fits and len(route) <= _MAX_OPEN_LOGS
 
     def _passes(self, route: Sequence[Transition], *, is_begun: bool) -> list[list[Transition]]:
         """Group a chain's patches by pass over the files. A model that fits one window needs no grouping."""

@@ -90,6 +90,7 @@ class Maintenance:
         for stream, what in self._room.short.items():
             if stream in self._replicas:
                 self._replicas[stream].failures.report(what)
+                self._replicas[stream].rebuilds.make_room()
 
     async def retaining(self) -> None:
         """Now and then: delete what is over the limits, and what belongs to nothing."""

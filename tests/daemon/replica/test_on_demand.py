@@ -6,17 +6,20 @@ import threading
 
 import numpy as np
 import pytest
+from daemon.nodes import make_head
 from daemon.single import Single, head_of, member_of, until
 from msgspec.structs import replace
 from support.checkpoints import files_of, model, stepped, weights, write
 
 from patchswarm import AsyncClient
 from patchswarm.daemon.client.errors import UnavailableError
-from patchswarm.daemon.replica import on_demand, read_gate, schedule
+from patchswarm.daemon.config.schema import Stream
+from patchswarm.daemon.replica import bootstrap, on_demand, read_gate, schedule
+from patchswarm.daemon.replica.building import builder
 from patchswarm.daemon.replica.building.patch_reader import chunk_names
 from patchswarm.protocol.codec.decode.batches import Batch
 from patchswarm.protocol.wire.layout import BLOCK_BYTES
-from patchswarm.storage.errors import NoSpaceError
+from patchswarm.storage.errors import LoadInFullError, NoSpaceError
 from patchswarm.storage.slots import writer as slot_writer
 from patchswarm.storage.slots.disk.journal import Journal
 from patchswarm.storage.slots.writer import SlotWriter
@@ -35,13 +38,16 @@ class Pair:
     def replica(self):
         return self.host.node.replicas[STREAM]
 
+    async def publish(self, shards=2):
+        version, self.tensors = len(self.truth) + 1, stepped(self.tensors, self.random, 0.001)
+        directory = write(self.root / "trainer" / str(version), self.tensors, shards=shards)
+        self.truth[version] = files_of(directory)
+        await self.head.publish(STREAM, directory)
+        return version
+
     async def step(self, count=1):
         for _ in range(count):
-            version, self.tensors = len(self.truth) + 1, stepped(self.tensors, self.random, 0.001)
-            directory = write(self.root / "trainer" / str(version), self.tensors, shards=2)
-            self.truth[version] = files_of(directory)
-            await self.head.publish(STREAM, directory)
-            assert await self.service.wait(STREAM, version, 60)
+            assert await self.service.wait(STREAM, await self.publish(), 60)
 
     async def read(self, version=None):
         async with self.service.open_version(STREAM, version) as opened:
@@ -192,6 +198,70 @@ async def test_a_full_disk_keeps_the_pending_chunks(pair):
     assert all(map(store.has, names))
 
 
+async def test_pending_steps_are_applied_to_make_room_for_the_next(pair):
+    await pair.step(5)
+    planner, room = pair.host.driver.swarm.downloader.planner, pair.host.node._chores._room
+    real = planner.room
+
+    def ask(stream, size_bytes, version):
+        if size_bytes and sum(bool(each.source) for each in pair.host.driver.view.complete(STREAM)) >= 4:
+            room.short[stream] = "no room"
+            return False
+        return real(stream, size_bytes, version)
+
+    planner.room = ask
+    await pair.step()
+    files = pair.service.status(STREAM).files
+    assert (files.version, files.rebuild_reason) == (5, "the pending patches left no room for the next one")
+
+
+async def test_a_host_that_was_offline_follows_a_chain_that_starts_below_its_slot(root):
+    made = make_head(root / "head")
+    storage = replace(made.config.storage, slots=3, retain_versions=1)
+    config = replace(made.config, storage=storage, stream={STREAM: Stream(anchor_every=4)})
+    async with Single(made.home, config).running() as head:
+        async with member_of(head, root, rebuild="on_demand", slots=1) as host:
+            pair = Pair(head, host, root)
+            await pair.step(2)
+            assert await pair.read() == 2
+
+        def stored():
+            return {(each.kind.name, each.version) for each in head.driver.view.complete(STREAM)}
+
+        for _ in range(8):
+            if (version := await pair.publish()) in (5, 9):
+                await until(lambda version=version: ("SKIP", version) in stored(), 60)
+        await until(lambda: ("STEP", 3) not in stored(), 60)
+        async with Single(host.home, host.config).running() as host:
+            await until(lambda: STREAM in host.node.replicas)
+            pair.host, pair.service = host, host.node.service
+            assert await pair.service.wait(STREAM, 10, 60)
+            assert await pair.read() == 10
+
+
+async def test_only_a_broken_pending_chain_is_a_reason_to_copy_a_peers_files(pair, monkeypatch):
+    await pair.step(3)
+    nodes = pair.host.driver.swarm.gossip.nodes
+    await until(lambda: [head.version for head in nodes[pair.head.driver.node].heads] == [3])
+    joining = bootstrap.Bootstrap(pair.replica, pair.host.driver)
+    with monkeypatch.context() as patched:
+        patched.setattr(pair.host.driver.view, "chain_bytes_left", lambda _: None)
+        assert not joining._is_stuck()
+        patched.setattr(pair.host.driver.view, "complete", lambda _: [])
+        assert joining._is_stuck()
+
+
+async def test_a_reader_of_relative_deltas_ends_the_pause_that_spares_the_disk(root, monkeypatch):
+    monkeypatch.setattr(schedule, "DISK_BYTES_PER_S", 1.0)
+    async with head_of(root, slots=1) as head, member_of(head, root, rebuild="on_demand") as host:
+        pair = Pair(head, host, root)
+        await pair.step()
+        assert pair.replica.schedule.pause_left_s() > 600
+        await pair.publish(shards=3)
+        with pytest.raises(LoadInFullError, match="new layout"):
+            await pair.service.next_delta(STREAM, 1, None, 60, relative=True)
+
+
 async def test_fewer_steps_are_applied_at_a_time_if_their_journal_does_not_fit(pair):
     await pair.step(5)
     rebuild = pair.replica.builder.rebuild
@@ -253,8 +323,11 @@ async def test_a_power_cut_finds_the_chunks_the_journal_and_the_files_on_disk_in
     assert [event for event in events if event != "mark"][-2:] == ["files", "commit"]
 
 
-@pytest.mark.parametrize("steps", [3, 9])
-async def test_a_chain_is_applied_and_hashed_in_one_pass_over_a_large_model(pair, monkeypatch, steps):
+@pytest.mark.parametrize("fits", [True, False])
+async def test_a_chain_is_applied_and_hashed_in_one_pass_over_a_large_model(pair, monkeypatch, fits):
+    steps = 9
+    if not fits:
+        monkeypatch.setattr(builder, "budget_bytes", lambda _: 1000)
     pair.tensors |= {f"big.{n}": weights((1500 + 300 * n, 1024), pair.random) for n in range(6)}
     await pair.step(1 + steps)
     pair.replica.builder.window_bytes = BLOCK_BYTES
@@ -272,4 +345,4 @@ async def test_a_chain_is_applied_and_hashed_in_one_pass_over_a_large_model(pair
     first_hash = next(at for at, event in enumerate(events) if event != "write" and event < left[0])
     assert "write" in events[first_hash:], "the start of the files is finished before the end is written"
     changes = pair.replica.slots.history.since(1, pair.replica.current().manifest)
-    assert (changes and [log.target.version for log in changes.logs]) == ([2, 3, 4] if steps == 3 else None)
+    assert (changes and [log.target.version for log in changes.logs]) == (list(range(2, 11)) if fits else None)
