@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -18,7 +19,7 @@ from ..client.connection import DaemonAddress, read_json
 from ..client.delta import Delta
 from ..client.delta_source import fetch_delta
 from ..client.discovery import find_daemon
-from ..client.errors import LoadInFullError
+from ..client.errors import ConnectionLostError, LoadInFullError, NotRunningError, UnavailableError, UnknownVersionError
 from ..client.schemas import TensorSums
 from .checkpoint import MappedCheckpoint
 from .checks import comparison as checking
@@ -53,6 +54,9 @@ from .slices import SLICE_S, Job, aside
 _log = logging.getLogger(__name__)
 _DAEMON_TIMEOUT_S = 600.0
 _DELTA_WAIT_S = 20.0
+_RETRY_S = 120.0
+_TRANSIENT = ConnectionLostError, NotRunningError, UnavailableError, UnknownVersionError
+"""A daemon is restarting, or its host gets the step later than the gateway's."""
 _MAX_NAMED = 200
 _UNPREPARED = "the workers have not prepared for relative deltas yet, which takes a version's files"
 
@@ -108,6 +112,9 @@ class Worker(ABC):
         self._staging: tuple[Stage, Future[_Staged | Stepping]] | None = None
         self._relative: RelativeMap | str = _UNPREPARED
         """What relative deltas need, with the kept copy at the worker's version, or why there is no such thing."""
+        self._has_fetched = False
+        """Whether the daemon answered the last request for a relative delta. Only then is a failed one repeated."""
+        self._retry_until_s = 0.0
         self._summing: tuple[str, Future[SumPass]] | None = None
         self._job: Job[Reply] | None = None
         self._spent: _Staged | None = None
@@ -211,6 +218,8 @@ class Worker(ABC):
             raise UpdateRefusedError(f"{self.refusal}; restart it without that option")
         if not isinstance(command, Describe | Continue):
             self._abandon()
+        if self._staging is not None and self._staging[0] != command and _found_wrong(self._staging[1]):
+            self.forget()  # the gateway may not have heard of it, if another rank has failed meanwhile
         match command:
             case Describe():
                 pass
@@ -354,15 +363,15 @@ class Worker(ABC):
             relative = _prepare_relative(weights, self.open(command.path))
         return self._complete(weights, check, delta, writes, command.path, relative)
 
-    def _step(self, weights: WeightMap, check: DeltaCheck, stepping: Stepping) -> _Staged | Stepping:
+    def _step(self, weights: WeightMap, check: DeltaCheck, stepping: Stepping, path: str) -> _Staged | Stepping:
         """Go on with a relative delta after a slice of reading. Runs in the same thread as `_prepare`."""
         if not stepping.compute():
             return stepping
         mismatched, buckets = stepping.proof()
-        staged = self._complete(weights, check, stepping.delta, stepping.writes, "", self._relative)
+        staged = self._complete(weights, check, stepping.delta, stepping.writes, path, self._relative)
         if mismatched:
             return replace(staged, mismatched=mismatched)
-        needs_files = _scales_problem(stepping.unproven) or self._reload_problem(staged.reloaded)
+        needs_files = _scales_problem(stepping.unproven) or ("" if path else self._reload_problem(staged.reloaded))
         return replace(staged, movement=stepping.movement(), buckets=buckets, needs_files=needs_files)
 
     def _reload_problem(self, reloaded: set[str]) -> str:
@@ -403,6 +412,8 @@ class Worker(ABC):
         if not self._map.direct:
             raise UpdateRefusedError("the engine holds no tensor as the checkpoint stores it")
         if self._staging is None or self._staging[0] != command:
+            self._staging, self._retry_until_s = None, time.monotonic() + _RETRY_S * self._has_fetched
+        if self._staging is None or self._retries(*self._staging):
             cursor = summing.cursor if (summing := self._sum_pass()) else Cursor()
             self._staging = command, self._thread.submit(self._prepare, self._map, self._check, command, cursor)
         future = self._staging[1]
@@ -411,7 +422,7 @@ class Worker(ABC):
         staged = future.result()
         if isinstance(staged, Stepping):
             staged.read()
-            self._staging = command, self._thread.submit(self._step, self._map, self._check, staged)
+            self._staging = command, self._thread.submit(self._step, self._map, self._check, staged, command.path)
             return Reply(pending=True, reading=True)
         return Reply(
             repacked=len(staged.reloaded),
@@ -421,6 +432,16 @@ class Worker(ABC):
             buckets=staged.buckets,
             needs_files=staged.needs_files,
         )
+
+    def _retries(self, command: Stage, future: Future[_Staged | Stepping]) -> bool:
+        """Return whether to ask the daemon again for a relative delta, since giving up would cost a rebuild."""
+        if not (command.relative and future.done()):
+            return False
+        error = future.exception()
+        if isinstance(error, _TRANSIENT) and not command.path and time.monotonic() < self._retry_until_s:
+            return True
+        self._has_fetched = not isinstance(error, _TRANSIENT)
+        return False
 
     def _commit(self, command: Commit) -> Reply:
         staging, self._staging = self._staging, None
@@ -508,6 +529,11 @@ def _prepare_relative(weights: WeightMap, checkpoint: Checkpoint) -> RelativeMap
         return str(error)
     except OSError as error:
         return f"a worker cannot keep its copy of some tensors ({error})"
+
+
+def _found_wrong(future: Future[_Staged | Stepping]) -> bool:
+    staged = future.result() if future.done() and not future.exception() else None
+    return isinstance(staged, _Staged) and bool(staged.mismatched)
 
 
 def _scales_problem(scales: list[str]) -> str:

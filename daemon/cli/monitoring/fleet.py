@@ -68,7 +68,7 @@ def _state(host: FleetHost) -> str:
     "--until",
     type=click.Choice(["committed", "serving"], case_sensitive=False),
     default="serving",
-    help="committed: the host has the files, or can make them without the network. serving: its engines have loaded them.",
+    help="committed: the host has the files, or can rebuild them by itself. serving: its engines have loaded them.",
 )
 @click.option("--timeout", "timeout_s", type=options.DURATION, default="60s", help="When to give up; 0 checks once.")
 @options.home

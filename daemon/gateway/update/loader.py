@@ -93,6 +93,8 @@ class Loader:
         """Whether the last load has left work for `calibrate`."""
         self.may_skip_files = False
         """Whether the last update was a delta that reloaded nothing, so that the next may need no files at all."""
+        self.took_values = False
+        """Whether the last delta was absolute, which ends a verification pass against the signed sums."""
         self.vet: Callable[[Load], Awaitable[None]] | None = None
         """Sees each version of the model whose files are needed, before it is planned. It may raise EngineError."""
         self.on_demand = False
@@ -157,10 +159,14 @@ class Loader:
             )
         return replies
 
-    async def plan(self, load: Load, size_bytes: int, after_doubts: tuple[str, ...] = ()) -> Plan:
+    async def plan(
+        self, load: Load, size_bytes: int, after_doubts: tuple[str, ...] = (), *, relative: bool = False
+    ) -> Plan:
         """Do all that is possible before the pause. Raises VersionRefusedError for a version that must not load.
 
-        `after_doubts` are the doubts about the engine's present version that its weights are clear of.
+        `after_doubts` are the doubts about the engine's present version that its weights are clear of. With
+        `relative`, a relative delta is tried first, because files that were rebuilt from far behind give no other.
+        That can raise WeightsDifferError.
         """
         if load.adapter:
             await self._check_adapter(load)
@@ -173,7 +179,7 @@ class Loader:
         if self._engine.name != "openai" and (change := model_config.find_change(settings, self._settings)):
             refused = f"version {load.applied.version} cannot be loaded"
             raise VersionRefusedError(f"{refused}: {change}", remedy=_restart_on(load))
-        plan = await self._choose(load, size_bytes, after_doubts)
+        plan = await self._choose(load, size_bytes, after_doubts, relative=relative)
         self._settings = self._settings or settings
         return plan
 
@@ -199,7 +205,7 @@ class Loader:
             self.files_reason = plan.reason
         return None if self.files_reason else plan
 
-    async def _choose(self, load: Load, size_bytes: int, after_doubts: tuple[str, ...]) -> Plan:
+    async def _choose(self, load: Load, size_bytes: int, after_doubts: tuple[str, ...], *, relative: bool) -> Plan:
         if self._no_plugin and self.mode == "delta":
             remedy = "install patchswarm in the engine's environment, or use --update auto"
             raise VersionRefusedError(f"--update delta is not possible: {self._no_plugin}", remedy=remedy)
@@ -210,6 +216,9 @@ class Loader:
         elif load.before is None:
             reason = "the engine holds no known version"
         else:
+            if relative:
+                with contextlib.suppress(EngineAnswerError, EngineRefusedError):
+                    return await self._stage(load, size_bytes, after_doubts, relative=True)
             try:
                 return await self._stage(load, size_bytes, after_doubts)
             except (EngineAnswerError, EngineRefusedError) as error:
@@ -221,6 +230,7 @@ class Loader:
         """Apply the staged delta, and label the engine once every worker has checked what it wrote."""
         replies = await self._engine.call_plugin(Commit(load.applied.manifest, plan.reload, plan.check, self._sliced))
         self.calibrating = any(reply.pending for reply in self._note(replies))
+        self.took_values = not plan.relative
         self.may_skip_files = not plan.reload and all(reply.compares or reply.pending for reply in replies)
         await self._label(load)
 

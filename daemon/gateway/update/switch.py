@@ -110,10 +110,13 @@ class VersionSwitch:
             with contextlib.suppress(LocalError, GroupNotReadyError):  # whatever was read had a lease of its own
                 await holds.aclose()
 
-    async def to(self, follower: Follower, version: VersionInfo, *, leased: bool = True) -> bool:
+    async def to(
+        self, follower: Follower, version: VersionInfo, *, leased: bool = True, relative: bool = False
+    ) -> bool:
         """Switch a stream to `version`, and return whether it was done.
 
         It is not done if the slots must be hashed first, or if it needs the version's files and `leased` is False.
+        With `relative`, a relative delta is used if there is one.
         Raises EngineError, GroupNotReadyError, LocalError or GatewayStoppingError.
         """
         began_s, target, context = time.monotonic() - self._rebuilt_s, follower.target, self._context
@@ -131,7 +134,9 @@ class VersionSwitch:
                     return True  # the engine was restarted on this version, or a later one, during the wait
                 doubts, cleared = follower.doubts.known(), follower.doubts.cleared(before) if before else ()
                 try:
-                    plan = await self._plan(follower, load, version.size_bytes, cleared)
+                    planner = self._loader.plan if load.path else self._loader.plan_without_files
+                    options = {"relative": True} if relative else {}  # an override for 0.2.0 has no such argument
+                    plan = await planner(load, version.size_bytes, cleared, **options)
                 except VersionRefusedError:
                     await self._monitor.check_condition()  # a sleeping engine refuses every version
                     raise
@@ -173,13 +178,6 @@ class VersionSwitch:
                 if self._loader.calibrating:
                     await self._calibrate(version, leased=leased or not follower.on_demand)
         return True
-
-    async def _plan(self, follower: Follower, load: Load, size_bytes: int, cleared: tuple[str, ...]) -> Plan | None:
-        if load.path:
-            return await self._loader.plan(load, size_bytes, cleared)
-        if follower.on_demand:
-            return await self._loader.plan_without_files(load, size_bytes, cleared, relative=True)
-        return await self._loader.plan_without_files(load, size_bytes, cleared)
 
     def record(self, report: UpdateReport) -> None:
         """Log a finished update, and keep its report for the status."""

@@ -179,7 +179,7 @@ class Updater:
                     follower.ahead = None  # its commit brings it up again
                     return
                 async with self.switch.rebuilt(follower, version), self.verifier.after_update(follower, version):
-                    if not await self.switch.to(follower, version):
+                    if not await self.switch.to(follower, version, relative=self.sums.in_use(follower)):
                         return  # the next attempt has the slots hashed
         except GatewayStoppingError:
             self.context.machine.take(Event.ABANDONED)
@@ -204,7 +204,7 @@ class Updater:
             reason = self.sums.problem() or await follower.delta_problem(applied, version)
         if not reason:
             self.switch.files_reason = ""
-            if await self.switch.to(follower, version, leased=False):
+            if await self.switch.to(follower, version, leased=False, relative=True):
                 self.sums.passed("delta")
                 return True
             lost = self._gate.applied(version.stream) is None

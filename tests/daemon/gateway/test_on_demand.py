@@ -17,12 +17,17 @@ from daemon.single import head_of, member_of, until
 from daemon.gateway import host
 from patchswarm import AsyncClient
 from patchswarm.daemon.cli.app import main
-from patchswarm.daemon.engines import proof
+from patchswarm.daemon.client.errors import ConnectionLostError
+from patchswarm.daemon.engines import proof, worker
 from patchswarm.daemon.gateway.server import GatewayConfig, serve_gateway
 from patchswarm.daemon.gateway.update.group_lease import Group
+from patchswarm.daemon.gateway.update.loader import Loader
 from patchswarm.daemon.gateway.update.startup_files import StartupFiles
 from patchswarm.daemon.gateway.update.supervised import SupervisedUpdater
+from patchswarm.daemon.replica.building.builder import VersionBuilder
+from patchswarm.daemon.replica.building.relative_steps import RelativeSteps
 from patchswarm.daemon.serve.weights import lease_current
+from patchswarm.storage.errors import LoadInFullError
 
 
 def weights(version, *, symmetric=False):
@@ -142,11 +147,75 @@ async def test_the_delta_check_and_a_new_config_take_the_files_once_and_say_so(i
     report = await idle.step(2)
     assert (report.checked, "delta check" in report.files_reason) == (True, True), report
     reports = [await idle.step(version) for version in (3, 4, 5, 10)]  # 5 is the first to change a repacked tensor
-    assert [(each.relative, each.checked) for each in reports] == [(1, 0), (1, 0), (0, 1), (1, 0)], reports
+    assert [(each.relative, each.checked) for each in reports] == [(1, 0), (1, 0), (1, 1), (1, 0)], reports
     await idle.publish(11, {"rms_norm_eps": 0.2})
     status = await idle.gateway.until(lambda status: status.last_error)
     assert ("rms_norm_eps" in status.last_error, "config.json" in status.files_reason) == (True, True)
     idle.assert_holds(10)
+
+
+async def test_the_delta_check_needs_no_absolute_delta_from_files_that_were_far_behind(idle, monkeypatch):
+    monkeypatch.setattr(VersionBuilder, "_is_logged", lambda *_: False)
+    await idle.start(delta_check=True)
+    await idle.serving(1)
+    await idle.stack.aclose()
+    for version in (2, 3):
+        await idle.publish(version)
+    assert await idle.member.node.service.wait(host.STREAM, 3, 60)
+    await idle.start(delta_check=True)
+    report = await idle.serving(3)
+    assert (report.method, report.relative, report.checked) == ("delta", True, True), report
+    assert (await idle.step(4)).files_reason == ""
+    assert (await idle.gateway.ask("/patchswarm/verify", {})).json()["match"]
+
+
+async def test_a_rank_asks_a_restarting_daemon_again_instead_of_having_the_files_rebuilt(fleet, monkeypatch):
+    await fleet.step(2)
+    fetch, failures = worker._fetch, [ConnectionLostError("restarting")] * 3
+
+    def flaky(command):
+        with contextlib.suppress(IndexError):
+            raise failures.pop()
+        return fetch(command)
+
+    monkeypatch.setattr(worker, "_fetch", flaky)
+    report = await fleet.step(3)
+    assert (report.relative, report.files_reason, failures) == (True, "", [])
+    monkeypatch.setattr(worker, "_RETRY_S", 0.0)
+    failures += [ConnectionLostError("gone")] * 1000
+    assert (await fleet.step(4)).method == "full"
+
+
+async def test_a_mismatch_counts_although_another_rank_fails_first(fleet, monkeypatch):
+    await fleet.step(2)
+    first, second = fleet.vllm.workers
+    stage = second._stage
+
+    def failing(command):
+        if not command.relative:
+            return stage(command)
+        if worker._found_wrong(first._staging[1]):
+            raise worker.UpdateRefusedError("out of memory")
+        return worker.Reply(pending=True)
+
+    monkeypatch.setattr(second, "_stage", failing)
+    for kept in first._relative.kept.parameters.values():  # this rank holds these whole
+        kept.neg_()
+    await fleet.publish(5)
+    status = await fleet.gateway.until(lambda status: status.moves[-1].version == 5)
+    assert status.moves[-1].method == "full"
+    fleet.assert_holds(5)
+
+
+async def test_an_engine_that_follows_by_absolute_deltas_is_verified_against_the_files(fleet, monkeypatch):
+    def refuse(*_):
+        raise LoadInFullError("the patch has several bands")
+
+    monkeypatch.setattr(RelativeSteps, "write", refuse)
+    assert (report := await fleet.step(2)).method == "delta"
+    assert not report.relative
+    monkeypatch.delattr(Loader, "compare_sums")  # the next delta would end such a pass
+    assert (await fleet.gateway.ask("/patchswarm/verify", {})).json()["match"]
 
 
 async def test_a_failed_relative_delta_is_followed_by_a_reload(fleet, monkeypatch):

@@ -208,9 +208,15 @@ class Verifier:
         return replies
 
     def _uses_sums(self, follower: Follower) -> bool:
-        """Return whether the sums are compared. After they have failed, files that are there anyway serve instead."""
+        """Return whether the sums are compared.
+
+        Files that are there anyway serve instead if the sums have failed, or if absolute deltas would keep ending their
+        pass. A pass over files then goes on while the next version takes the slot.
+        """
         has_files = any(each.path and self._serves(each) for each in follower.held)
-        return self._sums.in_use(follower) and not (self._sums_failed and has_files)
+        goes_on = bool(self.schedule.name) and not self._by_sums
+        by_files = (self._sums_failed and has_files) or (self._loader.took_values and (has_files or goes_on))
+        return self._sums.in_use(follower) and not by_files
 
     def _begin(self, *, by_sums: bool) -> None:
         self._by_sums = by_sums
@@ -249,7 +255,8 @@ class Verifier:
         self._applied(follower)
         if version := next(filter(self._serves, follower.held), None):
             if version.path is None:
-                raise _NotNowError(f"version {version.version} has no files on this host, and {self._sums.problem()}")
+                why = self._sums.problem() or "the engine follows by absolute deltas"
+                raise _NotNowError(f"version {version.version} has no files on this host, and {why}")
             return version
         raise _NotNowError("the engine serves no version that this host holds")
 
