@@ -112,8 +112,8 @@ class Worker(ABC):
         self._staging: tuple[Stage, Future[_Staged | Stepping]] | None = None
         self._relative: RelativeMap | str = _UNPREPARED
         """What relative deltas need, with the kept copy at the worker's version, or why there is no such thing."""
-        self._has_fetched = False
-        """Whether the daemon answered the last request for a relative delta. Only then is a failed one repeated."""
+        self._is_patient = True
+        """False after the daemon was asked in vain for `_RETRY_S`, and until it answers again."""
         self._retry_until_s = 0.0
         self._summing: tuple[str, Future[SumPass]] | None = None
         self._job: Job[Reply] | None = None
@@ -412,12 +412,13 @@ class Worker(ABC):
         if not self._map.direct:
             raise UpdateRefusedError("the engine holds no tensor as the checkpoint stores it")
         if self._staging is None or self._staging[0] != command:
-            self._staging, self._retry_until_s = None, time.monotonic() + _RETRY_S * self._has_fetched
-        if self._staging is None or self._retries(*self._staging):
-            cursor = summing.cursor if (summing := self._sum_pass()) else Cursor()
-            self._staging = command, self._thread.submit(self._prepare, self._map, self._check, command, cursor)
+            self._retry_until_s = time.monotonic() + _RETRY_S * self._is_patient
+            self._staging = command, self._begin_staging(self._map, self._check, command)
         future = self._staging[1]
         if not future.done():
+            return Reply(pending=True)
+        if command.relative and self._retries(command, future.exception()):
+            self._staging = command, self._begin_staging(self._map, self._check, command)
             return Reply(pending=True)
         staged = future.result()
         if isinstance(staged, Stepping):
@@ -433,14 +434,15 @@ class Worker(ABC):
             needs_files=staged.needs_files,
         )
 
-    def _retries(self, command: Stage, future: Future[_Staged | Stepping]) -> bool:
+    def _begin_staging(self, weights: WeightMap, check: DeltaCheck, command: Stage) -> Future[_Staged | Stepping]:
+        cursor = summing.cursor if (summing := self._sum_pass()) else Cursor()
+        return self._thread.submit(self._prepare, weights, check, command, cursor)
+
+    def _retries(self, command: Stage, error: BaseException | None) -> bool:
         """Return whether to ask the daemon again for a relative delta, since giving up would cost a rebuild."""
-        if not (command.relative and future.done()):
-            return False
-        error = future.exception()
         if isinstance(error, _TRANSIENT) and not command.path and time.monotonic() < self._retry_until_s:
             return True
-        self._has_fetched = not isinstance(error, _TRANSIENT)
+        self._is_patient = not isinstance(error, _TRANSIENT)
         return False
 
     def _commit(self, command: Commit) -> Reply:

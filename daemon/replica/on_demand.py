@@ -28,14 +28,12 @@ from ...storage.slots.manager import Slot, StreamSlots
 from ..client.errors import UnavailableError
 from ..net.driver import SwarmDriver
 from .building.relative_steps import step_problem
+from .catch_up import MAX_PENDING_STEPS, CatchUp
 from .failures import Failures
 from .schedule import FAILURE_RETRY_S, BuildSchedule, wait_briefly
 from .versions import HeldVersions
 
 _log: Final = structlog.get_logger(__name__)
-
-MAX_PENDING_STEPS: Final = 512
-"""Half the gossip window, so that peers still know the slot's version and every step after it."""
 
 MIN_PENDING_BYTES: Final = 1 << 20
 """This much may be pending whatever the model's size, since the metadata alone can exceed a tiny model's share."""
@@ -88,6 +86,7 @@ class OnDemand:
         self._wake = asyncio.Event()
         self._lacking: frozenset[bytes] = frozenset()  # the slot's version, while its metadata is being fetched
         self._metadata = asyncio.Event()
+        self.catch_up = CatchUp()
         self.pending_share = 0.05
         self.reason = ""
         """Why the files were last rebuilt, or are being rebuilt."""
@@ -191,6 +190,11 @@ class OnDemand:
         """Whether a reader waits for files."""
         return bool(self._demands)
 
+    @property
+    def is_read(self) -> bool:
+        """Whether the files are leased, or a reader waits for them."""
+        return self.is_awaited or self._slots.leases.count() > 0
+
     def next_chain(self) -> Chain | None:
         """Return the patches to apply now, if any, and note why."""
         if any(self._slot_for(demand) for demand in self._demands):
@@ -220,7 +224,9 @@ class OnDemand:
         if len(steps) >= MAX_PENDING_STEPS:
             return steps, f"{len(steps)} steps were pending"
         if self._pending.size_bytes > max(self.pending_share * base.layout.size, MIN_PENDING_BYTES):
-            return steps, f"the pending patches exceeded {self.pending_share * 100:g}% of the model"
+            if not self.catch_up.holds_slot(is_read=self.is_read):
+                return steps, f"the pending patches exceeded {self.pending_share * 100:g}% of the model"
+            self._schedule.retry_later()
         return (), ""
 
     def built(self) -> None:

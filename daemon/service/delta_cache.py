@@ -123,7 +123,9 @@ class DeltaCache:
         """Make the delta from `start` to `end`, or to the newest later version, as soon as that is possible.
 
         That is before the commit if the step can be staged. A relative delta is made while its step arrives, and
-        offered after the commit. Returns None after `timeout_s`. Raises as `open` does.
+        offered after the commit. Without `end`, it covers only a few steps.
+
+        Returns None after `timeout_s`. Raises as `open` does.
         """
         deadline_s = time.monotonic() + timeout_s
         if not relative:
@@ -140,6 +142,10 @@ class DeltaCache:
                 events.append(replica.deltas.arrival())
                 await self._stage_steps(replica, start, after_doubts, prepared)
             await _first_of(events, deadline_s - time.monotonic())
+        if relative and end is None:
+            _, last = self._chain(replica, start, newest)
+            span = replica.rebuilds.catch_up.span(last.route, self._manifests(replica, newest)[0][1].size)
+            end = span[-1].version if span else newest
         made = await self._get(replica, start, newest if end is None else end, after_doubts, relative=relative)
         size_bytes, finish = os.fstat(made.descriptor).st_size, made.end
         os.close(made.descriptor)
@@ -219,6 +225,7 @@ class DeltaCache:
         async with self._turns[key]:
             findings = _findings(replica)
             begin, last = self._chain(replica, start, self._newest(replica, staged=False) if end is None else end)
+            replica.rebuilds.catch_up.asked(begin)
             _check_doubts(replica, (begin.epoch, start), begin.target != last.manifest, after_doubts)
             for patch in last.route:
                 doubt = replica.slots.doubts.covering((patch.epoch, patch.version))

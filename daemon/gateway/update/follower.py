@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -110,17 +111,18 @@ class Follower:
         except LocalError:
             return True  # there is no such delta, or the daemon is older: the commit tells of the version
         if ready is not None:
-            self.ahead = VersionInfo(
-                stream=ready.stream,
-                epoch=ready.epoch,
-                version=ready.version,
-                label=ready.label,
-                manifest=ready.manifest,
-                size_bytes=ready.full_bytes,
-                proven=False,
-            )
+            self.ahead = _end_of(ready)
             self._changed()
         return ready is not None
+
+    async def first_stop(self, applied: Applied, version: VersionInfo) -> VersionInfo:
+        """Return how far one relative delta leads on the way to `version`. Raises LocalError."""
+        if (version.epoch, version.version) > (applied.epoch, applied.version + 1):
+            with contextlib.suppress(LoadInFullError, UnknownVersionError):
+                ready = await self._next_delta(applied, 0.0)
+                if ready and (ready.epoch, ready.version) < (version.epoch, version.version):
+                    return self.find((ready.epoch, ready.version)) or _end_of(ready)
+        return version
 
     async def delta_suffices(self, applied: Applied, version: VersionInfo) -> bool:
         """Return whether a delta leads to `version`, and the engine's config and tokenizer stay as they are."""
@@ -182,4 +184,16 @@ def _seen(status: StreamStatus) -> tuple[object, ...]:
         status.files and status.files.version,
         None if current is None else (current.epoch, current.version, current.manifest, current.path, current.proven),
         None if head is None else (head.epoch, head.version, head.manifest),
+    )
+
+
+def _end_of(ready: NextDelta) -> VersionInfo:
+    return VersionInfo(
+        stream=ready.stream,
+        epoch=ready.epoch,
+        version=ready.version,
+        label=ready.label,
+        manifest=ready.manifest,
+        size_bytes=ready.full_bytes,
+        proven=False,
     )

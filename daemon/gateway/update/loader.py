@@ -35,6 +35,7 @@ from . import model_config
 
 UpdateMode = Literal["auto", "delta", "full"]
 
+CHECK_REASON: Final = "the delta check compares this update with a full reload"
 _MAX_DELTA_SHARE: Final = 0.25
 """In `auto` mode, a delta above this share of the checkpoint's size costs more than a reload."""
 _SMALL_DELTA_BYTES: Final = 1 << 20
@@ -200,7 +201,7 @@ class Loader:
             self.files_reason = error.args[0]
             return None
         if plan.check:
-            self.files_reason = "the delta check compares this update with a full reload"
+            self.files_reason = CHECK_REASON
         elif plan.reload and not relative:
             self.files_reason = plan.reason
         return None if self.files_reason else plan
@@ -216,13 +217,13 @@ class Loader:
         elif load.before is None:
             reason = "the engine holds no known version"
         else:
-            if relative:
-                with contextlib.suppress(EngineAnswerError, EngineRefusedError):
-                    return await self._stage(load, size_bytes, after_doubts, relative=True)
-            try:
-                return await self._stage(load, size_bytes, after_doubts)
-            except (EngineAnswerError, EngineRefusedError) as error:
-                reason = f"the delta is not available: {error.args[0]}"
+            causes = []
+            for is_relative in (True, False) if relative else (False,):
+                try:
+                    return await self._stage(load, size_bytes, after_doubts, relative=is_relative)
+                except (EngineAnswerError, EngineRefusedError) as error:
+                    causes.append(error.args[0])
+            reason = f"the delta is not available: {'; '.join(dict.fromkeys(causes))}"
         await self._check(load)
         return Plan("full", reason)
 

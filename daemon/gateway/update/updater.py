@@ -23,6 +23,8 @@ import asyncio
 import contextlib
 from typing import Final
 
+import structlog
+
 from ...client.errors import LocalError
 from ...client.schemas import VersionInfo
 from ..admission import AdmissionGate
@@ -37,11 +39,13 @@ from .checks.verifier import Verifier
 from .context import UpdateContext
 from .follower import Follower
 from .group_lease import Group
-from .loader import Loader, VersionRefusedError, WeightsDifferError
+from .loader import CHECK_REASON, Loader, VersionRefusedError, WeightsDifferError
 from .pause import PauseControl
 from .serving import ServingState
 from .state_machine import Event, State
 from .switch import VersionSwitch
+
+_log: Final = structlog.get_logger(__name__)
 
 WATCH_S: Final = 1.0
 """How often an engine is asked what it holds. A restart takes longer, so none goes unnoticed."""
@@ -173,8 +177,11 @@ class Updater:
         try:
             if not follower.target.adapter:
                 await self.slots.repair_if_suspect(version)
+            newest, version = version, await self._first_stop(follower, version)
             switch = self._switch_relative if follower.on_demand else self._switch_without_files
             if not await switch(follower, version):
+                if self.switch.files_reason != CHECK_REASON or not (version.path or version.on_demand):
+                    version = newest  # a full load may follow, which gains nothing from a stop on the way
                 if version.path is None and not version.on_demand:
                     follower.ahead = None  # its commit brings it up again
                     return
@@ -194,6 +201,14 @@ class Updater:
         else:
             self.attempts.succeeded()
 
+    async def _first_stop(self, follower: Follower, version: VersionInfo) -> VersionInfo:
+        """Return the version to load next. An engine that is far behind takes its relative deltas in stages."""
+        applied = self._gate.applied(version.stream)
+        if applied is None or not self.sums.in_use(follower):
+            return version
+        stop = await follower.first_stop(applied, version)
+        return version if stop.manifest in self.attempts.refused else stop
+
     async def _switch_relative(self, follower: Follower, version: VersionInfo) -> bool:
         """Update by a relative delta. Returns False if the files are needed, and records why."""
         if follower.target.adapter:
@@ -201,6 +216,9 @@ class Updater:
         elif (applied := self._gate.applied(version.stream)) is None:
             reason = self.serving.lost_cause or "the engine holds no known version"
         else:
+            if self.sums.problem() and self.sums.problem() == self.switch.files_reason:
+                remedy = 'if this lasts, set storage.rebuild = "each_step"'
+                _log.warning("every update rebuilds the files", reason=self.sums.problem(), remedy=remedy)
             reason = self.sums.problem() or await follower.delta_problem(applied, version)
         if not reason:
             self.switch.files_reason = ""

@@ -2,8 +2,10 @@
 
 import asyncio
 import contextlib
+import itertools
 import json
 from functools import partial
+from types import SimpleNamespace
 
 import pytest
 
@@ -13,6 +15,7 @@ torch = pytest.importorskip("torch")
 from click.testing import CliRunner
 from daemon.engines.sharded_model import Model, ModelWorker, checkpoint, save
 from daemon.single import head_of, member_of, until
+from msgspec.structs import replace
 
 from daemon.gateway import host
 from patchswarm import AsyncClient
@@ -24,6 +27,7 @@ from patchswarm.daemon.gateway.update.group_lease import Group
 from patchswarm.daemon.gateway.update.loader import Loader
 from patchswarm.daemon.gateway.update.startup_files import StartupFiles
 from patchswarm.daemon.gateway.update.supervised import SupervisedUpdater
+from patchswarm.daemon.replica import catch_up, on_demand
 from patchswarm.daemon.replica.building.builder import VersionBuilder
 from patchswarm.daemon.replica.building.relative_steps import RelativeSteps
 from patchswarm.daemon.serve.weights import lease_current
@@ -169,8 +173,42 @@ async def test_the_delta_check_needs_no_absolute_delta_from_files_that_were_far_
     assert (await idle.gateway.ask("/patchswarm/verify", {})).json()["match"]
 
 
+async def test_an_engine_catches_up_in_stages_after_a_slow_load_and_a_slow_rebuild(idle, monkeypatch):
+    """Each takes so many steps that the chain is long, one delta would be too large, and retention would delete it."""
+    monkeypatch.setattr(catch_up, "MIN_SPAN_BYTES", 0)
+    monkeypatch.setattr(on_demand, "MIN_PENDING_BYTES", 0)
+    monkeypatch.setattr(VersionBuilder, "_is_logged", lambda *_: False)
+    node, loop = idle.member.node, asyncio.get_running_loop()
+    node._chores._retention.set_limits(replace(idle.member.config.storage, retain_versions=1))
+    replica, reload, rounds = node.replicas[host.STREAM], Loader.reload, iter([(2, 3, 4), (5, 6, 7)])
+    rebuild = replica.builder.rebuild
+
+    async def train():
+        for version in next(rounds, ()):
+            await idle.publish(version)
+            assert await node.service.wait(host.STREAM, version, 60)
+
+    async def slow_reload(self, load, *, reset):
+        replica.rebuilds.pending_share = 1e-9
+        await reload(self, load, reset=reset)
+        await train()
+
+    def slow_rebuild(*arguments):
+        asyncio.run_coroutine_threadsafe(train(), loop).result(60)
+        return rebuild(*arguments)
+
+    monkeypatch.setattr(Loader, "reload", slow_reload)
+    monkeypatch.setattr(replica.builder, "rebuild", slow_rebuild)
+    await idle.start(delta_check=True)
+    await idle.serving(7)
+    moves = [(each.version, each.relative, each.checked) for each in idle.gateway.status.moves]
+    assert moves == [(version, version > 1, version in (2, 5)) for version in range(1, 8)]
+    monkeypatch.setattr(catch_up, "time", SimpleNamespace(monotonic=itertools.count(10**9, 1000).__next__))
+    replica.schedule.wake()
+    await until(lambda: node.service.status(host.STREAM).files.version == 7)
+
+
 async def test_a_rank_asks_a_restarting_daemon_again_instead_of_having_the_files_rebuilt(fleet, monkeypatch):
-    await fleet.step(2)
     fetch, failures = worker._fetch, [ConnectionLostError("restarting")] * 3
 
     def flaky(command):
@@ -179,11 +217,11 @@ async def test_a_rank_asks_a_restarting_daemon_again_instead_of_having_the_files
         return fetch(command)
 
     monkeypatch.setattr(worker, "_fetch", flaky)
-    report = await fleet.step(3)
+    report = await fleet.step(2)
     assert (report.relative, report.files_reason, failures) == (True, "", [])
     monkeypatch.setattr(worker, "_RETRY_S", 0.0)
     failures += [ConnectionLostError("gone")] * 1000
-    assert (await fleet.step(4)).method == "full"
+    assert (await fleet.step(3)).method == "full"
 
 
 async def test_a_mismatch_counts_although_another_rank_fails_first(fleet, monkeypatch):

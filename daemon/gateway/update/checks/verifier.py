@@ -36,6 +36,8 @@ from .slot_health import SlotHealth
 from .sum_health import SumHealth
 from .verification import Verification
 
+_REBUILD_S: Final = 10.0
+"""A longer rebuild leaves time for a pass against the sums."""
 LEASE_S: Final = 2.0
 """How long slices share a lease. It keeps a single slot from taking the next version."""
 _BETWEEN_LEASES_S: Final = 0.2
@@ -65,6 +67,8 @@ class Verifier:
         self._sums = sums or SumHealth(context.loader, serving)
         self._by_sums = False
         """Whether the running pass uses the sums."""
+        self._sliced_s = 0.0
+        """When files were last compared."""
         self._sums_failed = False
         """Whether the last try to use the sums failed, as it does if the head signs none."""
 
@@ -130,6 +134,7 @@ class Verifier:
         return number, replies
 
     async def _whole_pass(self, follower: Follower) -> tuple[int, list[Reply]]:
+        self.schedule.abandon()
         if self._uses_sums(follower):
             applied = self._applied(follower)
             self._begin(by_sums=True)
@@ -174,7 +179,7 @@ class Verifier:
                     return  # a pass on request has ended meanwhile
                 if not self.schedule.name or self._by_sums:
                     self._begin(by_sums=False)
-                began_s = time.monotonic()
+                began_s = self._sliced_s = time.monotonic()
                 lease.check()
                 self._record(version.version, await self._loader.compare(str(lease.path), self.schedule.name))
             finally:
@@ -211,10 +216,10 @@ class Verifier:
         """Return whether the sums are compared.
 
         Files that are there anyway serve instead if the sums have failed, or if absolute deltas would keep ending their
-        pass. A pass over files then goes on while the next version takes the slot.
+        pass. A pass over files then waits briefly while the next version takes the slot.
         """
         has_files = any(each.path and self._serves(each) for each in follower.held)
-        goes_on = bool(self.schedule.name) and not self._by_sums
+        goes_on = bool(self.schedule.name) and not self._by_sums and time.monotonic() < self._sliced_s + _REBUILD_S
         by_files = (self._sums_failed and has_files) or (self._loader.took_values and (has_files or goes_on))
         return self._sums.in_use(follower) and not by_files
 
@@ -255,7 +260,7 @@ class Verifier:
         self._applied(follower)
         if version := next(filter(self._serves, follower.held), None):
             if version.path is None:
-                why = self._sums.problem() or "the engine follows by absolute deltas"
+                why = self._sums.problem() or "the last delta was absolute"
                 raise _NotNowError(f"version {version.version} has no files on this host, and {why}")
             return version
         raise _NotNowError("the engine serves no version that this host holds")
