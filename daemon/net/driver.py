@@ -106,6 +106,7 @@ class SwarmDriver:
         self.tunnel_tls.set_alpn_protocols([ALPN_TUNNEL])
         self._record = OwnRecord(identity, catalog, config.node.site, config.node.addresses)
         self._record.on_demand = config.storage.rebuild == "on_demand" and identity.publisher_key is None
+        self.swarm.downloader.planner.prefers_steps = self._record.on_demand
         self.renewal = CertificateRenewal(
             identity,
             self.swarm,

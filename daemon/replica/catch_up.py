@@ -18,7 +18,7 @@ from ...protocol.chain.snapshot_policy import size_of
 from ...protocol.wire.manifest import Route, Transition
 
 MAX_PENDING_STEPS: Final = 512
-"""Half the gossip window, so that peers still know the slot's version and every step after it."""
+"""Half the gossip window, which counts version numbers, so that peers still know the slot's version."""
 
 SPAN_SHARE: Final = 0.005
 """The patches of one delta have at most this share of the model's size. That bounds the memory of its readers."""

@@ -18,11 +18,13 @@ from typing import Final
 
 import structlog
 
+from ...protocol.chain.snapshot_policy import size_of
 from ...protocol.errors import ProtocolError
 from ...protocol.ids import short
 from ...protocol.wire.manifest import Transition
 from ...storage.chunk_store import ChunkStore
 from ...storage.errors import ChunkCorruptError, ChunkMissingError, StorageError
+from ...storage.files import Files
 from ...storage.slots.doubts import Order
 from ...storage.slots.manager import Slot, StreamSlots
 from ..client.errors import UnavailableError
@@ -37,6 +39,8 @@ _log: Final = structlog.get_logger(__name__)
 
 MIN_PENDING_BYTES: Final = 1 << 20
 """This much may be pending whatever the model's size, since the metadata alone can exceed a tiny model's share."""
+
+_JOURNAL_PER_PATCH_BYTE: Final = 5
 
 _METADATA_WAIT_S: Final = 5.0
 """How long a complete step waits for the metadata of the slot's version, before it causes a rebuild."""
@@ -158,6 +162,10 @@ class OnDemand:
             if self._schedule.route is None:  # or the error is that of a rebuild which is still due
                 self._failures.last = None
             self._versions.committed_pending(step for step in route[:count] if step.attempt not in known)
+            # A rebuild must begin while its undo journal still fits, and one more step may arrive before the next look.
+            journal_bytes = _JOURNAL_PER_PATCH_BYTE * (self._pending.size_bytes + size_of(route[count - 1]))
+            if await asyncio.to_thread(Files().free_bytes, self._slots.directory) < journal_bytes:
+                self.make_room()
 
     def _ahead(self) -> Chain:
         """Return the part of the offered chain that the newest slot has not taken. It may start from a snapshot."""
@@ -220,9 +228,11 @@ class OnDemand:
         if waiting := [demand for demand in self._demands if demand.order > base.order]:
             return steps, waiting[0].reason
         if self._is_short:
-            return steps, "the pending patches left no room for the next one"
-        if len(steps) >= MAX_PENDING_STEPS:
-            return steps, f"{len(steps)} steps were pending"
+            return steps, "the disk had no room for more pending patches"
+        if steps[-1].epoch > base.epoch:  # gossip forgets the versions of old epochs
+            return steps, "a new epoch began"
+        if (behind := steps[-1].version - base.version) >= MAX_PENDING_STEPS:
+            return steps, f"the files were {behind} versions behind"
         if self._pending.size_bytes > max(self.pending_share * base.layout.size, MIN_PENDING_BYTES):
             if not self.catch_up.holds_slot(is_read=self.is_read):
                 return steps, f"the pending patches exceeded {self.pending_share * 100:g}% of the model"

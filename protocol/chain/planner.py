@@ -29,6 +29,9 @@ _METADATA_TICKS: Final = 5
 _NEAR: Final = 4
 """This many bytes available at this site cost as much as one byte from another site."""
 
+_STEPS_WORTH: Final = 4
+"""A host that prefers steps downloads up to this many times as much for them."""
+
 _FIRST_STEP_SHARE: Final = 1 / 64
 """The assumed size of an incremental patch relative to its version, until the stream has had one."""
 
@@ -77,6 +80,8 @@ class ChainPlanner:
         """By stream, the publish IDs of the patches that the mirror holds completely."""
         self.seeding: set[str] = set()
         """Streams of which this trainer node wants no version, only the metadata that names its own chunks."""
+        self.prefers_steps = False
+        """Whether this host rebuilds on demand, so that any other patch costs it a pass over the model."""
         self.following: dict[str, FollowedStream] = {}
         self._unoffered: dict[bytes, int] = {}  # publish ID -> ticks without an offer of its metadata
         self._stale: dict[str, float] = {}  # stream -> since when its plan is out of date
@@ -210,8 +215,13 @@ class ChainPlanner:
             following.aim = route[stored - 1].target
 
     def _chain_to(self, target: bytes, following: FollowedStream) -> tuple[Transition, ...] | None:
-        known = self._gossip.routes(following.stream)
-        return plan_route(following.held, target, known, self._cost, frozenset(following.bad))
+        known, bad = list(self._gossip.routes(following.stream)), frozenset(following.bad)
+        cheapest = plan_route(following.held, target, known, self._cost, bad)
+        if not self.prefers_steps or all(patch.kind is Route.STEP for patch in cheapest or ()):
+            return cheapest
+        steps = plan_route(following.held, target, [each for each in known if each.kind is Route.STEP], self._cost, bad)
+        limit = min(_STEPS_WORTH * self._bytes_left_of(cheapest) + 1, _UNOBTAINABLE)
+        return steps if steps is not None and self._bytes_left_of(steps) < limit else cheapest
 
     def _is_ahead(self, manifest: bytes, held: frozenset[bytes]) -> bool:
         """Whether a version is newer than all that are held."""

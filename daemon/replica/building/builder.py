@@ -51,9 +51,10 @@ MAX_STANDBY_PATCHES: Final = 4
 """After a longer chain the standby slot is copied, because each patch costs a pass over the model, as a copy does."""
 
 _MAX_OPEN_LOGS: Final = 64
+"""A pass takes at most this many patches whose changes are logged, because each log holds a file descriptor."""
+
 _LOG_PER_PATCH_BYTE: Final = 5
 """A change takes about 1.6 bytes in a patch with one band, and 8 in a log."""
-"""A pass takes at most this many patches whose changes are logged, because each log holds a file descriptor."""
 
 _log: Final = structlog.get_logger(__name__)
 

@@ -3,6 +3,7 @@
 import asyncio
 import shutil
 import threading
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -154,7 +155,25 @@ async def test_many_pending_steps_cause_a_rebuild(pair, monkeypatch):
     monkeypatch.setattr(on_demand, "MAX_PENDING_STEPS", 3)
     await pair.step(4)
     await pair.host.committed(STREAM, 4)
-    assert pair.service.status(STREAM).files.rebuild_reason == "3 steps were pending"
+    assert pair.service.status(STREAM).files.rebuild_reason == "the files were 3 versions behind"
+
+
+async def test_a_gap_in_the_version_numbers_causes_a_rebuild_before_gossip_forgets_the_slots_version(pair, root):
+    await pair.step()
+    await pair.head.publish(
+        STREAM, write(root / "far", stepped(pair.tensors, pair.random, 0.001), shards=2), version=600
+    )
+    await pair.host.committed(STREAM, 600)
+    assert pair.service.status(STREAM).files.rebuild_reason == "the files were 599 versions behind"
+
+
+async def test_a_rebuild_begins_while_its_journal_still_fits(pair, monkeypatch):
+    await pair.step(3)
+    free_bytes = 5 * pair.replica.pending.size_bytes
+    monkeypatch.setattr(on_demand, "Files", lambda: SimpleNamespace(free_bytes=lambda _: free_bytes))
+    await pair.step()
+    await pair.host.committed(STREAM, 4)
+    assert "no room" in pair.service.status(STREAM).files.rebuild_reason
 
 
 async def test_a_few_bytes_stay_pending_whatever_their_share_of_the_model(pair):
@@ -212,7 +231,7 @@ async def test_pending_steps_are_applied_to_make_room_for_the_next(pair):
     planner.room = ask
     await pair.step()
     files = pair.service.status(STREAM).files
-    assert (files.version, files.rebuild_reason) == (5, "the pending patches left no room for the next one")
+    assert (files.version, files.rebuild_reason) == (5, "the disk had no room for more pending patches")
 
 
 async def test_a_host_that_was_offline_follows_a_chain_that_starts_below_its_slot(root):

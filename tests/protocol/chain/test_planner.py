@@ -53,6 +53,23 @@ def test_chunks_that_a_peer_offered_and_has_not_any_more_are_gone_round_too(worl
     assert skip.chunks.keys() <= late.store.keys()
 
 
+@pytest.mark.parametrize(("prefers", "chunks", "takes_steps"), [(False, 18, False), (True, 18, True), (True, 2, False)])
+def test_a_host_that_rebuilds_on_demand_pays_a_little_more_for_steps(world, prefers, chunks, takes_steps):
+    head = world.add("head", seeds=())
+    head.say([world.publisher.record()])
+    first, _, third = (world.publish(head) for _ in range(3))
+    skip_to(world, head, first, third, chunks=chunks)
+    late = world.add("late", "b")
+    planner, routes = late.swarm.downloader.planner, []
+    planner.prefers_steps, late.store = prefers, late.store | first.chunks | first.lists
+    late.hold(first.digest)
+    emit = planner._emit
+    planner._emit = lambda effect: (routes.append(effect), emit(effect))
+    world.until(lambda: third.digest in late.held, 30)
+    kinds = {patch.kind for each in routes if isinstance(each, RouteReady) for patch in each.route}
+    assert kinds == {Route.STEP if takes_steps else Route.SKIP}
+
+
 def test_a_longer_way_within_the_site_is_gone_rather_than_a_shorter_one_across_sites(world):
     head = world.add("head", seeds=(), uplink=2e5)
     head.say([world.publisher.record()])
