@@ -9,6 +9,7 @@ Locking: only the event loop uses this.
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Sequence
 from itertools import accumulate
@@ -23,45 +24,54 @@ MAX_PENDING_STEPS: Final = 512
 SPAN_SHARE: Final = 0.005
 """The patches of one delta have at most this share of the model's size. That bounds the memory of its readers."""
 MIN_SPAN_BYTES: Final = 128 << 10
+_MAX_SCALE: Final = 8
+"""A reader that does not gain ground gets up to this many times as much. Such a delta is about 15% of the model."""
 
-PATIENCE_S: Final = 300.0
+PATIENCE_S: Final = 900.0
 """How long a reader may take for its next request. That includes staging a delta and draining the engine."""
 
 
 class CatchUp:
-    """Tracks the reader of one stream's relative deltas."""
+    """Tracks the readers of one stream's relative deltas.
+
+    `is_read` says whether the files are leased, or somebody waits for them.
+    """
 
     def __init__(self) -> None:
         self._start: Transition | None = None
         self._kept_until_s = self._behind_until_s = 0.0
         self._was_read = False
+        self._scale, self._first, self._left = 1, b"", math.inf  # `_first` and `_left` describe the last long chain
 
     def span(self, route: Sequence[Transition], model_bytes: int) -> Sequence[Transition]:
         """Return the first patches of a chain, as many as one delta should cover."""
-        limit_bytes = max(SPAN_SHARE * model_bytes, MIN_SPAN_BYTES)
-        count = max(1, sum(total <= limit_bytes for total in accumulate(map(size_of, route))))
+        if route and route[0].attempt != self._first and len(route) >= self._left:
+            self._scale = min(2 * self._scale, _MAX_SCALE)
+        count = max(1, _fitting(route, self._scale * model_bytes))
         if count < len(route):
-            self._behind_until_s = time.monotonic() + PATIENCE_S
+            self._first, self._left = route[0].attempt, len(route)
+        else:
+            self._scale, self._left = 1, math.inf
         return route[:count]
 
-    def asked(self, start: Transition) -> None:
-        """Note a request for a delta from the version that this patch leads to."""
-        self._start, self._kept_until_s = start, time.monotonic() + PATIENCE_S
+    def asked(self, start: Transition, rest: Sequence[Transition], model_bytes: int, *, is_read: bool) -> None:
+        """Note a request for a delta from the version that `start` leads to. The pending steps `rest` follow it."""
+        if not is_read or self._start is None or _order(start) < _order(self._start):
+            self._start = start  # a reader that waits for the files cannot repeat its own request
+        self._kept_until_s = time.monotonic() + PATIENCE_S
+        if _fitting(rest, model_bytes) < len(rest):
+            self._behind_until_s = self._kept_until_s
 
     def needed(self, stored: Sequence[Transition], *, is_read: bool) -> tuple[bytes, list[Transition]]:
-        """Return the manifest of the reader's version and the steps after it, or nothing if the reader has gone.
-
-        `is_read`: the files are leased, or somebody waits for them.
-        """
-        if self._start is not None and is_read:
-            self.asked(self._start)
-        if time.monotonic() >= self._kept_until_s:
-            self._start = None
-        if (start := self._start) is None:
-            return b"", []
-        later = [each for each in stored if (each.epoch, each.version) > (start.epoch, start.version)]
-        steps = [each for each in later if each.kind is Route.STEP]
-        return (start.target, steps) if len(steps) <= MAX_PENDING_STEPS else (b"", [])
+        """Return the manifest of the reader's version and the steps after it, or nothing if the reader has gone."""
+        if is_read:
+            self._kept_until_s = time.monotonic() + PATIENCE_S
+        if (start := self._start) is not None and time.monotonic() < self._kept_until_s:
+            steps = [each for each in stored if each.kind is Route.STEP and _order(each) > _order(start)]
+            if len(steps) <= MAX_PENDING_STEPS:
+                return start.target, steps
+        self._start = None
+        return b"", []
 
     def holds_slot(self, *, is_read: bool) -> bool:
         """Return whether a long chain must wait, because a reader loads the files or is still behind."""
@@ -69,3 +79,12 @@ class CatchUp:
             self._behind_until_s = time.monotonic() + PATIENCE_S
         self._was_read = is_read
         return is_read or time.monotonic() < self._behind_until_s
+
+
+def _fitting(route: Sequence[Transition], model_bytes: int) -> int:
+    limit_bytes = max(SPAN_SHARE * model_bytes, MIN_SPAN_BYTES)
+    return sum(total <= limit_bytes for total in accumulate(map(size_of, route)))
+
+
+def _order(patch: Transition) -> tuple[int, int]:
+    return patch.epoch, patch.version

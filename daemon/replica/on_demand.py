@@ -200,8 +200,8 @@ class OnDemand:
 
     @property
     def is_read(self) -> bool:
-        """Whether the files are leased, or a reader waits for them."""
-        return self.is_awaited or self._slots.leases.count() > 0
+        """Whether this host rebuilds on demand, and its files are leased or awaited."""
+        return self._slots.on_demand and (self.is_awaited or self._slots.leases.count() > 0)
 
     def next_chain(self) -> Chain | None:
         """Return the patches to apply now, if any, and note why."""

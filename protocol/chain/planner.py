@@ -55,6 +55,7 @@ class FollowedStream:
     partial: bytes = b""  # the version of a copy being fetched by blocks, where the chain starts
     relayed: set[bytes] = field(default_factory=set)  # publish IDs that a seeding head downloads for its peers
     relayed_for: set[int] = field(default_factory=set)  # the connections of those peers
+    is_cramped: bool = False  # space was refused since `held` last changed, so steps are not preferred
 
 
 class ChainPlanner:
@@ -89,6 +90,7 @@ class ChainPlanner:
     def hold(self, stream: str, held: frozenset[bytes], *, metadata_first: bool) -> None:
         """Set the versions of `stream` that this host holds, as manifest digests, and start following the stream."""
         following = self.following.setdefault(stream, FollowedStream(stream))
+        following.is_cramped &= held == following.held
         following.held = held
         following.metadata_first = metadata_first
         self.plan(stream)
@@ -217,7 +219,7 @@ class ChainPlanner:
     def _chain_to(self, target: bytes, following: FollowedStream) -> tuple[Transition, ...] | None:
         known, bad = list(self._gossip.routes(following.stream)), frozenset(following.bad)
         cheapest = plan_route(following.held, target, known, self._cost, bad)
-        if not self.prefers_steps or all(patch.kind is Route.STEP for patch in cheapest or ()):
+        if not self.prefers_steps or following.is_cramped or all(patch.kind is Route.STEP for patch in cheapest or ()):
             return cheapest
         steps = plan_route(following.held, target, [each for each in known if each.kind is Route.STEP], self._cost, bad)
         limit = min(_STEPS_WORTH * self._bytes_left_of(cheapest) + 1, _UNOBTAINABLE)
@@ -362,6 +364,9 @@ class ChainPlanner:
             needs_no_slot = following.partial or following.stream in self.seeding
             version_bytes = 0 if needs_no_slot else max(map(self._version_bytes, wanted), default=0)
             following.has_room = self.room(following.stream, size, version_bytes)
+            if self.prefers_steps and not (following.has_room or following.is_cramped):
+                following.is_cramped = True
+                self.plan_soon(following.stream, 0.0)
         return following.has_room
 
     def _bytes_to_come(self, state: PatchState) -> int:

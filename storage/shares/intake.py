@@ -118,7 +118,7 @@ def _claim_buffers(share: Any, cursor: Any, change: int) -> Any:
 
 
 @leaf_kernel
-def _accept(share: Any, cursor: Any) -> bool:
+def _accept(share: Any, cursor: Any) -> Any:
     """Claim the request's batches and buffers. Return False unless all are the rank's and have no other claim."""
     if not 0 <= cursor[RANK] < len(share.ranks):
         return False

@@ -90,6 +90,8 @@ class Updater:
         )
         self.verifier = Verifier(context, serving, self.slots, self.monitor, verify_period_s, self.sums)
         self._gate = gate
+        self._not_held = ""
+        """The last manifest that another host of the engine could not hold. Its files may have passed that version."""
 
     async def run(self) -> None:
         """Watch and update the engine until cancelled. An engine that this gateway has paused is then resumed."""
@@ -180,7 +182,8 @@ class Updater:
             newest, version = version, await self._first_stop(follower, version)
             switch = self._switch_relative if follower.on_demand else self._switch_without_files
             if not await switch(follower, version):
-                if self.switch.files_reason != CHECK_REASON or not (version.path or version.on_demand):
+                can_hold = (version.path or version.on_demand) and version.manifest != self._not_held
+                if self.switch.files_reason != CHECK_REASON or not can_hold:
                     version = newest  # a full load may follow, which gains nothing from a stop on the way
                 if version.path is None and not version.on_demand:
                     follower.ahead = None  # its commit brings it up again
@@ -197,6 +200,8 @@ class Updater:
         except VersionRefusedError as error:
             self.attempts.refuse(version, error)
         except (EngineError, GroupNotReadyError, LocalError) as error:
+            if isinstance(error, GroupNotReadyError):
+                self._not_held = version.manifest
             self.attempts.failed(version, error, back_off=self.context.machine.state is State.ERROR)
         else:
             self.attempts.succeeded()

@@ -169,8 +169,7 @@ class Retention:
         pinned |= {step.attempt for step in replica.pending.steps}
         reader = b""
         if limits is self._limits:  # not when the disk is full
-            is_read = replica.on_demand and replica.rebuilds.is_read
-            reader, steps = replica.rebuilds.catch_up.needed(here, is_read=is_read)
+            reader, steps = replica.rebuilds.catch_up.needed(here, is_read=replica.rebuilds.is_read)
             pinned |= {step.attempt for step in steps}
         # Each trainer node is the origin of its own parts.
         is_origin = self._publisher or any(part.node == self._driver.node for each in known for part in each.parts)

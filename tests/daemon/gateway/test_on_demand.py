@@ -22,6 +22,7 @@ from patchswarm import AsyncClient
 from patchswarm.daemon.cli.app import main
 from patchswarm.daemon.client.errors import ConnectionLostError
 from patchswarm.daemon.engines import proof, worker
+from patchswarm.daemon.gateway.errors import GroupNotReadyError
 from patchswarm.daemon.gateway.server import GatewayConfig, serve_gateway
 from patchswarm.daemon.gateway.update.group_lease import Group
 from patchswarm.daemon.gateway.update.loader import Loader
@@ -203,9 +204,30 @@ async def test_an_engine_catches_up_in_stages_after_a_slow_load_and_a_slow_rebui
     await idle.serving(7)
     moves = [(each.version, each.relative, each.checked) for each in idle.gateway.status.moves]
     assert moves == [(version, version > 1, version in (2, 5)) for version in range(1, 8)]
-    monkeypatch.setattr(catch_up, "time", SimpleNamespace(monotonic=itertools.count(10**9, 1000).__next__))
+    monkeypatch.setattr(catch_up, "time", SimpleNamespace(monotonic=itertools.count(10**9, 10**4).__next__))
     replica.schedule.wake()
     await until(lambda: node.service.status(host.STREAM).files.version == 7)
+
+
+async def test_a_stop_that_another_host_of_the_engine_has_passed_is_left_out(idle, monkeypatch):
+    monkeypatch.setattr(catch_up, "MIN_SPAN_BYTES", 0)
+    await idle.start(delta_check=True)
+    await idle.serving(1)
+    await idle.stack.aclose()
+    for version in (2, 3):
+        await idle.publish(version)
+    assert await idle.member.node.service.wait(host.STREAM, 3, 60)
+    holding = Group.holding
+
+    def past_two(self, version):
+        if version.version == 2:
+            raise GroupNotReadyError("the other host has version 3")
+        return holding(self, version)
+
+    monkeypatch.setattr(Group, "holding", past_two)
+    await idle.start(delta_check=True)
+    report = await idle.serving(3)
+    assert (report.relative, report.checked) == (True, True)
 
 
 async def test_a_rank_asks_a_restarting_daemon_again_instead_of_having_the_files_rebuilt(fleet, monkeypatch):

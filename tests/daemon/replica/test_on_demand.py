@@ -20,6 +20,8 @@ from patchswarm.daemon.replica.building import builder
 from patchswarm.daemon.replica.building.patch_reader import chunk_names
 from patchswarm.protocol.codec.decode.batches import Batch
 from patchswarm.protocol.wire.layout import BLOCK_BYTES
+from patchswarm.protocol.wire.manifest import StreamRecord
+from patchswarm.protocol.wire.signatures import sign
 from patchswarm.storage.errors import LoadInFullError, NoSpaceError
 from patchswarm.storage.slots import writer as slot_writer
 from patchswarm.storage.slots.disk.journal import Journal
@@ -165,6 +167,16 @@ async def test_a_gap_in_the_version_numbers_causes_a_rebuild_before_gossip_forge
     )
     await pair.host.committed(STREAM, 600)
     assert pair.service.status(STREAM).files.rebuild_reason == "the files were 599 versions behind"
+
+
+async def test_a_new_epoch_causes_a_rebuild(pair):
+    await pair.step(2)
+    record = pair.head.driver.swarm.gossip.streams[STREAM]
+    later = StreamRecord(STREAM, record.epoch + 1, record.publisher)
+    await pair.head.node.service.accept("stream", sign(later, pair.head.identity.ca_key))
+    await pair.step()
+    await pair.host.committed(STREAM, 3)
+    assert pair.service.status(STREAM).files.rebuild_reason == "a new epoch began"
 
 
 async def test_a_rebuild_begins_while_its_journal_still_fits(pair, monkeypatch):

@@ -70,6 +70,20 @@ def test_a_host_that_rebuilds_on_demand_pays_a_little_more_for_steps(world, pref
     assert kinds == {Route.STEP if takes_steps else Route.SKIP}
 
 
+def test_a_cumulative_patch_is_taken_if_the_preferred_steps_do_not_fit(world):
+    head = world.add("head", seeds=())
+    head.say([world.publisher.record()])
+    first, _, third = (world.publish(head) for _ in range(3))
+    skip = skip_to(world, head, first, third, chunks=18)
+    late = world.add("late", "b")
+    planner = late.swarm.downloader.planner
+    planner.room = lambda _stream, size, _version: size <= 1.05 * sum(part.size for part in skip.transition.parts)
+    planner.prefers_steps, late.store = True, late.store | first.chunks | first.lists
+    late.hold(first.digest)
+    world.until(lambda: third.digest in late.held, 30)
+    assert skip.chunks.keys() <= late.store.keys()
+
+
 def test_a_longer_way_within_the_site_is_gone_rather_than_a_shorter_one_across_sites(world):
     head = world.add("head", seeds=(), uplink=2e5)
     head.say([world.publisher.record()])
