@@ -26,6 +26,7 @@ SPAN_SHARE: Final = 0.005
 MIN_SPAN_BYTES: Final = 128 << 10
 _MAX_SCALE: Final = 8
 """A reader that does not gain ground gets up to this many times as much. Such a delta is about 15% of the model."""
+_MAX_STOPS: Final = 64
 
 PATIENCE_S: Final = 900.0
 """How long a reader may take for its next request. That includes staging a delta and draining the engine."""
@@ -41,23 +42,26 @@ class CatchUp:
         self._start: Transition | None = None
         self._kept_until_s = self._behind_until_s = 0.0
         self._was_read = False
-        self._scale, self._first, self._left = 1, b"", math.inf  # `_first` and `_left` describe the last long chain
+        self._stops: dict[bytes, tuple[int, int]] = {}  # where a span ended -> its scale, and the length of its chain
 
     def span(self, route: Sequence[Transition], model_bytes: int) -> Sequence[Transition]:
         """Return the first patches of a chain, as many as one delta should cover."""
-        if route and route[0].attempt != self._first and len(route) >= self._left:
-            self._scale = min(2 * self._scale, _MAX_SCALE)
-        count = max(1, _fitting(route, self._scale * model_bytes))
-        if count < len(route):
-            self._first, self._left = route[0].attempt, len(route)
-        else:
-            self._scale, self._left = 1, math.inf
-        return route[:count]
+        if not route:
+            return route
+        scale, before = self._stops.get(route[0].source, (1, math.inf))
+        scale = min(2 * scale, _MAX_SCALE) if len(route) >= before else scale
+        span = route[: _fitting(route, scale * model_bytes)]
+        if len(span) < len(route):
+            self._stops = dict(list(self._stops.items())[-_MAX_STOPS:]) | {span[-1].target: (scale, len(route))}
+        return span
 
-    def asked(self, start: Transition, rest: Sequence[Transition], model_bytes: int, *, is_read: bool) -> None:
-        """Note a request for a delta from the version that `start` leads to. The pending steps `rest` follow it."""
-        if not is_read or self._start is None or _order(start) < _order(self._start):
-            self._start = start  # a reader that waits for the files cannot repeat its own request
+    def asked(self, start: Transition, rest: Sequence[Transition], model_bytes: int, *, is_awaited: bool) -> None:
+        """Note a request for a delta from the version that `start` leads to. The pending steps `rest` follow it.
+
+        `is_awaited`: a reader waits for the files, and cannot repeat its own request meanwhile.
+        """
+        if not is_awaited or self._start is None or _order(start) < _order(self._start):
+            self._start = start
         self._kept_until_s = time.monotonic() + PATIENCE_S
         if _fitting(rest, model_bytes) < len(rest):
             self._behind_until_s = self._kept_until_s
@@ -83,7 +87,7 @@ class CatchUp:
 
 def _fitting(route: Sequence[Transition], model_bytes: int) -> int:
     limit_bytes = max(SPAN_SHARE * model_bytes, MIN_SPAN_BYTES)
-    return sum(total <= limit_bytes for total in accumulate(map(size_of, route)))
+    return max(1, sum(total <= limit_bytes for total in accumulate(map(size_of, route))))
 
 
 def _order(patch: Transition) -> tuple[int, int]:

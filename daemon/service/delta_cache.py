@@ -227,7 +227,7 @@ class DeltaCache:
             begin, last = self._chain(replica, start, self._newest(replica, staged=False) if end is None else end)
             rest = [each for each in replica.pending.steps if (each.epoch, each.version) > (last.epoch, last.version)]
             size_bytes = self._manifests(replica, last.version)[0][1].size
-            replica.rebuilds.catch_up.asked(begin, rest, size_bytes, is_read=replica.rebuilds.is_read)
+            replica.rebuilds.catch_up.asked(begin, rest, size_bytes, is_awaited=replica.rebuilds.is_awaited)
             _check_doubts(replica, (begin.epoch, start), begin.target != last.manifest, after_doubts)
             for patch in last.route:
                 doubt = replica.slots.doubts.covering((patch.epoch, patch.version))
