@@ -290,7 +290,9 @@ class VersionBuilder:
         return fits and len(route) <= _MAX_OPEN_LOGS
 
     def _passes(self, route: Sequence[Transition], *, is_begun: bool) -> list[list[Transition]]:
-        """Group a chain's patches by pass over the files. A model that fits one window needs no grouping."""
+        """Group a chain's patches by pass over the files, if those are rebuilt on demand and exceed one window."""
+        if not self._slots.on_demand:  # planning the windows costs CPU time, and saves nothing while the slot is cached
+            return [[patch] for patch in route]
         passes: list[list[Transition]] = []
         most = _MAX_OPEN_LOGS if self._is_logged(route) else len(route)
         for patch in route:
