@@ -23,11 +23,10 @@ from ...protocol.errors import ProtocolError
 from ...protocol.ids import short
 from ...protocol.wire.manifest import Transition
 from ...storage.chunk_store import ChunkStore
-from ...storage.errors import ChunkCorruptError, ChunkMissingError, StorageError
+from ...storage.errors import ChunkCorruptError, ChunkMissingError, SlotsBusyError, StorageError
 from ...storage.files import Files
 from ...storage.slots.doubts import Order
 from ...storage.slots.manager import Slot, StreamSlots
-from ..client.errors import UnavailableError
 from ..net.driver import SwarmDriver
 from .building.relative_steps import step_problem
 from .catch_up import MAX_PENDING_STEPS, CatchUp
@@ -261,7 +260,7 @@ class OnDemand:
         """Bring a pending version into a slot, keep it there while the context lasts, and yield its number.
 
         None stands for the version that is the latest now, or a later one. Any version that is not pending is yielded
-        as it is. Raises UnavailableError after `patience_s` in which no rebuild ran.
+        as it is. Raises SlotsBusyError after `patience_s` in which no rebuild ran.
         """
         demand = self._demand(version, f"{reason}, after {self.refusal}" if self.refusal else reason)
         if demand is None:
@@ -297,7 +296,7 @@ class OnDemand:
             if patience_s <= 0 and self._schedule.rebuilding is None:
                 cause = self._failures.last.detail if self._failures.last else "its slot or its patches are not ready"
                 what = f"version {demand.order[1]} of {self._slots.stream}"
-                raise UnavailableError(f"{what} cannot be rebuilt now: {cause}", remedy="try again")
+                raise SlotsBusyError(f"{what} cannot be rebuilt now: {cause}")
             began_s, was_building = time.monotonic(), self._schedule.rebuilding is not None
             await wait_briefly(changed)
             if not was_building or self._schedule.rebuilding is None:

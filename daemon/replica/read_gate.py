@@ -65,7 +65,7 @@ class ReadGate:
         """Rebuild a pending version, or the latest one for None, and keep it in its slot while the context lasts.
 
         The context yields the version to lease. On a host that rebuilds at each step, that is `version`, at once.
-        Raises UnavailableError if no rebuild can run for LEASE_WAIT_S, plus the time to verify a slot that needs it.
+        Raises SlotsBusyError if no rebuild can run for LEASE_WAIT_S, plus the time to verify a slot that needs it.
         """
         unchecked = sum(slot.layout.size for slot in self._slots.slots() if slot.suspect or slot.withdrawn)
         return self._rebuilds.in_slot(version, reason, LEASE_WAIT_S + unchecked / VERIFY_BYTES_PER_S)

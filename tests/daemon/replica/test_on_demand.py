@@ -13,7 +13,6 @@ from msgspec.structs import replace
 from support.checkpoints import files_of, model, stepped, weights, write
 
 from patchswarm import AsyncClient
-from patchswarm.daemon.client.errors import UnavailableError
 from patchswarm.daemon.config.schema import Stream
 from patchswarm.daemon.replica import bootstrap, on_demand, read_gate, schedule
 from patchswarm.daemon.replica.building import builder
@@ -22,7 +21,7 @@ from patchswarm.protocol.codec.decode.batches import Batch
 from patchswarm.protocol.wire.layout import BLOCK_BYTES
 from patchswarm.protocol.wire.manifest import StreamRecord
 from patchswarm.protocol.wire.signatures import sign
-from patchswarm.storage.errors import LoadInFullError, NoSpaceError
+from patchswarm.storage.errors import LoadInFullError, NoSpaceError, SlotsBusyError
 from patchswarm.storage.slots import writer as slot_writer
 from patchswarm.storage.slots.disk.journal import Journal
 from patchswarm.storage.slots.writer import SlotWriter
@@ -147,7 +146,7 @@ async def test_a_leased_slot_is_never_handed_out_as_the_latest_version(pair, mon
     await pair.step()
     with monkeypatch.context() as patched:
         patched.setattr(read_gate, "LEASE_WAIT_S", 0.1)
-        with pytest.raises(UnavailableError, match="version 2 of qwen cannot be rebuilt now"):
+        with pytest.raises(SlotsBusyError, match="version 2 of qwen cannot be rebuilt now"):
             await pair.read()
     await pair.service.release(STREAM, lease.lease)
     assert await pair.read() == 2
@@ -321,7 +320,7 @@ async def test_a_pending_patch_that_gives_wrong_bytes_is_put_in_doubt_and_reache
     await pair.step(3)
     monkeypatch.setattr(read_gate, "LEASE_WAIT_S", 0.1)
     pair.replica.builder._matches = lambda *_: False
-    with pytest.raises(UnavailableError, match="cannot be rebuilt now"):
+    with pytest.raises(SlotsBusyError, match="cannot be rebuilt now"):
         await pair.read()
     doubts = pair.replica.slots.doubts
     await until(lambda: doubts.all)
