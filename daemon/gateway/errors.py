@@ -191,3 +191,7 @@ class GroupNotReadyError(DaemonError):
 
     remedy = "see the daemon and the gateway of that host"
     exit = Exit.NOT_RUNNING
+
+
+class GroupRefusedError(GroupNotReadyError):
+    """A host of the group has answered with a refusal."""

@@ -95,7 +95,7 @@ class MirrorService:
         while True:
             try:
                 await cancellable(run())
-            except Exception:
+            except Exception:  # the node must go on without its mirror
                 _log.exception("mirror task failed; restarting it", task=name)
                 self._failures[name] = f"the mirror {name} failed and will restart; see the daemon's log"
             await asyncio.sleep(RETRY_S)

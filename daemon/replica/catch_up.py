@@ -11,12 +11,14 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
 from itertools import accumulate
 from typing import Final
 
 from ...protocol.chain.snapshot_policy import size_of
 from ...protocol.wire.manifest import Route, Transition
+from ...storage.slots.doubts import Order
 
 MAX_PENDING_STEPS: Final = 512
 """Half the gossip window, which counts version numbers, so that peers still know the slot's version."""
@@ -26,21 +28,34 @@ SPAN_SHARE: Final = 0.005
 MIN_SPAN_BYTES: Final = 128 << 10
 _MAX_SCALE: Final = 8
 """A reader that does not gain ground gets up to this many times as much. Such a delta is about 15% of the model."""
-_MAX_STOPS: Final = 64
+_MAX_READERS: Final = 64
 
 PATIENCE_S: Final = 900.0
 """How long a reader may take for its next request. That includes staging a delta and draining the engine."""
 
 
+@dataclass(slots=True)
+class _Reader:
+    """A reader's last request. `newest` was the latest version then."""
+
+    end: Order
+    newest: Order
+    until_s: float
+
+    def is_among(self, held: Order, read: Collection[Order]) -> bool:
+        """Return whether this reader may be the one that reads some files. It makes no request meanwhile."""
+        return any(held <= version <= self.newest for version in read)
+
+
 class CatchUp:
     """Tracks the readers of one stream's relative deltas.
 
-    `is_read` says whether the files are leased, or somebody waits for them.
+    `read` has the versions whose files are leased or awaited, and `is_read` says whether there are any.
     """
 
     def __init__(self) -> None:
-        self._start: Transition | None = None
-        self._kept_until_s = self._behind_until_s = 0.0
+        self._readers: dict[Order, _Reader] = {}  # by the version that they hold
+        self._behind_until_s = 0.0
         self._was_read = False
         self._stops: dict[bytes, tuple[int, int]] = {}  # where a span ended -> its scale, and the length of its chain
 
@@ -52,30 +67,36 @@ class CatchUp:
         scale = min(2 * scale, _MAX_SCALE) if len(route) >= before else scale
         span = route[: _fitting(route, scale * model_bytes)]
         if len(span) < len(route):
-            self._stops = dict(list(self._stops.items())[-_MAX_STOPS:]) | {span[-1].target: (scale, len(route))}
+            self._stops = dict(list(self._stops.items())[-_MAX_READERS:]) | {span[-1].target: (scale, len(route))}
         return span
 
-    def asked(self, start: Transition, rest: Sequence[Transition], model_bytes: int, *, is_awaited: bool) -> None:
-        """Note a request for a delta from the version that `start` leads to. The pending steps `rest` follow it.
-
-        `is_awaited`: a reader waits for the files, and cannot repeat its own request meanwhile.
-        """
-        if not is_awaited or self._start is None or _order(start) < _order(self._start):
-            self._start = start
-        self._kept_until_s = time.monotonic() + PATIENCE_S
+    def asked(
+        self, start: Order, end: Order, rest: Sequence[Transition], model_bytes: int, read: Collection[Order]
+    ) -> None:
+        """Note a request for the delta from `start` to `end`. The pending steps `rest` follow it."""
+        until_s = time.monotonic() + PATIENCE_S
+        others = [
+            (held, reader)
+            for held, reader in self._readers.items()
+            if held != start and (reader.end != start or reader.is_among(held, read))  # otherwise it has moved on
+        ]
+        self._readers = dict(others[-_MAX_READERS:]) | {start: _Reader(end, rest[-1].order if rest else end, until_s)}
         if _fitting(rest, model_bytes) < len(rest):
-            self._behind_until_s = self._kept_until_s
+            self._behind_until_s = until_s
 
-    def needed(self, stored: Sequence[Transition], *, is_read: bool) -> tuple[bytes, list[Transition]]:
-        """Return the manifest of the reader's version and the steps after it, or nothing if the reader has gone."""
-        if is_read:
-            self._kept_until_s = time.monotonic() + PATIENCE_S
-        if (start := self._start) is not None and time.monotonic() < self._kept_until_s:
-            steps = [each for each in stored if each.kind is Route.STEP and _order(each) > _order(start)]
-            if len(steps) <= MAX_PENDING_STEPS:
-                return start.target, steps
-        self._start = None
-        return b"", []
+    def needed(self, stored: Sequence[Transition], read: Collection[Order]) -> tuple[set[Order], list[Transition]]:
+        """Return the versions that readers hold, and the steps after the oldest of them."""
+        now_s = time.monotonic()
+        for version in read:  # an engine's first load follows no request
+            self._readers.setdefault(version, _Reader(version, version, now_s))
+        steps = [each for each in stored if each.kind is Route.STEP]
+        for held, reader in list(self._readers.items()):
+            if reader.is_among(held, read):
+                reader.until_s = now_s + PATIENCE_S
+            if reader.until_s <= now_s or sum(step.order > held for step in steps) > MAX_PENDING_STEPS:
+                del self._readers[held]
+        oldest = min(self._readers, default=None)
+        return set(self._readers), [step for step in steps if oldest is not None and step.order > oldest]
 
     def holds_slot(self, *, is_read: bool) -> bool:
         """Return whether a long chain must wait, because a reader loads the files or is still behind."""
@@ -88,7 +109,3 @@ class CatchUp:
 def _fitting(route: Sequence[Transition], model_bytes: int) -> int:
     limit_bytes = max(SPAN_SHARE * model_bytes, MIN_SPAN_BYTES)
     return max(1, sum(total <= limit_bytes for total in accumulate(map(size_of, route))))
-
-
-def _order(patch: Transition) -> tuple[int, int]:
-    return patch.epoch, patch.version

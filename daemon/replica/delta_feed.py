@@ -51,7 +51,7 @@ class DeltaFeed:
         """The changes to a signed version that is not committed yet, unless that version is in doubt."""
         staged = self._staging.staged
         patch = staged.logs[-1].target if staged else None
-        return None if patch is None or self._slots.doubts.covering(_order(patch)) else staged
+        return None if patch is None or self._slots.doubts.covering(patch.order) else staged
 
     def is_staged(self, version: int | None) -> bool:
         """Whether `staged` leads to this version."""
@@ -118,11 +118,11 @@ class DeltaFeed:
     def trust_until_built(self, patches: Sequence[Transition]) -> None:
         """Note that a delta is made from these patches before a build has shown that they give the signed version."""
         highest = self._slots.mark.highest()
-        self._handed_out |= {patch.attempt: _order(patch) for patch in patches if _order(patch) > highest}
+        self._handed_out |= {patch.attempt: patch.order for patch in patches if patch.order > highest}
 
     def resume(self, known: Sequence[Transition]) -> None:
         """Assume that an earlier process made a delta from every step among the patches that it knew."""
-        self._slots.exposure.handing_out(max(map(_order, known), default=(0, 0)))
+        self._slots.exposure.handing_out(max((patch.order for patch in known), default=(0, 0)))
         if not self._slots.on_demand:
             self.trust_until_built([patch for patch in known if patch.kind is Route.STEP])
 
@@ -133,7 +133,7 @@ class DeltaFeed:
 
     def doubt_failed(self, route: Sequence[Transition], version: int) -> None:
         """Cast a doubt on the deltas from a chain whose build of `version` failed its check."""
-        unchecked = [_order(patch) for patch in route if _order(patch) > self._slots.mark.highest()]
+        unchecked = [patch.order for patch in route if patch.order > self._slots.mark.highest()]
         self._slots.exposure.doubt_deltas(unchecked, f"an attempt to build version {version} failed its check")
 
     def doubt_bypassed(self, slot: Slot) -> None:
@@ -141,7 +141,3 @@ class DeltaFeed:
         bypassed = [attempt for attempt, order in self._handed_out.items() if order <= slot.order]
         why = f"version {slot.version} was built without the patch that an earlier delta came from"
         self._slots.exposure.doubt_deltas([self._handed_out.pop(attempt) for attempt in bypassed], why)
-
-
-def _order(patch: Transition) -> Order:
-    return patch.epoch, patch.version

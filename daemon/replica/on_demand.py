@@ -28,6 +28,7 @@ from ...storage.files import Files
 from ...storage.slots.doubts import Order
 from ...storage.slots.manager import Slot, StreamSlots
 from ..net.driver import SwarmDriver
+from .building.builder import DECODED_PER_PATCH_BYTE
 from .building.relative_steps import step_problem
 from .catch_up import MAX_PENDING_STEPS, CatchUp
 from .failures import Failures
@@ -38,8 +39,6 @@ _log: Final = structlog.get_logger(__name__)
 
 MIN_PENDING_BYTES: Final = 1 << 20
 """This much may be pending whatever the model's size, since the metadata alone can exceed a tiny model's share."""
-
-_JOURNAL_PER_PATCH_BYTE: Final = 5
 
 _METADATA_WAIT_S: Final = 5.0
 """How long a complete step waits for the metadata of the slot's version, before it causes a rebuild."""
@@ -162,7 +161,7 @@ class OnDemand:
                 self._failures.last = None
             self._versions.committed_pending(step for step in route[:count] if step.attempt not in known)
             # A rebuild must begin while its undo journal still fits, and one more step may arrive before the next look.
-            journal_bytes = _JOURNAL_PER_PATCH_BYTE * (self._pending.size_bytes + size_of(route[count - 1]))
+            journal_bytes = DECODED_PER_PATCH_BYTE * (self._pending.size_bytes + size_of(route[count - 1]))
             if await asyncio.to_thread(Files().free_bytes, self._slots.directory) < journal_bytes:
                 self.make_room()
 
@@ -171,7 +170,7 @@ class OnDemand:
         base, route = self._pending.base(), self._offered
         if base is None or not route:
             return route
-        if (route[-1].epoch, route[-1].version) <= base.order:
+        if route[-1].order <= base.order:
             return ()
         targets = [step.target for step in route]
         return route[targets.index(base.manifest) + 1 :] if base.manifest in targets else route
@@ -197,10 +196,12 @@ class OnDemand:
         """Whether a reader waits for files."""
         return bool(self._demands)
 
-    @property
-    def is_read(self) -> bool:
-        """Whether this host rebuilds on demand, and its files are leased or awaited."""
-        return self._slots.on_demand and (self.is_awaited or self._slots.leases.count() > 0)
+    def being_read(self) -> set[Order]:
+        """Return the versions whose files are leased or awaited, if this host rebuilds on demand."""
+        if not self._slots.on_demand:
+            return set()
+        leased = {slot.order for slot in self._slots.slots() if self._slots.leases.is_leased(slot)}
+        return leased | {demand.order for demand in self._demands}
 
     def next_chain(self) -> Chain | None:
         """Return the patches to apply now, if any, and note why."""
@@ -215,7 +216,7 @@ class OnDemand:
 
     def _due(self) -> tuple[Chain, str]:
         steps, ahead, base = self._pending.steps, self._ahead(), self._pending.base()
-        orders = [(step.epoch, step.version) for step in steps]
+        orders = [step.order for step in steps]
         exact = [demand for demand in self._demands if demand.exact and demand.order in orders]
         if exact and self._driver.view.is_usable(self._slots.stream, steps):
             first = min(exact, key=lambda demand: demand.order)
@@ -233,7 +234,7 @@ class OnDemand:
         if (behind := steps[-1].version - base.version) >= MAX_PENDING_STEPS:
             return steps, f"the files were {behind} versions behind"
         if self._pending.size_bytes > max(self.pending_share * base.layout.size, MIN_PENDING_BYTES):
-            if not self.catch_up.holds_slot(is_read=self.is_read):
+            if not self.catch_up.holds_slot(is_read=bool(self.being_read())):
                 return steps, f"the pending patches exceeded {self.pending_share * 100:g}% of the model"
             self._schedule.retry_later()
         return (), ""
@@ -281,7 +282,7 @@ class OnDemand:
         if version is None:
             newest = self._versions.newest() or self._slots.overwritten()
             return _Demand(newest.order, False, reason) if newest else None
-        orders = [(step.epoch, step.version) for step in self._pending.steps if step.version == version]
+        orders = [step.order for step in self._pending.steps if step.version == version]
         return _Demand(orders[-1], True, reason) if orders else None
 
     async def _wait(self, demand: _Demand, patience_s: float) -> int:
@@ -296,7 +297,7 @@ class OnDemand:
             if patience_s <= 0 and self._schedule.rebuilding is None:
                 cause = self._failures.last.detail if self._failures.last else "its slot or its patches are not ready"
                 what = f"version {demand.order[1]} of {self._slots.stream}"
-                raise SlotsBusyError(f"{what} cannot be rebuilt now: {cause}")
+                raise SlotsBusyError(f"{what} cannot be rebuilt now: {cause}; try again")
             began_s, was_building = time.monotonic(), self._schedule.rebuilding is not None
             await wait_briefly(changed)
             if not was_building or self._schedule.rebuilding is None:

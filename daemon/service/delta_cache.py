@@ -73,6 +73,11 @@ class _End:
     route: tuple[Transition, ...] = ()
 
     @property
+    def order(self) -> Order:
+        """Its epoch and version."""
+        return self.epoch, self.version
+
+    @property
     def proven(self) -> bool:
         """Whether the digest table has confirmed its bytes here."""
         return self.slot is not None and self.slot.proven
@@ -225,20 +230,20 @@ class DeltaCache:
         async with self._turns[key]:
             findings = _findings(replica)
             begin, last = self._chain(replica, start, self._newest(replica, staged=False) if end is None else end)
-            rest = [each for each in replica.pending.steps if (each.epoch, each.version) > (last.epoch, last.version)]
+            rest = [each for each in replica.pending.steps if each.order > last.order]
             size_bytes = self._manifests(replica, last.version)[0][1].size
-            replica.rebuilds.catch_up.asked(begin, rest, size_bytes, is_awaited=replica.rebuilds.is_awaited)
-            _check_doubts(replica, (begin.epoch, start), begin.target != last.manifest, after_doubts)
+            replica.rebuilds.catch_up.asked(begin.order, last.order, rest, size_bytes, replica.rebuilds.being_read())
+            _check_doubts(replica, begin.order, begin.target != last.manifest, after_doubts)
             for patch in last.route:
-                doubt = replica.slots.doubts.covering((patch.epoch, patch.version))
-                if doubt is not None and (patch.epoch, patch.version) > replica.slots.mark.highest():
+                doubt = replica.slots.doubts.covering(patch.order)
+                if doubt is not None and patch.order > replica.slots.mark.highest():
                     raise LoadInFullError(f"the patch to version {patch.version} may be wrong: {doubt.reason}")
             try:
                 layout = await self._threads.do(steps.layout_of, begin)
                 manifests, kept = (begin.target, last.manifest), self._kept.get(key)
                 if kept is None or (kept.manifests, kept.findings) != (manifests, findings):
                     self._drop(key)
-                    replica.slots.exposure.handing_out((last.epoch, last.version))
+                    replica.slots.exposure.handing_out(last.order)
                     words = _words(replica, start, begin.target, last) | {"format": RELATIVE_FORMAT}
                     made = await self._in_thread(replica, partial(steps.write, begin, last.route, words))
                     kept = self._keep(replica, key, _Kept(manifests, findings, made))
@@ -393,7 +398,7 @@ class DeltaCache:
             if replica.deltas.logged(begin.version, name) and not needs_slot(begin.layout):
                 return _End(name, manifest.epoch, manifest.version, manifest.label, None)
             steps = [leg for leg in self._driver.view.complete(replica.stream) if leg.source and not replica.on_demand]
-            steps = [leg for leg in steps if not replica.slots.doubts.covering((leg.epoch, leg.version))]
+            steps = [leg for leg in steps if not replica.slots.doubts.covering(leg.order)]
             route = plan_route({begin.manifest}, name, steps, lambda _: 0)
             if route is not None:
                 return _End(name, manifest.epoch, manifest.version, manifest.label, None, route)
@@ -409,7 +414,7 @@ class DeltaCache:
         return sorted(found, key=_epoch, reverse=True)
 
     async def _make(self, replica: Replica, begin: Slot, end: _End, changes: Changes | None) -> IO[bytes]:
-        replica.slots.exposure.handing_out((end.epoch, end.version))
+        replica.slots.exposure.handing_out(end.order)
         if end.slot is None:
             logged = [log.target for log in changes.logs if log.target] if changes else []
             replica.deltas.trust_until_built(end.route or logged)

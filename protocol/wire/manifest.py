@@ -274,6 +274,11 @@ class Transition(msgspec.Struct, frozen=True, array_like=True, omit_defaults=Tru
     leaf_sum: Annotated[bytes, msgspec.Meta(max_length=16)] = b""
     """The target's leaf sum, or empty. It stands in for `checksums` when no node holds whole blocks."""
 
+    @property
+    def order(self) -> tuple[int, int]:
+        """The target's epoch and version, by which versions are sorted."""
+        return self.epoch, self.version
+
 
 class MirrorRecord(msgspec.Struct, frozen=True, array_like=True):
     """The location of a stream in a mirror, and the key that encrypts its signed records there.

@@ -23,6 +23,11 @@ LOOK_S: Final = 1.0
 
 _DELTA_WAIT_S: Final = 30.0
 
+# A rebuild within these limits on its steps and its patches writes change logs, and so gives an absolute delta.
+_LOGGED_STEPS: Final = 64
+_LOGGED_SHARE: Final = 0.02
+_MIN_LOGGED_BYTES: Final = 2 << 20
+
 
 @dataclass(frozen=True, slots=True)
 class Target:
@@ -54,6 +59,7 @@ class Follower:
         self._looking = asyncio.Lock()  # or an older answer could replace a newer one
         self._changed = changed
         self._since_s = 0.0
+        self._last_stop = "", 0  # the manifest where `logged_stop` last ended, and how many steps were pending then
 
     @property
     def head(self) -> Order | None:
@@ -123,6 +129,27 @@ class Follower:
                 if ready and (ready.epoch, ready.version) < (version.epoch, version.version):
                     return self.find((ready.epoch, ready.version)) or _end_of(ready)
         return version
+
+    def logged_stop(self, applied: Applied, version: VersionInfo) -> VersionInfo:
+        """Return how far the files can be rebuilt on the way to `version`, and still give an absolute delta.
+
+        Each stop costs a pass over the model, so an engine that has gained no ground by its last one gets `version`.
+        """
+        files = self.status.files if self.status else None
+        if files is None or files.version != applied.version or not files.pending_bytes:
+            return version
+        if self._last_stop[0] == applied.manifest and files.pending_steps >= self._last_stop[1]:
+            return version
+        limit_bytes = max(_LOGGED_SHARE * version.size_bytes, _MIN_LOGGED_BYTES)
+        count = min(int(files.pending_steps * limit_bytes / files.pending_bytes), _LOGGED_STEPS)
+        way = [each for each in self.held if each.epoch == applied.epoch == version.epoch]
+        way = sorted(
+            (each for each in way if applied.version < each.version < version.version), key=lambda e: e.version
+        )
+        if not 0 < count <= len(way):
+            return version
+        self._last_stop = way[count - 1].manifest, files.pending_steps
+        return way[count - 1]
 
     async def delta_suffices(self, applied: Applied, version: VersionInfo) -> bool:
         """Return whether a delta leads to `version`, and the engine's config and tokenizer stay as they are."""

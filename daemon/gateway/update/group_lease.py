@@ -29,7 +29,7 @@ from ...client.errors import ConnectionLostError, LeaseGoneError, LocalError, No
 from ...client.lease import REATTACH_S
 from ...client.schemas import Doubt, VersionInfo
 from ...runtime.threads import cancellable
-from ..errors import GroupNotReadyError
+from ..errors import GroupNotReadyError, GroupRefusedError
 
 PATH: Final = "/patchswarm/holds"
 SLOTS_PATH: Final = "/patchswarm/slots"
@@ -343,7 +343,7 @@ async def _call(
                 return None
             if response.status >= 300:
                 said = " ".join(answer.decode(errors="replace").split())[:300]
-                raise GroupNotReadyError(f"{what}, {refusal}: {said or response.status}")
+                raise GroupRefusedError(f"{what}, {refusal}: {said or response.status}")
             return msgspec.json.decode(answer, type=kind)
     except TimeoutError:
         raise GroupNotReadyError(f"{what}, did not answer within {timeout_s:g} s") from None

@@ -29,7 +29,7 @@ from ...client.errors import LocalError
 from ...client.schemas import VersionInfo
 from ..admission import AdmissionGate
 from ..drivers.base import Engine, EngineAsleepError, EngineError
-from ..errors import GatewayStoppingError, GroupNotReadyError
+from ..errors import GatewayStoppingError, GroupNotReadyError, GroupRefusedError
 from ..version_policy import Order, next_version
 from .attempts import Attempts
 from .checks.monitor import EngineMonitor
@@ -91,7 +91,7 @@ class Updater:
         self.verifier = Verifier(context, serving, self.slots, self.monitor, verify_period_s, self.sums)
         self._gate = gate
         self._not_held = ""
-        """The last manifest that another host of the engine could not hold. Its files may have passed that version."""
+        """The last manifest that another host of the engine refused to hold. Its files may have passed that version."""
 
     async def run(self) -> None:
         """Watch and update the engine until cancelled. An engine that this gateway has paused is then resumed."""
@@ -179,11 +179,12 @@ class Updater:
         try:
             if not follower.target.adapter:
                 await self.slots.repair_if_suspect(version)
+            is_absolute = not self.sums.in_use(follower)
             newest, version = version, await self._first_stop(follower, version)
             switch = self._switch_relative if follower.on_demand else self._switch_without_files
             if not await switch(follower, version):
                 can_hold = (version.path or version.on_demand) and version.manifest != self._not_held
-                if self.switch.files_reason != CHECK_REASON or not can_hold:
+                if not (can_hold and (is_absolute or self.switch.files_reason == CHECK_REASON)):
                     version = newest  # a full load may follow, which gains nothing from a stop on the way
                 if version.path is None and not version.on_demand:
                     follower.ahead = None  # its commit brings it up again
@@ -200,18 +201,21 @@ class Updater:
         except VersionRefusedError as error:
             self.attempts.refuse(version, error)
         except (EngineError, GroupNotReadyError, LocalError) as error:
-            if isinstance(error, GroupNotReadyError):
+            if isinstance(error, GroupRefusedError):
                 self._not_held = version.manifest
             self.attempts.failed(version, error, back_off=self.context.machine.state is State.ERROR)
         else:
             self.attempts.succeeded()
 
     async def _first_stop(self, follower: Follower, version: VersionInfo) -> VersionInfo:
-        """Return the version to load next. An engine that is far behind takes its relative deltas in stages."""
+        """Return the version to load next. An engine that is far behind takes its deltas in stages."""
         applied = self._gate.applied(version.stream)
-        if applied is None or not self.sums.in_use(follower):
+        if applied is None or follower.target.adapter or self.loader.mode == "full" or self.loader.plugin_problem:
             return version
-        stop = await follower.first_stop(applied, version)
+        if self.sums.in_use(follower):
+            stop = await follower.first_stop(applied, version)
+        else:
+            stop = follower.logged_stop(applied, version)
         return version if stop.manifest in self.attempts.refused else stop
 
     async def _switch_relative(self, follower: Follower, version: VersionInfo) -> bool:

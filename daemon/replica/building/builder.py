@@ -34,6 +34,7 @@ from ....storage.errors import (
     SlotsBusyError,
     StorageError,
 )
+from ....storage.files import Files
 from ....storage.parallel import for_each
 from ....storage.slots.change_log import MAX_STEPS, ChangeLog, Changes, budget_bytes
 from ....storage.slots.manager import Slot, StreamSlots
@@ -53,8 +54,11 @@ MAX_STANDBY_PATCHES: Final = 4
 _MAX_OPEN_LOGS: Final = 64
 """A pass takes at most this many patches whose changes are logged, because each log holds a file descriptor."""
 
-_LOG_PER_PATCH_BYTE: Final = 5
-"""A change takes about 1.6 bytes in a patch with one band, and 8 in a log."""
+DECODED_PER_PATCH_BYTE: Final = 5
+"""A change takes about 1.6 bytes in a patch with one band, and up to 8 in a change log or an undo journal."""
+
+_CACHED_SHARE: Final = 0.25
+"""A model of up to this share of the memory is assumed to stay in the page cache between two passes."""
 
 _log: Final = structlog.get_logger(__name__)
 
@@ -187,7 +191,7 @@ class VersionBuilder:
         ChunkMissingError, ChunkCorruptError or StorageError. Nothing is committed then.
         """
         hashing = self._hashes(self._slots.find(route[0].source)) or not all(patch.source for patch in route)
-        hashing = hashing or any(self._slots.doubts.covering((patch.epoch, patch.version)) for patch in route)
+        hashing = hashing or any(self._slots.doubts.covering(patch.order) for patch in route)
         started = self.early.take(route[0])
         if started is None:
             started = self._slots.begin(read_layout(self._store, route[0]), self._source(route[0].source, base)), 0
@@ -286,12 +290,12 @@ class VersionBuilder:
         """Whether a chain's changes are logged. A host that rebuilds on demand does not try if they cannot fit."""
         if not self._slots.on_demand or len(route) <= MAX_STEPS:
             return True
-        fits = _LOG_PER_PATCH_BYTE * sum(map(size_of, route)) <= budget_bytes(read_layout(self._store, route[-1]))
+        fits = DECODED_PER_PATCH_BYTE * sum(map(size_of, route)) <= budget_bytes(read_layout(self._store, route[-1]))
         return fits and len(route) <= _MAX_OPEN_LOGS
 
     def _passes(self, route: Sequence[Transition], *, is_begun: bool) -> list[list[Transition]]:
-        """Group a chain's patches by pass over the files, if those are rebuilt on demand and exceed one window."""
-        if not self._slots.on_demand:  # planning the windows costs CPU time, and saves nothing while the slot is cached
+        """Group a chain's patches by pass over the files, if those are read from a disk and exceed one window."""
+        if len(route) == 1 or self._is_cached(route[-1]):  # planning the windows would only cost CPU time
             return [[patch] for patch in route]
         passes: list[list[Transition]] = []
         most = _MAX_OPEN_LOGS if self._is_logged(route) else len(route)
@@ -303,6 +307,14 @@ class VersionBuilder:
             else:
                 passes.append([patch])
         return passes
+
+    def _is_cached(self, patch: Transition) -> bool:
+        """Whether the files stay in memory. A host that rebuilds on demand drops their pages."""
+        if self._slots.on_demand:
+            return False
+        files = Files()
+        is_small = read_layout(self._store, patch).size <= _CACHED_SHARE * files.memory_bytes()
+        return is_small or files.is_in_memory(self._slots.directory)
 
     def _apply_patch(self, patch: Transition, writer: SlotWriter, applied: int, *, hashing: bool) -> None:
         self.applying = patch

@@ -167,9 +167,9 @@ class Retention:
         since = self._since[stream] = {each.attempt: before.get(each.attempt, now) for each in here}
         pinned = view.planned(stream) | replica.schedule.needed() | self._protected.keys()
         pinned |= {step.attempt for step in replica.pending.steps}
-        reader = b""
+        of_readers: set[tuple[int, int]] = set()
         if limits is self._limits:  # not when the disk is full
-            reader, steps = replica.rebuilds.catch_up.needed(here, is_read=replica.rebuilds.is_read)
+            of_readers, steps = replica.rebuilds.catch_up.needed(here, replica.rebuilds.being_read())
             pinned |= {step.attempt for step in steps}
         # Each trainer node is the origin of its own parts.
         is_origin = self._publisher or any(part.node == self._driver.node for each in known for part in each.parts)
@@ -185,9 +185,9 @@ class Retention:
             gone = [each for each in gone if each.attempt not in needed]
         if not gone:
             return
-        # Keep the metadata of the versions in the slots, which is needed to verify them, and that of the reader's.
-        held = {slot.manifest for slot in (*replica.slots.slots(), replica.slots.overwritten()) if slot} | {reader}
-        kept = [each for each in known if each not in gone or each.target in held]
+        # Keep the metadata of the versions in the slots, which is needed to verify them, and that of the readers'.
+        held = {slot.manifest for slot in (*replica.slots.slots(), replica.slots.overwritten()) if slot}
+        kept = [each for each in known if each not in gone or each.target in held or each.order in of_readers]
         patches = self._driver.swarm.downloader.inventory.patches
         named = [name for each in gone for name, _ in patches[each.attempt].chunks.values()]
         count = await asyncio.to_thread(delete_chunks, self._store, gone, kept, named)

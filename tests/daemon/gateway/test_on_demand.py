@@ -22,8 +22,10 @@ from patchswarm import AsyncClient
 from patchswarm.daemon.cli.app import main
 from patchswarm.daemon.client.errors import ConnectionLostError
 from patchswarm.daemon.engines import proof, worker
-from patchswarm.daemon.gateway.errors import GroupNotReadyError
+from patchswarm.daemon.gateway.errors import GroupNotReadyError, GroupRefusedError
 from patchswarm.daemon.gateway.server import GatewayConfig, serve_gateway
+from patchswarm.daemon.gateway.update import follower
+from patchswarm.daemon.gateway.update.checks.sum_health import SumHealth
 from patchswarm.daemon.gateway.update.group_lease import Group
 from patchswarm.daemon.gateway.update.loader import Loader
 from patchswarm.daemon.gateway.update.startup_files import StartupFiles
@@ -209,7 +211,8 @@ async def test_an_engine_catches_up_in_stages_after_a_slow_load_and_a_slow_rebui
     await until(lambda: node.service.status(host.STREAM).files.version == 7)
 
 
-async def test_a_stop_that_another_host_of_the_engine_has_passed_is_left_out(idle, monkeypatch):
+@pytest.mark.parametrize(("failure", "stops"), [(GroupRefusedError, [3]), (GroupNotReadyError, [2, 3])])
+async def test_a_stop_is_left_out_only_if_another_host_of_the_engine_refuses_it(idle, monkeypatch, failure, stops):
     monkeypatch.setattr(catch_up, "MIN_SPAN_BYTES", 0)
     await idle.start(delta_check=True)
     await idle.serving(1)
@@ -217,17 +220,48 @@ async def test_a_stop_that_another_host_of_the_engine_has_passed_is_left_out(idl
     for version in (2, 3):
         await idle.publish(version)
     assert await idle.member.node.service.wait(host.STREAM, 3, 60)
-    holding = Group.holding
+    holding, failures = Group.holding, [failure("the other host")]
 
     def past_two(self, version):
-        if version.version == 2:
-            raise GroupNotReadyError("the other host has version 3")
+        if version.version == 2 and failures:
+            raise failures.pop()
         return holding(self, version)
 
     monkeypatch.setattr(Group, "holding", past_two)
     await idle.start(delta_check=True)
-    report = await idle.serving(3)
-    assert (report.relative, report.checked) == (True, True)
+    await idle.serving(3)
+    moves = idle.gateway.status.moves
+    assert [each.version for each in moves] == stops
+    assert (moves[0].relative, moves[0].checked) == (True, True)
+
+
+@pytest.mark.parametrize(
+    ("late", "expected"), [((), [(3, "delta"), (5, "delta"), (6, "delta")]), ((7, 8), [(3, "delta"), (8, "full")])]
+)
+async def test_an_engine_without_relative_deltas_takes_absolute_ones_in_stages_while_it_gains_ground(
+    fleet, monkeypatch, late, expected
+):
+    await fleet.stack.aclose()
+    service, apply_delta, late = fleet.member.node.service, Loader.apply_delta, list(late)
+
+    async def train(versions):
+        while versions:
+            await fleet.publish(version := versions.pop(0))
+            assert await service.wait(host.STREAM, version, 60)
+
+    async def slow_delta(self, load, plan):
+        await apply_delta(self, load, plan)
+        await train(late)
+        await fleet.gateway.until(lambda status: expected[-1][0] in status.streams[0].held)
+
+    monkeypatch.setattr(SumHealth, "problem", lambda _: "the plugin is too old")
+    monkeypatch.setattr(follower, "_LOGGED_STEPS", 2)
+    monkeypatch.setattr(VersionBuilder, "_is_logged", lambda _, route: len(route) <= 2)
+    monkeypatch.setattr(Loader, "apply_delta", slow_delta)
+    await train([2, 3, 4, 5, 6])
+    await fleet.start()
+    await fleet.serving(expected[-1][0])
+    assert [(each.version, each.method) for each in fleet.gateway.status.moves] == expected
 
 
 async def test_a_rank_asks_a_restarting_daemon_again_instead_of_having_the_files_rebuilt(fleet, monkeypatch):

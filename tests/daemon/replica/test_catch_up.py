@@ -2,6 +2,8 @@
 
 from types import SimpleNamespace
 
+import pytest
+
 from patchswarm.daemon.replica import catch_up
 from patchswarm.daemon.replica.catch_up import CatchUp
 from patchswarm.protocol.wire.manifest import Route
@@ -13,7 +15,7 @@ def steps(first, last):
     """Steps with 0.15% changed, four of which fit one delta."""
     parts = [SimpleNamespace(size=1_200_000_000)]
     return [
-        SimpleNamespace(epoch=1, version=n, source=b"%d" % (n - 1), target=b"%d" % n, kind=Route.STEP, parts=parts)
+        SimpleNamespace(order=(1, n), version=n, source=b"%d" % (n - 1), target=b"%d" % n, kind=Route.STEP, parts=parts)
         for n in range(first, last + 1)
     ]
 
@@ -34,23 +36,57 @@ def test_the_lag_stays_bounded_if_many_steps_arrive_during_each_update():
     assert max(lags) < 30
 
 
-def test_a_reader_that_waits_for_files_keeps_its_steps_whatever_others_ask(monkeypatch):
-    tracker, stored, clock = CatchUp(), steps(1, 5), SimpleNamespace(monotonic=lambda: 0.0)
-    monkeypatch.setattr(catch_up, "time", clock)
-    tracker.asked(stored[0], [], MODEL_BYTES, is_awaited=False)
-    tracker.asked(stored[3], [], MODEL_BYTES, is_awaited=True)
-    clock.monotonic = lambda: 10 * catch_up.PATIENCE_S
-    assert tracker.needed(stored, is_read=True) == (b"1", stored[1:])
-    tracker.asked(stored[3], [], MODEL_BYTES, is_awaited=False)
-    assert tracker.needed(stored, is_read=False) == (b"4", stored[4:])
-    clock.monotonic = lambda: 11 * catch_up.PATIENCE_S
-    assert tracker.needed(stored, is_read=False) == (b"", [])
+@pytest.fixture
+def clock(monkeypatch):
+    clock = SimpleNamespace(now_s=0.0)
+    monkeypatch.setattr(catch_up, "time", SimpleNamespace(monotonic=lambda: clock.now_s))
+    return clock
+
+
+def ask(tracker, start, end, *read):
+    tracker.asked((1, start), (1, end), [], MODEL_BYTES, [(1, version) for version in read])
+
+
+def kept(tracker, *read, newest=9):
+    """Return the readers' versions, and the first step that is kept."""
+    held, pinned = tracker.needed(steps(1, newest), [(1, version) for version in read])
+    return sorted(version for _, version in held), pinned[0].version if pinned else None
+
+
+def test_a_reader_that_waits_for_files_keeps_its_steps_whatever_others_ask(clock):
+    tracker = CatchUp()
+    ask(tracker, 1, 2)
+    ask(tracker, 2, 4, 2)
+    clock.now_s += 10 * catch_up.PATIENCE_S
+    assert kept(tracker, 2) == ([1, 2], 2)
+    ask(tracker, 2, 4)
+    ask(tracker, 4, 5)
+    assert kept(tracker) == ([4], 5)
+    clock.now_s += catch_up.PATIENCE_S
+    assert kept(tracker) == ([], None)
+
+
+def test_a_first_load_keeps_its_steps_while_another_reader_follows(clock):
+    tracker = CatchUp()
+    for version in range(5, 9):
+        ask(tracker, version, version + 1, 2)
+        assert kept(tracker, 2) == ([2, version], 3)
+        clock.now_s += catch_up.PATIENCE_S / 2
+    assert kept(tracker) == ([2, 8], 3)
+    assert kept(tracker, 2, newest=3 + catch_up.MAX_PENDING_STEPS) == ([8], 9)
+
+
+def test_leases_of_later_versions_keep_nothing_for_a_reader_that_has_gone(clock):
+    tracker = CatchUp()
+    ask(tracker, 1, 2)
+    clock.now_s += catch_up.PATIENCE_S
+    assert kept(tracker, 8) == ([8], 9)
 
 
 def test_only_a_reader_that_is_far_behind_holds_the_slot():
     tracker = CatchUp()
-    tracker.asked(*steps(1, 1), steps(3, 6), MODEL_BYTES, is_awaited=False)
-    tracker.asked(*steps(1, 1), steps(3, 3), MODEL_BYTES // 100, is_awaited=False)  # one step, however large
+    tracker.asked((1, 1), (1, 2), steps(3, 6), MODEL_BYTES, ())
+    tracker.asked((1, 1), (1, 2), steps(3, 3), MODEL_BYTES // 100, ())  # one step, however large
     assert not tracker.holds_slot(is_read=False)
-    tracker.asked(*steps(1, 1), steps(3, 7), MODEL_BYTES, is_awaited=False)
+    tracker.asked((1, 1), (1, 2), steps(3, 7), MODEL_BYTES, ())
     assert tracker.holds_slot(is_read=False)

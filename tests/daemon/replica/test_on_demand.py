@@ -376,3 +376,16 @@ async def test_a_chain_is_applied_and_hashed_in_one_pass_over_a_large_model(pair
     assert "write" in events[first_hash:], "the start of the files is finished before the end is written"
     changes = pair.replica.slots.history.since(1, pair.replica.current().manifest)
     assert (changes and [log.target.version for log in changes.logs]) == (list(range(2, 11)) if fits else None)
+
+
+@pytest.mark.parametrize(("is_large", "on_tmpfs", "passes"), [(True, False, 1), (True, True, 3), (False, False, 3)])
+async def test_a_host_that_rebuilds_at_each_step_makes_one_pass_if_its_slot_is_read_from_a_disk(
+    pair, monkeypatch, is_large, on_tmpfs, passes
+):
+    await pair.step(4)
+    build = pair.replica.builder
+    build.window_bytes = 1
+    monkeypatch.setattr(pair.replica.slots, "on_demand", False)
+    monkeypatch.setattr(builder.Files, "memory_bytes", lambda _: 1 if is_large else 1 << 40)
+    monkeypatch.setattr(builder.Files, "is_in_memory", lambda *_: on_tmpfs)
+    assert len(build._passes(pair.replica.pending.steps, is_begun=False)) == passes
