@@ -145,6 +145,11 @@ class ChangeRecorder:
         self._folder = folder
         self._logs: list[ChangeLog] = []
 
+    @property
+    def is_recording(self) -> bool:
+        """Whether it has a folder and has not given up."""
+        return self._folder is not None
+
     def begin_patch(self, layout: Layout) -> None:
         """Start the log of a patch that leads to `layout`."""
         last = self._logs[-1] if self._logs else None

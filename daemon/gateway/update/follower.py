@@ -136,13 +136,17 @@ class Follower:
         Each stop costs a pass over the model, so an engine that has gained no ground by its last one gets `version`.
         """
         files = self.status.files if self.status else None
-        if files is None or files.version != applied.version or not files.pending_bytes:
+        if files is None or files.version is None or applied.epoch != version.epoch:
+            return version
+        if applied.version < files.version < version.version:  # an earlier attempt or another reader has moved them
+            return self.find((applied.epoch, files.version)) or version
+        if files.version != applied.version or not files.pending_bytes:
             return version
         if self._last_stop[0] == applied.manifest and files.pending_steps >= self._last_stop[1]:
             return version
         limit_bytes = max(_LOGGED_SHARE * version.size_bytes, _MIN_LOGGED_BYTES)
         count = min(int(files.pending_steps * limit_bytes / files.pending_bytes), _LOGGED_STEPS)
-        way = [each for each in self.held if each.epoch == applied.epoch == version.epoch]
+        way = [each for each in self.held if each.epoch == applied.epoch]
         way = sorted(
             (each for each in way if applied.version < each.version < version.version), key=lambda e: e.version
         )

@@ -92,6 +92,8 @@ class Updater:
         self._gate = gate
         self._not_held = ""
         """The last manifest that another host of the engine refused to hold. Its files may have passed that version."""
+        self._stops_help = True
+        """False once a stop for an absolute delta has ended in a full load, until the engine takes a delta again."""
 
     async def run(self) -> None:
         """Watch and update the engine until cancelled. An engine that this gateway has paused is then resumed."""
@@ -192,6 +194,10 @@ class Updater:
                 async with self.switch.rebuilt(follower, version), self.verifier.after_update(follower, version):
                     if not await self.switch.to(follower, version, relative=self.sums.in_use(follower)):
                         return  # the next attempt has the slots hashed
+                if self.switch.reports and self.switch.reports[-1].method == "delta":
+                    self._stops_help = True
+                elif is_absolute and version is not newest:
+                    self._stops_help = False
         except GatewayStoppingError:
             self.context.machine.take(Event.ABANDONED)
         except EngineAsleepError as error:
@@ -215,7 +221,7 @@ class Updater:
         if self.sums.in_use(follower):
             stop = await follower.first_stop(applied, version)
         else:
-            stop = follower.logged_stop(applied, version)
+            stop = follower.logged_stop(applied, version) if self._stops_help else version
         return version if stop.manifest in self.attempts.refused else stop
 
     async def _switch_relative(self, follower: Follower, version: VersionInfo) -> bool:

@@ -277,7 +277,7 @@ class VersionBuilder:
                     self._apply_patch(patches[0], writer, applied, hashing=is_hashed)
                     writer.recorder.end_patch(patches[0])
                 else:
-                    folder = self._store.root.parent if self._is_logged(route) else None
+                    folder = self._store.root.parent if writer.recorder.is_recording else None
                     single = SinglePass(writer, self._store, patches, self.window_bytes, self._threads)
                     single.run(partial(setattr, self, "applying"), folder, hashing=is_hashed)
                 applied = 0
@@ -295,7 +295,7 @@ class VersionBuilder:
 
     def _passes(self, route: Sequence[Transition], *, is_begun: bool) -> list[list[Transition]]:
         """Group a chain's patches by pass over the files, if those are read from a disk and exceed one window."""
-        if len(route) == 1 or self._is_cached(route[-1]):  # planning the windows would only cost CPU time
+        if len(route) <= 1 or self._is_cached(route[-1]):  # planning the windows would only cost CPU time
             return [[patch] for patch in route]
         passes: list[list[Transition]] = []
         most = _MAX_OPEN_LOGS if self._is_logged(route) else len(route)

@@ -264,6 +264,26 @@ async def test_an_engine_without_relative_deltas_takes_absolute_ones_in_stages_w
     assert [(each.version, each.method) for each in fleet.gateway.status.moves] == expected
 
 
+@pytest.mark.parametrize(
+    ("logged_steps", "expected"), [(3, [(4, "delta"), (6, "delta"), (7, "delta")]), (0, [(4, "full"), (7, "full")])]
+)
+async def test_such_an_engine_stops_where_the_files_are_and_gives_up_stops_that_end_in_a_full_load(
+    fleet, monkeypatch, logged_steps, expected
+):
+    await fleet.stack.aclose()
+    monkeypatch.setattr(SumHealth, "problem", lambda _: "the plugin is too old")
+    monkeypatch.setattr(follower, "_LOGGED_STEPS", 2)
+    monkeypatch.setattr(VersionBuilder, "_is_logged", lambda _, route: len(route) <= logged_steps)
+    for version in range(2, 8):
+        await fleet.publish(version)
+    assert await fleet.member.node.service.wait(host.STREAM, 7, 60)
+    async with fleet.member.node.service.open_version(host.STREAM, 4):
+        pass
+    await fleet.start()
+    await fleet.serving(7)
+    assert [(each.version, each.method) for each in fleet.gateway.status.moves] == expected
+
+
 async def test_a_rank_asks_a_restarting_daemon_again_instead_of_having_the_files_rebuilt(fleet, monkeypatch):
     fetch, failures = worker._fetch, [ConnectionLostError("restarting")] * 3
 
